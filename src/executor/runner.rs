@@ -15,7 +15,7 @@ use slotkeeper_driver::nodes::Depth;
 use slotkeeper_driver::{Direction, Driver, DriverError, Job, ProgressReporter, Reason};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
-use tracing::{debug, error, info, warn};
+use tracing::{Instrument as _, debug, error, info, info_span, warn};
 
 use super::admission::{admit, check_load};
 use super::backoff::{AutomaticBackoff, LoadLimits, RecoveryWait};
@@ -325,12 +325,8 @@ impl RolloutRunner {
     /// Copies the driver's wait reason, warning and data loss report into `local`. Call this after recording action
     /// results and before scheduling, so that the scheduler never sees an action's result without its reports.
     fn read_driver_reports(&self, local: &mut LocalProgress) {
-        local.waiting =
-            self.progress.first_waiting().map(|(id, reason)| reason.to_cause(CauseCode::ActionWaiting).for_action(id));
-        local.warning = self
-            .progress
-            .pending_warning()
-            .map(|(id, message)| Cause::new(CauseCode::ActionWarning, message).for_action(id));
+        local.waiting = self.progress.wait_cause();
+        local.warning = self.progress.pending_warning();
         local.data_loss = self.progress.pending_data_loss();
     }
 
@@ -508,6 +504,7 @@ impl RolloutRunner {
                 primary_replaced_ago: cluster
                     .find_last_replacement(record, *id)
                     .map(|at| Duration::from_millis(self.controller.now().since_ms(at))),
+                shutdown: record.plan.intent.shutdown,
                 resumed: !local.undispatched.contains(id),
                 checkpoint: checkpoint_at_start(record, *id),
                 slot_counts: memory::count_slots(&record.plan.body, &topology.table, *id, direction == Direction::Back),
@@ -524,7 +521,8 @@ impl RolloutRunner {
             local.executing.insert(*id);
             let driver = Arc::clone(driver);
             let id = *id;
-            calls.push(Box::pin(async move { (id, direction, driver.execute(&job).await) }));
+            let span = info_span!("action", cluster = %job.cluster, plan = %job.plan, %id, ?direction);
+            calls.push(Box::pin(async move { (id, direction, driver.execute(&job).await) }.instrument(span)));
         }
     }
 
@@ -679,6 +677,9 @@ impl RolloutRunner {
 
     /// Updates the local progress after `step` was committed. `record` is the state before the commit.
     fn after_commit(&self, step: Step, record: &PlanRecord, local: &mut LocalProgress) {
+        if matches!(step, Step::Block(_) | Step::SetCause(_)) {
+            local.reported_at_ms = self.now_ms();
+        }
         match step {
             Step::Fail(id, cause) => {
                 local.rate_limiter.refund(slot_count(record, &with_merged(record, id)));

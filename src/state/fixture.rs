@@ -98,6 +98,7 @@ pub(crate) fn plan(cluster: &Cluster, name: &str, moves: &[(&str, &str, &str)]) 
             scope: None,
             move_slots: None,
             switchover: false,
+            shutdown: false,
             roll: None,
             goal,
             add: Vec::new(),

@@ -52,6 +52,9 @@ pub struct Expectation {
     pub nodes: BTreeSet<NodeId>,
     /// The drift from before the plan. Only a repair must end it.
     pub known_drift: BTreeSet<(DriftKind, Option<NodeId>)>,
+    /// Whether the plan removes nodes. One that returns has a new ID, so no unknown node may then appear.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub removes_nodes: bool,
     /// The part of the request that can be planned only after the rollout.
     pub follow_up: Option<FollowUp>,
     /// Whether the plan for that part starts once it is approved.
@@ -97,6 +100,7 @@ impl Propose {
 
 /// The parameters of a new plan.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "one field per option of a request")]
 pub struct Propose {
     /// The goal of a rebalance. If `None`, the plan moves only the slots that the changes need.
     pub goal: Option<Goal>,
@@ -112,6 +116,9 @@ pub struct Propose {
     pub desired: Option<Desired>,
     /// Whether the drained nodes stay in the cluster.
     pub keep: bool,
+    /// Whether to stop each server after its removal.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shutdown: bool,
     /// The plan from which the new one follows.
     pub previous: Option<Previous>,
     /// A finished plan to revert. If set, the goal is ignored.

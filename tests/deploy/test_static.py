@@ -31,7 +31,7 @@ class StaticBinary(unittest.TestCase):
         self.addCleanup(dns.stop)
         eventually(lambda: "started" in dns.log.read_text())
 
-    def start_cluster(self, server_options, cli_options):
+    def start_cluster(self, server_options, cli_options, host="127.0.0.1"):
         """Starts a cluster with keys on ports 7001 to 7003, and an empty server on port 7004."""
         self.valkey_cli = [TOOLS / "valkey/bin/valkey-cli", *cli_options]
         for port in range(7001, 7005):
@@ -39,7 +39,7 @@ class StaticBinary(unittest.TestCase):
             options += server_options.format(port=port)
             self.addCleanup(Process(f"valkey-{port}", [TOOLS / "valkey/bin/valkey-server", *options.split()]).stop)
             eventually(lambda: "PONG" in self.valkey(port, "ping"))
-        self.valkey(7001, "--cluster", "create", *(f"127.0.0.1:{port}" for port in range(7001, 7004)), "--cluster-yes")
+        self.valkey(7001, "--cluster", "create", *(f"{host}:{port}" for port in range(7001, 7004)), "--cluster-yes")
         eventually(lambda: all("cluster_state:ok" in self.valkey(p, "cluster", "info") for p in range(7001, 7004)))
         self.valkey(7001, "-c", input="".join(f"set key:{n} {n}\n" for n in range(KEYS)))
 
@@ -58,6 +58,15 @@ class StaticBinary(unittest.TestCase):
         self.assertEqual(report.count("| 4096 slots |"), 4, report)
         replies = self.valkey(7004, "-c", input="".join(f"get key:{n}\n" for n in range(KEYS))).splitlines()
         self.assertEqual([reply for reply in replies if "Redirected" not in reply], [str(n) for n in range(KEYS)])
+
+    def test_server_named_by_loopback_joins_under_the_address_that_its_peers_use(self):
+        host = "198.18.0.1"
+        run("ip", "address", "add", f"{host}/32", "dev", "lo")
+        self.addCleanup(run, "ip", "address", "del", f"{host}/32", "dev", "lo")
+        self.start_cluster("--port {port} --protected-mode no", [], host)
+        result = self.slotkeeper(f"apply --seed {host}:7001 --add 127.0.0.1:7004 --yes")
+        self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
+        self.assertEqual(self.valkey(7001, "cluster", "nodes").count(f" {host}:"), 4)
 
     def test_apply_resolves_names_and_adds_a_shard(self):
         self.start_cluster("--port {port}", [])

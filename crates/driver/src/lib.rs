@@ -25,8 +25,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use slotkeeper_core::domain::{
-    Ack, Action, ActionKind, Address, Check, Checkpoint, ClusterName, DriverKind, Evidence, Limits, Node, PlanId, Risk,
-    Sample, ShardId, SlotSet, Topology, TopologyShard,
+    Ack, Action, ActionKind, Address, Cause, CauseCode, Check, Checkpoint, ClusterName, DriverKind, Evidence, Limits,
+    Node, PlanId, Risk, Sample, ShardId, SlotSet, Topology, TopologyShard,
 };
 use tracing::warn;
 
@@ -65,6 +65,8 @@ pub struct Job {
     pub primary_replaced_ago: Option<Duration>,
     /// Whether the driver may have been called for this action before, by this leader or a former one.
     pub resumed: bool,
+    /// Whether a removal ends with a shutdown of the server.
+    pub shutdown: bool,
     /// The committed checkpoint of the receiving shard from when the action began.
     pub checkpoint: Option<Checkpoint>,
     /// For a move, the sizes of its source and its target.
@@ -105,8 +107,13 @@ impl Job {
 
     /// Attaches a permanent warning to the rollout. The executor commits it before the action's outcome.
     pub fn warn(&self, message: &str) {
-        warn!(cluster = %self.cluster, action = %self.action.id, warning = message, "action reported a warning");
-        self.progress.warn(self.action.id, message);
+        self.warn_of(Cause::new(CauseCode::ActionWarning, message));
+    }
+
+    /// Like [`Self::warn`], for a warning that has its own code.
+    pub(crate) fn warn_of(&self, cause: Cause) {
+        warn!(cluster = %self.cluster, action = %self.action.id, warning = cause.message, "action reported a warning");
+        self.progress.warn_of(cause.for_action(self.action.id));
     }
 
     /// Reports evidence that keys in `slots` were lost, or may have been.

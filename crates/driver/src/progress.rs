@@ -11,7 +11,11 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tracing::error;
 
+use super::redis::replication::SyncWait;
 use super::{Direction, Reason};
+
+/// A wait that has made no progress for this long is reported as stalled.
+pub(crate) const STALLED_AFTER: Duration = Duration::from_secs(30);
 
 /// Collects wait reasons, warnings, data loss and key counts from a rollout's actions for the executor. Clones share
 /// state.
@@ -20,9 +24,9 @@ pub struct ProgressReporter(Arc<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    waiting: Mutex<BTreeMap<ActionId, Reason>>,
-    /// When each action last had to wait for the full sync of a replica.
-    sync_waits: Mutex<BTreeMap<ActionId, Instant>>,
+    waiting: Mutex<BTreeMap<ActionId, Wait>>,
+    /// The last full sync that each action had to wait for.
+    sync_waits: Mutex<BTreeMap<ActionId, SyncWait>>,
     reports: Mutex<Reports>,
     transfers: Mutex<BTreeMap<ActionId, Transfer>>,
     arrivals: Mutex<BTreeMap<ActionId, Arrival>>,
@@ -33,6 +37,13 @@ struct Inner {
     ending: watch::Sender<bool>,
     migrated: Arc<MigrationCounters>,
     total: Mutex<Migrated>,
+}
+
+#[derive(Debug)]
+struct Wait {
+    reason: Reason,
+    /// `None` if the wait ends by itself.
+    progressed_at: Option<Instant>,
 }
 
 /// Keeps the claims of a rollout for later leaders.
@@ -87,7 +98,7 @@ impl Loss {
 /// The warnings and data loss reports of a rollout, and how many of each the executor has committed to the Raft log.
 #[derive(Debug, Default)]
 struct Reports {
-    warnings: Vec<(ActionId, String)>,
+    warnings: Vec<Cause>,
     warnings_committed: usize,
     /// Data loss reports, oldest first.
     data_loss: Vec<(Direction, DataLossReport)>,
@@ -162,11 +173,20 @@ impl ProgressReporter {
         self.0.arrivals.lock().unwrap_or_else(PoisonError::into_inner).remove(&action)
     }
 
-    /// Sets or clears the reason why an action is waiting.
+    /// Sets or clears the reason for a wait that ends by itself, such as that for a timer.
     pub fn set_waiting(&self, action: ActionId, reason: Option<Reason>) {
+        self.replace_wait(action, reason.map(|reason| Wait { reason, progressed_at: None }));
+    }
+
+    /// Sets the reason for a wait that depends on the servers, and the time of its last progress.
+    pub fn set_waiting_since(&self, action: ActionId, reason: Reason, progressed_at: Instant) {
+        self.replace_wait(action, Some(Wait { reason, progressed_at: Some(progressed_at) }));
+    }
+
+    fn replace_wait(&self, action: ActionId, wait: Option<Wait>) {
         let mut waiting = self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        let previous = match reason {
-            Some(reason) => waiting.insert(action, reason),
+        let previous = match wait {
+            Some(wait) => waiting.insert(action, wait),
             None => waiting.remove(&action),
         };
         if previous.is_some() != waiting.contains_key(&action) {
@@ -175,20 +195,32 @@ impl ProgressReporter {
     }
 
     /// Records that `action` has to wait for a replica that is receiving a full copy.
-    pub(crate) fn record_sync_wait(&self, action: ActionId) {
-        self.0.sync_waits.lock().unwrap_or_else(PoisonError::into_inner).insert(action, Instant::now());
+    pub(crate) fn record_sync_wait(&self, action: ActionId, wait: SyncWait) {
+        self.0.sync_waits.lock().unwrap_or_else(PoisonError::into_inner).insert(action, wait);
     }
 
-    /// Returns the time of the last `record_sync_wait` for `action`.
-    pub(crate) fn last_sync_wait(&self, action: ActionId) -> Option<Instant> {
+    /// Returns what `record_sync_wait` has last stored for `action`.
+    pub(crate) fn last_sync_wait(&self, action: ActionId) -> Option<SyncWait> {
         self.0.sync_waits.lock().unwrap_or_else(PoisonError::into_inner).get(&action).copied()
     }
 
-    /// Returns the waiting action with the lowest id, and its reason.
+    /// Returns the cause of the first stalled wait, or else of the first wait.
     #[must_use]
-    pub fn first_waiting(&self) -> Option<(ActionId, Reason)> {
+    pub fn wait_cause(&self) -> Option<Cause> {
         let waiting = self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        waiting.iter().next().map(|(action, reason)| (*action, reason.clone()))
+        let measure_stall = |wait: &Wait| Some(wait.progressed_at?.elapsed()).filter(|idle| *idle >= STALLED_AFTER);
+        let (action, wait) = waiting.iter().min_by_key(|(_, wait)| measure_stall(wait).is_none())?;
+        let cause = wait.reason.to_cause(CauseCode::ActionWaiting).for_action(*action);
+        let Some(idle) = measure_stall(wait) else { return Some(cause) };
+        let cause = cause.context(format_args!("no progress for {} s", idle.as_secs()));
+        Some(Cause { code: CauseCode::ActionStalled, ..cause })
+    }
+
+    /// Returns the waiting action with the lowest id, and its reason.
+    #[cfg(test)]
+    pub(crate) fn first_waiting(&self) -> Option<(ActionId, Reason)> {
+        let waiting = self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        waiting.iter().next().map(|(action, wait)| (*action, wait.reason.clone()))
     }
 
     /// Queues evidence of lost keys for the executor to commit. Duplicates are ignored.
@@ -240,7 +272,10 @@ impl ProgressReporter {
 
     /// Queues a warning for the executor to commit. Duplicates are ignored.
     pub fn warn(&self, action: ActionId, message: &str) {
-        let warning = (action, message.to_owned());
+        self.warn_of(Cause::new(CauseCode::ActionWarning, message).for_action(action));
+    }
+
+    pub(crate) fn warn_of(&self, warning: Cause) {
         let mut reports = self.reports();
         if !reports.warnings.contains(&warning) {
             reports.warnings.push(warning);
@@ -251,12 +286,12 @@ impl ProgressReporter {
     /// Returns the oldest uncommitted warning as one line.
     #[cfg(test)]
     pub(crate) fn warning(&self) -> Option<String> {
-        self.pending_warning().map(|(action, message)| format!("action {action}: {message}"))
+        self.pending_warning().map(|warning| warning.to_string())
     }
 
-    /// Returns the action and message of the oldest uncommitted warning.
+    /// Returns the oldest uncommitted warning.
     #[must_use]
-    pub fn pending_warning(&self) -> Option<(ActionId, String)> {
+    pub fn pending_warning(&self) -> Option<Cause> {
         let reports = self.reports();
         reports.warnings.get(reports.warnings_committed).cloned()
     }

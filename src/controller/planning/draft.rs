@@ -73,12 +73,13 @@ pub fn draft(
     let mut body = match (&propose.reverts, &propose.switchover) {
         (Some(reverted), _) => plan_revert(cluster, &input, &limits, revertible_record(cluster, reverted)?)?,
         (None, Some(switchover)) => plan_switchover(cluster, &input, &limits, switchover, facts)?,
-        _ if !propose.remove.is_empty() => plan_removal(cluster, &input, &limits, propose)?,
+        _ if !propose.remove.is_empty() => plan_removal(cluster, &input, &limits, changes, propose)?,
         _ if propose.repair => repair(cluster, &input, &limits, observations, propose)?,
         _ => run_blocking(|| plan_goal(cluster, input, &nodes, propose, in_scope, &limits, observations))?,
     };
     let move_slots = resolve_move(cluster, propose)?;
     let remove = list_record_removals(cluster, &body, propose)?;
+    let shutdown = propose.shutdown && body.removed_nodes().next().is_some();
     if body.actions.is_empty() {
         let reason = describe_no_plan(cluster, body, scope.keeps_slots, facts);
         return Ok(Draft { plan: None, no_plan_reason: Some(reason) });
@@ -112,7 +113,7 @@ pub fn draft(
         id: new_plan_id(cluster, random),
         supersedes: propose.superseded().cloned(),
         reverts: propose.reverts.clone(),
-        intent: Intent { remove, move_slots, ..intent(cluster, changes, propose, scope.shards) },
+        intent: Intent { remove, shutdown, move_slots, ..intent(cluster, changes, propose, scope.shards) },
         base: Base {
             cluster_id: cluster.id.clone(),
             version: cluster.version(),
@@ -213,6 +214,11 @@ fn plan_goal(
     if let Some(facts) = facts.filter(|_| propose.repair_options.changes_topology).filter(is_settled) {
         recovery::add_key_promotions(&mut promotions, cluster, facts);
     }
+    // Servers usually join first, so that a failed join costs no failover. A primary with a disk error cannot be copied.
+    let (urgent, promotions): (Vec<_>, Vec<_>) = promotions.into_iter().partition(|kind| {
+        propose.placement.is_none()
+            && matches!(kind, ActionKind::Promote { from, to, .. } if has_disk_error(facts, from) && cluster.has_joined(to))
+    });
     let body = planner::assemble(&AssemblyInput {
         input,
         nodes,
@@ -226,7 +232,8 @@ fn plan_goal(
         promotions: &promotions,
     })?;
     let body = planner::with_leading_waves(body, order_replica_moves(cluster, replica_moves));
-    let mut body = planner::with_leading_waves(body, joins(cluster));
+    let body = planner::with_leading_waves(body, joins(cluster));
+    let mut body = planner::with_leading_waves(body, vec![urgent]);
     let repairs = propose.repair_options.changes_topology || recovery::has_lost_primary(cluster);
     if let Some(observations) = observations.filter(|_| repairs) {
         body = recovery::add_slot_repairs(body, cluster, &observations.repairs, &observations.facts);
@@ -335,11 +342,12 @@ pub fn removals(cluster: &Cluster, propose: &Propose) -> Result<Vec<ActionKind>,
     Ok(nodes.into_iter().map(|(_, node)| ActionKind::Remove { node: node.clone() }).collect())
 }
 
-/// Plans the removal of nodes, one at a time.
+/// Plans the removal of nodes, one at a time, after the join of the replicas that `changes` add in their places.
 fn plan_removal(
     cluster: &Cluster,
     input: &Input<'_>,
     limits: &Limits,
+    changes: &[Change],
     propose: &Propose,
 ) -> Result<PlanBody, ControlError> {
     let waves = removals(cluster, propose)?.into_iter().map(|action| vec![action]).collect();
@@ -347,7 +355,11 @@ fn plan_removal(
     body.no_plan_reason = Some("the nodes were already removed".to_owned());
     let body = planner::with_leading_waves(body, waves);
     planner::check_repair(input, limits, &body).map_err(ControlError::PlanDefect)?;
-    Ok(body)
+    let join = |node: &Node| ActionKind::Join {
+        node: node.id.clone(),
+        replica_of: cluster.shards.containing(&node.id).cloned(),
+    };
+    Ok(planner::with_leading_waves(body, vec![changes.iter().flat_map(Change::new_nodes).map(join).collect()]))
 }
 
 /// Plans promotions and nothing else.
@@ -488,6 +500,9 @@ fn plan_revert(
             impossible(format!("slots would return to shard {origin}, which is draining: undrain it first")).into()
         );
     }
+    if let Some(reason) = describe_unreturned_slot(cluster, &original, &body) {
+        return Err(impossible(format!("{reason}, or request a move of the slots that should return")).into());
+    }
     let roles = revert_roles(cluster, record);
     if let Some(reason) = cluster.role_conflict(roles.iter().flatten()) {
         return Err(impossible(format!("{reason}: undrain another of its nodes first")).into());
@@ -498,6 +513,21 @@ fn plan_revert(
     }
     planner::check_revert(input, &original, limits, &body).map_err(ControlError::PlanDefect)?;
     Ok(body)
+}
+
+/// Describes a slot that `original` has moved, and that is not back on its source after `revert`.
+fn describe_unreturned_slot(cluster: &Cluster, original: &PlanBody, revert: &PlanBody) -> Option<String> {
+    let returning = revert.moved_slots();
+    original.actions.iter().find_map(|action| {
+        let ActionKind::MoveSlots { from, to, ranges } = &action.kind else { return None };
+        let mut slots = ranges.iter().flat_map(|range| range.slots());
+        let slot = slots.find(|slot| !returning.contains(*slot) && cluster.table.owner(*slot) != Some(from))?;
+        Some(match cluster.table.owner(slot) {
+            Some(owner) if owner == to => format!("slot {slot} is pinned to shard {to}: remove the pin"),
+            Some(owner) => format!("slot {slot} has since moved to shard {owner}: revert that move first"),
+            None => format!("slot {slot} has no owner: assign it first"),
+        })
+    })
 }
 
 /// Returns the actions that undo a plan's promotions and replica moves, grouped into waves that run in order. Skips
@@ -622,7 +652,8 @@ fn promotions(cluster: &Cluster, facts: Option<&Facts>, replica_moves: &[(NodeId
                 // The offset of a node that is no replica says nothing about the shard's data.
                 let copy =
                     facts.and_then(|facts| facts.nodes.get(*node)).map(|node| (node.keys > 0, node.link_up.is_some()));
-                (rank(cluster, node), !cluster.is_reserved(node), is_healthy(node), catches_up, copy, offset)
+                let is_ready = catches_up && !has_disk_error(facts, node);
+                (rank(cluster, node), !cluster.is_reserved(node), is_healthy(node), is_ready, catches_up, copy, offset)
             };
             // A new replica gets its data from the primary when it joins. A cache needs no data.
             let can_sync = rank(cluster, &shard.primary) > 0 || !cluster.driver.capabilities().moves_data;
@@ -655,6 +686,10 @@ fn sync_status(facts: Option<&Facts>, node: &NodeId) -> (bool, u64) {
     replica.map_or((false, 0), |replica| (replica.link_up == Some(true), replica.offset))
 }
 
+fn has_disk_error(facts: Option<&Facts>, node: &NodeId) -> bool {
+    facts.and_then(|facts| facts.nodes.get(node)).is_some_and(|node| node.has_disk_error)
+}
+
 /// Summarizes the plan's purpose: its goal, and the shards that it adds, drains or reweights.
 fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose, scope: Option<Resizes>) -> Intent {
     let goal = propose.goal.unwrap_or(Goal::EXACT_BALANCE);
@@ -675,6 +710,7 @@ fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose, scope: Optio
             placement,
             switchover,
             roll: None,
+            shutdown: false,
         };
     }
     let counts: BTreeMap<&ShardId, u32> = cluster.table.shards().iter().zip(cluster.table.counts()).collect();
@@ -726,6 +762,7 @@ fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose, scope: Optio
         placement: propose.placement,
         switchover,
         roll: None,
+        shutdown: false,
     }
 }
 

@@ -120,6 +120,9 @@ impl Controller {
         if changed.plan.is_none() {
             self.finish_without_plan(caller, &changed.cluster, &resolved, commit, &mut found).await?;
         }
+        if resolved.options.shutdown && changed.plan.as_ref().is_none_or(|record| !record.plan.intent.shutdown) {
+            found.notes.push("this request stops no server, because it removes none".to_owned());
+        }
         found.notes.extend(relate::describe_other_plans(seen, caller, &resolved, &changed, &found.named));
         Ok((changed, found))
     }
@@ -138,6 +141,9 @@ impl Controller {
             Target::Edits { changes, done } => relate::describe_edits(seen, changes, done)?,
             Target::Desired(desired) => self.reconcile(caller, seen, desired).await?,
         };
+        if options.shutdown {
+            check_shutdown(seen, keep, &found)?;
+        }
         options.keep = keep;
         options.desired = if let Target::Desired(desired) = target { Some(desired) } else { None };
         if !found.rejoining.is_empty() {
@@ -149,12 +155,14 @@ impl Controller {
         let actions = options.node_actions.insert(found.node_actions.clone());
         actions.removals.retain(|_| !keep);
         actions.named.clone_from(&found.named);
+        let removes_nodes = !actions.removals.is_empty() || !options.remove.is_empty();
         let mut changes = found.changes.clone();
         self.complete_changes(caller, seen, &mut changes, Some(&options)).await?;
         let is_observed = seen.driver.capabilities().observes_nodes || seen.policy.health.is_enabled();
         let expectation = (is_observed && !options.clean_up).then(|| Expectation {
             nodes: found.listed.clone(),
             follow_up,
+            removes_nodes,
             starts_follow_up: start,
             ..Expectation::default()
         });
@@ -217,6 +225,19 @@ impl Controller {
         })
         .await
     }
+}
+
+fn check_shutdown(cluster: &Cluster, keep: bool, found: &Reconciliation) -> Result<(), Rejection> {
+    let obstacle = if !cluster.driver.capabilities().changes_membership {
+        "needs the redis driver"
+    } else if keep {
+        "cannot be combined with keep"
+    } else if !found.rejoining.is_empty() {
+        "cannot be set, because a listed node must rejoin"
+    } else {
+        return Ok(());
+    };
+    Err(Rejection::invalid("shutdown", &obstacle))
 }
 
 impl Caller {

@@ -98,7 +98,10 @@ pub(super) fn find_progress(cluster: &Cluster, request: &ResolvedRequest, found:
     let plan = &running.plan;
     let planned = running.request.options.node_actions.clone().unwrap_or_default();
     let NodeActions { replica_moves, removals, .. } = options.node_actions.as_ref()?;
-    let has_same_fate = |node: &NodeId| removals.contains(node) == plan.list_removals().any(|removed| removed == node);
+    let has_same_fate = |node: &NodeId| {
+        removals.contains(node) == plan.list_removals().any(|removed| removed == node)
+            && options.shutdown == plan.intent.shutdown
+    };
     if !replica_moves.iter().all(|entry| planned.replica_moves.contains(entry))
         || !found.node_actions.removals.iter().all(has_same_fate)
     {

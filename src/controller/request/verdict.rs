@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use slotkeeper_core::domain::{
-    ClusterName, Drift, DriftKind, HealthStatus, NodeId, PlanState, Rejection, RequestStatus, Role, RolloutState,
-    Shortfall, ShortfallCode,
+    ClusterName, Drift, DriftKind, HealthStatus, NodeId, PlanState, Rejection, Remedy, RequestStatus, Role,
+    RolloutState, Shortfall, ShortfallCode,
 };
 use slotkeeper_driver::nodes::Depth;
 use tokio::time::{Instant, sleep};
@@ -156,6 +156,7 @@ fn breaks_goal(cluster: &Cluster, expectation: &Expectation, item: &Drift, drift
     };
     let is_harmful = match item.kind {
         DriftKind::ReplicaElsewhere => item.node.as_ref().is_some_and(is_needed),
+        DriftKind::UnknownNode => expectation.removes_nodes && matches!(item.remedy, Remedy::Import(_)),
         kind => kind.affects_ownership() || kind == DriftKind::OtherNode,
     };
     is_harmful && !expectation.known_drift.contains(&(item.kind, item.node.clone()))

@@ -258,7 +258,7 @@ pub async fn drain_node(
     let MaybeJson(drain) = &input.body;
     let mut edits = app.edit(&cluster).await?;
     let node = edits.drain(&input.caller(drain.reason.as_ref()), &node, drain.lost).await?;
-    let propose = default_proposal(drain.reason.as_ref());
+    let propose = Propose { shutdown: drain.shutdown, ..default_proposal(drain.reason.as_ref()) };
     let request =
         Request { keep: drain.keep, start: drain.start, dry_run: input.query.dry_run, ..edits.to_request(propose) };
     let caller = input.caller_for(Resource::Node(node.clone()), drain.reason.as_ref());

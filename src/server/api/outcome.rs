@@ -96,5 +96,6 @@ pub async fn show_outcome(
         ShortfallView { message, ..shortfall.into() }
     };
     let shortfalls = shortfalls.iter().map(describe).collect();
-    Ok(Json(OutcomeView { status, shortfalls, plan: views::plan_summary(&app.config, &cluster, &record) }))
+    let warnings = record.rollout.iter().flat_map(|rollout| &rollout.warnings).map(Into::into).collect();
+    Ok(Json(OutcomeView { status, shortfalls, warnings, plan: views::plan_summary(&app.config, &cluster, &record) }))
 }

@@ -294,6 +294,7 @@ async fn try_proposal(
     if let Some(named) = &request.move_slots {
         propose.move_slots = Some(convert_move(&edits, &caller, named).await?);
     }
+    propose.shutdown = request.shutdown;
     propose.repair_options.discards_stray_keys = request.discard_stray_keys;
     for (index, spec) in request.add.iter().enumerate().filter(|_| request.repair) {
         let shard = match &spec.replica_of {

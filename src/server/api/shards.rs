@@ -10,7 +10,7 @@ use slotkeeper_core::wire::{Page, ShardDrainRequest, ShardPatch, ShardResponse, 
 use super::nodes::{ReasonQuery, default_proposal};
 use super::plans::ProposeQuery;
 use super::{ClusterPath, ConditionalHeaders, ListQuery, ReadQuery, ShardPath, missing_resource, shard_id, with_etag};
-use crate::controller::{Caller, Change, Request, Resource};
+use crate::controller::{Caller, Change, Propose, Request, Resource};
 use crate::server::error::ApiError;
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{PathParams, Read};
@@ -120,7 +120,7 @@ pub async fn drain_shard(
     let MaybeJson(drain) = &input.body;
     let mut edits = app.edit(&path.cluster).await?;
     let shard = edits.drain_shard(&input.caller(drain.reason.as_ref()), &path.shard).await?;
-    let propose = default_proposal(drain.reason.as_ref());
+    let propose = Propose { shutdown: drain.shutdown, ..default_proposal(drain.reason.as_ref()) };
     let request =
         Request { keep: drain.keep, start: drain.start, dry_run: input.query.dry_run, ..edits.to_request(propose) };
     let caller = input.caller_for(Resource::Shard(shard.clone()), drain.reason.as_ref());

@@ -108,6 +108,7 @@ fn body(request: &PageRequest<'_>) -> Result<Value> {
         "drain": form.list("drain"),
         "drain_shards": form.list("drain_shards"),
         "keep": form.get("drained") == "keep",
+        "shutdown": form.get("drained") == "shutdown",
         "reweight": reweight,
         "move_slots": read_slot_move(request)?,
         "goal": goal,

@@ -57,6 +57,7 @@ fn is_covered_by(new: &PlanRecord, reviewed: &PlanRecord) -> bool {
         && list_node_actions(new) == list_node_actions(old)
         && new.list_removals().collect::<BTreeSet<_>>() == old.list_removals().collect()
         && has_same_servers(new, old)
+        && new.intent.shutdown == old.intent.shutdown
         && new.intent.roll == old.intent.roll
         && new.limits.within(&old.limits) == new.limits
         && new.limits.overlap_ms >= old.limits.overlap_ms

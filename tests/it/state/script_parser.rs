@@ -274,6 +274,7 @@ fn limits(words: &Words<'_>, base: &Limits) -> Limits {
         slots_per_second: words.clearable("rate").unwrap_or(base.slots_per_second),
         bytes_per_second: words.clearable("bytes").unwrap_or(base.bytes_per_second),
         overlap_ms: words.get("overlap").unwrap_or(base.overlap_ms),
+        pace: base.pace,
         windows: words.get::<String>("windows").map_or_else(
             || base.windows.clone(),
             |list| list.split(',').filter(|text| *text != "none").map(|text| id(&text.replace('_', " "))).collect(),
@@ -463,6 +464,7 @@ pub fn plan(cluster: &Cluster, name: &str, kinds: Vec<ActionKind>, by: &Principa
             scope: None,
             move_slots: None,
             switchover: false,
+            shutdown: false,
             roll: None,
             goal,
             add: Vec::new(),

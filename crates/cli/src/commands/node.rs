@@ -91,6 +91,9 @@ pub struct DrainArgs {
     /// Keep the drained node in the cluster
     #[arg(long)]
     pub keep: bool,
+    /// Stop the server after its removal
+    #[arg(long, conflicts_with = "keep")]
+    pub shutdown: bool,
     #[command(flatten)]
     pub reason: ReasonArgs,
 }
@@ -134,7 +137,13 @@ pub fn run(command: NodeCommand, settings: &Settings) -> Result<(), CliError> {
             };
             confirm(settings, &question)?;
             let reason = args.reason.text()?;
-            let body = DrainRequest { lost: args.lost, keep: args.keep, reason, ..DrainRequest::default() };
+            let body = DrainRequest {
+                lost: args.lost,
+                keep: args.keep,
+                shutdown: args.shutdown,
+                reason,
+                ..DrainRequest::default()
+            };
             print_response(&api, &api.call_while(PLANNING, cluster.drain_node(&node.id, &body))?, outcome, settings)
         }
         NodeCommand::Undrain(args) => {

@@ -262,6 +262,7 @@ fn golden_plan() -> Plan {
             scope: None,
             move_slots: None,
             switchover: false,
+            shutdown: false,
             roll: None,
             goal: Goal::Balance { tolerance: Tolerance(5000) },
             add: vec![(b, Weight::new(2).unwrap())],
@@ -291,6 +292,7 @@ fn golden_plan() -> Plan {
             moves_per_source: 16,
             moves_per_target: 16,
             overlap_ms: 0,
+            pace: crate::domain::Pace::Normal,
             ..DriverKind::Cache.default_limits()
         },
         approvals_required: 1,
@@ -319,7 +321,7 @@ fn digest_covers_only_approved_fields() {
     same.created_at = Instant(77);
     same.checks[0].text = "other words".into();
     assert_eq!(Digest::of_plan(&same), digest);
-    let changes: [fn(&mut Plan); 14] = [
+    let changes: [fn(&mut Plan); 15] = [
         |p| p.intent.move_slots = Some(SlotMove { ranges: vec![SlotRange::ALL], to: "a".parse().unwrap() }),
         |p| p.intent.scope = Some([].into()),
         |p| p.intent.remove.push("n1".parse().unwrap()),
@@ -330,6 +332,7 @@ fn digest_covers_only_approved_fields() {
         |p| p.limits.overlap_ms += 1,
         |p| p.limits.windows = vec!["mon-fri 22:00-06:00".parse().unwrap()],
         |p| p.approvals_required = 0,
+        |p| p.intent.shutdown = true,
         |p| p.intent.roll = Some("r-1".to_owned()),
         |p| p.author_may_approve = true,
         |p| p.checks.clear(),

@@ -180,6 +180,7 @@ pub struct NodePatch {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
+#[expect(clippy::struct_excessive_bools, reason = "one field per JSON field")]
 pub struct DrainRequest {
     /// Marks the node as permanently lost. Its slots are reassigned without migrating its data.
     #[serde(default)]
@@ -188,6 +189,10 @@ pub struct DrainRequest {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub keep: bool,
+    /// Whether to stop each server after its removal. Needs the `redis` driver.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    pub shutdown: bool,
     /// Whether to start the plan as soon as it is approved.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]

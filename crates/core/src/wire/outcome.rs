@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::PlanSummary;
+use super::{CauseView, PlanSummary};
 use crate::domain::{RequestStatus, Shortfall};
 
 /// How far a request has come.
@@ -14,6 +14,9 @@ pub struct OutcomeView {
     pub status: RequestStatus,
     /// Why the request is blocked or has failed.
     pub shortfalls: Vec<ShortfallView>,
+    /// The warnings of the newest plan's rollout, such as `clients-remain`. They do not change `status`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<CauseView>,
     /// The newest plan of the request. After a refresh or a follow-up, it is not the plan in the URL.
     pub plan: PlanSummary,
 }

@@ -91,6 +91,10 @@ pub struct ShardDrainRequest {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub keep: bool,
+    /// Whether to stop each server after its removal. Needs the `redis` driver.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    pub shutdown: bool,
     /// Whether to start the plan as soon as it is approved.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]

@@ -23,7 +23,7 @@ mod ownership;
 mod peer_address;
 mod probe;
 pub mod protocol;
-mod replication;
+pub(crate) mod replication;
 mod setslot;
 mod tasks;
 mod throttle;
@@ -202,7 +202,7 @@ impl Redis {
                     return self.inherit_slots(job, shard, from, to).await;
                 }
                 promotion::promote(&self.pool, job, shard, from, to).await?;
-                self.servers.announce_replicas(&membership::guard(job), &job.topology, shard).await;
+                Box::pin(self.suspensions.hold_spares(&self.pool, job, shard, to)).await;
                 Ok(())
             }
             ActionKind::SetReplicaOf { node, shard: id } => {
@@ -237,7 +237,7 @@ impl Redis {
                 roles::set_replica_of(&self.pool, job, node, shard).await?;
                 let claims = self.migrations.repair_locks.get(&job.cluster);
                 let exclusive = claims.lock().await;
-                self.servers.announce_reattachment(&guard, &job.topology, replica, &shard.primary).await?;
+                self.servers.confirm_reattachment(&guard, &job.topology, replica, &shard.primary).await?;
                 drop(exclusive);
                 Ok(close_on_replica(&self.pool, job, replica, &shard.primary, |_| true).await?)
             }
@@ -325,7 +325,7 @@ impl Redis {
         slots: &[Slot],
         loss_check: &LossCheck,
     ) -> Result<Verdict, DriverError> {
-        Completion { pool: &self.pool, servers: &self.servers, job, former, owner, slots, loss_check }.run().await
+        Completion { pool: &self.pool, job, former, owner, slots, loss_check }.run().await
     }
 
     /// Finds those of `slots` that a former primary still owns after a failover, and migrates them to the target.

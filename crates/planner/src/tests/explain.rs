@@ -33,6 +33,7 @@ fn plan_of(cluster: &Cluster, body: PlanBody) -> Plan {
             scope: None,
             move_slots: None,
             switchover: false,
+            shutdown: false,
             roll: None,
             goal: BALANCE,
             add: Vec::new(),

@@ -105,7 +105,7 @@ impl NewPlan<'_> {
             .iter()
             .any(|name| self.form.text(name).is_some())
             || self.form.text("metric").is_some_and(|metric| metric != "no")
-            || self.form.text("drained") == Some("keep")
+            || matches!(self.form.text("drained"), Some("keep" | "shutdown"))
     }
 
     fn buttons(&self) -> Buttons {

@@ -25,6 +25,8 @@ pub struct Shards<'a> {
     /// The ID of the highlighted shard, or an empty string if there is none. `None` if the page does not support
     /// selection.
     selected: Option<&'a str>,
+    /// Whether the plan stops the servers that it removes.
+    shutdown: bool,
 }
 
 impl<'a> Shards<'a> {
@@ -33,7 +35,7 @@ impl<'a> Shards<'a> {
         let roles =
             &[("source", "Source"), ("target", "Target"), ("both", "Source and target"), ("unchanged", "Unchanged")];
         let addresses = Arc::new(Addresses::of_plan(plan));
-        let mut shards = Self { addresses, roles, selected, ..Self::default() };
+        let mut shards = Self { addresses, roles, selected, shutdown: plan.intent.shutdown, ..Self::default() };
         let sources: BTreeSet<_> = plan.moves.iter().filter_map(|entry| entry.from.as_ref()).collect();
         let targets: BTreeSet<_> = plan.moves.iter().map(|entry| &entry.to).collect();
         for shard in &plan.shards {
@@ -162,6 +164,9 @@ impl<'a> Shards<'a> {
             ActionKindView::Join { node: id, replica_of: None } => format!("Join {} to the cluster", node(id)),
             ActionKindView::Join { node: id, replica_of: Some(shard) } => {
                 format!("Join {} as a replica of {}", node(id), self.name(shard))
+            }
+            ActionKindView::Remove { node: id } if self.shutdown => {
+                format!("Reset {}, remove it from the cluster and stop it", node(id))
             }
             ActionKindView::Remove { node: id } => format!("Reset {} and remove it from the cluster", node(id)),
             ActionKindView::MoveSlots { from, to, ranges } => {

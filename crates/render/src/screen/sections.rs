@@ -230,7 +230,7 @@ impl Screen<'_> {
         let kinds = plan.actions.iter().map(|action| &action.kind);
         let (removals, leading): (Vec<_>, Vec<_>) =
             kinds.partition(|kind| matches!(kind, ActionKindView::Remove { .. }));
-        let describe = |kind| other_action(kind, &labels, step_width);
+        let describe = |kind| other_action(plan, kind, &labels, step_width);
         text += &self.steps(leading.into_iter().filter_map(describe).chain(repairs(plan, &labels, step_width)));
         // Limit the width of the source and target labels, so that at least 20 columns remain for the slot ranges.
         let max_width = if self.wide { usize::MAX } else { (WIDTH - 32 - digits) / 2 };
@@ -307,7 +307,7 @@ fn placement_summary(placement: &PlacementView, is_detailed: bool) -> String {
 }
 
 /// Describes an action on a node, such as a promotion. Returns `None` for actions that move, assign or repair slots.
-fn other_action(kind: &ActionKindView, labels: &Labels<'_>, max_width: usize) -> Option<String> {
+fn other_action(plan: &PlanView, kind: &ActionKindView, labels: &Labels<'_>, max_width: usize) -> Option<String> {
     Some(match kind {
         ActionKindView::MoveSlots { .. } | ActionKindView::AssignSlots { .. } | ActionKindView::RepairSlot { .. } => {
             return None;
@@ -316,6 +316,9 @@ fn other_action(kind: &ActionKindView, labels: &Labels<'_>, max_width: usize) ->
         ActionKindView::Join { node, replica_of: None } => format!("join {}", labels.node(node, usize::MAX)),
         ActionKindView::Join { node, replica_of: Some(shard) } => {
             format!("join {} as a replica of {}", labels.node(node, usize::MAX), labels.shard(shard, max_width))
+        }
+        ActionKindView::Remove { node } if plan.intent.shutdown => {
+            format!("reset, remove and stop {}", labels.node(node, usize::MAX))
         }
         ActionKindView::Remove { node } => format!("reset and remove {}", labels.node(node, usize::MAX)),
         ActionKindView::Promote { from, to, .. } => {

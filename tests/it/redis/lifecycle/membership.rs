@@ -330,7 +330,7 @@ async fn replica_moved_to_another_cluster_is_left_untouched() {
     }
     assert!(!knows(&fixture.cluster.servers[new], &moved_id));
     let removed = fixture.remove(&moved_id).await;
-    assert!(removed["warnings"].to_string().contains("left unchanged"), "{removed}");
+    assert!(removed["warnings"].to_string().contains("needed no reset"), "{removed}");
     assert!(knows(&fixture.cluster.servers[moved], &other_id), "the server must not be reset");
 }
 

@@ -1,11 +1,10 @@
 //! Arguments of `slotkeeper apply`, and the request that they state.
 
 use clap::{Args, ValueEnum as _};
-use slotkeeper_core::domain::{Ack, Address, DriverKind};
+use slotkeeper_core::domain::{Ack, Address, DriverKind, Pace};
 use slotkeeper_core::wire::{DesiredShard, DesiredState, NodeRef, PlanRequest, ShardRef};
 
 use crate::error::CliError;
-use crate::local::Pace;
 use crate::shared::args::{LimitArgs, MoveArgs, ReasonArgs, limits_patch};
 use crate::shared::cluster_toml;
 use crate::shared::node_spec::parse_spec;
@@ -27,6 +26,9 @@ pub struct ApplyArgs {
     /// Keep the drained nodes in the cluster
     #[arg(long, conflicts_with = "file")]
     keep: bool,
+    /// Stop each server after its removal
+    #[arg(long, conflicts_with = "keep")]
+    shutdown: bool,
     /// The drained nodes are gone for good: give up the keys that only they have
     #[arg(long)]
     pub lost: bool,
@@ -50,9 +52,6 @@ pub struct ApplyArgs {
     /// Drain and remove the nodes that the file does not list
     #[arg(long, requires = "file")]
     prune: bool,
-    /// Trade speed against client latency: gentle, normal or fast [default: normal]
-    #[arg(long, value_enum, hide_possible_values = true)]
-    pub pace: Option<Pace>,
     /// Show the plan and change nothing
     #[arg(long)]
     pub dry_run: bool,
@@ -109,6 +108,7 @@ impl ApplyArgs {
             goal: self.rebalance.map(|measure| measure.goal(None).into()),
             move_slots: self.moves.request()?,
             keep: self.keep,
+            shutdown: self.shutdown,
             limits: limits_patch(&self.limits),
             reason: self.reason.text()?,
             ..PlanRequest::default()
@@ -126,6 +126,7 @@ impl ApplyArgs {
         flags.extend(measure.map(|measure| format!(" --rebalance={}", measure.get_name())));
         let switches = [
             ("keep", self.keep),
+            ("shutdown", self.shutdown),
             ("lost", self.lost),
             ("prune", self.prune),
             ("repair", self.repair),
@@ -138,9 +139,14 @@ impl ApplyArgs {
         flags.concat()
     }
 
+    /// Returns the pace of a local controller.
+    pub fn pace(&self) -> Pace {
+        self.limits.pace.unwrap_or_default()
+    }
+
     /// Returns the value of `--moves-per-target`, or else that of the pace.
     pub fn moves_per_target(&self) -> u32 {
-        self.limits.moves_per_target.unwrap_or_else(|| match self.pace.unwrap_or_default() {
+        self.limits.moves_per_target.unwrap_or_else(|| match self.pace() {
             Pace::Gentle => 1,
             Pace::Normal => DriverKind::Redis.default_limits().moves_per_target,
             Pace::Fast => 8,

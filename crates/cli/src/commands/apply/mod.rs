@@ -25,7 +25,7 @@ use slotkeeper_core::wire::{
 pub use self::args::ApplyArgs;
 use self::interrupts::Interrupts;
 use super::check::Health;
-use super::rollout::describe_shortfalls;
+use super::rollout::{describe_running_servers, describe_shortfalls};
 use crate::api::{Api, PLANNING};
 use crate::error::{CliError, Exit};
 use crate::local::StartLocal;
@@ -76,7 +76,7 @@ pub fn run(args: &ApplyArgs, settings: &Settings, start: StartLocal) -> Result<(
     let desired = request.desired.as_ref().filter(|_| args.file.is_some());
     let listed = desired.iter().flat_map(|desired| desired.listed()).cloned().collect();
     let state = if args.dry_run { StateUse::Preview } else { StateUse::Write };
-    let mut session = Session::open_with_pace(&args.servers, listed, state, args.pace, settings, start)?;
+    let mut session = Session::open_with_pace(&args.servers, listed, state, args.pace(), settings, start)?;
     session.lost = args.drain.iter().filter(|_| args.lost).cloned().collect();
     session.named.extend(request.add.iter().filter_map(|spec| spec.address.clone()));
     session.infers_replicas = args.repair;
@@ -85,7 +85,7 @@ pub fn run(args: &ApplyArgs, settings: &Settings, start: StartLocal) -> Result<(
     let interrupts = Interrupts::listen()?;
     let Session { api, settings, .. } = session;
     let apply = Apply { args, session, api, settings, interrupts, outcome: RefCell::default() };
-    let result = apply.run(request);
+    let result = apply.run(request).map_err(|error| session.name_log(error));
     let outcome = apply.outcome.into_inner();
     if is_json && (result.is_ok() || outcome.plan.is_some() || outcome.rollout.is_some()) {
         settings.output.json(&outcome)?;
@@ -208,17 +208,23 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// Gives a local controller the concurrency of this run, because a plan cannot exceed the cluster's policy.
+    /// Gives a local controller the speed of this run, because a plan cannot exceed the cluster's policy.
     fn set_local_policy(&self) -> Result<(), CliError> {
         let Self { api, args, session, .. } = *self;
         if session.local.is_none() {
             return Ok(());
         }
         let cluster = api.call(api.cluster.show())?;
-        if cluster.policy.limits.moves_per_target == args.moves_per_target() {
+        if cluster.policy.limits.moves_per_target == args.moves_per_target()
+            && cluster.policy.limits.pace == args.pace()
+        {
             return Ok(());
         }
-        let limits = Some(LimitsPatch { moves_per_target: Some(args.moves_per_target()), ..LimitsPatch::default() });
+        let limits = Some(LimitsPatch {
+            moves_per_target: Some(args.moves_per_target()),
+            pace: Some(args.pace()),
+            ..LimitsPatch::default()
+        });
         let policy = Some(PolicyPatch { limits, ..PolicyPatch::default() });
         api.call(api.cluster.configure(cluster.revision, &ClusterPatch { policy, ..ClusterPatch::default() })).map(drop)
     }
@@ -252,14 +258,12 @@ impl Apply<'_> {
                 seed.address
             )));
         }
-        if self.args.file.is_some() || listed.is_empty() {
-            return Err(CliError::conflict(format!(
-                "{} belongs to no cluster that has slots: use another node as the seed, or create a cluster with \
-                 --add or -f",
-                seed.address
-            )));
-        }
-        self.session.read_cluster()
+        // A name that covers all servers can lead to a new one, so `--add` never creates a cluster.
+        Err(CliError::conflict(format!(
+            "{} belongs to no cluster that has slots: use a node of the cluster as the seed, or create a cluster with \
+             -f and a file that lists this server",
+            seed.address
+        )))
     }
 
     /// Prints what has changed, and the problems that remain.
@@ -289,6 +293,9 @@ impl Apply<'_> {
                 None => "Done.".to_owned(),
             };
             output.text(&format!("{verdict} The cluster has {}.\n{}", health.size(), health.problems(settings)))?;
+            if let Some(rollout) = &self.outcome.borrow().rollout {
+                output.text(&describe_running_servers(rollout, settings))?;
+            }
         }
         if self.args.repair && !health.is_ok() {
             return Err(CliError::conflict("problems remain that a repair cannot fix"));

@@ -120,6 +120,9 @@ impl Apply<'_> {
                  command; to end it, use --abort or --rollback"
             )))
         };
+        if plan.intent.shutdown && !request.shutdown {
+            return refuse("stops the servers that it removes".to_owned());
+        }
         if let Some(planned) = &plan.intent.move_slots {
             let named = request.move_slots.as_ref().filter(|named| named.ranges == planned.ranges);
             let target = named.and_then(|named| match &named.to {

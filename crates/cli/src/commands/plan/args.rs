@@ -73,6 +73,9 @@ pub struct CreateArgs {
     /// Keep the drained nodes in the cluster
     #[arg(long, conflicts_with = "offline")]
     pub keep: bool,
+    /// Stop each server after its removal
+    #[arg(long, conflicts_with_all = ["offline", "keep"])]
+    pub shutdown: bool,
     /// Replace this open plan of yours
     #[arg(long, value_name = "PLAN", conflicts_with = "offline")]
     pub replaces: Option<String>,

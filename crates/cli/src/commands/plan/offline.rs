@@ -350,6 +350,7 @@ impl DesiredCluster {
                 reason,
                 placement,
                 switchover: false,
+                shutdown: false,
                 roll: None,
             },
             base: Base { cluster_id: self.source.cluster_id.clone(), version: self.source.version, fingerprint },

@@ -66,6 +66,7 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
         discard_stray_keys: args.discard_stray_keys,
         lost: args.lost,
         keep: args.keep,
+        shutdown: args.shutdown,
         balance_primaries: args.balance_primaries,
         goal: goal.map(GoalView::from),
         objective: args.objective.map(ObjectiveArg::objective),

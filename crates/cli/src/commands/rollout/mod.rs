@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 
 use clap::{Args, Subcommand};
 use slotkeeper_client::{ClientError, PlanHandle, Steer};
-use slotkeeper_core::domain::{Ack, Advice, PlanId, Rollback, RolloutState};
+use slotkeeper_core::domain::{Ack, Advice, CauseCode, PlanId, Rollback, RolloutState};
 use slotkeeper_core::wire::plan::ActionKindView;
 use slotkeeper_core::wire::{
     ActionStatus, RolloutAction, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest, UnhealthyNode,
@@ -317,6 +317,17 @@ fn format_unhealthy_nodes(rollout: &RolloutView, settings: &Settings) -> Report 
         report.append(Report::entry(&format!("node {address}: {}", status.condition.as_str()), hint, settings));
     }
     report
+}
+
+/// Repeats the warnings about removed servers that the operator must still stop.
+pub fn describe_running_servers(rollout: &RolloutView, settings: &Settings) -> String {
+    let mut text = Report::default();
+    for warning in &rollout.warnings {
+        if matches!(warning.code, CauseCode::ClientsRemain | CauseCode::ShutdownFailed) {
+            text.append(Report::entry(&escape(&warning.message), warning.to_advice(), settings));
+        }
+    }
+    text.render(settings)
 }
 
 /// Formats each data loss report and each warning, with its hint.

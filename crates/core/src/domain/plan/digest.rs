@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::domain::digest::Encoder;
-use crate::domain::{ActionKind, Digest, Goal, Intent, LoadMetric, Plan, SlotRange};
+use crate::domain::{ActionKind, Digest, Goal, Intent, LoadMetric, Pace, Plan, SlotRange};
 
 impl Digest {
     /// Hashes the plan's intent, base, driver, node addresses, actions, waves, required acknowledgements, limits and
@@ -73,6 +73,10 @@ impl Digest {
             bytes.number(limits.windows.len());
             limits.windows.iter().for_each(|window| bytes.text(&window.to_string()));
         }
+        if limits.pace != Pace::Normal {
+            bytes.text("pace");
+            bytes.text(limits.pace.as_str());
+        }
         bytes.optional_intent(&plan.intent);
         Self(bytes.finish())
     }
@@ -84,6 +88,9 @@ impl Encoder {
             self.text("placement");
             self.number(goal.replicas);
             self.text(goal.spread.as_str());
+        }
+        if intent.shutdown {
+            self.text("shutdown");
         }
         if intent.switchover {
             self.text("switchover");

@@ -165,6 +165,9 @@ pub struct Intent {
     /// nodes with actions.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub remove: Vec<NodeId>,
+    /// Whether each removal ends with a shutdown of the server.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shutdown: bool,
     /// Shards whose weight changed, sorted by id.
     pub reweight: Vec<(ShardId, Weight)>,
     /// The reason given by the operator. May be empty.

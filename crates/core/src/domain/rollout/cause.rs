@@ -12,6 +12,8 @@ use crate::domain::{ActionId, Advice, NewerName};
 pub enum CauseCode {
     /// An action in flight is waiting, for example for an unreachable node.
     ActionWaiting,
+    /// An action in flight is waiting, and what it waits for makes no progress.
+    ActionStalled,
     /// The rollout is waiting because a node exceeds the cluster's limit on latency, memory use or replica lag. It
     /// continues when the node recovers.
     BackingOff,
@@ -29,6 +31,10 @@ pub enum CauseCode {
     ActionRejected,
     /// An action had a permanent side effect that does not stop the rollout.
     ActionWarning,
+    /// A removed server still had clients, which can fail until it stops.
+    ClientsRemain,
+    /// A removed server was not stopped, although the request asked for that.
+    ShutdownFailed,
     /// The driver aborted the rollout because continuing could do harm.
     UnsafeToContinue,
     /// The external program that moves data for the `manual` driver reported that its action failed.

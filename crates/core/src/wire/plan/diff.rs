@@ -224,8 +224,20 @@ impl Fields {
     }
 
     fn add_intent(&mut self, intent: &Intent) {
-        let Intent { goal, scope, move_slots, add, drain, remove, reweight, reason, placement, switchover, roll } =
-            intent;
+        let Intent {
+            goal,
+            scope,
+            move_slots,
+            add,
+            drain,
+            remove,
+            shutdown,
+            reweight,
+            reason,
+            placement,
+            switchover,
+            roll,
+        } = intent;
         let goal = match *goal {
             Goal::EXACT_BALANCE if scope.is_some() => "move only what the changes need".to_owned(),
             Goal::Balance { tolerance } => format!("balance slots within {}%", tolerance.percent()),
@@ -252,6 +264,7 @@ impl Fields {
         self.add(Group::Intent, "reason", Some(reason).filter(|reason| !reason.is_empty()));
         self.add(Group::Intent, "placement", placement);
         self.add(Group::Intent, "switchover", switchover.then_some("only promotes replicas"));
+        self.add(Group::Intent, "shutdown", shutdown.then_some("stops the removed servers"));
         self.add(Group::Intent, "roll", roll);
     }
 
@@ -263,6 +276,7 @@ impl Fields {
             slots_per_second,
             bytes_per_second,
             overlap_ms,
+            pace,
             windows,
         } = limits;
         self.add(Group::Limits, "moves per source", [moves_per_source]);
@@ -271,6 +285,7 @@ impl Fields {
         self.add(Group::Limits, "slots per second", slots_per_second);
         self.add(Group::Limits, "bytes per second", bytes_per_second);
         self.add(Group::Limits, "overlap", [format_millis(*overlap_ms)]);
+        self.add(Group::Limits, "pace", [pace.as_str()]);
         self.add(Group::Limits, "windows", windows);
     }
 }

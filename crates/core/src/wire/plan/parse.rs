@@ -83,6 +83,7 @@ impl TryFrom<LimitsView> for Limits {
             slots_per_second: limits.slots_per_second,
             bytes_per_second: limits.bytes_per_second,
             overlap_ms: limits.overlap_ms,
+            pace: limits.pace,
             windows: limits.windows,
         };
         limits.validate()?;
@@ -110,6 +111,7 @@ impl TryFrom<IntentView> for Intent {
             reason: intent.reason,
             placement: intent.placement.map(TryInto::try_into).transpose()?,
             switchover: intent.switchover,
+            shutdown: intent.shutdown,
             roll: intent.roll,
         })
     }

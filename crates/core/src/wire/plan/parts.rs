@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::domain::{
-    ActionId, Address, CheckLevel, CheckName, ClusterId, Digest, Fingerprint, LoadMetric, NodeId, NodeRepair,
+    ActionId, Address, CheckLevel, CheckName, ClusterId, Digest, Fingerprint, LoadMetric, NodeId, NodeRepair, Pace,
     PrincipalName, Resize, ShardId, ShardState, Slot, SlotRange, Weight, Window,
 };
 #[cfg(feature = "openapi")]
@@ -47,6 +47,10 @@ pub struct IntentView {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub switchover: bool,
+    /// Whether each removal ends with a shutdown of the server.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    pub shutdown: bool,
     /// The roll that this switchover belongs to. An approval of the plan also covers the roll's later switchovers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub roll: Option<String>,
@@ -445,6 +449,10 @@ pub struct LimitsView {
     #[serde(rename = "overlap", with = "crate::wire::duration")]
     #[cfg_attr(feature = "openapi", schema(value_type = schema::DurationText))]
     pub overlap_ms: u64,
+    /// The size of the batches of a classic migration. A failover of a target can lose 200 keys, or 2,000 with `fast`.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(schema_with = schema::pace))]
+    pub pace: Pace,
     /// Weekly UTC time windows in which actions may start. An empty list allows any time.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::WindowText>, max_items = 32))]

@@ -37,6 +37,7 @@ impl From<&Intent> for IntentView {
             reason: intent.reason.clone(),
             placement: intent.placement.map(Into::into),
             switchover: intent.switchover,
+            shutdown: intent.shutdown,
             roll: intent.roll.clone(),
         }
     }
@@ -137,6 +138,7 @@ impl From<&Limits> for LimitsView {
             slots_per_second: limits.slots_per_second,
             bytes_per_second: limits.bytes_per_second,
             overlap_ms: limits.overlap_ms,
+            pace: limits.pace,
             windows: limits.windows.clone(),
         }
     }

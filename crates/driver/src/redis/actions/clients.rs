@@ -1,13 +1,14 @@
 //! Moves the clients off a node that is being removed.
 //!
 //! Some client libraries reload their slot map only after `MOVED` or an outage. A reset server causes neither: it
-//! replies `CLUSTERDOWN` for good. The node therefore redirects before the reset, and imitates an outage after it.
+//! replies `CLUSTERDOWN` for good. The node therefore redirects before the reset. After it, the server stops if the
+//! request says so. Otherwise it imitates an outage, which not every library takes for one.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use slotkeeper_cluster_nodes as cluster_nodes;
-use slotkeeper_core::domain::{Node, plural};
+use slotkeeper_core::domain::{Cause, CauseCode, Node, plural};
 use tokio::time::Instant;
 use tracing::info;
 
@@ -17,16 +18,18 @@ use crate::redis::conn::fence::parse_cluster_id;
 use crate::redis::conn::hold::name::Entry;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{bytes, client_field, command, text};
+use crate::redis::nodes::marks;
 use crate::redis::wait::{Interval, PollTimer};
 use crate::{DriverError, Job};
 
 const POLL_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(500));
 /// By default, node-redis 6 reloads its slot map after it has failed to reconnect for 5 s.
 const OUTAGE_DURATION: Duration = Duration::from_secs(6);
-const HOSTS_NAMED_MAX: usize = 3;
+const HOSTS_NAMED_MAX: usize = 10;
 /// A connection whose last command was one of these belongs to a controller, a monitoring agent or another server.
-const ADMINISTRATIVE_COMMANDS: [&str; 12] = [
+const ADMINISTRATIVE_COMMANDS: [&str; 14] = [
     "acl",
+    "bgrewriteaof",
     "cluster",
     "config",
     "function",
@@ -36,6 +39,7 @@ const ADMINISTRATIVE_COMMANDS: [&str; 12] = [
     "replconf",
     "restore-asking",
     "role",
+    "save",
     "script",
     "slowlog",
 ];
@@ -68,7 +72,6 @@ pub(super) async fn wait_for_departure(
         };
         let connections = describe_connections(&hosts);
         if timer.has_lasted(time_limit) {
-            info!(cluster = %job.cluster, %node, connections, "removing a node that still has clients");
             break;
         }
         if job.is_ending() {
@@ -83,33 +86,67 @@ pub(super) async fn wait_for_departure(
     Ok(())
 }
 
-/// Returns a connection to the server at the address of `node` if it was reset and still has applications. The server
-/// itself is the evidence, so the retry of an interrupted removal finds them too.
-pub(super) async fn find_stranded(pool: &ConnectionPool, job: &Job, node: &Node) -> Option<Connection> {
+/// Warns if the server at the address of `node` was reset and still has applications, and returns a connection to it.
+/// The server itself is the evidence, so the retry of an interrupted removal finds them too.
+pub(super) async fn report_stranded(pool: &ConnectionPool, job: &Job, node: &Node) -> Option<Connection> {
     let conn = pool.connect(&job.cluster, node).await.ok()?;
-    let nodes = conn.call(&command(&["CLUSTER", "NODES"])).await.ok()?;
-    let view = cluster_nodes::view(bytes(&nodes)?, Some(&node.host)).ok()?;
-    let is_reset = matches!(view.nodes.as_slice(), [me] if me.ranges.is_empty());
-    if !is_reset || list_application_hosts(&conn).await.ok()?.is_empty() {
+    let hosts = list_application_hosts(&conn).await.ok()?;
+    if hosts.is_empty() || !is_reset(&conn, node).await.ok()? {
         return None;
     }
+    let message = format!("{node} still had clients at its removal: {}", describe_connections(&hosts));
+    let hint = "stop that server, unless it joins again: some clients return to it, and fail for as long as it runs";
+    job.warn_of(Cause::new(CauseCode::ClientsRemain, message).with_hint(hint));
     Some(conn)
 }
 
-/// Closes the connections of a server that was reset, and lets the attempts to reconnect fail for [`OUTAGE_DURATION`].
-/// The server ends the outage by itself, even if the controller stops.
-///
-/// # Errors
-/// Fails if the server is unreachable or denies a command.
-pub(super) async fn imitate_outage(job: &Job, conn: Connection) -> Result<(), ConnectionError> {
-    let close = command(&["CLIENT", "KILL", "TYPE", "normal"]);
-    let pause = command(&["CLIENT", "PAUSE", &OUTAGE_DURATION.as_millis().to_string()]);
+async fn is_reset(conn: &Connection, node: &Node) -> Result<bool, ConnectionError> {
+    let nodes = conn.call(&command(&["CLUSTER", "NODES"])).await?;
+    let view = bytes(&nodes).and_then(|nodes| cluster_nodes::view(nodes, Some(&node.host)).ok());
+    Ok(view.is_some_and(|view| matches!(view.nodes.as_slice(), [me] if me.ranges.is_empty())))
+}
+
+/// Closes the connections that [`report_stranded`] has found, and lets the attempts to reconnect fail for
+/// [`OUTAGE_DURATION`]. The server ends the outage by itself, even if the controller stops.
+pub(super) async fn imitate_outage(job: &Job, stranded: Option<Connection>) {
+    let Some(conn) = stranded else { return };
+    // Blocked and monitoring clients count as normal ones.
+    let close = ["normal", "pubsub"].map(|kind| command(&["CLIENT", "KILL", "TYPE", kind]));
+    let pause = [command(&["CLIENT", "PAUSE", &OUTAGE_DURATION.as_millis().to_string()])];
+    // The last commands are the first that the pause delays, so they run before any new connection gets a reply.
+    let commands = [&close[..], &pause, &close].concat();
     job.lease.held().await;
-    // The last command is the first that the pause delays, so it runs before any new connection gets a reply.
-    for reply in conn.pipeline(vec![close.clone(), pause, close], OUTAGE_DURATION + conn.timeout()).await? {
-        reply.map_err(|reply| conn.reply_error(reply))?;
+    // The warning already says what to do if this fails.
+    if let Err(error) = conn.pipeline(commands, OUTAGE_DURATION + conn.timeout()).await {
+        info!(%error, "could not disconnect the clients of a removed server");
     }
-    Ok(())
+}
+
+/// Stops the server that was `node`. The removal is final, so a failure is only a warning.
+pub(super) async fn shut_down(pool: &ConnectionPool, job: &Job, node: &Node) {
+    let reason = match try_shut_down(pool, job, node).await {
+        Ok(true) => return,
+        // An earlier attempt has stopped it.
+        Err(ConnectionError::Unreachable { .. }) if job.resumed => return,
+        Ok(false) => "the server at that address is in use, or is not known to be the one that was reset".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    job.warn_of(Cause::new(CauseCode::ShutdownFailed, format!("{node} was not stopped: {reason}")));
+    imitate_outage(job, report_stranded(pool, job, node).await).await;
+}
+
+/// Returns `false` if the server must keep running. The checks share the connection of `SHUTDOWN`, and so its process.
+async fn try_shut_down(pool: &ConnectionPool, job: &Job, node: &Node) -> Result<bool, ConnectionError> {
+    let conn = pool.connect(&job.cluster, node).await?;
+    if !marks::has_removal(&conn, &node.id).await? || !is_reset(&conn, node).await? {
+        return Ok(false);
+    }
+    job.lease.held().await;
+    // The server is empty, and a full disk would make it refuse to stop with a save.
+    match conn.call(&command(&["SHUTDOWN", "NOSAVE"])).await {
+        Ok(_) | Err(ConnectionError::Lost { .. }) => Ok(true),
+        Err(error) => Err(error),
+    }
 }
 
 /// Returns the client's host for each connection of an application.

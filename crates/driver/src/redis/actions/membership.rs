@@ -175,15 +175,20 @@ async fn reset_and_forget(
 ) -> Result<Vec<String>, NodesError> {
     let guard = guard(job);
     let removal = start_removal(servers, &guard, topology, node).await?;
-    let Some(server) = find_running(topology, node) else { return removal.finish().await };
-    let Some(conn) = clients::find_stranded(pool, job, server).await else { return removal.finish().await };
-    // The outage starts first, because no retry returns to a forgotten node. The other nodes forget it during the
+    let server = find_running(topology, node);
+    // The clients come first, because no retry returns to a forgotten node. The other nodes forget it during the
     // outage, so that the slot map that its clients then load does not list it.
-    let (outage, warnings) = futures::join!(clients::imitate_outage(job, conn), removal.finish());
-    if let Err(error) = outage {
-        job.warn(&format!("cannot make the clients of {server} reload their slot maps: {error}; stop that server"));
+    let stranded = match server.filter(|_| !job.shutdown) {
+        Some(server) => clients::report_stranded(pool, job, server).await,
+        None => None,
+    };
+    let ((), forgotten) = futures::join!(clients::imitate_outage(job, stranded), removal.forget());
+    forgotten?;
+    let warnings = removal.confirm().await?;
+    if let Some(server) = server.filter(|_| job.shutdown) {
+        clients::shut_down(pool, job, server).await;
     }
-    warnings
+    Ok(warnings)
 }
 
 /// Returns how to continue if a node is down. No removal succeeds until that node is back or given up.

@@ -11,12 +11,12 @@ use tokio::time::Instant;
 
 use super::election;
 use super::replica_migration::has_migrated;
-use super::roles::{POLL_INTERVAL, owns_for, replicates, replication, set_replica_of};
+use super::roles::{owns_for, replicates, replication, set_replica_of};
 use crate::nodes::missed_s;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::command;
 use crate::redis::probe::{NodeError, NodeProbe, member_ids, members, probe_primaries, probe_primary};
-use crate::redis::wait::{PollTimer, delay};
+use crate::redis::wait::{Interval, PollTimer, delay};
 use crate::redis::{deadline, hints};
 use crate::{DriverError, Hint, Job, Reason};
 
@@ -25,6 +25,10 @@ use crate::{DriverError, Hint, Job, Reason};
 const LAG_MAX_BYTES: u64 = 16 << 20;
 /// The server abandons a manual failover after five seconds.
 const REQUEST_LIFETIME: Duration = Duration::from_secs(6);
+/// A poll before the request can ask every primary.
+const POLL_INTERVAL: Interval =
+    Interval::Growing { divisor: 4, min: Duration::from_millis(50), max: Duration::from_secs(1) };
+const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const COOLDOWN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Promotes the replica `to` in place of the primary `from`.
@@ -47,7 +51,8 @@ pub(crate) async fn promote(
     let former = members(shard).find(|node| node.id == *former && node.id != to.id);
     let started_at = Instant::now();
     let timer = PollTimer::start_at(started_at, POLL_INTERVAL);
-    let mut promotion = Promotion { pool, job, shard, former, to, started_at, requested_at: None, timer };
+    let mut promotion =
+        Promotion { pool, job, shard, former, to, started_at, requested_at: None, informed: Vec::new(), timer };
     loop {
         job.lease.held().await;
         let reason = match promotion.advance().await {
@@ -71,7 +76,11 @@ pub(crate) async fn promote(
             return Err(if job.ending { DriverError::Failed(reason) } else { DriverError::Incomplete(reason) });
         }
         hints::report_wait(job, promotion.timer.started_at(), || reason);
-        promotion.timer.pause().await;
+        if promotion.is_requested() {
+            delay(ELECTION_POLL_INTERVAL).await;
+        } else {
+            promotion.timer.pause().await;
+        }
     }
 }
 
@@ -86,6 +95,8 @@ struct Promotion<'a> {
     started_at: Instant,
     /// When `CLUSTER FAILOVER` was last sent.
     requested_at: Option<Instant>,
+    /// The primaries that have learned of the promotion.
+    informed: Vec<NodeId>,
     /// Measures how long the promotion has stalled.
     timer: PollTimer,
 }
@@ -135,6 +146,7 @@ impl Promotion<'_> {
         if replica.is_primary {
             return self.confirm(&replica).await;
         }
+        self.informed.clear();
         if self.is_requested() {
             return Ok(Step::Wait("waiting for CLUSTER FAILOVER to complete".into()));
         }
@@ -258,7 +270,7 @@ impl Promotion<'_> {
 
     /// Checks that the promotion is final: the other primaries attribute the slots to `new`, and the rest of the shard
     /// replicates it. A node can also call itself the primary with an outdated epoch, and is then demoted again.
-    async fn confirm(&self, new: &NodeProbe) -> Result<Step, NodeError> {
+    async fn confirm(&mut self, new: &NodeProbe) -> Result<Step, NodeError> {
         let Self { pool, job, shard, to, .. } = *self;
         if new.owned().next().is_none()
             && let Some(owner) = new.view.nodes.iter().find(|node| owns_for(shard, node))
@@ -275,7 +287,11 @@ impl Promotion<'_> {
             // A node ignores gossip about a slot that it imports. A repair of that slot follows.
             is_primary && stale.all(|slot| matches!(other.view.flag(slot), Some(Flag::Importing(_))))
         };
-        if let Some(other) = other_primaries(pool, job, shard).await.iter().find(|other| !knows_new_owner(other)) {
+        let is_pending = |other: &&TopologyShard| other.id != shard.id && !self.informed.contains(&other.primary.id);
+        let pending: Vec<&TopologyShard> = job.topology.shards.iter().filter(is_pending).collect();
+        let others = probe_primaries(pool, job.into(), pending, &[]).await;
+        self.informed.extend(others.iter().flatten().filter(knows_new_owner).map(|other| other.id.clone()));
+        if let Some(other) = others.iter().flatten().find(|other| !knows_new_owner(other)) {
             return Ok(Step::Wait(format!("{} has not learned of the promotion", other.node).into()));
         }
         // A failed primary follows its successor when it returns.
@@ -283,7 +299,12 @@ impl Promotion<'_> {
         let Some(former) = self.former.filter(is_running) else {
             return Ok(Step::Done);
         };
-        let conn = pool.shared(&job.cluster, former).await?;
+        // A server with a disk error exits at the first write that it replicates. The plan needs no drained one back.
+        let is_unlinked = new.view.node(&former.id).is_some_and(|entry| !entry.connected);
+        let conn = match pool.shared(&job.cluster, former).await {
+            Err(_) if is_unlinked && former.state == NodeState::Draining => return Ok(Step::Done),
+            conn => conn?,
+        };
         let demoted = NodeProbe::fetch(&conn, former, &[]).await?;
         if !sees_as_replica_of(&demoted, &former.id, &to.id) {
             return Ok(Step::Wait(format!("{former} does not replicate the new primary yet").into()));
@@ -332,8 +353,7 @@ fn sees_as_replica_of(observer: &NodeProbe, replica: &NodeId, primary: &NodeId) 
     observer.view.node(replica).is_some_and(|entry| matches!(&entry.role, Role::ReplicaOf(of) if of == primary))
 }
 
-/// Returns whether each node has a cluster bus link to the other. The messages of an election are not sent again, and
-/// since Redis 7 a `CLUSTER MEET` between nodes that know each other closes their link for up to 100 ms.
+/// Returns whether each node has a cluster bus link to the other. The messages of an election are not sent again.
 fn are_linked(one: &NodeProbe, other: &NodeProbe) -> bool {
     let reaches = |from: &NodeProbe, to: &NodeProbe| from.view.node(&to.id).is_some_and(|entry| entry.connected);
     reaches(one, other) && reaches(other, one)

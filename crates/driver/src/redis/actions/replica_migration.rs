@@ -2,18 +2,27 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use futures::future::join_all;
+use slotkeeper_cluster_nodes::{Health, Role, View};
 use slotkeeper_core::domain::{ClusterId, Node, NodeId, NodeState, Slot, SlotSet, TopologyShard};
 use tracing::{info, warn};
 
 use super::roles::{replicates, set_replica_of};
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::command;
+use crate::redis::hints;
 use crate::redis::keys::listing::config_value;
 use crate::redis::nodes::{REPLICA_MIGRATION as SETTING, marks};
 use crate::redis::probe::{NodeError, NodeProbe, members};
+use crate::redis::wait::{Interval, PollTimer};
 use crate::{DriverError, Job};
+
+const GOSSIP_INTERVAL: Interval =
+    Interval::Growing { divisor: 8, min: Duration::from_millis(100), max: Duration::from_secs(1) };
+/// How long a spare replica may take to hear from a replica of a new primary.
+const GOSSIP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Brings back the replicas of each shard that has lost them all to replica migration, and waits for their sync.
 ///
@@ -45,10 +54,29 @@ pub(super) async fn has_migrated(pool: &ConnectionPool, job: &Job, shard: &Topol
         return false;
     }
     // A replica that is down must not hold up the action. Drift detection covers it.
-    let Ok(conn) = pool.shared(&job.cluster, replica).await else { return false };
-    let Ok(probe) = NodeProbe::fetch(&conn, replica, &[]).await else { return false };
+    let Some(probe) = try_probe(pool, job, replica).await else { return false };
     let is_running = |shard: &TopologyShard| probe.sees_as_running(&shard.primary.id);
     is_running(shard) && orphans.iter().any(|orphan| replicates(&probe, orphan) && is_running(orphan))
+}
+
+async fn try_probe(pool: &ConnectionPool, job: &Job, node: &Node) -> Option<NodeProbe> {
+    NodeProbe::fetch(&*pool.shared(&job.cluster, node).await.ok()?, node, &[]).await.ok()
+}
+
+/// Returns whether the node that has `view` would migrate to `primary` of `shard`: it knows no replica of that node,
+/// and has the lowest ID in the largest of the other shards. See `clusterHandleSlaveMigration` in Redis 7.0.
+fn would_migrate(view: &View, shard: &TopologyShard, primary: &NodeId) -> bool {
+    let mut replicas = BTreeMap::<&NodeId, Vec<&NodeId>>::new();
+    for entry in view.nodes.iter().filter(|entry| entry.health < Health::Failed) {
+        if let Role::ReplicaOf(of) = &entry.role {
+            replicas.entry(of).or_default().push(&entry.id);
+        }
+    }
+    let is_orphaned = !replicas.contains_key(primary);
+    replicas.retain(|of, ids| ids.len() > 1 && members(shard).all(|node| node.id != **of));
+    let most = replicas.values().map(Vec::len).max();
+    let next = replicas.values().filter(|ids| Some(ids.len()) == most).flatten().min();
+    is_orphaned && view.myself().is_some_and(|me| next == Some(&&me.id))
 }
 
 /// The nodes on which this process has turned replica migration off.
@@ -73,6 +101,62 @@ impl Suspensions {
         self.suspend_shard(pool, job, source).await;
     }
 
+    /// Keeps the spare replicas of other shards in place after `primary` was promoted in `shard`.
+    ///
+    /// The new primary tells every node of itself, but its replicas do not. A spare that sees it without any for 5 s
+    /// migrates to it. The promotion is final, so a failure is only a warning.
+    pub async fn hold_spares(&self, pool: &ConnectionPool, job: &Job, shard: &TopologyShard, primary: &NodeId) {
+        let mut holds = Vec::new();
+        for home in job.topology.shards.iter().filter(|home| home.id != shard.id && home.replicas.len() > 1) {
+            // The topology may be older than a promotion in that shard.
+            for spare in members(home).filter(|node| node.state != NodeState::Lost) {
+                holds.push(self.hold_spare(pool, job, (shard, primary), (home, spare)));
+            }
+        }
+        if join_all(holds).await.contains(&true) {
+            self.restore(pool, &job.topology.cluster_id, Vec::new()).await;
+        }
+    }
+
+    /// Waits until `spare` has heard from a replica of `primary`, and recalls it if it has migrated all the same.
+    /// Returns whether it had to wait.
+    async fn hold_spare(
+        &self,
+        pool: &ConnectionPool,
+        job: &Job,
+        (shard, primary): (&TopologyShard, &NodeId),
+        (home, spare): (&TopologyShard, &Node),
+    ) -> bool {
+        let mut timer = PollTimer::start(GOSSIP_INTERVAL);
+        let mut has_waited = false;
+        while let Some(probe) = try_probe(pool, job, spare).await {
+            if has_waited && replicates(&probe, shard) {
+                if let Err(error) = set_replica_of(pool, job, &spare.id, home).await {
+                    job.warn(&format!("{spare} has migrated to shard {}: {error}; check the cluster", shard.id));
+                }
+                break;
+            }
+            if !would_migrate(&probe.view, shard, primary) || timer.has_lasted(GOSSIP_TIMEOUT) {
+                break;
+            }
+            let probes = join_all(members(shard).map(|node| try_probe(pool, job, node))).await;
+            if !probes.iter().flatten().any(|probe| replicates(probe, shard)) {
+                // The primary does need a replica.
+                break;
+            }
+            if !has_waited && self.suspend(pool, job, spare).await.is_ok_and(|was_off| was_off) {
+                break;
+            }
+            has_waited = true;
+            if timer.has_lasted(hints::REPORT_AFTER) {
+                let reason = format!("the spare replica {spare} has not heard of the new roles in shard {}", shard.id);
+                job.progress.set_waiting(job.action.id, Some(reason.into()));
+            }
+            timer.pause().await;
+        }
+        has_waited
+    }
+
     /// Turns replica migration off in a shard that is about to lose its last slot.
     pub async fn suspend_shard(&self, pool: &ConnectionPool, job: &Job, source: &TopologyShard) {
         let results = join_all(members(source).map(|node| self.suspend(pool, job, node))).await;
@@ -83,10 +167,12 @@ impl Suspensions {
         }
     }
 
-    async fn suspend(&self, pool: &ConnectionPool, job: &Job, node: &Node) -> Result<(), NodeError> {
+    /// Returns whether the setting was already off.
+    async fn suspend(&self, pool: &ConnectionPool, job: &Job, node: &Node) -> Result<bool, NodeError> {
         let conn = pool.shared(&job.cluster, node).await?;
-        if config_value(&conn, SETTING).await?.as_deref() != Some("yes") {
-            return Ok(());
+        let value = config_value(&conn, SETTING).await?;
+        if value.as_deref() != Some("yes") {
+            return Ok(value.is_some());
         }
         job.lease.held().await;
         // This changes nothing, and keeps a user who may not change settings from leaving a mark.
@@ -98,7 +184,7 @@ impl Suspensions {
         conn.call(&command(&["CONFIG", "SET", SETTING, "no"])).await?;
         let mut clusters = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         clusters.entry(job.topology.cluster_id.clone()).or_default().push(node.clone());
-        Ok(())
+        Ok(false)
     }
 
     /// Turns replica migration on again where this process has turned it off in `cluster`, and on those of `candidates`

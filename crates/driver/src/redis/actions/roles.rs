@@ -10,13 +10,13 @@ use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, field, text};
 use crate::redis::info::{Info, link_lost_ms};
 use crate::redis::probe::{NodeError, NodeProbe, has_keys, members, probe_primary};
-use crate::redis::replication::serves_full_sync;
+use crate::redis::replication::{measure_sync, serves_full_sync};
 use crate::redis::setslot::{SetSlot, set_slot};
 use crate::redis::wait::{Interval, PollTimer};
 use crate::redis::{deadline, hints};
 use crate::{DriverError, Hint, Job, Reason};
 
-pub(super) const POLL_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(50));
+const POLL_INTERVAL: Interval = Interval::Doubling { min: Duration::from_millis(50), max: Duration::from_millis(400) };
 /// How long a node may take to rejoin its original shard after its move to another shard is abandoned.
 const REVERT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -87,20 +87,15 @@ pub(crate) async fn set_replica_of(
         job.lease.held().await;
         let reason = match advance_replication(pool, job, node, shard).await {
             Ok(SyncState::InSync) => return Ok(()),
-            Ok(SyncState::Syncing) => {
+            Ok(SyncState::Syncing(primary)) => {
                 // A full sync has no timeout unless the rollout is aborting or rolling back.
                 if !job.is_ending() {
                     timer.reset_elapsed();
                 }
                 let started = *sync_started.get_or_insert_with(Instant::now);
-                let reason = Reason::from(format!(
-                    "{node} has been syncing from shard {} for {} s",
-                    shard.id,
-                    started.elapsed().as_secs()
-                ));
-                // A sync is no fault, so it gets no hint.
+                let (reason, progressed_at) = measure_sync(pool, job, node, &primary).await;
                 if started.elapsed() >= hints::REPORT_AFTER {
-                    job.progress.set_waiting(job.action.id, Some(reason.clone()));
+                    job.progress.set_waiting_since(job.action.id, reason.clone(), progressed_at);
                 }
                 reason
             }
@@ -180,7 +175,8 @@ async fn revert_replica(pool: &ConnectionPool, job: &Job, node: &Node, original:
 
 enum SyncState {
     InSync,
-    Syncing,
+    /// The node waits for or receives a full copy of this primary.
+    Syncing(Node),
     Waiting(Reason),
 }
 
@@ -195,13 +191,19 @@ async fn advance_replication(
         return Err(NodeError::Permanent(format!("{node} is the primary of shard {}", shard.id).into()));
     }
     let conn = pool.shared(&job.cluster, node).await?;
-    let current = NodeProbe::fetch(&conn, node, &[]).await?;
+    let current = NodeProbe::fetch(&conn, node, &[]).await;
+    // A server may reject the probe while it loads its copy.
+    if current.is_err() && !conn.is_broken() && replication(pool, job, node).await.is_ok_and(|state| state.in_progress)
+    {
+        return Ok(SyncState::Syncing(primary.node.clone()));
+    }
+    let current = current?;
     if current.view.myself().is_some_and(|myself| myself.role == Role::ReplicaOf(primary.id.clone())) {
         let state = replication(pool, job, node).await?;
         return Ok(match state {
             Replication { link_up: true, .. } => SyncState::InSync,
-            Replication { in_progress: true, .. } => SyncState::Syncing,
-            _ if awaits_snapshot(pool, job, &primary.node).await => SyncState::Syncing,
+            Replication { in_progress: true, .. } => SyncState::Syncing(primary.node.clone()),
+            _ if awaits_snapshot(pool, job, &primary.node).await => SyncState::Syncing(primary.node.clone()),
             _ => SyncState::Waiting(format!("the replication link to {} is down", primary.node).into()),
         });
     }

@@ -68,6 +68,11 @@ async fn rehearse_source(
     for target in targets {
         let target_conn = pool.dial_unfenced(&target.host, target.port).await?;
         let destination = Destination::find(&settings, (&probe, &conn), (target, &target_conn)).await?;
+        // Only the join finds the address of a server that is named by a loopback address.
+        let is_local = target_conn.ip().to_canonical().is_loopback() && !conn.ip().to_canonical().is_loopback();
+        if is_local && destination.host == target.host.as_str() && probe.view.node(&target.id).is_none() {
+            continue;
+        }
         if let Some(error) = copy_key(&conn, (target, &target_conn), &destination, &keys).await? {
             let Destination { host, port, .. } = destination;
             let reason = format!("{source} cannot send keys to {target}: MIGRATE {host} {port} failed: {error}");

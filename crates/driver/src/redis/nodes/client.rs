@@ -1,6 +1,6 @@
 //! Administrative queries and commands for one node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,12 +15,12 @@ use crate::nodes::{Depth, LeaseGuard, NodeReport, NodesError};
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::error::{ConnectionError, ErrorReply, Reply};
 use crate::redis::conn::pool::ConnectionPool;
-use crate::redis::conn::reply::{bytes, command, field, list, text};
+use crate::redis::conn::reply::{bytes, client_field, command, field, fields, list, text};
 use crate::redis::info::Info;
 use crate::redis::wait::{Interval, PollTimer};
 
 /// The default reply timeout.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait for a node to finish its cluster bus handshakes with new peers.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an empty server may take to end an earlier snapshot or rewrite, and then ours.
@@ -207,6 +207,24 @@ impl<'a> NodeClient<'a> {
         self.parse_view(&text)
     }
 
+    /// Returns whether the server knows `node`, as a replica of `primary` if that is set. Unlike that to
+    /// `CLUSTER NODES`, the usual reply does not grow with the cluster.
+    pub async fn knows(&self, node: &NodeId, primary: Option<&NodeId>) -> Result<bool, NodesError> {
+        // Redis 4 lacks the name `CLUSTER REPLICAS`.
+        let query = command(&["CLUSTER", "SLAVES", primary.unwrap_or(node).as_str()]);
+        match self.pipeline(vec![query]).await?.remove(0) {
+            Ok(replicas) => {
+                let mut lines = list(&replicas).into_iter().flatten().filter_map(text);
+                Ok(primary.is_none() || lines.any(|line| line.starts_with(node.as_str())))
+            }
+            Err(refusal) if refusal.text().contains("Unknown node") => Ok(false),
+            Err(_) => {
+                let role = primary.cloned().map(Role::ReplicaOf);
+                Ok(self.view().await?.node(node).is_some_and(|entry| role.is_none_or(|role| entry.role == role)))
+            }
+        }
+    }
+
     /// Returns whether `cluster_state` is `ok`, if known.
     pub async fn serves(&self) -> Result<Option<bool>, NodesError> {
         let replies = self.pipeline(vec![command(&["CLUSTER", "INFO"])]).await?;
@@ -218,7 +236,7 @@ impl<'a> NodeClient<'a> {
         let (text, mut facts) = match depth {
             Depth::Status => return Ok(NodeReport { view: View::default(), facts: self.read_own_facts().await? }),
             Depth::Views => self.query_status(&["CLUSTER", "NODES"]).await?,
-            Depth::Full | Depth::Keys => self.status().await?,
+            Depth::Full | Depth::Keys | Depth::ChangedKeys => self.status().await?,
         };
         let view = self.parse_view(&text)?;
         let config = self.pipeline(vec![command(&["CONFIG", "GET", "cluster-*"])]).await?.pop().and_then(Result::ok);
@@ -272,7 +290,7 @@ impl<'a> NodeClient<'a> {
         let mut facts = facts::of(info, settings);
         facts.min_replicas = self.read_min_replicas(info).await?;
         if facts.link_up.is_none()
-            && let Some(refusal) = self.find_write_refusal(info, facts.min_replicas).await?
+            && let Some(refusal) = self.find_write_refusal(info, &facts).await?
         {
             condition::add_diagnosis(&mut facts, Condition::RefusingWrites.because(refusal));
         }
@@ -285,14 +303,15 @@ impl<'a> NodeClient<'a> {
     }
 
     /// Returns why a primary rejects all writes. Queries the server only if its `INFO` gives a reason to.
-    async fn find_write_refusal(&self, info: &Info<'_>, required: u64) -> Result<Option<String>, NodesError> {
-        if ["rdb_last_bgsave_status", "aof_last_write_status"].iter().any(|name| info.get(name) == Some("err")) {
+    async fn find_write_refusal(&self, info: &Info<'_>, facts: &NodeFacts) -> Result<Option<String>, NodesError> {
+        if facts.has_disk_error {
             // `PING` is the only command that changes nothing and is rejected whenever a disk error stops writes.
             let refusal = self.pipeline(vec![command(&["PING"])]).await?.pop().and_then(Result::err);
             if let Some(refusal) = refusal.filter(|refusal| refusal.condition() == Condition::RefusingWrites) {
                 return Ok(Some(refusal.to_string()));
             }
         }
+        let required = facts.min_replicas;
         let good = info.number("min_slaves_good_slaves").unwrap_or(0);
         Ok((good < required)
             .then(|| format!("min-replicas-to-write is {required}, but it has {}", plural(good, "good replica"))))
@@ -367,6 +386,12 @@ impl<'a> NodeClient<'a> {
             // The server has no ACLs.
             Err(_) => {}
         }
+        if !info.contains("# Modules") {
+            match self.list_modules().await? {
+                Some(modules) => facts.modules = modules,
+                None => facts.unknown.push(NodeFacts::MODULES),
+            }
+        }
         let user = next();
         facts.has_primary_auth = next().ok().and_then(|value| setting(&value)).map(|password| !password.is_empty());
         let version = ServerVersion::parse(&facts.server, &facts.version);
@@ -376,6 +401,25 @@ impl<'a> NodeClient<'a> {
             (facts.denied, facts.acl_hidden) = self.denied(&user).await?;
         }
         Ok((nodes, facts))
+    }
+
+    /// Returns the names of the modules, if the server tells. `INFO` has them only since Redis 6.
+    async fn list_modules(&self) -> Result<Option<BTreeSet<String>>, NodesError> {
+        let reply = self.pipeline(vec![command(&["MODULE", "LIST"])]).await?.remove(0).ok();
+        let name = |module| text(fields(module).get("name")?).map(str::to_owned);
+        Ok(reply.as_ref().and_then(list).and_then(|modules| modules.iter().map(name).collect()))
+    }
+
+    /// Returns whether a client reads keys from this replica, if the server tells.
+    pub async fn has_readers(&self) -> Option<bool> {
+        // Some libraries send `READONLY` on every connection, even on one that only watches the topology.
+        const KEYLESS_COMMANDS: [&str; 7] = ["client", "cluster", "command", "hello", "info", "ping", "readonly"];
+        let reply = self.pipeline(vec![command(&["CLIENT", "LIST"])]).await.ok()?.remove(0).ok()?;
+        Some(text(&reply)?.lines().any(|line| {
+            let field = |name| client_field(line, name).unwrap_or_default();
+            let last_command = field("cmd").split('|').next().unwrap_or_default();
+            field("flags").contains('r') && !field("flags").contains('P') && !KEYLESS_COMMANDS.contains(&last_command)
+        }))
     }
 
     /// Returns the required commands that the ACL user `user` may not run. The flag is `true` if the list may be

@@ -1,19 +1,17 @@
 //! Reads the addresses that a server announces, and corrects with `CLUSTER MEET` what its peers know about it.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use futures::StreamExt as _;
-use futures::stream;
 use redis::Value;
-use slotkeeper_cluster_nodes::{NodeEntry, Role, View};
-use slotkeeper_core::domain::{Address, Endpoints, Host, NodeId, Topology, TopologyShard};
+use slotkeeper_core::domain::{Address, Endpoints, Host, NodeId, Topology};
 
-use super::{CONCURRENCY, Servers};
+use super::Servers;
+use super::meet::{BusAddress, Meeting, Pair};
 use crate::drift::{has_expected_id, members, misaddressed};
 use crate::nodes::{Depth, LeaseGuard, NodesError, Survey};
 use crate::redis::conn::reply::{fields, text};
-use crate::redis::probe::member_ids;
 use crate::redis::wait::{Interval, PollTimer};
 
 /// How long the peers may take to learn a node's address.
@@ -61,14 +59,6 @@ pub(super) const fn can_reach(server: IpAddr, other: IpAddr) -> bool {
     !other.is_loopback() || server.is_loopback()
 }
 
-/// Returns whether redirects name the primary that has `view` by its host name. Its news must be left to gossip: Redis 8
-/// and Valkey send a `MEET` without that name, and the receiver then redirects clients to `?` for about 100 ms.
-fn is_reached_by_name(survey: &Survey, view: &View) -> bool {
-    let Some(me) = view.myself().filter(|me| me.role == Role::Master) else { return false };
-    let preferred = survey.report(&me.id).and_then(|report| report.facts.endpoints.as_ref()?.preferred.as_ref());
-    me.hostname.as_ref().is_some_and(|name| preferred.is_none_or(|preferred| preferred.host == *name))
-}
-
 impl Servers {
     /// Sends `CLUSTER MEET` until every reachable peer has the current address of `node`.
     pub(in crate::redis) async fn reconnect(
@@ -95,43 +85,8 @@ impl Servers {
         }
     }
 
-    /// Spreads the new roles in `shard` after a promotion, if another shard has a spare replica.
-    ///
-    /// The new primary tells every node of itself, but its replicas do not. A spare replica that sees it without any
-    /// for 5 s migrates to it. See `clusterHandleSlaveMigration` in Redis 7.0.
-    pub(in crate::redis) async fn announce_replicas(
-        &self,
-        guard: &LeaseGuard,
-        topology: &Topology,
-        shard: &TopologyShard,
-    ) {
-        if !topology.shards.iter().any(|other| other.id != shard.id && other.replicas.len() > 1) {
-            return;
-        }
-        let survey = self.survey_cluster(topology, Depth::Views).await;
-        let ids = member_ids(shard);
-        for (id, report) in members(topology, &survey) {
-            if ids.contains(id) {
-                self.announce_role(guard, (topology, &survey), (&survey.nodes[id].address, &report.view)).await;
-            }
-        }
-    }
-
-    /// Makes the primary `node` contact the members that have not learned its config epoch or its slots.
-    pub(in crate::redis) async fn announce_config(&self, guard: &LeaseGuard, topology: &Topology, node: &NodeId) {
-        let survey = self.survey_cluster(topology, Depth::Views).await;
-        let Some(report) = survey.report(node) else { return };
-        if is_reached_by_name(&survey, &report.view) {
-            return;
-        }
-        let is_outdated = |_: &NodeId, me: &NodeEntry, seen: &NodeEntry| {
-            seen.config_epoch < me.config_epoch || seen.ranges != me.ranges
-        };
-        self.announce(guard, (topology, &survey), (&survey.nodes[node].address, &report.view), is_outdated).await;
-    }
-
-    /// Makes `node` replace its bus link to `peer`, whose reply on the new link has its slots. Errors are ignored,
-    /// because the old link recovers too.
+    /// Makes `node` replace its stalled bus link to `peer`, whose reply on the new link has its slots. Errors are
+    /// ignored, because the old link recovers too.
     pub(in crate::redis) async fn renew_link(
         &self,
         guard: &LeaseGuard,
@@ -140,58 +95,14 @@ impl Servers {
         peer: &NodeId,
     ) {
         let survey = self.survey_cluster(topology, Depth::Views).await;
-        let Some(report) = survey.report(node) else { return };
-        self.announce(guard, (topology, &survey), (&survey.nodes[node].address, &report.view), |id, _, _| id == peer)
-            .await;
-    }
-
-    /// Makes the node at `address` contact the members that see it in an outdated role.
-    ///
-    /// A server learns a role only from the node that has it, and gossip can postpone their next ping for much longer
-    /// than the node timeout. That ping remains as the fallback, so errors are ignored.
-    pub(super) async fn announce_role(
-        &self,
-        guard: &LeaseGuard,
-        cluster: (&Topology, &Survey),
-        node: (&Address, &View),
-    ) {
-        if is_reached_by_name(cluster.1, node.1) {
-            return;
+        let members: BTreeMap<_, _> = members(topology, &survey).into_iter().collect();
+        let (Some(own), Some(other)) = (members.get(node), members.get(peer)) else { return };
+        if own.view.node(peer).is_some_and(|link| link.connected)
+            && let Some(receiver) = BusAddress::seen_by(&own.view, other)
+        {
+            let meeting = Meeting { sender: &survey.nodes[node].address, receiver, pair: Pair::Stalled };
+            drop(self.meet(guard, vec![meeting]).await);
         }
-        let has_announced = self.announce(guard, cluster, node, |_, me, seen| seen.role != me.role).await;
-        // A late handshake would close a link during an election, or meet a server that has been reset since.
-        if has_announced {
-            drop(self.client(node.0).status_after_handshakes().await);
-        }
-    }
-
-    /// Returns whether any member was contacted. `is_outdated` gets a member, the node's own entry and that member's
-    /// entry for the node.
-    async fn announce(
-        &self,
-        guard: &LeaseGuard,
-        (topology, survey): (&Topology, &Survey),
-        (address, view): (&Address, &View),
-        is_outdated: impl Fn(&NodeId, &NodeEntry, &NodeEntry) -> bool,
-    ) -> bool {
-        let Some(me) = view.myself() else { return false };
-        let mut has_announced = false;
-        for (id, peer) in members(topology, survey) {
-            let is_outdated = peer.view.node(&me.id).is_some_and(|entry| is_outdated(id, me, entry));
-            let Some(link) = view.node(id).filter(|link| is_outdated && link.connected) else { continue };
-            let (Some(host), Some(endpoints)) = (&link.host, &peer.facts.endpoints) else { continue };
-            // Keep the address of the link, unless Valkey lists one that is meant for clients.
-            let ip = if endpoints.hosts.contains(host) { endpoints.bus_ip.to_string() } else { host.to_string() };
-            let port = link.port.to_string();
-            let bus = endpoints.bus_port.map(|bus| bus.to_string());
-            let mut args = vec!["CLUSTER", "MEET", &ip, &port];
-            args.extend(bus.as_deref());
-            if self.client(address).execute(guard, &args, "before-meet").await.is_err() {
-                break;
-            }
-            has_announced = true;
-        }
-        has_announced
     }
 
     /// Asks peers to `CLUSTER MEET` a node at its current address. A peer that already knows the node updates its
@@ -203,27 +114,21 @@ impl Servers {
         node: &NodeId,
         peers: &[&NodeId],
     ) -> Result<(), NodesError> {
-        let endpoints = |id: &NodeId| survey.report(id)?.facts.endpoints.as_ref();
-        let me = survey.report(node).and_then(|report| report.view.myself());
-        let (Some(Endpoints { bus_ip, bus_port, .. }), Some(me)) = (endpoints(node), me) else { return Ok(()) };
-        let ip = bus_ip.to_string();
-        let port = me.port.to_string();
-        let bus = bus_port.map(|bus| bus.to_string());
-        let mut args = vec!["CLUSTER", "MEET", &ip, &port];
-        args.extend(bus.as_deref());
-        let args = &args;
-        let mut meets = Vec::new();
-        for peer in peers {
-            let address = &survey.nodes[*peer].address;
-            if endpoints(peer).is_some_and(|peer| !can_reach(peer.bus_ip, *bus_ip)) {
+        let Some(report) = survey.report(node) else { return Ok(()) };
+        let Some(receiver) = BusAddress::of(report) else { return Ok(()) };
+        let mut meetings = Vec::new();
+        for id in peers {
+            let Some(peer) = survey.report(id) else { continue };
+            let sender = &survey.nodes[*id].address;
+            if BusAddress::of(peer).is_some_and(|peer| !can_reach(peer.ip, receiver.ip)) {
                 return Err(NodesError::Refused(format!(
-                    "node {node} has the loopback address {ip}, which {address} cannot reach; give it another address"
+                    "node {node} has the loopback address {}, which {sender} cannot reach; give it another address",
+                    receiver.ip
                 )));
             }
-            meets.push(async move { self.client(address).execute(guard, args, "before-meet").await });
+            meetings.push(Meeting { sender, receiver, pair: Pair::Members(&peer.view, &report.view) });
         }
-        let results: Vec<_> = stream::iter(meets).buffer_unordered(CONCURRENCY).collect().await;
-        results.into_iter().try_for_each(|result| result.map(drop))
+        self.meet(guard, meetings).await
     }
 }
 

@@ -1,27 +1,18 @@
-//! Adds a server to a cluster: validates it, sends `CLUSTER MEET`, and waits until it and all other nodes know each
-//! other.
+//! Adds a server to a cluster: validates it, introduces it, and waits until it accepts clients.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
-use futures::StreamExt as _;
-use futures::stream;
-use slotkeeper_cluster_nodes::{Health, Role, View};
+use slotkeeper_cluster_nodes::{Role, View};
 use slotkeeper_core::domain::{Address, NodeFacts, NodeId, Topology, TopologyShard, plural};
-use tokio::time::Instant;
 
-use super::super::{method, peer_address};
+use super::super::method;
 use super::client::to_nodes_error;
-use super::endpoints::{bus_port, can_reach};
-use super::members::{address_of, check_last_copy, has_expected_id, live_shards, members};
-use super::{CONCURRENCY, Servers, nodes_of};
+use super::introduction::{Introduction, JOIN_TIMEOUT, POLL_INTERVAL, check_primaries};
+use super::members::{address_of, live_shards, members};
+use super::{Servers, nodes_of};
 use crate::nodes::{Candidate, Depth, LeaseGuard, NodeReport, NodesError, Survey};
-use crate::redis::wait::{Interval, PollTimer};
+use crate::redis::wait::PollTimer;
 
-/// How long the nodes may take to learn of a new node or its role.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
-const POLL_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(100));
-const MEET_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The oldest supported major version.
 const MAJOR_MIN: u32 = 4;
 /// The hints for a server that is in use, without and with data.
@@ -219,14 +210,16 @@ impl Servers {
         node: &NodeId,
         replica_of: Option<&NodeId>,
     ) -> Result<(), NodesError> {
-        let survey = self.survey_cluster(topology, Depth::Full).await;
+        let mut survey = self.survey_cluster(topology, Depth::Full).await;
         let candidate = check(self, topology, planned, &survey, node).await?;
         // The first node has no peers to meet.
         if topology.shards.is_empty() {
             return Ok(());
         }
-        self.admit(guard, topology, planned, &candidate, replica_of).await?;
-        wait_until_serving(self, topology, &candidate.address).await
+        Introduction { servers: self, guard, topology, planned, candidate: &candidate }
+            .run(&mut survey, replica_of)
+            .await?;
+        wait_until_serving(self, topology, &survey, &candidate.address).await
     }
 
     /// Returns the most that any reachable node of the topology knows about `node`.
@@ -252,43 +245,17 @@ impl Servers {
         candidate: &Candidate,
         replica_of: Option<&NodeId>,
     ) -> Result<(), NodesError> {
-        if replica_of.is_none() {
-            let shard = planned.shards.iter().find(|shard| shard.primary.id == candidate.id);
-            let gains_replicas = shard.is_some_and(|shard| !shard.replicas.is_empty());
-            if !gains_replicas || self.client(&candidate.address).report(Depth::Status).await?.facts.min_replicas == 0 {
-                self.copy_functions(guard, topology, &candidate.address).await?;
-            }
-        }
-        let mut timer = PollTimer::start(POLL_INTERVAL);
-        let mut last_meet = MeetTimes::new();
-        while let Some(PendingJoin { reason, peers }) = pending_join(self, topology, planned, candidate).await? {
-            if timer.has_lasted(JOIN_TIMEOUT) {
-                return Err(NodesError::Refused(format!(
-                    "{} did not finish joining: {reason}; check that the nodes can reach each other's cluster bus \
-                     ports",
-                    candidate.address
-                )));
-            }
-            // Try one node first, so that an error from a primary stops the join early. Then send MEET to all others,
-            // because gossip is slow in large clusters.
-            let first = last_meet.is_empty();
-            let peers: Vec<Address> = peers.into_iter().take(if first { 1 } else { usize::MAX }).collect();
-            let is_primary = |at: &Address| live_shards(topology).any(|shard| Address::from(&shard.primary) == *at);
-            let must_succeed = first && peers.first().is_some_and(is_primary);
-            let result = meet(self, guard, peers, candidate, &mut last_meet).await?;
-            if must_succeed {
-                result?;
-            }
-            timer.pause().await;
-        }
-        match replica_of {
-            Some(primary) => replicate(self, guard, topology, candidate, primary).await,
-            None => Ok(()),
-        }
+        let mut survey = survey(self, topology).await;
+        Introduction { servers: self, guard, topology, planned, candidate }.run(&mut survey, replica_of).await
     }
 
     /// Copies the cluster's functions to a new primary. Replicas get them through replication.
-    async fn copy_functions(&self, guard: &LeaseGuard, topology: &Topology, to: &Address) -> Result<(), NodesError> {
+    pub(super) async fn copy_functions(
+        &self,
+        guard: &LeaseGuard,
+        topology: &Topology,
+        to: &Address,
+    ) -> Result<(), NodesError> {
         let owner = live_shards(topology).find(|shard| topology.table.count_of(&shard.id) > 0);
         if let Some(shard) = owner.or_else(|| live_shards(topology).next())
             && let Some(functions) = self.client(&Address::from(&shard.primary)).functions().await?
@@ -327,57 +294,28 @@ impl Servers {
     }
 }
 
-/// Makes a server that has met the cluster a replica of `primary`, and waits until every node knows that.
-async fn replicate(
+/// Waits for `cluster_state:ok` on a new node, because a new primary replies `CLUSTERDOWN` for a few seconds. Succeeds
+/// if the rest of the cluster is also down.
+async fn wait_until_serving(
     servers: &Servers,
-    guard: &LeaseGuard,
     topology: &Topology,
-    candidate: &Candidate,
-    primary: &NodeId,
+    recent: &Survey,
+    address: &Address,
 ) -> Result<(), NodesError> {
-    let mut timer = PollTimer::start(POLL_INTERVAL);
-    let mut announced_at = None::<Instant>;
-    loop {
-        let view = servers.client(&candidate.address).view().await?;
-        let role = view.myself().map(|me| &me.role);
-        if role == Some(&Role::ReplicaOf(primary.clone())) {
-            let survey = survey(servers, topology).await;
-            let role = Role::ReplicaOf(primary.clone());
-            let knows_role =
-                |report: &NodeReport| report.view.node(&candidate.id).is_some_and(|entry| entry.role == role);
-            if members(topology, &survey).into_iter().all(|(_, report)| knows_role(report)) {
-                return Ok(());
-            }
-            if announced_at.is_none_or(|at| at.elapsed() >= MEET_RETRY_INTERVAL) {
-                servers.announce_role(guard, (topology, &survey), (&candidate.address, &view)).await;
-                announced_at = Some(Instant::now());
-            }
-        } else {
-            if role != Some(&Role::Master) {
-                check_last_copy(&survey(servers, topology).await, &candidate.address, &view)?;
-            }
-            let replicate = ["CLUSTER", "REPLICATE", primary.as_str()];
-            servers.client(&candidate.address).execute(guard, &replicate, "before-replicate").await?;
-        }
-        if timer.has_lasted(JOIN_TIMEOUT) {
-            let reason = format!("not every node sees {} as a replica of {primary} yet", candidate.address);
-            return Err(NodesError::Unavailable(reason));
-        }
-        timer.pause().await;
+    let is_down = |survey: &Survey| {
+        let others = members(topology, survey);
+        let mut others = others.iter().filter(|(id, _)| topology.nodes().any(|node| node.id == **id)).peekable();
+        others.peek().is_none() || others.any(|(_, report)| report.facts.serves == Some(false))
+    };
+    if is_down(recent) {
+        return Ok(());
     }
-}
-
-/// Waits for `cluster_state:ok` on a new node, because a new primary replies `CLUSTERDOWN` for a few seconds. Returns
-/// early if the rest of the cluster is also down.
-async fn wait_until_serving(servers: &Servers, topology: &Topology, address: &Address) -> Result<(), NodesError> {
     let mut timer = PollTimer::start(POLL_INTERVAL);
     while servers.client(address).serves().await? == Some(false) {
-        let survey = survey(servers, topology).await;
-        let others = members(topology, &survey);
-        if others.is_empty() || others.iter().any(|(_, report)| report.facts.serves == Some(false)) {
-            return Ok(());
-        }
         if timer.has_lasted(JOIN_TIMEOUT) {
+            if is_down(&survey(servers, topology).await) {
+                break;
+            }
             return Err(NodesError::Unavailable(format!(
                 "{address} joined, but is the only node that reports the cluster as down; check its CLUSTER INFO \
                  and log"
@@ -390,145 +328,6 @@ async fn wait_until_serving(servers: &Servers, topology: &Topology, address: &Ad
 
 async fn survey(servers: &Servers, topology: &Topology) -> Survey {
     servers.survey_cluster(topology, Depth::Views).await
-}
-
-/// Why a new node has not finished joining the cluster.
-struct PendingJoin {
-    reason: String,
-    /// The nodes that should send `CLUSTER MEET` to the candidate.
-    peers: Vec<Address>,
-}
-
-/// Returns what the join is still waiting for, or `None` once the candidate and all cluster nodes know each other.
-/// Fails if a primary is unreachable and has not been declared lost.
-async fn pending_join(
-    servers: &Servers,
-    topology: &Topology,
-    planned: &Topology,
-    candidate: &Candidate,
-) -> Result<Option<PendingJoin>, NodesError> {
-    let (survey, candidate_view) =
-        futures::future::join(survey(servers, planned), async { servers.client(&candidate.address).view().await })
-            .await;
-    // The candidate's `CLUSTER NODES` output can be invalid just after `CLUSTER MEET`, so poll again instead of
-    // failing.
-    let candidate_view = match candidate_view {
-        Ok(candidate_view) => candidate_view,
-        Err(NodesError::Refused(reason) | NodesError::Denied(reason)) => {
-            return Ok(Some(PendingJoin { reason, peers: Vec::new() }));
-        }
-        Err(error) => return Err(error),
-    };
-    check_primaries(topology, &survey)?;
-    let mut members = members(topology, &survey);
-    members.retain(|(id, _)| **id != candidate.id);
-    let is_member = |view: &View, node: &NodeId| {
-        view.node(node).is_some_and(|entry| matches!(entry.role, Role::Master | Role::ReplicaOf(_)))
-    };
-    let is_unmet = |(id, report): &(&NodeId, &NodeReport)| {
-        // Gossip omits a primary without an address, so the candidate never learns whom its replicas follow.
-        let followed = match report.view.myself().map(|me| &me.role) {
-            Some(Role::ReplicaOf(primary)) => report.view.node(primary),
-            _ => None,
-        };
-        let is_orphan =
-            followed.is_some_and(|primary| primary.health != Health::Good) && candidate_view.node(id).is_some();
-        !(is_member(&report.view, &candidate.id) && (is_orphan || is_member(&candidate_view, id)))
-    };
-    // List primaries first, so that the caller sends its first `CLUSTER MEET` to a primary.
-    let primaries: BTreeSet<&NodeId> = live_shards(topology).map(|shard| &shard.primary.id).collect();
-    let mut unmet: Vec<(&NodeId, &NodeReport)> = members.iter().copied().filter(is_unmet).collect();
-    unmet.sort_by_key(|(id, _)| !primaries.contains(id));
-    if let Some((id, _)) = unmet.first() {
-        let reason = format!("the new node and {} do not know each other", survey.nodes[*id].address);
-        let peers = unmet.iter().map(|(id, _)| survey.nodes[*id].address.clone()).collect();
-        return Ok(Some(PendingJoin { reason, peers }));
-    }
-    // The candidate learns of other nodes before it learns their slots, but planning requires all nodes to agree on
-    // slot ownership. Another `CLUSTER MEET` makes a primary send its slots.
-    let slots = |view: &View, id: &NodeId| view.node(id).map(|node| node.ranges.clone());
-    let has_unseen_slots = |(id, report): &(&NodeId, &NodeReport)| {
-        let is_primary = report.view.node(id).is_some_and(|node| node.role == Role::Master);
-        is_primary && slots(&candidate_view, id) != slots(&report.view, id)
-    };
-    let lagging = members.iter().copied().filter(has_unseen_slots);
-    let peers: Vec<Address> = lagging.map(|(id, _)| survey.nodes[id].address.clone()).collect();
-    if let Some(at) = peers.first() {
-        return Ok(Some(PendingJoin { reason: format!("the new node has not learned which slots {at} owns"), peers }));
-    }
-    for (id, report) in members {
-        if let Some(node) = report.view.nodes.iter().find(|node| node.role == Role::Handshake) {
-            let reason = format!("{} has node {} in handshake", survey.nodes[id].address, node.id);
-            return Ok(Some(PendingJoin { reason, peers: Vec::new() }));
-        }
-    }
-    Ok(None)
-}
-
-/// Fails if a primary that is not marked as lost could not learn of a new node.
-fn check_primaries(topology: &Topology, survey: &Survey) -> Result<(), NodesError> {
-    let members = members(topology, survey);
-    for shard in live_shards(topology) {
-        let id = &shard.primary.id;
-        let reason = match survey.nodes.get(id).map(|node| &node.report) {
-            Some(Err(error)) => error.to_string(),
-            Some(Ok(report)) if !has_expected_id(id, report) => "another node is at that address".to_owned(),
-            Some(Ok(_)) if members.iter().all(|(member, _)| *member != id) => {
-                "it does not know most of the other primaries: the check command shows what to do".to_owned()
-            }
-            _ => continue,
-        };
-        let at = Address::from(&shard.primary);
-        return Err(NodesError::Unavailable(format!("cannot use the primary of shard {} at {at}: {reason}", shard.id)));
-    }
-    Ok(())
-}
-
-/// When each node was last sent `CLUSTER MEET`.
-type MeetTimes = BTreeMap<Address, Instant>;
-
-/// Sends `CLUSTER MEET` with the candidate's peer address to each peer that was not sent one recently. The outer error
-/// is fatal; the inner error is that of the first failed command.
-async fn meet(
-    servers: &Servers,
-    guard: &LeaseGuard,
-    peers: Vec<Address>,
-    candidate: &Candidate,
-    last_meet: &mut MeetTimes,
-) -> Result<Result<(), NodesError>, NodesError> {
-    let is_due = |at: &Address| last_meet.get(at).is_none_or(|sent| sent.elapsed() >= MEET_RETRY_INTERVAL);
-    let peers: Vec<Address> = peers.into_iter().filter(is_due).collect();
-    if peers.is_empty() {
-        return Ok(Ok(()));
-    }
-    last_meet.extend(peers.iter().map(|at| (at.clone(), Instant::now())));
-    let address = &candidate.address;
-    let server = servers.client(address);
-    let link = server.link().await?;
-    let ip = peer_address::find_ip(&servers.links.settings().networks, (&link, address.port), None).await;
-    let ip = ip.map_err(|error| to_nodes_error(&error))?;
-    for at in &peers {
-        if servers.client(at).link().await.is_ok_and(|link| !can_reach(link.ip().to_canonical(), ip)) {
-            return Err(NodesError::Refused(format!(
-                "{address} resolves to the loopback address {ip}, which {at} cannot reach; use an address that the \
-                 other nodes can reach"
-            )));
-        }
-    }
-    let ip = ip.to_string();
-    // A server lists itself with the ports that it announces to its peers.
-    let text = server.raw_nodes().await?;
-    let own_port = server.parse_view(&text).ok().and_then(|view| Some(view.myself()?.port));
-    let port = own_port.unwrap_or(address.port).to_string();
-    let bus = bus_port(&text).map(|bus| bus.to_string());
-    let mut args = vec!["CLUSTER", "MEET", &ip, &port];
-    args.extend(bus.as_deref());
-    let args = &args;
-    let meets =
-        peers.into_iter().map(|at| async move { servers.client(&at).execute(guard, args, "before-meet").await });
-    let results: Vec<_> = stream::iter(meets).buffer_unordered(CONCURRENCY).collect().await;
-    guard.confirm().await?;
-    Ok(results.into_iter().collect::<Result<Vec<_>, _>>().map(drop))
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Removes a node: resets it and sends `CLUSTER FORGET` to all other nodes.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -7,8 +8,9 @@ use futures::stream;
 use slotkeeper_cluster_nodes::{Flag, Health, NodeEntry, Role};
 use slotkeeper_core::domain::{Address, Node, NodeId, NodeRepair, NodeState, Topology, plural};
 
+use super::introduction::is_meeting;
 use super::members::{address_of, check_last_copy, has_expected_id, is_member, members};
-use super::{CONCURRENCY, Servers, nodes_of};
+use super::{CONCURRENCY, Servers, marks, nodes_of};
 use crate::drift::node_repairs;
 use crate::nodes::{Depth, LeaseGuard, NodeReport, NodesError, Survey};
 use crate::redis::wait::{Interval, PollTimer};
@@ -16,10 +18,13 @@ use crate::redis::wait::{Interval, PollTimer};
 /// The time limit for making all nodes forget a node. It must be well below 60 s, because `CLUSTER FORGET` stops gossip
 /// from adding the node back only for that long.
 const FORGET_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long news may take to reach every node. Each node pings each peer within half of the default node timeout of
-/// 15 s.
+/// How long a removal waits for handshakes to end, and for every node to hear of new roles. Gossip has no time limit.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(200));
+/// How long a removal waits for the news that the node has no slots. A peer that forgets an owner stops serving.
+const OWNER_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Interval =
+    Interval::Growing { divisor: 4, min: Duration::from_millis(200), max: Duration::from_secs(2) };
+const RESET: [&str; 3] = ["CLUSTER", "RESET", "HARD"];
 
 /// A removal in which the other nodes have yet to forget the node.
 pub(in crate::redis) struct Removal<'a> {
@@ -32,10 +37,58 @@ pub(in crate::redis) struct Removal<'a> {
 }
 
 impl Removal<'_> {
-    /// Makes all other nodes forget the node. Returns warnings for the operator.
-    pub(in crate::redis) async fn finish(self) -> Result<Vec<String>, NodesError> {
-        forget_everywhere(self.servers, self.guard, self.topology, &self.survey, self.id).await?;
+    /// Makes all other nodes forget the node.
+    pub(in crate::redis) async fn forget(&self) -> Result<(), NodesError> {
+        forget_everywhere(self.servers, self.guard, self.topology, &self.survey, self.id).await
+    }
+
+    /// Removes the server again until it is in the cluster under no ID. Returns warnings for the operator.
+    ///
+    /// A handshake accepts whichever server has the address, and the ban of `CLUSTER FORGET` covers only the old ID.
+    /// Valkey 9 starts handshakes by itself when only one of two nodes knows the other.
+    pub(in crate::redis) async fn confirm(self) -> Result<Vec<String>, NodesError> {
+        let Self { servers, guard, topology, id, .. } = self;
+        let Some(before) = self.survey.report(id).filter(|report| has_expected_id(id, report)) else {
+            return Ok(self.warnings);
+        };
+        let address = &self.survey.nodes[id].address;
+        let mut timer = PollTimer::start(RETRY_INTERVAL);
+        loop {
+            let survey = servers.survey_cluster(topology, Depth::Views).await;
+            let is_reset = |now: &&NodeReport| now.facts.run_id == before.facts.run_id && !has_expected_id(id, now);
+            let Some(server) = survey.report(id).filter(is_reset) else { break };
+            let entries = self.list_entries_at_address(&survey);
+            let knows_member = topology.nodes().any(|node| server.view.node(&node.id).is_some());
+            let mut related = server.view.nodes.iter().chain(entries.iter().copied());
+            let is_meeting = related.any(|entry| entry.role == Role::Handshake);
+            if entries.is_empty() && !knows_member && !is_meeting {
+                break;
+            }
+            let is_unused = server.view.myself().is_some_and(|me| me.role == Role::Master && me.ranges.is_empty());
+            if !is_unused || timer.has_lasted(FORGET_TIMEOUT) {
+                return Err(NodesError::Refused(format!("{address} has met the cluster again since its reset")));
+            }
+            if !is_meeting {
+                let returned: BTreeSet<&NodeId> = entries.iter().map(|entry| &entry.id).collect();
+                servers.client(address).execute(guard, &RESET, "before-reset").await?;
+                for id in returned.into_iter().chain(&server.facts.id) {
+                    forget_everywhere(servers, guard, topology, &survey, id).await?;
+                }
+            }
+            timer.pause().await;
+        }
         Ok(self.warnings)
+    }
+
+    /// Returns what the members in `survey` list at the addresses that the node had.
+    fn list_entries_at_address<'s>(&self, survey: &'s Survey) -> Vec<&'s NodeEntry> {
+        let former = self.survey.reports().filter_map(|(_, report)| report.view.node(self.id));
+        let addresses: BTreeSet<_> = former.filter_map(|entry| Some((entry.host.as_ref()?, entry.port))).collect();
+        let is_there = |entry: &&NodeEntry| {
+            entry.host.as_ref().is_some_and(|host| addresses.contains(&(host, entry.port)))
+                && (entry.id == *self.id || !survey.nodes.contains_key(&entry.id))
+        };
+        members(self.topology, survey).into_iter().flat_map(|(_, report)| &report.view.nodes).filter(is_there).collect()
     }
 }
 
@@ -47,13 +100,15 @@ pub(in crate::redis) async fn start_removal<'a>(
     id: &'a NodeId,
 ) -> Result<Removal<'a>, NodesError> {
     let address = address_of(topology, id)?;
-    let mut survey = wait_until_removable(servers, guard, topology, id).await?;
+    let mut survey = wait_until_removable(servers, topology, id).await?;
     let mut warnings = Vec::new();
     if is_member(topology, &survey, id) {
+        // Only a shutdown needs the mark, and reports its absence.
+        drop(marks::write_removal(&servers.links, &address, id).await);
         // Reset the node so that it gets a new ID and can be added again immediately: `CLUSTER FORGET` bans the old ID
         // for a minute, and Redis 7.2 and later gossip the ban. If the reset fails, the node keeps its keys and is
         // still removed.
-        let reset = servers.client(&address).execute(guard, &["CLUSTER", "RESET", "HARD"], "before-reset").await;
+        let reset = servers.client(&address).execute(guard, &RESET, "before-reset").await;
         if let Err(error) = reset {
             guard.confirm().await?;
             // The reset may have failed because the node was just promoted, so check again that it can be removed.
@@ -67,7 +122,8 @@ pub(in crate::redis) async fn start_removal<'a>(
                  directory if you use it again"
             ));
         }
-    } else {
+    } else if topology.nodes().all(|node| Address::from(node).to_former().as_ref() != Some(&address)) {
+        // Otherwise the server is a member under a new ID, and nothing is left to reset.
         let reason = match &survey.nodes[id].report {
             // A server that knows no other node was reset by an earlier attempt.
             Ok(report) if has_expected_id(id, report) || report.view.nodes.len() == 1 => None,
@@ -80,44 +136,54 @@ pub(in crate::redis) async fn start_removal<'a>(
                  empty directory if you use it again"
             ),
             None if survey.report(id).is_some_and(|report| report.facts.is_empty()) => format!(
-                "{address} was left unchanged because it no longer knows this cluster; start it with an empty \
+                "{address} needed no reset because it no longer knows this cluster; start it with an empty \
                  directory if you use it again"
             ),
-            None => format!("{address} was left unchanged because it no longer knows this cluster"),
+            None => format!("{address} needed no reset because it no longer knows this cluster"),
         });
     }
     Ok(Removal { servers, guard, topology, id, survey, warnings })
 }
 
-/// Returns the first survey in which nothing depends on the node. The nodes may not have heard yet of the move or the
-/// promotion that came just before the removal.
-async fn wait_until_removable(
-    servers: &Servers,
-    guard: &LeaseGuard,
-    topology: &Topology,
-    id: &NodeId,
-) -> Result<Survey, NodesError> {
+/// Returns a survey in which nothing depends on the node. The nodes may not have heard yet of the move or the promotion
+/// that came just before the removal.
+async fn wait_until_removable(servers: &Servers, topology: &Topology, id: &NodeId) -> Result<Survey, NodesError> {
     let mut timer = PollTimer::start(RETRY_INTERVAL);
     loop {
-        let survey = servers.survey_cluster(topology, Depth::Views).await;
+        let mut survey = servers.survey_cluster(topology, Depth::Views).await;
+        let is_late = timer.has_lasted(GOSSIP_TIMEOUT);
+        let mut lagging = list_lagging(&survey, id);
         match check(topology, &survey, id) {
-            Err(NodesError::Refused(_)) if !timer.has_lasted(GOSSIP_TIMEOUT) => {}
+            Ok(()) if !lagging.is_empty() && !is_late => {}
+            Err(NodesError::Refused(_)) if !is_late || !lagging.is_empty() && !timer.has_lasted(OWNER_TIMEOUT) => {}
             result => return result.map(|()| survey),
         }
-        for (node, report) in members(topology, &survey) {
-            servers.announce_role(guard, (topology, &survey), (&survey.nodes[node].address, &report.view)).await;
-        }
         timer.pause().await;
+        while !lagging.is_empty() && !timer.has_lasted(if is_late { OWNER_TIMEOUT } else { GOSSIP_TIMEOUT }) {
+            timer.pause().await;
+            servers.refresh(&mut survey, &lagging).await;
+            lagging = list_lagging(&survey, id);
+        }
     }
 }
 
-/// Returns `survey` as it will be once every node has heard of the latest changes of roles.
-///
-/// A removal is planned on this basis. Gossip has no time limit, and only a removal that runs may speed it up.
-pub(super) fn anticipate_gossip(survey: &Survey) -> Survey {
+/// Returns the nodes that have a handshake with node `id`, or list slots or running replicas for it.
+pub(super) fn list_lagging(survey: &Survey, id: &NodeId) -> Vec<NodeId> {
+    let role = Role::ReplicaOf(id.clone());
+    let depends = |entry: &NodeEntry| {
+        entry.id == *id && !entry.ranges.is_empty() || entry.role == role && survey.report(&entry.id).is_some()
+    };
+    let peers = survey.reports().filter(|(node, report)| has_expected_id(node, report) && *node != id);
+    let lagging = peers.filter(|(_, report)| report.view.nodes.iter().any(depends) || is_meeting(&report.view, id));
+    let own = survey.report(id).filter(|report| is_meeting(&report.view, id)).map(|_| id);
+    lagging.map(|(node, _)| node).chain(own).cloned().collect()
+}
+
+/// Returns `survey` as it will be once every node has heard of the latest changes of roles, other than that of `except`.
+pub(super) fn anticipate_gossip(survey: &Survey, except: Option<&NodeId>) -> Survey {
     let mut settled = survey.clone();
     let reports = settled.nodes.values_mut().filter_map(|node| node.report.as_mut().ok());
-    for entry in reports.flat_map(|report| &mut report.view.nodes) {
+    for entry in reports.flat_map(|report| &mut report.view.nodes).filter(|entry| Some(&entry.id) != except) {
         let own = survey.report(&entry.id).and_then(|report| report.view.myself());
         if let Some(own) = own.filter(|own| own.id == entry.id && own.role != entry.role) {
             entry.role = own.role.clone();
@@ -136,7 +202,9 @@ impl Servers {
         topology: &Topology,
         id: &NodeId,
     ) -> Result<Vec<String>, NodesError> {
-        start_removal(self, guard, topology, id).await?.finish().await
+        let removal = start_removal(self, guard, topology, id).await?;
+        removal.forget().await?;
+        removal.confirm().await
     }
 
     /// Like [`Self::forget`], but refuses a primary that holds keys. A replica may hold keys, because they are copies.
@@ -189,7 +257,8 @@ async fn forget_everywhere(
         // Send to every node in each round, so that gossip cannot reintroduce the node.
         let is_reachable = |node: &NodeId| survey.report(node).is_some_and(|report| has_expected_id(node, report));
         let others = nodes_of(topology).filter(|(node, _)| *node != id && is_reachable(node));
-        let mut others = others.map(|(_, other)| other).collect::<Vec<Address>>().into_iter();
+        let (peers, others): (Vec<NodeId>, Vec<Address>) = others.map(|(node, at)| (node.clone(), at)).unzip();
+        let mut others = others.into_iter();
         // Try one node first, so that an error stops the removal early.
         if let Some(first) = others.next() {
             servers.client(&first).forget(guard, id).await?;
@@ -197,31 +266,19 @@ async fn forget_everywhere(
         let results = others.map(|other| async move { servers.client(&other).forget(guard, id).await });
         let results: Vec<_> = stream::iter(results).buffer_unordered(CONCURRENCY).collect().await;
         results.into_iter().collect::<Result<(), _>>()?;
-        let Some(at) = find_node_that_knows(servers, topology, id).await else { return Ok(()) };
+        let answers = servers.ask_about((survey, &peers), id, None).await;
+        let Some((peer, _)) = answers.iter().find(|(_, knows)| **knows) else { return Ok(()) };
         if timer.has_lasted(FORGET_TIMEOUT) {
+            let at = &survey.nodes[peer].address;
             return Err(NodesError::Unavailable(format!("{at} still knows node {id}")));
         }
         timer.pause().await;
     }
 }
 
-/// Returns the address of a node that still lists node `id`. That node itself is not asked, because it may have paused
-/// its clients.
-async fn find_node_that_knows(servers: &Servers, topology: &Topology, id: &NodeId) -> Option<Address> {
-    let mut queries = Vec::new();
-    for (node, address) in nodes_of(topology).filter(|(node, _)| *node != id) {
-        queries.push(servers.query_node(node.clone(), address, Depth::Views, false, None));
-    }
-    let replies: Vec<_> = stream::iter(queries).buffered(CONCURRENCY).collect().await;
-    replies.into_iter().find_map(|(node, reply)| {
-        let report = reply.report.ok()?;
-        (has_expected_id(&node, &report) && report.view.node(id).is_some()).then_some(reply.address)
-    })
-}
-
 /// Checks that no slot or replica depends on the node, and that all other nodes are reachable or lost.
 pub(super) fn check(topology: &Topology, survey: &Survey, id: &NodeId) -> Result<(), NodesError> {
-    check_after(topology, survey, id, &[])
+    check_after(topology, &anticipate_gossip(survey, Some(id)), id, &[])
 }
 
 /// Checks that every node that remains after `removed` can be made to forget node `id`.

@@ -1,5 +1,5 @@
 //! Notes on the servers what a retry without state must tell from an operator's intention: that a shard is being
-//! resized (decision 0058), and that slotkeeper has turned a setting off (decision 0070).
+//! resized (decision 0058), that slotkeeper has turned a setting off (decision 0070), and which node a reset server was.
 //!
 //! The script cache is the only store that needs no key and outlasts a connection. A single script cannot be deleted,
 //! so each mark is a counter: scripts 1 to N exist, and N selects the state.
@@ -14,6 +14,8 @@ use tokio::time::timeout;
 use super::client::NodeClient;
 use super::{CONCURRENCY, QUERY_TIMEOUT, REPLICA_MIGRATION, SURVEY_TIMEOUT, Servers};
 use crate::nodes::{NodesError, Resize};
+use crate::redis::conn::connection::Connection;
+use crate::redis::conn::error::ConnectionError;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, list, number};
 
@@ -26,6 +28,7 @@ const SCRIPTS_PER_QUERY: usize = 12;
 const COUNTER_MAX: usize = 12_000;
 const CONCURRENT_SHARDS: usize = 16;
 const RESIZE: &str = "scope";
+const REMOVAL: &str = "removal";
 
 /// What is marked, and for which node.
 type Mark<'a> = (&'static str, &'a NodeId);
@@ -54,6 +57,17 @@ pub(crate) async fn list_suspended<'n>(pool: &ConnectionPool, nodes: Vec<&'n Nod
     }
     let found: Vec<_> = stream::iter(queries).buffered(CONCURRENCY).collect().await;
     found.into_iter().flatten().collect()
+}
+
+/// Notes on the server at `address` that it is `node`, before a reset takes that ID away.
+pub(super) async fn write_removal(pool: &ConnectionPool, address: &Address, node: &NodeId) -> Result<(), NodesError> {
+    load_scripts(pool, address, (REMOVAL, node), 1).await
+}
+
+/// Returns whether `conn` leads to the process that has the mark of [`write_removal`].
+pub(crate) async fn has_removal(conn: &Connection, node: &NodeId) -> Result<bool, ConnectionError> {
+    let reply = conn.call(&command(&["SCRIPT", "EXISTS", &hash_script((REMOVAL, node), 1)])).await?;
+    Ok(list(&reply).and_then(|found| number(found.first()?)) == Some(1))
 }
 
 pub(super) async fn read(
@@ -126,7 +140,7 @@ async fn count_scripts(pool: &ConnectionPool, holder: &Address, mark: Mark<'_>) 
     loop {
         let mut query = command(&["SCRIPT", "EXISTS"]);
         for index in counter + 1..=counter + SCRIPTS_PER_QUERY {
-            query.arg(sha1_smol::Sha1::from(format_script(mark, index)).digest().to_string());
+            query.arg(hash_script(mark, index));
         }
         let reply = client.pipeline(vec![query]).await?.remove(0);
         let reply = reply.map_err(|error| NodesError::Refused(format!("{holder} rejected SCRIPT EXISTS: {error}")))?;
@@ -148,6 +162,10 @@ async fn load_scripts(
     let replies = NodeClient::new(pool, holder).with_timeout(QUERY_TIMEOUT).pipeline(loads).await?;
     let refusal = replies.into_iter().find_map(Result::err);
     refusal.map_or(Ok(()), |error| Err(NodesError::Refused(format!("{holder} rejected SCRIPT LOAD: {error}"))))
+}
+
+fn hash_script(mark: Mark<'_>, index: usize) -> String {
+    sha1_smol::Sha1::from(format_script(mark, index)).digest().to_string()
 }
 
 fn format_script((topic, node): Mark<'_>, index: usize) -> String {

@@ -6,9 +6,12 @@ mod discover;
 mod duplicates;
 mod endpoints;
 mod facts;
+mod introduction;
 mod join;
+mod key_count;
 mod leave;
 pub(super) mod marks;
+mod meet;
 mod members;
 mod memory;
 mod other_migrations;
@@ -77,6 +80,7 @@ const UNREACHABLE_CONCURRENCY: usize = 4 * CONCURRENCY;
 pub struct Servers {
     links: Arc<ConnectionPool>,
     previous: Mutex<BTreeMap<ClusterId, PreviousSurvey>>,
+    counts: key_count::KnownCounts,
 }
 
 /// What the next survey of a cluster needs to know about the last one.
@@ -95,7 +99,7 @@ impl Servers {
     /// Creates an instance that uses the given connection pool.
     #[must_use]
     pub const fn new(links: Arc<ConnectionPool>) -> Self {
-        Self { links, previous: Mutex::new(BTreeMap::new()) }
+        Self { links, previous: Mutex::new(BTreeMap::new()), counts: Mutex::new(BTreeMap::new()) }
     }
 
     fn client<'a>(&'a self, address: &'a Address) -> NodeClient<'a> {
@@ -108,7 +112,7 @@ impl Servers {
         let connects = match depth {
             Depth::Status => false,
             Depth::Views => previous.connected_at.is_some_and(|at| at.elapsed() >= CONNECT_INTERVAL),
-            Depth::Full | Depth::Keys => true,
+            Depth::Full | Depth::Keys | Depth::ChangedKeys => true,
         };
         let started = Instant::now();
         let unreachable_since = |id: &NodeId| previous.unreachable.get(id).copied().unwrap_or(started);
@@ -142,6 +146,31 @@ impl Servers {
         };
         self.previous.lock().unwrap_or_else(PoisonError::into_inner).insert(topology.cluster_id.clone(), next);
         survey
+    }
+
+    /// Queries `nodes` again, and replaces their reports in `survey`.
+    async fn refresh(&self, survey: &mut Survey, nodes: &[NodeId]) {
+        let mut queries = Vec::new();
+        for id in nodes {
+            queries.push(self.query_node(id.clone(), survey.nodes[id].address.clone(), Depth::Views, false, None));
+        }
+        survey.nodes.extend(stream::iter(queries).buffer_unordered(CONCURRENCY).collect::<Vec<_>>().await);
+    }
+
+    /// Asks `peers` whether they know `node`, as a replica of `primary` if that is set. Omits those that do not reply.
+    async fn ask_about(
+        &self,
+        (survey, peers): (&Survey, &[NodeId]),
+        node: &NodeId,
+        primary: Option<&NodeId>,
+    ) -> BTreeMap<NodeId, bool> {
+        let mut queries = Vec::new();
+        for peer in peers {
+            let server = self.client(&survey.nodes[peer].address).with_timeout(QUERY_TIMEOUT);
+            queries.push(async move { Some((peer.clone(), server.knows(node, primary).await.ok()?)) });
+        }
+        let replies: Vec<_> = stream::iter(queries).buffer_unordered(CONCURRENCY).collect().await;
+        replies.into_iter().flatten().collect()
     }
 
     /// Reads a node's state within `factor` times the usual limits.
@@ -260,11 +289,23 @@ impl NodeAdmin for Servers {
     }
 
     fn survey<'a>(&'a self, topology: &'a Topology, depth: Depth) -> BoxFuture<'a, Survey> {
-        if depth == Depth::Keys {
-            Box::pin(self.survey_keys(topology))
+        if matches!(depth, Depth::Keys | Depth::ChangedKeys) {
+            Box::pin(self.survey_keys(topology, depth))
         } else {
             Box::pin(self.survey_cluster(topology, depth))
         }
+    }
+
+    fn survey_some<'a>(&'a self, topology: &'a Topology, nodes: &'a BTreeSet<NodeId>) -> BoxFuture<'a, Survey> {
+        let query = |(id, address): (&NodeId, Address)| {
+            self.query_node(id.clone(), address, Depth::Full, true, Some(PollTimer::start(RETRY_DELAY)))
+        };
+        let queries: Vec<_> = nodes_of(topology).filter(|(id, _)| nodes.contains(*id)).map(query).collect();
+        Box::pin(async move {
+            let mut survey = Survey { nodes: stream::iter(queries).buffer_unordered(CONCURRENCY).collect().await };
+            condition::complete(topology, &mut survey);
+            survey
+        })
     }
 
     fn sample<'a>(&'a self, topology: &'a Topology, slots: &'a SlotSet) -> BoxFuture<'a, Sample> {
@@ -281,6 +322,10 @@ impl NodeAdmin for Servers {
         routes: &'a BTreeSet<Route>,
     ) -> BoxFuture<'a, RouteMethods> {
         Box::pin(method::select_for_routes(&self.links, topology, routes))
+    }
+
+    fn has_readers<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, Option<bool>> {
+        Box::pin(async move { self.client(address).has_readers().await })
     }
 
     fn measure_timing<'a>(&'a self, topology: &'a Topology, shards: &'a BTreeSet<ShardId>) -> BoxFuture<'a, Timing> {
@@ -322,18 +367,18 @@ impl NodeAdmin for Servers {
         &'a self,
         topology: &'a Topology,
         planned: &'a Topology,
+        survey: &'a Survey,
         actions: &'a [ActionKind],
     ) -> BoxFuture<'a, Vec<NodesError>> {
         Box::pin(async move {
-            let survey = self.survey_cluster(topology, Depth::Full).await;
-            let settled = leave::anticipate_gossip(&survey);
+            let settled = leave::anticipate_gossip(survey, None);
             let mut joins = Vec::new();
             let mut removed = Vec::new();
             let mut errors = Vec::new();
             let mut changes_roles_or_slots = false;
             for action in actions {
                 match action {
-                    ActionKind::Join { node, .. } => joins.push(join::check(self, topology, planned, &survey, node)),
+                    ActionKind::Join { node, .. } => joins.push(join::check(self, topology, planned, survey, node)),
                     ActionKind::Remove { node } => {
                         let check = if changes_roles_or_slots { leave::check_others } else { leave::check_after };
                         errors.extend(check(topology, &settled, node, &removed).err());

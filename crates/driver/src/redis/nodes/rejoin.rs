@@ -11,9 +11,11 @@ use crate::drift::{can_return, find_unmet, has_no_peers, is_taken_for_primary};
 use crate::nodes::{Candidate, Depth, LeaseGuard, NodesError};
 use crate::redis::wait::{Interval, PollTimer};
 
-const ANNOUNCE_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(300));
-/// After this time, gossip spreads a role, or the diagnosis reports that it has not.
-const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
+const GOSSIP_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(300));
+/// After this time, the diagnosis reports a primary that has not heard of its replica.
+const GOSSIP_TIMEOUT: Duration = Duration::from_secs(60);
+/// A dispute about slots that lasts this long needs a repair, which this wait would hold up.
+const DISPUTE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Servers {
     /// Joins a server that was a node under another ID, as a primary without slots. Idempotent.
@@ -69,34 +71,38 @@ impl Servers {
         Ok(peers.is_empty())
     }
 
-    /// Tells the members that `replica` follows `primary`. No other action may change a slot's owner meanwhile.
-    pub(in crate::redis) async fn announce_reattachment(
+    /// Waits until `primary` knows that `replica` follows it. No other action may change a slot's owner meanwhile.
+    pub(in crate::redis) async fn confirm_reattachment(
         &self,
         guard: &LeaseGuard,
         topology: &Topology,
         replica: &Node,
         primary: &Node,
     ) -> Result<(), NodesError> {
-        let mut timer = PollTimer::start(ANNOUNCE_INTERVAL);
-        while !timer.has_lasted(ANNOUNCE_TIMEOUT) {
-            let survey = self.survey_cluster(topology, Depth::Views).await;
-            let (Some(report), Some(upstream)) = (survey.report(&replica.id), survey.report(&primary.id)) else {
+        let mut timer = PollTimer::start(GOSSIP_INTERVAL);
+        let mut survey = self.survey_cluster(topology, Depth::Views).await;
+        while !timer.has_lasted(GOSSIP_TIMEOUT) {
+            let Some(upstream) = survey.report(&primary.id).filter(|_| survey.report(&replica.id).is_some()) else {
                 break;
             };
-            let members = members(topology, &survey);
-            let role = Role::ReplicaOf(primary.id.clone());
-            if members.iter().filter_map(|(_, peer)| peer.view.node(&replica.id)).all(|seen| seen.role == role) {
+            if upstream.view.node(&replica.id).is_none_or(|seen| seen.role == Role::ReplicaOf(primary.id.clone())) {
                 break;
             }
-            // A higher epoch would also win any slot that the primary wrongly claims.
-            let list_slots = |view: &View| view.node(&primary.id).map(|entry| entry.ranges.clone());
-            let is_undisputed = members.iter().all(|(_, peer)| list_slots(&peer.view) == list_slots(&upstream.view));
-            if upstream.facts.server == "valkey" && is_undisputed && is_taken_for_primary(&survey, &replica.id) {
-                self.client(&primary.into()).execute(guard, &["CLUSTER", "BUMPEPOCH"], "before-meet").await?;
-                self.announce_config(guard, topology, &primary.id).await;
+            let mut pending = vec![primary.id.clone(), replica.id.clone()];
+            if upstream.facts.server == "valkey" && is_taken_for_primary(&survey, &replica.id) {
+                // A higher epoch would also win any slot that the primary wrongly claims.
+                let list_slots = |view: &View| view.node(&primary.id).map(|entry| entry.ranges.clone());
+                let mut disputing = members(topology, &survey);
+                disputing.retain(|(_, peer)| list_slots(&peer.view) != list_slots(&upstream.view));
+                if disputing.is_empty() {
+                    self.client(&primary.into()).execute(guard, &["CLUSTER", "BUMPEPOCH"], "before-meet").await?;
+                } else if timer.has_lasted(DISPUTE_TIMEOUT) {
+                    break;
+                }
+                pending.extend(disputing.into_iter().map(|(id, _)| id.clone()));
             }
-            self.announce_role(guard, (topology, &survey), (&replica.into(), &report.view)).await;
             timer.pause().await;
+            self.refresh(&mut survey, &pending).await;
         }
         Ok(())
     }

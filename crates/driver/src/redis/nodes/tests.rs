@@ -146,11 +146,11 @@ fn removal_is_planned_by_the_role_that_a_replica_reports_itself() {
     let chained = current.replace(line, &line.replace(primary, EMPTY));
 
     let has_left = survey(&topology, &chained, (REPLICA, &printed_by(REPLICA, &current)));
-    assert!(check(&topology, &has_left, &id).is_err(), "the removal itself waits for the other nodes");
-    assert_eq!(check(&topology, &anticipate_gossip(&has_left), &id), Ok(()));
+    assert!(!super::leave::list_lagging(&has_left, &id).is_empty(), "the removal itself waits for the other nodes");
+    assert_eq!(check(&topology, &anticipate_gossip(&has_left, None), &id), Ok(()));
 
     let has_arrived = survey(&topology, &current, (REPLICA, &printed_by(REPLICA, &chained)));
-    assert!(check(&topology, &anticipate_gossip(&has_arrived), &id).is_err());
+    assert!(check(&topology, &anticipate_gossip(&has_arrived, None), &id).is_err());
 }
 
 /// Valkey 8 leaves stale `MIGRATING` flags on replicas. They must not block a removal, because a repair clears such

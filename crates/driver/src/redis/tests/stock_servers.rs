@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use redis::cmd;
 use slotkeeper_cluster_nodes::Role;
-use slotkeeper_core::domain::{ActionKind, Topology, TopologyShard};
+use slotkeeper_core::domain::{ActionKind, CauseCode, Topology, TopologyShard};
 use slotkeeper_test_support::{Flavor, eventually, test_on};
 use tokio::time::timeout;
 
@@ -89,6 +89,17 @@ async fn full_sync_of_the_only_replica_is_awaited_without_a_time_limit(flavor: F
         () = wait_for_reason(&job, "is receiving a full copy") => {}
     }
     timeout(STALL, &mut moving).await.expect_err("the move keeps waiting");
+    let failing = async {
+        while !job.progress.first_waiting().is_some_and(|(_, reason)| reason.contains("client-output-buffer-limit")) {
+            cluster.servers[RECEIVER].call(&["CLIENT", "KILL", "TYPE", "replica"]);
+            tokio::time::sleep(Duration::from_millis(1500)).await;
+        }
+    };
+    assert!(!job.progress.first_waiting().unwrap().1.contains("client-output-buffer-limit"));
+    tokio::select! {
+        result = &mut moving => panic!("{result:?}"),
+        result = timeout(6 * STALL, failing) => result.expect("the repeated syncs are reported"),
+    }
     delay_full_syncs(&cluster, "0");
     moving.await.unwrap();
     assert_eq!(cluster.servers[RECEIVER + 3].number(&["DBSIZE"]), 1);
@@ -151,9 +162,21 @@ async fn wait_for_clients_ends_with_an_abort_or_at_its_limit() {
     let aborted = cluster.execute(&Job { ending: true, ..job.clone() }).await;
     assert!(matches!(aborted, Err(DriverError::Failed(_))), "{aborted:?}");
     assert_redirected(&mut client);
+    let mut clients = vec![client];
+    for request in [cmd("SUBSCRIBE").arg("news"), &mut cmd("MONITOR")] {
+        let mut client = cluster.servers[DRAINED].connect().unwrap();
+        request.exec(&mut client).unwrap();
+        clients.push(client);
+    }
     cluster.execute(&job).await.unwrap();
-    assert_eq!(job.progress.warning(), None);
-    assert!(cmd("PING").exec(&mut client).unwrap_err().is_io_error(), "the connection is closed");
+    let warning = job.progress.pending_warning().unwrap();
+    assert_eq!(warning.code, CauseCode::ClientsRemain);
+    assert!(warning.message.contains("3 connections from 127.0.0.1"), "{warning}");
+    for mut client in clients {
+        client.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+        let error = std::iter::repeat_with(|| client.recv_response()).find_map(Result::err).unwrap();
+        assert!(!error.is_timeout(), "the connection stayed open");
+    }
     assert!(cluster.servers[DRAINED].text(&["INFO", "commandstats"]).contains("client|pause:calls=1,"));
     assert_eq!(cluster.servers[DRAINED].view().nodes.len(), 1);
 }
@@ -185,6 +208,35 @@ async fn retry_disconnects_the_clients_of_a_reset_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn shutdown_spares_another_process_at_the_address() {
+    let (mut cluster, job, _) = prepare_removal();
+    cluster.execute(&job).await.unwrap();
+    cluster.servers[DRAINED].kill_9();
+    cluster.servers[DRAINED].restart();
+    let retry = Job { resumed: true, shutdown: true, ..job };
+    cluster.execute(&retry).await.unwrap();
+    assert_eq!(retry.progress.pending_warning().unwrap().code, CauseCode::ShutdownFailed);
+    cluster.servers[DRAINED].call(&["PING"]);
+}
+
+async fn server_that_a_late_handshake_brings_back_is_removed_again(flavor: Flavor) {
+    let cluster = Cluster::start_with(&flavor.binary(), (2, 1, 0), &[]);
+    let leaving = &cluster.servers[DRAINED];
+    let job = cluster.job_for(&Arc::new(cluster.topology()), ActionKind::Remove { node: leaving.id() });
+    let peer = std::sync::Mutex::new(cluster.servers[0].connect().ok());
+    let meet = cmd("CLUSTER").arg("MEET").arg("127.0.0.1").arg(leaving.port).arg(leaving.bus_port).clone();
+    let failpoints = Failpoints::new(move |name| {
+        if let Some(mut peer) = peer.lock().unwrap().take_if(|_| name == "before-forget") {
+            meet.exec(&mut peer).unwrap();
+        }
+        Box::pin(std::future::ready(()))
+    });
+    driver(Settings { failpoints, ..Settings::default() }).execute(&job).await.unwrap();
+    assert_eq!(cluster.servers.iter().map(|server| server.view().nodes.len()).collect::<Vec<_>>(), [2, 2, 1]);
+}
+test_on!(server_that_a_late_handshake_brings_back_is_removed_again: redis7, valkey; matrix: redis8);
+
+#[tokio::test(flavor = "multi_thread")]
 async fn one_late_reply_does_not_make_a_node_unreachable_for_a_plan() {
     let cluster = Cluster::start(2, 0, 0, &[]);
     let (topology, driver) = (cluster.topology(), driver(Settings::default()));
@@ -202,11 +254,16 @@ async fn no_spare_replica_takes_a_promoted_primary_for_orphaned() {
     let shard = &topology.shards[0];
     let (from, to) = (&shard.primary.id, &shard.replicas[0].id);
     let promote = ActionKind::Promote { shard: shard.id.clone(), from: from.clone(), to: to.clone() };
-    cluster.execute(&cluster.job_for(&topology, promote)).await.unwrap();
     for server in &cluster.servers {
-        let nodes = server.text(&["CLUSTER", "NODES"]);
-        assert!(nodes.contains(&format!("slave {to}")), "{nodes}");
+        server.call(&["CONFIG", "SET", "cluster-allow-replica-migration", "yes"]);
     }
+    cluster.execute(&cluster.job_for(&topology, promote)).await.unwrap();
+    // Only the spare with the lowest ID migrates.
+    let spare = topology.shards[1..].iter().flat_map(|shard| &shard.replicas).map(|node| &node.id).min().unwrap();
+    let spare = cluster.servers.iter().find(|server| server.id() == *spare).unwrap();
+    let nodes = spare.text(&["CLUSTER", "NODES"]);
+    assert!(nodes.contains(&format!(" slave {to}")) && !nodes.contains(&format!("myself,slave {to}")), "{nodes}");
+    assert!(format!("{:?}", spare.call(&["CONFIG", "GET", "cluster-allow-replica-migration"])).contains("yes"));
 }
 
 /// Returns a cluster in which only shard 0 has replicas, its topology, and then lets one of the two migrate. Also

@@ -57,6 +57,7 @@ fn plan() -> Plan {
             scope: None,
             move_slots: None,
             switchover: false,
+            shutdown: false,
             roll: None,
             goal,
             add: vec![("shard-e".parse().unwrap(), Weight::ONE)],

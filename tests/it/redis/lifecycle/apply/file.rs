@@ -68,6 +68,8 @@ fn interrupted_creation_continues_and_reset_servers_form_a_new_cluster() {
         user.cluster.servers.iter().for_each(|server| drop(server.query(&["CLUSTER", "RESET", "SOFT"])));
         (0..3).all(|index| user.layout(index) == [(0, 0)]).then_some(())
     });
-    user.run(&format!("apply --seed {} --add {} {} --yes", nodes[0], nodes[1], nodes[2]), 0);
+    user.run(&format!("apply --seed {} --add {} {} --yes", nodes[0], nodes[1], nodes[2]), 3);
+    assert_eq!(user.layout(0), [(0, 0)], "only a file creates a cluster");
+    user.run("apply -f cluster.toml --yes", 0);
     assert_eq!(user.layout(0), [(5461, 0), (5461, 0), (5462, 0)]);
 }

@@ -276,9 +276,9 @@ fn check_warns_of_a_shard_on_one_of_several_hosts() {
     apart.ip = Ipv4Addr::new(127, 0, 0, 2);
     apart.restart();
     let [first, second, near, far] = [0, 1, 2, 3].map(|index| user.address(index));
-    let add = format!("{second} {near},replica-of={first} {far},replica-of={second}");
-    user.run(&format!("apply --seed {first} --add {add} --yes"), 8);
-    user.run(&format!("apply --seed {first} --add {add} --yes --ack host-single"), 0);
+    user.write_file(&format!("[[shard]]\nnodes = {:?}\n[[shard]]\nnodes = {:?}\n", [&first, &near], [second, far]));
+    user.run("apply -f cluster.toml --yes", 8);
+    user.run("apply -f cluster.toml --yes --ack host-single", 0);
     let output = user.run(&format!("check --seed {first}"), 0);
     assert!(output.contains(&format!("host-single: no replica on another host could replace {first}\n")), "{output}");
 }

@@ -126,6 +126,25 @@ async fn repeat_until_done(member: &Member, path: &str, body: &Value) -> String 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn outcome_names_the_servers_that_must_be_stopped() {
+    let user = User::with_cluster(3, 1, &options(Flavor::Redis7));
+    let member = adopt(&user).await;
+    user.cluster.servers[3].query(&["ACL", "SETUSER", "default", "-shutdown"]);
+    let drain = format!("{CLUSTER}/nodes/{}/drain", user.address(3));
+    member.post(&drain, json!({"shutdown": true, "keep": true})).await.expect(422);
+    let plan = member.post(&drain, json!({"shutdown": true, "start": true})).await.expect(200)["plan"].take();
+    let href = plan["href"].as_str().unwrap();
+    assert_eq!(member.get(href).await.expect(200)["intent"]["shutdown"], true);
+    member
+        .post(&format!("{href}/approvals"), json!({"digest": plan["digest"], "acks": ["single-node-shard"]}))
+        .await
+        .expect(200);
+    let outcome = member.get(&format!("{href}/outcome?wait=55s")).await.expect(200);
+    assert_eq!((&outcome["status"], &outcome["warnings"][0]["code"]), (&json!("done"), &json!("shutdown-failed")));
+    assert_removed(&user.cluster.servers[3]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn script_repeats_one_call_until_the_cluster_is_as_requested() {
     let mut user = User::with_cluster(4, 0, &options(Flavor::Redis7));
     let member = adopt(&user).await;

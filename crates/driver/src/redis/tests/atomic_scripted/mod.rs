@@ -289,6 +289,7 @@ fn job(fake: &Shared) -> Job {
         acks: Arc::default(),
         checks: Arc::default(),
         came_from: None,
+        shutdown: false,
         resumed: false,
         checkpoint: None,
         slot_counts: None,

@@ -1,0 +1,262 @@
+//! Makes a joining server and all members know each other.
+//!
+//! A survey costs the square of the cluster's size. The polls therefore ask only about the new server, and only the
+//! members that have not heard of it. One survey confirms the result.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use slotkeeper_cluster_nodes::{Health, Role, View};
+use slotkeeper_core::domain::{Address, NodeId, Topology};
+use tokio::time::Instant;
+
+use super::Servers;
+use super::client::to_nodes_error;
+use super::endpoints::{bus_port, can_reach};
+use super::meet::{BusAddress, Meeting, Pair};
+use super::members::{check_last_copy, has_expected_id, live_shards, members};
+use crate::nodes::{Candidate, Depth, LeaseGuard, NodeReport, NodesError, Survey};
+use crate::redis::peer_address;
+use crate::redis::wait::{Interval, PollTimer};
+
+/// How long the nodes may take to learn of a new node or its role.
+pub(super) const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const POLL_INTERVAL: Interval =
+    Interval::Growing { divisor: 8, min: Duration::from_millis(100), max: Duration::from_secs(1) };
+const MEET_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// A member that is pending for this long may have failed, or changed its role or its slots.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(6);
+
+pub(super) struct Introduction<'a> {
+    pub servers: &'a Servers,
+    pub guard: &'a LeaseGuard,
+    pub topology: &'a Topology,
+    /// Also has the servers that join at the same time.
+    pub planned: &'a Topology,
+    pub candidate: &'a Candidate,
+}
+
+impl Introduction<'_> {
+    /// Introduces the server, and makes it a replica if `replica_of` is set. Updates `survey`.
+    pub async fn run(&self, survey: &mut Survey, replica_of: Option<&NodeId>) -> Result<(), NodesError> {
+        let Self { servers, guard, topology, planned, candidate } = *self;
+        if replica_of.is_none() {
+            let shard = planned.shards.iter().find(|shard| shard.primary.id == candidate.id);
+            let gains_replicas = shard.is_some_and(|shard| !shard.replicas.is_empty());
+            let server = servers.client(&candidate.address);
+            if !gains_replicas || server.report(Depth::Status).await?.facts.min_replicas == 0 {
+                servers.copy_functions(guard, topology, &candidate.address).await?;
+            }
+        }
+        self.meet_members(survey).await?;
+        // This finds the servers that have joined meanwhile, and the handshakes that remain.
+        *survey = servers.survey_cluster(planned, Depth::Views).await;
+        self.meet_members(survey).await?;
+        self.wait_for_handshakes(survey).await?;
+        match replica_of {
+            Some(primary) => self.replicate(survey, primary).await,
+            None => Ok(()),
+        }
+    }
+
+    fn list_peers<'s>(&self, survey: &'s Survey) -> Vec<(&'s NodeId, &'s NodeReport)> {
+        let mut peers = members(self.topology, survey);
+        peers.retain(|(id, _)| **id != self.candidate.id);
+        peers
+    }
+
+    fn describe_timeout(&self, reason: &str) -> NodesError {
+        NodesError::Refused(format!(
+            "{} did not finish joining: {reason}; check that the nodes can reach each other's cluster bus ports",
+            self.candidate.address
+        ))
+    }
+
+    /// Returns once the server and the members in `survey` know each other. Fails if a primary is unreachable and has
+    /// not been declared lost.
+    async fn meet_members(&self, survey: &mut Survey) -> Result<(), NodesError> {
+        let Self { servers, guard, topology, candidate, .. } = *self;
+        let is_primary = |id: &NodeId| live_shards(topology).any(|shard| shard.primary.id == *id);
+        let mut unaware = Vec::new();
+        for (id, report) in self.list_peers(survey) {
+            unaware.extend(report.view.node(&candidate.id).is_none().then(|| id.clone()));
+        }
+        let mut timer = PollTimer::start(POLL_INTERVAL);
+        let mut refreshed_at = Instant::now();
+        let mut met_at = BTreeMap::<NodeId, Instant>::new();
+        loop {
+            check_primaries(topology, survey)?;
+            let view = match servers.client(&candidate.address).view().await {
+                // The output of `CLUSTER NODES` can be invalid just after `CLUSTER MEET`.
+                Err(NodesError::Refused(_)) if !timer.has_lasted(JOIN_TIMEOUT) => {
+                    timer.pause().await;
+                    continue;
+                }
+                view => view?,
+            };
+            let mut pending = Vec::new();
+            for (id, report) in self.list_peers(survey) {
+                if unaware.contains(id) || !has_learned(&view, report) {
+                    pending.push(id.clone());
+                }
+            }
+            pending.sort_by_key(|id| !is_primary(id));
+            let Some(first) = pending.first() else { return Ok(()) };
+            if timer.has_lasted(JOIN_TIMEOUT) {
+                let at = &survey.nodes[first].address;
+                return Err(self.describe_timeout(&format!("the new node and {at} do not know each other")));
+            }
+            // Try one node first, so that an error from a primary stops the join early. Then send MEET to all others,
+            // because gossip is slow in large clusters.
+            let is_trial = met_at.is_empty() && is_primary(first);
+            let mut due = if is_trial { vec![first.clone()] } else { pending.clone() };
+            due.retain(|id| met_at.get(id).is_none_or(|at| at.elapsed() >= MEET_RETRY_INTERVAL));
+            if !due.is_empty() {
+                let result = servers.meet(guard, self.arrange(survey, &view, &due).await?).await;
+                guard.confirm().await?;
+                if is_trial {
+                    result?;
+                }
+                met_at.extend(due.into_iter().map(|id| (id, Instant::now())));
+            }
+            timer.pause().await;
+            let answers = servers.ask_about((survey, &unaware), &candidate.id, None).await;
+            unaware.retain(|id| answers.get(id) != Some(&true));
+            if refreshed_at.elapsed() >= REFRESH_INTERVAL {
+                servers.refresh(survey, &pending).await;
+                refreshed_at = Instant::now();
+            }
+        }
+    }
+
+    /// Returns the meetings of the server with `peers`. They call it, unless only it knows the way.
+    async fn arrange<'s>(
+        &'s self,
+        survey: &'s Survey,
+        view: &View,
+        peers: &[NodeId],
+    ) -> Result<Vec<Meeting<'s>>, NodesError> {
+        let Self { servers, candidate, .. } = *self;
+        let address = &candidate.address;
+        let server = servers.client(address);
+        let link = server.link().await?;
+        // A server lists itself with the IP address at which a peer has reached it, and the ports that it announces.
+        let me = view.myself();
+        let linked = me.filter(|_| link.ip().to_canonical().is_loopback() && view.nodes.len() > 1);
+        let linked = linked.and_then(|me| me.host.as_ref()?.as_str().parse().ok());
+        let ip = peer_address::find_ip(&servers.links.settings().networks, (&link, address.port), linked).await;
+        let ip = ip.map_err(|error| to_nodes_error(&error))?;
+        let is_remote = |report| BusAddress::of(report).is_some_and(|peer| !can_reach(peer.ip, ip));
+        if survey.reports().any(|(_, report)| is_remote(report)) {
+            // A peer takes the server's address from its connection.
+            let mut calls = self.arrange_calls(survey, view, peers);
+            calls.retain(|call| !call.receiver.ip.is_loopback());
+            return Ok(calls);
+        }
+        let port = me.map_or(address.port, |me| me.port);
+        let receiver = BusAddress { ip, port, bus_port: bus_port(&server.raw_nodes().await?) };
+        Ok(peers
+            .iter()
+            .map(|id| Meeting { sender: &survey.nodes[id].address, receiver, pair: Pair::Joining })
+            .collect())
+    }
+
+    /// Returns the meetings in which the server calls `peers`.
+    fn arrange_calls(&self, survey: &Survey, view: &View, peers: &[NodeId]) -> Vec<Meeting<'_>> {
+        let receivers = peers.iter().filter_map(|id| BusAddress::seen_by(view, survey.report(id)?));
+        receivers.map(|receiver| Meeting { sender: &self.candidate.address, receiver, pair: Pair::Joining }).collect()
+    }
+
+    /// Waits until no member is in a handshake with the server. A late one would replace a link that is in use.
+    async fn wait_for_handshakes(&self, survey: &mut Survey) -> Result<(), NodesError> {
+        let mut timer = PollTimer::start(POLL_INTERVAL);
+        loop {
+            let mut busy = Vec::new();
+            for (id, report) in self.list_peers(survey) {
+                busy.extend(is_meeting(&report.view, &self.candidate.id).then(|| id.clone()));
+            }
+            let Some(first) = busy.first() else { return Ok(()) };
+            if timer.has_lasted(JOIN_TIMEOUT) {
+                return Err(self.describe_timeout(&format!("{} is in a handshake", survey.nodes[first].address)));
+            }
+            timer.pause().await;
+            self.servers.refresh(survey, &busy).await;
+        }
+    }
+
+    /// Makes the server a replica of `primary`, and waits until every reachable node of the topology knows that.
+    async fn replicate(&self, survey: &Survey, primary: &NodeId) -> Result<(), NodesError> {
+        let Self { servers, guard, topology, candidate, .. } = *self;
+        let server = servers.client(&candidate.address);
+        let mut unaware: Vec<NodeId> = self.list_peers(survey).into_iter().map(|(id, _)| id.clone()).collect();
+        unaware.retain(|id| topology.nodes().any(|node| node.id == *id));
+        let mut timer = PollTimer::start(POLL_INTERVAL);
+        let mut announced_at = None::<Instant>;
+        loop {
+            let view = server.view().await?;
+            let role = view.myself().map(|me| &me.role);
+            if role == Some(&Role::ReplicaOf(primary.clone())) {
+                let answers = servers.ask_about((survey, &unaware), &candidate.id, Some(primary)).await;
+                unaware.retain(|id| answers.get(id) == Some(&false));
+                if unaware.is_empty() {
+                    return server.status_after_handshakes().await.map(drop);
+                }
+                // A node learns a role only from the node that has it. Gossip remains as the fallback after an error.
+                if announced_at.is_none_or(|at| at.elapsed() >= MEET_RETRY_INTERVAL) {
+                    drop(servers.meet(guard, self.arrange_calls(survey, &view, &unaware)).await);
+                    announced_at = Some(Instant::now());
+                }
+            } else {
+                if role != Some(&Role::Master) {
+                    check_last_copy(&servers.survey_cluster(topology, Depth::Views).await, &candidate.address, &view)?;
+                }
+                server.execute(guard, &["CLUSTER", "REPLICATE", primary.as_str()], "before-replicate").await?;
+            }
+            if timer.has_lasted(JOIN_TIMEOUT) {
+                let reason = format!("not every node sees {} as a replica of {primary} yet", candidate.address);
+                return Err(NodesError::Unavailable(reason));
+            }
+            timer.pause().await;
+        }
+    }
+}
+
+/// Returns whether `view` has a role for `peer`, and its slots. A handshake does not bring the slots; a second
+/// `CLUSTER MEET` does.
+fn has_learned(view: &View, peer: &NodeReport) -> bool {
+    let Some(own) = peer.view.myself() else { return false };
+    let Some(seen) = view.node(&own.id) else { return false };
+    let has_role = matches!(seen.role, Role::Master | Role::ReplicaOf(_));
+    match &own.role {
+        Role::Master => has_role && seen.ranges == own.ranges,
+        // Gossip omits a primary without an address, so the new server never learns whom its replicas follow.
+        Role::ReplicaOf(id) => has_role || peer.view.node(id).is_some_and(|primary| primary.health != Health::Good),
+        _ => has_role,
+    }
+}
+
+/// Returns whether `view` shows a handshake in which `node` takes part.
+pub(super) fn is_meeting(view: &View, node: &NodeId) -> bool {
+    let Some(known) = view.node(node) else { return false };
+    let mut handshakes = view.nodes.iter().filter(|entry| entry.role == Role::Handshake);
+    handshakes.any(|entry| known.myself || entry.host == known.host && entry.port == known.port)
+}
+
+/// Fails if a primary that is not marked as lost could not learn of a new node.
+pub(super) fn check_primaries(topology: &Topology, survey: &Survey) -> Result<(), NodesError> {
+    let members = members(topology, survey);
+    for shard in live_shards(topology) {
+        let id = &shard.primary.id;
+        let reason = match survey.nodes.get(id).map(|node| &node.report) {
+            Some(Err(error)) => error.to_string(),
+            Some(Ok(report)) if !has_expected_id(id, report) => "another node is at that address".to_owned(),
+            Some(Ok(_)) if members.iter().all(|(member, _)| *member != id) => {
+                "it does not know most of the other primaries: the check command shows what to do".to_owned()
+            }
+            _ => continue,
+        };
+        let at = Address::from(&shard.primary);
+        return Err(NodesError::Unavailable(format!("cannot use the primary of shard {} at {at}: {reason}", shard.id)));
+    }
+    Ok(())
+}

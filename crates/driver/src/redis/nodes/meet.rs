@@ -1,0 +1,91 @@
+//! Sends `CLUSTER MEET`. No other module does.
+//!
+//! Since Redis 7, a `MEET` between nodes that know each other replaces their cluster bus link, and the pub/sub messages
+//! and votes of up to 100 ms are lost (`setClusterNodeToInboundClusterLink`). It also names an address instead of an ID,
+//! so a late one brings back a server that has been reset. It is therefore never sent on a link in use.
+
+use std::net::IpAddr;
+
+use futures::{StreamExt as _, stream};
+use slotkeeper_cluster_nodes::{Health, View};
+use slotkeeper_core::domain::Address;
+
+use super::{CONCURRENCY, Servers};
+use crate::nodes::{LeaseGuard, NodeReport, NodesError};
+
+/// The address at which other servers reach a server.
+#[derive(Clone, Copy)]
+pub(super) struct BusAddress {
+    pub ip: IpAddr,
+    pub port: u16,
+    pub bus_port: Option<u16>,
+}
+
+impl BusAddress {
+    /// Returns the address that a server announces, or else the one at which the controller has reached it.
+    pub fn of(report: &NodeReport) -> Option<Self> {
+        let endpoints = report.facts.endpoints.as_ref()?;
+        Some(Self { ip: endpoints.bus_ip, port: report.view.myself()?.port, bus_port: endpoints.bus_port })
+    }
+
+    /// Like [`Self::of`], but keeps the IP address of the link that the node with `view` has to the server.
+    pub fn seen_by(view: &View, report: &NodeReport) -> Option<Self> {
+        let own = Self::of(report)?;
+        let link = view.node(&report.view.myself()?.id).filter(|link| link.connected);
+        // Valkey can list an address that is meant for clients.
+        let announced = &report.facts.endpoints.as_ref()?.hosts;
+        let host = link.and_then(|link| link.host.as_ref()).filter(|host| !announced.contains(host));
+        Some(Self { ip: host.and_then(|host| host.as_str().parse().ok()).unwrap_or(own.ip), ..own })
+    }
+}
+
+/// The two ends of a meeting.
+#[derive(Clone, Copy)]
+pub(super) enum Pair<'a> {
+    /// One is a server whose join has not ended, so nothing relies on its links yet.
+    Joining,
+    /// Two members whose link has failed to deliver a message, although they list it as connected.
+    Stalled,
+    /// Two members, by their views.
+    Members(&'a View, &'a View),
+}
+
+impl Pair<'_> {
+    fn has_link_in_use(self) -> bool {
+        let Self::Members(one, other) = self else { return false };
+        let reaches = |from: &View, to: &View| {
+            let entry = to.myself().and_then(|me| from.node(&me.id));
+            entry.is_some_and(|entry| entry.connected && entry.health == Health::Good)
+        };
+        reaches(one, other) && reaches(other, one)
+    }
+}
+
+/// One `CLUSTER MEET`.
+pub(super) struct Meeting<'a> {
+    pub sender: &'a Address,
+    pub receiver: BusAddress,
+    pub pair: Pair<'a>,
+}
+
+impl Servers {
+    /// Starts those of `meetings` that replace no link in use. Tries them all, and returns the first error.
+    pub(super) async fn meet(&self, guard: &LeaseGuard, meetings: Vec<Meeting<'_>>) -> Result<(), NodesError> {
+        let mut commands = Vec::new();
+        for Meeting { sender, receiver, pair } in meetings {
+            if pair.has_link_in_use() {
+                continue;
+            }
+            commands.push(async move {
+                let ip = receiver.ip.to_string();
+                let port = receiver.port.to_string();
+                let bus_port = receiver.bus_port.map(|port| port.to_string());
+                let mut args = vec!["CLUSTER", "MEET", &ip, &port];
+                args.extend(bus_port.as_deref());
+                self.client(sender).execute(guard, &args, "before-meet").await.map(drop)
+            });
+        }
+        let results: Vec<_> = stream::iter(commands).buffer_unordered(CONCURRENCY).collect().await;
+        results.into_iter().collect()
+    }
+}
