@@ -1,12 +1,13 @@
-//! Logging to stderr.
+//! Logging.
 
 use std::collections::HashMap;
-use std::io::Write as _;
+use std::io::{IsTerminal as _, Write as _};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use tracing::callsite::Identifier;
 use tracing::{Event, Level, Subscriber};
+use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::layer::{Context, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer};
@@ -14,6 +15,7 @@ use tracing_subscriber::{EnvFilter, Layer};
 use super::args::{LogFormat, LogLevel};
 use crate::raft::REPEATING_TARGETS;
 
+pub const FILTER_VARIABLE: &str = "SLOTKEEPER_LOG";
 /// Minimum interval between repeated warnings from the same call site.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -32,7 +34,12 @@ pub const fn filter(level: LogLevel) -> &'static str {
 /// Initializes logging. `SLOTKEEPER_LOG` (for example `info,slotkeeper=debug`) replaces the default filter and disables
 /// the suppression of repeated openraft warnings.
 pub fn start(format: LogFormat, default_filter: &str) {
-    let env_filter = EnvFilter::try_from_env("SLOTKEEPER_LOG").ok();
+    start_with_writer(format, default_filter, BoxMakeWriter::new(std::io::stderr), std::io::stderr().is_terminal());
+}
+
+/// Like [`start`], with another destination than stderr.
+pub fn start_with_writer(format: LogFormat, default_filter: &str, writer: BoxMakeWriter, has_colors: bool) {
+    let env_filter = EnvFilter::try_from_env(FILTER_VARIABLE).ok();
     let repeats = RepeatFilter { verbose_raft: env_filter.is_some(), last_logged: Mutex::default() };
     let quiet = || {
         REPEATING_TARGETS.iter().fold(default_filter.to_owned(), |filter, target| format!("{filter},{target}=error"))
@@ -41,11 +48,9 @@ pub fn start(format: LogFormat, default_filter: &str) {
     // Ignore failed log writes, for example on a full disk. By default, `tracing` reports them with `eprintln!`, which
     // would also fail and then panic.
     let log = tracing_subscriber::fmt().log_internal_errors(false);
-    let log = log.with_env_filter(filter).with_writer(std::io::stderr);
+    let log = log.with_env_filter(filter).with_writer(writer);
     let started = match format {
-        LogFormat::Text => {
-            log.with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr())).finish().with(repeats).try_init()
-        }
+        LogFormat::Text => log.with_ansi(has_colors).finish().with(repeats).try_init(),
         LogFormat::Json => log.json().finish().with(repeats).try_init(),
     };
     // Ignore the error that logging is already initialized, which occurs when tests call this function repeatedly.

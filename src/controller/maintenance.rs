@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slotkeeper_core::domain::{
-    Check, CheckLevel, CheckName, ClusterName, Maintenance, MaintenanceKey, MaintenanceState, MaintenanceTarget,
-    NodeId, Permission, Plan, PlanState, Rejection, Rollout, RolloutState, plural,
+    Address, Check, CheckLevel, CheckName, ClusterName, Maintenance, MaintenanceKey, MaintenanceState,
+    MaintenanceTarget, NodeFacts, NodeId, Permission, Plan, PlanState, Rejection, Rollout, RolloutState, plural,
 };
 use slotkeeper_driver::nodes::Depth;
 use slotkeeper_planner::{Refusal, Roles};
@@ -17,13 +17,13 @@ use tokio::time::{Instant, timeout_at};
 
 use super::change::is_concurrent_change;
 use super::planning::draft::{Observations, draft};
-use super::{Caller, Cluster, ControlError, Controller, Op, PlanRecord, Propose, Switchover};
+use super::{Caller, Change, Cluster, ControlError, Controller, Op, PlanRecord, Propose, Switchover};
 use crate::state::MaintenanceStep;
 
 /// How long a request waits for its switchovers before it answers that they are pending.
 const ROLLOUT_WAIT: Duration = Duration::from_secs(5);
 /// A request takes at most this many steps, including those that it repeats because the cluster has changed.
-const STEPS_MAX: usize = 6;
+const STEPS_MAX: usize = 8;
 
 /// The permission to stop the nodes of a maintenance.
 #[derive(Clone, Debug)]
@@ -32,7 +32,7 @@ pub struct Grant {
     pub cluster: Arc<Cluster>,
     /// The maintenance.
     pub maintenance: Maintenance,
-    /// The run IDs of its servers that are running.
+    /// The run IDs of its servers. That of a server that did not reply is empty.
     pub run_ids: Vec<String>,
 }
 
@@ -105,7 +105,8 @@ impl Controller {
         let _hold = self.prolong_hold(&current);
         // A mistyped target must not look like a maintenance that has ended.
         let other = current.maintenance.iter().find(|maintenance| maintenance.key.target == *target);
-        if other.is_none() {
+        let is_removed = matches!(target, MaintenanceTarget::Node(id) if current.removed.contains(id));
+        if other.is_none() && !is_removed {
             current.select_maintenance_nodes(&request.key)?;
         }
         if current.maintenance_of(&request.key).is_none() {
@@ -168,15 +169,15 @@ impl<'a> Request<'a> {
         let reserved = &cluster.reserved_nodes() | &nodes;
         let roles = Roles { topology: &cluster.topology(), facts: Some(&observations.facts), reserved: &reserved };
         let promotions = roles.evacuate(&nodes).map_err(refuse)?;
-        let plan = self.plan(&cluster, Switchover::of(&promotions), "begin", &observations)?;
+        let plan = self.plan(&cluster, &[], switch_over(Switchover::of(&promotions)), "begin", &observations)?;
         let is_granted = plan.is_none();
         self.submit(MaintenanceStep::Begin { base: cluster.version(), duration_ms, plan }).await?;
         if !is_granted {
             return Ok(None);
         }
         let cluster = self.read_cluster().await?;
-        let running = nodes.iter().filter_map(|node| observations.facts.nodes.get(node));
-        let run_ids = running.map(|facts| facts.run_id.clone()).filter(|run_id| !run_id.is_empty()).collect();
+        let facts = nodes.iter().map(|node| observations.facts.nodes.get(node));
+        let run_ids = facts.map(|facts| facts.map(|facts| facts.run_id.clone()).unwrap_or_default()).collect();
         let maintenance = cluster.maintenance_of(&self.key).cloned();
         let granted = maintenance.filter(|maintenance| maintenance.state == MaintenanceState::Granted);
         Ok(granted.map(|maintenance| Grant { cluster, maintenance, run_ids }))
@@ -192,7 +193,8 @@ impl<'a> Request<'a> {
             return self.submit(MaintenanceStep::End { plan: None, forced: true }).await;
         }
         let restores = options.restore && is_restoring(maintenance);
-        if let Some(record) = self.find_usable_plan(cluster).filter(|record| restores || record.rollout.is_some()) {
+        let is_due = |record: &&Arc<PlanRecord>| restores || record.rollout.is_some() || !record.plan.intent.switchover;
+        if let Some(record) = self.find_usable_plan(cluster).filter(is_due) {
             return self.advance_plan(cluster, record).await;
         }
         let mut released = cluster.clone();
@@ -201,13 +203,51 @@ impl<'a> Request<'a> {
         let reserved = released.reserved_nodes();
         // The nodes of a maintenance that was never granted have not been stopped.
         if maintenance.state == MaintenanceState::Granted {
-            check_returned(cluster, &(&maintenance.nodes - &reserved), &observations, &options.run_ids)?;
+            let nodes = &maintenance.nodes - &reserved;
+            if let Some(step) = Box::pin(self.plan_rejoin(cluster, &nodes, &observations)).await? {
+                return self.submit(step).await;
+            }
+            let age_s = self.controller.now().since_ms(maintenance.began_at).div_ceil(1000);
+            check_returned(cluster, &nodes, &observations, &options.run_ids, age_s)?;
         }
         let former = maintenance.former_primaries.difference(&reserved).filter(|_| options.restore);
         let shards = former.filter_map(|node| Some((cluster.shard_of(node)?.value.id.clone(), Some(node.clone()))));
         let shards = shards.filter(|(shard, _)| cluster.table.count_of(shard) > 0).collect();
-        let plan = self.plan(&released, Switchover::Shards(shards), "end", &observations)?;
+        let plan = self.plan(&released, &[], switch_over(Switchover::Shards(shards)), "end", &observations)?;
         self.submit(MaintenanceStep::End { plan, forced: false }).await
+    }
+
+    /// Returns the step that takes back those of `nodes` that have lost their IDs. It is an ordinary join, which refuses a
+    /// server that has keys of its own.
+    async fn plan_rejoin(
+        &self,
+        cluster: &Cluster,
+        nodes: &BTreeSet<NodeId>,
+        observations: &Observations,
+    ) -> Result<Option<MaintenanceStep>, ControlError> {
+        // One plan takes all servers of a host, because no node can be removed while another is down.
+        let read_id = |node| Some((node, observations.facts.nodes.get(node)?.id.as_ref()?));
+        let ids: Option<Vec<_>> = nodes.iter().map(read_id).collect();
+        let (remove, changes) = if ids.iter().flatten().any(|(recorded, reported)| recorded != reported) {
+            self.controller.find_reset_replicas(cluster, nodes).await?
+        } else {
+            // An abort after the join leaves the old node.
+            let joined = nodes.iter().filter(|id| cluster.has_joined(id));
+            let former = joined.filter_map(|id| Address::from(&cluster.nodes[id].value).to_former());
+            let old = former.filter_map(|at| cluster.nodes.at(&at.host, at.port)).filter(|id| nodes.contains(id));
+            (old.cloned().collect(), Vec::new())
+        };
+        if remove.is_empty() {
+            return Ok(None);
+        }
+        let after = cluster.with_changes(&changes)?;
+        let propose = Propose { remove, ..Propose::default() };
+        let Some(observations) = self.controller.observe_for_plan(&self.caller, cluster, &changes, &propose).await
+        else {
+            return Ok(None);
+        };
+        let plan = self.plan(&after, &changes, propose, "end", &observations)?;
+        Ok(plan.map(|plan| MaintenanceStep::Rejoin { changes, plan }))
     }
 
     /// Returns the maintenance's plan if it is running or can still start.
@@ -217,30 +257,37 @@ impl<'a> Request<'a> {
         (record.rollout.is_some() || is_fresh()).then_some(record)
     }
 
-    /// Returns the plan for `switchover`, or `None` if it needs none. `verb` is `begin` or `end`.
+    /// Returns the plan for `propose`, or `None` if it needs none. `cluster` has the `changes`. `verb` is `begin` or `end`.
     fn plan(
         &self,
         cluster: &Cluster,
-        switchover: Switchover,
+        changes: &[Change],
+        propose: Propose,
         verb: &str,
         observations: &Observations,
     ) -> Result<Option<Arc<Plan>>, ControlError> {
         let Self { controller, caller, key, .. } = self;
-        let subject = match &key.target {
-            MaintenanceTarget::Node(id) => format!("node {}", cluster.nodes[id].value),
-            target => target.to_string(),
+        let nodes = controller.cluster(self.name)?.select_maintenance_nodes(key)?;
+        let mut nodes = changes
+            .iter()
+            .flat_map(Change::new_nodes)
+            .chain(nodes.iter().filter_map(|id| Some(&cluster.nodes.get(id)?.value)));
+        let subject = match (&key.target, nodes.next()) {
+            (MaintenanceTarget::Node(_), Some(node)) => format!("node {node}"),
+            (target, _) => target.to_string(),
         };
         let reason = caller.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
         let reason = format!("{verb} maintenance of {subject}{reason}");
-        let propose = Propose { reason, switchover: Some(switchover), ..Propose::default() };
+        let propose = Propose { reason, ..propose };
         let random = &*controller.inner.random;
-        let Some(mut plan) = draft(cluster, &[], &propose, caller, controller.now(), random, Some(observations))?.plan
+        let Some(mut plan) =
+            draft(cluster, changes, &propose, caller, controller.now(), random, Some(observations))?.plan
         else {
             return Ok(None);
         };
         cluster.ensure_no_rollout()?;
         if let Some(check) = plan.checks.iter().find(|check| check.level == CheckLevel::Fail) {
-            let reason = format!("the switchover fails the check {}: {}", check.name, check.text);
+            let reason = format!("the plan fails the check {}: {}", check.name, check.text);
             return Err(refuse(Refusal { shard: None, reason }));
         }
         if let Some(roll) = self.roll.filter(|_| plan.approvals_required > 0) {
@@ -255,7 +302,7 @@ impl<'a> Request<'a> {
         let id = &record.plan.id;
         let pending = |reason| Err(Rejection::MaintenancePending { plan: Some(id.to_string()), reason }.into());
         match record.state {
-            PlanState::Proposed => return pending(format!("the switchover plan {id} awaits approval")),
+            PlanState::Proposed => return pending(format!("the plan {id} awaits approval")),
             PlanState::Approved => {
                 cluster.ensure_no_rollout()?;
                 let _hold = self.controller.repeat_preflight(cluster, record).await?;
@@ -269,7 +316,7 @@ impl<'a> Request<'a> {
             let cluster = self.controller.cluster(self.name)?;
             let rollout = cluster.plans.get(id).and_then(|record| record.rollout.as_ref());
             let state = rollout.map_or(RolloutState::Running, |rollout| rollout.state);
-            let status = format!("the rollout of the switchover plan {id} is {}", state.as_str().replace('_', " "));
+            let status = format!("the rollout of the plan {id} is {}", state.as_str().replace('_', " "));
             if state.is_final() {
                 return if state == RolloutState::Succeeded { Ok(()) } else { Err(Rejection::conflict(status).into()) };
             }
@@ -285,28 +332,38 @@ impl<'a> Request<'a> {
 fn describe_roll(plan: &Plan) -> Check {
     let text = format!(
         "an approval covers the whole roll: until this plan expires, {} may switch each shard over and back once, \
-         among the present {}",
+         among the present {}, and take each of them back once if it restarts empty",
         plan.author.name,
-        plural(plan.nodes.values().flatten().count(), "node")
+        plural(plan.nodes.values().flatten().count() - plan.body.removed_nodes().count(), "node")
     );
     Check::warn(CheckName::Roll, text)
+}
+
+fn switch_over(switchover: Switchover) -> Propose {
+    Propose { switchover: Some(switchover), ..Propose::default() }
 }
 
 fn is_restoring(maintenance: &Maintenance) -> bool {
     maintenance.state == MaintenanceState::Restoring
 }
 
-/// Checks that `nodes` are synchronized, and that none has one of `run_ids`.
+/// Checks that `nodes` are synchronized, and that none has one of `run_ids`. If one of those could not be read, only an
+/// uptime within the `age_s` of the maintenance shows a restart.
 fn check_returned(
     cluster: &Cluster,
     nodes: &BTreeSet<NodeId>,
     observations: &Observations,
     run_ids: &[String],
+    age_s: u64,
 ) -> Result<(), Rejection> {
     let facts = &observations.facts;
     let roles = Roles { topology: &cluster.topology(), facts: Some(facts), reserved: &BTreeSet::new() };
+    let has_unread = run_ids.iter().any(String::is_empty);
+    let is_old = |facts: &NodeFacts| {
+        run_ids.contains(&facts.run_id) || has_unread && facts.uptime_s.is_none_or(|uptime_s| uptime_s > age_s)
+    };
     let reason = nodes.iter().map(|id| &cluster.nodes[id].value).find_map(|node| {
-        let is_same_process = facts.nodes.get(&node.id).is_some_and(|facts| run_ids.contains(&facts.run_id));
+        let is_same_process = facts.nodes.get(&node.id).is_some_and(is_old);
         roles.find_unready(node).or_else(|| is_same_process.then(|| format!("{node} has not restarted")))
     });
     reason.map_or(Ok(()), |reason| Err(Rejection::MaintenancePending { plan: None, reason }))

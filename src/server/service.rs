@@ -14,6 +14,7 @@ use axum::routing::Route;
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
 use tower::Service;
+use tracing::{Instrument as _, Level, enabled};
 
 use crate::server::Shared;
 use crate::server::api;
@@ -108,9 +109,10 @@ async fn run_handler(
     telemetry: RequestTelemetry,
     handler: impl Future<Output = Result<Response, Infallible>>,
 ) -> Result<Response, Infallible> {
-    let result = AssertUnwindSafe(handler).catch_unwind().await;
+    let span = telemetry.span();
+    let result = AssertUnwindSafe(handler).catch_unwind().instrument(span.clone()).await;
     let result = result.map(|response| response.unwrap_or_else(|never| match never {}));
-    Ok(telemetry.finish(&app, result))
+    Ok(span.in_scope(|| telemetry.finish(&app, result)))
 }
 
 fn ready(response: Response) -> BoxFuture<'static, Result<Response, Infallible>> {
@@ -130,7 +132,11 @@ impl Service<Request> for RouteService {
     fn call(&mut self, request: Request) -> Self::Future {
         let telemetry = RequestTelemetry::begin(&request);
         match catch_unwind(AssertUnwindSafe(|| self.admit(request))) {
-            Ok(Dispatch::Ready(response)) => ready(telemetry.finish(&self.app, Ok(response))),
+            Ok(Dispatch::Ready(response)) => {
+                // Only a debug event follows, so reads of the topology do not pay for a span at other levels.
+                let _span = enabled!(Level::DEBUG).then(|| telemetry.span().entered());
+                ready(telemetry.finish(&self.app, Ok(response)))
+            }
             Ok(Dispatch::Handler(handler)) => Box::pin(run_handler(Arc::clone(&self.app), telemetry, handler)),
             Ok(Dispatch::Deferred(deferred)) => Box::pin(run_handler(Arc::clone(&self.app), telemetry, deferred)),
             Err(panic) => ready(telemetry.finish(&self.app, Err(panic))),

@@ -15,7 +15,7 @@ use super::{Credential, Precondition, ResolvedRequest, Source};
 
 /// The lowest command version that this build supports. It also numbers the format of stores and backups, and the peer
 /// protocol. Raise it for an incompatible change to any of them: the data and members of other builds are then refused.
-pub const BASE_VERSION: u16 = 5;
+pub const BASE_VERSION: u16 = 6;
 
 /// The highest command version that this build supports. The behavior of a released version must never change.
 pub const COMMAND_VERSION: u16 = BASE_VERSION;
@@ -490,6 +490,13 @@ pub enum MaintenanceStep {
     },
     /// Start the approved plan of the maintenance.
     Start,
+    /// Take the servers that have lost their node IDs back as replicas. The maintenance continues.
+    Rejoin {
+        /// The changes that give each old node's place to the new one.
+        changes: Vec<Change>,
+        /// The plan that joins the new nodes and removes the old ones.
+        plan: Arc<Plan>,
+    },
     /// Return the nodes to service. With a plan, the maintenance ends when that plan does.
     End {
         /// The plan that restores the former primaries.
@@ -777,7 +784,9 @@ impl Op {
             Self::Retry { .. } => "rollout.resume",
             Self::Complete { .. } => "rollout.complete",
             Self::Maintain { step: MaintenanceStep::Begin { .. }, .. } => "maintenance.begin",
-            Self::Maintain { step: MaintenanceStep::End { .. }, .. } => "maintenance.end",
+            Self::Maintain { step: MaintenanceStep::Rejoin { .. } | MaintenanceStep::End { .. }, .. } => {
+                "maintenance.end"
+            }
             Self::Observe { .. } => "cluster.observe",
             Self::ObserveAddresses { .. } => "node.observe",
             Self::ReportHealth { .. } => "node.health",

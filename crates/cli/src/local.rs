@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use secrecy::SecretString;
 use slotkeeper_client::Client;
-use slotkeeper_core::domain::{Address, NodeId, Weight, Zone};
+use slotkeeper_core::domain::{Address, NodeId, Pace, Weight, Zone};
 
 /// The functions that the binary provides.
 #[derive(Clone, Copy, Debug)]
@@ -47,6 +47,9 @@ pub trait LocalController {
 
     /// Returns the directory that holds the state.
     fn state_dir(&self) -> &Path;
+
+    /// Returns the log file, unless the controller cannot have changed a server yet.
+    fn log_path(&self) -> Option<PathBuf>;
 
     /// Returns the node ID of the server at `address`, if it replies.
     fn identify(&self, address: &Address) -> Option<NodeId>;
@@ -104,20 +107,8 @@ pub struct LocalOptions {
     pub state: LocalState,
     /// Whether to log state changes to stderr.
     pub verbose: bool,
-    /// Selects the driver's `max_block_time` and the back-off limits.
+    /// Selects the back-off limits.
     pub pace: Pace,
-}
-
-/// The trade-off between the speed of a rollout and the latency of clients.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum Pace {
-    /// Small batches and one move per target; backs off early
-    Gentle,
-    /// Backs off while a server is overloaded
-    #[default]
-    Normal,
-    /// Large batches and eight moves per target; never backs off
-    Fast,
 }
 
 /// TLS settings with the meaning that `redis-cli` gives them. Certificates and keys are PEM-encoded.

@@ -2,12 +2,13 @@
 //!
 //! It is the controller of `serve` without its listeners: the client calls the HTTP router directly.
 
+mod log;
 mod record;
 mod state_dir;
 
 use std::cell::Cell;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,10 +19,12 @@ use axum::http::{HeaderValue, Request, Response};
 use bytes::Bytes;
 use futures::future::join_all;
 use secrecy::{ExposeSecret as _, SecretString};
-use slotkeeper_cli::local::{LocalController, LocalError, LocalHooks, LocalOptions, LocalTls, Pace, Seed};
+use slotkeeper_cli::local::{LocalController, LocalError, LocalHooks, LocalOptions, LocalState, LocalTls, Seed};
 use slotkeeper_client::{Client, Transport};
 use slotkeeper_cluster_nodes::Health;
-use slotkeeper_core::domain::{Address, CheckName, ClusterScope, DriverKind, NodeId, Policy, PrincipalName, Role};
+use slotkeeper_core::domain::{
+    Address, CheckName, ClusterScope, DriverKind, NodeId, Pace, Policy, PrincipalName, Role,
+};
 use slotkeeper_driver::Driver;
 use slotkeeper_driver::nodes::NodesError;
 use slotkeeper_driver::redis::{ConnectionPool, Credentials, Origin, Redis, Secret, Servers, Settings, Tls, Trust};
@@ -33,7 +36,7 @@ use tower::ServiceExt as _;
 use tracing::Level;
 
 use self::state_dir::StateDir;
-use super::args::{LogFormat, LogLevel};
+use super::args::LogFormat;
 use super::listeners::wait_for_stop;
 use super::runtimes::Runtimes;
 use super::telemetry;
@@ -49,6 +52,9 @@ pub const HOOKS: LocalHooks = LocalHooks { start, read: record::read };
 const UNUSED_PEER_ADDRESS: &str = "127.0.0.1:0";
 const CONCURRENT_SEEDS: usize = 8;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// No client follows the topology of a local controller, so it polls a large cluster less often than a group does.
+const NODES_PER_POLL_INTERVAL: usize = 32;
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// The timeout of a request. There is no network to fail, and the controller limits its own queries.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -75,12 +81,11 @@ struct Local {
 /// # Errors
 /// Fails if no seed replies, or if the state is in use or cannot be opened.
 fn start(options: &LocalOptions) -> Result<Box<dyn LocalController>, LocalError> {
-    let level = if options.verbose { LogLevel::Info } else { LogLevel::Error };
-    telemetry::start(LogFormat::Text, telemetry::filter(level));
     let runtimes = Runtimes::start().map_err(|error| failed("cannot start the async runtime", &error))?;
     let pool = Arc::new(ConnectionPool::for_command(driver_settings(options)?, &describe_process()));
     let (seed, nodes) = runtimes.serving.block_on(find_cluster(&Servers::new(Arc::clone(&pool)), &options.seeds))?;
     let state_dir = StateDir::select(&options.state, &nodes)?;
+    log::start(options.verbose, matches!(options.state, LocalState::Kept(_)).then(|| state_dir.path()));
     let config = raft::Config::new(&state_dir.store_path(), UNUSED_PEER_ADDRESS);
     let opened = runtimes.raft.block_on(Raft::open(config));
     let (raft, _) = opened.map_err(|error| describe_open_error(error, &format!("the cluster of {}", seed.address)))?;
@@ -138,6 +143,10 @@ impl LocalController for Local {
         self.state_dir.path()
     }
 
+    fn log_path(&self) -> Option<PathBuf> {
+        self.is_executing.get().then(|| self.state_dir.path().join(log::MAIN_FILE))
+    }
+
     fn identify(&self, address: &Address) -> Option<NodeId> {
         let view = self.runtimes.serving.block_on(self.servers.read_view(address)).ok()?;
         Some(view.myself()?.id.clone())
@@ -157,7 +166,10 @@ impl LocalController for Local {
     fn start_monitor(&self) {
         if !self.is_monitoring.replace(true) {
             let _guard = self.runtimes.executor.enter();
-            let task = executor::observe(self.controller.clone(), POLL_INTERVAL, self.stop.subscribe());
+            let nodes: usize = self.controller.clusters().iter().map(|cluster| cluster.nodes.len()).sum();
+            let factor = u32::try_from(nodes.div_ceil(NODES_PER_POLL_INTERVAL)).unwrap_or(u32::MAX);
+            let interval = (POLL_INTERVAL * factor).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX);
+            let task = executor::observe(self.controller.clone(), interval, self.stop.subscribe());
             supervise(self.runtimes.serving.handle(), task, self.stop.subscribe());
         }
     }
@@ -255,14 +267,6 @@ const fn load_limits(pace: Pace) -> Option<LoadLimits> {
     }
 }
 
-fn max_block_time(pace: Pace) -> Duration {
-    match pace {
-        Pace::Gentle => Duration::from_micros(500),
-        Pace::Normal => Settings::default().max_block_time,
-        Pace::Fast => Duration::from_millis(10),
-    }
-}
-
 fn driver_settings(options: &LocalOptions) -> Result<Settings, LocalError> {
     let credentials = options.password.as_ref().map(|password| Credentials {
         username: options.user.clone(),
@@ -274,7 +278,6 @@ fn driver_settings(options: &LocalOptions) -> Result<Settings, LocalError> {
         credentials,
         tls,
         origin: Origin::Flags,
-        max_block_time: max_block_time(options.pace),
         failpoints: super::redis::failpoints(),
         ..Settings::default()
     })

@@ -1,6 +1,6 @@
 //! Finds the changes to the topology that a repair needs: servers that return with a new ID or address, and lost nodes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_cluster_nodes::{Role, View};
 use slotkeeper_core::domain::{
@@ -13,6 +13,24 @@ use super::address::authorize_connection;
 use crate::controller::{Caller, Change, Cluster, ControlError, Controller, Place, Propose, Request, Target};
 
 impl Controller {
+    /// Returns the replicas among `nodes` whose servers run under a new ID, and the changes that replace them.
+    pub(in crate::controller) async fn find_reset_replicas(
+        &self,
+        cluster: &Cluster,
+        nodes: &BTreeSet<NodeId>,
+    ) -> Result<(Vec<NodeId>, Vec<Change>), ControlError> {
+        let topology = cluster.topology();
+        let survey = self.require_inspector(cluster)?.nodes().survey(&topology, Depth::Views).await;
+        let mut found = drift::find_new_identities(&topology, &survey);
+        found.retain(|old, _| nodes.contains(old) && !cluster.is_primary(old));
+        let mut changes = Vec::new();
+        for (old, new) in &found {
+            changes.extend(replace(cluster, old, new.clone())?);
+            changes.push(give_up(old));
+        }
+        Ok((found.into_keys().collect(), changes))
+    }
+
     /// Restates a repair as a change of the topology, or returns `None` if it needs none. Changes nothing.
     ///
     /// # Errors

@@ -7,9 +7,12 @@ use slotkeeper_core::domain::{Action, ActionKind, ActionState, Advice, Cause, Ca
 
 use super::{LocalProgress, Scheduler, Step};
 
+/// The message of a waiting action shows its progress, and is committed at most once in this time.
+const REFRESH_INTERVAL_MS: u64 = 10_000;
+
 impl Scheduler<'_> {
     /// Reports what blocks the rollout or, if nothing does, what it is waiting for.
-    pub(super) fn report_obstacle(&self, local: &LocalProgress) -> Option<Step> {
+    pub(super) fn report_obstacle(&self, local: &LocalProgress, now_ms: u64) -> Option<Step> {
         let incomplete = local.incomplete.values().next();
         if self.rollout.state == RolloutState::Blocked && local.has_new_stall && incomplete.is_some() {
             // What can end by itself comes first, because `apply` exits as soon as it sees a decision.
@@ -25,13 +28,17 @@ impl Scheduler<'_> {
         match obstacle {
             Some(cause) if self.rollout.is_ending() && local.reported.as_ref() == Some(cause) => None,
             Some(cause) => Some(Step::Block(cause.clone())),
-            None => self.report_wait(local),
+            None => self.report_wait(local, now_ms),
         }
     }
 
     /// Returns the step that records what the rollout is waiting for, or that clears this cause when the wait is over.
     /// Returns `None` if the recorded cause needs no change.
-    fn report_wait(&self, local: &LocalProgress) -> Option<Step> {
+    fn report_wait(&self, local: &LocalProgress, now_ms: u64) -> Option<Step> {
+        let is_recent = now_ms < local.reported_at_ms + REFRESH_INTERVAL_MS;
+        let is_reported = |cause: &Cause, current: &Cause| {
+            cause.action == current.action && (cause.action.is_some() && is_recent || cause.is_stored_as(current))
+        };
         let outage = local.outage.as_ref().and_then(|wait| wait.cause.as_ref());
         match self.rollout.state {
             RolloutState::Running | RolloutState::Paused => {
@@ -47,7 +54,11 @@ impl Scheduler<'_> {
             }
             RolloutState::Aborting | RolloutState::RollingBack => {
                 match (local.waiting.as_ref().or(outage), &local.reported) {
-                    (Some(cause), Some(reported)) if cause.action == reported.action => None,
+                    (Some(cause), Some(reported))
+                        if cause.action == reported.action && (is_recent || cause.is_stored_as(reported)) =>
+                    {
+                        None
+                    }
                     (Some(cause), _) => Some(Step::Block(cause.clone())),
                     // Keep a `SlotsOpen` cause, because only the next verification can show that the slots were closed.
                     (None, Some(reported)) if reported.code != CauseCode::SlotsOpen => Some(Step::SetCause(None)),
@@ -72,12 +83,6 @@ impl Scheduler<'_> {
             cause
         }
     }
-}
-
-/// Returns whether `current` already reports `cause`. Causes for the same action always match, so each waiting action
-/// is reported once. Causes without an action match only if their messages do.
-fn is_reported(cause: &Cause, current: &Cause) -> bool {
-    cause.action == current.action && (cause.action.is_some() || cause.is_stored_as(current))
 }
 
 fn describe(kind: &ActionKind) -> String {

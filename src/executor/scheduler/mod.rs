@@ -103,7 +103,7 @@ pub fn next_step(
         let step = scheduler
             .handle_failures(local)
             .or_else(|| scheduler.advance_in_flight(driver, local, now_ms, &mut wakeup))
-            .or_else(|| scheduler.report_obstacle(local));
+            .or_else(|| scheduler.report_obstacle(local, now_ms));
         if let Some(step) = step {
             return step;
         }

@@ -54,6 +54,8 @@ pub struct LocalProgress {
     pub abort: Option<Cause>,
     /// The last blocking cause that was committed in the current rollout state.
     pub reported: Option<Cause>,
+    /// When any cause was last committed.
+    pub reported_at_ms: u64,
     /// What an action in flight is waiting for.
     pub waiting: Option<Cause>,
     /// The oldest uncommitted warning.
@@ -115,6 +117,7 @@ impl LocalProgress {
             block: None,
             incomplete: BTreeMap::new(),
             reported: None,
+            reported_at_ms: now_ms,
             waiting: None,
             warning: None,
             transfers: BTreeMap::new(),

@@ -71,6 +71,30 @@ async fn blocked_rollout_reports_each_new_obstacle_once() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn wait_shows_its_progress_and_a_stall_comes_first() {
+    let driver = scripted_redis(|job, _| {
+        let (progress, id) = (job.progress.clone(), job.action.id);
+        Box::pin(async move {
+            for done in 0..if id == ActionId(2) { 60 } else { 600 } {
+                progress.set_waiting_since(id, done.to_string().into(), tokio::time::Instant::now());
+                sleep(Duration::from_secs(1)).await;
+            }
+            std::future::pending().await
+        })
+    });
+    let fixture = Fixture::start(Arc::new(driver), 4, |_| {}).await;
+    sleep(Duration::from_secs(60)).await;
+    let cause = fixture.rollout().cause.unwrap();
+    assert_eq!(cause.code, CauseCode::ActionWaiting);
+    assert!(cause.message.parse::<u32>().unwrap() >= 45, "{cause}");
+    let ops = fixture.group.log().into_iter().map(|command| inner_op(command.op));
+    assert!(ops.filter(|op| matches!(op, Op::SetCause { .. })).count() <= 8);
+    sleep(Duration::from_secs(35)).await;
+    let cause = fixture.rollout().cause.unwrap();
+    assert_eq!((cause.code, cause.action), (CauseCode::ActionStalled, Some(ActionId(2))));
+}
+
 /// Applies `verb` with the reason "lunch" to a rollout that has actions in flight, and then changes the leader. The new
 /// leader's fencing fails until the returned flag is set.
 async fn steer_then_change_leader(verb: SteerVerb) -> (Fixture, Arc<AtomicBool>) {

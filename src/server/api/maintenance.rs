@@ -22,7 +22,8 @@ impl App {
     ) -> Result<MaintenanceTarget, ApiError> {
         self.controller.linearize().await?;
         let cluster = self.controller.cluster(cluster)?;
-        selector.to_target(|node| Ok(node_id(&cluster, node)?))
+        let target = selector.to_target(|node| node_id(&cluster, node).map_err(ApiError::from))?;
+        Ok(cluster.resolve_maintenance_target(target))
     }
 }
 
@@ -53,6 +54,7 @@ pub async fn begin_maintenance(
 ///
 /// Succeeds once the nodes are synchronized again and, with `restore`, the former primaries have taken over. Until
 /// then, the error is `maintenance-pending`: repeat the request. It also cancels a maintenance that was not granted.
+/// A server that has come back empty, with a new node ID, first rejoins its shard as a replica.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/maintenance/end", tag = "maintenance",
     params(ClusterPath, ConditionalHeaders), request_body = MaintenanceEnd,
     responses((status = 200, description = "The nodes are in service.", body = MaintenanceEnded)))]

@@ -8,6 +8,7 @@ use axum::extract::{MatchedPath, Request};
 use axum::http::header::{CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE};
 use axum::http::{HeaderValue, Method};
 use axum::response::{IntoResponse, Response};
+use tracing::{Span, debug, info_span};
 
 use crate::server::App;
 use crate::server::error::{ApiError, PROBLEM_JSON, PendingProblem};
@@ -33,6 +34,12 @@ impl RequestTelemetry {
         }
     }
 
+    /// Creates the request's span. It has the route's pattern instead of the URL, whose query can hold a secret.
+    pub fn span(&self) -> Span {
+        let route = self.path.as_ref().map(MatchedPath::as_str);
+        info_span!("request", id = self.id.to_str().ok(), method = %self.method, route)
+    }
+
     /// Finalizes the response and records its metrics. A panic becomes a 500.
     pub fn finish(self, app: &App, result: thread::Result<Response>) -> Response {
         let Self { started, id, method, path } = self;
@@ -50,6 +57,7 @@ impl RequestTelemetry {
         response.headers_mut().entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
         let route = path.as_ref().map_or("none", MatchedPath::as_str);
         app.metrics.record_request(&method, route, response.status(), started.elapsed());
+        debug!(status = response.status().as_u16(), elapsed = ?started.elapsed(), "answered request");
         response
     }
 }

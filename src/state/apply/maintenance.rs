@@ -7,12 +7,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    ActionKind, Maintenance, MaintenanceKey, MaintenanceState, NodeId, NodeState, Permission, Plan, PlanBody,
-    PlanState, Rejection, ShardId, Version,
+    ActionKind, Address, Maintenance, MaintenanceKey, MaintenanceState, MaintenanceTarget, NodeId, NodeState,
+    Permission, Plan, PlanBody, PlanState, Rejection, ShardId, Version,
 };
 
 use super::{Context, Outcome, propose, review, roll, rollout};
-use crate::state::{AuditEvent, Cluster, MaintenanceStep, PlanRecord, ResolvedRequest};
+use crate::state::{AuditEvent, Change, Cluster, MaintenanceStep, PlanRecord, ResolvedRequest};
 
 /// The longest expected duration of a maintenance.
 const DURATION_MAX_MS: u64 = 365 * 24 * 3_600_000;
@@ -22,6 +22,15 @@ impl Cluster {
     #[must_use]
     pub fn maintenance_of(&self, key: &MaintenanceKey) -> Option<&Maintenance> {
         self.maintenance.iter().find(|maintenance| maintenance.key == *key)
+    }
+
+    /// Returns the target under which `target` is in maintenance. A node that has rejoined keeps that of its old ID.
+    #[must_use]
+    pub fn resolve_maintenance_target(&self, target: MaintenanceTarget) -> MaintenanceTarget {
+        let MaintenanceTarget::Node(id) = &target else { return target };
+        let mut all = self.maintenance.iter();
+        let own = all.find(|other| matches!(other.key.target, MaintenanceTarget::Node(_)) && other.nodes.contains(id));
+        own.map_or(target, |maintenance| maintenance.key.target.clone())
     }
 
     /// Returns the plan of the maintenance that has this key, if that plan is open or running.
@@ -112,9 +121,25 @@ impl Cluster {
         })
     }
 
+    /// Gives each node that the running plan of a maintenance joins the place of the old node, in every maintenance.
+    fn reserve_rejoining_nodes(&mut self) {
+        let is_own = self.maintenance.iter().any(|maintenance| maintenance.plan == self.active);
+        let Some(record) = self.active_plan().filter(|_| is_own).cloned() else { return };
+        for new in record.request.changes.iter().flat_map(Change::new_nodes) {
+            let Some(old) = Address::from(new).to_former().and_then(|at| self.nodes.at(&at.host, at.port)) else {
+                continue;
+            };
+            let sets = self.maintenance.iter_mut().flat_map(|entry| [&mut entry.nodes, &mut entry.former_primaries]);
+            for set in sets.filter(|set| set.contains(old)) {
+                set.insert(new.id.clone());
+            }
+        }
+    }
+
     /// Drops removed nodes from each maintenance. Ends a maintenance that has no node left, that has restored its
     /// primaries, or whose plan has ended without success before it was granted.
     pub(super) fn prune_maintenance(&mut self) -> Vec<AuditEvent> {
+        self.reserve_rejoining_nodes();
         let mut events = Vec::new();
         self.maintenance.retain_mut(|maintenance| {
             maintenance.nodes.retain(|node| self.nodes.contains_key(node));
@@ -154,6 +179,7 @@ pub(super) fn advance(
                 record.ok_or_else(|| Rejection::not_found("plan for the maintenance of", &key.target))?.plan.id.clone();
             return rollout::start(cluster, context, &plan);
         }
+        MaintenanceStep::Rejoin { changes, plan } => rejoin(cluster, context, key, changes, plan)?,
         MaintenanceStep::End { plan, forced } => end(cluster, context, key, plan.as_ref(), *forced)?,
     };
     Ok(Outcome { subject: Some(key.target.name().to_owned()), ..outcome })
@@ -204,10 +230,36 @@ fn begin(
     let target = key.target.clone();
     if let Some(plan) = plan {
         outcome.audit.push(AuditEvent::MaintenanceRequested { target });
-        outcome.append(run_plan(cluster, context, plan)?);
+        outcome.append(switch_over(cluster, context, plan)?);
     } else if is_changed {
         outcome.audit.push(AuditEvent::MaintenanceGranted { target });
     }
+    Ok(outcome)
+}
+
+fn rejoin(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    key: &MaintenanceKey,
+    changes: &[Change],
+    plan: &Arc<Plan>,
+) -> Result<Outcome, Rejection> {
+    let granted = cluster.maintenance_of(key).filter(|maintenance| maintenance.state == MaintenanceState::Granted);
+    let maintenance = granted.cloned().ok_or_else(|| Rejection::not_found("granted maintenance of", &key.target))?;
+    let is_own_replica = |id: &NodeId| maintenance.nodes.contains(id) && !cluster.is_primary(id);
+    let mut added = changes.iter().flat_map(Change::new_nodes);
+    let keeps_addresses = added.all(|node| cluster.nodes.at(&node.host, node.port).is_some_and(is_own_replica));
+    let only_replaces = plan.body.actions.iter().all(|action| match &action.kind {
+        ActionKind::Join { replica_of, .. } => replica_of.is_some(),
+        ActionKind::Remove { node } => is_own_replica(node),
+        _ => false,
+    });
+    if !keeps_addresses || !only_replaces {
+        return Err(Rejection::invalid("plan", &"must only replace replicas of the maintenance at their addresses"));
+    }
+    let mut outcome = withdraw_plan(cluster, context, key)?;
+    store(cluster, Maintenance { plan: Some(plan.id.clone()), ..maintenance });
+    outcome.append(run_plan(cluster, context, plan, changes.to_vec())?);
     Ok(outcome)
 }
 
@@ -222,7 +274,7 @@ fn end(
     let mut outcome = withdraw_plan(cluster, context, key)?;
     if let Some(plan) = plan {
         store(cluster, Maintenance { state: MaintenanceState::Restoring, plan: Some(plan.id.clone()), ..maintenance });
-        outcome.append(run_plan(cluster, context, plan)?);
+        outcome.append(switch_over(cluster, context, plan)?);
     } else {
         cluster.maintenance.retain(|other| other.key != *key);
         outcome.audit.push(AuditEvent::MaintenanceEnded { target: key.target.clone(), forced });
@@ -263,13 +315,25 @@ fn withdraw_plan(cluster: &mut Cluster, context: &Context<'_>, key: &Maintenance
     review::end(cluster, context, &plan, review::Decision::Withdrawn)
 }
 
-/// Proposes `plan`, and starts it if it needs no review. It may do nothing but switch over, and replace no other plan.
-fn run_plan(cluster: &mut Cluster, context: &Context<'_>, plan: &Arc<Plan>) -> Result<Outcome, Rejection> {
+/// Runs a plan that may do nothing but switch over, and replace no other plan.
+fn switch_over(cluster: &mut Cluster, context: &Context<'_>, plan: &Arc<Plan>) -> Result<Outcome, Rejection> {
     let promotes = plan.body.actions.iter().all(|action| matches!(action.kind, ActionKind::Promote { .. }));
     if !promotes || !plan.intent.switchover || plan.supersedes.is_some() {
         return Err(Rejection::invalid("plan", &"must only switch primaries over"));
     }
-    let mut outcome = propose::propose(cluster, context, &Arc::new(ResolvedRequest::of(plan, Vec::new())), plan)?;
+    run_plan(cluster, context, plan, Vec::new())
+}
+
+/// Proposes `plan`, and starts it if it needs no review.
+fn run_plan(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    plan: &Arc<Plan>,
+    changes: Vec<Change>,
+) -> Result<Outcome, Rejection> {
+    let mut request = ResolvedRequest::of(plan, changes);
+    request.options.remove = plan.body.removed_nodes().cloned().collect();
+    let mut outcome = propose::propose(cluster, context, &Arc::new(request), plan)?;
     outcome.audit.extend(roll::approve_if_covered(cluster, plan, context.now)?);
     if cluster.plans[&plan.id].state == PlanState::Approved {
         outcome.append(rollout::start(cluster, context, &plan.id)?);

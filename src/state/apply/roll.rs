@@ -1,4 +1,4 @@
-//! Extends the approval of a roll's first switchover to its later ones. See `docs/decisions/0059-rolls.md`.
+//! Extends the approval of a roll's first plan to its later ones. See `docs/decisions/0059-rolls.md`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,14 +31,24 @@ impl ApprovedRoll {
             && plan.checks.iter().all(|check| !check.needs_ack && check.level != CheckLevel::Fail)
     }
 
-    /// Whether `action` is one of the remaining switchovers between nodes that the reviewers saw in its shard.
-    fn covers(&self, action: &Action) -> bool {
-        let ActionKind::Promote { shard, from, to } = &action.kind else { return false };
-        let nodes: &[PlanNode] = self.reviewed.nodes.get(shard).map_or(&[], Vec::as_slice);
-        let is_reviewed = |id: &NodeId| nodes.iter().any(|node| node.id == *id);
-        is_reviewed(from)
-            && is_reviewed(to)
-            && self.switchovers.get(shard).is_none_or(|count| *count < SWITCHOVERS_PER_SHARD)
+    /// Whether `action` of `plan` is one of the remaining switchovers between servers that the reviewers saw in its shard,
+    /// or takes such a server back under a new ID.
+    fn covers(&self, plan: &Plan, action: &Action) -> bool {
+        let is_reviewed = |shard: &ShardId, id: &NodeId| {
+            let present = plan.nodes.get(shard).into_iter().flatten().find(|node| node.id == *id);
+            let is_same = |node: &PlanNode| node.id == *id || present.is_some_and(|now| now.address == node.address);
+            self.reviewed.nodes.get(shard).into_iter().flatten().any(is_same)
+        };
+        match &action.kind {
+            ActionKind::Promote { shard, from, to } => {
+                is_reviewed(shard, from)
+                    && is_reviewed(shard, to)
+                    && self.switchovers.get(shard).is_none_or(|count| *count < SWITCHOVERS_PER_SHARD)
+            }
+            ActionKind::Join { node, replica_of: Some(shard) } => is_reviewed(shard, node),
+            ActionKind::Remove { node } => self.reviewed.nodes.values().flatten().any(|seen| seen.id == *node),
+            _ => false,
+        }
     }
 }
 
@@ -51,7 +61,7 @@ pub(super) fn approve_if_covered(
     let Some(roll) = cluster.rolls.get(&plan.author.name) else { return Ok(None) };
     let is_covered = roll.is_continued_by(cluster, plan, now)
         && roll.suffices_for(plan)
-        && plan.body.actions.iter().all(|action| roll.covers(action));
+        && plan.body.actions.iter().all(|action| roll.covers(plan, action));
     if !is_covered {
         return Ok(None);
     }

@@ -111,6 +111,8 @@ async fn supplied_token_is_not_logged_and_stays_revoked() {
     let log = member.log_text();
     assert!(log.contains("\"INFO\"") && !log.contains("sk_first"), "{log}");
     assert!(log.lines().all(|line| serde_json::from_str::<Value>(line).is_ok()), "{log}");
+    let mut events = log.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    assert!(events.any(|event| event["span"]["route"] == "/v1/tokens" && event["fields"]["status"] == 201), "{log}");
 
     member.set_env("SLOTKEEPER_LOG_LEVEL", "warn".to_owned());
     member.start();

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use secrecy::SecretString;
-use slotkeeper_core::domain::{Address, DriverKind, PlanState};
+use slotkeeper_core::domain::{Address, DriverKind, Pace, PlanState};
 use slotkeeper_core::wire::{ClusterCreate, ImportRequest, PolicyPatch, ReasonRequest};
 
 use crate::api::{Api, select_cluster};
 use crate::error::{CliError, Exit};
-use crate::local::{LocalController, LocalError, LocalOptions, LocalState, LocalTls, Pace, StartLocal};
+use crate::local::{LocalController, LocalError, LocalOptions, LocalState, LocalTls, StartLocal};
 use crate::settings::{EndpointSource, Settings};
 use crate::shared::seed::SeedArg;
 
@@ -82,7 +82,7 @@ impl Session {
         settings: &Settings,
         start: StartLocal,
     ) -> Result<Self, CliError> {
-        Self::open_with_pace(args, listed, state, None, settings, start)
+        Self::open_with_pace(args, listed, state, Pace::Normal, settings, start)
     }
 
     /// Like [`Self::open`], with the value of `--pace`.
@@ -90,7 +90,7 @@ impl Session {
         args: &ServerArgs,
         listed: Vec<Address>,
         state: StateUse,
-        pace: Option<Pace>,
+        pace: Pace,
         settings: &Settings,
         start: StartLocal,
     ) -> Result<Self, CliError> {
@@ -110,15 +110,10 @@ impl Session {
             None if settings.endpoint_source != EndpointSource::Default => Vec::new(),
             None => listed,
         };
-        if seeds.is_empty() && pace.is_some() {
-            return Err(CliError::invalid(
-                "--pace needs --seed and no --endpoint: a controller group has max_block_time and `cluster set`",
-            ));
-        }
         let Some(first) = seeds.first() else { return Self::open_group(args, settings) };
         let mut settings = settings.clone();
         settings.seed_flags = Some(args.flags(first, &settings));
-        let options = args.options(seeds, state, pace.unwrap_or_default(), &settings)?;
+        let options = args.options(seeds, state, pace, &settings)?;
         let local = settings.output.while_waiting(READING, || start(&options))?;
         let seed = &local.seed().address;
         settings.seed_flags = Some(args.flags(seed, &settings));
@@ -154,6 +149,16 @@ impl Session {
             lost: Vec::new(),
             infers_replicas: false,
         })
+    }
+
+    /// Adds the log file of a local controller to the error that ends a command.
+    pub fn name_log(&self, error: CliError) -> CliError {
+        match (error, self.local.as_ref().and_then(|local| local.log_path())) {
+            (CliError::Exit(exit, message), Some(path)) if !message.is_empty() && exit != Exit::Declined => {
+                CliError::Exit(exit, format!("{message}\n  log: {}", path.display()))
+            }
+            (error, _) => error,
+        }
     }
 
     /// Fails early if the controller is local and another slotkeeper holds the cluster.

@@ -80,7 +80,7 @@ pub struct MaintenanceBegin {
 pub struct MaintenanceGrant {
     /// The maintenance.
     pub maintenance: MaintenanceView,
-    /// The `run_id` of each of its servers that is running. It changes when a server restarts.
+    /// The `run_id` of each of its servers, which changes in a restart. It is empty for a server that did not reply.
     pub run_ids: Vec<String>,
 }
 
@@ -100,7 +100,7 @@ pub struct MaintenanceEnd {
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub force: bool,
     /// The maintenance does not end while a server has one of these run IDs. Pass those of the grant to wait for a
-    /// restart.
+    /// restart. If one is empty, each server must also have started after the maintenance began.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub run_ids: Vec<String>,
     /// A name that all requests of one roll share. The approval of its first switchover then covers the others.
@@ -133,7 +133,7 @@ pub struct MaintenanceView {
     /// over again.
     #[cfg_attr(feature = "openapi", schema(schema_with = schema::maintenance_state))]
     pub state: MaintenanceState,
-    /// The latest plan that moves primaries for this maintenance.
+    /// The latest plan that moves primaries or takes empty servers back for this maintenance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
     pub plan: Option<PlanId>,

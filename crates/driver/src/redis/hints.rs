@@ -158,13 +158,13 @@ pub(crate) fn format_slots(slots: &[Slot]) -> String {
 }
 
 /// Returns how long `job` may make no progress before its attempt fails. An abort or a rollback does not wait for a
-/// move that is already reported as stalled. The full sync of a replica is progress, however long it takes.
+/// move that is already reported as stalled. The full sync of a replica has no time limit.
 pub(crate) fn stall_timeout(pool: &ConnectionPool, job: &Job) -> Duration {
     let stall = pool.settings().action_timeouts.stall;
     if job.is_ending() {
         return stall.min(REPORT_AFTER);
     }
-    let awaits_sync = job.progress.last_sync_wait(job.action.id).is_some_and(|at| at.elapsed() < stall);
+    let awaits_sync = job.progress.last_sync_wait(job.action.id).is_some_and(|sync| sync.seen_at.elapsed() < stall);
     if awaits_sync { Duration::MAX } else { stall }
 }
 
@@ -172,7 +172,13 @@ pub(crate) fn stall_timeout(pool: &ConnectionPool, job: &Job) -> Duration {
 pub(crate) fn report_wait(job: &Job, since: Instant, reason: impl FnOnce() -> Reason) {
     if since.elapsed() >= REPORT_AFTER {
         let follow_up = if is_ending(job) { ENDS } else { "; the action then continues automatically" };
-        job.progress.set_waiting(job.action.id, Some(with_default_hint(reason()).followed_by(follow_up)));
+        let progressed_at =
+            job.progress.last_sync_wait(job.action.id).map_or(since, |sync| sync.progressed_at.max(since));
+        job.progress.set_waiting_since(
+            job.action.id,
+            with_default_hint(reason()).followed_by(follow_up),
+            progressed_at,
+        );
     }
 }
 

@@ -2,7 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use super::conn::reply::field;
+use slotkeeper_core::domain::Node;
+use tokio::time::Instant;
+
+use super::conn::pool::ConnectionPool;
+use super::conn::reply::{command, field, text};
+use super::info::Info;
+use crate::progress::STALLED_AFTER;
+use crate::{Hint, Job, Reason};
 
 /// The settings that [`can_be_elected`] needs, under the names that every supported server accepts.
 pub(super) const ELECTION_SETTINGS: [&str; 4] =
@@ -34,9 +41,112 @@ pub(super) fn serves_full_sync(info: &str) -> bool {
     info.lines().any(|line| line.starts_with("slave") && line.contains(",state=") && !line.contains(",state=online"))
 }
 
+/// An action's wait for the full sync of a replica.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SyncWait {
+    pub seen_at: Instant,
+    pub progressed_at: Instant,
+    /// How far loading, transfer and snapshot have come. The last phase is first, so that a later position is greater.
+    position: [Option<u64>; 3],
+    /// The primary's count of full syncs at the beginning of the wait.
+    full_syncs_before: Option<u64>,
+}
+
+impl SyncWait {
+    fn start() -> Self {
+        Self { seen_at: Instant::now(), progressed_at: Instant::now(), position: [None; 3], full_syncs_before: None }
+    }
+
+    /// Records the position. Returns the number of further syncs if the primary keeps starting them over.
+    fn update(&mut self, replica: &Info<'_>, primary: &Info<'_>) -> Option<u64> {
+        self.seen_at = Instant::now();
+        let full_syncs = primary.number("sync_full");
+        self.full_syncs_before = self.full_syncs_before.or(full_syncs);
+        let further = full_syncs.zip(self.full_syncs_before).map(|(now, before)| now.saturating_sub(before));
+        let repeats = further.filter(|count| *count > primary.number("connected_slaves").unwrap_or(0).max(1));
+        // Servers before Redis 6.2 have only the second field of each pair. The rest of a diskless transfer is negative.
+        let bytes_left = || replica.get("master_sync_left_bytes")?.trim_start_matches('-').parse().ok();
+        let position = [
+            replica.number("loading_loaded_bytes"),
+            replica.number("master_sync_read_bytes").or_else(bytes_left),
+            primary.number("current_save_keys_processed").or_else(|| primary.number("rdb_current_bgsave_time_sec")),
+        ];
+        // A repeated sync makes progress only when it gets further than those before it.
+        if position > self.position || position < self.position && repeats.is_none() {
+            self.position = position;
+            self.progressed_at = self.seen_at;
+        }
+        repeats
+    }
+}
+
+/// Returns how much of its full copy a replica has, as a suffix for a message.
+pub(super) fn describe_received(replica: &Info<'_>) -> String {
+    match (replica.number("loading_loaded_bytes"), replica.number("master_sync_read_bytes")) {
+        (Some(bytes), _) => format!(" ({} MiB loaded)", bytes >> 20),
+        (None, Some(bytes)) => format!(" ({} MiB received)", bytes >> 20),
+        (None, None) => String::new(),
+    }
+}
+
+/// Returns the reply to `INFO`, or an empty text if there is none.
+pub(super) async fn read_info(pool: &ConnectionPool, job: &Job, node: &Node) -> String {
+    let Ok(conn) = pool.shared(&job.cluster, node).await else { return String::new() };
+    let reply = conn.call(&command(&["INFO"])).await.ok();
+    reply.as_ref().and_then(text).unwrap_or_default().to_owned()
+}
+
+/// Measures the full sync that `job` waits for. Returns its description and the time of its last progress. A sync is no
+/// fault, so it has a hint only if it repeats or stalls.
+pub(super) async fn measure_sync(
+    pool: &ConnectionPool,
+    job: &Job,
+    replica: &Node,
+    primary: &Node,
+) -> (Reason, Instant) {
+    let (replica_info, primary_info) = futures::join!(read_info(pool, job, replica), read_info(pool, job, primary));
+    let replica_info = Info::parse(&replica_info);
+    let ongoing = job.progress.last_sync_wait(job.action.id).filter(|wait| wait.seen_at.elapsed() < STALLED_AFTER);
+    let mut wait = ongoing.unwrap_or_else(SyncWait::start);
+    let repeats = wait.update(&replica_info, &Info::parse(&primary_info));
+    job.progress.record_sync_wait(job.action.id, wait);
+    let message =
+        format!("replica {replica} is receiving a full copy of {primary}{}", describe_received(&replica_info));
+    let look = format!("look for the cause in the logs of {primary} and {replica}");
+    let reason = match repeats {
+        Some(count) => Reason::new(
+            format!("{message}, which has started a full sync {count} more times during this wait"),
+            Hint::fix(format!("{look}; often, client-output-buffer-limit or repl-timeout is too low")),
+        ),
+        None if wait.progressed_at.elapsed() >= STALLED_AFTER => Reason::new(message, Hint::fix(look)),
+        None => message.into(),
+    };
+    (reason, wait.progressed_at)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn repeated_sync_makes_progress_only_beyond_the_earlier_ones() {
+        let mut wait = SyncWait::start();
+        for (full_syncs, bytes, expected) in [
+            (7, 50, (None, true)),
+            (7, 50, (None, false)),
+            (8, 10, (None, true)),
+            (8, 50, (None, true)),
+            (9, 10, (Some(2), false)),
+            (9, 50, (Some(2), false)),
+            (9, 60, (Some(2), true)),
+        ] {
+            tokio::time::advance(std::time::Duration::from_secs(1)).await;
+            let replica = format!("master_sync_read_bytes:{bytes}");
+            let primary = format!("sync_full:{full_syncs}\r\nconnected_slaves:1");
+            let repeats = wait.update(&Info::parse(&replica), &Info::parse(&primary));
+            assert_eq!((repeats, wait.progressed_at == Instant::now()), expected, "{full_syncs} {bytes}");
+        }
+    }
 
     #[test]
     fn replica_stands_for_election_unless_it_is_known_not_to() {

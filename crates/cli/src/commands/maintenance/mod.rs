@@ -139,7 +139,8 @@ fn begin(args: &BeginArgs, session: &Session) -> Result<(), CliError> {
         reason: args.reason.text()?,
     };
     let policy = if args.wait.is_some() { WaitPolicy::AnyObstacle } else { WaitPolicy::Switchovers };
-    let grant = requests.begin(&request, policy, args.wait.unwrap_or(DEFAULT_WAIT))?;
+    let grant =
+        requests.begin(&request, policy, args.wait.unwrap_or(DEFAULT_WAIT)).map_err(|error| session.name_log(error))?;
     let output = session.settings.output;
     if !output.is_human_readable() {
         return output.json(&grant);
@@ -161,7 +162,7 @@ fn end(args: &EndArgs, session: &Session) -> Result<(), CliError> {
         roll: None,
         reason: args.reason.text()?,
     };
-    let ended = requests.end(&request, args.wait.wait)?;
+    let ended = requests.end(&request, args.wait.wait).map_err(|error| session.name_log(error))?;
     let output = session.settings.output;
     match (output.is_human_readable(), ended.existed) {
         (false, _) => output.json(&ended),

@@ -1,5 +1,6 @@
 //! Repeats a request to begin or end a maintenance until it succeeds.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use slotkeeper_client::{ClientError, PlanHandle};
@@ -20,6 +21,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// A wait is first reported after this time, and again at most once per `REPORT_INTERVAL` if its reason changes.
 const SILENT_PERIOD: Duration = Duration::from_secs(2);
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// A wait is reported as stalled, at this interval, while it has only reasons that it has had before.
+const STALL_INTERVAL: Duration = Duration::from_secs(30);
 const PENDING: &str = "maintenance-pending";
 /// The other error codes of conditions that can be temporary.
 const OBSTACLES: [&str; 3] = ["maintenance-refused", "rollout-active", "checks-failed"];
@@ -46,6 +49,10 @@ impl<'a> Requests<'a> {
     /// Fails if `apply` has left a rollout, because the user must decide how that ends.
     pub fn prepare(session: &'a Session, acks: &'a [Ack]) -> Result<Self, CliError> {
         let Session { api, local: Some(local), .. } = session else { return Ok(Self { session, acks }) };
+        if !local.seed().has_slots {
+            let seed = &local.seed().address;
+            return Err(CliError::conflict(format!("{seed} knows no node with slots: pass another node as --seed")));
+        }
         let cluster = api.call(api.cluster.show())?;
         let is_own = |plan: &PlanId| cluster.maintenance.iter().any(|own| own.plan.as_ref() == Some(plan));
         if cluster.active_plan.as_ref().is_some_and(|plan| !is_own(plan)) {
@@ -91,7 +98,7 @@ impl<'a> Requests<'a> {
         let Session { api, settings, local, .. } = self.session;
         let started = Instant::now();
         let mut answered_at = started;
-        let mut report = Report { due_at: started + SILENT_PERIOD, last: String::new() };
+        let mut report = Report::start(started);
         let mut plan: Option<PlanHandle> = None;
         // The last reply, while its plan awaits a reviewer. A request that crossed a rejection would propose it again.
         let mut under_review = None;
@@ -120,16 +127,20 @@ impl<'a> Requests<'a> {
                 let gave_up = format!("still waiting after {} s", started.elapsed().as_secs());
                 return Err(self.name_servers(CliError::from(error).context(gave_up)));
             }
-            if report.is_due(&reason) {
-                let reason = api.name_servers(settings).describe(&reason);
-                settings.output.note(&format!("waiting: {}", escape(&reason)));
-            }
             api.pause(RETRY_INTERVAL);
             // An unreadable plan is no reason to stop: the next request tells whether the controller is back.
             if let Some((handle, Ok(view))) = plan.as_ref().map(|handle| (handle, api.wait(handle.show()))) {
                 self.attend(handle, &view, policy, &reason)?;
                 let awaits_reviewer = local.is_none() && view.state == PlanState::Proposed && view.freshness.fresh;
                 under_review = Some(error).filter(|error| awaits_reviewer && !is_transient(error));
+                // The command has just approved the plan.
+                if local.is_some() && view.state == PlanState::Proposed {
+                    continue;
+                }
+            }
+            if let Some(heading) = report.update(&reason, Instant::now()) {
+                let reason = api.name_servers(settings).describe(&reason);
+                settings.output.note(&format!("{heading}: {}", escape(&reason)));
             }
         }
     }
@@ -155,7 +166,7 @@ impl<'a> Requests<'a> {
             PlanState::Proposed | PlanState::Approved | PlanState::Running | PlanState::Succeeded => Ok(()),
             state => {
                 let state = state.as_str().replace('_', " ");
-                Err(CliError::conflict(format!("the switchover plan {} was {state}", plan.id)))
+                Err(CliError::conflict(format!("the plan {} was {state}", plan.id)))
             }
         }
     }
@@ -178,14 +189,43 @@ impl<'a> Requests<'a> {
 struct Report {
     due_at: Instant,
     last: String,
+    /// A reason includes its measure of progress, so one that recurs, as in a sync that starts over, is no progress.
+    seen: BTreeSet<String>,
+    progressed_at: Instant,
 }
 
 impl Report {
-    fn is_due(&mut self, reason: &str) -> bool {
-        let is_due = Instant::now() >= self.due_at && self.last != reason;
-        if is_due {
-            *self = Self { due_at: Instant::now() + REPORT_INTERVAL, last: reason.to_owned() };
+    fn start(now: Instant) -> Self {
+        Self { due_at: now + SILENT_PERIOD, last: String::new(), seen: BTreeSet::new(), progressed_at: now }
+    }
+
+    /// Returns the heading with which to print `reason`, if that is due.
+    fn update(&mut self, reason: &str, now: Instant) -> Option<String> {
+        if self.seen.insert(reason.to_owned()) {
+            self.progressed_at = now;
         }
-        is_due
+        let idle = now - self.progressed_at;
+        let is_stalled = idle >= STALL_INTERVAL;
+        if now < self.due_at || self.last == reason && !is_stalled {
+            return None;
+        }
+        reason.clone_into(&mut self.last);
+        self.due_at = now + if is_stalled { STALL_INTERVAL } else { REPORT_INTERVAL };
+        Some(if is_stalled { format!("no visible progress for {} s", idle.as_secs()) } else { "waiting".to_owned() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wait_stalls_when_its_reasons_recur() {
+        for (period_s, expected_stalls) in [(1, 2), (7, 2), (100, 0)] {
+            let start = Instant::now();
+            let mut report = Report::start(start);
+            let update = |s: u64| report.update(&(s % period_s).to_string(), start + Duration::from_secs(s));
+            assert_eq!((0..80).filter_map(update).filter(|heading| heading != "waiting").count(), expected_stalls);
+        }
     }
 }

@@ -75,7 +75,7 @@ pub fn run(args: &RollArgs, settings: &Settings, start: StartLocal) -> Result<()
     };
     let unfinished = if args.start_over { None } else { journal.read()? };
     let progress = select_progress(&args.exec, unfinished, session)?;
-    Roll { args, session, journal, progress }.run()
+    Roll { args, session, journal, progress }.run().map_err(|error| session.name_log(error))
 }
 
 /// Continues the `unfinished` roll if it has the same command. Otherwise, returns a new roll that takes over only the
@@ -178,13 +178,19 @@ impl Roll<'_> {
     fn plan_steps(&self) -> Result<Vec<Step>, CliError> {
         let Session { api, settings, .. } = self.session;
         let mut nodes = api.call(api.cluster.nodes())?;
-        nodes.retain(|node| !node.unjoined && node.state != NodeState::Lost);
+        let begun = api.call(api.cluster.show())?.maintenance;
+        let current = self.progress.current.as_ref();
+        let own = begun.iter().find(|maintenance| current.is_some_and(|step| step.target == maintenance.target));
+        // A server that has lost its ID in the restart is a new node in the same maintenance.
+        let find_own = |node: &NodeView| own.filter(|own| own.addresses.contains(&node.address()));
+        nodes.retain(|node| node.state != NodeState::Lost && (!node.unjoined || find_own(node).is_some()));
         nodes.sort_by_key(NodeView::address);
         let mut groups: BTreeMap<MaintenanceTarget, Vec<NodeView>> = BTreeMap::new();
         for node in &nodes {
             let host = || MaintenanceTarget::Host(node.host.clone());
             let target = if self.args.is_per_node() { MaintenanceTarget::Node(node.id.clone()) } else { host() };
-            groups.entry(target).or_default().push(node.clone());
+            let own = find_own(node).filter(|own| own.target.kind() == target.kind());
+            groups.entry(own.map_or(target, |own| own.target.clone())).or_default().push(node.clone());
         }
         let mut steps: Vec<Step> = groups.into_iter().map(|(target, nodes)| Step { target, nodes }).collect();
         steps.retain(|step| !step.ids().is_subset(&self.progress.done));
@@ -192,7 +198,6 @@ impl Roll<'_> {
         let owners: BTreeSet<&ShardId> = shards.iter().filter(|shard| shard.slots > 0).map(|shard| &shard.id).collect();
         steps.iter().try_for_each(|step| check_copies(step, &nodes, &owners))?;
         let is_new = |step: &&Step| self.find_current(step).is_none();
-        let begun = api.call(api.cluster.show())?.maintenance;
         steps.iter().filter(is_new).try_for_each(|step| check_unreserved(step, &begun, settings))?;
         steps.sort_by_cached_key(|step| (is_new(&step), step.count_primaries(), step.nodes[0].address()));
         Ok(steps)
@@ -221,7 +226,10 @@ impl Roll<'_> {
             let done = plural(done.len(), "node");
             lines.push(format!("Continuing the roll of {started_at}, which has restarted {done}."));
         }
-        let lost = api.call(api.cluster.nodes())?.into_iter().filter(|node| node.state == NodeState::Lost);
+        let lost = api
+            .call(api.cluster.nodes())?
+            .into_iter()
+            .filter(|node| node.state == NodeState::Lost && !node.address().is_placeholder());
         lines.extend(lost.map(|node| format!("{} is skipped, because it is marked as lost.", node.address())));
         let width = steps.iter().map(|step| step.title().len()).max().unwrap_or(0);
         let numbered = (1..).zip(commands);
@@ -266,7 +274,13 @@ impl Roll<'_> {
             timeout,
         )?;
         if self.progress.current.take().is_some_and(|current| !current.is_abandoned) {
-            self.progress.done.extend(step.ids());
+            let api = &self.session.api;
+            let nodes = api.call(api.cluster.nodes())?;
+            for old in &step.nodes {
+                let same = nodes.iter().find(|node| node.id == old.id);
+                let node = same.or_else(|| nodes.iter().find(|node| node.address() == old.address()));
+                self.progress.done.extend(node.map(|node| node.id.clone()));
+            }
         }
         self.journal.write(&self.progress)
     }

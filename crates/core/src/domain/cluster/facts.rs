@@ -34,6 +34,8 @@ pub struct NodeFacts {
     pub missed_s: Option<u64>,
     /// A random ID that changes on every restart.
     pub run_id: String,
+    /// The seconds since the server started, if known.
+    pub uptime_s: Option<u64>,
     /// `redis` or `valkey`.
     pub server: String,
     /// The server version.
@@ -56,6 +58,14 @@ pub struct NodeFacts {
     pub keys_lost_on_promotion: u64,
     /// The commands per second, averaged by the server over about two seconds.
     pub ops_per_second: u64,
+    /// The number of channels and patterns with subscribers, without sharded channels.
+    pub subscriptions: u64,
+    /// The number of sharded channels with subscribers.
+    pub sharded_channels: u64,
+    /// The number of clients that cache replies and rely on this server to invalidate them.
+    pub tracking_clients: u64,
+    /// `notify-keyspace-events`, if known.
+    pub keyspace_events: Option<String>,
     /// Bytes in use.
     pub used_bytes: u64,
     /// `maxmemory` in bytes, or 0 if unlimited.
@@ -66,7 +76,7 @@ pub struct NodeFacts {
     pub eviction_policy: String,
     /// `proto-max-bulk-len` in bytes, if known.
     pub bulk_max_bytes: Option<u64>,
-    /// The names of the loaded modules.
+    /// The names of the loaded modules, without those that are built into the server.
     pub modules: BTreeSet<String>,
     /// The replication stream to which `offset` refers.
     pub replication_id: String,
@@ -87,6 +97,8 @@ pub struct NodeFacts {
     pub link_lost_ms: Option<u64>,
     /// The persistence level.
     pub durability: Durability,
+    /// Whether the last snapshot or the last write to the AOF has failed.
+    pub has_disk_error: bool,
     /// `cluster-allow-replica-migration`, if known.
     pub replica_migration: Option<bool>,
     /// The replicas that the server needs as a primary to accept writes (`min-replicas-to-write`).
@@ -131,6 +143,9 @@ impl NodeFacts {
 
     /// The entry in [`Self::unknown`] that means that `INFO` did not report the key count.
     pub const KEYSPACE: &'static str = "keyspace";
+
+    /// The entry of `unknown` for a list of modules that could not be read.
+    pub const MODULES: &'static str = "modules";
 
     /// The entry of `unknown` for stray keys that could not be counted.
     pub const STRAY_KEYS: &'static str = "stray keys";
@@ -180,8 +195,6 @@ impl NodeFacts {
     pub fn compare_with(&self, member: &Self) -> Vec<String> {
         let users = self.list_missing_users(member).into_iter();
         let mut differences: Vec<String> = users.map(|user| format!("lacks the ACL user {user:?}")).collect();
-        differences
-            .extend(member.modules.difference(&self.modules).map(|module| format!("lacks the module {module:?}")));
         // More memory is a common reason to add a server, but no limit at all lets it exhaust its host.
         if self.max_bytes < member.max_bytes || self.max_bytes > 0 && member.max_bytes == 0 {
             differences.push(format!("has maxmemory {} instead of {}", self.max_bytes, member.max_bytes));
@@ -196,6 +209,11 @@ impl NodeFacts {
             self.bulk_max_bytes.zip(member.bulk_max_bytes).filter(|(own, expected)| own < expected)
         {
             differences.push(format!("has proto-max-bulk-len {own} instead of {expected}"));
+        }
+        if let Some((own, expected)) = self.keyspace_events.as_ref().zip(member.keyspace_events.as_ref())
+            && !expected.chars().all(|class| own.contains(class))
+        {
+            differences.push(format!("has notify-keyspace-events {own:?} instead of {expected:?}"));
         }
         differences
     }

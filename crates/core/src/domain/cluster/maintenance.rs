@@ -103,7 +103,7 @@ pub struct Maintenance {
     pub former_primaries: BTreeSet<NodeId>,
     /// The progress.
     pub state: MaintenanceState,
-    /// The latest plan that moves primaries for this maintenance.
+    /// The latest plan that moves primaries or takes empty servers back for this maintenance.
     pub plan: Option<PlanId>,
     /// The reason given with the request.
     pub reason: Option<String>,

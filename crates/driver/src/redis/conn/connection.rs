@@ -18,6 +18,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::error::{ConnectionError, ErrorReply, Reply};
+use super::log::Changes;
 use super::reply::{command, text};
 use super::stream::{Budget, Stream, detect_tls_mismatch, read_refusal};
 use super::tcp::{self, format_address};
@@ -222,8 +223,10 @@ impl Connection {
     /// Fails if no reply arrives. The server may still have executed the command.
     pub async fn request(&self, command: &Cmd, time_limit: Duration) -> Result<Reply, ConnectionError> {
         let mut connection = self.inner.clone();
-        let value = self.await_reply(time_limit, connection.send_packed_command(command)).await?;
-        Ok(reply(value))
+        let changes = Changes::log(&self.address, std::slice::from_ref(command));
+        let result = self.await_reply(time_limit, connection.send_packed_command(command)).await;
+        let value = result.inspect_err(|_| changes.log_no_reply(&self.address))?;
+        Ok(reply(value).inspect_err(|error| changes.log_error_reply(&self.address, error)))
     }
 
     /// Sends a pipeline and returns one reply per command. An error reply does not stop later commands.
@@ -234,19 +237,25 @@ impl Connection {
         if commands.is_empty() {
             return Ok(Vec::new());
         }
+        let changes = Changes::log(&self.address, &commands);
         let count = commands.len();
         let mut pipeline = Pipeline::with_capacity(count);
         for command in commands {
             pipeline.add_command(command);
         }
         let mut connection = self.inner.clone();
-        let values = self.await_reply(time_limit, connection.send_packed_commands(&pipeline, 0, count)).await?;
+        let result = self.await_reply(time_limit, connection.send_packed_commands(&pipeline, 0, count)).await;
+        let values = result.inspect_err(|_| changes.log_no_reply(&self.address))?;
         if values.len() != count {
             self.broken.store(true, Ordering::Release);
             let reason = format!("expected {count} replies to a pipeline, but received {}", values.len());
             return Err(ConnectionError::Lost { address: self.address.clone(), reason });
         }
-        Ok(values.into_iter().map(reply).collect())
+        let replies: Vec<Reply> = values.into_iter().map(reply).collect();
+        if let Some(error) = replies.iter().find_map(|reply| reply.as_ref().err()) {
+            changes.log_error_reply(&self.address, error);
+        }
+        Ok(replies)
     }
 
     /// Returns the default reply timeout.

@@ -5,6 +5,7 @@ pub(crate) mod hold;
 pub(super) mod connection;
 pub(super) mod error;
 pub(super) mod last_keys;
+mod log;
 mod outages;
 pub(super) mod pool;
 pub(super) mod reply;

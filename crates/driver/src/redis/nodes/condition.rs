@@ -6,6 +6,7 @@ use slotkeeper_core::domain::{Condition, Diagnosis, NodeFacts, NodeId, Topology}
 
 use crate::nodes::Survey;
 use crate::redis::info::Info;
+use crate::redis::replication::describe_received;
 
 /// A full server is not always above its limit: it has room again for one write whenever it frees a client's buffer.
 const FULL_MARGIN_BYTES: u64 = 64 << 10;
@@ -47,7 +48,7 @@ fn replication(info: &Info<'_>) -> Option<Diagnosis> {
         return None;
     }
     if info.get("master_sync_in_progress") == Some("1") {
-        return Some(synchronizing());
+        return Some(synchronizing(&describe_received(info)));
     }
     Some(Condition::ReplicationDown.because(match info.number("master_link_down_since_seconds") {
         Some(seconds) => format!("it lost the link to its primary {seconds} s ago"),
@@ -55,8 +56,8 @@ fn replication(info: &Info<'_>) -> Option<Diagnosis> {
     }))
 }
 
-fn synchronizing() -> Diagnosis {
-    Condition::Synchronizing.because("it is copying its primary's data")
+fn synchronizing(progress: &str) -> Diagnosis {
+    Condition::Synchronizing.because(format!("it is copying its primary's data{progress}"))
 }
 
 /// See `getMaxmemoryState` in Redis 7.0. A replica ignores its limit.
@@ -101,7 +102,7 @@ pub(super) fn complete(topology: &Topology, survey: &mut Survey) {
                     facts.lag_bytes = Some(offset.saturating_sub(facts.offset));
                 }
                 Some(true) => add_diagnosis(facts, Condition::ReplicationDown.because("it replicates another primary")),
-                Some(false) if is_down && are_waiting => facts.diagnosis = Some(synchronizing()),
+                Some(false) if is_down && are_waiting => facts.diagnosis = Some(synchronizing("")),
                 None if facts.outage().is_none() => {
                     add_diagnosis(facts, Condition::ReplicationDown.because("it runs as a primary"));
                 }

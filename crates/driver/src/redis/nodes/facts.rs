@@ -8,8 +8,14 @@ use super::condition;
 use crate::redis::info::{Info, count_keys, durability, link_lost_ms, modules};
 
 /// The server settings that are read with `CONFIG GET`.
-pub(super) const SETTINGS: [&str; 5] =
-    ["appendfsync", "save", "cluster-allow-replica-migration", "cluster-node-timeout", "proto-max-bulk-len"];
+pub(super) const SETTINGS: [&str; 6] = [
+    "appendfsync",
+    "save",
+    "cluster-allow-replica-migration",
+    "cluster-node-timeout",
+    "proto-max-bulk-len",
+    "notify-keyspace-events",
+];
 
 /// The commands needed to migrate slots and change roles, with sample arguments for `ACL DRYRUN`. Includes those that
 /// `MIGRATE` runs on the target. Commands that a server does not support are ignored.
@@ -40,6 +46,9 @@ pub(super) const REQUIRED_COMMANDS: [&str; 24] = [
     "PTTL k",
 ];
 
+/// Redis 8 lists this data type as a module. No operator loads it, and the checks of the data format cover it.
+const BUILT_IN_MODULE: &str = "vectorset";
+
 /// Returns the command name, including its subcommand.
 pub(super) fn command_of(words: &str) -> String {
     let has_subcommand = ["CLUSTER", "MEMORY", "CLIENT"].iter().any(|name| words.starts_with(name));
@@ -64,18 +73,23 @@ pub(super) fn of(fields: &Info<'_>, settings: &BTreeMap<&'static str, String>) -
     NodeFacts {
         diagnosis: condition::diagnose(fields),
         run_id: fields.get("run_id").unwrap_or_default().to_owned(),
+        uptime_s: fields.number("uptime_in_seconds"),
         server: server.to_owned(),
         version: version.unwrap_or_default().to_owned(),
         cluster: flag("cluster_enabled"),
         loading: flag("loading"),
         keys: fields.numbered("db").filter_map(count_keys).fold(0, u64::saturating_add),
         ops_per_second: number("instantaneous_ops_per_sec").unwrap_or(0),
+        subscriptions: number("pubsub_channels").unwrap_or(0).saturating_add(number("pubsub_patterns").unwrap_or(0)),
+        sharded_channels: number("pubsubshard_channels").unwrap_or(0),
+        tracking_clients: number("tracking_clients").unwrap_or(0),
+        keyspace_events: settings.get("notify-keyspace-events").cloned(),
         used_bytes: number("used_memory").unwrap_or(0),
         max_bytes: number("maxmemory").unwrap_or(0),
         host_bytes: number("total_system_memory").unwrap_or(0),
         eviction_policy: fields.get("maxmemory_policy").unwrap_or_default().to_owned(),
         bulk_max_bytes: setting("proto-max-bulk-len").and_then(|value| value.parse().ok()),
-        modules: fields.get("module").map(|_| modules(info).into_keys().collect()).unwrap_or_default(),
+        modules: modules(info).into_keys().filter(|name| name != BUILT_IN_MODULE).collect(),
         replication_id: fields.get("master_replid").unwrap_or_default().to_owned(),
         offset: offset.unwrap_or(0),
         syncing_replicas: fields.numbered("slave").filter(|replica| !replica.contains("state=online")).count(),
@@ -84,6 +98,9 @@ pub(super) fn of(fields: &Info<'_>, settings: &BTreeMap<&'static str, String>) -
         downstream: fields.downstream(),
         link_lost_ms: fields.get("master_link_down_since_seconds").and_then(|_| link_lost_ms(info)),
         durability: durability(flag("aof_enabled"), setting("appendfsync"), setting("save")),
+        has_disk_error: ["rdb_last_bgsave_status", "aof_last_write_status"]
+            .map(|name| fields.get(name))
+            .contains(&Some("err")),
         replica_migration: settings.get("cluster-allow-replica-migration").map(|value| value == "yes"),
         node_timeout_ms: settings.get("cluster-node-timeout").and_then(|value| value.parse().ok()),
         unknown: unknown(fields, settings),
@@ -131,7 +148,7 @@ mod tests {
             offset: 77,
             durability: Durability::Always,
             node_timeout_ms: Some(15000),
-            unknown: vec!["save", "cluster-allow-replica-migration", "proto-max-bulk-len"],
+            unknown: vec!["save", "cluster-allow-replica-migration", "proto-max-bulk-len", "notify-keyspace-events"],
             ..NodeFacts::default()
         };
         assert_eq!(facts, expected);
@@ -145,6 +162,13 @@ mod tests {
         };
         assert_eq!((lost("33"), lost("-1"), link_lost_ms(PRIMARY)), (Some(1_699_999_967_123), Some(0), None));
         assert_eq!(facts.replica_migration, Some(false));
+    }
+
+    #[test]
+    fn built_in_modules_are_left_out() {
+        let info =
+            "module:name=vectorset,ver=1,api=1\r\nmodule:name=lua,ver=1,api=1\r\nmodule:name=bf,ver=80000,api=1\r\n";
+        assert_eq!(of(info, &BTreeMap::new()).modules, ["bf".to_owned()].into());
     }
 
     #[test]

@@ -89,16 +89,15 @@ async fn full_sync_of_the_only_replica_is_awaited_without_a_time_limit(flavor: F
         () = wait_for_reason(&job, "is receiving a full copy") => {}
     }
     timeout(STALL, &mut moving).await.expect_err("the move keeps waiting");
-    let failing = async {
-        while !job.progress.first_waiting().is_some_and(|(_, reason)| reason.contains("client-output-buffer-limit")) {
-            cluster.servers[RECEIVER].call(&["CLIENT", "KILL", "TYPE", "replica"]);
-            tokio::time::sleep(Duration::from_millis(1500)).await;
-        }
-    };
     assert!(!job.progress.first_waiting().unwrap().1.contains("client-output-buffer-limit"));
+    let receiver = &cluster.servers[RECEIVER];
+    for _ in 0..2 {
+        receiver.call(&["CLIENT", "KILL", "TYPE", "replica"]);
+        cluster.wait("the sync starts over", || receiver.text(&["INFO", "replication"]).contains(",state="));
+    }
     tokio::select! {
         result = &mut moving => panic!("{result:?}"),
-        result = timeout(6 * STALL, failing) => result.expect("the repeated syncs are reported"),
+        () = wait_for_reason(&job, "client-output-buffer-limit") => {}
     }
     delay_full_syncs(&cluster, "0");
     moving.await.unwrap();

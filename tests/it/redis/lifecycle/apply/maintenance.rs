@@ -285,6 +285,57 @@ async fn roll_needs_one_approval_and_keeps_that_of_a_waiting_plan() {
     assert_contains(&response.text().await.unwrap(), "awaits approval");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn roll_without_volumes_needs_one_approval() {
+    let mut team = Team::start(&["--approvals", "1"]).await;
+    let flags = format!("--token-file robot --endpoint {}", team.group.members[0].url);
+    let restart = |server: &mut Server| roll::restart_empty(server, true);
+    let (first, output) = team.user.roll(&format!("{flags} --wait 4s"), 3, restart);
+    assert_contains(&output, "awaits approval");
+    team.approve(team.list_plans()[0]["id"].as_str().unwrap());
+    let mut order = [first, team.user.roll(&format!("{flags} --wait 60s"), 0, restart).0].concat();
+    order.sort_unstable();
+    assert_eq!(order, [0, 1, 2, 3, 4, 5]);
+    assert_eq!(team.user.primaries(), [0, 1, 2]);
+    assert_eq!(team.user.layout(0), [(5461, 1), (5461, 1), (5462, 1)]);
+    team.user.assert_intact();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn maintenance_ends_only_after_a_restart_and_deletes_no_keys() {
+    let mut team = Team::start(&["--approvals", "0"]).await;
+    let admin = &team.group.members[0];
+    let target = json!({"node": team.user.address(3)});
+    let replica = &mut team.user.cluster.servers[3];
+    replica.signal("STOP");
+    let grant = admin.post(&format!("{CLUSTER}/maintenance/begin"), json!({"target": target})).await.expect(200);
+    replica.signal("CONT");
+    assert_eq!(grant["run_ids"], json!([""]));
+    let (end, request) = (format!("{CLUSTER}/maintenance/end"), json!({"target": target, "run_ids": grant["run_ids"]}));
+    eventually("only the restart is missing", || async {
+        let problem = admin.post(&end, request.clone()).await.expect(409);
+        problem["detail"].as_str().unwrap().contains("has not restarted").then_some(())
+    })
+    .await;
+
+    replica.query(&["SAVE"]);
+    replica.kill_9();
+    std::fs::remove_file(replica.dir.join("nodes.conf")).unwrap();
+    replica.restart();
+    eventually("the server with keys is refused", || async {
+        (admin.post(&end, request.clone()).await.expect(409)["code"] == "maintenance-refused").then_some(())
+    })
+    .await;
+    assert!(replica.query(&["DBSIZE"]).number() > 0);
+
+    roll::restart_empty(replica, true);
+    eventually("the maintenance ends", || async {
+        (admin.post(&end, request.clone()).await.status == 200).then_some(())
+    })
+    .await;
+    assert_eq!(team.user.layout(3), [(5461, 1), (5461, 1), (5462, 1)]);
+}
+
 #[test]
 fn replica_that_cannot_hold_the_data_is_not_promoted_and_other_differences_are_reported() {
     let user = User::with_cluster(3, 1, &options(Flavor::Redis7));

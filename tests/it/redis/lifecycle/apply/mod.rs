@@ -140,6 +140,11 @@ impl User {
         self.home.path().join(".local/state/slotkeeper")
     }
 
+    fn read_log(&self, name: &str) -> String {
+        let states = std::fs::read_dir(self.state_dir()).unwrap();
+        states.filter_map(|state| std::fs::read_to_string(state.unwrap().path().join(name)).ok()).collect()
+    }
+
     fn write_file(&self, text: &str) {
         std::fs::write(self.home.path().join("cluster.toml"), text).unwrap();
     }
@@ -294,6 +299,10 @@ async fn one_command_each_changes_a_cluster_with_a_password_and_tls(flavor: Flav
     let user = create_grow_shrink_and_repair(&Options { access, ..options(flavor) }, flavor);
     let search = user.command_of("grep", &format!("-r -l {PASSWORD}")).arg(user.state_dir()).output().unwrap();
     assert_eq!(search.status.code(), Some(1), "the password is in the state: {search:?}");
+    let [log, debug_log] = ["slotkeeper.log", "debug.log"].map(|name| user.read_log(name));
+    assert!(log.contains("CLUSTER RESET HARD") && !log.contains("CLUSTER SETSLOT"), "{log}");
+    assert!(debug_log.contains("CLUSTER SETSLOT") && debug_log.contains("MIGRATE"));
+    assert!(!debug_log.contains("key:") && !debug_log.contains("CLUSTER NODES\""));
 
     let check = format!("check --seed {}", user.address(0));
     assert_contains(&user.spawn(user.command(&check).env_remove("REDISCLI_AUTH")).finish(4), "set REDISCLI_AUTH");

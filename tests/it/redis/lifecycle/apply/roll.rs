@@ -45,13 +45,28 @@ fn roll_upgrades_redis7_to_redis8_under_writes() {
     assert_eq!(report.matches("redis 8.").count(), 6, "{report}");
 }
 
+pub(super) fn restart_empty(server: &mut Server, loses_id: bool) {
+    server.kill_9();
+    // A replica leaves the snapshot of its last full synchronization behind.
+    drop(std::fs::remove_file(server.dir.join("dump.rdb")));
+    if loses_id {
+        std::fs::remove_file(server.dir.join("nodes.conf")).unwrap();
+    }
+    server.restart();
+}
+
 async fn roll_restarts_servers_without_persistence(flavor: Flavor) {
-    User::with_cluster(3, 1, &options(flavor)).roll_under_writes(|server| {
-        server.kill_9();
-        // A replica leaves the snapshot of its last full synchronization behind.
-        drop(std::fs::remove_file(server.dir.join("dump.rdb")));
-        server.restart();
-    });
+    let mut user = User::with_cluster(3, 1, &options(flavor));
+    // The seed, its replica and one other primary have no volume.
+    let without_volume = [0, 1, 3].map(|index| user.cluster.servers[index].address());
+    user.roll_under_writes(|server| restart_empty(server, without_volume.contains(&server.address())));
+    for index in 0..6 {
+        assert_eq!(user.layout(index), [(5461, 1), (5461, 1), (5462, 1)]);
+    }
+    let log = user.read_log("slotkeeper.log");
+    for command in ["CLUSTER FAILOVER", "CLUSTER REPLICATE", "CLUSTER FORGET"] {
+        assert!(log.lines().any(|line| line.contains(command) && line.contains("action{")), "{command}\n{log}");
+    }
 }
 test_on!(roll_restarts_servers_without_persistence: redis7; matrix: redis8, valkey);
 
@@ -67,6 +82,7 @@ fn roll_stops_at_a_node_that_does_not_come_back_and_continues_later() {
     assert_contains(&user.run(&format!("maintenance roll {seed} --yes --exec {{host}}"), 3), "are on one host");
     let failed = user.run(&format!("maintenance roll {seed} --yes --exec false;{{port}}"), 1);
     assert_contains(&failed, "the command failed");
+    assert_contains(&failed, "/slotkeeper.log");
     let (delayed, output) = user.roll(&format!("{seed} --wait 1s"), 3, |_| {});
     assert_contains(&output, "has not restarted");
     // That restart can still come, so a second command must not run. Nor may a new roll adopt the maintenance.

@@ -27,10 +27,11 @@ use self::fallback::FailedRoutes;
 use super::claims;
 use super::loss_check::LossCheck;
 use super::transfer_size;
+use crate::progress::STALLED_AFTER;
 use crate::redis::config::MethodSetting;
 use crate::redis::confirm::Replicas;
 use crate::redis::conn::pool::ConnectionPool;
-use crate::redis::conn::reply::{command, text};
+use crate::redis::conn::reply::{command, field, text};
 use crate::redis::deadline::{self, deadline_ms};
 use crate::redis::hints::{self, REPORT_AFTER};
 use crate::redis::keys::listing::list_keys;
@@ -39,12 +40,13 @@ use crate::redis::probe::{NodeError, NodeProbe, has_absorbed, member_ids, probe_
 use crate::redis::protocol::atomic::{
     self, Dialect, FAILURES_MAX, Failures, MigrationRequest, Next, PendingSlots, Task,
 };
+use crate::redis::replication::read_info;
 use crate::redis::setslot::{SetSlot, set_slot};
 use crate::redis::tasks::{self, POLL_INTERVAL, TaskList};
-use crate::redis::throttle::ByteRateLimiter;
+use crate::redis::throttle::{BatchLimits, ByteRateLimiter};
 use crate::redis::wait::{Interval, PollTimer, delay, delay_until};
 use crate::redis::{method, nodes};
-use crate::{Direction, DriverError, Job, Reason, Transfer};
+use crate::{Direction, DriverError, Hint, Job, Reason, Transfer};
 
 /// The minimum poll interval while other transfers wait for this one to end, if a poll takes less than half of it.
 const QUICK_POLL_INTERVAL: Duration = Duration::from_millis(4);
@@ -140,6 +142,8 @@ struct PollState {
     lag: Option<Reason>,
     lags_since: Option<Instant>,
     lag_checked_at: Instant,
+    /// The bytes that the target has received from other servers, and when that number last changed.
+    received: Option<(u64, Instant)>,
     /// The sizes of the slots, if the target is short of memory.
     sample: Option<Sample>,
     /// When the target last announced a claim that the source has missed.
@@ -196,6 +200,7 @@ impl AtomicMigration<'_> {
             sample: None,
             announced_at: None,
             lag_checked_at: Instant::now(),
+            received: None,
         };
         let started = Instant::now();
         let mut last_contact = [self.from, self.to]
@@ -306,6 +311,10 @@ impl AtomicMigration<'_> {
             _ => Instant::now(),
         };
         state.last = Some((next.clone(), since));
+        let sends = matches!(&next, Next::Wait(status) if self.dialect.sends(status));
+        let is_long = sends && since.elapsed() >= REPORT_AFTER;
+        state.received =
+            if is_long { self.measure_transfer(&observed.target.node, state.received).await } else { None };
         self.report_wait(&next, observed, slots, state);
         match next {
             Next::Done => {
@@ -541,8 +550,24 @@ impl AtomicMigration<'_> {
         late_hand_over::report(self.dialect, self.pool, self.job, nodes, slots).await
     }
 
+    /// Returns the next value of [`PollState::received`], or `None` if it is unknown.
+    async fn measure_transfer(&self, target: &Node, last: Option<(u64, Instant)>) -> Option<(u64, Instant)> {
+        let counter = match self.dialect {
+            Dialect::Valkey => "total_net_cluster_slot_import_bytes",
+            Dialect::Redis => "total_net_repl_input_bytes",
+        };
+        let bytes = field(&read_info(self.pool, self.job, target).await, counter)?.parse().ok()?;
+        last.filter(|(before, _)| *before == bytes).or_else(|| Some((bytes, Instant::now())))
+    }
+
     /// Tells the executor why the action is waiting, or clears that reason if the migration has made progress.
     fn report_wait(&self, next: &Next, observed: &Observation, slots: &SlotSet, state: &mut PollState) {
+        if let Some((_, since)) = state.received.filter(|(_, since)| since.elapsed() >= STALLED_AFTER) {
+            let message = format!("{} receives no data from {}", observed.target.node, observed.source.node);
+            let reason =
+                Reason::new(message, Hint::fix("check the logs of both servers, and the network between them"));
+            return hints::report_wait(self.job, since, || self.with_context(slots, &reason));
+        }
         let remaining = observed.pending.remaining.len() + observed.pending.unconfirmed.len();
         let sends = matches!(next, Next::Wait(status) if self.dialect.sends(status));
         if remaining != state.remaining || sends {
@@ -859,7 +884,7 @@ impl AtomicMigration<'_> {
     async fn remaining_bytes(&self, observed: &Observation) -> Result<u64, NodeError> {
         let conn = self.pool.exclusive(&self.job.cluster, &observed.source.node).await?;
         let slots: Vec<Slot> = observed.pending.remaining.iter().collect();
-        let listings = list_keys(&conn, &slots, self.pool.settings().max_block_time, false).await?;
+        let listings = list_keys(&conn, &slots, BatchLimits::of(self.pool, self.job), false).await?;
         let listed_bytes = listings.values().flat_map(|listing| &listing.keys).map(|key| key.bytes).sum();
         if listings.values().all(|listing| listing.complete) {
             return Ok(listed_bytes);

@@ -384,6 +384,22 @@ async fn handover_granted_since_last_poll_is_not_cancelled(flavor: Flavor) {
 }
 test_on!(handover_granted_since_last_poll_is_not_cancelled: valkey);
 
+async fn transfer_without_data_is_reported_as_stalled(flavor: Flavor) {
+    let (cluster, topology) = cluster(&flavor.binary(), 0);
+    fill(&cluster.servers[0], 500..=503);
+    let job = cluster.job(&topology, 0, 3, &[(500, 503)]);
+    cluster.servers[0].call(&["CONFIG", "SET", "rdb-key-save-delay", "45000000"]);
+    let driver = driver(Settings::default());
+    tokio::select! {
+        result = driver.execute(&job) => panic!("{result:?}"),
+        result = timeout(2 * crate::progress::STALLED_AFTER, job.progress.changed()) => result.unwrap(),
+    }
+    let cause = job.progress.wait_cause().unwrap();
+    assert_eq!(cause.code, slotkeeper_core::domain::CauseCode::ActionStalled, "{cause}");
+    cancel(&cluster, dialect_of(flavor), (0, 3));
+}
+test_on!(transfer_without_data_is_reported_as_stalled: valkey; matrix: redis8);
+
 async fn stalled_task_is_reported_and_cancelled_on_abort(flavor: Flavor) {
     let (dialect, binary) = (dialect_of(flavor), flavor.binary());
     // Valkey only: Redis cannot be stalled once it has nothing to send.

@@ -1,0 +1,147 @@
+//! The log of the commands that change a server.
+//!
+//! A command is logged unless it is known to change nothing. Its arguments are left out unless they are known to hold
+//! no key, value or secret. A new command is therefore safe without a change to this module.
+
+use std::borrow::Cow;
+
+use redis::{Arg, Cmd};
+use tracing::{debug, info};
+
+use super::error::ErrorReply;
+
+const TARGET: &str = "slotkeeper_driver::commands";
+
+/// The changes that one request makes.
+#[derive(Debug, Default)]
+pub(super) struct Changes {
+    commands: Vec<String>,
+    /// Whether one of them is not among the commands that are sent for each slot or key.
+    is_notable: bool,
+}
+
+impl Changes {
+    /// Logs the changes among `commands`. Call this before sending them, so that a crash hides none.
+    pub fn log(server: &str, commands: &[Cmd]) -> Self {
+        let mut changes = Self::default();
+        for command in commands {
+            let words =
+                command.args_iter().filter_map(|word| if let Arg::Simple(word) = word { Some(word) } else { None });
+            changes.add(&words.collect::<Vec<_>>());
+        }
+        changes.write(server, "sending", None);
+        changes
+    }
+
+    /// Logs that the server may or may not have executed the commands.
+    pub fn log_no_reply(&self, server: &str) {
+        self.write(server, "no reply", None);
+    }
+
+    /// Logs only the code of an error reply, because its text can quote the arguments.
+    pub fn log_error_reply(&self, server: &str, error: &ErrorReply) {
+        self.write(server, "error reply", Some(error.code()));
+    }
+
+    fn write(&self, server: &str, event: &str, error: Option<&str>) {
+        if self.is_notable {
+            info!(target: TARGET, server, commands = self.commands.join("; "), error, "{event}");
+        } else if !self.commands.is_empty() {
+            debug!(target: TARGET, server, commands = self.commands.join("; "), error, "{event}");
+        }
+    }
+
+    fn add(&mut self, words: &[&[u8]]) {
+        let (shown, is_notable) = match words {
+            [b"EVAL", script, _, arguments @ ..] => {
+                return self.add_script(&String::from_utf8_lossy(script), arguments);
+            }
+            _ if is_read_only(words) => return,
+            [b"CLUSTER", b"SETSLOT" | b"BUMPEPOCH" | b"ADDSLOTS" | b"DELSLOTS", ..] => (words.len(), false),
+            [b"CLUSTER" | b"CLIENT" | b"SHUTDOWN", ..] | [b"CONFIG", b"SET", _, b"yes" | b"no"] => (words.len(), true),
+            [b"CONFIG", ..] => (3, true),
+            [b"FUNCTION", ..] => (2, true),
+            [b"MIGRATE", ..] => (3, false),
+            [b"SCRIPT", ..] => (2, false),
+            [b"UNLINK", ..] => (1, false),
+            _ => (1, true),
+        };
+        let mut text: Vec<Cow<'_, str>> = words.iter().take(shown).map(|word| String::from_utf8_lossy(word)).collect();
+        text.extend((words.len() > shown).then(|| format!("[{} more]", words.len() - shown).into()));
+        self.commands.push(text.join(" "));
+        self.is_notable |= is_notable;
+    }
+
+    /// Adds the command that a script gets in its arguments, or else those that its text names.
+    fn add_script(&mut self, script: &str, arguments: &[&[u8]]) {
+        if script.contains("call(unpack(ARGV") {
+            let start = arguments.iter().position(|word| word.first().is_some_and(u8::is_ascii_uppercase));
+            return self.add(start.map_or(&[b"EVAL"], |start| &arguments[start..]));
+        }
+        let before = self.commands.len();
+        let mut names_keys = false;
+        for call in script.split("call(").skip(1) {
+            let parameters = call.split(')').next().unwrap_or_default();
+            let literals: Vec<&[u8]> = parameters.split('\'').skip(1).step_by(2).map(str::as_bytes).collect();
+            names_keys |= !matches!(literals[..], [b"CLUSTER" | b"INFO" | b"TIME", ..]);
+            self.add(if literals.is_empty() { &[b"EVAL"] } else { &literals });
+        }
+        if self.commands.len() > before && !names_keys {
+            self.commands.push(format!("ARGV {}", String::from_utf8_lossy(&arguments.join(&b' '))));
+        }
+    }
+}
+
+/// Returns whether a command changes nothing but its own connection.
+fn is_read_only(words: &[&[u8]]) -> bool {
+    match words {
+        [b"CLUSTER", b"MIGRATION", verb, ..] => *verb == b"STATUS",
+        [b"CLUSTER", verb, ..] => {
+            verb.starts_with(b"GET")
+                || verb.starts_with(b"COUNT")
+                || matches!(*verb, b"SLAVES" | b"REPLICAS" | b"SHARDS")
+                || matches!(*verb, b"NODES" | b"INFO" | b"MYID" | b"SLOTS" | b"LINKS" | b"SLOT-STATS" | b"HELP")
+        }
+        [b"INFO" | b"PING" | b"PUBSUB" | b"ROLE" | b"TIME" | b"DBSIZE" | b"DUMP" | b"PTTL" | b"COMMAND", ..]
+        | [b"ASKING" | b"SELECT" | b"MULTI" | b"EXEC", ..]
+        | [b"ACL", b"DRYRUN" | b"USERS" | b"WHOAMI", ..]
+        | [b"CLIENT", b"ID" | b"LIST" | b"SETNAME", ..]
+        | [b"CONFIG", b"GET", ..]
+        | [b"DEBUG", b"DIGEST-VALUE", ..]
+        | [b"FUNCTION", b"DUMP", ..]
+        | [b"MEMORY", b"USAGE", ..]
+        | [b"MODULE", b"LIST", ..]
+        // A probe of the server's capabilities names port 0.
+        | [b"MIGRATE", _, b"0", ..]
+        | [b"SCRIPT", b"EXISTS", ..] => true,
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::redis::conn::reply::command;
+
+    #[test]
+    fn changes_are_logged_without_keys_values_and_secrets() {
+        for (pipeline, expected, is_notable) in [
+            ("INFO|CLUSTER NODES|ACL DRYRUN u CLUSTER RESET|EVAL redis.call('INFO') 0 5", "", false),
+            ("MULTI|CLUSTER RESET HARD|EXEC", "CLUSTER RESET HARD", true),
+            ("CLUSTER SETSLOT 5 STABLE|UNLINK key", "CLUSTER SETSLOT 5 STABLE; UNLINK [1 more]", false),
+            ("CONFIG SET masterauth secret", "CONFIG SET masterauth [1 more]", true),
+            ("MIGRATE h 1  0 9 AUTH2 user secret KEYS key", "MIGRATE h 1 [8 more]", false),
+            ("NEWCOMMAND secret", "NEWCOMMAND [1 more]", true),
+            ("EVAL redis.pcall(unpack(ARGV,2)) 0 17 CLUSTER FAILOVER", "CLUSTER FAILOVER", true),
+            ("EVAL redis.pcall(unpack(ARGV,4)) 0 5 ab  MIGRATE h 1 AUTH secret", "MIGRATE h 1 [2 more]", false),
+            ("EVAL redis.call('CLUSTER','SETSLOT',ARGV[1],'STABLE') 0 5", "CLUSTER SETSLOT STABLE; ARGV 5", false),
+            ("EVAL redis.call('SET',KEYS[1],ARGV[1]) 1 key secret", "SET", true),
+            ("EVAL redis.call(name,ARGV[1]) 0 secret", "EVAL", true),
+        ] {
+            let commands: Vec<_> =
+                pipeline.split('|').map(|line| command(&line.split(' ').collect::<Vec<_>>())).collect();
+            let changes = Changes::log("h:1", &commands);
+            assert_eq!((changes.commands.join("; ").as_str(), changes.is_notable), (expected, is_notable));
+        }
+    }
+}
