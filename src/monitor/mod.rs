@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 pub use self::webhook::{SigningKey, Webhook, WebhookConfig};
-use crate::controller::{Controller, StateChange, Transition};
+use crate::controller::{Controller, StateChange, Transition, Verdict};
 use crate::executor::run_while_leader;
 
 /// Minimum time between two checks for plan and rollout state changes, so that a busy rollout does not wake this task
@@ -73,6 +73,12 @@ fn log_transition(transition: &Transition) {
             let to = to.as_str();
             info!(%cluster, %plan, from, to, %by, seq, "plan state changed");
         }
+        StateChange::Verdict(Verdict::Ended(shortfalls)) => {
+            if let Some(first) = shortfalls.first() {
+                warn!(%cluster, %plan, seq, cause = first.message, "request is not fulfilled");
+            }
+        }
+        StateChange::Verdict(Verdict::Continued(_)) => {}
         StateChange::Rollout { from, to, cause } => {
             let from = from.map(RolloutState::as_str);
             let to = to.as_str();

@@ -2,9 +2,9 @@
 
 use serde_json::json;
 use slotkeeper_core::domain::{PlanState, RolloutState, plural};
-use slotkeeper_core::wire::{CauseView, Timestamp};
+use slotkeeper_core::wire::{CauseView, ShortfallView, Timestamp};
 
-use crate::controller::{StateChange, Transition};
+use crate::controller::{StateChange, Transition, Verdict};
 
 /// One webhook message.
 pub(super) struct Notification {
@@ -16,10 +16,14 @@ pub(super) struct Notification {
 
 impl Notification {
     /// Builds the message for a plan that awaits review, or a rollout that is blocked or finished. Returns `None` for
-    /// other state changes.
+    /// other state changes. A rollout that has succeeded is reported only with its verdict.
     pub fn new(transition: &Transition, public_url: &str) -> Option<Self> {
         let Transition { seq, at, by, cluster, plan, slots, change } = transition;
         let subject = format!("{plan} in cluster {cluster}");
+        let finished = |state: &'static str, cause| {
+            ("rollout.finished", state, cause, format!("Rollout of {subject} finished ({})", state.replace('_', " ")))
+        };
+        let shortfalls = if let StateChange::Verdict(Verdict::Ended(found)) = change { &found[..] } else { &[] };
         let (kind, state, cause, summary) = match change {
             StateChange::Plan { to: to @ PlanState::Proposed, .. } => {
                 let size = if *slots == 0 { String::new() } else { format!(" ({})", plural(slots, "slot")) };
@@ -28,21 +32,24 @@ impl Notification {
             StateChange::Rollout { to: to @ RolloutState::Blocked, cause, .. } => {
                 ("rollout.blocked", to.as_str(), cause.as_ref(), format!("Rollout of {subject} is blocked"))
             }
-            StateChange::Rollout { to, cause, .. } if to.is_final() => {
-                let summary = format!("Rollout of {subject} finished ({})", to.as_str().replace('_', " "));
-                ("rollout.finished", to.as_str(), cause.as_ref(), summary)
+            StateChange::Rollout { to, cause, .. } if to.is_final() && *to != RolloutState::Succeeded => {
+                finished(to.as_str(), cause.as_ref())
             }
+            StateChange::Verdict(Verdict::Continued(_)) => finished("continued", None),
+            StateChange::Verdict(_) => finished(if shortfalls.is_empty() { "succeeded" } else { "failed" }, None),
             _ => return None,
         };
         let url = format!("{}/ui/clusters/{cluster}/plans/{plan}", public_url.trim_end_matches('/'));
-        let detail = cause.map(|cause| format!(": {}", escape_markup(&cause.to_string()))).unwrap_or_default();
+        let reason = cause.map(ToString::to_string).or_else(|| Some(shortfalls.first()?.message.clone()));
+        let detail = reason.map(|reason| format!(": {}", escape_markup(&reason))).unwrap_or_default();
+        let shortfalls: Vec<_> = shortfalls.iter().map(ShortfallView::from).collect();
         let body = json!({
             "type": kind,
             "timestamp": Timestamp::from(*at),
             "text": format!("{summary}{detail}\n{url}"),
             "data": {
                 "cluster": cluster, "plan": plan, "state": state, "by": by, "slots": slots,
-                "cause": cause.map(CauseView::from), "url": url,
+                "cause": cause.map(CauseView::from), "shortfalls": shortfalls, "url": url,
             },
         });
         // A group that was restored from a backup reuses sequence numbers, so the id includes the time to stay unique.

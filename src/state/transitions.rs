@@ -8,9 +8,9 @@ use slotkeeper_core::domain::{
     Cause, ClusterName, Instant, PlanId, PlanState, PrincipalName, Rollout, RolloutState, SharedMap,
 };
 
-use super::{Cluster, PlanRecord};
+use super::{Cluster, PlanRecord, Verdict};
 
-/// Number of recent transitions to keep. A typical plan produces six between its proposal and the end of its rollout.
+/// Number of recent transitions to keep. A typical plan produces seven between its proposal and its verdict.
 const RETAINED: u64 = 1024;
 
 /// A state change of a plan or of its rollout.
@@ -52,6 +52,8 @@ pub enum StateChange {
         /// Why the rollout is blocked, or the latest evidence of data loss.
         cause: Option<Cause>,
     },
+    /// A plan that has succeeded or is no longer needed got its verdict.
+    Verdict(Verdict),
 }
 
 /// A bounded queue of recent transitions, with a cursor that tracks which ones the webhook sender has processed.
@@ -109,12 +111,20 @@ impl Transitions {
     }
 }
 
-fn state_changes(old: Option<&PlanRecord>, new: &PlanRecord) -> [Option<StateChange>; 2] {
+fn state_changes(old: Option<&PlanRecord>, new: &PlanRecord) -> [Option<StateChange>; 3] {
     let from = old.map(|old| old.state);
     let plan = (from != Some(new.state)).then_some(StateChange::Plan { from, to: new.state });
     let from = old.and_then(|old| old.rollout.as_ref()).map(|rollout| rollout.state);
     let rollout = new.rollout.as_ref().filter(|rollout| from != Some(rollout.state));
-    [plan, rollout.map(|rollout| StateChange::Rollout { from, to: rollout.state, cause: stored_cause(rollout) })]
+    let rollout = rollout.map(|rollout| StateChange::Rollout { from, to: rollout.state, cause: stored_cause(rollout) });
+    let verdict = find_verdict(new).filter(|_| old.and_then(find_verdict).is_none());
+    [plan, rollout, verdict.map(StateChange::Verdict)]
+}
+
+/// If the leader has nothing to verify, the success of the rollout is the verdict.
+fn find_verdict(record: &PlanRecord) -> Option<Verdict> {
+    let is_fulfilled = record.state == PlanState::Succeeded && !record.awaits_verdict();
+    record.verdict.clone().or_else(|| is_fulfilled.then_some(Verdict::Ended(Vec::new())))
 }
 
 /// Returns the cause to store in a transition: the latest evidence of data loss, or else the rollout's own `cause`. Do

@@ -78,6 +78,11 @@ pub trait NodeAdmin: Send + Sync {
     /// Queries every node of the cluster. Errors are recorded per node.
     fn survey<'a>(&'a self, topology: &'a Topology, depth: Depth) -> BoxFuture<'a, Survey>;
 
+    /// Like a survey with [`Depth::Full`], but need not query more than `nodes`.
+    fn survey_some<'a>(&'a self, topology: &'a Topology, _nodes: &'a BTreeSet<NodeId>) -> BoxFuture<'a, Survey> {
+        self.survey(topology, Depth::Full)
+    }
+
     /// Counts the keys in `slots` on their primaries and samples key sizes.
     fn sample<'a>(&'a self, topology: &'a Topology, slots: &'a SlotSet) -> BoxFuture<'a, Sample>;
 
@@ -89,6 +94,11 @@ pub trait NodeAdmin: Send + Sync {
     /// Changes nothing.
     fn select_methods<'a>(&'a self, topology: &'a Topology, routes: &'a BTreeSet<Route>)
     -> BoxFuture<'a, RouteMethods>;
+
+    /// Returns whether a client reads keys from the replica at `address`, or `None` if that is unknown.
+    fn has_readers<'a>(&'a self, _address: &'a Address) -> BoxFuture<'a, Option<bool>> {
+        Box::pin(std::future::ready(None))
+    }
 
     /// Measures the round trips to the primaries of `shards`. Changes nothing.
     fn measure_timing<'a>(&'a self, topology: &'a Topology, shards: &'a BTreeSet<ShardId>) -> BoxFuture<'a, Timing>;
@@ -123,11 +133,12 @@ pub trait NodeAdmin: Send + Sync {
 
     /// Checks that the joins and removals among `actions` can run in this order. `planned` is `topology` with the nodes
     /// that have not joined. After an action of another kind, checks only what that action cannot change. Returns one
-    /// error per server that cannot join or leave. Changes nothing.
+    /// error per server that cannot join or leave. `survey` is a full survey of `topology`. Changes nothing.
     fn check_membership<'a>(
         &'a self,
         topology: &'a Topology,
         planned: &'a Topology,
+        survey: &'a Survey,
         actions: &'a [ActionKind],
     ) -> BoxFuture<'a, Vec<NodesError>>;
 
@@ -243,8 +254,10 @@ pub enum Depth {
     Views,
     /// `CLUSTER NODES` and all [`NodeFacts`] except for stray keys.
     Full,
-    /// Also [`NodeFacts::stray_keys`], which blocks each primary for a few milliseconds.
+    /// Also [`NodeFacts::stray_keys`], which costs each server thousands of commands.
     Keys,
+    /// Like [`Self::Keys`], but reuses the last count of a server that shows no event that could have changed it.
+    ChangedKeys,
 }
 
 /// A running cluster, as reported by its primaries.

@@ -3,11 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures::{StreamExt as _, stream};
 use slotkeeper_core::domain::{
-    ActionKind, ActionState, CheckName, Condition, DriftKind, NodeRepair, PlanBody, Rejection, Rollback, RolloutState,
-    Route, RouteError, ShardId, Slot, SlotSet, Timing,
+    ActionKind, ActionState, CheckName, Condition, DriftKind, NodeId, NodeRepair, PlanBody, Rejection, Rollback,
+    RolloutState, Route, RouteError, ServerVersion, ShardId, Slot, SlotSet, Timing,
 };
 use slotkeeper_driver::NodeAdmin;
+use slotkeeper_driver::nodes::Survey;
 use slotkeeper_planner::Facts;
 use tokio::time::timeout;
 
@@ -16,6 +18,8 @@ use crate::state::SteerVerb;
 
 /// How long a rollback request waits for the nodes. A rollback is often requested because one of them hangs.
 const ROLLBACK_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The most lists of clients that are read at a time. One can have several megabytes.
+const CLIENT_LISTS_MAX: usize = 16;
 
 impl Controller {
     /// Submits a rollout command. A rollback is refused if the slots that have moved cannot move back.
@@ -67,11 +71,17 @@ async fn rollback_error(controller: &Controller, cluster: &Cluster) -> Option<Ro
 
 /// Asks the nodes whether the plan's joins, removals, slot moves (in both directions) and slot repairs can run. Stores
 /// the answers in `facts` for the preflight checks.
-pub(super) async fn probe_plan(nodes: &dyn NodeAdmin, cluster: &Cluster, body: &PlanBody, facts: &mut Facts) {
+pub(super) async fn probe_plan(
+    nodes: &dyn NodeAdmin,
+    cluster: &Cluster,
+    body: &PlanBody,
+    survey: &Survey,
+    facts: &mut Facts,
+) {
     if body.actions.iter().any(|action| action.kind.changes_membership()) {
         let mut kinds: Vec<ActionKind> = body.actions.iter().map(|action| action.kind.clone()).collect();
         kinds.retain(|kind| !matches!(kind, ActionKind::Join { node, .. } if facts.returning.contains(node)));
-        let errors = nodes.check_membership(&cluster.topology(), &cluster.planned_topology(), &kinds).await;
+        let errors = nodes.check_membership(&cluster.topology(), &cluster.planned_topology(), survey, &kinds).await;
         facts.membership_errors = errors.iter().map(ToString::to_string).collect();
     }
     let reachable = reachable_shards(cluster, facts);
@@ -109,6 +119,31 @@ pub(super) async fn probe_plan(nodes: &dyn NodeAdmin, cluster: &Cluster, body: &
 pub(super) async fn measure_timing(nodes: &dyn NodeAdmin, cluster: &Cluster, body: &PlanBody, facts: &Facts) -> Timing {
     let shards: BTreeSet<ShardId> = body.routes().into_iter().flat_map(|(from, to)| [from, to]).collect();
     nodes.measure_timing(&cluster.planned_topology(), &(&shards & &reachable_shards(cluster, facts))).await
+}
+
+/// Looks for readers on the replicas that will answer nil for moved keys. Those of Valkey 8 and later redirect instead.
+pub(super) async fn find_replica_reads(
+    nodes: &dyn NodeAdmin,
+    cluster: &Cluster,
+    body: &PlanBody,
+    facts: &Facts,
+) -> BTreeMap<NodeId, Option<bool>> {
+    let available = |id: &NodeId| facts.nodes.get(id).filter(|node| node.outage().is_none());
+    let replicates_open_slots = |id: &NodeId| {
+        let version = available(id).and_then(|node| ServerVersion::parse(&node.server, &node.version));
+        version.is_some_and(|version| version.is_valkey && version.number.0 >= 8)
+    };
+    let mut replicas = BTreeSet::new();
+    for (from, _) in body.routes().iter().filter(|route| facts.is_classic(route)) {
+        let shard = &cluster.shards[from].value;
+        let redirects = |id: &NodeId| replicates_open_slots(&shard.primary) && replicates_open_slots(id);
+        replicas.extend(shard.replicas.iter().filter(|id| available(id).is_some() && !redirects(id)));
+    }
+    let mut queries = Vec::new();
+    for id in replicas {
+        queries.push(async move { (id.clone(), nodes.has_readers(&(&cluster.nodes[id].value).into()).await) });
+    }
+    stream::iter(queries).buffer_unordered(CLIENT_LISTS_MAX).collect().await
 }
 
 /// Tries the path from each source of an approved plan to its targets. Returns one message per failure.

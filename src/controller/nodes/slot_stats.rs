@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{ClusterName, Instant, Rejection, Sample, Slot, SlotSet, ranges_of};
 use slotkeeper_driver::NodeAdmin;
 use tokio::time::sleep;
@@ -12,7 +13,7 @@ use crate::controller::{Cluster, ControlError, Controller};
 const RECENT_WINDOW: Duration = Duration::from_secs(2);
 
 /// Statistics for all assigned slots.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct LiveSlotStats {
     /// When the measurement started.
     pub taken_at: Instant,
@@ -21,7 +22,7 @@ pub struct LiveSlotStats {
 }
 
 /// Statistics for one slot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotStats {
     /// The slot.
     pub slot: Slot,
@@ -39,7 +40,7 @@ impl Controller {
     /// # Errors
     /// Returns [`ControlError::Unavailable`] if a shard does not respond, and a conflict if the driver does not query
     /// nodes.
-    pub async fn measure(&self, cluster: &ClusterName, recent: bool) -> Result<LiveSlotStats, ControlError> {
+    pub(super) async fn measure(&self, cluster: &ClusterName, recent: bool) -> Result<LiveSlotStats, ControlError> {
         let current = self.cluster(cluster)?;
         let inspector = self.require_inspector(&current)?;
         let taken_at = self.now();
@@ -81,17 +82,26 @@ pub(super) async fn sample_all(nodes: &dyn NodeAdmin, cluster: &Cluster, recent:
     Sample { slot_busy_us, ..nodes.sample(&topology, &slots).await }
 }
 
-/// Fails unless every shard was sampled and every slot has a CPU time.
-pub(super) fn require_busy_times(sample: &Sample) -> Result<(), ControlError> {
+/// Fails unless every shard was sampled and every slot has a size.
+pub(super) fn require_sizes(sample: &Sample) -> Result<(), ControlError> {
     if !sample.errors.is_empty() {
-        return Err(ControlError::Unavailable(sample.errors.join("; ")));
+        return Err(ControlError::NodeUnreachable(format!("cannot sample the slots: {}", sample.errors.join("; "))));
     }
+    let Some(slot) = sample.keys.keys().find(|slot| !sample.slot_bytes.contains_key(slot)) else { return Ok(()) };
+    Err(Rejection::conflict(format!(
+        "cannot measure the keys of slot {slot}: allow MEMORY USAGE, or provide statistics"
+    ))
+    .into())
+}
+
+/// Fails unless every slot has a CPU time.
+pub(super) fn require_busy_times(sample: &Sample) -> Result<(), ControlError> {
     let missing = sample.keys.keys().filter(|slot| !sample.slot_busy_us.contains_key(slot));
     let missing = ranges_of(missing.map(|slot| Slot::at(usize::from(*slot))));
     let Some(first) = missing.first() else { return Ok(()) };
     Err(Rejection::conflict(format!(
         "cannot balance ops: the servers report no CPU time for slots {first}; set cluster-slot-stats-enabled to yes \
-         (Valkey 8) or cpu (Redis 8.2) on each server, or pass --stats"
+         (Valkey 8) or cpu (Redis 8.2) on each server, or provide statistics"
     ))
     .into())
 }

@@ -214,10 +214,11 @@ fn plan_goal(
     if let Some(facts) = facts.filter(|_| propose.repair_options.changes_topology).filter(is_settled) {
         recovery::add_key_promotions(&mut promotions, cluster, facts);
     }
-    // Servers usually join first, so that a failed join costs no failover. A primary with a disk error cannot be copied.
+    // Servers join first, so that a failed join costs no failover. But a primary with a disk error cannot be copied.
     let (urgent, promotions): (Vec<_>, Vec<_>) = promotions.into_iter().partition(|kind| {
         propose.placement.is_none()
-            && matches!(kind, ActionKind::Promote { from, to, .. } if has_disk_error(facts, from) && cluster.has_joined(to))
+            && matches!(kind, ActionKind::Promote { from, to, .. }
+                if has_disk_error(facts, from) && cluster.has_joined(to))
     });
     let body = planner::assemble(&AssemblyInput {
         input,

@@ -20,7 +20,7 @@ mod import;
 mod joining;
 mod large_cluster;
 mod membership;
-mod monitoring;
+pub mod monitoring;
 mod on_call;
 mod open_plans;
 mod peer_address;

@@ -19,7 +19,7 @@ fn write_secret(dir: &Path, text: &str, mode: u32) -> String {
     path.to_str().unwrap().to_owned()
 }
 
-fn webhook_env(dir: &Path, address: &str) -> Vec<(String, String)> {
+pub fn webhook_env(dir: &Path, address: &str) -> Vec<(String, String)> {
     let env = [
         ("WEBHOOK_URL", format!("http://{address}/secret-path")),
         ("WEBHOOK_SECRET_FILE", write_secret(dir, &SECRETS.join("\n"), 0o600)),
@@ -49,7 +49,7 @@ fn payload(request: &PendingRequest) -> Value {
 }
 
 /// Accepts notifications until one of type `last`, and returns them without repetitions.
-async fn accept_until(receiver: &mut MockServer, last: &str) -> Vec<(String, Value)> {
+pub async fn accept_until(receiver: &mut MockServer, last: &str) -> Vec<(String, Value)> {
     let mut accepted: Vec<(String, Value)> = Vec::new();
     while accepted.last().is_none_or(|(_, body)| body["type"] != last) {
         eventually("a notification", || std::future::ready(receiver.has_request().then_some(()))).await;

@@ -79,6 +79,19 @@ async fn unrelated_request_leaves_a_reverted_shard_empty() {
 }
 
 #[tokio::test]
+async fn revert_is_refused_unless_all_slots_return() {
+    let fleet = Fleet::start().await;
+    let first = fleet.roll_out("--add 127.0.0.1:3");
+    let second = fleet.roll_out("--add 127.0.0.1:4");
+    let revert = format!("plan create --revert {first}");
+    fleet.run(&revert, 3);
+    fleet.roll_out(&format!("--revert {second}"));
+    fleet.roll_out(&format!("--revert {first}"));
+    assert_eq!([fleet.count_slots("127.0.0.1:1"), fleet.count_slots("127.0.0.1:2")], [8192, 8192]);
+    fleet.run(&revert, 0);
+}
+
+#[tokio::test]
 async fn change_without_a_plan_is_shown_and_confirmed() {
     let fleet = Fleet::start().await;
     fleet.roll_out("--add 127.0.0.1:3,replica-of=127.0.0.1:2");

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{Drift, NodeFacts, NodeId, RouteMethods, Sample, SlotSet, Timing};
+use slotkeeper_core::domain::{
+    Drift, MigrationMethod, NodeFacts, NodeId, Route, RouteMethods, Sample, SlotSet, Timing,
+};
 
 /// The observed state of a cluster's nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -22,6 +24,8 @@ pub struct Facts {
     pub methods: RouteMethods,
     /// What the duration of the moves depends on. Measured only for a new plan.
     pub timing: Timing,
+    /// Whether clients read from each replica that will answer nil for moved keys, if known. Read only for a new plan.
+    pub replica_reads: BTreeMap<NodeId, Option<bool>>,
     /// The reasons why the plan's repairs cannot run.
     pub repair_errors: Vec<String>,
     /// The reasons why servers cannot join or leave as the plan requires.
@@ -34,4 +38,12 @@ pub struct Facts {
     pub leaving_lost_shards: SlotSet,
     /// Slots of other shards that a lost shard claims or was receiving.
     pub entering_lost_shards: SlotSet,
+}
+
+impl Facts {
+    /// Returns whether the slots of `route` are known to move key by key.
+    #[must_use]
+    pub fn is_classic(&self, route: &Route) -> bool {
+        matches!(self.methods.get(route), Some(Ok(choice)) if choice.method == MigrationMethod::Classic)
+    }
 }

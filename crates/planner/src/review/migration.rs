@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Check, CheckName, MethodChoice, MigrationMethod, NodeFacts, NodeId, PlanBody, Risk, Route, ServerVersion, Slot,
-    SlotSet,
+    Check, CheckName, MethodChoice, MigrationMethod, NodeFacts, NodeId, PlanBody, Risk, Route, ServerVersion, Shard,
+    Slot, SlotSet,
 };
 
 use super::facts::Facts;
@@ -13,11 +13,18 @@ use super::format_list;
 /// A check's message lists at most this many reasons and only counts the rest.
 const REASONS_MAX: usize = 3;
 
-pub(super) fn findings(body: &PlanBody, facts: &Facts) -> impl Iterator<Item = Check> {
+pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> impl Iterator<Item = Check> {
     let routes = body.routes();
-    [method(&routes, facts), rollback(&routes, facts), slot_loss_bug(body, facts), unknown_facts(&facts.nodes)]
-        .into_iter()
-        .flatten()
+    [
+        method(&routes, facts),
+        replica_reads(facts),
+        subscribers(&routes, shards, facts),
+        rollback(&routes, facts),
+        slot_loss_bug(body, facts),
+        unknown_facts(&facts.nodes),
+    ]
+    .into_iter()
+    .flatten()
 }
 
 fn method(routes: &BTreeSet<Route>, facts: &Facts) -> Option<Check> {
@@ -41,16 +48,56 @@ fn method(routes: &BTreeSet<Route>, facts: &Facts) -> Option<Check> {
             if *count < routes.len() { format!(" for {count} of {} shard pairs", routes.len()) } else { String::new() };
         format!("{method}{scope}: {}", choice.reason)
     });
-    let mut text = summarize(&descriptions.collect())?;
-    if choices.keys().any(|choice| choice.method == MigrationMethod::Classic) {
-        text.push_str("; while a slot moves key by key, reads from a replica of its source miss the moved keys");
-    }
+    let text = summarize(&descriptions.collect())?;
     let verified = choices.keys().all(|choice| choice.verified);
     Some(if verified {
         Check::ok(CheckName::MigrationMethod, text)
     } else {
         Check::warn(CheckName::MigrationMethod, text)
     })
+}
+
+fn replica_reads(facts: &Facts) -> Option<Check> {
+    let describe = |evidence: Option<bool>, prefix: &str| {
+        let replicas = facts.replica_reads.iter().filter(|(_, found)| **found == evidence);
+        let names: Vec<&str> = replicas.filter_map(|(id, _)| Some(facts.nodes.get(id)?.address.as_str())).collect();
+        (!names.is_empty()).then(|| format!("{prefix}clients read from replicas ({})", format_list(names.into_iter())))
+    };
+    let finding = describe(Some(true), "").or_else(|| describe(None, "CLIENT LIST did not show whether "))?;
+    let text = format!(
+        "{finding}; while a slot moves key by key, they get nil for its moved keys; if that matters, let them read \
+         from the primaries during the rollout"
+    );
+    Some(Check::warn(CheckName::ReplicaReads, text))
+}
+
+/// Warns of the subscriptions on a source that depend on its slots. No migration takes them along.
+fn subscribers(routes: &BTreeSet<Route>, shards: &[Shard], facts: &Facts) -> Option<Check> {
+    let sources: BTreeSet<_> = routes.iter().map(|(from, _)| from).collect();
+    let ids = shards.iter().filter(|shard| sources.contains(&shard.id)).flat_map(Shard::nodes);
+    let nodes: Vec<&NodeFacts> = ids.filter_map(|id| facts.nodes.get(id)).collect();
+    let describe = |is_affected: fn(&NodeFacts) -> bool, finding: &str, effect: &str| {
+        let names: Vec<_> = nodes.iter().filter(|node| is_affected(node)).map(|node| node.address.as_str()).collect();
+        (!names.is_empty()).then(|| format!("{finding} ({}): {effect}", format_list(names.into_iter())))
+    };
+    let findings = [
+        describe(
+            |node| node.sharded_channels > 0,
+            "clients use sharded channels",
+            "a subscription ends when its slot moves, so check that they subscribe again",
+        ),
+        describe(
+            |node| node.tracking_clients > 0,
+            "clients cache replies",
+            "a cached nil of a moved slot is never invalidated, so clear their caches afterwards",
+        ),
+        describe(
+            |node| node.subscriptions > 0 && node.keyspace_events.as_ref().is_some_and(|set| set.contains(['K', 'E'])),
+            "clients may follow keyspace events",
+            "a move can report its keys as deleted, and later events come from the target, so subscribe there too",
+        ),
+    ];
+    Some(Check::warn(CheckName::Subscribers, summarize(&findings.into_iter().flatten().collect())?))
 }
 
 fn rollback(routes: &BTreeSet<Route>, facts: &Facts) -> Option<Check> {

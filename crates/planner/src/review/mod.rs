@@ -12,13 +12,13 @@ mod statistics;
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    ActionId, ActionKind, Check, CheckName, DriftKind, DriverKind, Exposure, Goal, Limits, Node, NodeId, PlacedShard,
-    PlanBody, Shard, ShardChange, ShardId, ShardState, Slot, SlotSet, inflect, plural,
+    ActionId, ActionKind, Check, CheckName, DriftKind, DriverKind, Exposure, Goal, Limits, Node, NodeId, Pace,
+    PlacedShard, PlanBody, Shard, ShardChange, ShardId, ShardState, Slot, SlotSet, inflect, plural,
 };
 
 use self::facts::Facts;
 use super::Input;
-use crate::schedule::eta::{EtaInput, check_distance};
+use crate::schedule::eta::{EtaInput, check_crowded_slots, check_distance};
 
 /// A check's message lists at most this many shard or node names and only counts the rest.
 const NAMES_MAX: usize = 5;
@@ -59,6 +59,8 @@ pub struct ReviewInput<'a> {
 /// Runs all checks. Returns failures, then warnings, then passed checks.
 #[must_use]
 pub fn checks(review: &ReviewInput<'_>) -> Vec<Check> {
+    let ReviewInput { body, limits, driver, input, facts, .. } = *review;
+    let eta = EtaInput { body, limits, driver, shards: input.shards, facts };
     let mut findings = vec![
         Some(minimal(review)),
         placement(review),
@@ -83,7 +85,9 @@ pub fn checks(review: &ReviewInput<'_>) -> Vec<Check> {
         open_slots(review),
         repairs(review),
         one_way(review),
-        distance(review),
+        keys_at_risk(review),
+        check_distance(&eta),
+        check_crowded_slots(&eta),
     ];
     if let Some(facts) = review.facts {
         findings.extend(preflight::findings(review.body, review.input.shards, facts).into_iter().map(Some));
@@ -94,9 +98,26 @@ pub fn checks(review: &ReviewInput<'_>) -> Vec<Check> {
     checks
 }
 
-fn distance(review: &ReviewInput<'_>) -> Option<Check> {
-    let ReviewInput { body, limits, driver, input, facts, .. } = *review;
-    check_distance(&EtaInput { body, limits, driver, shards: input.shards, facts })
+/// States the window of a pace that widens it.
+fn keys_at_risk(review: &ReviewInput<'_>) -> Option<Check> {
+    let pace = review.limits.pace;
+    let has_window = |kind: &ActionKind| match kind {
+        ActionKind::MoveSlots { from, to, .. } => {
+            let has_replicas = review.input.shards.iter().any(|shard| shard.id == *to && !shard.replicas.is_empty());
+            has_replicas && review.facts.is_none_or(|facts| facts.is_classic(&(from.clone(), to.clone())))
+        }
+        _ => false,
+    };
+    let is_widened = review.driver.capabilities().counts_bytes && pace > Pace::Normal;
+    let text = format!(
+        "if a target fails over at this pace, it can lose up to {} keys or {} MiB that its replicas have not confirmed, \
+         instead of {} keys",
+        pace.window_keys(),
+        pace.window_bytes() >> 20,
+        Pace::Normal.window_keys()
+    );
+    let applies = is_widened && review.body.actions.iter().any(|action| has_window(&action.kind));
+    applies.then(|| Check::warn(CheckName::KeysAtRisk, text))
 }
 
 fn minimal(review: &ReviewInput<'_>) -> Check {

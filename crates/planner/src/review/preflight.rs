@@ -47,12 +47,19 @@ pub fn unacknowledged(
 
 /// Runs all preflight checks.
 pub(crate) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<Check> {
-    if body.changes_only_membership() {
-        return membership(body, facts).into_iter().chain(orphaned_primaries(body, shards, facts)).collect();
-    }
     let participants = Participants::of(body, shards, facts);
-    let mut findings =
-        vec![reachable(&participants, shards, facts), agreement(body, shards, facts), permissions(&participants)];
+    let mut findings = Vec::from_iter(missing_modules(&participants, body, facts));
+    findings.extend(refused_replicas(&participants, body, facts));
+    if body.changes_only_membership() {
+        findings.extend(membership(body, facts));
+        findings.extend(orphaned_primaries(body, shards, facts));
+        return findings;
+    }
+    findings.extend([
+        reachable(&participants, shards, facts),
+        agreement(body, shards, facts),
+        permissions(&participants),
+    ]);
     findings.extend(other_migration(facts));
     findings.extend(membership(body, facts));
     findings.extend(repairs::findings(body, shards, facts));
@@ -67,7 +74,7 @@ pub(crate) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     findings.extend(unready_replicas(body, shards, facts));
     findings.extend(versions(&participants));
     findings.extend(data_format(body, shards, facts));
-    findings.extend(migration::findings(body, facts));
+    findings.extend(migration::findings(body, shards, facts));
     findings.extend(replica_lag(&participants, facts));
     findings.extend(big_keys(&participants, body, facts));
     findings.extend(memory(&participants, body, facts));
@@ -216,6 +223,65 @@ fn writable(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> 
     });
     let messages: Vec<String> = messages.collect();
     (!messages.is_empty()).then(|| Check::fail(CheckName::Writable, summarize(&messages)))
+}
+
+/// Fails if a new replica must copy a primary that a disk error has stopped. Such a primary rejects its handshake.
+fn refused_replicas(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Check> {
+    let mut promoted = BTreeMap::new();
+    body.actions.iter().find_map(|action| match &action.kind {
+        ActionKind::Promote { shard, to, .. } => {
+            promoted.insert(shard, to);
+            None
+        }
+        ActionKind::Join { replica_of: Some(shard), .. } | ActionKind::SetReplicaOf { shard, .. } => {
+            let primary = promoted.get(shard).copied().unwrap_or(&participants.shards.get(shard)?.primary);
+            let primary = facts.nodes.get(primary).filter(|node| node.has_disk_error)?;
+            primary.diagnosis.as_ref().filter(|diagnosis| diagnosis.condition == Condition::RefusingWrites)?;
+            let text = format!(
+                "{} cannot write to its disk, so it rejects a new replica; fix the disk, or switch over first if the \
+                 shard has a synchronized replica",
+                primary.address
+            );
+            Some(Check::fail(CheckName::Writable, text))
+        }
+        _ => None,
+    })
+}
+
+/// Requires an acknowledgement if a node gets the slots or keys of a server without having all of its modules. No
+/// server tells whether a module is in use.
+fn missing_modules(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Check> {
+    let available = |id: &NodeId| facts.nodes.get(id).filter(|node| node.outage().is_none() && !node.lost);
+    let primary = |id: &ShardId| Some(&participants.shards.get(id)?.primary);
+    let members = |id: &ShardId| participants.shards.get(id).into_iter().flat_map(|shard| shard.nodes());
+    // A slot without a running owner is likely to be used like the others.
+    let owners = body.shards.iter().filter(|change| change.before > 0);
+    let any_owner = owners.filter_map(|change| primary(&change.id)).find(|id| available(id).is_some());
+    let mut pairs = BTreeSet::new();
+    for action in &body.actions {
+        match &action.kind {
+            ActionKind::MoveSlots { from, to, .. } => pairs.extend(members(to).map(|node| (node, primary(from)))),
+            ActionKind::AssignSlots { to, .. } => pairs.extend(members(to).map(|node| (node, any_owner))),
+            ActionKind::Join { node, replica_of: Some(shard) } | ActionKind::SetReplicaOf { node, shard } => {
+                pairs.insert((node, primary(shard)));
+            }
+            ActionKind::Promote { from, to, .. } => _ = pairs.insert((to, Some(from))),
+            _ => {}
+        }
+    }
+    let mut found = BTreeMap::new();
+    for (id, source) in pairs {
+        let Some((node, source)) = available(id).zip(source.and_then(available)) else { continue };
+        let verb = if node.unknown.contains(&NodeFacts::MODULES) { "may lack" } else { "lacks" };
+        for module in source.modules.difference(&node.modules) {
+            let message = format!("{} {verb} the module {module:?} of {}", node.address, source.address);
+            found.insert(Risk::MissingModule(id.clone(), module.clone()), message);
+        }
+    }
+    let (risks, messages): (Vec<Risk>, Vec<String>) = found.into_iter().unzip();
+    let effect = "without a module, a server rejects its keys and commands; load it first, unless it is unused";
+    let text = || format!("{}: {effect}", summarize(&messages));
+    (!messages.is_empty()).then(|| Check::ack(CheckName::MissingModule, text()).with_risks(risks))
 }
 
 /// Fails if a node that is marked as lost is running, because the plan would discard recoverable keys.

@@ -1,13 +1,16 @@
 //! Estimates a plan's duration from the rate limits, the amount of data and the measured round trips.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use slotkeeper_core::domain::{
     ActionId, ActionKind, Check, CheckName, DriverKind, Limits, MigrationMethod, Plan, PlanBody, Shard, ShardId, Slot,
+    plural,
 };
 
 use super::migration_time::{self, Move, SlotSize};
 use crate::Facts;
+use crate::review::format_list;
 
 /// The ends of the range, in percent of the time that the model expects.
 const LOW_PERCENT: u64 = 75;
@@ -33,6 +36,8 @@ const REGION_ROUND_TRIP_US: u64 = 1_000;
 const ASSUMED_BLOCK_US: u64 = 2_000;
 /// A plan reports the controller's distance if that at least doubles the duration, and adds this much.
 const DISTANCE_SECONDS_MIN: u64 = 5;
+/// A plan reports a slot whose keys take this long to move.
+const CROWDED_SECONDS_MIN: u64 = 2;
 
 /// A plan and what its duration depends on.
 #[derive(Clone, Copy, Debug)]
@@ -129,6 +134,45 @@ pub(crate) fn check_distance(input: &EtaInput<'_>) -> Option<Check> {
     (factor >= 2 && here >= beside + DISTANCE_SECONDS_MIN).then(|| Check::warn(CheckName::Distance, text))
 }
 
+/// Warns of the slots that classic migration keeps open for seconds, the slowest first.
+pub(crate) fn check_crowded_slots(input: &EtaInput<'_>) -> Option<Check> {
+    let EtaInput { body, limits, shards, .. } = *input;
+    let facts = input.facts?;
+    let max_block_us = facts.timing.max_block_us.unwrap_or(ASSUMED_BLOCK_US);
+    let shards: BTreeMap<&ShardId, &Shard> = shards.iter().map(|shard| (&shard.id, shard)).collect();
+    let mut crowded = Vec::new();
+    for action in &body.actions {
+        let ActionKind::MoveSlots { from, to, ranges } = &action.kind else { continue };
+        let slots = || ranges.iter().flat_map(|range| range.slots());
+        if !facts.is_classic(&(from.clone(), to.clone())) || facts.sample.keys_in(slots()).is_none() {
+            continue;
+        }
+        let route = describe_move(body, facts, [shards.get(from)?, shards.get(to)?], slots(), Location::Measured)?;
+        let estimate_us = |slots| migration_time::estimate_us(&[Move { slots, ..route }], limits, max_block_us);
+        let overhead_us = estimate_us(Vec::new());
+        for (slot, size) in slots().zip(&route.slots).filter(|(_, size)| size.keys > 1) {
+            let unlimited_seconds = estimate_us(vec![*size]).saturating_sub(overhead_us) / 1_000_000;
+            let limited_seconds = limits.bytes_per_second.map_or(0, |rate| size.bytes / rate);
+            let seconds = unlimited_seconds.max(limited_seconds);
+            if seconds >= CROWDED_SECONDS_MIN {
+                crowded.push((Reverse(seconds), slot, size.keys, limited_seconds > unlimited_seconds));
+            }
+        }
+    }
+    crowded.sort_unstable();
+    let &(Reverse(seconds), .., is_limited) = crowded.first()?;
+    let names: Vec<String> =
+        crowded.iter().map(|(_, slot, keys, _)| format!("slot {slot} ({})", plural(keys, "key"))).collect();
+    let text = format!(
+        "{} will be open for {}about {seconds} s; meanwhile, scripts, transactions and commands that use several \
+         keys of such a slot can fail, as those of a job queue do; {}pause their clients, or choose a quiet time",
+        format_list(names.iter().map(String::as_str)),
+        if names.len() > 1 { "up to " } else { "" },
+        if is_limited { "raise bytes_per_second, " } else { "" },
+    );
+    Some(Check::warn(CheckName::CrowdedSlot, text))
+}
+
 fn estimate_seconds(input: &EtaInput<'_>, location: Location) -> Option<(u64, u64)> {
     let EtaInput { body, limits, driver, .. } = *input;
     if body.is_unpaced(driver) {
@@ -217,6 +261,7 @@ fn describe_move<'a>(
         },
         peer_round_trip_us,
         source_memory_bytes: facts.nodes.get(&source.primary).map_or(0, |node| node.used_bytes),
+        nodes: facts.nodes.len(),
         target_has_replicas: !target.replicas.is_empty(),
     })
 }

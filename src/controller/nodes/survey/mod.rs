@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join3;
+use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
     Action, ActionKind, Check, CheckName, ClusterName, Condition, Drift, DriftKind, DriverKind, Goal, Instant,
-    LoadMetric, NodeFacts, NodeId, NodeState, PlanBody, PlanId, Rejection, Rollout, Sample, ShardId, Slot, SlotSet,
-    Statistics, Topology, Version,
+    LoadMetric, NodeFacts, NodeId, NodeState, Objective, PlanBody, PlanId, Rejection, Rollout, Sample, ShardId, Slot,
+    SlotSet, Statistics, Topology, Version,
 };
 use slotkeeper_driver::drift::{self, ExpectedChanges};
 use slotkeeper_driver::nodes::{Depth, NodeSurvey, Survey, missed_s};
@@ -47,7 +48,7 @@ impl NodeInspector {
 }
 
 /// The differences between the nodes and the slot table.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct DriftReport {
     /// The version of the table that the nodes were compared with.
     pub version: Version,
@@ -89,7 +90,7 @@ impl Controller {
     /// # Errors
     /// Fails if the cluster does not exist or its driver does not query nodes.
     pub async fn drift(&self, cluster: &ClusterName) -> Result<DriftReport, ControlError> {
-        self.read_drift(cluster, Depth::Keys).await
+        self.read_drift(cluster, Depth::ChangedKeys).await
     }
 
     pub(in crate::controller) async fn read_drift(
@@ -178,9 +179,9 @@ impl Controller {
         let hold = hold.map_err(|holder| refuse(vec![format!("{}: {holder}", CheckName::OtherMigration)]))?;
         let body = &record.plan.body;
         let scope = Scope::of(Some(body), body.has_repairs());
-        let mut observations = collect_observations(&inspector, cluster, scope).await;
+        let (mut observations, survey) = collect_observations(&inspector, cluster, scope).await;
         add_returning(cluster, record.plan.list_returning_servers(), &mut observations.facts);
-        migration::probe_plan(inspector.nodes(), cluster, body, &mut observations.facts).await;
+        migration::probe_plan(inspector.nodes(), cluster, body, &survey, &mut observations.facts).await;
         let shards: Vec<_> = cluster.shards.values().map(|shard| shard.value.clone()).collect();
         let mut failed = planner::obstacles(body, &shards, &observations.facts);
         failed.extend(planner::unacknowledged(body, &shards, &observations.facts, &record.plan.checks, &record.acks));
@@ -200,21 +201,25 @@ impl Controller {
         depth: Depth,
     ) -> Result<Observations, ControlError> {
         let scope = Scope { slots: SlotSet::new(), repairs: false, depth };
-        Ok(collect_observations(&self.require_inspector(cluster)?, cluster, scope).await)
+        Ok(collect_observations(&self.require_inspector(cluster)?, cluster, scope).await.0)
     }
 
-    /// Adds statistics from the nodes to a request that needs them and has none. If keys cannot be sampled, the planner
-    /// reports the missing statistics.
+    /// Adds statistics from the nodes to a request that needs them and has none. Fails if the plan depends on them
+    /// and they cannot be read.
     pub(in crate::controller) async fn with_live_statistics(
         &self,
         cluster: &Cluster,
         propose: Propose,
     ) -> Result<Propose, ControlError> {
-        let needed = matches!(propose.goal, Some(Goal::BalanceLoad { .. })) || propose.choice.objective.is_some();
-        let needed = needed && propose.choice.statistics.is_none();
+        let is_required = matches!(propose.goal, Some(Goal::BalanceLoad { .. }))
+            || propose.choice.objective == Some(Objective::Bytes);
+        let needed = (is_required || propose.choice.objective.is_some()) && propose.choice.statistics.is_none();
         let Some(inspector) = self.inspector(cluster.driver).filter(|_| needed) else { return Ok(propose) };
         let needs_ops = matches!(propose.goal, Some(Goal::BalanceLoad { metric: LoadMetric::Ops, .. }));
         let sample = slot_stats::sample_all(inspector.nodes(), cluster, needs_ops).await;
+        if is_required {
+            slot_stats::require_sizes(&sample)?;
+        }
         if needs_ops {
             slot_stats::require_busy_times(&sample)?;
         }
@@ -240,7 +245,7 @@ impl Controller {
         let first = try_plan(None);
         let repairs = propose.repair || propose.repair_options.changes_topology || has_lost_primary(&after);
         let scope = Scope::of(first.as_ref().map(|plan| &plan.body), repairs);
-        let mut observations = collect_observations(&inspector, &after, scope).await;
+        let (mut observations, survey) = collect_observations(&inspector, &after, scope).await;
         if matches!(propose.goal, Some(Goal::BalanceLoad { metric: LoadMetric::Bytes, .. })) {
             // Such a plan also depends on the sizes of the slots that stay.
             for (address, mut memory) in slot_stats::sample_all(inspector.nodes(), &after, false).await.unexplained {
@@ -253,7 +258,8 @@ impl Controller {
         let trial = if repairs { try_plan(Some(&observations)) } else { first };
         if let Some(plan) = &trial {
             let facts = &mut observations.facts;
-            migration::probe_plan(inspector.nodes(), &after, &plan.body, facts).await;
+            migration::probe_plan(inspector.nodes(), &after, &plan.body, &survey, facts).await;
+            facts.replica_reads = migration::find_replica_reads(inspector.nodes(), &after, &plan.body, facts).await;
             facts.timing = migration::measure_timing(inspector.nodes(), &after, &plan.body, facts).await;
         }
         Some(observations)
@@ -281,7 +287,11 @@ impl Scope {
 }
 
 /// Queries the state of every node.
-async fn collect_observations(inspector: &NodeInspector, cluster: &Cluster, scope: Scope) -> Observations {
+async fn collect_observations(
+    inspector: &NodeInspector,
+    cluster: &Cluster,
+    scope: Scope,
+) -> (Observations, Arc<Survey>) {
     let Scope { slots, repairs, depth } = scope;
     let topology = Arc::new(cluster.topology());
     let expected_changes = Arc::new(expected_changes(cluster));
@@ -298,6 +308,8 @@ async fn collect_observations(inspector: &NodeInspector, cluster: &Cluster, scop
     let cluster = cluster.clone();
     let other_migrations = other_migrations.into_obstacles(&survey);
     let big_key_bytes = inspector.nodes().big_key_bytes();
+    let survey = Arc::new(survey);
+    let replies = Arc::clone(&survey);
     let observations = compare_off_thread(move || {
         let runs = drift::runs(&topology, &survey);
         let facts = |(id, node): (&NodeId, &NodeSurvey)| (id.clone(), node_facts(&cluster, id, node, &runs));
@@ -321,7 +333,7 @@ async fn collect_observations(inspector: &NodeInspector, cluster: &Cluster, scop
             },
         }
     });
-    observations.await
+    (observations.await, replies)
 }
 
 /// Records which servers join with their keys. They join without slots, so all keys of a primary are stray keys.
@@ -340,7 +352,10 @@ async fn survey_unjoined(inspector: &NodeInspector, cluster: &Cluster) -> BTreeM
     if cluster.unjoined.is_empty() {
         return BTreeMap::new();
     }
-    let mut nodes = inspector.nodes().survey(&cluster.planned_topology(), Depth::Full).await.nodes;
+    // The condition of a replica depends on its primary.
+    let primaries = cluster.unjoined.keys().filter_map(|node| cluster.shard_of(node)).map(|shard| &shard.value.primary);
+    let queried = cluster.unjoined.keys().chain(primaries).cloned().collect();
+    let mut nodes = inspector.nodes().survey_some(&cluster.planned_topology(), &queried).await.nodes;
     nodes.retain(|node, _| !cluster.has_joined(node) && draft::will_join(cluster, node));
     nodes
 }

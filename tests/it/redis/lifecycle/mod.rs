@@ -24,6 +24,7 @@ mod stats;
 mod tls;
 mod transport;
 mod unassigned_slots;
+mod warnings;
 
 use std::path::Path;
 

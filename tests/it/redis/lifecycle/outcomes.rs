@@ -1,9 +1,29 @@
 //! A script follows a request from its proposal to its verdict on one URL.
 
+use std::path::Path;
+
 use serde_json::{Value, json};
 
 use super::{CLUSTER, Fixture};
-use crate::support::harness::eventually;
+use crate::e2e::monitoring::{accept_until, webhook_env};
+use crate::redis::cluster::Cluster;
+use crate::redis::server::Options;
+use crate::support::harness::{Member, eventually};
+use crate::support::mock_server::MockServer;
+
+async fn start_with_webhook(dir: &Path, primaries: usize, replicas: usize) -> (Fixture, MockServer) {
+    let receiver = MockServer::start().await;
+    let member = Member::serve(&dir.join("member"), &[], webhook_env(dir, &receiver.address));
+    member.ready().await;
+    let fixture = Fixture { member, cluster: Cluster::start(dir, primaries, replicas, &Options::default()) };
+    fixture.import(0).await;
+    (fixture, receiver)
+}
+
+/// Returns the data of the next `rollout.finished` notification.
+async fn accept_result(receiver: &mut MockServer) -> Value {
+    accept_until(receiver, "rollout.finished").await.pop().unwrap().1["data"].take()
+}
 
 /// Waits until the request of `plan` has ended or needs a person, and returns its outcome.
 async fn wait_for_outcome(fixture: &Fixture, plan: &Value) -> Value {
@@ -49,7 +69,7 @@ async fn approval_and_scheduled_start_survive_a_failover() {
 #[tokio::test(flavor = "multi_thread")]
 async fn controller_proposes_the_second_plan_of_a_rejoin() {
     let dir = tempfile::tempdir().unwrap();
-    let fixture = Fixture::new(dir.path(), 2, 0).await;
+    let (fixture, mut receiver) = start_with_webhook(dir.path(), 2, 0).await;
     let servers = &fixture.cluster.servers;
     // The key is in slot 12182.
     servers[1].query(&["SET", "foo", "kept"]);
@@ -70,12 +90,15 @@ async fn controller_proposes_the_second_plan_of_a_rejoin() {
     assert_eq!(outcome["status"], "done", "{outcome}");
     assert_eq!((fixture.cluster.view(0).len(), fixture.cluster.primaries().len()), (2, 1));
     assert!(servers.iter().all(|server| server.query(&["DBSIZE"]).number() == 1));
+    for state in ["continued", "succeeded"] {
+        assert_eq!(accept_result(&mut receiver).await["state"], state);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn request_fails_if_a_listed_node_is_down_after_the_rollout() {
     let dir = tempfile::tempdir().unwrap();
-    let mut fixture = Fixture::new(dir.path(), 3, 1).await;
+    let (mut fixture, mut receiver) = start_with_webhook(dir.path(), 3, 1).await;
     let new = fixture.cluster.add_server();
     let [primary, replica, new] = [0, 3, new].map(|index| fixture.cluster.servers[index].address());
     fixture.cluster.servers[3].kill_9();
@@ -87,6 +110,8 @@ async fn request_fails_if_a_listed_node_is_down_after_the_rollout() {
     assert_eq!((&outcome["status"], &outcome["plan"]["state"]), (&json!("failed"), &json!("succeeded")), "{outcome}");
     let codes: Vec<&Value> = outcome["shortfalls"].as_array().unwrap().iter().map(|item| &item["code"]).collect();
     assert_eq!(codes, ["node-down"]);
+    let result = accept_result(&mut receiver).await;
+    assert_eq!((&result["state"], &result["shortfalls"][0]["code"]), (&json!("failed"), &json!("node-down")));
     let watch = fixture.member.cli(&["rollout", "watch", plan["id"].as_str().unwrap()]);
     assert_eq!(watch.status.code(), Some(7), "{watch:?}");
 }

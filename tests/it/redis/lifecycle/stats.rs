@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use serde_json::json;
 use slotkeeper_test_support::{Flavor, test_on};
 
-use super::{Fixture, controller};
+use super::{CLUSTER, Fixture, controller};
 use crate::redis::client::{Client, slot_of};
 use crate::redis::cluster::Cluster;
 use crate::redis::server::Options;
@@ -72,6 +73,9 @@ async fn stats_report_keys_and_bytes_per_slot() {
         let refused = fixture.member.cli(&["cluster", "stats"]);
         assert!(!refused.status.success() && refused.stdout.is_empty(), "{refused:?}");
     }
+    let request = json!({"objective": "bytes"});
+    let problem = fixture.member.post(&format!("{CLUSTER}/plans"), request).await.expect(409);
+    assert!(problem.to_string().contains(&fixture.cluster.servers[2].address().to_string()), "{problem}");
     fixture.cluster.skip_final_check("a server now requires a password");
 }
 
@@ -95,7 +99,7 @@ async fn stats_report_load_during_the_sampling_interval(flavor: Flavor) {
         }
     });
     let csv = fixture.member.cli_ok(&["cluster", "stats", "--over", "1"]);
-    let request = serde_json::json!({"goal": {"kind": "balance_load", "metric": "ops", "tolerance_ppm": 50_000}});
+    let request = json!({"goal": {"kind": "balance_load", "metric": "ops", "tolerance_ppm": 50_000}});
     let proposed = fixture.member.post(&format!("{}/plans?dry_run=true", super::CLUSTER), request).await.expect(200);
     let page = fixture.member.get("/ui/clusters/default/hot-slots").await.expect(200);
     stop.store(true, Ordering::Relaxed);

@@ -31,6 +31,8 @@ pub enum Risk {
     Takeover(NodeId),
     /// This replica takes over, and refuses a login that its primary accepts.
     Lockout(NodeId),
+    /// This node receives or takes over keys from a server with this module, and is not known to have it.
+    MissingModule(NodeId, String),
     /// This node is no replica, and takes the slots of its lost primary with whichever keys it has.
     DetachedReplica(NodeId),
     /// This server joins with its keys, and gives up the slots that it claims.
@@ -75,6 +77,7 @@ impl Risk {
             Self::SlotLossBug(_) => CheckName::SlotLossBug,
             Self::Takeover(_) => CheckName::Takeover,
             Self::Lockout(_) => CheckName::Lockout,
+            Self::MissingModule(..) => CheckName::MissingModule,
             Self::NewIdentity(_) => CheckName::NewIdentity,
             Self::ReplicaAhead(_) => CheckName::ReplicaAhead,
             Self::DiscardedKeys(..) => CheckName::DiscardKeys,
@@ -96,6 +99,7 @@ impl fmt::Display for Risk {
             Self::SlotLossBug(node) => write!(f, "slot-loss-bug:{node}"),
             Self::Takeover(node) => write!(f, "takeover:{node}"),
             Self::Lockout(node) => write!(f, "lockout:{node}"),
+            Self::MissingModule(node, module) => write!(f, "missing-module:{node}:{module}"),
             Self::DetachedReplica(node) => write!(f, "detached-replica:{node}"),
             Self::NewIdentity(node) => write!(f, "new-identity:{node}"),
             Self::ReplicaAhead(node) => write!(f, "replica-ahead:{node}"),
