@@ -84,6 +84,7 @@ struct Inner {
     prober: OnceLock<Arc<slotkeeper_driver::health::Prober>>,
     counters: Counters,
     observed: Observed,
+    readings: nodes::readings::Readings,
     meters: eta::Meters,
 }
 
@@ -167,6 +168,7 @@ impl Controller {
                 prober: OnceLock::new(),
                 counters: Counters::default(),
                 observed: Observed::default(),
+                readings: nodes::readings::Readings::default(),
             }),
         }
     }

@@ -81,9 +81,8 @@ impl Default for ServerConfig {
     }
 }
 
-/// Maximum concurrent API reads that query data nodes. The limit is low because these reads share node connections with
-/// drift monitoring and preflight checks.
-const NODE_QUERIES_MAX: usize = 2;
+/// Maximum API requests that wait for a reading of the data nodes. Each response can take megabytes.
+const NODE_QUERIES_MAX: usize = 32;
 
 /// State shared by all handlers.
 struct App {

@@ -140,6 +140,7 @@ impl<T: ObserveOnlyDriver> NodeAdmin for T {
         &'a self,
         _: &'a Topology,
         _: &'a Topology,
+        _: &'a Survey,
         _: &'a [ActionKind],
     ) -> BoxFuture<'a, Vec<NodesError>> {
         Box::pin(std::future::ready(Vec::new()))

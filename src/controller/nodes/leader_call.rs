@@ -23,7 +23,7 @@ impl Controller {
                 let controller = Self { inner: inner.upgrade()? };
                 // The `JoinSet` cancels the task if the caller is dropped.
                 let mut task = JoinSet::new();
-                task.spawn_on(async move { respond(&controller, &text) }, &runtime);
+                task.spawn_on(async move { respond(&controller, &text).await }, &runtime);
                 task.join_next().await?.ok()?
             })
         });
@@ -32,10 +32,13 @@ impl Controller {
 }
 
 /// Returns the JSON response to a query, or `None` if this member is not the leader or does not know the query.
-fn respond(controller: &Controller, text: &str) -> Option<String> {
+async fn respond(controller: &Controller, text: &str) -> Option<String> {
     (*controller.leading().borrow())?;
     if text == DRIFT_CALL {
         return serde_json::to_string(&monitor::drift_counts(controller)).ok();
+    }
+    if let Ok(subject) = serde_json::from_str(text) {
+        return Some(controller.take_reading(&subject).await);
     }
     status::respond(controller, &serde_json::from_str(text).ok()?)
 }

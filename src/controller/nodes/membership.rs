@@ -1,7 +1,7 @@
 //! Checks that servers can join or leave a Redis cluster. Nothing here changes a server: only the actions of a plan do.
 
 use slotkeeper_core::domain::{ActionKind, Address, ClusterName, Rejection};
-use slotkeeper_driver::nodes::{Candidate, NodesError};
+use slotkeeper_driver::nodes::{Candidate, Depth, NodesError};
 
 use super::address::authorize_connection;
 use crate::controller::planning::draft;
@@ -62,6 +62,8 @@ pub(in crate::controller) async fn check_request(
     actions.extend(draft::removals(before, propose)?);
     let Some(inspector) = controller.inspector(before.driver).filter(|_| !actions.is_empty()) else { return Ok(()) };
     let after = before.with_changes(changes)?;
-    let errors = inspector.nodes().check_membership(&after.topology(), &after.planned_topology(), &actions).await;
+    let topology = after.topology();
+    let survey = inspector.nodes().survey(&topology, Depth::Full).await;
+    let errors = inspector.nodes().check_membership(&topology, &after.planned_topology(), &survey, &actions).await;
     errors.into_iter().next().map_or(Ok(()), |error| Err(error.into()))
 }

@@ -8,6 +8,7 @@ mod leader_call;
 pub(super) mod membership;
 mod migration;
 pub(super) mod monitor;
+pub(super) mod readings;
 mod returning;
 pub(super) mod slot_stats;
 pub(super) mod status;

@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use slotkeeper_core::domain::{ClusterName, Drift, DriftKind, HealthStatus, NodeId, ShardId, Topology, Version};
+use slotkeeper_core::domain::{
+    ClusterName, Drift, DriftKind, HealthStatus, NodeId, RolloutState, ShardId, Topology, Version,
+};
 use slotkeeper_driver::drift;
 use slotkeeper_driver::nodes::{Depth, Survey};
 use tracing::{info, warn};
 
-use super::status::{ClusterStatus, LoadSample, StatusTracker};
+use super::status::{ClusterStatus, LoadSample, PollChange, StatusTracker};
 use super::{address, survey};
 use crate::controller::events::DriftCounts;
 use crate::controller::{Caller, Cluster, ControlError, Controller, Failover, Op};
@@ -16,7 +18,8 @@ use crate::raft::off_thread;
 
 /// While nothing changes, the leader reads the nodes' views once in `nodes / NODES_PER_SKIPPED_POLL` polls, because
 /// their total size grows quadratically.
-const NODES_PER_SKIPPED_POLL: usize = 64;
+const NODES_PER_SKIPPED_POLL: usize = 8;
+const POLLS_PER_SURVEY_MAX: usize = 15;
 
 /// Identifies a drift item across surveys, even if its message changes.
 type DriftKey = (DriftKind, Option<ShardId>, Option<NodeId>);
@@ -64,11 +67,13 @@ impl Observed {
     }
 
     /// Counts a poll, and returns whether it may leave out the views.
-    fn begin_poll(&self, cluster: &ClusterName, version: Version, nodes: usize) -> bool {
+    fn begin_poll(&self, cluster: &Cluster) -> bool {
         let mut observed = self.lock();
-        let tracker = observed.entry(cluster.clone()).or_default();
+        let tracker = observed.entry(cluster.name.clone()).or_default();
         tracker.polls_since_survey += 1;
-        tracker.settled == Some(version) && tracker.polls_since_survey < nodes / NODES_PER_SKIPPED_POLL
+        let polls_per_survey = (cluster.nodes.len() / NODES_PER_SKIPPED_POLL).min(POLLS_PER_SURVEY_MAX);
+        let is_settled = tracker.settled.is_some_and(|version| version == cluster.version() || is_progressing(cluster));
+        is_settled && tracker.polls_since_survey < polls_per_survey
     }
 
     /// Discards what is known about every cluster for which `keep` returns false.
@@ -77,7 +82,8 @@ impl Observed {
     }
 
     /// Logs drift that has become persistent or has been resolved.
-    fn record_drift(&self, cluster: &ClusterName, version: Version, drift: &[Drift]) {
+    fn record_drift(&self, polled: &Cluster, drift: &[Drift]) {
+        let cluster = &polled.name;
         let key = |drift: &Drift| (drift.kind, drift.shard.clone(), drift.node.clone());
         let mut observed = self.lock();
         let observed = observed.entry(cluster.clone()).or_default();
@@ -98,7 +104,10 @@ impl Observed {
         }
         let needs_leader =
             drift.iter().any(|drift| matches!(drift.kind, DriftKind::Failover | DriftKind::StaleAddress));
-        observed.settled = (observed.surveys > 0 && observed.last == current && !needs_leader).then_some(version);
+        // Some node always lags behind the moves of a rollout.
+        let is_expected = |key: &DriftKey| key.0 == DriftKind::Disagreement && is_progressing(polled);
+        let is_unchanged = observed.last.symmetric_difference(&current).all(is_expected);
+        observed.settled = (observed.surveys > 0 && is_unchanged && !needs_leader).then(|| polled.version());
         observed.polls_since_survey = 0;
         observed.last = current;
         observed.surveys += 1;
@@ -129,9 +138,10 @@ impl Controller {
             self.observed().retain(|known| known != cluster);
             return Ok(());
         };
-        if self.observed().begin_poll(cluster, before.version(), before.nodes.len()) {
+        if self.observed().begin_poll(&before) {
             let poll = inspector.nodes().survey(&polled, Depth::Status).await;
-            if !self.record_statuses(cluster, &polled, &poll) {
+            let expected = if is_progressing(&before) { PollChange::View } else { PollChange::Nothing };
+            if self.record_statuses(cluster, &polled, &poll) <= expected {
                 return Ok(());
             }
         }
@@ -147,7 +157,7 @@ impl Controller {
         // `off_thread` fails only if its task is cancelled at shutdown, so the error can be ignored.
         let Ok((mut drift, failovers, survey)) = compared.await else { return Ok(()) };
         drift.retain(|drift| !survey::is_planned_outage(&after, drift));
-        self.observed().record_drift(cluster, before.version(), &drift);
+        self.observed().record_drift(&before, &drift);
         let failovers: Vec<Failover> = failovers
             .into_iter()
             .map(|failover| Failover { shard: failover.shard, from: failover.from, to: failover.to })
@@ -174,8 +184,7 @@ impl Controller {
         address::follow_addresses(self, term, inspector.nodes(), &before, survey).await
     }
 
-    /// Returns whether the poll shows a change.
-    fn record_statuses(&self, cluster: &ClusterName, topology: &Topology, poll: &Survey) -> bool {
+    fn record_statuses(&self, cluster: &ClusterName, topology: &Topology, poll: &Survey) -> PollChange {
         let now = self.now();
         self.observed().lock().entry(cluster.clone()).or_default().statuses.record(cluster, topology, poll, now)
     }
@@ -190,6 +199,14 @@ impl Controller {
         let known = cluster.health.iter().filter(|(_, health)| health.status != HealthStatus::Unknown);
         known.map(|(id, health)| (id.clone(), health.status == HealthStatus::Healthy)).collect()
     }
+}
+
+/// Returns whether a rollout runs without an obstacle. It then changes the views all the time, and checks them itself.
+fn is_progressing(cluster: &Cluster) -> bool {
+    let rollout = cluster.active_plan().and_then(|record| record.rollout.as_ref());
+    rollout.is_some_and(|rollout| {
+        matches!(rollout.state, RolloutState::Running | RolloutState::RollingBack) && rollout.cause.is_none()
+    })
 }
 
 /// Counts the lasting drift of every cluster. Omits clusters that this leader has not surveyed twice yet, so that a

@@ -6,7 +6,8 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    self, ClusterName, Condition, Diagnosis, DriftKind, LoadFigures, NodeId, NodeStatus, ServerFigures, Topology,
+    self, Address, ClusterName, Condition, Diagnosis, DriftKind, LoadFigures, NodeId, NodeStatus, ServerFigures,
+    Topology,
 };
 use slotkeeper_driver::nodes::Survey;
 use tokio::time::{Instant, timeout};
@@ -53,6 +54,16 @@ pub(super) enum StatusQuery {
     History(ClusterName, Option<NodeId>),
 }
 
+/// The most significant difference between two polls.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum PollChange {
+    Nothing,
+    /// An epoch, or a count of slots or peers.
+    View,
+    /// The condition or the role of a node.
+    Node,
+}
+
 /// The statuses of one cluster's nodes.
 #[derive(Debug, Default)]
 pub(super) struct StatusTracker {
@@ -66,6 +77,7 @@ struct TrackedNode {
     /// When the figures in `status` were read.
     read_at: Option<Instant>,
     cluster_hash: u64,
+    upstream: Option<Address>,
     history: History,
 }
 
@@ -96,20 +108,20 @@ impl TrackedNode {
 }
 
 impl StatusTracker {
-    /// Stores the result of a poll and logs each new condition. Returns whether a node's condition or its view of the
-    /// cluster has changed.
+    /// Stores the result of a poll and logs each new condition.
     pub fn record(
         &mut self,
         cluster: &ClusterName,
         topology: &Topology,
         survey: &Survey,
         now: domain::Instant,
-    ) -> bool {
+    ) -> PollChange {
         self.nodes.retain(|id, _| survey.nodes.contains_key(id));
-        let mut has_changed = false;
+        let mut change = PollChange::Nothing;
         for (id, polled) in &survey.nodes {
             let node = self.nodes.entry(id.clone()).or_default();
-            let before = (node.status.condition(), node.cluster_hash);
+            let before = (node.status.condition(), node.upstream.take());
+            let previous_hash = node.cluster_hash;
             let facts = polled.report.as_ref().ok().map(|report| &report.facts);
             node.status.diagnosis = polled.diagnosis();
             node.cluster_hash = facts.map_or(0, |facts| facts.cluster_hash);
@@ -118,7 +130,12 @@ impl StatusTracker {
                 node.read_at = Some(Instant::now());
             }
             node.history.record(now, node.status.current_load());
-            has_changed |= before != (node.status.condition(), node.cluster_hash);
+            node.upstream = facts.and_then(|facts| facts.upstream.clone());
+            if before != (node.status.condition(), node.upstream.clone()) {
+                change = PollChange::Node;
+            } else if previous_hash != node.cluster_hash {
+                change = change.max(PollChange::View);
+            }
             match &node.status.diagnosis {
                 _ if before.0 == node.status.condition() => {}
                 None => info!(%cluster, node = %polled.address, was = before.0.as_str(), "node is healthy again"),
@@ -129,7 +146,7 @@ impl StatusTracker {
             }
         }
         self.history.record(now, self.total_load(topology));
-        has_changed
+        change
     }
 
     /// Returns the load of all shards, or `None` if that of a shard with slots is unknown.

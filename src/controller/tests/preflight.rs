@@ -153,8 +153,8 @@ async fn views_of_a_large_cluster_are_read_after_a_change_or_when_they_are_old()
     use Depth::{Status, Views};
     let fixture = Fixture::empty();
     fixture.submit(crate::state::fixture::create("main", DriverKind::Redis)).await.unwrap();
-    let line = |n: usize| format!("{n:040x} h{n}:1@2 master - 0 0 {n} connected {}-{}\n", 64 * n, 64 * n + 63);
-    let text = (0..256).map(line).collect::<String>().replacen("master", "myself,master", 1);
+    let line = |n: usize| format!("{n:040x} h{n}:1@2 master - 0 0 {n} connected {}-{}\n", 512 * n, 512 * n + 511);
+    let text = (0..32).map(line).collect::<String>().replacen("master", "myself,master", 1);
     fixture
         .controller
         .import_nodes_text(&admin(), &main(), text.as_bytes(), None, &ImportOptions::default())

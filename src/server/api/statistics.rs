@@ -87,7 +87,8 @@ pub async fn show_statistics(
 ) -> Result<Json<LiveStatisticsView>, ApiError> {
     let controller = app.controller.clone();
     let name = cluster.clone();
-    let statistics = app.query_nodes(&cluster, async move { controller.measure(&name, query.recent).await }).await?;
+    let statistics =
+        app.query_nodes(&cluster, async move { controller.view_statistics(&name, query.recent).await }).await?;
     let slots = statistics.slots.into_iter().map(|stats| LiveSlotView {
         slot: stats.slot,
         keys: stats.keys,

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::fixture::Server;
-use crate::server::ServerConfig;
+use crate::server::{NODE_QUERIES_MAX, ServerConfig};
 
 /// A driver whose queries block until `open` is set.
 #[derive(Default)]
@@ -66,15 +66,21 @@ async fn node_query_limit_holds_after_client_disconnect() {
     drop(abandoned);
     // Let the server notice the disconnect while the query is still running.
     sleep(Duration::from_millis(50)).await;
-    let reads = PATHS.iter().cycle().take(10).map(|path| server.send(Role::Viewer, "GET", path, &[], b""));
+    let reads = (0..NODE_QUERIES_MAX + 8).map(|_| server.send(Role::Viewer, "GET", PATHS[0], &[], b""));
     let mut reads: FuturesUnordered<_> = reads.collect();
     for _ in 0..9 {
         let rejected = reads.next().await.unwrap();
         assert_eq!("unavailable", rejected.problem(503));
         assert_eq!(Some("1"), rejected.header("retry-after"));
     }
+    nodes.wait_for_queries(2).await;
     assert_eq!(2, nodes.queries.load(Ordering::Relaxed));
     nodes.open.send_replace(true);
-    assert_eq!(200, reads.next().await.unwrap().status);
+    while let Some(response) = reads.next().await {
+        assert_eq!(200, response.status);
+    }
+    assert!(nodes.queries.load(Ordering::Relaxed) <= 3, "the waiting viewers share one reading");
+    nodes.queries.store(0, Ordering::Relaxed);
     assert_eq!(200, server.get(PATHS[0]).await.status, "the permit should be released");
+    assert_eq!(1, nodes.queries.load(Ordering::Relaxed), "a later viewer gets a new reading");
 }

@@ -151,8 +151,18 @@ async fn drain_of_a_node_with_stray_keys_needs_an_ack(flavor: Flavor) {
 #[tokio::test(flavor = "multi_thread")]
 async fn new_server_is_compared_with_the_members() {
     let dir = tempfile::tempdir().unwrap();
-    let member_settings =
-        ["--user", "webshop", "on", ">secret", "--maxmemory", "1gb", "--maxmemory-policy", "allkeys-lru"];
+    let member_settings = [
+        "--user",
+        "webshop",
+        "on",
+        ">secret",
+        "--maxmemory",
+        "1gb",
+        "--maxmemory-policy",
+        "allkeys-lru",
+        "--notify-keyspace-events",
+        "xE",
+    ];
     let mut fixture = two_primaries(dir.path(), &options(Flavor::Redis7, &member_settings), "").await;
     fixture.cluster.servers.push(Server::start(dir.path(), &options(Flavor::Redis7, &["--proto-max-bulk-len", "1mb"])));
     let new = &fixture.cluster.servers[2];
@@ -164,12 +174,14 @@ async fn new_server_is_compared_with_the_members() {
         "has maxmemory 0 instead of 1073741824",
         "has maxmemory-policy \"noeviction\" instead of \"allkeys-lru\"",
         "has proto-max-bulk-len 1048576 instead of 536870912",
+        "has notify-keyspace-events \"\" instead of \"xE\"",
     ] {
         assert!(said.contains(&format!("{} {difference}", new.address())), "{said}");
     }
     let plan = &cli_json(&fixture.member, &["node", "add", &new.address().to_string()])["plan"];
     assert_check(plan, "server-settings", "warn", "lacks the ACL user \"webshop\"");
 
+    new.query(&["CONFIG", "SET", "notify-keyspace-events", "xE"]);
     new.query(&["ACL", "SETUSER", "webshop", "on", ">secret"]);
     new.query(&["CONFIG", "SET", "maxmemory", "2gb", "maxmemory-policy", "allkeys-lru", "proto-max-bulk-len", "1gb"]);
     let checks = fixture.propose(json!({"add": [new.address()], "replaces": plan["id"]})).await["checks"].to_string();

@@ -1,7 +1,9 @@
 //! Puts a real server into each condition, and reads that from a follower through REST, the CLI and the console.
 
 use std::path::Path;
+use std::time::Instant;
 
+use futures::future::join_all;
 use reqwest::Method;
 use serde_json::{Value, json};
 use slotkeeper_test_support::{Flavor, test_on};
@@ -262,6 +264,22 @@ async fn check_case(member: &Member, case: &Case, address: &str) {
     expect_text("the cluster page", &[&badge], async || get_page(member, "").await).await;
 }
 
+/// Ten viewers on each member cause at most one reading per half second.
+async fn check_shared_readings(group: &Group, server: &Server) {
+    let path = format!("{CLUSTER}/drift");
+    server.query(&["CONFIG", "RESETSTAT"]);
+    let started = Instant::now();
+    for response in join_all(group.members.iter().cycle().take(30).map(|member| member.get(&path))).await {
+        assert_eq!(response.expect(200)["drift"], json!([]));
+    }
+    let readings_max = 1 + started.elapsed().as_millis() / 500;
+    // The leader's polls do not send this command.
+    let stats = server.query(&["INFO", "commandstats"]).text();
+    let (_, rest) = stats.split_once("acl|whoami:calls=").unwrap();
+    let readings: u128 = rest.split(',').next().unwrap().parse().unwrap();
+    assert!(readings <= readings_max, "{readings} readings instead of {readings_max}");
+}
+
 test_on!(every_condition_is_shown_everywhere: redis7; matrix: redis8, valkey);
 async fn every_condition_is_shown_everywhere(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
@@ -271,6 +289,8 @@ async fn every_condition_is_shown_everywhere(flavor: Flavor) {
     let member = &group.members[follower];
     let primary = servers.cluster.servers[PRIMARY].address().to_string();
     member.post(&format!("{CLUSTER}/import"), json!({"seed": primary})).await.expect(200);
+    wait_until_healthy(member).await;
+    check_shared_readings(&group, &servers.cluster.servers[PRIMARY]).await;
     for case in &CASES {
         wait_until_healthy(member).await;
         servers.connections = servers.cluster.servers.iter().map(|server| server.connect().unwrap()).collect();
@@ -290,4 +310,5 @@ async fn every_condition_is_shown_everywhere(flavor: Flavor) {
     let path = format!("{CLUSTER}/nodes/{primary}?consistency=local");
     let status = &group.members[follower].get(&path).await.expect(200)["status"];
     assert_eq!(*status, json!({"condition": "unknown", "detail": "no leader has replied"}));
+    group.members[follower].get(&format!("{CLUSTER}/drift?consistency=local")).await.expect(200);
 }

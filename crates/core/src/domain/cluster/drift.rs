@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::domain::{NodeId, Remedy, ShardId, SlotSet};
 
 /// One difference between the nodes and the recorded topology.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drift {
     /// The kind of difference.
     pub kind: DriftKind,

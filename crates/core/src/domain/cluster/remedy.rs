@@ -1,9 +1,11 @@
 //! What resolves a finding of the diagnosis.
 
+use serde::{Deserialize, Serialize};
+
 use crate::domain::{Address, Advice, Condition, NextStep, RolloutState};
 
 /// The next step that resolves a [`Drift`](crate::domain::Drift).
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Remedy {
     /// The servers or the leader settle it.
     Wait(Until),
@@ -33,7 +35,7 @@ pub enum Remedy {
 }
 
 /// What a [`Remedy::Wait`] waits for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Until {
     /// The nodes have exchanged their news, which takes up to twice the node timeout.
     Gossip,
@@ -42,7 +44,7 @@ pub enum Until {
 }
 
 /// Work on a machine, a network or a server's settings.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Chore {
     /// End this condition of a server.
     Treat(Condition),

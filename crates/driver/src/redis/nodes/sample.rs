@@ -33,12 +33,12 @@ const SLOTS_MAX: u64 = 512;
 const MEMORY_SAMPLES: &str = "128";
 /// A smaller key has no more elements than that, or is a single allocation.
 const EXACT_BYTES_MAX: u64 = 2 << 10;
-/// The elements per key and the estimated bytes per pipeline when larger keys are inspected again.
-const INSPECTED_ELEMENTS_MAX: &str = "50000";
-const INSPECTED_BYTES_MAX: u64 = 2 << 20;
-/// The most keys that one pipeline lists, which takes a server a few milliseconds. A server always lists a slot from
-/// its start, so the further keys of a larger slot cannot be measured.
-const LISTED_KEYS_MAX: u64 = 10_000;
+/// The estimated bytes that one pipeline inspects, which takes a server about a millisecond.
+const INSPECTED_BYTES_MAX: u64 = 256 << 10;
+/// The bytes that a key is taken to have in its [`MEMORY_SAMPLES`] elements, at most.
+const SAMPLED_BYTES_MAX: u64 = 4 << 10;
+/// The most keys that one pipeline lists, which also takes about a millisecond.
+const LISTED_KEYS_MAX: u64 = 4_000;
 /// The number of largest keys to report, and the maximum length of their names in bytes.
 const LARGEST_MAX: usize = 16;
 const NAME_MAX: usize = 64;
@@ -53,6 +53,15 @@ pub(in crate::redis) enum Effort {
 }
 
 impl Effort {
+    /// Returns the most keys of a slot and the most elements of a key that are measured. A server always reads both from
+    /// their start in one command, so only the check that prevents evictions may block it for some milliseconds.
+    const fn command_limits(self) -> (u64, &'static str) {
+        match self {
+            Self::Estimate => (LISTED_KEYS_MAX, "6000"),
+            Self::Thorough => (10_000, "50000"),
+        }
+    }
+
     /// Returns the limits on the further keys and on the time to measure them.
     const fn limits(self) -> (u64, Duration) {
         match self {
@@ -126,7 +135,7 @@ async fn sample_node(
     if sampler.sample.measured > 0 && (is_thorough || !estimate(&sampler.tallies, sampler.totals).is_consistent) {
         let (keys_max, time_limit) = effort.limits();
         // The keys that are left at the time limit stay unmeasured.
-        timeout(time_limit, sampler.measure_further(keys_max)).await.unwrap_or(Ok(()))?;
+        timeout(time_limit, sampler.measure_further(keys_max, effort)).await.unwrap_or(Ok(()))?;
     }
     // The server's own slot sizes are exact.
     sampler.tallies.append(&mut sampler.reported);
@@ -207,7 +216,7 @@ impl<'a> Sampler<'a> {
                 other => Arc::new(self.server.connect_to_database(other).await?),
             };
             for slots in chosen.chunks(PIPELINE_SIZE) {
-                self.measure(&conn, slots, keys_per_slot, Effort::Estimate, &mut tallies).await?;
+                self.measure(&conn, slots, keys_per_slot, None, &mut tallies).await?;
             }
             self.connections.push(conn);
         }
@@ -221,15 +230,16 @@ impl<'a> Sampler<'a> {
     }
 
     /// Measures entire slots, up to `keys_max` keys. The results so far are kept if the future is dropped.
-    async fn measure_further(&mut self, keys_max: u64) -> Result<(), NodesError> {
-        for slots in self.group_slots(keys_max) {
+    async fn measure_further(&mut self, keys_max: u64, effort: Effort) -> Result<(), NodesError> {
+        let (keys_per_slot, elements) = effort.command_limits();
+        for slots in self.group_slots(keys_max, keys_per_slot) {
             let mut tallies = BTreeMap::new();
             for conn in self.connections.clone() {
-                self.measure(&conn, &slots, LISTED_KEYS_MAX, Effort::Thorough, &mut tallies).await?;
+                self.measure(&conn, &slots, keys_per_slot, Some(elements), &mut tallies).await?;
             }
             for (slot, mut tally) in tallies {
                 let earlier = self.tallies.entry(slot).or_default();
-                if tally.keys() >= LISTED_KEYS_MAX || earlier.keys() > LISTED_KEYS_MAX {
+                if tally.keys() >= keys_per_slot || earlier.keys() > keys_per_slot {
                     tally.unmeasured_keys = earlier.keys().saturating_sub(tally.measured_keys);
                 }
                 self.sample.measured += tally.measured_keys.saturating_sub(earlier.measured_keys);
@@ -240,11 +250,11 @@ impl<'a> Sampler<'a> {
     }
 
     /// Divides the slots that have keys into pipelines, which list at most `keys_left` keys in total.
-    fn group_slots(&self, mut keys_left: u64) -> Vec<Vec<u16>> {
+    fn group_slots(&self, mut keys_left: u64, keys_per_slot: u64) -> Vec<Vec<u16>> {
         let mut groups: Vec<Vec<u16>> = Vec::new();
         let mut group_keys = 0;
         for (slot, tally) in self.tallies.iter().filter(|(_, tally)| tally.keys() > 0) {
-            let keys = tally.keys().min(LISTED_KEYS_MAX);
+            let keys = tally.keys().min(keys_per_slot);
             let Some(rest) = keys_left.checked_sub(keys) else { break };
             keys_left = rest;
             group_keys += keys;
@@ -259,13 +269,14 @@ impl<'a> Sampler<'a> {
         groups
     }
 
-    /// Adds the first `keys_per_slot` keys of each of `slots` to `tallies`.
+    /// Adds the first `keys_per_slot` keys of each of `slots` to `tallies`. Inspects large keys again if a number of
+    /// `elements` is given.
     async fn measure(
         &mut self,
         conn: &Connection,
         slots: &[u16],
         keys_per_slot: u64,
-        effort: Effort,
+        elements: Option<&str>,
         tallies: &mut BTreeMap<u16, Tally>,
     ) -> Result<(), NodesError> {
         let count = keys_per_slot.to_string();
@@ -277,11 +288,18 @@ impl<'a> Sampler<'a> {
             keys.extend(names.map(|name| (*slot, name.to_vec())));
         }
         let largest = &mut self.sample.largest;
-        for keys in keys.chunks(PIPELINE_SIZE) {
+        let mut rest = keys.as_slice();
+        let mut bytes_per_key = SAMPLED_BYTES_MAX;
+        while !rest.is_empty() {
+            let length = usize::try_from(INSPECTED_BYTES_MAX / bytes_per_key.max(1)).unwrap_or(PIPELINE_SIZE);
+            let keys;
+            (keys, rest) = rest.split_at(length.min(PIPELINE_SIZE).min(rest.len()));
             let queries = keys.iter().map(|(_, name)| query_size(name, MEMORY_SAMPLES));
             let mut replies = self.server.pipeline_on(conn, queries.collect()).await?;
-            if effort == Effort::Thorough {
-                inspect_large_keys(self.server, conn, keys, &mut replies).await?;
+            let sizes = replies.iter().flatten().filter_map(number);
+            bytes_per_key = sizes.map(|bytes| bytes.min(SAMPLED_BYTES_MAX)).sum::<u64>() / keys.len() as u64;
+            if let Some(elements) = elements {
+                inspect_large_keys(self.server, conn, keys, elements, &mut replies).await?;
             }
             let threshold_bytes = largest.get(LARGEST_MAX - 1).map_or(0, |key| key.bytes);
             for ((slot, name), reply) in keys.iter().zip(replies) {
@@ -314,6 +332,7 @@ async fn inspect_large_keys(
     server: &NodeClient<'_>,
     conn: &Connection,
     keys: &[(u16, Vec<u8>)],
+    elements: &str,
     sizes: &mut [Reply],
 ) -> Result<(), NodesError> {
     let mut batch = Vec::new();
@@ -324,7 +343,7 @@ async fn inspect_large_keys(
             batch_bytes = batch_bytes.saturating_add(bytes);
         }
         if batch_bytes >= INSPECTED_BYTES_MAX || batch_bytes > 0 && index + 1 == sizes.len() {
-            let queries = batch.iter().map(|index| query_size(&keys[*index].1, INSPECTED_ELEMENTS_MAX)).collect();
+            let queries = batch.iter().map(|index| query_size(&keys[*index].1, elements)).collect();
             let replies = server.pipeline_on(conn, queries).await?;
             for (index, reply) in std::mem::take(&mut batch).into_iter().zip(replies) {
                 sizes[index] = reply;

@@ -75,7 +75,7 @@ async fn query_slot_stats(server: &NodeClient<'_>, slots: &[Slot]) -> Result<BTr
 }
 
 /// Parses one entry of a `CLUSTER SLOT-STATS` reply, which has the form `[slot, {key-count: …}]`.
-fn parse_entry(entry: &Value) -> Option<(u16, SlotStats)> {
+pub(super) fn parse_entry(entry: &Value) -> Option<(u16, SlotStats)> {
     let [slot, metrics] = list(entry)? else { return None };
     let metrics = fields(metrics);
     let metric = |name: &str| metrics.get(name).and_then(|value| number(value));

@@ -5,25 +5,13 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use slotkeeper_cluster_nodes::Role;
-use slotkeeper_core::domain::{Address, NodeFacts, NodeId, ServerVersion, Slot, SlotSet, Topology, ranges_of};
+use slotkeeper_core::domain::{NodeFacts, NodeId, ServerVersion, SlotSet, Topology};
 
-use super::slot_stats::slot_stats;
-use super::{CONCURRENCY, QUERY_TIMEOUT, Servers};
+use super::{CONCURRENCY, Servers};
 use crate::drift::list_foreign_slots;
 use crate::nodes::{Depth, NodeReport, Survey};
-use crate::redis::conn::connection::Connection;
-use crate::redis::conn::reply::{command, field, list, number, text};
-use crate::redis::tasks::list_running_tasks;
 use crate::redis::wait::delay;
 
-/// Counts the keys outside the inclusive slot ranges in `ARGV`. Redis 8.4 and later report no keys for a slot that they
-/// do not own, and only a script makes the difference exact while clients write.
-const SCRIPT: &str = "\
-local keys = tonumber(string.match(redis.call('INFO', 'keyspace'), 'db0:keys=(%d+)') or 0)
-for at = 1, #ARGV, 2 do
-  for slot = tonumber(ARGV[at]), tonumber(ARGV[at + 1]) do keys = keys - redis.call('CLUSTER', 'COUNTKEYSINSLOT', slot) end
-end
-return keys";
 /// The time between two counts. Keys in a slot that another tool is migrating appear in at most one of them.
 const RECOUNT_DELAY: Duration = Duration::from_millis(300);
 
@@ -44,23 +32,12 @@ fn list_slots_lost_on_promotion(survey: &Survey) -> BTreeMap<NodeId, SlotSet> {
     survey.reports().filter_map(|(node, report)| Some((node.clone(), list(report)?))).collect()
 }
 
-/// Does what [`SCRIPT`] does, for a user that may not run scripts.
-async fn count_in_transaction(conn: &Connection, foreign: &SlotSet) -> Option<u64> {
-    let own = Slot::all().filter(|slot| !foreign.contains(*slot));
-    let mut commands = vec![command(&["MULTI"]), command(&["DBSIZE"])];
-    commands.extend(own.map(|slot| command(&["CLUSTER", "COUNTKEYSINSLOT", &slot.to_string()])));
-    commands.push(command(&["EXEC"]));
-    let reply = conn.pipeline(commands, QUERY_TIMEOUT).await.ok()?.pop()?.ok()?;
-    let (total, counts) = list(&reply)?.split_first()?;
-    counts.iter().try_fold(number(total)?, |rest, count| rest.checked_sub(number(count)?))
-}
-
 impl Servers {
     /// Returns a full survey with the stray keys of each node.
-    pub(super) async fn survey_keys(&self, topology: &Topology) -> Survey {
+    pub(super) async fn survey_keys(&self, topology: &Topology, depth: Depth) -> Survey {
         let mut survey = self.survey_cluster(topology, Depth::Full).await;
         let mut slots = list_foreign_slots(topology, &survey);
-        let mut counts = self.count_all(&survey, &slots).await;
+        let mut counts = self.count_all(&survey, &slots, depth).await;
         if counts.values().flatten().any(|keys| *keys > 0) {
             delay(RECOUNT_DELAY).await;
             let latest = self.survey_cluster(topology, Depth::Views).await;
@@ -76,7 +53,7 @@ impl Servers {
                     let on_primary = match slots.get(&shard.primary.id) {
                         None => Some(0),
                         Some(same) if same == foreign => counts[&shard.primary.id],
-                        Some(_) => self.count_keys(&survey.nodes[&shard.primary.id].address, foreign).await,
+                        Some(_) => self.count_keys(&survey.nodes[&shard.primary.id], foreign, depth).await,
                     };
                     if on_primary != Some(0) || report.facts.offset < offset {
                         slots.remove(&node.id);
@@ -84,7 +61,7 @@ impl Servers {
                 }
             }
             slots.retain(|node, foreign| later.get(node) == Some(foreign));
-            counts = self.count_all(&survey, &slots).await;
+            counts = self.count_all(&latest, &slots, depth).await;
         }
         for (node, foreign_slots) in slots {
             let Some(Ok(report)) = survey.nodes.get_mut(&node).map(|node| &mut node.report) else { continue };
@@ -95,7 +72,7 @@ impl Servers {
             }
         }
         let endangered = list_slots_lost_on_promotion(&survey);
-        for (node, keys) in self.count_all(&survey, &endangered).await {
+        for (node, keys) in self.count_all(&survey, &endangered, depth).await {
             let Some(Ok(report)) = survey.nodes.get_mut(&node).map(|node| &mut node.report) else { continue };
             match keys {
                 Some(keys) => report.facts.keys_lost_on_promotion = keys,
@@ -105,39 +82,16 @@ impl Servers {
         survey
     }
 
-    async fn count_all(&self, survey: &Survey, slots: &BTreeMap<NodeId, SlotSet>) -> BTreeMap<NodeId, Option<u64>> {
+    async fn count_all(
+        &self,
+        survey: &Survey,
+        slots: &BTreeMap<NodeId, SlotSet>,
+        depth: Depth,
+    ) -> BTreeMap<NodeId, Option<u64>> {
         let mut queries = Vec::new();
         for (node, foreign) in slots {
-            queries.push(async move { (node.clone(), self.count_keys(&survey.nodes[node].address, foreign).await) });
+            queries.push(async move { (node.clone(), self.count_keys(&survey.nodes[node], foreign, depth).await) });
         }
         stream::iter(queries).buffer_unordered(CONCURRENCY).collect().await
-    }
-
-    /// Returns the number of keys in the `foreign` slots, or `None` if the server does not tell.
-    async fn count_keys(&self, address: &Address, foreign: &SlotSet) -> Option<u64> {
-        let server = self.client(address);
-        let mut script = command(&["EVAL", SCRIPT, "0"]);
-        for range in ranges_of(Slot::all().filter(|slot| !foreign.contains(*slot))) {
-            script.arg(range.first().get()).arg(range.last().get());
-        }
-        // A server that has paused writes holds a script back, which must not stall the shared connection.
-        let link = self.links.dial_unfenced(&address.host, address.port).await.ok()?;
-        let replies = server.pipeline_on(&link, vec![command(&["CLUSTER", "INFO"]), script]).await.ok()?;
-        let info = replies[0].as_ref().ok().and_then(text).unwrap_or_default();
-        // Only the servers that hide foreign keys have this field.
-        let running_trims = field(info, "cluster_slot_migration_active_trim_running");
-        let keys = if let Ok(keys) = &replies[1] {
-            number(keys)?
-        } else if running_trims.is_some() {
-            count_in_transaction(&link, foreign).await?
-        } else {
-            let stats = slot_stats(&server, &foreign.iter().collect::<Vec<_>>()).await.ok()?;
-            (stats.len() == foreign.len()).then(|| stats.values().map(|slot| slot.keys).sum())?
-        };
-        // An atomic migration keeps keys in foreign slots: on its target before the hand-over, and on its source after.
-        let is_trimming = running_trims.is_some_and(|count| count != "0");
-        let is_migrating =
-            keys > 0 && (is_trimming || !list_running_tasks(&link, QUERY_TIMEOUT).await.ok()?.is_empty());
-        Some(if is_migrating { 0 } else { keys })
     }
 }

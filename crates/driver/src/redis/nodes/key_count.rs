@@ -1,0 +1,164 @@
+//! Counts the keys that a server has in foreign slots, in steps that block it for about a millisecond.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use slotkeeper_core::domain::{Address, Slot, SlotSet, ranges_of};
+use tokio::time::Instant;
+
+use super::client::REPLY_TIMEOUT;
+use super::slot_stats::{parse_entry, slot_stats};
+use super::{QUERY_TIMEOUT, Servers};
+use crate::nodes::{Depth, NodeSurvey};
+use crate::redis::conn::connection::Connection;
+use crate::redis::conn::error::Reply;
+use crate::redis::conn::reply::{command, field, list, number, text};
+use crate::redis::info::databases;
+use crate::redis::tasks::list_running_tasks;
+
+/// Returns the fields of a [`Step`] for the inclusive slot ranges in `ARGV`.
+const SCRIPT: &str = "\
+local function read(section, pattern) return tonumber(string.match(redis.call('INFO', section), pattern) or 0) end
+local keys = 0
+for at = 1, #ARGV, 2 do
+  for slot = tonumber(ARGV[at]), tonumber(ARGV[at + 1]) do keys = keys + redis.call('CLUSTER', 'COUNTKEYSINSLOT', slot) end
+end
+return {keys, read('keyspace', 'db0:keys=(%d+)'), read('persistence', 'last_save:(%d+)')}";
+const SLOTS_PER_SCRIPT: usize = 384;
+const SNAPSHOT_ATTEMPTS_MAX: usize = 5;
+/// Parts of the names of the commands that can leave a key in a foreign slot.
+const DISPLACING_COMMANDS: [&str; 5] = ["asking", "setslot", "delslots", "flushslots", "debug"];
+/// A module can write to any slot without such a command, so a count also expires.
+const COUNT_LIFETIME: Duration = Duration::from_secs(600);
+
+/// The recent counts with their times, by the hash of all that they depend on.
+pub(super) type KnownCounts = Mutex<BTreeMap<u64, (Instant, Count)>>;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Count {
+    foreign_keys: u64,
+    total_keys: u64,
+}
+
+/// What one script has read.
+struct Step {
+    keys: u64,
+    total_keys: u64,
+    writes: u64,
+}
+
+impl Servers {
+    /// Returns the number of keys in the `foreign` slots, or `None` if the server does not tell.
+    pub(super) async fn count_keys(&self, node: &NodeSurvey, foreign: &SlotSet, depth: Depth) -> Option<u64> {
+        let facts = &node.report.as_ref().ok()?.facts;
+        let queries = vec![command(&["CLUSTER", "INFO"]), command(&["INFO", "commandstats"])];
+        let replies = self.client(&node.address).pipeline(queries).await.ok()?;
+        let [info, stats] = [0, 1].map(|index| replies[index].as_ref().ok().and_then(text));
+        let evidence = stats.map(|stats| hash_evidence(facts.cluster_hash, foreign, stats));
+        let lock_counts = || self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        lock_counts().retain(|_, (counted_at, _)| counted_at.elapsed() < COUNT_LIFETIME);
+        // Stray keys can also expire or be deleted.
+        if let Some((_, known)) = evidence.and_then(|hash| lock_counts().get(&hash).copied())
+            && depth == Depth::ChangedKeys
+            && (known.foreign_keys == 0 || known.total_keys == facts.keys)
+        {
+            return Some(known.foreign_keys);
+        }
+
+        // A server that has paused writes holds a script back, which must not stall the shared connection.
+        let link = self.links.dial_unfenced(&node.address.host, node.address.port).await.ok()?;
+        // Only Redis 8.4 and later have this field. They report no keys for a slot that they do not own.
+        let running_trims = field(info.unwrap_or_default(), "cluster_slot_migration_active_trim_running");
+        let own: Vec<Slot> = Slot::all().filter(|slot| !foreign.contains(*slot)).collect();
+        let keys = match subtract_in_steps(&link, &own).await {
+            Some(keys) => keys,
+            None if link.has_timed_out() => return None,
+            None if running_trims.is_some() => subtract_at_once(&link, &own).await?,
+            None => self.add_up(&link, &node.address, foreign).await?,
+        };
+        // An atomic migration keeps keys in foreign slots: on its target before the hand-over, and on its source after.
+        let is_trimming = running_trims.is_some_and(|count| count != "0");
+        if keys > 0 && (is_trimming || !list_running_tasks(&link, QUERY_TIMEOUT).await.ok()?.is_empty()) {
+            return Some(0);
+        }
+        let count = Count { foreign_keys: keys, total_keys: facts.keys };
+        lock_counts().extend(evidence.map(|hash| (hash, (Instant::now(), count))));
+        Some(keys)
+    }
+
+    /// Counts the `foreign` slots themselves. They are the majority, but no client writes to them.
+    async fn add_up(&self, link: &Connection, address: &Address, foreign: &SlotSet) -> Option<u64> {
+        let slots: Vec<Slot> = foreign.iter().collect();
+        let mut keys = 0_u64;
+        for chunk in slots.chunks(SLOTS_PER_SCRIPT) {
+            let Some(step) = run_script(link, chunk).await else {
+                let stats = slot_stats(&self.client(address), &slots).await.ok()?;
+                return (stats.len() == slots.len()).then(|| stats.values().map(|slot| slot.keys).sum());
+            };
+            keys = keys.checked_add(step.keys)?;
+        }
+        Some(keys)
+    }
+}
+
+fn hash_evidence(cluster_hash: u64, foreign: &SlotSet, command_stats: &str) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    (cluster_hash, foreign.ranges()).hash(&mut hasher);
+    let is_displacing = |line: &&str| DISPLACING_COMMANDS.iter().any(|name| line.contains(name));
+    command_stats.lines().filter(is_displacing).for_each(|line| line.hash(&mut hasher));
+    hasher.finish()
+}
+
+async fn run_script(link: &Connection, slots: &[Slot]) -> Option<Step> {
+    let mut script = command(&["EVAL", SCRIPT, "0"]);
+    for range in ranges_of(slots.iter().copied()) {
+        script.arg(range.first().get()).arg(range.last().get());
+    }
+    let reply = link.request(&script, REPLY_TIMEOUT).await.ok()?.ok()?;
+    let [keys, total_keys, writes] = list(&reply)? else { return None };
+    Some(Step { keys: number(keys)?, total_keys: number(total_keys)?, writes: number(writes)? })
+}
+
+/// Subtracts the keys of the `own` slots from the total. Returns `None` if the data changes between two steps, or if
+/// the user may not run scripts.
+async fn subtract_in_steps(link: &Connection, own: &[Slot]) -> Option<u64> {
+    let mut chunks = own.chunks(SLOTS_PER_SCRIPT);
+    let first = run_script(link, chunks.next().unwrap_or_default()).await?;
+    let mut rest = first.total_keys.checked_sub(first.keys)?;
+    for chunk in chunks {
+        let step = run_script(link, chunk).await?;
+        if (step.total_keys, step.writes) != (first.total_keys, first.writes) {
+            return None;
+        }
+        rest = rest.checked_sub(step.keys)?;
+    }
+    Some(rest)
+}
+
+/// Subtracts the keys of the `own` slots from the total with one `CLUSTER SLOT-STATS`. A server runs a short pipeline
+/// without interruption, which the totals at both of its ends confirm.
+async fn subtract_at_once(link: &Connection, own: &[Slot]) -> Option<u64> {
+    let parse_total = |reply: &Reply| Some(databases(text(reply.as_ref().ok()?)?).get(&0).copied().unwrap_or(0));
+    // The statistics omit the slots that the server is importing.
+    let mut omitted: Vec<Slot> = Vec::new();
+    for _ in 0..SNAPSHOT_ATTEMPTS_MAX {
+        let total = command(&["INFO", "keyspace"]);
+        let mut commands = vec![total.clone(), command(&["CLUSTER", "SLOT-STATS", "SLOTSRANGE", "0", "16383"])];
+        commands.extend(omitted.iter().map(|slot| command(&["CLUSTER", "COUNTKEYSINSLOT", &slot.to_string()])));
+        commands.push(total);
+        let replies = link.pipeline(commands, REPLY_TIMEOUT).await.ok()?;
+        let [before, Ok(stats), counts @ .., after] = replies.as_slice() else { return None };
+        let entries = list(stats)?.iter().filter_map(parse_entry);
+        let mut keys: BTreeMap<u16, u64> = entries.map(|(slot, stats)| (slot, stats.keys)).collect();
+        for (slot, count) in omitted.iter().zip(counts) {
+            keys.insert(slot.get(), number(count.as_ref().ok()?)?);
+        }
+        omitted.extend(own.iter().filter(|slot| !keys.contains_key(&slot.get())));
+        if omitted.len() == counts.len() && parse_total(before) == parse_total(after) {
+            return own.iter().try_fold(parse_total(before)?, |rest, slot| rest.checked_sub(keys[&slot.get()]));
+        }
+    }
+    None
+}

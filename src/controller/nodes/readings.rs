@@ -1,0 +1,142 @@
+//! Shares readings of the nodes among viewers, so that the load on the servers does not grow with their number.
+//!
+//! The leader takes the readings, one of each kind at a time and with a pause between two. A request gets the first
+//! reading that starts after it has arrived, so no result is older than its request.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use slotkeeper_core::domain::ClusterName;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::controller::{ControlError, Controller, DriftReport, LiveSlotStats};
+
+const DRIFT_PAUSE: Duration = Duration::from_millis(500);
+const STATISTICS_PAUSE: Duration = Duration::from_secs(2);
+/// The limit is low because readings share node connections with the leader's polls and with preflight checks.
+const CONCURRENT_READINGS_MAX: usize = 2;
+const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// What a viewer asks for.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Subject {
+    Drift(ClusterName),
+    Statistics { cluster: ClusterName, recent: bool },
+}
+
+struct Reading {
+    started_at: Instant,
+    next_at: Instant,
+    /// A `Result` whose error is a message.
+    json: String,
+}
+
+type LastReading = Arc<tokio::sync::Mutex<Option<Reading>>>;
+
+pub(in crate::controller) struct Readings {
+    last: Mutex<BTreeMap<Subject, LastReading>>,
+    permits: Semaphore,
+}
+
+impl Default for Readings {
+    fn default() -> Self {
+        Self { last: Mutex::default(), permits: Semaphore::new(CONCURRENT_READINGS_MAX) }
+    }
+}
+
+impl Readings {
+    /// Returns the entry of `subject`, and drops those that no request needs.
+    fn find(&self, subject: &Subject) -> LastReading {
+        let is_pausing = |reading: &Reading| reading.next_at > Instant::now();
+        let mut entries = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        entries.retain(|_, entry| {
+            Arc::strong_count(entry) > 1 || entry.try_lock().is_ok_and(|last| last.as_ref().is_some_and(is_pausing))
+        });
+        Arc::clone(entries.entry(subject.clone()).or_default())
+    }
+}
+
+impl Controller {
+    /// Like [`Self::drift`], but shares the reading with other viewers.
+    ///
+    /// # Errors
+    /// Fails if the cluster does not exist or its driver does not query nodes.
+    pub async fn view_drift(&self, cluster: &ClusterName) -> Result<DriftReport, ControlError> {
+        self.request_reading(cluster, Subject::Drift(cluster.clone())).await
+    }
+
+    /// Returns the statistics of all slots from a shared reading. CPU times are cumulative unless `recent` is set.
+    ///
+    /// # Errors
+    /// Like [`Self::view_drift`]. Returns [`ControlError::Unavailable`] if a shard does not respond.
+    pub async fn view_statistics(&self, cluster: &ClusterName, recent: bool) -> Result<LiveSlotStats, ControlError> {
+        self.request_reading(cluster, Subject::Statistics { cluster: cluster.clone(), recent }).await
+    }
+
+    async fn request_reading<T: DeserializeOwned>(
+        &self,
+        cluster: &ClusterName,
+        subject: Subject,
+    ) -> Result<T, ControlError> {
+        self.require_inspector(&*self.cluster(cluster)?)?;
+        let json = match self.forward_reading(&subject).await {
+            Some(json) => json,
+            // A cluster can also be checked while the group has no leader.
+            None => self.take_reading(&subject).await,
+        };
+        let result = serde_json::from_str(&json);
+        result
+            .unwrap_or_else(|error| Err(format!("invalid reading from the leader: {error}")))
+            .map_err(ControlError::Unavailable)
+    }
+
+    /// Returns the reading of the leader, if that is another member and it replies.
+    async fn forward_reading(&self, subject: &Subject) -> Option<String> {
+        let leader = self.standing().leader.filter(|_| self.leading().borrow().is_none())?;
+        let request = serde_json::to_string(subject).ok()?;
+        let leader_change = async {
+            while self.standing().leader == Some(leader) {
+                sleep(LEADER_POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            response = self.group().call_leader(request, LEADER_TIMEOUT) => response.ok(),
+            () = leader_change => None,
+        }
+    }
+
+    /// Returns the next reading of this member as JSON.
+    pub(super) async fn take_reading(&self, subject: &Subject) -> String {
+        let arrived_at = Instant::now();
+        let entry = self.inner.readings.find(subject);
+        let mut last = entry.lock().await;
+        if let Some(reading) = &*last {
+            if reading.started_at > arrived_at {
+                return reading.json.clone();
+            }
+            sleep_until(reading.next_at).await;
+        }
+        let _permit = self.inner.readings.permits.acquire().await;
+        let started_at = Instant::now();
+        let (json, pause) = match subject {
+            Subject::Drift(cluster) => (encode(self.drift(cluster).await), DRIFT_PAUSE),
+            Subject::Statistics { cluster, recent } => (encode(self.measure(cluster, *recent).await), STATISTICS_PAUSE),
+        };
+        *last = Some(Reading { started_at, next_at: Instant::now() + pause, json: json.clone() });
+        json
+    }
+}
+
+fn encode(result: Result<impl Serialize, ControlError>) -> String {
+    let result = result.map_err(|error| match error {
+        ControlError::Unavailable(reason) => reason,
+        other => other.to_string(),
+    });
+    serde_json::to_string(&result).expect("a reading is serializable")
+}
