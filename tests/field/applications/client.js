@@ -1,4 +1,4 @@
-// Runs commands on ioredis or node-redis with its default options. src/applications.rs describes the protocol.
+// Runs commands on ioredis or node-redis with its default options. src/client.rs describes the protocol.
 const fs = require("node:fs");
 const net = require("node:net");
 const readline = require("node:readline");
@@ -26,12 +26,14 @@ net.Socket.prototype.emit = function (event, ...args) {
 };
 
 const connectors = {
-  async ioredis() {
+  async ioredis(routing) {
     const { Cluster } = require("ioredis");
-    const client = new Cluster([{ host, port }], { redisOptions: { username, password, tls } });
+    const client = new Cluster([{ host, port }], { ...routing, redisOptions: { username, password, tls } });
     client.on("error", logError);
     return (name, args) => client[name.toLowerCase()](...args);
   },
+
+  "ioredis-on-replicas": () => connectors.ioredis({ scaleReads: "slave" }),
 
   async "node-redis"() {
     const client = require("redis").createCluster({

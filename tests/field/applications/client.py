@@ -1,4 +1,4 @@
-"""Runs commands on redis-py with its default options. src/applications.rs describes the protocol."""
+"""Runs commands on redis-py with its default options. src/client.rs describes the protocol."""
 
 import json
 import re

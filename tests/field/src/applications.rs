@@ -1,35 +1,23 @@
 //! Applications that use the cluster throughout a seed, each through one long-lived client of a real library.
-//!
-//! The programs in `applications/` only hold the client. They take its options as a JSON argument, read one command per
-//! line, and answer with a line of JSON. It has the `reply` or the `error`, and the number of `attempts`: how often the
-//! library sent the command without getting a redirect or a refusal. The programs count that on their sockets.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{BufRead as _, BufReader, Write as _};
 use std::ops::RangeInclusive;
-use std::os::fd::OwnedFd;
-use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{mem, thread};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 use rand::{RngExt as _, SeedableRng as _};
-use serde_json::{Value, json};
 
+use crate::client::{Answer, Client, Library};
 use crate::deployment::Deployment;
 use crate::draw::{Random, pick};
 use crate::focus::Focus;
 use crate::layout::SLOTS;
-use crate::network::Host;
 use crate::process::log;
 use crate::records::{Action, Call, Kind, Record};
-use crate::security::{APPLICATION_USER, CA_FILE, CERT_FILE, KEY_FILE};
 
-/// A client that does not answer for this long hangs. The first command includes the start of its program.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(120);
 /// About one read per 64 slots, the size of a move, so that a probe notices a client that has missed only the last one.
 const PROBE_READS: usize = 250;
 /// A library may learn of a change through an error, so a client has several attempts at the same keys.
@@ -37,13 +25,6 @@ const PROBE_ATTEMPTS: usize = 3;
 const PROBE_PAUSE: Duration = Duration::from_secs(1);
 /// The time between two uses of moving slots.
 const FOCUSED_PAUSE: Duration = Duration::from_millis(75);
-
-#[derive(Clone, Copy)]
-enum Library {
-    RedisPy,
-    Ioredis,
-    NodeRedis,
-}
 
 #[derive(Clone, Copy)]
 struct Profile {
@@ -161,7 +142,7 @@ fn generate_traffic(application: &Mutex<Application>, profile: Profile, focus: &
 
 struct Application {
     name: &'static str,
-    program: BufReader<UnixStream>,
+    client: Client,
     /// The records that only this application uses, in slot order.
     records: Vec<Record>,
     random: Random,
@@ -182,29 +163,9 @@ impl Application {
         records: Vec<Record>,
         random: Random,
     ) -> Result<Self> {
-        let programs = Path::new(env!("CARGO_MANIFEST_DIR")).join("applications");
-        let mut command = Host::APPLICATIONS.enter();
-        match profile.library {
-            Library::RedisPy => command.arg(tools.join("field/bin/python")).arg(programs.join("client.py")),
-            Library::Ioredis => command.arg("node").arg(programs.join("client.js")).arg("ioredis"),
-            Library::NodeRedis => command.arg("node").arg(programs.join("client.js")).arg("node-redis"),
-        };
-        let (host, port) = deployment.public_endpoint(Host::ENTRY);
-        let access = deployment.site.protection.access(APPLICATION_USER);
-        let tls = access.tls.then(|| json!({"ca": CA_FILE, "cert": CERT_FILE, "key": KEY_FILE}));
-        let options =
-            json!({"host": host, "port": port, "username": access.user, "password": access.password, "tls": tls});
-        command.arg(options.to_string()).env("NODE_PATH", tools.join("field/node_modules"));
-
-        // Unlike a pipe, a socket has a read timeout.
-        let (socket, program_end) = UnixStream::pair()?;
-        socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
-        let program_end = OwnedFd::from(program_end);
-        command.stdin(program_end.try_clone()?).stdout(program_end);
-        command.stderr(File::create(format!("{}.log", profile.name))?).spawn()?;
         Ok(Self {
             name: profile.name,
-            program: BufReader::new(socket),
+            client: Client::start(profile.name, profile.library, deployment, tools)?,
             records,
             random,
             command_count: 0,
@@ -271,7 +232,10 @@ impl Application {
             bail!("{failure}");
         }
         let command = self.records[index].format_command(action);
-        let call = self.send(action, &command).inspect_err(|error| self.failure = Some(format!("{error:#}")))?;
+        let started = Instant::now();
+        let Answer { result, unanswered_attempts } =
+            self.client.send(&command).inspect_err(|error| self.failure = Some(format!("{error:#}")))?;
+        let call = Call { action, result, unanswered_attempts, period: started..Instant::now() };
         if self.command_count > 0 {
             self.max_latency = self.max_latency.max(call.period.end - call.period.start);
         }
@@ -282,24 +246,5 @@ impl Application {
         }
         self.records[index].calls.push(call);
         Ok(())
-    }
-
-    fn send(&mut self, action: Action, command: &str) -> Result<Call> {
-        let started = Instant::now();
-        self.program.get_mut().write_all(format!("{command}\n").as_bytes()).context("the program has exited")?;
-        let mut line = String::new();
-        let result = self.program.read_line(&mut line);
-        result.with_context(|| format!("{command} had no reply after {:.0?}", started.elapsed()))?;
-        ensure!(!line.is_empty(), "the program has exited");
-        let mut answer: Value = serde_json::from_str(&line)?;
-        let result = match answer["error"].take() {
-            Value::String(error) => Err(error),
-            _ => Ok(answer.get("reply").with_context(|| format!("{command} returned {line}"))?.clone()),
-        };
-        let attempts: usize = serde_json::from_value(answer["attempts"].take())?;
-        let unanswered = attempts.checked_sub(usize::from(result.is_ok()));
-        let unanswered_attempts =
-            unanswered.with_context(|| format!("the program did not see {command} on a socket"))?;
-        Ok(Call { action, result, unanswered_attempts, period: started..Instant::now() })
     }
 }

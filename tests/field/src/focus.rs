@@ -6,9 +6,11 @@ use std::sync::{Mutex, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use rand::RngExt as _;
 use slotkeeper_test_support::redis::resp::{Connection, Reply};
 
 use crate::deployment::Deployment;
+use crate::draw::{Random, pick};
 use crate::network::Host;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -24,6 +26,15 @@ impl Focus {
     /// Returns the open slots, or else those near the last hand-over. Returns none while no slots move.
     pub fn list_ranges(&self) -> Vec<RangeInclusive<u16>> {
         self.0.lock().unwrap().clone()
+    }
+
+    /// Returns one of `items`, and if possible one whose slot is in focus.
+    pub fn choose<'a, T>(&self, items: &'a mut [(u16, T)], random: &mut Random) -> &'a mut (u16, T) {
+        let ranges = self.list_ranges();
+        let is_focused = |index: &usize| ranges.iter().any(|range| range.contains(&items[*index].0));
+        let focused: Vec<_> = (0..items.len()).filter(is_focused).collect();
+        let index = if focused.is_empty() { random.random_range(0..items.len()) } else { pick(random, &focused) };
+        &mut items[index]
     }
 
     /// Follows the moves to and from `primaries` while `work` runs.

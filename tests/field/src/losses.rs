@@ -65,6 +65,8 @@ pub fn parse_slots(text: &str) -> Option<BTreeSet<u16>> {
 pub struct Losses {
     /// The reports that have not been compared with the histories.
     unchecked: Vec<Report>,
+    /// The slots in which a job queue has had an allowed anomaly during the present request.
+    pub harmed_queues: BTreeSet<u16>,
     allowed_anomalies: usize,
     true_reports: usize,
     false_alarms: usize,
@@ -87,7 +89,7 @@ impl Losses {
     /// Fails if a history has a forbidden anomaly, or if the histories refute a `data-loss` report. Writes each history
     /// with an anomaly to `evidence`.
     pub fn judge(&mut self, records: &[&mut Record], effects: &Effects, mut evidence: impl Write) -> Result<()> {
-        let mut harmed = BTreeSet::new();
+        let mut harmed = std::mem::take(&mut self.harmed_queues);
         let mut forbidden = Vec::new();
         for record in records {
             let Some(first) = record.find_anomaly(&Allowance::default())? else { continue };
@@ -123,6 +125,12 @@ impl Losses {
         ensure!(count == 0, "{count} records have a forbidden history in {ANOMALIES_FILE}, such as {}", forbidden[0]);
         ensure!(refuted.is_empty(), "nothing was lost, but slotkeeper is certain: {}", refuted[0]);
         Ok(())
+    }
+
+    /// Returns whether a report, a warning or a failover with unreplicated writes explains an anomaly in `slot`.
+    pub fn explains(&self, slot: u16, effects: &Effects) -> bool {
+        let is_exposed = effects.unreplicated.as_ref().is_some_and(|exposure| exposure.slots.contains(&slot));
+        is_exposed || !self.list_claims(slot).is_empty()
     }
 
     fn list_claims(&self, slot: u16) -> Vec<Claim> {

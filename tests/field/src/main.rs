@@ -5,6 +5,10 @@
 //! `docs/decisions/0053-field-test.md`. In the [`repair`] mode, a seed breaks its cluster instead.
 
 mod applications;
+mod client;
+mod messages;
+mod queues;
+mod replica_reader;
 mod data;
 mod deployment;
 mod draw;

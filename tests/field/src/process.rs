@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 use std::process::Command;
+use std::sync::mpsc;
 use std::time::{Duration, Instant, SystemTime};
 use std::{fs, iter, thread};
 
@@ -45,6 +46,26 @@ pub fn retry<T>(timeout: Duration, mut poll: impl FnMut() -> Result<T>) -> Resul
         }
         thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Repeats `step` in another thread while `work` runs. Fails if either does.
+pub fn repeat_during<T>(
+    pause: Duration,
+    mut step: impl FnMut() -> Result<()> + Send,
+    work: impl FnOnce() -> Result<T>,
+) -> Result<T> {
+    thread::scope(|scope| {
+        let (running, end) = mpsc::channel::<()>();
+        let thread = scope.spawn(move || {
+            while end.recv_timeout(pause) == Err(mpsc::RecvTimeoutError::Timeout) {
+                step()?;
+            }
+            Ok(())
+        });
+        let value = work()?;
+        drop(running);
+        thread.join().unwrap().map(|()| value)
+    })
 }
 
 /// Returns the CPU time of all past and present processes in this PID namespace.

@@ -18,7 +18,7 @@ const CROWDED_SLOTS: usize = 16;
 /// This is coprime with [`CROWDED_SLOTS`], so that successive large values jump between the shards.
 const CROWDED_SLOT_STRIDE: usize = 5;
 /// These have more than the 200 keys that may be unconfirmed, so the slot stays half-moved for several round trips.
-const RECORDS_PER_CROWDED_SLOT: usize = 200;
+pub const RECORDS_PER_CROWDED_SLOT: usize = 200;
 const SMALL_KINDS: [Kind; 5] = [Kind::Counter, Kind::Hash, Kind::Document, Kind::Counter, Kind::Pair];
 /// About how many keys the cluster has. A pair has two.
 pub const KEYS: usize =

@@ -10,6 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use slotkeeper_test_support::TIMEOUT;
 
 use crate::applications::Applications;
+use crate::client::{Client, Library};
 use crate::deployment::Deployment;
 use crate::draw::{Addressing, Scenario, Step};
 use crate::faults::draw::Kind;
@@ -18,10 +19,13 @@ use crate::focus::Focus;
 use crate::layout::{Layout, Shard, list_hosts};
 use crate::losses::{ANOMALIES_FILE, Losses};
 use crate::memory::{Shortage, count_large_values};
+use crate::messages::Messages;
 use crate::network::Host;
 use crate::operator::{Operator, Submission};
 use crate::process::{log, measure_cpu_seconds};
+use crate::queues::Queues;
 use crate::records::{self, LARGE_VALUE_BYTES, list_records};
+use crate::replica_reader::ReplicaReader;
 use crate::request::{Goal, Request};
 use crate::scope::Moves;
 use crate::{data, judge, scope};
@@ -58,6 +62,8 @@ struct Field {
     deployment: Deployment,
     operator: Operator,
     applications: Applications,
+    replica_reader: ReplicaReader,
+    queues: Queues,
     focus: Arc<Focus>,
     /// The count of each server process, by its `run_id`.
     ask_redirects: BTreeMap<String, usize>,
@@ -73,13 +79,20 @@ impl Field {
         let layout = judge::wait_for_shape(&deployment, &Goal::keep(shards), 2 * TIMEOUT)?;
         let records = list_records(count_large_values(&scenario.steps));
         data::load(&deployment, &layout, &records)?;
+        let client = Client::start("replica-reader", Library::IoredisOnReplicas, &deployment, tools)?;
+        let mut replica_reader = ReplicaReader::new(client, &records, scenario.data_random.clone());
+        let client = Client::start("job-queue", Library::RedisPy, &deployment, tools)?;
+        let queues = Queues::new(client, &records, scenario.data_random.clone());
         let focus = Arc::default();
         let applications = Applications::start(&deployment, tools, records, &focus, &mut scenario.data_random.clone())?;
         let operator = Operator::start(binary, &deployment, scenario.has_group)?;
+        replica_reader.probe()?;
         Ok(Self {
             deployment,
             operator,
             applications,
+            replica_reader,
+            queues,
             focus,
             ask_redirects: BTreeMap::new(),
             layout,
@@ -97,9 +110,14 @@ impl Field {
         let new_hosts: Vec<_> = request.additions.iter().map(|addition| addition.host).collect();
         self.deployment.start_servers(&new_hosts)?;
 
-        let mut effects = self.submit(step, &request)?;
+        let mut staying = list_hosts(&self.layout.shards);
+        staying.retain(|host| !request.goal.is_restarted && !request.removals.contains(host));
+        let mut messages = Messages::subscribe(&self.deployment, &staying)?;
+        let mut effects = messages.publish_during(|| self.submit(step, &request))?;
+        let delivery = messages.judge(&effects.disturbed).inspect_err(|error| log(format_args!("{error:#}")));
         let layout = self.judge(&request, &effects)?;
         effects.failure.take().map_or(Ok(()), Err)?;
+        delivery?;
         self.judge_scope(step, &request.goal, &layout, &effects)?;
         self.layout = layout;
         if step.is_repeated {
@@ -119,11 +137,13 @@ impl Field {
             let shards = if request.goal.may_regroup { &self.layout.shards } else { &request.goal.shards };
             primaries.extend(shards.iter().map(Shard::primary));
         }
-        let result = self.focus.follow(&self.deployment, &primaries, || injector.run(step, &submission));
+        let run = || self.focus.follow(&self.deployment, &primaries, || injector.run(step, &submission));
+        let result = self.queues.use_during(&self.focus, || self.replica_reader.read_during(&self.focus, run));
         // The judge's own reads need memory too.
         let result = result.and_then(|()| submission.shortage.end(&self.deployment));
         let mut effects = injector.effects;
         effects.has_discarded_values = submission.has_discarded_values();
+        effects.has_replica_warning = submission.has_replica_warning();
         self.fault_outcomes.append(&mut effects.outcomes);
         for report in submission.into_reports() {
             self.losses.add_report(report);
@@ -190,7 +210,10 @@ impl Field {
             self.ask_redirects.insert(run_id.clone(), judge::count_ask_redirects(&self.deployment, host)?);
         }
         let hosts = [list_hosts(&layout.shards), request.removals.clone()].concat();
+        let is_explained = |slot| self.losses.explains(slot, effects);
         let results = [
+            self.replica_reader.judge(&effects.cuts, |slot| effects.has_replica_warning || is_explained(slot)),
+            self.queues.judge(is_explained).map(|slots| self.losses.harmed_queues = slots),
             judge::check_evictions(&self.deployment, &hosts),
             self.judge_histories(&layout, effects),
             self.deployment.check_settings(&hosts),

@@ -13,6 +13,7 @@ use self::draw::{Fault, Kind, Moment, Rival};
 use self::watch::{Route, Watch};
 use crate::deployment::Deployment;
 use crate::draw::Step;
+use crate::history::Period;
 use crate::layout::Layout;
 use crate::losses::Exposure;
 use crate::network::Host;
@@ -39,6 +40,12 @@ pub struct Effects {
     pub has_rival_run: bool,
     /// Whether the operator had to choose between two values of a key.
     pub has_discarded_values: bool,
+    /// Whether a plan has warned that replicas can reply nil.
+    pub has_replica_warning: bool,
+    /// The servers that were cut off the bus or killed.
+    pub disturbed: Vec<Host>,
+    /// The periods in which a cut has delayed messages on the bus.
+    pub cuts: Vec<Period>,
     pub crashed: Option<Host>,
     /// The slots of a source that was replaced.
     pub failed_over: Option<Exposure>,
@@ -93,6 +100,7 @@ impl<'a> Injector<'a> {
             thread.join().unwrap()
         })?;
         if let Some(rival) = &self.rival {
+            submission.read_plan(&rival.text);
             ensure!(!submission.overlaps(rival), "the rival's rollout ran at the same time as the request's");
             log("== The same request again, because the rival may have come last");
             submit()?;

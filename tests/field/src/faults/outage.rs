@@ -36,6 +36,9 @@ impl Injector<'_> {
         let mut timer = None;
         if let Some(Cut { side, seconds }) = cut {
             let host = if side == Side::Source { route.source } else { route.target };
+            self.effects.disturbed.push(host);
+            // TCP doubles its pauses, so a link can stay silent for as long again.
+            self.effects.cuts.push(Instant::now()..Instant::now() + Duration::from_secs(2 * seconds + 1));
             block_ports(host, &list_bus_ports())?;
             log(format_args!("{host} is off the bus"));
             timer = Some(thread::spawn(move || {
@@ -65,6 +68,7 @@ impl Injector<'_> {
         let successor = if failover == Failover::Crash {
             log(format_args!("Killing {source}"));
             run_script(&format!("sh server stop {source} KILL"))?;
+            self.effects.disturbed.push(source);
             self.effects.crashed = Some(source);
             self.effects.unreplicated = Some(expose());
             // Without persistence, a primary that returns before the election empties its replicas.

@@ -92,6 +92,8 @@ impl Group {
         author.repeat(&call, plan)?;
         let after = read_shards()?;
         ensure!(after == before, "plans without an approval changed the topology from {before} to {after}");
+        submission
+            .read_plan(&author.get(&format!("{CLUSTER}/plans/{}", read_text(plan, "id")?))?["checks"].to_string());
         self.approve(plan, &request.acks)?;
         let rollout = retry(TIMEOUT, || author.get(&path)).context("the approved plan did not start")?;
         if let Some(rate) = submission.slots_per_second

@@ -13,6 +13,7 @@ use super::Run;
 use super::advice::find_discard_ack;
 use crate::losses::Report;
 use crate::memory::Shortage;
+use crate::replica_reader;
 
 /// The pause before each further attempt.
 const RETRY_PAUSES_SECONDS: [u64; 6] = [1, 2, 4, 8, 16, 32];
@@ -24,6 +25,7 @@ pub struct Submission {
     pub(super) slots_per_second: Option<usize>,
     pub shortage: Shortage,
     has_discarded_values: AtomicBool,
+    has_replica_warning: AtomicBool,
     /// The process group of the running `apply`.
     pub(super) process_group: Mutex<Option<Pid>>,
     pub(super) reports: Mutex<Vec<Report>>,
@@ -72,6 +74,15 @@ impl Submission {
 
     pub fn has_discarded_values(&self) -> bool {
         self.has_discarded_values.load(Ordering::Relaxed)
+    }
+
+    /// Notes the warnings in the text or the JSON of a plan.
+    pub fn read_plan(&self, plan: &str) {
+        self.has_replica_warning.fetch_or(plan.contains(replica_reader::WARNING), Ordering::Relaxed);
+    }
+
+    pub fn has_replica_warning(&self) -> bool {
+        self.has_replica_warning.load(Ordering::Relaxed)
     }
 
     pub fn into_reports(self) -> Vec<Report> {
