@@ -30,13 +30,9 @@ fn example() -> Plan {
         bounds: crate::domain::ShardBounds::default(),
         memory: None,
     };
-    let step = |id, ranges: &[&str]| Action {
+    let step = |id, slots| Action {
         id: ActionId(id),
-        kind: ActionKind::MoveSlots {
-            from: shard("a"),
-            to: shard("b"),
-            ranges: ranges.iter().map(|text| range(text)).collect(),
-        },
+        kind: ActionKind::MoveSlots { from: shard("a"), to: shard("b"), ranges: vec![range(slots)] },
     };
     let band = |id| Band { shard: shard(id), lo: 8192, hi: 8192 };
     Plan {
@@ -78,7 +74,7 @@ fn example() -> Plan {
             },
             certificate: Certificate { surplus: 8192, deficit: 8192, unassigned: 0, bands: vec![band("a"), band("b")] },
             shards: vec![change("a", 16384, 8192), change("b", 0, 8192)],
-            actions: vec![step(1, &["8192-12000"]), step(2, &["12001-16383"])],
+            actions: vec![step(1, "8192-12000"), step(2, "12001-16383")],
             waves: vec![vec![ActionId(1)], vec![ActionId(2)]],
             figures: PlanMetrics::default(),
             no_plan_reason: None,
