@@ -9,24 +9,27 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures::StreamExt as _;
 use futures::future::{join_all, try_join_all};
-use futures::{StreamExt as _, stream};
+use futures::stream::FuturesUnordered;
 use redis::Value;
 use slotkeeper_cluster_nodes::{self as cluster_nodes, Health, NodeEntry, Role};
 use slotkeeper_core::domain::{Ack, Advice, Checkpoint, NextStep, Node, NodeState, Risk, Slot};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::conn::error::ConnectionError;
 use super::conn::pool::ConnectionPool;
 use super::conn::reply::{bytes, command, field, list, text};
 use super::ownership::{find_node, is_loss_acknowledged};
 use super::probe::{NodeError, NodeProbe, members};
-use super::replication::{ELECTION_SETTINGS, can_be_elected, serves_full_sync};
+use super::replication::{ELECTION_SETTINGS, can_be_elected, measure_sync, serves_full_sync};
 use super::wait::{Interval, PollTimer, delay};
 use crate::{Hint, Job, Reason};
 
 /// How long one confirmation waits for a node. The caller then probes the source and the target again.
 pub(crate) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+/// After this time without any reply, other nodes are asked instead. The wait must fit into the life of a probe.
+const SILENCE_MAX: Duration = Duration::from_millis(100);
 /// A healthy replica needs about one round trip, so the first polls follow each other without a delay.
 const IMMEDIATE_POLLS: u32 = 8;
 const POLL_INTERVAL: Interval =
@@ -89,21 +92,18 @@ impl<'a> Replicas<'a> {
             return Err(NodeError::Transient(reason.into()));
         };
         checkpoint.offset = offset;
-        let describe = |node: &Node, lag: Lag| match lag {
-            Lag::Unlinked if serves_full_sync(&info) => self.sync_error(node),
-            Lag::Synchronizing => self.sync_error(node),
-            lag => self.lag_error(node, "has not confirmed the writes of", &lag),
-        };
+        let info = info.as_str();
         let mut waits = Vec::new();
         for (node, position) in self.nodes.iter().zip(positions) {
             let is_required = self.needs_copy && self.nodes.len() == 1;
             let wait = self.wait_for_offset(node, (position, asked_at), &checkpoint, is_required);
-            waits.push(async move { wait.await.map_err(|lag| describe(node, lag)) });
+            waits.push(async move { self.explain(node, wait.await, info).await });
         }
         let has_copy = try_join_all(waits).await?.contains(&Confirmation::Given);
         if let Some(node) = self.nodes.last().filter(|_| self.needs_copy && !has_copy) {
             let position = (self.read_replication(node).await, Instant::now());
-            self.wait_for_offset(node, position, &checkpoint, true).await.map_err(|lag| describe(node, lag))?;
+            let result = self.wait_for_offset(node, position, &checkpoint, true).await;
+            self.explain(node, result, info).await?;
         }
         Ok(checkpoint)
     }
@@ -205,26 +205,16 @@ impl<'a> Replicas<'a> {
             });
         let mut voters: Vec<_> = voters.collect();
         // The primary itself is the remaining part of the majority.
-        let mut missing = voters.len().div_ceil(2);
+        let missing = voters.len().div_ceil(2);
         voters.sort_by_key(|entry| entry.health != Health::Good);
         let mut queries = Vec::new();
         for node in voters.into_iter().filter_map(|entry| find_node(self.job, &entry.id)) {
             queries.push(async move { self.check_view(node, slots).await.map_err(|lag| format!("{node}: {lag}")) });
         }
-        let mut replies = stream::iter(queries).buffer_unordered(missing + 1);
-        let mut status = "most of them are not in the topology".into();
-        while missing > 0 {
-            match replies.next().await {
-                Some(Ok(())) => missing -= 1,
-                Some(Err(refusal)) => status = refusal,
-                None => {
-                    let primary = &self.primary.node;
-                    let reason = format!("no majority of the primaries confirms the new slots of {primary}: {status}");
-                    return Err(NodeError::Transient(reason.into()));
-                }
-            }
-        }
-        Ok(())
+        let Err(mut refusals) = gather_quorum(queries, missing).await else { return Ok(()) };
+        let status = refusals.pop().unwrap_or_else(|| "most of them are not in the topology".into());
+        let reason = format!("no majority of the primaries confirms the new slots of {}: {status}", self.primary.node);
+        Err(NodeError::Transient(reason.into()))
     }
 
     /// Checks that `node` attributes `slots` to the primary. The error says why it does not.
@@ -237,11 +227,20 @@ impl<'a> Replicas<'a> {
         unknown.map_or(Ok(()), |slot| Err(Lag::Behind(format!("it has not learned the owner of slot {slot}"))))
     }
 
-    /// A full sync is no fault, so it does not count as a stall.
-    fn sync_error(&self, replica: &Node) -> NodeError {
-        self.job.progress.record_sync_wait(self.job.action.id);
-        let reason = format!("replica {replica} is receiving a full copy of {}", self.primary.node);
-        NodeError::Transient(Reason::new(reason, Hint::fix("wait for the sync to end")))
+    /// Describes why `replica` has not confirmed. `info` is the primary's `INFO replication`.
+    async fn explain(
+        &self,
+        replica: &Node,
+        result: Result<Confirmation, Lag>,
+        info: &str,
+    ) -> Result<Confirmation, NodeError> {
+        match result {
+            Err(Lag::Synchronizing) => {}
+            Err(Lag::Unlinked) if serves_full_sync(info) => {}
+            result => return result.map_err(|lag| self.lag_error(replica, "has not confirmed the writes of", &lag)),
+        }
+        let (reason, _) = Box::pin(measure_sync(self.pool, self.job, replica, &self.primary.node)).await;
+        Err(NodeError::Transient(reason.or_hint(Hint::fix("wait for the sync to end"))))
     }
 
     fn lag_error(&self, replica: &Node, what: &str, lag: &Lag) -> NodeError {
@@ -259,6 +258,32 @@ impl<'a> Replicas<'a> {
         let hint = Hint::fix(fix).or(alternative);
         NodeError::Transient(Reason::new(format!("replica {replica} {what} {primary}: {lag}"), hint))
     }
+}
+
+/// Runs `queries` in order until `needed` of them have succeeded. Only a failure or a silence starts more than that many.
+///
+/// # Errors
+/// Returns the failures if too few queries are left.
+pub(crate) async fn gather_quorum<T, E>(
+    queries: Vec<impl Future<Output = Result<T, E>>>,
+    needed: usize,
+) -> Result<Vec<T>, Vec<E>> {
+    let mut queries = queries.into_iter();
+    let mut running: FuturesUnordered<_> = queries.by_ref().take(needed).collect();
+    let mut successes = Vec::new();
+    let mut failures = Vec::new();
+    while successes.len() < needed {
+        match timeout(SILENCE_MAX, running.next()).await {
+            Ok(Some(Ok(success))) => successes.push(success),
+            Ok(Some(Err(failure))) => {
+                failures.push(failure);
+                running.extend(queries.next());
+            }
+            Ok(None) => return Err(failures),
+            Err(_) => running.extend(queries.by_ref().take(needed - successes.len())),
+        }
+    }
+    Ok(successes)
 }
 
 /// Returns a running node that the topology does not have, at the address that its primary lists.

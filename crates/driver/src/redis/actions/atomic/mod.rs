@@ -311,11 +311,7 @@ impl AtomicMigration<'_> {
             _ => Instant::now(),
         };
         state.last = Some((next.clone(), since));
-        let sends = matches!(&next, Next::Wait(status) if self.dialect.sends(status));
-        let is_long = sends && since.elapsed() >= REPORT_AFTER;
-        state.received =
-            if is_long { self.measure_transfer(&observed.target.node, state.received).await } else { None };
-        self.report_wait(&next, observed, slots, state);
+        self.report_wait(&next, observed, slots, state).await;
         match next {
             Next::Done => {
                 self.check_hand_over(observed, slots).await?;
@@ -561,7 +557,11 @@ impl AtomicMigration<'_> {
     }
 
     /// Tells the executor why the action is waiting, or clears that reason if the migration has made progress.
-    fn report_wait(&self, next: &Next, observed: &Observation, slots: &SlotSet, state: &mut PollState) {
+    async fn report_wait(&self, next: &Next, observed: &Observation, slots: &SlotSet, state: &mut PollState) {
+        let sends = matches!(next, Next::Wait(status) if self.dialect.sends(status));
+        let is_long = sends && state.last.as_ref().is_some_and(|(_, since)| since.elapsed() >= REPORT_AFTER);
+        state.received =
+            if is_long { self.measure_transfer(&observed.target.node, state.received).await } else { None };
         if let Some((_, since)) = state.received.filter(|(_, since)| since.elapsed() >= STALLED_AFTER) {
             let message = format!("{} receives no data from {}", observed.target.node, observed.source.node);
             let reason =
@@ -569,7 +569,6 @@ impl AtomicMigration<'_> {
             return hints::report_wait(self.job, since, || self.with_context(slots, &reason));
         }
         let remaining = observed.pending.remaining.len() + observed.pending.unconfirmed.len();
-        let sends = matches!(next, Next::Wait(status) if self.dialect.sends(status));
         if remaining != state.remaining || sends {
             state.remaining = remaining;
             state.last_progress = Instant::now();
