@@ -1,6 +1,6 @@
 """Compares `slotkeeper apply` with `redis-cli --cluster rebalance` on a network with latency. Needs root.
 
-Each run starts a cluster with stock settings and one replica per shard. Three shards move slots to a fourth. The time
+Each run starts a cluster with stock settings and one replica per shard. The last shard is filled or drained. The time
 covers the whole command, including planning. The large-classic, large-redis and large-valkey scenarios run only
 slotkeeper. They fill every slot, also drain a shard, and verify the values that a client writes meanwhile.
 
@@ -28,7 +28,7 @@ from cluster import Cluster
 from measurement import measure
 from movers import RedisCli, Slotkeeper, find_program
 from report import format_table
-from scenarios import LARGE_PRODUCTS, MATRIX, Drain, ScaleOut, find_scenario
+from scenarios import LARGE_PRODUCTS, MATRIX, find_scenario
 
 
 def parse_movers(text):
@@ -82,8 +82,7 @@ def run_mover(scenario, server_binary, mover, options):
         cluster = Cluster(stack, Path(directory), server_binary, scenario)
         keys = len(cluster.filled_slots) * scenario.keys_per_slot
         print(f"  started a cluster with {keys:,} keys in {time.monotonic() - started:.1f} s", file=sys.stderr)
-        changes = [ScaleOut(cluster), Drain(cluster)] if scenario.is_large else [ScaleOut(cluster)]
-        for change in changes:
+        for change in scenario.list_changes(cluster):
             result = measure(cluster, change, mover, options)
             print(f"  {change.name}: {result.moved_keys:,} keys in {result.run.seconds:.1f} s", file=sys.stderr)
             yield result

@@ -1,4 +1,4 @@
-"""A cluster of three shards with data and an empty fourth one. Each shard has one replica."""
+"""The cluster of a scenario. Each shard has one replica."""
 
 import binascii
 import itertools
@@ -15,8 +15,6 @@ from processes import TIMEOUT, eventually
 
 PORT = 6379
 SLOTS = 16384
-SHARDS = 4
-INITIAL_RANGES = [range(SLOTS * index // 3, SLOTS * (index + 1) // 3) for index in range(3)]
 # The numbers below 120,000 hash to every slot.
 HASH_TAGS = {binascii.crc_hqx(b"%d" % number, 0) % SLOTS: number for number in range(120_000)}
 FILL_SCRIPT = "for index = 0, ARGV[1] - 1 do redis.call('SET', KEYS[1] .. index, ARGV[2]) end"
@@ -63,10 +61,10 @@ class Server:
             pipeline.execute_command("CLUSTER", "COUNTKEYSINSLOT", slot)
         return dict(zip(slots, pipeline.execute(), strict=True))
 
-    def is_ready(self):
+    def is_ready(self, replicas):
         return (
             b"cluster_state:ok" in self.cluster("INFO")
-            and self.cluster("NODES").count(b"slave") == SHARDS
+            and self.cluster("NODES").count(b"slave") == replicas
             and self.client.info("replication").get("master_link_status", "up") == "up"
         )
 
@@ -81,32 +79,35 @@ class Cluster:
     def __init__(self, stack, directory, binary, scenario):
         self.directory = directory
         self.scenario = scenario
-        self.servers = [Server(stack, directory, binary, network.MOVER_HOST + 1 + n) for n in range(2 * SHARDS)]
-        self.primaries = self.servers[:SHARDS]
-        self.replica_of = dict(zip(self.primaries, self.servers[SHARDS:], strict=True))
+        ranges = scenario.list_initial_ranges()
+        shards = len(ranges)
+        self.servers = [Server(stack, directory, binary, network.MOVER_HOST + 1 + n) for n in range(2 * shards)]
+        self.primaries = self.servers[:shards]
+        self.replica_of = dict(zip(self.primaries, self.servers[shards:], strict=True))
         self.seed = self.primaries[0]
         self.filled_slots = []
         pids = [server.pid for server in self.servers]
         network.connect(stack, directory, pids, scenario.rtt_ms, scenario.mover_rtt_ms)
-        self._form()
-        for primary, slots in zip(self.primaries, INITIAL_RANGES, strict=False):
+        self._form(ranges)
+        for primary, slots in zip(self.primaries, ranges, strict=True):
             self._fill(primary, scenario.select_filled_slots(slots))
 
-    def _form(self):
+    def _form(self, ranges):
         # The first synchronization would wait for 5 s. The stock value returns before the measurement.
         sync_delay = "repl-diskless-sync-delay"
         stock_value = self.seed.client.config_get(sync_delay)[sync_delay]
         for epoch, server in enumerate(self.servers, 1):
             server.client.config_set(sync_delay, 0)
             server.cluster("SET-CONFIG-EPOCH", epoch)
-        for primary, slots in zip(self.primaries, INITIAL_RANGES, strict=False):
-            primary.cluster("ADDSLOTS", *slots)
+        for primary, slots in zip(self.primaries, ranges, strict=True):
+            if slots:
+                primary.cluster("ADDSLOTS", *slots)
         self._meet()
         for primary, replica in self.replica_of.items():
             replica.cluster("REPLICATE", primary.id)
         # A second handshake announces the roles and slots seconds before gossip would.
         self._meet()
-        wait_for("the cluster to form", lambda: all(server.is_ready() for server in self.servers))
+        wait_for("the cluster to form", lambda: all(server.is_ready(len(ranges)) for server in self.servers))
         for server in self.servers:
             server.client.config_set(sync_delay, stock_value)
 
@@ -139,6 +140,11 @@ class Cluster:
     def count_calls(self, command):
         statistics = [primary.client.info("commandstats") for primary in self.primaries]
         return sum(commands.get(f"cmdstat_{command}", {}).get("calls", 0) for commands in statistics)
+
+    def count_reply_bytes(self):
+        """Returns what the servers have sent to their clients."""
+        statistics = [server.client.info("stats") for server in self.servers]
+        return sum(stats["total_net_output_bytes"] - stats["total_net_repl_output_bytes"] for stats in statistics)
 
     def wait_for_replicas(self, primaries):
         wait_for(

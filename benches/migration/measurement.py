@@ -19,6 +19,7 @@ class Result:
     keys_per_migrate: float | None
     requests: Requests
     writes: Writes
+    reply_bytes: int
 
     @property
     def keys_per_second(self):
@@ -37,7 +38,9 @@ def measure(cluster, change, mover, options):
     with ExitStack() as stack:
         prober = Background(stack, probe, source_of_slot)
         writer = Background(stack, write, cluster) if cluster.scenario.is_large else None
+        old_reply_bytes = cluster.count_reply_bytes()
         run = mover.move(cluster, change, options)
+        reply_bytes = cluster.count_reply_bytes() - old_reply_bytes
         requests = prober.finish()
         writes = writer.finish() if writer else Writes()
 
@@ -57,7 +60,7 @@ def measure(cluster, change, mover, options):
     migrates = cluster.count_calls("migrate") - old_migrates
     restores = cluster.count_calls("restore-asking") - old_restores
     keys_per_migrate = restores / migrates if restores else None
-    return Result(mover, change.name, run, moved_keys, keys_per_migrate, requests, writes)
+    return Result(mover, change.name, run, moved_keys, keys_per_migrate, requests, writes, reply_bytes)
 
 
 def verify_complete(cluster, change, old_counts, writes):

@@ -17,6 +17,7 @@ def format_cells(result, baseline):
         "Keys/s": f"{result.keys_per_second:,.0f}",
         "Against pipeline 1000": f"{result.keys_per_second / baseline.keys_per_second:.2f}" if baseline else "",
         "Keys per `MIGRATE`": f"{result.keys_per_migrate:,.1f}" if result.keys_per_migrate else "atomic",
+        "Read from the servers": f"{result.reply_bytes / 1e6:.0f} MB",
         "Client p99": f"{latencies_ms[len(latencies_ms) * 99 // 100]:.1f} ms",
         "Client maximum": f"{latencies_ms[-1]:.0f} ms",
         "Failed requests": f"{requests.failed:,} of {len(latencies_ms):,}",

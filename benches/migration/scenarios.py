@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from cluster import INITIAL_RANGES, SLOTS
+from cluster import SLOTS
 
 
 @dataclass(frozen=True)
@@ -11,11 +11,24 @@ class Scenario:
     product: str | None = None
     rtt_ms: float = 1
     mover_rtt_ms: float = 1
+    # The shards other than the last one, which is empty or is drained.
+    shards: int = 3
+    is_drain: bool = False
     slots_per_source: int = 43
     keys_per_slot: int = 1000
     value_bytes: int = 100
     # A large scenario fills every slot, runs under writes, and drains a shard after the scale-out.
     is_large: bool = False
+
+    def list_initial_ranges(self):
+        end = SLOTS - self.slots_per_source if self.is_drain else SLOTS
+        ranges = [range(end * index // self.shards, end * (index + 1) // self.shards) for index in range(self.shards)]
+        return [*ranges, range(end, SLOTS)]
+
+    def list_changes(self, cluster):
+        if self.is_drain:
+            return [Drain(cluster, cluster.primaries[-1])]
+        return [ScaleOut(cluster), Drain(cluster, cluster.primaries[1])] if self.is_large else [ScaleOut(cluster)]
 
     def select_filled_slots(self, slots):
         if self.is_large:
@@ -38,6 +51,8 @@ MATRIX = {
     "sparse-slots": Scenario(slots_per_source=341, keys_per_slot=30),
     "dense-slots": Scenario(slots_per_source=1, keys_per_slot=100_000),
     "large-values": Scenario(slots_per_source=20, keys_per_slot=50, value_bytes=100_000),
+    "drain": Scenario(is_drain=True, slots_per_source=384, keys_per_slot=500),
+    "30-shards": Scenario(shards=30, slots_per_source=17, keys_per_slot=100),
     "atomic-redis": Scenario("redis", slots_per_source=100),
     "atomic-valkey": Scenario("valkey", slots_per_source=100),
 }
@@ -58,7 +73,7 @@ def find_scenario(name, gigabytes):
 
 
 class ScaleOut:
-    """Each of the three shards gives the same number of slots to the empty one."""
+    """Each shard gives the same number of slots to the empty one."""
 
     name = "scale-out"
 
@@ -66,18 +81,18 @@ class ScaleOut:
         moved = cluster.scenario.slots_per_source
         self.sources = cluster.primaries[:-1]
         # Weights that equal the final numbers of slots leave the movers nothing to round.
-        slot_counts = [len(slots) - moved for slots in INITIAL_RANGES] + [moved * len(self.sources)]
+        ranges = cluster.scenario.list_initial_ranges()[:-1]
+        slot_counts = [len(slots) - moved for slots in ranges] + [moved * len(self.sources)]
         self.weights = dict(zip(cluster.primaries, slot_counts, strict=True))
         self.apply_flags = [f"--add={primary.address},weight={weight}" for primary, weight in self.weights.items()]
 
 
 class Drain:
-    """One of the original shards gives all of its slots to the others."""
+    """One shard gives all of its slots to the others."""
 
     name = "drain"
 
-    def __init__(self, cluster):
-        drained = cluster.primaries[1]
+    def __init__(self, cluster, drained):
         self.sources = [drained]
         self.weights = {primary: 0 if primary is drained else 1 for primary in cluster.primaries}
         # A removal would wait 30 s for the benchmark's own connections to close.

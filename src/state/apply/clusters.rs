@@ -158,6 +158,7 @@ fn policy_changes(before: &Policy, after: &Policy) -> Vec<SettingChange> {
             ("slots_per_second", json!(limits.slots_per_second)),
             ("bytes_per_second", json!(limits.bytes_per_second)),
             ("overlap_ms", json!(limits.overlap_ms)),
+            ("pace", json!(limits.pace)),
             ("windows", json!(limits.windows)),
             ("max_transfer_bytes", json!(policy.max_transfer_bytes)),
             ("max_node_latency_ms", json!(policy.backoff.node_latency_ms)),

@@ -40,6 +40,10 @@ fn check_limits(limits: &Limits, policy: &Limits) -> Result<(), Rejection> {
             return Err(Rejection::invalid(&field(name), &format!("exceeds the policy limit of {limit}")));
         }
     }
+    if limits.pace > policy.pace {
+        let reason = format!("exceeds the policy limit of {}", policy.pace.as_str());
+        return Err(Rejection::invalid(&field("pace"), &reason));
+    }
     if !are_within(&limits.windows, &policy.windows) {
         return Err(Rejection::invalid(&field("windows"), &"must lie within the policy's windows"));
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use slotkeeper_core::domain::{DriverKind, FailoverMode, Invalid, Limits, ProbeKind, SlotRange, Window};
+use slotkeeper_core::domain::{DriverKind, FailoverMode, Invalid, Limits, Pace, ProbeKind, SlotRange, Window};
 use slotkeeper_core::wire::{HealthPolicyPatch, LimitsPatch, PolicyPatch, ShardRef, SlotMoveRequest, Text};
 
 use crate::error::CliError;
@@ -196,14 +196,22 @@ pub fn limits_patch(args: &LimitArgs) -> Option<LimitsPatch> {
         slots_per_second: args.slots_per_second.map(Some),
         bytes_per_second: args.bytes_per_second.map(Some),
         overlap_ms: args.overlap_ms,
+        pace: args.pace,
         windows: args.windows(),
     })
+}
+
+fn parse_pace(text: &str) -> Result<Pace, &'static str> {
+    Pace::ALL.into_iter().find(|pace| pace.as_str() == text).ok_or("expected gentle, normal or fast")
 }
 
 /// Overrides for the driver's default rollout limits.
 #[derive(Args, Clone, Debug, Default)]
 #[command(next_help_heading = "Rollout limits")]
 pub struct LimitArgs {
+    /// Trade speed against client latency and keys at risk: gentle, normal or fast
+    #[arg(long, value_parser = parse_pace)]
+    pub pace: Option<Pace>,
     /// Maximum concurrent actions per source shard
     #[arg(long, value_name = "N")]
     pub moves_per_source: Option<u32>,
@@ -251,10 +259,12 @@ impl LimitArgs {
             && self.slots_per_second.is_none()
             && self.bytes_per_second.is_none()
             && self.overlap_ms.is_none()
+            && self.pace.is_none()
             && self.window.is_empty()
     }
 
     pub fn apply(&self, limits: &mut Limits) {
+        limits.pace = self.pace.unwrap_or(limits.pace);
         if let Some(value) = self.moves_per_source {
             limits.moves_per_source = value;
         }

@@ -7,7 +7,7 @@ use super::problem::FieldError;
 #[cfg(feature = "openapi")]
 use super::schema;
 use super::{HealthPolicyBody, HealthPolicyPatch};
-use crate::domain::{BackoffLimits, Limits, Policy, Window, double_option};
+use crate::domain::{BackoffLimits, Limits, Pace, Policy, Window, double_option};
 
 /// The review policy and rollout limits of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,6 +89,10 @@ pub struct LimitsPatch {
     #[serde(rename = "overlap", with = "crate::wire::duration::option")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::DurationText>))]
     pub overlap_ms: Option<u64>,
+    /// The size of the batches of a classic migration. A failover of a target can lose 200 keys, or 2,000 with `fast`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(schema_with = super::schema::pace))]
+    pub pace: Option<Pace>,
     /// Replaces the weekly UTC time windows in which actions may start. An empty list allows any time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<schema::WindowText>>, max_items = 32))]
@@ -174,6 +178,7 @@ impl LimitsPatch {
             slots_per_second: self.slots_per_second.unwrap_or(base.slots_per_second),
             bytes_per_second: self.bytes_per_second.unwrap_or(base.bytes_per_second),
             overlap_ms: self.overlap_ms.unwrap_or(base.overlap_ms),
+            pace: self.pace.unwrap_or(base.pace),
             windows: self.windows.clone().unwrap_or_else(|| base.windows.clone()),
         };
         limits.validate().map_err(|invalid| FieldError::in_field(format!("{path}.{}", invalid.what), &invalid))?;

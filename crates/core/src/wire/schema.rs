@@ -3,7 +3,7 @@
 use utoipa::ToSchema;
 use utoipa::openapi::schema::{Object, ObjectBuilder, Type};
 
-use crate::domain::{Condition, DriftKind, Exposure, NodeRepair, PlanState, Role, RolloutState};
+use crate::domain::{Condition, DriftKind, Exposure, NodeRepair, Pace, PlanState, Role, RolloutState};
 
 fn one_of(names: impl IntoIterator<Item = &'static str>) -> Object {
     ObjectBuilder::new().schema_type(Type::String).enum_values(Some(names)).build()
@@ -36,6 +36,12 @@ pub fn plan_state() -> Object {
 pub fn node_repair() -> Object {
     use NodeRepair as R;
     one_of([R::Meet, R::CollectKeys, R::DiscardKeys, R::Reattach, R::Forget].map(NodeRepair::as_str))
+}
+
+/// The schema that lists the serialized values of [`Pace`].
+#[must_use]
+pub fn pace() -> Object {
+    one_of(Pace::ALL.map(Pace::as_str))
 }
 
 /// The schema that lists the serialized values of [`DriftKind`].

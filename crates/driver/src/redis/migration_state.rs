@@ -26,8 +26,14 @@ pub(crate) struct MigrationState {
 }
 
 /// Lets one action at a time claim slots on a node, because the broadcast of one claim would void the veto of another.
-/// Stores when the node was last made to announce its epoch.
-pub(crate) type ClaimLock = tokio::sync::Mutex<Option<Instant>>;
+pub(crate) type ClaimLock = tokio::sync::Mutex<Option<EpochWait>>;
+
+/// The wait of a target's claims for other nodes to learn its config epoch.
+#[derive(Debug)]
+pub(crate) struct EpochWait {
+    pub(crate) since: Instant,
+    pub(crate) announced_at: Instant,
+}
 
 /// Exists while an action moves slots away from a shard. The servers do not show that between two hand-overs.
 #[derive(Debug)]
@@ -83,7 +89,7 @@ pub(crate) struct BatchSizes(Mutex<BTreeMap<[NodeId; 2], BatchSizer>>);
 impl BatchSizes {
     /// Returns the batch size learned from earlier migrations on `route`, or a small initial size.
     pub(crate) fn get(&self, route: &[NodeId; 2], max_block_time: Duration) -> BatchSizer {
-        locked(&self.0).get(route).cloned().unwrap_or_else(|| BatchSizer::new(max_block_time))
+        locked(&self.0).get(route).unwrap_or(&BatchSizer::new(max_block_time)).with_limit(max_block_time)
     }
 
     pub(crate) fn insert(&self, route: [NodeId; 2], sizer: BatchSizer) {

@@ -356,6 +356,11 @@ impl NodeProbe {
         known_epoch >= other.config_epoch() && self.config_epoch() != other.config_epoch()
     }
 
+    /// Returns whether this node knows that the config epoch of `other` exceeds its own.
+    pub(crate) fn sees_as_newer(&self, other: &Self) -> bool {
+        self.view.node(&other.id).is_some_and(|entry| entry.config_epoch > self.config_epoch())
+    }
+
     fn is_ping_overdue(&self, node: &NodeEntry) -> bool {
         self.clock_ms.is_some_and(|now| node.ping_sent_ms > 0 && node.ping_sent_ms + PING_OVERDUE_MS < now)
     }

@@ -5,9 +5,12 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use slotkeeper_core::domain::Pace;
 use tokio::time::Instant;
 
+use super::conn::pool::ConnectionPool;
 use super::wait::delay_until;
+use crate::Job;
 
 /// Batch sizes are measured in *weight*, an estimate of migration cost. A key weighs 1, plus 1 for each multiple of
 /// this many bytes.
@@ -18,6 +21,26 @@ const INITIAL_WEIGHT_COST: Duration = Duration::from_micros(100);
 const SAMPLES_MAX: usize = 32;
 /// A batch weighs at most this many times as much as the heaviest one that was measured.
 const GROWTH_MAX: u64 = 4;
+
+/// The limits of a job's batches.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BatchLimits {
+    pub(crate) pace: Pace,
+    /// How long a batch may block a server at that pace.
+    pub(crate) block_time: Duration,
+}
+
+impl BatchLimits {
+    pub(crate) fn of(pool: &ConnectionPool, job: &Job) -> Self {
+        let pace = job.limits.pace;
+        Self { pace, block_time: pool.settings().max_block_time * pace.block_percent() / 100 }
+    }
+
+    /// Converts a number of keys at the normal pace to this pace.
+    pub(crate) fn widen(self, keys: usize) -> usize {
+        keys * usize::try_from(self.pace.width()).unwrap_or(1)
+    }
+}
 
 /// Returns how many commands fit in `max_block_time` if each takes `cost`. The result is at least 1.
 pub(crate) fn pipeline_size(max_block_time: Duration, cost: Duration) -> usize {
@@ -55,6 +78,11 @@ pub(crate) struct BatchSizer {
 impl BatchSizer {
     pub(crate) const fn new(max_block_time: Duration) -> Self {
         Self { max_block_time, samples: VecDeque::new() }
+    }
+
+    /// Returns a sizer with the same measurements and another limit.
+    pub(crate) fn with_limit(&self, max_block_time: Duration) -> Self {
+        Self { max_block_time, samples: self.samples.clone() }
     }
 
     pub(crate) fn record(&mut self, sample: BatchSample) {

@@ -5,20 +5,21 @@
 
 use std::sync::Arc;
 
-use slotkeeper_core::domain::Checkpoint;
+use slotkeeper_core::domain::{Checkpoint, Pace};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout};
 
 use super::confirm::{CONFIRM_TIMEOUT, Replicas};
 use super::probe::NodeError;
 
-/// The most unconfirmed keys and bytes per target. A single key may be larger.
-pub(crate) const WINDOW_KEYS: u64 = 200;
-const WINDOW_BYTES: u64 = 1 << 20;
+/// Returns how much of the window a batch takes, from 0 to [`Pace::window_keys`].
+pub(crate) fn window_share(pace: Pace, keys: u64, bytes: u64) -> u64 {
+    count_as_keys(keys, bytes).min(pace.window_keys())
+}
 
-/// Returns how much of the window a batch takes, from 0 to [`WINDOW_KEYS`].
-pub(crate) fn window_share(keys: u64, bytes: u64) -> u64 {
-    keys.max(bytes.saturating_mul(WINDOW_KEYS).div_ceil(WINDOW_BYTES)).min(WINDOW_KEYS)
+/// Returns `keys`, or the number of keys that take as much of a window as `bytes` do, whichever is larger.
+pub(crate) fn count_as_keys(keys: u64, bytes: u64) -> u64 {
+    keys.max(bytes.saturating_mul(Pace::Normal.window_keys()).div_ceil(Pace::Normal.window_bytes()))
 }
 
 /// A position that the replicas have reached.
@@ -52,8 +53,8 @@ struct State {
 
 impl State {
     /// Returns the latest confirmation if it applies to `primary` and leaves room for `share`.
-    fn find_room(&self, primary: &Checkpoint, share: u64) -> Option<Arc<Confirmed>> {
-        let has_room = self.reserved - self.confirmed + share <= WINDOW_KEYS;
+    fn find_room(&self, primary: &Checkpoint, pace: Pace, share: u64) -> Option<Arc<Confirmed>> {
+        let has_room = self.reserved - self.confirmed + share <= pace.window_keys();
         self.latest.clone().filter(|latest| has_room && primary.continues(&latest.checkpoint))
     }
 
@@ -91,10 +92,15 @@ impl Window {
     ///
     /// # Errors
     /// Fails if the window is full and the replicas do not catch up. The window then stays full.
-    pub(crate) async fn reserve(&self, replicas: &Replicas<'_>, share: u64) -> Result<Reservation<'_>, NodeError> {
+    pub(crate) async fn reserve(
+        &self,
+        replicas: &Replicas<'_>,
+        pace: Pace,
+        share: u64,
+    ) -> Result<Reservation<'_>, NodeError> {
         let _turn = self.queue.lock().await;
         let mut changes = self.state.subscribe();
-        let find_room = |state: &State| state.find_room(replicas.primary_checkpoint(), share);
+        let find_room = |state: &State| state.find_room(replicas.primary_checkpoint(), pace, share);
         loop {
             let can_act = changes.wait_for(|state| find_room(state).is_some() || state.needs_confirmation());
             drop(timeout(CONFIRM_TIMEOUT, can_act).await);
@@ -145,8 +151,9 @@ mod tests {
 
     #[test]
     fn share_is_the_larger_of_keys_and_bytes() {
-        assert_eq!(window_share(7, 700), 7);
-        assert_eq!(window_share(2, 512 << 10), 100);
-        assert_eq!(window_share(1, 64 << 20), 200);
+        assert_eq!(window_share(Pace::Normal, 7, 700), 7);
+        assert_eq!(window_share(Pace::Normal, 2, 512 << 10), 100);
+        assert_eq!(window_share(Pace::Normal, 1, 64 << 20), 200);
+        assert_eq!(window_share(Pace::Fast, 1, 64 << 20), 2000);
     }
 }

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
-use slotkeeper_core::domain::{Limits, MigrationMethod, ShardId};
+use slotkeeper_core::domain::{Limits, MigrationMethod, Pace, ShardId};
 
 /// The controller's round trips to begin and finish a classic action or an atomic transfer.
 const ACTION_ROUND_TRIPS: u64 = 20;
@@ -17,9 +17,6 @@ const LISTING_KEY_US: u64 = 20;
 const BATCH_KEYS_MAX: u64 = 100;
 /// A `MIGRATE` may block the source for this many round trips to the target, even if `max_block_time` is shorter.
 const BATCH_PEER_ROUND_TRIPS: u64 = 2;
-/// What a target may hold that its replicas have not confirmed, over all of its actions.
-const WINDOW_KEYS: u64 = 200;
-const WINDOW_BYTES: u64 = 1 << 20;
 /// The time from the end of a batch to its confirmation, in percent of the controller's round trip.
 const CONFIRMATION_ROUND_TRIP_PERCENT: u64 = 125;
 /// Slots are handed over in turns of this size. A larger slot is a turn of its own, and empty slots do not count.
@@ -28,6 +25,10 @@ const TURN_KEYS_MAX: u64 = 200;
 /// The cost of opening a turn and handing it over.
 const HAND_OVER_ROUND_TRIPS: u64 = 9;
 const HAND_OVER_US: u64 = 12_000;
+/// The part of those round trips during which the next turn can move, from the second hand-over of an action on.
+const OVERLAPPED_ROUND_TRIPS: u64 = 5;
+/// A target's claims run one at a time, and each reads the views of a quarter of the nodes. A view has a line per node.
+const VIEW_LINE_US: u64 = 12;
 
 /// The rate at which a target loads atomic transfers.
 const ATOMIC_BYTES_PER_US: u64 = 130;
@@ -62,6 +63,8 @@ pub(super) struct Move<'a> {
     pub peer_round_trip_us: u64,
     pub source_memory_bytes: u64,
     pub target_has_replicas: bool,
+    /// The number of nodes in the cluster.
+    pub nodes: usize,
 }
 
 struct Cost {
@@ -80,7 +83,7 @@ pub(super) fn estimate_us(moves: &[Move<'_>], limits: &Limits, max_block_us: u64
     for action in moves {
         let is_first = routes.insert((action.source, action.target));
         let cost = match action.method {
-            MigrationMethod::Classic => estimate_classic(action, max_block_us),
+            MigrationMethod::Classic => estimate_classic(action, limits.pace, max_block_us),
             MigrationMethod::Atomic => estimate_atomic(action, is_first),
         };
         let source = sources.entry(action.source).or_default();
@@ -103,38 +106,44 @@ fn take_place(ends: &mut EndTimes, limit: u32) -> u64 {
     if ends.len() < limit as usize { 0 } else { ends.pop().map_or(0, |end| end.0) }
 }
 
-fn estimate_classic(action: &Move<'_>, max_block_us: u64) -> Cost {
+fn estimate_classic(action: &Move<'_>, pace: Pace, max_block_us: u64) -> Cost {
     let Move { round_trip_us, peer_round_trip_us, .. } = *action;
-    let block_us = max_block_us.max(BATCH_PEER_ROUND_TRIPS * peer_round_trip_us);
+    let block_us =
+        (max_block_us * u64::from(pace.block_percent()) / 100).max(BATCH_PEER_ROUND_TRIPS * peer_round_trip_us);
     let batch_work_us = block_us.saturating_sub(peer_round_trip_us);
-    let hand_overs_us = count_turns(&action.slots) * (HAND_OVER_ROUND_TRIPS * round_trip_us + HAND_OVER_US);
-    let mut cost = Cost { alone_us: ACTION_ROUND_TRIPS * round_trip_us + hand_overs_us, target_us: 0 };
+    let turns = count_turns(&action.slots, pace.turn_width(action.nodes));
+    let views_us = (action.nodes as u64).pow(2) / 4 * VIEW_LINE_US;
+    let mut cost = Cost { alone_us: 0, target_us: turns * views_us };
     for slot in action.slots.iter().filter(|slot| slot.keys > 0) {
         let keys = slot.keys.min(SIZE_MAX);
         let bytes = slot.bytes.min(SIZE_MAX);
         let work_us = keys * CLASSIC_KEY_US + bytes / CLASSIC_BYTES_PER_US;
-        let batch_keys = (batch_work_us.saturating_mul(keys) / work_us.max(1)).clamp(1, BATCH_KEYS_MAX);
+        let batch_keys = (batch_work_us.saturating_mul(keys) / work_us.max(1)).clamp(1, BATCH_KEYS_MAX * pace.width());
         let batches = keys.div_ceil(batch_keys);
         let batch_us = round_trip_us + peer_round_trip_us + (work_us + keys * LISTING_KEY_US) / batches;
         cost.alone_us = cost.alone_us.saturating_add(batches.saturating_mul(batch_us));
         if action.target_has_replicas {
             let cycle_us = batch_us + round_trip_us * CONFIRMATION_ROUND_TRIP_PERCENT / 100;
-            let by_keys_us = cycle_us.saturating_mul(keys) / WINDOW_KEYS;
-            let by_bytes_us = cycle_us.saturating_mul(bytes) / WINDOW_BYTES;
+            let by_keys_us = cycle_us.saturating_mul(keys) / pace.window_keys();
+            let by_bytes_us = cycle_us.saturating_mul(bytes) / pace.window_bytes();
             // A key that is larger than the window still takes only one cycle.
             let window_us = by_keys_us.max(by_bytes_us).min(cycle_us.saturating_mul(batches));
             cost.target_us = cost.target_us.saturating_add(window_us);
         }
     }
+    let hand_overs_us = turns * (HAND_OVER_ROUND_TRIPS * round_trip_us + HAND_OVER_US + views_us);
+    let overlapped_us = turns.saturating_sub(2) * (OVERLAPPED_ROUND_TRIPS * round_trip_us).min(cost.alone_us / turns);
+    let fixed_us = ACTION_ROUND_TRIPS * round_trip_us + views_us + hand_overs_us - overlapped_us;
+    cost.alone_us = cost.alone_us.saturating_add(fixed_us);
     cost
 }
 
-fn count_turns(slots: &[SlotSize]) -> u64 {
+fn count_turns(slots: &[SlotSize], width: u64) -> u64 {
     let mut turns = 1;
     let mut turn_slots = 0;
     let mut turn_keys = 0;
     for keys in slots.iter().map(|slot| slot.keys.min(SIZE_MAX)).filter(|keys| *keys > 0) {
-        if turn_slots == TURN_SLOTS_MAX || turn_slots > 0 && turn_keys + keys > TURN_KEYS_MAX {
+        if turn_slots == width * TURN_SLOTS_MAX || turn_slots > 0 && turn_keys + keys > width * TURN_KEYS_MAX {
             turns += 1;
             turn_slots = 0;
             turn_keys = 0;
@@ -174,6 +183,7 @@ mod tests {
             peer_round_trip_us: 200,
             source_memory_bytes: 0,
             target_has_replicas: false,
+            nodes: 0,
         });
         let mut moves: Vec<_> = moves.collect();
         moves.iter_mut().for_each(change);
@@ -183,7 +193,8 @@ mod tests {
     #[test]
     fn classic_move_pays_for_each_batch_and_hand_over() {
         // A slot takes ten batches of 20 + 0.2 + 3 + 0.1 ms and a hand-over of 192 ms. The action adds 400 ms.
-        assert_eq!(estimate(&["ab"], |_| {}), 64 * (233_000 + 192_000) + 400_000);
+        // All hand-overs but the first and the last overlap with 100 ms of batches.
+        assert_eq!(estimate(&["ab"], |_| {}), 64 * (233_000 + 192_000) + 400_000 - 62 * 100_000);
         assert_eq!(estimate(&["ab"], |action| action.slots.fill(SlotSize { keys: 0, bytes: 0 })), 592_000);
     }
 
@@ -208,7 +219,7 @@ mod tests {
     #[test]
     fn turns_end_at_four_slots_or_200_keys() {
         let count =
-            |keys: &[u64]| count_turns(&keys.iter().map(|&keys| SlotSize { keys, bytes: 0 }).collect::<Vec<_>>());
+            |keys: &[u64]| count_turns(&keys.iter().map(|&keys| SlotSize { keys, bytes: 0 }).collect::<Vec<_>>(), 1);
         assert_eq!([count(&[1; 13]), count(&[100, 0, 100, 1]), count(&[0, 900, 0]), count(&[1, 900, 1])], [4, 2, 1, 3]);
     }
 

@@ -284,13 +284,14 @@ fn show(cluster: &ClusterView, settings: &Settings) -> Result<(), CliError> {
         (
             "limits",
             format!(
-                "slots/s {}, bytes/s {}, {} per move, {} per source, {} per target, overlap {} ms",
+                "slots/s {}, bytes/s {}, {} per move, {} per source, {} per target, overlap {} ms, pace {}",
                 optional(limits.slots_per_second.map(u64::from)),
                 optional(limits.bytes_per_second),
                 plural(limits.slots_per_move, "slot"),
                 plural(limits.moves_per_source, "move"),
                 limits.moves_per_target,
-                limits.overlap_ms
+                limits.overlap_ms,
+                limits.pace.as_str()
             ),
         ),
         ("windows", windows(&limits.windows)),

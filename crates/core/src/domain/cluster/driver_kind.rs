@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::domain::{ActionKind, Limits};
+use crate::domain::{ActionKind, Limits, Pace};
 
 /// The mechanism that executes a cluster's actions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -105,6 +105,7 @@ impl DriverKind {
                 slots_per_second: Some(64),
                 bytes_per_second: None,
                 overlap_ms: 300_000,
+                pace: Pace::Normal,
                 windows: Vec::new(),
             },
             Self::Manual | Self::Redis => Limits {
@@ -114,6 +115,7 @@ impl DriverKind {
                 slots_per_second: None,
                 bytes_per_second: None,
                 overlap_ms: 0,
+                pace: Pace::Normal,
                 windows: Vec::new(),
             },
         }

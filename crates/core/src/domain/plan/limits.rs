@@ -4,6 +4,72 @@ use serde::{Deserialize, Serialize};
 
 use crate::domain::{Invalid, WINDOWS_MAX, Window, are_within};
 
+/// The trade-off between the speed of a classic migration and its effect on clients, from the slowest to the fastest.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Pace {
+    /// Short batches.
+    Gentle,
+    /// The default.
+    #[default]
+    Normal,
+    /// Long batches, and ten times as many unconfirmed keys.
+    Fast,
+}
+
+impl Pace {
+    /// Every pace.
+    pub const ALL: [Self; 3] = [Self::Gentle, Self::Normal, Self::Fast];
+
+    /// Returns the name used in the API.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Gentle => "gentle",
+            Self::Normal => "normal",
+            Self::Fast => "fast",
+        }
+    }
+
+    /// Returns how long a batch may block a server, in percent of the driver's `max_block_time`.
+    #[must_use]
+    pub const fn block_percent(self) -> u32 {
+        match self {
+            Self::Gentle => 25,
+            Self::Normal => 100,
+            Self::Fast => 500,
+        }
+    }
+
+    /// Returns the factor by which this pace widens windows, batches and turns.
+    #[must_use]
+    pub const fn width(self) -> u64 {
+        match self {
+            Self::Gentle | Self::Normal => 1,
+            Self::Fast => 10,
+        }
+    }
+
+    /// Returns the factor by which a turn is widened in a cluster of this many nodes. Every node takes part in a
+    /// hand-over, so a turn must grow with the cluster for the cost per key to stay the same.
+    #[must_use]
+    pub fn turn_width(self, nodes: usize) -> u64 {
+        self.width().max(nodes as u64 / 10)
+    }
+
+    /// Returns the most keys that a target may hold without the confirmation of its replicas.
+    #[must_use]
+    pub const fn window_keys(self) -> u64 {
+        200 * self.width()
+    }
+
+    /// Like [`Self::window_keys`], in bytes. A single key may be larger.
+    #[must_use]
+    pub const fn window_bytes(self) -> u64 {
+        (1 << 20) * self.width()
+    }
+}
+
 /// Concurrency and rate limits of a rollout. A plan's approval covers these limits, so an operator who throttles the
 /// rollout later cannot exceed them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -21,6 +87,8 @@ pub struct Limits {
     /// With the `cache` driver, how long a slot range stays listed as moving after its owner has changed. During this
     /// overlap, clients can fetch missing values from the previous owner.
     pub overlap_ms: u64,
+    /// The size of the batches and windows of a classic migration.
+    pub pace: Pace,
     /// Weekly UTC windows in which actions may start. Empty means any time. Rollbacks ignore the windows.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub windows: Vec<Window>,
@@ -45,6 +113,7 @@ impl Limits {
             slots_per_second: lower(self.slots_per_second, policy.slots_per_second),
             bytes_per_second: lower(self.bytes_per_second, policy.bytes_per_second),
             overlap_ms: self.overlap_ms,
+            pace: self.pace.min(policy.pace),
             windows: windows.clone(),
         }
     }

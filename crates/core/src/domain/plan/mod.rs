@@ -18,7 +18,7 @@ pub use body::{
 };
 pub use check::{Ack, Check, CheckLevel, CheckName};
 pub use goal::{Goal, Intent, LoadMetric, Resize, Resizes, SlotMove, Tolerance};
-pub use limits::Limits;
+pub use limits::{Limits, Pace};
 pub use metrics::{
     Cost, Costs, CurvePoint, HotSlot, LoadCost, LoadCosts, LoadReport, Objective, PlanMetrics, ShardLoad,
 };

@@ -33,7 +33,7 @@ use crate::redis::probe::{
     LOST_NODE_TIMEOUT, NodeError, NodeProbe, has_keys, member_ids, members, probe_primary, probe_topology,
 };
 use crate::redis::setslot::{SetSlot, set_slot, wait_for_gossip};
-use crate::redis::throttle::{BatchSizer, ByteRateLimiter};
+use crate::redis::throttle::{BatchLimits, BatchSizer, ByteRateLimiter};
 use crate::redis::wait::{Interval, PollTimer};
 use crate::{DriverError, Hint, Job, Reason};
 
@@ -959,7 +959,7 @@ impl SlotAssignment<'_> {
             max_key_bytes: key_size_limit(self.pool, self.job, self.job.ending || returns_keys),
             sent: &self.sent,
         };
-        let mut sizer = BatchSizer::new(self.pool.settings().max_block_time);
+        let mut sizer = BatchSizer::new(BatchLimits::of(self.pool, self.job).block_time);
         let outcome = Box::pin(migrator.run(&[slot], &mut Listings::new(), &mut sizer)).await?.remove(&slot);
         outcome.map_or(Ok(()), |outcome| outcome.into_result(slot))
     }

@@ -9,56 +9,46 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::future::{BoxFuture, OptionFuture, join_all};
+use futures::future::OptionFuture;
 use slotkeeper_cluster_nodes::{Flag, Open};
 use slotkeeper_core::domain::{Ack, NextStep, NodeId, Slot, SlotSet, TopologyShard, plural};
 use tokio::sync::OwnedMutexGuard;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tracing::debug;
 
+use super::hand_over::{self, HandOver};
 use super::loss_check::LossCheck;
 use super::replica_migration::Suspensions;
 use super::step_history::StepHistory;
 use super::veto::{Unready, Veto};
-use super::{claims, former_primary, membership, redirects, turns};
+use super::{claims, epoch, redirects, turns};
 use crate::redis::confirm::Replicas;
-use crate::redis::conn::error::{ConnectionError, Reply};
 use crate::redis::conn::pool::ConnectionPool;
-use crate::redis::conn::reply::command;
+use crate::redis::hints;
 use crate::redis::keys::in_doubt::{self, resolve_in_doubt};
-use crate::redis::keys::listing::{Listings, find_big_key, key_size_limit, list_keys};
+use crate::redis::keys::listing::{BYTES_MAX, Listings, find_big_key, key_size_limit, list_keys};
 use crate::redis::keys::migrate::{KeyMigrator, SlotOutcome};
-use crate::redis::migration_state::{ClaimLock, MigrationState};
-use crate::redis::nodes::Servers;
+use crate::redis::migration_state::{ClaimLock, EpochWait, MigrationState};
 use crate::redis::ownership::{authorize_claim, withdraw_claim};
 use crate::redis::probe::{NodeError, NodeProbe, find_address, has_absorbed, member_ids, probe_primary};
 use crate::redis::protocol::{self, Mode, Obstacle, SlotPair, SlotState, Step};
-use crate::redis::setslot::{self, SETSLOT_COST, SetSlot, set_slot};
-use crate::redis::throttle::{ByteRateLimiter, pipeline_size};
+use crate::redis::setslot::SetSlot;
+use crate::redis::throttle::{BatchLimits, ByteRateLimiter};
 use crate::redis::wait::{Interval, PollTimer};
-use crate::redis::window::window_share;
-use crate::redis::{deadline, hints};
+use crate::redis::window::count_as_keys;
 use crate::{DriverError, Hint, Job, Reason};
 
 /// How long to wait for gossip to resolve an unexpected slot state (an `Obstacle`) before the slot counts as blocked.
 const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(6);
 /// The initial and maximum delay between probes that show no progress.
 const BACKOFF: Interval = Interval::Doubling { min: Duration::from_millis(20), max: Duration::from_secs(2) };
-/// The timeout for notifying other primaries of a new owner. Those that miss the notification learn the owner through
-/// gossip.
-const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
-/// The minimum time between two requests that the target announce its epoch. A server connects within 100 ms.
-const EPOCH_ANNOUNCEMENT_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of keys whose sizes are checked in advance, before any slot is set to `IMPORTING` or `MIGRATING`.
 const PRELISTED_KEYS_MAX: u64 = 20_000;
-/// A node may take ownership of slots only if its last probe is at most this old. A failover takes far longer than
-/// this, so it cannot have invalidated such a recent probe.
-const MAX_PROBE_AGE: Duration = Duration::from_secs(1);
+/// Keys that were listed longer ago than this are listed again, because they may have grown.
+const LISTING_AGE_MAX: Duration = Duration::from_secs(1);
 /// The maximum number of keys that a rollback makes unreachable for clients at one time, unless a single slot has more.
 /// Moving this many keys back to the source takes a few milliseconds.
 const HIDDEN_KEYS_MAX: u64 = 200;
-/// The estimated time for which a server blocks to write `nodes.conf` after a `SETSLOT` pipeline.
-const CONFIG_SAVE_COST: Duration = Duration::from_micros(80);
 
 /// The shard on which the slots should end up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -148,7 +138,11 @@ pub(crate) struct ClassicMigration<'a> {
     /// The lock for which the last claim waited until its probe was too old. The next probe is made under that lock.
     contended_lock: Option<Arc<ClaimLock>>,
     /// That lock, from the probe until the claim.
-    early_guard: Option<OwnedMutexGuard<Option<Instant>>>,
+    early_guard: Option<OwnedMutexGuard<Option<EpochWait>>>,
+    /// When this attempt began to wait for the target's epoch to spread.
+    epoch_wait_since: Option<Instant>,
+    /// Whether the last hand-over has taken all its slots. Only then does a turn begin during the next one.
+    has_handed_over: bool,
     /// The number of key batches migrated so far. An increase counts as progress.
     sent: AtomicU64,
 }
@@ -191,6 +185,8 @@ impl<'a> ClassicMigration<'a> {
             waiting: BTreeSet::new(),
             contended_lock: None,
             early_guard: None,
+            epoch_wait_since: None,
+            has_handed_over: false,
             sent: AtomicU64::new(0),
         }
     }
@@ -763,7 +759,7 @@ impl<'a> ClassicMigration<'a> {
         }
         let listing = async {
             let conn = self.pool.exclusive(&self.job.cluster, &pair.source.node).await?;
-            list_keys(&conn, &slots, self.pool.settings().max_block_time, false).await
+            list_keys(&conn, &slots, BatchLimits::of(self.pool, self.job), false).await
         };
         // Ignore a listing error here. If it persists, it is reported when the keys are migrated.
         let listings: Listings = listing.await.ok()?;
@@ -779,6 +775,9 @@ impl<'a> ClassicMigration<'a> {
 
     /// Executes as many steps as are safe without another probe. Each step is pipelined across its slots.
     async fn advance(&mut self, pair: &ProbePair, steps: &StepGroups) -> Result<(), NodeError> {
+        if self.waits_for_epoch(pair, steps).await? {
+            return Ok(());
+        }
         // Claiming slots changes the config epochs that the probe read, so only one node may claim before the next
         // probe.
         let mut claimed = false;
@@ -806,8 +805,13 @@ impl<'a> ClassicMigration<'a> {
                 own.truncate(1);
             }
             claimed |= !own.is_empty();
-            let listing = self.list_next_turn(source, slots_at(Step::Migrate), !own.is_empty());
-            let handing_over = self.hand_over(pair, (source, target), &own, slots_at(Step::Release));
+            let is_routine = steps.keys().all(|key| matches!(key, (Mode::Forward, Step::Own | Step::Migrate)));
+            let next = slots_at(Step::Migrate);
+            if is_routine && !own.is_empty() && own == slots_at(Step::Own) && self.can_overlap(source, &next) {
+                return Box::pin(self.overlap_turns(pair, &own, next)).await;
+            }
+            let listing = self.list_next_turn(source, next, !own.is_empty());
+            let handing_over = self.hand_over((source, target), &own, slots_at(Step::Release));
             let (owned, listings) = futures::try_join!(handing_over, async { Ok(listing.await) })?;
             self.listings.extend(listings.into_iter().flatten());
             if mode != Mode::ReturnKeys {
@@ -837,54 +841,156 @@ impl<'a> ClassicMigration<'a> {
             }
             let is_counted = imported.is_empty() || !may_hide_keys;
             let is_idle = slots_at(Step::MoveKeys).is_empty() && owned == slots_at(Step::Own).len();
-            let migrating =
-                self.choose_migrating(source, [imported, slots_at(Step::Migrate)].concat(), is_idle && is_counted);
-            self.mark_opened(&migrating);
-            resolve_in_doubt(self.pool, &self.migrations.in_doubt, self.job, source, target, &migrating).await?;
-            self.loss_check.redirects.add(&source.view, &source.id, &target.node, &migrating);
-            let opened = self.set(source, migrating, SetSlot::Migrating(&target.id), "migrate").await?;
-            // Move keys only for slots that had keys at the last probe. The other slots are probed again before the
-            // target takes ownership, so keys written since then are not missed.
-            let non_empty = opened.into_iter().filter(|slot| source.slot_state(*slot).keys > 0).collect();
-            self.move_keys(source, target, &[non_empty, slots_at(Step::MoveKeys)].concat(), mode).await?;
+            let mut candidates = [imported, slots_at(Step::Migrate)].concat();
+            // Some clients cannot follow `ASK` to a node without slots, so its first turn has a single slot.
+            if owned == 0 && target.owned().next().is_none() {
+                let first = candidates.first().copied();
+                candidates.retain(|slot| Some(*slot) == first || !self.waiting.contains(slot));
+            }
+            let migrating = self.choose_migrating(source, candidates, is_idle && is_counted);
+            self.take_turn((source, target), migrating, slots_at(Step::MoveKeys), mode).await?;
         }
         Ok(())
+    }
+
+    /// Returns whether the first turn must wait until a veto is possible. It would otherwise wait with open slots.
+    async fn waits_for_epoch(&mut self, pair: &ProbePair, steps: &StepGroups) -> Result<bool, NodeError> {
+        let ProbePair { source, target } = pair;
+        let Some(slots) = steps.get(&(Mode::Forward, Step::Import)) else { return Ok(false) };
+        let is_known = self.epoch_wait_since.is_none() && source.sees_as_newer(target);
+        if is_known || self.opened || !self.unclean.is_empty() || target.partition_reason().is_some() {
+            return Ok(false);
+        }
+        let waited = self.epoch_wait_since.get_or_insert_with(Instant::now).elapsed();
+        if waited >= hints::stall_timeout(self.pool, self.job) / 2 {
+            return Ok(false);
+        }
+        let unready = match Veto::prepare(self.pool, self.job, (source, target), slots[0]).await {
+            Ok(_) | Err(Unready::Node(_)) => return Ok(false),
+            Err(unready) => unready,
+        };
+        self.postpone(slots, &Reason::new(&unready.reason().message, Hint::fix("wait for gossip")));
+        // Whichever action has the lock is spreading the epoch.
+        if let Ok(mut wait) = self.migrations.claim_lock(&target.id).try_lock() {
+            hand_over::require_recent(target)?;
+            epoch::announce(self.pool, self.job, (source, target), &unready, &mut wait).await?;
+        }
+        Ok(true)
+    }
+
+    /// Sets `migrating` to `MIGRATING`, and moves their keys and those of `open`. Lists the next turn meanwhile.
+    async fn take_turn(
+        &mut self,
+        (source, target): (&NodeProbe, &NodeProbe),
+        migrating: Vec<Slot>,
+        open: Vec<Slot>,
+        mode: Mode,
+    ) -> Result<(), NodeError> {
+        self.mark_opened(&migrating);
+        resolve_in_doubt(self.pool, &self.migrations.in_doubt, self.job, source, target, &migrating).await?;
+        self.loss_check.redirects.add(&source.view, &source.id, &target.node, &migrating);
+        let opened = self.set(source, migrating, SetSlot::Migrating(&target.id), "migrate").await?;
+        // Move keys only for slots that had keys at the last probe. The other slots are probed again before the
+        // target takes ownership, so keys written since then are not missed.
+        let non_empty = opened.into_iter().filter(|slot| source.slot_state(*slot).keys > 0).collect();
+        let moving: Vec<Slot> = [non_empty, open].concat();
+        let began_at = Instant::now();
+        let is_due =
+            self.has_handed_over && mode == Mode::Forward && !moving.is_empty() && self.are_small(source, &moving);
+        let listing = self.list_next_turn(source, self.waiting.iter().copied().collect(), is_due);
+        let (moved, listings) = futures::join!(self.move_keys(source, target, &moving, mode), listing);
+        if began_at.elapsed() < LISTING_AGE_MAX {
+            self.listings.extend(listings.into_iter().flatten());
+        }
+        moved
+    }
+
+    /// Returns whether the next turn of `slots` may begin during a hand-over. A large key would hold the claim back.
+    fn can_overlap(&self, source: &NodeProbe, slots: &[Slot]) -> bool {
+        let all_wait = slots.iter().all(|slot| self.waiting.contains(slot));
+        self.has_handed_over && all_wait && self.are_small(source, self.choose_turn(source, slots))
+    }
+
+    /// Returns whether each of `slots` is empty, or is listed and has no key that needs a batch of its own.
+    fn are_small(&self, source: &NodeProbe, slots: &[Slot]) -> bool {
+        slots.iter().all(|slot| match self.listings.get(slot) {
+            Some(listing) => listing.keys.iter().all(|key| key.bytes <= BYTES_MAX),
+            None => source.key_count(*slot) == Some(0),
+        })
+    }
+
+    /// Hands `own` over while the next turn of `next` moves.
+    async fn overlap_turns(&mut self, pair: &ProbePair, own: &[Slot], next: Vec<Slot>) -> Result<(), NodeError> {
+        let ProbePair { source, target } = pair;
+        // The confirmation vouches for all keys that the action has sent, so it must precede the next batch.
+        self.confirm_keys(target).await?;
+        let mut hand_over = self.begin_hand_over(source, target);
+        let committing = claims::record(self.job, self.to, target, self.select_recorded(own));
+        let handing_over = async {
+            let result = match committing.await {
+                Ok(()) => hand_over.run(own, Vec::new()).await,
+                Err(error) => Err(error),
+            };
+            hand_over.early_guard = None;
+            result
+        };
+        let migrating = self.choose_migrating(source, next, true);
+        // An error must not cancel the other half, which may have a claim or a batch in flight.
+        let (owned, moved) =
+            futures::join!(handing_over, self.take_turn((source, target), migrating, Vec::new(), Mode::Forward));
+        self.end_hand_over(hand_over, owned == Ok(own.len()));
+        owned.and(moved)
     }
 
     /// Makes the target claim `own`, and the source release those slots and `release`. Returns how many were claimed.
     async fn hand_over(
         &mut self,
-        pair: &ProbePair,
         (source, target): (&NodeProbe, &NodeProbe),
         own: &[Slot],
         release: Vec<Slot>,
     ) -> Result<usize, NodeError> {
         if !own.is_empty() {
-            let recorded = if self.retry_state.rollback_reason.is_none() { own } else { &[] };
-            let (confirmed, committed) =
-                futures::join!(self.confirm_keys(target), claims::record(self.job, self.to, target, recorded));
+            let committing = claims::record(self.job, self.to, target, self.select_recorded(own));
+            let (confirmed, committed) = futures::join!(self.confirm_keys(target), committing);
             confirmed.and(committed)?;
+        } else if release.is_empty() {
+            return Ok(0);
         }
-        authorize_claim(self.pool, self.job, target, &[source], &[own, &release].concat()).await?;
-        let owned = self.claim(source, target, own).await?;
-        let mut unannounced = Vec::new();
-        if !release.is_empty() && target.config_epoch() <= source.config_epoch() {
-            // The target has claimed the slots, but its config epoch is not higher than the source's. Raise the
-            // epoch, or other nodes would still see the source as the owner.
-            self.bump_epoch(target).await?;
-            unannounced.clone_from(&release);
+        let mut hand_over = self.begin_hand_over(source, target);
+        let owned = hand_over.run(own, release).await;
+        self.end_hand_over(hand_over, owned == Ok(own.len()));
+        owned
+    }
+
+    /// Returns the slots whose claim must be committed. A rollback commits none.
+    const fn select_recorded<'s>(&self, own: &'s [Slot]) -> &'s [Slot] {
+        if self.retry_state.rollback_reason.is_none() { own } else { &[] }
+    }
+
+    fn begin_hand_over<'p>(&mut self, source: &'p NodeProbe, target: &'p NodeProbe) -> HandOver<'p>
+    where
+        'a: 'p,
+    {
+        let Self { pool, migrations, job, from, .. } = *self;
+        let early_guard = self.early_guard.take();
+        HandOver {
+            pool,
+            migrations,
+            job,
+            from,
+            source,
+            target,
+            early_guard,
+            contended_lock: None,
+            rejections: BTreeMap::new(),
         }
-        let release = [&release[..], &owned].concat();
-        if !target.broadcasts_claims {
-            unannounced.clone_from(&release);
-        }
-        if !release.is_empty() {
-            let announcements = self.announce(&unannounced, pair, &target.id);
-            let (released, ()) =
-                futures::join!(self.send(source, &release, SetSlot::Node(&target.id), "release"), announcements);
-            self.record_rejections(&release, released)?;
-        }
-        Ok(owned.len())
+    }
+
+    fn end_hand_over(&mut self, hand_over: HandOver<'_>, is_complete: bool) {
+        self.has_handed_over = is_complete;
+        self.early_guard = hand_over.early_guard;
+        self.contended_lock = hand_over.contended_lock.or(self.contended_lock.take());
+        self.rejections.extend(hand_over.rejections);
     }
 
     /// Lists the first keys of the next turn if one `is_due`. After a failure, they are listed when they move.
@@ -896,12 +1002,12 @@ impl<'a> ClassicMigration<'a> {
     ) -> impl Future<Output = Option<Listings>> + use<'a, 'p> {
         let Self { pool, job, .. } = *self;
         slots.retain(|slot| is_due && self.waiting.contains(slot));
-        let mut slots = turns::choose(&slots, |slot| window_share(source.slot_state(slot).keys, 0)).to_vec();
+        let mut slots = self.choose_turn(source, &slots).to_vec();
         slots.retain(|slot| source.slot_state(*slot).keys > 0);
         async move {
             slots.first()?;
             let conn = pool.exclusive(&job.cluster, &source.node).await.ok()?;
-            list_keys(&conn, &slots, pool.settings().max_block_time, false).await.ok()
+            list_keys(&conn, &slots, BatchLimits::of(pool, job), false).await.ok()
         }
     }
 
@@ -912,78 +1018,16 @@ impl<'a> ClassicMigration<'a> {
         if !urgent.is_empty() || !is_idle || self.is_doomed() {
             return urgent;
         }
-        let turn = turns::choose(&waiting, |slot| {
-            let listed = self.listings.get(&slot).into_iter().flat_map(|listing| &listing.keys);
-            window_share(source.slot_state(slot).keys, listed.map(|key| key.bytes).sum())
-        });
+        let turn = self.choose_turn(source, &waiting);
         self.waiting.retain(|slot| !turn.contains(slot));
         turn.to_vec()
     }
 
-    /// Makes the target the owner of `slots` under a veto, and returns those that it has taken.
-    async fn claim(&mut self, source: &NodeProbe, target: &NodeProbe, slots: &[Slot]) -> Result<Vec<Slot>, NodeError> {
-        let Some(&last) = slots.last() else { return Ok(Vec::new()) };
-        let failpoints = &self.pool.settings().failpoints;
-        former_primary::forget_leaving_slots(self.pool, self.job, self.from, source, slots).await;
-        let Some(mut announced_at) = self.lock_claims(target).await else {
-            return Ok(self.postpone(slots, &"waiting for the hand-overs of other actions".into()));
-        };
-        let veto = match Veto::prepare(self.pool, self.job, (source, target), last).await {
-            Ok(veto) => veto,
-            Err(Unready::Epoch(reason)) => {
-                if announced_at.is_none_or(|at| at.elapsed() >= EPOCH_ANNOUNCEMENT_INTERVAL) {
-                    self.announce_epoch(target).await?;
-                    *announced_at = Some(Instant::now());
-                }
-                return Ok(self.postpone(slots, &reason));
-            }
-            Err(Unready::Node(error)) => return Ok(self.postpone(slots, error.reason())),
-        };
-        failpoints.reach("before-veto").await;
-        let mut placed = veto.place_early().await;
-        if placed.is_ok() {
-            failpoints.reach("before-own").await;
-            self.job.lease.held().await;
-            placed = require_recent(target);
-            self.contended_lock = placed.is_err().then(|| self.migrations.claim_lock(&target.id));
-        }
-        if let Err(error) = placed {
-            veto.lift(&[]).await;
-            return Ok(self.postpone(slots, error.reason()));
-        }
-        let claiming = self.send_setslot(target, slots, SetSlot::Node(&target.id));
-        let results = veto.accompany(slots, claiming).await;
-        if !results.as_ref().is_ok_and(|rejections| rejections.iter().any(Option::is_none)) {
-            veto.lift(slots).await;
-        }
-        drop(announced_at);
-        let owned = self.record_rejections(slots, results)?;
-        failpoints.reach("after-own").await;
-        Ok(owned)
-    }
-
-    /// Waits for the other claims of `target`. Returns `None` if its probe would then expire during the claim. Actions
-    /// that tried anyway would keep each other waiting forever.
-    async fn lock_claims(&mut self, target: &NodeProbe) -> Option<OwnedMutexGuard<Option<Instant>>> {
-        let lock = self.migrations.claim_lock(&target.id);
-        if let Some(guard) = self.early_guard.take().filter(|guard| Arc::ptr_eq(OwnedMutexGuard::mutex(guard), &lock)) {
-            return Some(guard);
-        }
-        let guard = Arc::clone(&lock).lock_owned().await;
-        if target.probed_at.elapsed() > MAX_PROBE_AGE / 2 {
-            self.contended_lock = Some(lock);
-            return None;
-        }
-        Some(guard)
-    }
-
-    /// Raises the epoch of `target` above all that it knows, and spreads it sooner than gossip would.
-    async fn announce_epoch(&self, target: &NodeProbe) -> Result<(), NodeError> {
-        require_recent(target)?;
-        self.bump_epoch(target).await?;
-        let servers = Servers::new(Arc::clone(self.pool));
-        servers.announce_config(&membership::guard(self.job), &self.job.topology, &target.id).await;
-        Ok(())
+    fn choose_turn<'s>(&self, source: &NodeProbe, waiting: &'s [Slot]) -> &'s [Slot] {
+        turns::choose(waiting, self.job.limits.pace.turn_width(source.view.nodes.len()), |slot| {
+            let listed = self.listings.get(&slot).into_iter().flat_map(|listing| &listing.keys);
+            count_as_keys(source.slot_state(slot).keys, listed.map(|key| key.bytes).sum())
+        })
     }
 
     /// Records why `slots` must wait, and returns no slots.
@@ -1128,7 +1172,7 @@ impl<'a> ClassicMigration<'a> {
         failpoints.reach("before-drain").await;
         let mut listings = std::mem::take(&mut self.listings);
         let route = [source.id.clone(), target.id.clone()];
-        let mut sizer = self.migrations.batch_sizes.get(&route, self.pool.settings().max_block_time);
+        let mut sizer = self.migrations.batch_sizes.get(&route, BatchLimits::of(self.pool, self.job).block_time);
         let window = self.migrations.window(&target.id);
         let migrator = KeyMigrator {
             pool: self.pool,
@@ -1162,126 +1206,9 @@ impl<'a> ClassicMigration<'a> {
         if slots.is_empty() {
             return Ok(slots);
         }
-        let results = self.send(server, &slots, state, step).await;
-        self.record_rejections(&slots, results)
+        let results = hand_over::send(self.pool, self.job, server, &slots, state, step).await;
+        hand_over::record_rejections(&mut self.rejections, &slots, results)
     }
-
-    async fn bump_epoch(&self, server: &NodeProbe) -> Result<(), NodeError> {
-        let conn = self.pool.shared(&self.job.cluster, &server.node).await?;
-        self.job.lease.held().await;
-        Ok(deadline::exec_with_deadline(&conn, server, command(&["CLUSTER", "BUMPEPOCH"])).await?)
-    }
-
-    fn record_rejections(
-        &mut self,
-        slots: &[Slot],
-        results: Result<Vec<Option<String>>, NodeError>,
-    ) -> Result<Vec<Slot>, NodeError> {
-        let mut accepted = Vec::with_capacity(slots.len());
-        for (slot, rejection) in slots.iter().zip(results?) {
-            match rejection {
-                None => accepted.push(*slot),
-                // A rejected `SETSLOT` is not fatal. Keep the reason for reporting; the next probe selects the slot's
-                // next step.
-                Some(reason) => drop(self.rejections.insert(*slot, reason.into())),
-            }
-        }
-        Ok(accepted)
-    }
-
-    /// Sends `SETSLOT` for `slots` and returns the error message, if any, for each. `step` selects the failpoints.
-    async fn send(
-        &self,
-        server: &NodeProbe,
-        slots: &[Slot],
-        state: SetSlot<'_>,
-        step: &'static str,
-    ) -> Result<Vec<Option<String>>, NodeError> {
-        let failpoints = &self.pool.settings().failpoints;
-        failpoints.reach(failpoint_before(step)).await;
-        let rejections = self.send_setslot(server, slots, state).await?;
-        failpoints.reach(failpoint_after(step)).await;
-        Ok(rejections)
-    }
-
-    async fn send_setslot(
-        &self,
-        server: &NodeProbe,
-        slots: &[Slot],
-        state: SetSlot<'_>,
-    ) -> Result<Vec<Option<String>>, NodeError> {
-        let conn = self.pool.shared(&self.job.cluster, &server.node).await?;
-        self.job.lease.held().await;
-        let mut replies = Vec::with_capacity(slots.len());
-        let max_block_time = self.pool.settings().max_block_time.saturating_sub(CONFIG_SAVE_COST);
-        if let SetSlot::Node(owner) = state
-            && *owner == server.id
-        {
-            require_recent(server)?;
-            replies = setslot::claim_slots(&conn, server, slots, max_block_time).await?;
-        } else {
-            // Normally, wait for the node to learn the new owner through gossip. Skip the wait if it is importing for
-            // another action, because its next config epoch bump could reclaim these slots.
-            let is_in_action = |open: &Open| self.job.action.kind.affects_slot(open.slot);
-            let is_importing =
-                server.imports() && !server.view.myself().is_some_and(|me| me.open.iter().all(is_in_action));
-            if server.broadcasts_claims
-                && !is_importing
-                && let (SetSlot::Node(owner), Some(last)) = (state, slots.last())
-            {
-                setslot::wait_for_gossip(&conn, &self.job.lease, *last, owner).await?;
-            }
-            // These `SETSLOT` commands do not assign a slot to the server itself, so they trigger no cluster bus
-            // broadcast. They are cheap enough to send in ordinary pipelines.
-            for chunk in slots.chunks(pipeline_size(max_block_time, SETSLOT_COST)) {
-                let commands = chunk.iter().map(|slot| set_slot(*slot, state)).collect();
-                replies.extend(conn.pipeline(commands, conn.timeout()).await?);
-            }
-        }
-        let mut rejections = Vec::with_capacity(slots.len());
-        for reply in replies {
-            match reply {
-                Ok(_) => rejections.push(None),
-                Err(error_reply) if error_reply.is_denied() => return Err(conn.reply_error(error_reply).into()),
-                Err(error_reply) => rejections.push(Some(format!("SETSLOT failed on {}: {error_reply}", server.node))),
-            }
-        }
-        Ok(rejections)
-    }
-
-    /// Notifies the other primaries of the new owner, which is faster than gossip.
-    async fn announce(&self, slots: &[Slot], pair: &ProbePair, owner: &NodeId) {
-        let failpoints = &self.pool.settings().failpoints;
-        failpoints.reach("before-announce").await;
-        let participants = [&pair.source.id, &pair.target.id];
-        let others = self
-            .job
-            .topology
-            .shards
-            .iter()
-            .map(|shard| &shard.primary)
-            .filter(|node| !participants.contains(&&node.id));
-        if slots.is_empty() || !self.job.lease.holds() {
-            return;
-        }
-        let mut announcements: Vec<BoxFuture<'_, Result<Vec<Reply>, ConnectionError>>> = Vec::new();
-        for node in others {
-            let commands = slots.iter().map(|slot| set_slot(*slot, SetSlot::Node(owner))).collect();
-            announcements.push(Box::pin(async move {
-                let conn = self.pool.shared(&self.job.cluster, node).await?;
-                conn.pipeline(commands, ANNOUNCE_TIMEOUT).await
-            }));
-        }
-        drop(timeout(ANNOUNCE_TIMEOUT, join_all(announcements)).await);
-        failpoints.reach("after-announce").await;
-    }
-}
-
-fn require_recent(probe: &NodeProbe) -> Result<(), NodeError> {
-    if probe.probed_at.elapsed() > MAX_PROBE_AGE {
-        return Err(NodeError::Transient("the node's state was read too long ago to assign slots safely".into()));
-    }
-    Ok(())
 }
 
 /// Describes the keys that `target` holds in `slots`, if any.
@@ -1299,24 +1226,4 @@ fn describe_stray_keys(slots: &[Slot], target: &NodeProbe) -> Option<Reason> {
         hints::format_slots(&stray)
     );
     Some(Reason::new(message, hint))
-}
-
-fn failpoint_before(step: &str) -> &'static str {
-    match step {
-        "import" => "before-import",
-        "migrate" => "before-migrate",
-        "release" => "before-release",
-        "close-source" => "before-close-source",
-        _ => "before-close-target",
-    }
-}
-
-fn failpoint_after(step: &str) -> &'static str {
-    match step {
-        "import" => "after-import",
-        "migrate" => "after-migrate",
-        "release" => "after-release",
-        "close-source" => "after-close-source",
-        _ => "after-close-target",
-    }
 }

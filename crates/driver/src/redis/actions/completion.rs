@@ -6,13 +6,11 @@ use slotkeeper_core::domain::{Arrival, Checkpoint, Slot, TopologyShard};
 use tokio::time::Instant;
 
 use super::loss_check::LossCheck;
-use super::membership;
 use super::veto::Straggler;
 use crate::redis::confirm::Replicas;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, text};
 use crate::redis::hints;
-use crate::redis::nodes::Servers;
 use crate::redis::probe::{NodeError, NodeProbe, probe_primary};
 use crate::redis::wait::{Interval, PollTimer};
 use crate::{DriverError, Hint, Job, Reason};
@@ -44,7 +42,6 @@ impl Verdict {
 /// Completes an action that has given `slots` to the shard `owner`.
 pub(crate) struct Completion<'a> {
     pub(crate) pool: &'a ConnectionPool,
-    pub(crate) servers: &'a Servers,
     pub(crate) job: &'a Job,
     /// The shard from which a move has taken the slots.
     pub(crate) former: Option<&'a TopologyShard>,
@@ -110,13 +107,8 @@ impl Completion<'_> {
         let Some(former) = self.former else { return Vec::new() };
         let is_overdue = started.elapsed() >= GOSSIP_DELAY_MAX;
         let stragglers = Straggler::find_all(self.pool, self.job, former, primary, self.slots).await;
-        let mut has_disinherited = false;
         for straggler in stragglers.iter().filter(|_| is_overdue) {
-            has_disinherited |= straggler.disinherit(self.pool, self.job).await;
-        }
-        // Such a replica serves no reads until it hears from the new owner.
-        if has_disinherited {
-            self.servers.announce_config(&membership::guard(self.job), &self.job.topology, &primary.id).await;
+            straggler.disinherit(self.pool, self.job).await;
         }
         stragglers
     }

@@ -13,6 +13,7 @@ use crate::redis::info::Info;
 use crate::redis::keys::listing::{Listing, find_big_key, key_size_limit, list_keys};
 use crate::redis::nodes::{Effort, sample_server};
 use crate::redis::probe::{NodeError, NodeProbe};
+use crate::redis::throttle::BatchLimits;
 use crate::{Job, Reason};
 
 /// Detours may fill this share of the receiver's free memory. The rest covers the error of the sample, and clients.
@@ -58,7 +59,7 @@ pub(super) async fn check(
 
 async fn list(pool: &ConnectionPool, job: &Job, server: &NodeProbe, slot: Slot) -> Result<Listing, NodeError> {
     let conn = pool.shared(&job.cluster, &server.node).await?;
-    let mut listings = list_keys(&conn, &[slot], pool.settings().max_block_time, true).await?;
+    let mut listings = list_keys(&conn, &[slot], BatchLimits::of(pool, job), true).await?;
     Ok(listings.remove(&slot).unwrap_or_default())
 }
 

@@ -9,6 +9,8 @@ mod clients;
 pub(super) mod completion;
 mod detour;
 mod election;
+mod epoch;
+mod hand_over;
 pub(super) mod former_primary;
 pub(super) mod loss_check;
 pub(super) mod membership;

@@ -22,7 +22,7 @@ use crate::redis::keys::transit::Transit;
 use crate::redis::migration_state::MigrationState;
 use crate::redis::probe::{NodeError, NodeProbe, has_keys, probe_primary};
 use crate::redis::setslot::{SetSlot, set_slot};
-use crate::redis::throttle::{BatchSizer, ByteRateLimiter};
+use crate::redis::throttle::{BatchLimits, BatchSizer, ByteRateLimiter};
 use crate::redis::wait::{Interval, PollTimer};
 use crate::{DriverError, Job};
 
@@ -48,7 +48,7 @@ pub(super) async fn discard(
     slots: &[Slot],
 ) -> Result<(), NodeError> {
     let conn = pool.shared(&job.cluster, &holder.node).await?;
-    let listings = list_keys(&conn, slots, pool.settings().max_block_time, true).await?;
+    let listings = list_keys(&conn, slots, BatchLimits::of(pool, job), true).await?;
     let names: BTreeSet<_> = listings.into_values().flat_map(|listing| listing.keys).map(|key| key.name).collect();
     job.lease.held().await;
     Ok(in_doubt::remove(&conn, holder, &names).await?)
@@ -170,7 +170,7 @@ impl KeyCollection<'_> {
             max_key_bytes: None,
             sent: &self.sent,
         };
-        let mut sizer = BatchSizer::new(pool.settings().max_block_time);
+        let mut sizer = BatchSizer::new(BatchLimits::of(pool, job).block_time);
         let outcomes = Box::pin(migrator.run(slots, &mut Listings::new(), &mut sizer)).await?;
         let replicas = Replicas::of(pool, job, target);
         if !replicas.is_empty() {

@@ -5,23 +5,22 @@
 
 use slotkeeper_core::domain::Slot;
 
-use crate::redis::window::WINDOW_KEYS;
-
 /// Each slot with keys needs a `MIGRATE` of its own, for which the others wait.
-const FILLED_SLOTS_MAX: usize = 4;
+const FILLED_SLOTS_MAX: u64 = 4;
+const KEYS_MAX: u64 = 200;
 const SLOTS_MAX: usize = 64;
 
-/// Returns the first of `waiting` for the next turn: one slot, or as many small ones as take less than one window.
-/// `share_of` returns the share of the window that a slot's keys take.
-pub(super) fn choose(waiting: &[Slot], share_of: impl Fn(Slot) -> u64) -> &[Slot] {
+/// Returns the first of `waiting` for the next turn: one slot, or several small ones. `share_of` returns the size of a
+/// slot in keys, and `width` is a result of `Pace::turn_width`.
+pub(super) fn choose(waiting: &[Slot], width: u64, share_of: impl Fn(Slot) -> u64) -> &[Slot] {
     let mut filled = 0;
     let mut total = 0;
     let mut count = 0;
     for slot in waiting.iter().take(SLOTS_MAX) {
         let share = share_of(*slot);
-        filled += usize::from(share > 0);
-        total += share;
-        if count > 0 && (filled > FILLED_SLOTS_MAX || total >= WINDOW_KEYS) {
+        filled += u64::from(share > 0);
+        total = share.saturating_add(total);
+        if count > 0 && (filled > width * FILLED_SLOTS_MAX || total >= width * KEYS_MAX) {
             break;
         }
         count += 1;
@@ -35,7 +34,7 @@ mod tests {
 
     fn count(shares: &[u64]) -> usize {
         let slots: Vec<Slot> = Slot::all().take(shares.len()).collect();
-        choose(&slots, |slot| shares[usize::from(slot.get())]).len()
+        choose(&slots, 1, |slot| shares[usize::from(slot.get())]).len()
     }
 
     #[test]
@@ -46,5 +45,11 @@ mod tests {
         assert_eq!(count(&[90, 90, 90]), 2);
         assert_eq!(count(&[1; 100]), 4);
         assert_eq!(count(&[0; 100]), 64);
+    }
+
+    #[test]
+    fn width_multiplies_both_limits() {
+        let slots: Vec<Slot> = Slot::all().take(64).collect();
+        assert_eq!([1, 90, 1000].map(|keys| choose(&slots, 5, |_| keys).len()), [20, 11, 1]);
     }
 }

@@ -7,8 +7,8 @@
 
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use futures::future::join_all;
-use futures::{FutureExt as _, StreamExt as _, stream};
 use rand::seq::SliceRandom as _;
 use redis::{Cmd, Value};
 use slotkeeper_cluster_nodes::{self as cluster_nodes, Health, NodeEntry, Role, View};
@@ -16,6 +16,7 @@ use slotkeeper_core::domain::{Node, NodeId, Slot, TopologyShard};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
+use crate::redis::confirm::gather_quorum;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{bytes, command, field, text};
 use crate::redis::ownership::{find_node, is_loss_acknowledged};
@@ -56,9 +57,20 @@ impl Voter<'_> {
 
 /// Why a veto would have no effect now.
 pub(crate) enum Unready {
-    /// The target must raise its epoch, or tell the others of it.
+    /// A node does not know that the target's epoch exceeds the source's.
     Epoch(Reason),
+    /// The target must raise its epoch above that of an election.
+    Election(Reason),
     Node(NodeError),
+}
+
+impl Unready {
+    pub(crate) const fn reason(&self) -> &Reason {
+        match self {
+            Self::Epoch(reason) | Self::Election(reason) => reason,
+            Self::Node(error) => error.reason(),
+        }
+    }
 }
 
 /// The primaries that will refuse a replica which has missed one claim.
@@ -83,6 +95,9 @@ impl<'a> Veto<'a> {
         let mut veto = Self { pool, job, source, target, slot, voters: Vec::new() };
         if !source.owns(slot) || veto.replicas().next().is_none() {
             return Ok(veto);
+        }
+        if !source.sees_as_newer(target) {
+            return Err(veto.describe_old_epoch(&source.node));
         }
         let (ready, own, voters) =
             futures::join!(veto.wait_for_target(), veto.read_voter(&source.node), veto.choose_voters());
@@ -160,7 +175,8 @@ impl<'a> Veto<'a> {
         };
         match timeout(OPTIONAL_REPLY_TIMEOUT, query).await {
             Ok(Some(view)) => Some(view),
-            _ => read_view(self.pool, self.job, &self.source.node).await,
+            // The source may be blocked in a `MIGRATE` of the next turn.
+            _ => read_view(self.pool, self.job, &self.source.node, REPLY_TIMEOUT).await,
         }
     }
 
@@ -203,18 +219,11 @@ impl<'a> Veto<'a> {
         for node in others.into_iter().filter_map(|entry| find_node(self.job, &entry.id)) {
             queries.push(self.read_voter(node));
         }
-        let mut replies = stream::iter(queries).buffer_unordered(needed + 1);
-        let mut voters = Vec::new();
-        let mut failure = Unready::Node(NodeError::Transient("most primaries are not in the topology".into()));
-        while voters.len() < needed {
-            match replies.next().await {
-                Some(Ok(voter)) => voters.push(voter),
-                Some(Err(_)) if matches!(failure, Unready::Epoch(_)) => {}
-                Some(Err(unready)) => failure = unready,
-                None => return Err(failure),
-            }
-        }
-        Ok(voters)
+        gather_quorum(queries, needed).await.map_err(|refusals| {
+            let cause = refusals.into_iter().min_by_key(|refusal| matches!(refusal, Unready::Node(_)));
+            cause
+                .unwrap_or_else(|| Unready::Node(NodeError::Transient("most primaries are not in the topology".into())))
+        })
     }
 
     /// Reads a primary, and checks that it would honor a veto and has not already helped a replica of the source.
@@ -236,8 +245,8 @@ impl<'a> Veto<'a> {
             return Err(self.describe_old_epoch(node));
         }
         // An epoch that no primary has belongs to an election, which a replica may still win.
-        if primaries().all(|entry| entry.config_epoch < voter.current_epoch) {
-            return Err(Unready::Epoch(format!("{node} has seen an election that has no winner yet").into()));
+        if primaries().chain(self.target.view.myself()).all(|entry| entry.config_epoch < voter.current_epoch) {
+            return Err(Unready::Election(format!("{node} has seen an election that has no winner yet").into()));
         }
         Ok(voter)
     }
@@ -256,7 +265,7 @@ pub(crate) async fn lift_all(pool: &ConnectionPool, job: &Job, source: &NodeProb
     let mut pending = Vec::new();
     for node in voters.filter(|entry| !targets.contains(&entry.id)).filter_map(|entry| find_node(job, &entry.id)) {
         pending.push(async move {
-            let view = read_view(pool, job, node).await?;
+            let view = read_view(pool, job, node, OPTIONAL_REPLY_TIMEOUT).await?;
             let has_veto = |slot: &&Slot| targets.iter().any(|target| is_owner(&view, **slot, target));
             let vetoed = slots.iter().filter(|slot| source.owns(**slot)).filter(has_veto);
             let commands = vetoed.map(|slot| set_slot(*slot, SetSlot::Node(&source.id))).collect();
@@ -288,7 +297,9 @@ impl<'a> Straggler<'a> {
         let mut pending = Vec::new();
         for node in members(from).filter(|node| !from.replicas.is_empty() && target.sees_as_running(&node.id)) {
             pending.push(async move {
-                let view = read_view(pool, job, node).await.filter(|_| !is_loss_acknowledged(job, &node.id))?;
+                let view = read_view(pool, job, node, OPTIONAL_REPLY_TIMEOUT)
+                    .await
+                    .filter(|_| !is_loss_acknowledged(job, &node.id))?;
                 // A node that was reset will never learn of the claim.
                 view.node(&target.id).filter(|_| !slots.iter().all(|slot| is_owner(&view, *slot, &target.id)))?;
                 let me = view.myself()?;
@@ -304,17 +315,17 @@ impl<'a> Straggler<'a> {
     }
 
     /// Makes a replica forget the slots until it hears from the target. It can then be elected again, and even a
-    /// promotion without votes cannot win them back. A replica accepts no `SETSLOT`. Returns whether it forgot any.
-    pub(crate) async fn disinherit(&self, pool: &ConnectionPool, job: &Job) -> bool {
+    /// promotion without votes cannot win them back. A replica accepts no `SETSLOT`.
+    pub(crate) async fn disinherit(&self, pool: &ConnectionPool, job: &Job) {
         if self.inherited.is_empty() {
-            return false;
+            return;
         }
         let mut forget = command(&["CLUSTER", "DELSLOTS"]);
         for slot in &self.inherited {
             forget.arg(slot.get());
         }
         job.lease.held().await;
-        send(pool, job, self.node, vec![forget]).await.is_ok()
+        drop(send(pool, job, self.node, vec![forget]).await);
     }
 }
 
@@ -339,9 +350,9 @@ fn parse_votes_cast(state: &str) -> u64 {
     field(state, "cluster_stats_messages_auth-ack_sent").and_then(|count| count.parse().ok()).unwrap_or(0)
 }
 
-async fn read_view(pool: &ConnectionPool, job: &Job, node: &Node) -> Option<View> {
+async fn read_view(pool: &ConnectionPool, job: &Job, node: &Node, time_limit: Duration) -> Option<View> {
     let query = send(pool, job, node, vec![command(&["CLUSTER", "NODES"])]);
-    let replies = timeout(OPTIONAL_REPLY_TIMEOUT, query).await.ok()?.ok()?;
+    let replies = timeout(time_limit, query).await.ok()?.ok()?;
     cluster_nodes::view(bytes(replies.first()?)?, Some(&node.host)).ok()
 }
 

@@ -10,7 +10,7 @@ use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{bytes, command, format_key, list, number, text};
 use crate::redis::hints;
 use crate::redis::probe::NodeError;
-use crate::redis::throttle::{pipeline_size, weight};
+use crate::redis::throttle::{BatchLimits, pipeline_size, weight};
 use crate::{Direction, Job, Reason};
 
 /// The approximate number of keys that one `list_keys` call lists across all slots. This bounds memory use and server
@@ -24,8 +24,8 @@ const LIST_COST_PER_KEY: Duration = Duration::from_nanos(300);
 const MEASURE_COST: Duration = Duration::from_micros(5);
 /// The assumed size of a key that cannot be measured.
 const UNKNOWN_BYTES: u64 = 512;
-/// The maximum number of keys and bytes in one `MIGRATE`.
-const KEYS_MAX: usize = 100;
+/// The maximum number of keys in one `MIGRATE` at the normal pace, and of bytes at any pace.
+pub(crate) const KEYS_MAX: usize = 100;
 pub(crate) const BYTES_MAX: u64 = 1 << 20;
 
 /// A key and its estimated size.
@@ -52,10 +52,10 @@ pub(crate) type Listings = BTreeMap<Slot, Listing>;
 pub(crate) async fn list_keys(
     conn: &Connection,
     slots: &[Slot],
-    max_block_time: Duration,
+    limits: BatchLimits,
     asking: bool,
 ) -> Result<Listings, NodeError> {
-    list_first_keys(conn, slots, count_per_slot(slots), max_block_time, asking).await
+    list_first_keys(conn, slots, limits.widen(count_per_slot(slots)), limits.block_time, asking).await
 }
 
 fn count_per_slot(slots: &[Slot]) -> usize {
@@ -67,21 +67,21 @@ fn count_per_slot(slots: &[Slot]) -> usize {
 pub(crate) async fn list_next_keys(
     conn: &Connection,
     moving: &[KeyBatch],
-    max_block_time: Duration,
+    limits: BatchLimits,
     asking: bool,
 ) -> Result<Listings, NodeError> {
     let slots: Vec<Slot> = moving.iter().map(|batch| batch.slot).collect();
-    let wanted = count_per_slot(&slots);
+    let wanted = limits.widen(count_per_slot(&slots));
     let repeated = moving.iter().map(|batch| batch.keys.len()).max().unwrap_or_default();
     // One more key shows whether the slot ends here.
-    let mut listings = list_names(conn, &slots, repeated + wanted + 1, max_block_time).await?;
+    let mut listings = list_names(conn, &slots, repeated + wanted + 1, limits.block_time).await?;
     let known: HashSet<&[u8]> = moving.iter().flat_map(KeyBatch::names).collect();
     for listing in listings.values_mut() {
         listing.keys.retain(|key| !known.contains(key.name.as_slice()));
         listing.complete &= listing.keys.len() <= wanted;
         listing.keys.truncate(wanted);
     }
-    measure(conn, &mut listings, max_block_time, asking).await?;
+    measure(conn, &mut listings, limits.block_time, asking).await?;
     Ok(listings)
 }
 
@@ -220,7 +220,7 @@ impl KeyBatch {
     /// Returns the key count and weight (estimated cost, see `throttle::weight`) of the next `MIGRATE`. The keys are
     /// split into batches of about equal weight. A batch may exceed `weight_max` by a quarter, to save the fixed cost
     /// of another command.
-    pub(crate) fn next_size(&self, weight_max: u64) -> (usize, u64) {
+    pub(crate) fn next_size(&self, weight_max: u64, keys_max: usize) -> (usize, u64) {
         let total = self.weight();
         if self.tries > 0 {
             return (self.keys.len(), total);
@@ -229,7 +229,7 @@ impl KeyBatch {
         let mut count = 0;
         let mut batch_weight = 0;
         let mut bytes = 0;
-        for key in self.keys.iter().take(KEYS_MAX) {
+        for key in self.keys.iter().take(keys_max) {
             let next_weight = batch_weight + weight(key.bytes);
             let next_bytes = bytes + key.bytes;
             if count > 0 && (next_weight > share || next_bytes > BYTES_MAX) {
@@ -274,7 +274,7 @@ mod tests {
         let mut batch = KeyBatch { slot: Slot::at(1), keys, tries: 0 };
         let mut sizes = Vec::new();
         while !batch.keys.is_empty() {
-            let (count, batch_weight) = batch.next_size(weight_max);
+            let (count, batch_weight) = batch.next_size(weight_max, KEYS_MAX);
             let front = batch.take(count);
             assert_eq!((front.keys.len(), front.weight()), (count, batch_weight));
             sizes.push(count);

@@ -17,7 +17,8 @@ use super::compare::{Duplicates, find_duplicates};
 use super::destination::Destination;
 use super::in_doubt::{self, GuardOutcome, MigrateGuard};
 use super::listing::{
-    BYTES_MAX, Key, KeyBatch, Listings, config_value, find_big_key, list_keys, list_next_keys, node_timeout_ms,
+    BYTES_MAX, KEYS_MAX, Key, KeyBatch, Listings, config_value, find_big_key, list_keys, list_next_keys,
+    node_timeout_ms,
 };
 use super::transit::Transit;
 use crate::redis::confirm::Replicas;
@@ -28,9 +29,9 @@ use crate::redis::conn::reply::{command, format_key, number, text};
 use crate::redis::hints;
 use crate::redis::migration_state::MigrationState;
 use crate::redis::probe::{NodeError, NodeProbe};
-use crate::redis::throttle::{BatchSample, BatchSizer, ByteRateLimiter};
+use crate::redis::throttle::{BatchLimits, BatchSample, BatchSizer, ByteRateLimiter};
 use crate::redis::wait::delay;
-use crate::redis::window::{Reservation, WINDOW_KEYS, Window, window_share};
+use crate::redis::window::{Reservation, Window, window_share};
 use crate::{Direction, Job, Loss, Reason};
 
 /// The base I/O timeout of `MIGRATE`. A source that blocks for much longer risks being marked as failed.
@@ -144,7 +145,7 @@ impl KeyMigrator<'_> {
             if !unlisted.is_empty() {
                 self.job.lease.held().await;
                 listings
-                    .extend(list_keys(conn, &unlisted, self.pool.settings().max_block_time, self.returns_keys).await?);
+                    .extend(list_keys(conn, &unlisted, BatchLimits::of(self.pool, self.job), self.returns_keys).await?);
             }
             if matches!(self.job.action.kind, ActionKind::RepairNode { .. }) {
                 self.drop_redundant(conn, listings).await?;
@@ -181,7 +182,7 @@ impl KeyMigrator<'_> {
     async fn list_ahead(&self, moving: &[KeyBatch]) -> Option<Listings> {
         moving.first()?;
         let conn = self.pool.shared(&self.job.cluster, &self.source.node).await.ok()?;
-        list_next_keys(&conn, moving, self.pool.settings().max_block_time, self.returns_keys).await.ok()
+        list_next_keys(&conn, moving, BatchLimits::of(self.pool, self.job), self.returns_keys).await.ok()
     }
 
     /// Sends all batches to `target` and handles error replies.
@@ -199,10 +200,11 @@ impl KeyMigrator<'_> {
             Some(bytes) if bytes > BYTES_MAX => node_timeout_ms(conn).await?.unwrap_or(NODE_TIMEOUT_MS),
             _ => NODE_TIMEOUT_MS,
         };
+        let limits = BatchLimits::of(self.pool, self.job);
         // One half of the window moves while the other is confirmed.
-        let share_max = if self.replicas().is_empty() { u64::MAX } else { WINDOW_KEYS / 2 };
+        let share_max = if self.replicas().is_empty() { u64::MAX } else { limits.pace.window_keys() / 2 };
         while !batches.is_empty() {
-            let group = next_group(&mut batches, outcomes, sizer, share_max);
+            let group = next_group(&mut batches, outcomes, sizer, limits, share_max);
             if group.is_empty() {
                 break;
             }
@@ -340,8 +342,10 @@ impl KeyMigrator<'_> {
     /// Waits until the target's window has room for `batches`. A target without replicas needs no window.
     async fn reserve(&self, batches: &[KeyBatch]) -> Result<Option<Reservation<'_>>, NodeError> {
         let replicas = self.replicas();
-        let share = batches.iter().map(|batch| window_share(batch.keys.len() as u64, batch.bytes())).sum();
-        let reservation = if replicas.is_empty() { None } else { Some(self.window.reserve(&replicas, share).await?) };
+        let pace = self.job.limits.pace;
+        let share = batches.iter().map(|batch| window_share(pace, batch.keys.len() as u64, batch.bytes())).sum();
+        let reservation =
+            if replicas.is_empty() { None } else { Some(self.window.reserve(&replicas, pace, share).await?) };
         let confirmed = reservation.as_ref().map(|reservation| &*reservation.confirmed);
         self.transit.record(self.job, self.target, confirmed, batches);
         Ok(reservation)
@@ -444,6 +448,7 @@ fn next_group(
     batches: &mut VecDeque<KeyBatch>,
     outcomes: &BTreeMap<Slot, SlotOutcome>,
     sizer: &BatchSizer,
+    limits: BatchLimits,
     share_max: u64,
 ) -> Vec<KeyBatch> {
     let mut group = Vec::new();
@@ -456,10 +461,10 @@ fn next_group(
             batches.pop_front();
             continue;
         }
-        let (count, weight) = batch.next_size(sizer.weight_max(1));
+        let (count, weight) = batch.next_size(sizer.weight_max(1), limits.widen(KEYS_MAX));
         commands += 1;
         group_weight += weight;
-        group_share += window_share(count as u64, batch.keys[..count].iter().map(|key| key.bytes).sum());
+        group_share += window_share(limits.pace, count as u64, batch.keys[..count].iter().map(|key| key.bytes).sum());
         if !group.is_empty() && (group_weight > sizer.weight_max(commands) || group_share > share_max) {
             break;
         }

@@ -163,10 +163,9 @@ impl Transit {
             for key in &mut sent.unconfirmed {
                 key.answered_at.get_or_insert(now);
             }
-            for (name, expires) in keys {
-                if let Some(key) = sent.unconfirmed.iter_mut().rfind(|key| key.name == *name) {
-                    key.expires = Some(*expires);
-                }
+            let mut deadlines: BTreeMap<&[u8], Instant> = keys.iter().copied().collect();
+            for key in sent.unconfirmed.iter_mut().rev() {
+                key.expires = deadlines.remove(key.name.as_slice()).or(key.expires);
             }
         });
     }

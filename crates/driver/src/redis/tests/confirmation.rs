@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use redis::{cmd, pipe};
-use slotkeeper_core::domain::{Action, ActionId, CauseCode, DataLossReport, Evidence, Slot};
+use slotkeeper_core::domain::{Action, ActionId, CauseCode, DataLossReport, Evidence, Pace, Slot};
 use slotkeeper_test_support::{Flavor, eventually, test_on};
 
 use super::fixture::{Cluster, Server, driver, execute_with_retries, key_in};
@@ -110,6 +110,21 @@ async fn concurrent_moves_share_the_window_and_continue(flavor: Flavor) {
     assert_eq!(owner, cluster.servers[TARGET].id(), "the replica knows the owner when the action ends");
 }
 test_on!(concurrent_moves_share_the_window_and_continue: redis7; matrix: redis8, valkey);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn fast_pace_leaves_at_most_2000_keys_unconfirmed() {
+    let (cluster, mut job) = start(Flavor::Redis7);
+    job.limits.pace = Pace::Fast;
+    let driver = driver(once_at(&cluster, MethodSetting::Classic, "before-drain", stop_replication));
+    let observe = async {
+        wait_reason(&job).await;
+        let unconfirmed = cluster.servers[TARGET].keys_in(SLOT);
+        assert!((1000..=2000).contains(&unconfirmed), "{unconfirmed}");
+        resume_replication(&cluster);
+    };
+    tokio::join!(driver.execute(&job), observe).0.unwrap();
+    assert_eq!(cluster.servers[REPLICA].number(&["DBSIZE"]), KEYS);
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replica_outside_the_topology_must_confirm() {

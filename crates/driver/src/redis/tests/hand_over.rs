@@ -53,13 +53,6 @@ fn drop_packets(cluster: &Cluster, kind: &str) {
     }
 }
 
-/// The target announces its epoch with `CLUSTER MEET`, which closes links for a moment. Votes would get lost then.
-fn wait_for_links(cluster: &Cluster) {
-    let is_linked = |text: String| !text.contains("disconnected") && !text.contains("handshake");
-    let are_linked = || cluster.servers.iter().map(|server| server.text(&["CLUSTER", "NODES"])).all(is_linked);
-    cluster.wait("all bus links are up", are_linked);
-}
-
 /// Runs the job until `failpoint`, as a controller that dies there.
 async fn run_until(job: &Job, failpoint: &'static str) {
     let reached = Arc::new(Notify::new());
@@ -104,7 +97,6 @@ async fn replica_that_missed_the_claim_cannot_win_the_slots_back(flavor: Flavor)
     let (cluster, job) = start(flavor, &["--cluster-node-timeout", "15000"]);
     // From its second move on, a target claims without raising its epoch.
     driver(classic()).execute(&job).await.unwrap();
-    wait_for_links(&cluster);
     let has_stood = Arc::new(AtomicBool::new(false));
     let (shared, stood, pings) = (Arc::clone(&cluster), Arc::clone(&has_stood), AtomicU64::new(0));
     let failpoints = Failpoints::new(move |name| {
@@ -140,7 +132,6 @@ test_on!(replica_that_missed_the_claim_cannot_win_the_slots_back: redis7; matrix
 async fn election_before_the_veto_postpones_the_claim() {
     let (cluster, job) = start(Flavor::Redis7, &[]);
     let fail_over = |cluster: &Cluster| {
-        wait_for_links(cluster);
         cluster.servers[REPLICA].call(&["CLUSTER", "FAILOVER"]);
         cluster.wait("the replica is promoted", || cluster.servers[REPLICA].is_primary());
         cmd("SET").arg(key_in(SLOT, 9999)).arg("new").exec(&mut cluster.servers[REPLICA].connect().unwrap()).unwrap();
@@ -208,16 +199,31 @@ async fn target_that_has_paused_writes_gets_no_veto() {
     assert_eq!(target.keys_in(SLOT), KEYS);
 }
 
-/// The receiver of a `MEET` would redirect clients to `?` for a moment.
-#[tokio::test(flavor = "multi_thread")]
-async fn target_with_a_host_name_leaves_its_epoch_to_gossip() {
-    let args = ["--cluster-announce-hostname", "localhost", "--cluster-preferred-endpoint-type", "hostname"];
-    let (cluster, job) = start(Flavor::Redis7, &args);
+/// Gives the source the highest epoch, and moves the slots. A `MEET` would close a link and drop published messages.
+async fn move_from_newer_source(cluster: &Cluster, job: &Job) {
     let [source, target] = [SOURCE, TARGET].map(|index| &cluster.servers[index]);
     source.call(&["CLUSTER", "BUMPEPOCH"]);
     let meets = count_messages(target, "meet_sent");
-    execute_with_retries(&driver(classic()), &job).await.unwrap();
+    execute_with_retries(&driver(classic()), job).await.unwrap();
     assert_eq!((target.keys_in(SLOT), count_messages(target, "meet_sent")), (KEYS, meets));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn target_publishes_its_epoch() {
+    let (cluster, job) = start(Flavor::Redis7, &[]);
+    move_from_newer_source(&cluster, &job).await;
+    assert!(count_messages(&cluster.servers[VOTER], "publish_received") > 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pattern_subscriber_receives_no_message_about_the_epoch() {
+    let (cluster, job) = start(Flavor::Redis7, &[]);
+    let mut connection = cluster.servers[REPLICA].connect().unwrap();
+    let mut subscriber = connection.as_pubsub();
+    subscriber.psubscribe("*").unwrap();
+    move_from_newer_source(&cluster, &job).await;
+    cluster.servers[TARGET].call(&["PUBLISH", "news", "end"]);
+    assert_eq!(subscriber.get_message().unwrap().get_channel_name(), "news");
 }
 
 /// Makes the source the owner again with a higher epoch, as a replica that is promoted without votes would be.

@@ -1,13 +1,14 @@
 //! Which slots are `MIGRATING` together.
 
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
-use slotkeeper_test_support::{Flavor, test_on};
+use slotkeeper_test_support::{Flavor, eventually, test_on};
 
 use super::confirmation::once_at;
-use super::fixture::{Cluster, driver, key_in};
+use super::fixture::{Cluster, driver, execute_with_retries, key_in};
 use crate::redis::{Failpoints, MethodSetting, Settings};
-use crate::{Driver as _, DriverError};
+use crate::{Driver as _, DriverError, Job};
 
 const SOURCE: usize = 0;
 const TARGET: usize = 1;
@@ -21,13 +22,14 @@ fn write(cluster: &Cluster, slot: u16, keys: usize, value_bytes: usize) {
     set.exec(&mut cluster.servers[SOURCE].connect().unwrap()).unwrap();
 }
 
-/// Moves slots 100 to `last`, and returns the source's open slots at the start of each turn.
+/// Moves slots 100 to `last`, and returns the slots that each turn has opened. Only those of the previous turn may
+/// still be open then, and without keys.
 async fn record_turns(
     cluster: &Arc<Cluster>,
     last: u16,
     after_import: fn(&Cluster),
 ) -> (Result<(), DriverError>, Vec<Vec<u16>>) {
-    let turns = Arc::new(Mutex::new(Vec::new()));
+    let turns = Arc::new(Mutex::new(Vec::<Vec<u16>>::new()));
     let (shared, recorded) = (Arc::clone(cluster), Arc::clone(&turns));
     let failpoints = Failpoints::new(move |reached| {
         if reached == "after-import" {
@@ -36,7 +38,10 @@ async fn record_turns(
             let view = shared.servers[SOURCE].view();
             let mut open: Vec<u16> = view.myself().unwrap().open.iter().map(|open| open.slot.get()).collect();
             open.sort_unstable();
-            recorded.lock().unwrap().push(open);
+            let mut recorded = recorded.lock().unwrap();
+            let previous = recorded.last().cloned().unwrap_or_default();
+            open.retain(|slot| !previous.contains(slot) || shared.servers[SOURCE].keys_in(*slot) > 0);
+            recorded.push(open);
         }
         Box::pin(async {})
     });
@@ -65,6 +70,48 @@ async fn slot_is_migrating_only_during_its_turn(flavor: Flavor) {
     }
 }
 test_on!(slot_is_migrating_only_during_its_turn: redis7; matrix: redis8, valkey);
+
+/// A claim waits until the next turn has moved its keys. The controller then dies, and the source fails over.
+#[tokio::test(flavor = "multi_thread")]
+async fn next_turn_moves_during_a_hand_over() {
+    let mut cluster = Cluster::start(3, 0, 1, &[]);
+    (100..=119).for_each(|slot| write(&cluster, slot, 300, 10));
+    let open_turns = AtomicU32::new(0);
+    let failpoints = Failpoints::new(move |reached| {
+        match reached {
+            "before-migrate" => _ = open_turns.fetch_add(1, Ordering::Relaxed),
+            "after-release" => _ = open_turns.fetch_sub(1, Ordering::Relaxed),
+            "before-veto" if open_turns.load(Ordering::Relaxed) == 2 => return Box::pin(std::future::pending()),
+            _ => {}
+        }
+        Box::pin(async {})
+    });
+    let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(100, 119)]);
+    let first = driver(Settings { failpoints, ..Settings::default() });
+    let is_moved = || async {
+        let source = &cluster.servers[SOURCE];
+        let open = source.view().myself()?.open.clone();
+        (open.len() == 2 && open.iter().all(|open| source.keys_in(open.slot.get()) == 0)).then_some(())
+    };
+    tokio::select! {
+        result = first.execute(&job) => panic!("{result:?}"),
+        () = eventually("two open turns have moved", is_moved) => {}
+    }
+    cluster.settle_replicas(SOURCE);
+    cluster.fail_over(SOURCE);
+    execute_with_retries(&driver(Settings::default()), &Job { resumed: true, ..job.clone() }).await.unwrap();
+    assert_eq!(job.progress.pending_data_loss(), None);
+    (100..=119).for_each(|slot| assert_eq!(cluster.servers[TARGET].keys_in(slot), 300));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn first_turn_of_a_new_shard_has_one_slot() {
+    let cluster = Arc::new(Cluster::start(1, 1, 0, &[]));
+    (100..=102).for_each(|slot| write(&cluster, slot, 5, 10));
+    let (result, turns) = record_turns(&cluster, 102, |_| {}).await;
+    result.unwrap();
+    assert_eq!(turns, [&[100][..], &[101, 102]]);
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn partly_moved_slot_does_not_wait() {

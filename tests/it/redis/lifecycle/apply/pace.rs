@@ -76,7 +76,6 @@ fn pace_sets_the_moves_per_target_for_one_run() {
     {
         assert_eq!(preview(&user, &format!("{add} {flags}"))["limits"]["moves_per_target"], moves, "{flags}");
     }
-    assert_contains(&user.run(&format!("{add} --pace fast --endpoint http://127.0.0.1:1"), 2), "--pace needs --seed");
     user.run(&format!("{add} --pace fast --yes"), 0);
     user.assert_intact();
 }
@@ -91,6 +90,11 @@ fn apply_waits_for_a_lagging_replica_and_says_how_to_go_on() {
     source.query(&["SET", "bar", &"x".repeat(17 << 20)]);
     source.query(&["DEL", "bar"]);
     let line = format!("apply --seed {} --add {},weight=2 --yes", user.address(0), user.address(1));
+    for (pace, is_stated) in [("fast", true), ("normal", false)] {
+        let plan = preview(&user, &format!("{line} --pace {pace}"));
+        assert_eq!(plan["limits"]["pace"], pace);
+        assert_eq!(plan["checks"].as_array().unwrap().iter().any(|check| check["name"] == "keys-at-risk"), is_stated);
+    }
     let run = user.start(&format!("{line} --slots-per-second 500"));
     run.wait_for("replica lag is");
     assert_contains(&run.wait_for("--pace fast"), &format!("waiting for {}: replica lag is", replica.address()));
