@@ -144,7 +144,7 @@ fn plan_serializes_to_the_documented_format() {
         "required_acks": ["stale-cache"],
         "rollback": "stale_cache",
         "limits": {"moves_per_source": 1, "moves_per_target": 1, "slots_per_move": 1024, "slots_per_second": null,
-            "bytes_per_second": null, "overlap": "0s"},
+            "bytes_per_second": null, "overlap": "0s", "pace": "normal"},
         "approvals": [], "approvals_required": 1, "author_may_approve": false, "acks": [], "author": "ops-1",
         "author_role": "operator", "created_at": "2026-03-02T14:05:00Z", "expires_at": "2026-03-03T14:05:00Z",
     });

@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout};
 use super::veto::Unready;
 use crate::Job;
 use crate::redis::conn::pool::ConnectionPool;
-use crate::redis::conn::reply::{command, number};
+use crate::redis::conn::reply::{command, field, text};
 use crate::redis::deadline::exec_with_deadline;
 use crate::redis::migration_state::EpochWait;
 use crate::redis::probe::{NodeError, NodeProbe};
@@ -31,7 +31,7 @@ pub(super) async fn raise(pool: &ConnectionPool, job: &Job, server: &NodeProbe) 
     Ok(exec_with_deadline(&conn, server, command(&["CLUSTER", "BUMPEPOCH"])).await?)
 }
 
-/// Raises the epoch of `target` if `unready` calls for that, and spreads it. If a client might receive the message,
+/// Raises the epoch of `target` if `unready` calls for that, and spreads it. If applications use pub/sub,
 /// gossip gets [`GOSSIP_WAIT`] to do that first.
 pub(super) async fn announce(
     pool: &ConnectionPool,
@@ -51,7 +51,7 @@ pub(super) async fn announce(
     if is_overdue || matches!(unready, Unready::Election(_)) || target.config_epoch() <= source.config_epoch() {
         raise(pool, job, target).await?;
     }
-    if !target.is_valkey && (is_overdue || !may_have_pattern_subscribers(pool, job, target).await) {
+    if !target.is_valkey && (is_overdue || !may_have_subscribers(pool, job, target).await) {
         let conn = pool.shared(&job.cluster, &target.node).await?;
         // After a refusal, gossip spreads the epoch.
         drop(conn.request(&command(&["PUBLISH", CHANNEL, ""]), conn.timeout()).await?);
@@ -59,16 +59,18 @@ pub(super) async fn announce(
     Ok(())
 }
 
-/// The servers count patterns, but do not list them.
-async fn may_have_pattern_subscribers(pool: &ConnectionPool, job: &Job, target: &NodeProbe) -> bool {
+/// A pattern could match the message, and it would count as published but not delivered.
+async fn may_have_subscribers(pool: &ConnectionPool, job: &Job, target: &NodeProbe) -> bool {
     let mut counts = Vec::new();
     for node in job.topology.nodes().filter(|node| target.sees_as_running(&node.id)) {
-        counts.push(timeout(REPLY_TIMEOUT, count_patterns(pool, node)));
+        counts.push(timeout(REPLY_TIMEOUT, count_subscriptions(pool, node)));
     }
     join_all(counts).await.into_iter().any(|count| count != Ok(Some(0)))
 }
 
-async fn count_patterns(pool: &ConnectionPool, node: &Node) -> Option<u64> {
+async fn count_subscriptions(pool: &ConnectionPool, node: &Node) -> Option<u64> {
     let conn = pool.shared_at(None, &node.host, node.port).await.ok()?;
-    number(&conn.call(&command(&["PUBSUB", "NUMPAT"])).await.ok()?)
+    let stats = conn.call(&command(&["INFO", "stats"])).await.ok()?;
+    let count = |name| field(text(&stats)?, name)?.parse::<u64>().ok();
+    count("pubsub_channels")?.checked_add(count("pubsub_patterns")?)
 }

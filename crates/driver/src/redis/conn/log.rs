@@ -102,7 +102,7 @@ fn is_read_only(words: &[&[u8]]) -> bool {
                 || matches!(*verb, b"SLAVES" | b"REPLICAS" | b"SHARDS")
                 || matches!(*verb, b"NODES" | b"INFO" | b"MYID" | b"SLOTS" | b"LINKS" | b"SLOT-STATS" | b"HELP")
         }
-        [b"INFO" | b"PING" | b"PUBSUB" | b"ROLE" | b"TIME" | b"DBSIZE" | b"DUMP" | b"PTTL" | b"COMMAND"
+        [b"INFO" | b"PING" | b"ROLE" | b"TIME" | b"DBSIZE" | b"DUMP" | b"PTTL" | b"COMMAND"
         | b"ASKING" | b"SELECT" | b"MULTI" | b"EXEC", ..]
         | [b"ACL", b"DRYRUN" | b"USERS" | b"WHOAMI", ..]
         | [b"CLIENT", b"ID" | b"LIST" | b"SETNAME", ..]
