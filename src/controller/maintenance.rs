@@ -297,6 +297,29 @@ impl<'a> Request<'a> {
         Ok(Some(Arc::new(plan)))
     }
 
+    /// Rolls back a blocked plan that joins a server which has lost its ID again, and is pending until that has ended.
+    async fn undo_obsolete_rejoin(&self, cluster: &Cluster, record: &PlanRecord) -> Result<(), ControlError> {
+        let Some(rollout) = &record.rollout else { return Ok(()) };
+        if rollout.restored || !matches!(rollout.state, RolloutState::Blocked | RolloutState::RollingBack) {
+            return Ok(());
+        }
+        let joining: Vec<_> = record.request.changes.iter().flat_map(Change::new_nodes).collect();
+        for node in joining {
+            if self.controller.find_other_id(cluster, node).await.is_none() {
+                continue;
+            }
+            let mut reason = format!("{node} has lost its ID again, so the plan {} is rolling back", record.plan.id);
+            if rollout.state == RolloutState::Blocked {
+                self.submit(MaintenanceStep::UndoRejoin).await?;
+            } else if let Some(cause) = rollout.effective_cause() {
+                reason = format!("{reason}: {}", cause.message);
+            }
+            // A caller that watched the plan would take the rollback for an operator's decision to stop.
+            return Err(Rejection::MaintenancePending { plan: None, reason }.into());
+        }
+        Ok(())
+    }
+
     /// Starts the maintenance's plan if it is approved, and returns once it has succeeded.
     async fn advance_plan(&self, cluster: &Cluster, record: &PlanRecord) -> Result<(), ControlError> {
         let id = &record.plan.id;
@@ -308,7 +331,7 @@ impl<'a> Request<'a> {
                 let _hold = self.controller.repeat_preflight(cluster, record).await?;
                 self.submit(MaintenanceStep::Start).await?;
             }
-            _ => {}
+            _ => Box::pin(self.undo_obsolete_rejoin(cluster, record)).await?,
         }
         let deadline = Instant::now() + ROLLOUT_WAIT;
         let mut applied = self.controller.applied();

@@ -497,6 +497,8 @@ pub enum MaintenanceStep {
         /// The plan that joins the new nodes and removes the old ones.
         plan: Arc<Plan>,
     },
+    /// Roll back the plan of a rejoin if it is blocked, so that another can replace it.
+    UndoRejoin,
     /// Return the nodes to service. With a plan, the maintenance ends when that plan does.
     End {
         /// The plan that restores the former primaries.
@@ -783,6 +785,7 @@ impl Op {
             Self::SetMigrated { .. } => "rollout.progress",
             Self::Retry { .. } => "rollout.resume",
             Self::Complete { .. } => "rollout.complete",
+            Self::Maintain { step: MaintenanceStep::UndoRejoin, .. } => "rollout.roll_back",
             Self::Maintain { step: MaintenanceStep::Begin { .. }, .. } => "maintenance.begin",
             Self::Maintain { step: MaintenanceStep::Rejoin { .. } | MaintenanceStep::End { .. }, .. } => {
                 "maintenance.end"

@@ -39,6 +39,12 @@ impl Controller {
         for address in desired.drain.iter().chain(&desired.drain_shards) {
             ids.insert(address.clone(), identifier.identify_drained(address).await?);
         }
+        for address in &listed {
+            let id = &ids[address];
+            if cluster.is_reserved(id) || desired.drain.iter().any(|drained| ids[drained] == *id) {
+                Box::pin(identifier.check_announced(address, id)).await?;
+            }
+        }
         let mut reconciled = desired::reconcile(cluster, desired, &ids)?;
         let new: Vec<Address> = listed.into_iter().filter(|at| !cluster.nodes.contains_key(&ids[at])).collect();
         let topology = cluster.planned_topology();
@@ -125,6 +131,19 @@ struct Identifier<'a> {
 }
 
 impl Identifier<'_> {
+    /// Fails if node `id` has announced `address`, and that address now leads to another server.
+    async fn check_announced(&self, address: &Address, id: &NodeId) -> Result<(), ControlError> {
+        let node = self.cluster.nodes.get(id).map(|node| &node.value);
+        let Some(node) = node.filter(|node| node.announced.as_ref() == Some(address)) else { return Ok(()) };
+        authorize_connection(self.controller, self.caller, self.nodes, &self.cluster.name, address).await?;
+        if self.nodes.read_view(address).await.is_ok_and(|view| view.myself().is_some_and(|me| me.id != *id)) {
+            let reason =
+                format!("{address} is the name of {node}, but leads to another server: remove that node first");
+            return Err(Rejection::conflict(reason).into());
+        }
+        Ok(())
+    }
+
     /// Returns the node that has `address` or one of its IP addresses.
     async fn resolve(&self, address: &Address) -> Result<Option<NodeId>, ControlError> {
         let resolved = self.nodes.resolve(address).await?;

@@ -13,6 +13,12 @@ use super::address::authorize_connection;
 use crate::controller::{Caller, Change, Cluster, ControlError, Controller, Place, Propose, Request, Target};
 
 impl Controller {
+    /// Returns the ID of the server at the address of `node`, if it replies and has another one.
+    pub(in crate::controller) async fn find_other_id(&self, cluster: &Cluster, node: &Node) -> Option<NodeId> {
+        let view = self.inspector(cluster.driver)?.nodes().read_view(&Address::from(node)).await.ok()?;
+        view.myself().map(|me| me.id.clone()).filter(|id| *id != node.id)
+    }
+
     /// Returns the replicas among `nodes` whose servers run under a new ID, and the changes that replace them.
     pub(in crate::controller) async fn find_reset_replicas(
         &self,
@@ -78,7 +84,7 @@ impl Controller {
                     Rejection::conflict(format!("{address} cannot join: it serves or knows another cluster")).into()
                 );
             }
-            let shard = choose_shard(cluster, shard.as_ref(), &view)?;
+            let shard = choose_shard(cluster, &survey, shard.as_ref(), &view)?;
             if let Some(old) = cluster.nodes.at(&address.host, address.port) {
                 changes.extend(replace(cluster, old, id)?);
                 lost.push(old.clone());
@@ -180,8 +186,13 @@ fn add(cluster: &Cluster, shard: &Shard, node: Node) -> impl Iterator<Item = Cha
 }
 
 /// Returns the shard of a returning server: the one that it replicates or whose keys it has. An empty server goes to a
-/// shard whose primary has no address, or else to the one with the fewest replicas.
-fn choose_shard<'a>(cluster: &'a Cluster, named: Option<&ShardId>, view: &View) -> Result<&'a Shard, Rejection> {
+/// shard whose primary has no address, or else to the one with the fewest replicas that reply.
+fn choose_shard<'a>(
+    cluster: &'a Cluster,
+    survey: &Survey,
+    named: Option<&ShardId>,
+    view: &View,
+) -> Result<&'a Shard, Rejection> {
     let mut claimed = BTreeMap::<&ShardId, usize>::new();
     let slots = view.myself().into_iter().flat_map(|me| &me.ranges).flat_map(|range| range.slots());
     for owner in slots.filter_map(|slot| cluster.table.owner(slot)) {
@@ -193,7 +204,8 @@ fn choose_shard<'a>(cluster: &'a Cluster, named: Option<&ShardId>, view: &View) 
     };
     let rank = |shard: &&Shard| {
         let has_no_address = Address::from(&cluster.nodes[&shard.primary].value).is_placeholder();
-        let need = (has_no_address, cluster.table.count_of(&shard.id) > 0, std::cmp::Reverse(shard.replicas.len()));
+        let replicas = shard.replicas.iter().filter(|id| survey.report(id).is_some()).count();
+        let need = (has_no_address, cluster.table.count_of(&shard.id) > 0, std::cmp::Reverse(replicas));
         (followed == Some(&shard.id), claimed.get(&shard.id), need)
     };
     let shards =

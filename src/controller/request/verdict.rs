@@ -104,6 +104,19 @@ impl Controller {
         }
         let cluster = self.cluster(name)?;
         let mut shortfalls = find_outages(&cluster, &expectation, &drift);
+        // Drift does not show a node as down while it is in maintenance, or after its peers have forgotten it.
+        let is_missing = |id: &NodeId| {
+            drift.iter().any(|item| item.kind == DriftKind::MissingNode && item.node.as_ref() == Some(id))
+        };
+        for id in &expectation.nodes {
+            if (cluster.is_reserved(id) || is_missing(id))
+                && let Some(node) = cluster.nodes.get(id)
+                && let Some(other) = self.find_other_id(&cluster, &node.value).await
+            {
+                let message = format!("the request lists {}, but that server now has the node ID {other}", node.value);
+                shortfalls.push(ShortfallCode::NodeDown.with(message));
+            }
+        }
         let harmful =
             drift.iter().filter(|item| is_repair || has_run && breaks_goal(&cluster, &expectation, item, &drift));
         shortfalls.extend(harmful.map(|item| ShortfallCode::Drift.with(&item.message)));

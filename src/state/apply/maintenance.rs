@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use slotkeeper_core::domain::{
     ActionKind, Address, Maintenance, MaintenanceKey, MaintenanceState, MaintenanceTarget, NodeId, NodeState,
-    Permission, Plan, PlanBody, PlanState, Rejection, ShardId, Version,
+    Permission, Plan, PlanBody, PlanState, Rejection, RolloutState, ShardId, Version,
 };
 
 use super::{Context, Outcome, propose, review, roll, rollout};
-use crate::state::{AuditEvent, Change, Cluster, MaintenanceStep, PlanRecord, ResolvedRequest};
+use crate::state::{AuditEvent, Change, Cluster, MaintenanceStep, PlanRecord, ResolvedRequest, SteerVerb};
 
 /// The longest expected duration of a maintenance.
 const DURATION_MAX_MS: u64 = 365 * 24 * 3_600_000;
@@ -180,6 +180,7 @@ pub(super) fn advance(
             return rollout::start(cluster, context, &plan);
         }
         MaintenanceStep::Rejoin { changes, plan } => rejoin(cluster, context, key, changes, plan)?,
+        MaintenanceStep::UndoRejoin => return undo_rejoin(cluster, context, key),
         MaintenanceStep::End { plan, forced } => end(cluster, context, key, plan.as_ref(), *forced)?,
     };
     Ok(Outcome { subject: Some(key.target.name().to_owned()), ..outcome })
@@ -261,6 +262,15 @@ fn rejoin(
     store(cluster, Maintenance { plan: Some(plan.id.clone()), ..maintenance });
     outcome.append(run_plan(cluster, context, plan, changes.to_vec())?);
     Ok(outcome)
+}
+
+fn undo_rejoin(cluster: &mut Cluster, context: &Context<'_>, key: &MaintenanceKey) -> Result<Outcome, Rejection> {
+    let record = cluster.maintenance_plan(key).filter(|record| !record.plan.intent.switchover);
+    let blocked = record.filter(|record| {
+        record.rollout.as_ref().is_some_and(|rollout| rollout.state == RolloutState::Blocked && !rollout.restored)
+    });
+    let Some(plan) = blocked.map(|record| record.plan.id.clone()) else { return Ok(Outcome::default()) };
+    rollout::steer(cluster, context, &plan, SteerVerb::RollBack, &BTreeSet::new())
 }
 
 fn end(
