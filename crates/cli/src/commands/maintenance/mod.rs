@@ -155,7 +155,7 @@ fn end(args: &EndArgs, session: &Session) -> Result<(), CliError> {
     let target = args.target.resolve(&session.api)?;
     let title = session.api.name_servers(&session.settings).describe(&target.to_string());
     let request = MaintenanceEnd {
-        target: target.into(),
+        target: find_begun_target(&session.api, target)?.into(),
         restore: args.restore,
         force: args.force,
         run_ids: Vec::new(),
@@ -169,6 +169,16 @@ fn end(args: &EndArgs, session: &Session) -> Result<(), CliError> {
         (true, true) => output.text(&format!("The maintenance of {title} has ended.")),
         (true, false) => output.text(&format!("You have no maintenance of {title}.")),
     }
+}
+
+/// Returns the target under which `target` is in maintenance. The ID of a rejoining node can disappear during a wait.
+fn find_begun_target(api: &Api, target: MaintenanceTarget) -> Result<MaintenanceTarget, CliError> {
+    let MaintenanceTarget::Node(id) = &target else { return Ok(target) };
+    let nodes = api.call(api.cluster.nodes())?;
+    let Some(node) = nodes.iter().find(|node| node.id == *id) else { return Ok(target) };
+    let mut begun = api.call(api.cluster.show())?.maintenance.into_iter();
+    let own = begun.find(|own| own.target.kind() == target.kind() && own.addresses.contains(&node.address()));
+    Ok(own.map_or(target, |own| own.target))
 }
 
 fn list(session: &Session) -> Result<(), CliError> {

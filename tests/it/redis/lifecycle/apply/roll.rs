@@ -71,6 +71,25 @@ async fn roll_restarts_servers_without_persistence(flavor: Flavor) {
 test_on!(roll_restarts_servers_without_persistence: redis7; matrix: redis8, valkey);
 
 #[test]
+fn maintenance_takes_back_a_server_that_loses_its_id_twice() {
+    let mut user = User::with_cluster(3, 1, &options(Flavor::Redis7));
+    let seed = format!("--seed {}", user.address(0));
+    let target = format!("{seed} --node {}", user.address(3));
+    user.run(&format!("maintenance begin {target}"), 0);
+    restart_empty(&mut user.cluster.servers[3], true);
+    let add = format!("apply {seed} --yes --add {},replica-of={}", user.address(3), user.address(0));
+    assert_contains(&user.run(&add, 3), "now has the node ID");
+    // The delay keeps the first join unfinished.
+    user.cluster.servers[0].query(&["CONFIG", "SET", "repl-diskless-sync-delay", "3600"]);
+    assert_contains(&user.run(&format!("maintenance end {target} --wait 5s"), 3), "the rollout of the plan");
+    restart_empty(&mut user.cluster.servers[3], true);
+    user.cluster.servers[0].query(&["CONFIG", "SET", "repl-diskless-sync-delay", "0"]);
+    user.run(&format!("maintenance end {target} --wait 60s"), 0);
+    assert_eq!(user.layout(0), [(5461, 1), (5461, 1), (5462, 1)]);
+    user.assert_intact();
+}
+
+#[test]
 fn roll_stops_at_a_node_that_does_not_come_back_and_continues_later() {
     let mut user = User::with_cluster(3, 1, &options(Flavor::Redis7));
     let restart = |server: &mut Server| {
