@@ -100,6 +100,11 @@ pub trait NodeAdmin: Send + Sync {
         Box::pin(std::future::ready(None))
     }
 
+    /// Returns whether the driver is known to be allowed to keep the emptied server at `address` from copying another.
+    fn can_suspend_replica_migration<'a>(&'a self, _address: &'a Address) -> BoxFuture<'a, bool> {
+        Box::pin(std::future::ready(true))
+    }
+
     /// Measures the round trips to the primaries of `shards`. Changes nothing.
     fn measure_timing<'a>(&'a self, topology: &'a Topology, shards: &'a BTreeSet<ShardId>) -> BoxFuture<'a, Timing>;
 

@@ -146,6 +146,30 @@ pub(super) async fn find_replica_reads(
     stream::iter(queries).buffer_unordered(CLIENT_LISTS_MAX).collect().await
 }
 
+/// Returns the nodes with `READONLY` readers that may copy another shard once theirs is empty. Until that copy has
+/// arrived, they answer nil for the other shard's slots.
+pub(super) async fn find_emptied_reads(
+    nodes: &dyn NodeAdmin,
+    cluster: &Cluster,
+    body: &PlanBody,
+    facts: &Facts,
+) -> Vec<NodeId> {
+    let emptied = body.shards.iter().filter(|change| change.before > 0 && change.after == 0);
+    let mut found = Vec::new();
+    for shard in emptied.filter_map(|change| cluster.shards.get(&change.id)) {
+        for id in std::iter::once(&shard.value.primary).chain(&shard.value.replicas) {
+            let address = (&cluster.nodes[id].value).into();
+            if facts.nodes.get(id).is_some_and(|node| node.outage().is_none() && node.replica_migration != Some(false))
+                && !nodes.can_suspend_replica_migration(&address).await
+                && nodes.has_readers(&address).await == Some(true)
+            {
+                found.push(id.clone());
+            }
+        }
+    }
+    found
+}
+
 /// Tries the path from each source of an approved plan to its targets. Returns one message per failure.
 pub(super) async fn rehearse(nodes: &dyn NodeAdmin, cluster: &Cluster, body: &PlanBody, facts: &Facts) -> Vec<String> {
     let failures = nodes.rehearse(&cluster.planned_topology(), &body.routes(), &facts.sample).await;

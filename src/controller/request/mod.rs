@@ -121,7 +121,7 @@ impl Controller {
             self.finish_without_plan(caller, &changed.cluster, &resolved, commit, &mut found).await?;
         }
         if resolved.options.shutdown && changed.plan.as_ref().is_none_or(|record| !record.plan.intent.shutdown) {
-            found.notes.push("this request stops no server, because it removes none".to_owned());
+            found.notes.push("no server is left to remove, so no further one is stopped".to_owned());
         }
         found.notes.extend(relate::describe_other_plans(seen, caller, &resolved, &changed, &found.named));
         Ok((changed, found))

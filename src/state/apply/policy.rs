@@ -41,7 +41,7 @@ fn check_limits(limits: &Limits, policy: &Limits) -> Result<(), Rejection> {
         }
     }
     if limits.pace > policy.pace {
-        let reason = format!("exceeds the policy limit of {}", policy.pace.as_str());
+        let reason = format!("exceeds the policy limit of {}; raise the cluster's pace first", policy.pace.as_str());
         return Err(Rejection::invalid(&field("pace"), &reason));
     }
     if !are_within(&limits.windows, &policy.windows) {

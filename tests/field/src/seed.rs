@@ -111,7 +111,9 @@ impl Field {
         self.deployment.start_servers(&new_hosts)?;
 
         let mut staying = list_hosts(&self.layout.shards);
-        staying.retain(|host| !request.goal.is_restarted && !request.removals.contains(host));
+        // A regrouping can reset any server and let it join again.
+        let keeps_members = !request.goal.is_restarted && !request.goal.may_regroup;
+        staying.retain(|host| keeps_members && !request.removals.contains(host));
         let mut messages = Messages::subscribe(&self.deployment, &staying)?;
         let mut effects = messages.publish_during(|| self.submit(step, &request))?;
         let delivery = messages.judge(&effects.disturbed).inspect_err(|error| log(format_args!("{error:#}")));

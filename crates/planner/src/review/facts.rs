@@ -26,6 +26,8 @@ pub struct Facts {
     pub timing: Timing,
     /// Whether clients read from each replica that will answer nil for moved keys, if known. Read only for a new plan.
     pub replica_reads: BTreeMap<NodeId, Option<bool>>,
+    /// The nodes with `READONLY` readers that may copy another shard once theirs is empty. Read only for a new plan.
+    pub emptied_reads: Vec<NodeId>,
     /// The reasons why the plan's repairs cannot run.
     pub repair_errors: Vec<String>,
     /// The reasons why servers cannot join or leave as the plan requires.

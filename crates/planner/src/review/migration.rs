@@ -18,6 +18,7 @@ pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> impl
     [
         method(&routes, facts),
         replica_reads(facts),
+        emptied_reads(facts),
         subscribers(&routes, shards, facts),
         rollback(&routes, facts),
         slot_loss_bug(body, facts),
@@ -67,6 +68,18 @@ fn replica_reads(facts: &Facts) -> Option<Check> {
     let text = format!(
         "{finding}; while a slot moves key by key, they get nil for its moved keys; if that matters, let them read \
          from the primaries during the rollout"
+    );
+    Some(Check::warn(CheckName::ReplicaReads, text))
+}
+
+fn emptied_reads(facts: &Facts) -> Option<Check> {
+    let names: Vec<&str> =
+        facts.emptied_reads.iter().filter_map(|id| Some(facts.nodes.get(id)?.address.as_str())).collect();
+    names.first()?;
+    let text = format!(
+        "READONLY clients read from {}; an emptied server copies another shard and answers nil meanwhile, unless \
+         slotkeeper may run CONFIG SET; allow that, or turn cluster-allow-replica-migration off there",
+        format_list(names.into_iter())
     );
     Some(Check::warn(CheckName::ReplicaReads, text))
 }

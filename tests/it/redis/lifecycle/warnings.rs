@@ -52,6 +52,18 @@ async fn classic_move_warns_of_crowded_slots_and_replica_reads(flavor: Flavor) {
     } else {
         assert!(check(&plan, "crowded-slot").to_string().contains("slot 866 "), "{}", plan["checks"]);
     }
+
+    // The key is in slot 12182.
+    let mut reader = servers[1].connect().unwrap();
+    reader.call(&["READONLY"]).unwrap();
+    reader.call(&["GET", "foo"]).unwrap();
+    servers[1].query(&["CONFIG", "SET", "cluster-allow-replica-migration", "yes"]);
+    for (rule, is_warned, slots_per_move) in [("+config|set", false, 64), ("-config|set", true, 63)] {
+        servers[1].query(&["ACL", "SETUSER", "default", rule]);
+        let drain = json!({"drain_shards": [servers[1].id()], "limits": {"slots_per_move": slots_per_move}});
+        let plan = fixture.propose(drain).await;
+        assert_eq!(has_check(&plan, "replica-reads"), is_warned, "{}", plan["checks"]);
+    }
 }
 test_on!(classic_move_warns_of_crowded_slots_and_replica_reads: redis7, redis8, valkey);
 

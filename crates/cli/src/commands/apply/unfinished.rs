@@ -86,6 +86,13 @@ impl Apply<'_> {
             if settings.yes && !is_ending {
                 self.require_same_servers(&handle, request)?;
             }
+            let pace = api.call(handle.show())?.limits.pace;
+            if request.limits.as_ref().and_then(|limits| limits.pace).is_some_and(|asked| asked != pace) {
+                settings.output.note(&format!(
+                    "The rollout keeps the batches and the keys at risk of its pace, {}.",
+                    pace.as_str()
+                ));
+            }
             self.require_success(&self.carry_out(decision, &handle)?)?;
             // The import withdraws a follow-up, so that must exist by then.
             rollout::wait_for_verdict(api, &handle)?;

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use slotkeeper_core::domain::{Ack, Advice, NextStep, Node, NodeId, NodeState, Risk, ShardId, Topology};
+use slotkeeper_core::domain::{
+    Ack, Advice, Cause, CauseCode, NextStep, Node, NodeId, NodeState, Risk, ShardId, Topology,
+};
 use tokio::time::Instant;
 
 use super::clients;
@@ -14,7 +16,7 @@ use crate::nodes::{Depth, LeaseGuard, NodesError};
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::hints;
 use crate::redis::nodes::{Servers, Standing, start_removal};
-use crate::redis::probe::{probe_primary, shard};
+use crate::redis::probe::{find_address, probe_primary, shard};
 use crate::redis::wait::{Interval, PollTimer};
 use crate::{DriverError, Hint, Job, Reason};
 
@@ -187,6 +189,9 @@ async fn reset_and_forget(
     let warnings = removal.confirm().await?;
     if let Some(server) = server.filter(|_| job.shutdown) {
         clients::shut_down(pool, job, server).await;
+    } else if job.shutdown {
+        let message = format!("{} was not stopped, because it is declared lost", find_address(topology, node));
+        job.warn_of(Cause::new(CauseCode::ShutdownFailed, message));
     }
     Ok(warnings)
 }

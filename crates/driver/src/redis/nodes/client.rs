@@ -413,13 +413,22 @@ impl<'a> NodeClient<'a> {
     /// Returns whether a client reads keys from this replica, if the server tells.
     pub async fn has_readers(&self) -> Option<bool> {
         // Some libraries send `READONLY` on every connection, even on one that only watches the topology.
-        const KEYLESS_COMMANDS: [&str; 7] = ["client", "cluster", "command", "hello", "info", "ping", "readonly"];
+        const KEYLESS_COMMANDS: [&str; 8] =
+            ["client", "cluster", "command", "dbsize", "hello", "info", "ping", "readonly"];
         let reply = self.pipeline(vec![command(&["CLIENT", "LIST"])]).await.ok()?.remove(0).ok()?;
         Some(text(&reply)?.lines().any(|line| {
             let field = |name| client_field(line, name).unwrap_or_default();
             let last_command = field("cmd").split('|').next().unwrap_or_default();
             field("flags").contains('r') && !field("flags").contains('P') && !KEYLESS_COMMANDS.contains(&last_command)
         }))
+    }
+
+    /// Returns whether this connection's user may run a command, if the server tells.
+    pub async fn may_run(&self, words: &[&str]) -> Option<bool> {
+        let user = self.pipeline(vec![command(&["ACL", "WHOAMI"])]).await.ok()?.remove(0).ok()?;
+        let dry_run = command(&[&["ACL", "DRYRUN", text(&user)?], words].concat());
+        let reply = self.pipeline(vec![dry_run]).await.ok()?.remove(0).ok()?;
+        Some(bytes(&reply).is_none_or(|result| result == b"OK"))
     }
 
     /// Returns the required commands that the ACL user `user` may not run. The flag is `true` if the list may be

@@ -61,7 +61,8 @@ async fn roll_restarts_servers_without_persistence(flavor: Flavor) {
     let without_volume = [0, 1, 3].map(|index| user.cluster.servers[index].address());
     user.roll_under_writes(|server| restart_empty(server, without_volume.contains(&server.address())));
     for index in 0..6 {
-        assert_eq!(user.layout(index), [(5461, 1), (5461, 1), (5462, 1)]);
+        let has_layout = || async { (user.layout(index) == [(5461, 1), (5461, 1), (5462, 1)]).then_some(()) };
+        eventually("gossip has spread the last switchover", has_layout).await;
     }
     let log = user.read_log("slotkeeper.log");
     for command in ["CLUSTER FAILOVER", "CLUSTER REPLICATE", "CLUSTER FORGET"] {
