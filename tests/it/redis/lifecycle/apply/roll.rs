@@ -1,5 +1,7 @@
 //! `maintenance roll`.
 
+use slotkeeper_test_support::eventually;
+
 use super::*;
 use crate::redis::counters::Counters;
 use crate::redis::restarts;
