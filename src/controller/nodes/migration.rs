@@ -121,7 +121,8 @@ pub(super) async fn measure_timing(nodes: &dyn NodeAdmin, cluster: &Cluster, bod
     nodes.measure_timing(&cluster.planned_topology(), &(&shards & &reachable_shards(cluster, facts))).await
 }
 
-/// Looks for readers on the replicas that will answer nil for moved keys. Those of Valkey 8 and later redirect instead.
+/// Looks for readers on the replicas that can answer nil for moved keys. Those of Valkey 8 and later redirect during a
+/// classic migration. After an atomic one, a replica can delete the keys before it hears of the new owner.
 pub(super) async fn find_replica_reads(
     nodes: &dyn NodeAdmin,
     cluster: &Cluster,
@@ -134,9 +135,10 @@ pub(super) async fn find_replica_reads(
         version.is_some_and(|version| version.is_valkey && version.number.0 >= 8)
     };
     let mut replicas = BTreeSet::new();
-    for (from, _) in body.routes().iter().filter(|route| facts.is_classic(route)) {
-        let shard = &cluster.shards[from].value;
-        let redirects = |id: &NodeId| replicates_open_slots(&shard.primary) && replicates_open_slots(id);
+    for route in &body.routes() {
+        let shard = &cluster.shards[&route.0].value;
+        let redirects =
+            |id: &NodeId| facts.is_classic(route) && replicates_open_slots(&shard.primary) && replicates_open_slots(id);
         replicas.extend(shard.replicas.iter().filter(|id| available(id).is_some() && !redirects(id)));
     }
     let mut queries = Vec::new();

@@ -66,7 +66,7 @@ fn replica_reads(facts: &Facts) -> Option<Check> {
     };
     let finding = describe(Some(true), "").or_else(|| describe(None, "CLIENT LIST did not show whether "))?;
     let text = format!(
-        "{finding}; while a slot moves key by key, they get nil for its moved keys; if that matters, let them read \
+        "{finding}; while a slot moves, they can get nil for its moved keys; if that matters, let them read \
          from the primaries during the rollout"
     );
     Some(Check::warn(CheckName::ReplicaReads, text))

@@ -46,7 +46,7 @@ async fn classic_move_warns_of_crowded_slots_and_replica_reads(flavor: Flavor) {
 
     reader.call(&["GET", "{hello}0:1"]).unwrap();
     let plan = propose(870).await;
-    assert_eq!(has_check(&plan, "replica-reads"), matches!(flavor, Flavor::Redis7), "{}", plan["checks"]);
+    assert_eq!(has_check(&plan, "replica-reads"), !matches!(flavor, Flavor::Valkey), "{}", plan["checks"]);
     if matches!(flavor, Flavor::Redis8) {
         assert!(!has_check(&plan, "crowded-slot"), "{}", plan["checks"]);
     } else {

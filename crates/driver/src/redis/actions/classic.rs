@@ -842,10 +842,10 @@ impl<'a> ClassicMigration<'a> {
             let is_counted = imported.is_empty() || !may_hide_keys;
             let is_idle = slots_at(Step::MoveKeys).is_empty() && owned == slots_at(Step::Own).len();
             let mut candidates = [imported, slots_at(Step::Migrate)].concat();
-            // Some clients cannot follow `ASK` to a node without slots, so its first turn has a single slot.
+            // Some clients cannot follow `ASK` to a node without slots, so its first turn is never widened.
             if owned == 0 && target.owned().next().is_none() {
-                let first = candidates.first().copied();
-                candidates.retain(|slot| Some(*slot) == first || !self.waiting.contains(slot));
+                let first = turns::choose(&candidates, 1, |slot| source.slot_state(slot).keys).to_vec();
+                candidates.retain(|slot| first.contains(slot) || !self.waiting.contains(slot));
             }
             let migrating = self.choose_migrating(source, candidates, is_idle && is_counted);
             self.take_turn((source, target), migrating, slots_at(Step::MoveKeys), mode).await?;

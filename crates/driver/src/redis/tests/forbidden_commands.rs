@@ -186,8 +186,7 @@ const SLOTS: [u16; 4] = [700, 701, 702, 900];
 
 /// Migrates [`SLOTS`] with `keys` keys each and records the commands. If `ending` is set, forces a rollback.
 async fn trace_migration(keys: usize, ending: bool) -> (Trace, (String, String), Result<(), DriverError>, Cluster) {
-    // The first turn of a target without slots has only one slot.
-    let cluster = if ending { Cluster::start(3, 0, 0, &[]) } else { Cluster::start(2, 1, 0, &[]) };
+    let cluster = Cluster::start(2, 1, 0, &[]);
     let mut connection = cluster.servers[0].connect().unwrap();
     for slot in SLOTS {
         for number in 0..keys {

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
+use slotkeeper_core::domain::Pace;
 use slotkeeper_test_support::{Flavor, eventually, test_on};
 
 use super::confirmation::once_at;
@@ -29,6 +30,15 @@ async fn record_turns(
     last: u16,
     after_import: fn(&Cluster),
 ) -> (Result<(), DriverError>, Vec<Vec<u16>>) {
+    record_turns_at(Pace::Normal, cluster, last, after_import).await
+}
+
+async fn record_turns_at(
+    pace: Pace,
+    cluster: &Arc<Cluster>,
+    last: u16,
+    after_import: fn(&Cluster),
+) -> (Result<(), DriverError>, Vec<Vec<u16>>) {
     let turns = Arc::new(Mutex::new(Vec::<Vec<u16>>::new()));
     let (shared, recorded) = (Arc::clone(cluster), Arc::clone(&turns));
     let failpoints = Failpoints::new(move |reached| {
@@ -45,7 +55,8 @@ async fn record_turns(
         }
         Box::pin(async {})
     });
-    let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(100, last)]);
+    let mut job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(100, last)]);
+    job.limits.pace = pace;
     let settings = Settings {
         failpoints,
         migration_method: MethodSetting::Classic,
@@ -105,12 +116,12 @@ async fn next_turn_moves_during_a_hand_over() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn first_turn_of_a_new_shard_has_one_slot() {
+async fn first_turn_of_a_new_shard_is_not_widened() {
     let cluster = Arc::new(Cluster::start(1, 1, 0, &[]));
-    (100..=102).for_each(|slot| write(&cluster, slot, 5, 10));
-    let (result, turns) = record_turns(&cluster, 102, |_| {}).await;
+    (100..=109).for_each(|slot| write(&cluster, slot, 5, 10));
+    let (result, turns) = record_turns_at(Pace::Fast, &cluster, 109, |_| {}).await;
     result.unwrap();
-    assert_eq!(turns, [&[100][..], &[101, 102]]);
+    assert_eq!(turns, [Vec::from_iter(100..=103), Vec::from_iter(104..=109)]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

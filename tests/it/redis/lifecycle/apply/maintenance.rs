@@ -207,7 +207,7 @@ async fn switchover_follows_the_review_policy_and_leaves_other_changes_alone() {
     admin.cli_ok(&["plan", "approve", plan["id"].as_str().unwrap(), "--digest", plan["digest"].as_str().unwrap()]);
     run.finish(0);
     assert_eq!(team.user.primaries(), [1, 2, 3]);
-    assert_eq!(team.user.layout(0), [(5461, 1), (5461, 1), (5462, 1)]);
+    team.user.wait_for_layout(0, &[(5461, 1), (5461, 1), (5462, 1)]);
     assert_eq!(team.show(open.as_str().unwrap())["state"], "proposed");
 }
 
@@ -297,7 +297,7 @@ async fn roll_without_volumes_needs_one_approval() {
     order.sort_unstable();
     assert_eq!(order, [0, 1, 2, 3, 4, 5]);
     assert_eq!(team.user.primaries(), [0, 1, 2]);
-    assert_eq!(team.user.layout(0), [(5461, 1), (5461, 1), (5462, 1)]);
+    team.user.wait_for_layout(0, &[(5461, 1), (5461, 1), (5462, 1)]);
     team.user.assert_intact();
 }
 
@@ -333,7 +333,7 @@ async fn maintenance_ends_only_after_a_restart_and_deletes_no_keys() {
         (admin.post(&end, request.clone()).await.status == 200).then_some(())
     })
     .await;
-    assert_eq!(team.user.layout(3), [(5461, 1), (5461, 1), (5462, 1)]);
+    team.user.wait_for_layout(3, &[(5461, 1), (5461, 1), (5462, 1)]);
 }
 
 #[test]

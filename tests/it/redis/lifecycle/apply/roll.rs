@@ -1,12 +1,15 @@
 //! `maintenance roll`.
 
-use slotkeeper_test_support::eventually;
-
 use super::*;
 use crate::redis::counters::Counters;
 use crate::redis::restarts;
 
 impl User {
+    /// The other nodes learn the new role of a former primary by gossip.
+    pub(super) fn wait_for_layout(&self, index: usize, expected: &[(usize, usize)]) {
+        until("gossip has spread the last switchover", || (self.layout(index) == expected).then_some(()));
+    }
+
     /// Runs a roll in which `restart` stands for the user's command. Returns the servers in the order of their
     /// restarts, and the output.
     #[track_caller]
@@ -63,8 +66,7 @@ async fn roll_restarts_servers_without_persistence(flavor: Flavor) {
     let without_volume = [0, 1, 3].map(|index| user.cluster.servers[index].address());
     user.roll_under_writes(|server| restart_empty(server, without_volume.contains(&server.address())));
     for index in 0..6 {
-        let has_layout = || async { (user.layout(index) == [(5461, 1), (5461, 1), (5462, 1)]).then_some(()) };
-        eventually("gossip has spread the last switchover", has_layout).await;
+        user.wait_for_layout(index, &[(5461, 1), (5461, 1), (5462, 1)]);
     }
     let log = user.read_log("slotkeeper.log");
     for command in ["CLUSTER FAILOVER", "CLUSTER REPLICATE", "CLUSTER FORGET"] {
@@ -88,7 +90,7 @@ fn maintenance_takes_back_a_server_that_loses_its_id_twice() {
     restart_empty(&mut user.cluster.servers[3], true);
     user.cluster.servers[0].query(&["CONFIG", "SET", "repl-diskless-sync-delay", "0"]);
     user.run(&format!("maintenance end {target} --wait 60s"), 0);
-    assert_eq!(user.layout(0), [(5461, 1), (5461, 1), (5462, 1)]);
+    user.wait_for_layout(0, &[(5461, 1), (5461, 1), (5462, 1)]);
     user.assert_intact();
 }
 
