@@ -121,7 +121,7 @@ async fn first_turn_of_a_new_shard_is_not_widened() {
     (100..=109).for_each(|slot| write(&cluster, slot, 5, 10));
     let (result, turns) = record_turns_at(Pace::Fast, &cluster, 109, |_| {}).await;
     result.unwrap();
-    assert_eq!(turns, [Vec::from_iter(100..=103), Vec::from_iter(104..=109)]);
+    assert_eq!(turns, [&[100, 101, 102, 103][..], &[104, 105, 106, 107, 108, 109]]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
