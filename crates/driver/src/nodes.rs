@@ -100,9 +100,9 @@ pub trait NodeAdmin: Send + Sync {
         Box::pin(std::future::ready(None))
     }
 
-    /// Returns whether the driver is known to be allowed to keep the emptied server at `address` from copying another.
-    fn can_suspend_replica_migration<'a>(&'a self, _address: &'a Address) -> BoxFuture<'a, bool> {
-        Box::pin(std::future::ready(true))
+    /// Returns whether the driver may keep the emptied server at `address` from copying another, if that is known.
+    fn can_suspend_replica_migration<'a>(&'a self, _address: &'a Address) -> BoxFuture<'a, Option<bool>> {
+        Box::pin(std::future::ready(Some(true)))
     }
 
     /// Measures the round trips to the primaries of `shards`. Changes nothing.

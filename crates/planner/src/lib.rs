@@ -49,7 +49,7 @@ pub use model::scope::find_resizes;
 pub use placement::{PlacementInput, PlacementPlan, order_replica_moves, place};
 pub use repair::{repair, with_repairs};
 pub use revert::{revert, with_leading_waves, with_removals, with_trailing_waves};
-pub use review::facts::Facts;
+pub use review::facts::{Facts, ReplicaReads};
 pub use review::preflight::{obstacles, unacknowledged};
 pub use review::standing::standing_warnings;
 pub use review::{ReviewInput, checks};

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use slotkeeper_core::domain::{
-    ActionKind, ActionState, CheckName, Condition, DriftKind, NodeId, NodeRepair, PlanBody, Rejection, Rollback,
-    RolloutState, Route, RouteError, ServerVersion, ShardId, Slot, SlotSet, Timing,
+    ActionKind, ActionState, Address, CheckName, Condition, DriftKind, NodeId, NodeRepair, PlanBody, Rejection,
+    Rollback, RolloutState, Route, RouteError, ServerVersion, ShardId, Slot, SlotSet, Timing,
 };
 use slotkeeper_driver::NodeAdmin;
 use slotkeeper_driver::nodes::Survey;
-use slotkeeper_planner::Facts;
+use slotkeeper_planner::{Facts, ReplicaReads};
 use tokio::time::timeout;
 
 use crate::controller::{Caller, Cluster, ControlError, Controller, Op, Receipt};
@@ -121,54 +121,55 @@ pub(super) async fn measure_timing(nodes: &dyn NodeAdmin, cluster: &Cluster, bod
     nodes.measure_timing(&cluster.planned_topology(), &(&shards & &reachable_shards(cluster, facts))).await
 }
 
-/// Looks for readers on the replicas that can answer nil for moved keys. Those of Valkey 8 and later redirect during a
-/// classic migration. After an atomic one, a replica can delete the keys before it hears of the new owner.
+/// Finds the servers that can answer nil for existing keys during a plan, and whether clients would read from them.
 pub(super) async fn find_replica_reads(
     nodes: &dyn NodeAdmin,
     cluster: &Cluster,
     body: &PlanBody,
     facts: &Facts,
-) -> BTreeMap<NodeId, Option<bool>> {
+) -> ReplicaReads {
     let available = |id: &NodeId| facts.nodes.get(id).filter(|node| node.outage().is_none());
+    let address = |id: &NodeId| Address::from(&cluster.nodes[id].value);
     let replicates_open_slots = |id: &NodeId| {
         let version = available(id).and_then(|node| ServerVersion::parse(&node.server, &node.version));
         version.is_some_and(|version| version.is_valkey && version.number.0 >= 8)
     };
-    let mut replicas = BTreeSet::new();
+    let mut found = ReplicaReads::default();
+    // After an atomic migration, even a replica of Valkey can delete the keys before it hears of the new owner.
     for route in &body.routes() {
         let shard = &cluster.shards[&route.0].value;
         let redirects =
             |id: &NodeId| facts.is_classic(route) && replicates_open_slots(&shard.primary) && replicates_open_slots(id);
-        replicas.extend(shard.replicas.iter().filter(|id| available(id).is_some() && !redirects(id)));
+        found.sources.extend(shard.replicas.iter().filter(|id| available(id).is_some() && !redirects(id)).cloned());
     }
-    let mut queries = Vec::new();
-    for id in replicas {
-        queries.push(async move { (id.clone(), nodes.has_readers(&(&cluster.nodes[id].value).into()).await) });
-    }
-    stream::iter(queries).buffer_unordered(CLIENT_LISTS_MAX).collect().await
-}
-
-/// Returns the nodes with `READONLY` readers that may copy another shard once theirs is empty. Until that copy has
-/// arrived, they answer nil for the other shard's slots.
-pub(super) async fn find_emptied_reads(
-    nodes: &dyn NodeAdmin,
-    cluster: &Cluster,
-    body: &PlanBody,
-    facts: &Facts,
-) -> Vec<NodeId> {
     let emptied = body.shards.iter().filter(|change| change.before > 0 && change.after == 0);
-    let mut found = Vec::new();
-    for shard in emptied.filter_map(|change| cluster.shards.get(&change.id)) {
-        for id in std::iter::once(&shard.value.primary).chain(&shard.value.replicas) {
-            let address = (&cluster.nodes[id].value).into();
-            if facts.nodes.get(id).is_some_and(|node| node.outage().is_none() && node.replica_migration != Some(false))
-                && !nodes.can_suspend_replica_migration(&address).await
-                && nodes.has_readers(&address).await == Some(true)
-            {
-                found.push(id.clone());
-            }
+    let emptied = emptied.filter_map(|change| cluster.shards.get(&change.id)).flat_map(|shard| shard.value.nodes());
+    let mut is_denied = false;
+    for id in emptied.collect::<Vec<_>>() {
+        if available(id).is_some_and(|node| node.replica_migration != Some(false)) {
+            let permission = nodes.can_suspend_replica_migration(&address(id)).await;
+            is_denied |= permission == Some(false);
+            found.emptied.extend((permission != Some(true)).then(|| id.clone()));
         }
     }
+    if found.sources.is_empty() && found.emptied.is_empty() {
+        return found;
+    }
+
+    // A client that reads from one replica reads from the others as soon as it has found them.
+    let replicas = cluster.shards.values().flat_map(|shard| &shard.value.replicas);
+    let replicas: Vec<&NodeId> = replicas.filter(|id| available(id).is_some()).take(CLIENT_LISTS_MAX).collect();
+    // Without a replica, such a client looks like any other.
+    let is_hidden = replicas.is_empty() && is_denied;
+    let witnesses: BTreeSet<&NodeId> = found.sources.iter().chain(&found.emptied).chain(replicas).collect();
+    let mut queries = Vec::new();
+    for id in witnesses {
+        let address = address(id);
+        queries.push(async move { nodes.has_readers(&address).await });
+    }
+    let answers: Vec<Option<bool>> = stream::iter(queries).buffer_unordered(CLIENT_LISTS_MAX).collect().await;
+    let has_readers = answers.contains(&Some(true));
+    found.has_readers = (has_readers || !is_hidden && !answers.contains(&None)).then_some(has_readers);
     found
 }
 

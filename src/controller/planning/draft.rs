@@ -509,8 +509,9 @@ fn plan_revert(
         return Err(impossible(format!("{reason}: undrain another of its nodes first")).into());
     }
     let body = planner::with_leading_waves(body, roles);
-    if let Some(reason) = missing_primary_reason(cluster, record).filter(|_| body.actions.is_empty()) {
-        return Err(impossible(reason).into());
+    if let Some(reason) = missing_primary_reason(cluster, record) {
+        let advice = if body.actions.is_empty() { "" } else { "; request the other changes without a revert" };
+        return Err(impossible(reason + advice).into());
     }
     planner::check_revert(input, &original, limits, &body).map_err(ControlError::PlanDefect)?;
     Ok(body)

@@ -52,6 +52,19 @@ async fn promotion_reverts_unless_the_old_primary_is_gone() {
 }
 
 #[tokio::test]
+async fn revert_of_moves_and_a_promotion_needs_the_old_primary() {
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
+    let replica = Change::AddNode { node: node("replica", 7400), place: Place::ReplicaOf { shard: id("a") } };
+    fixture.controller.change(&admin(), &main(), vec![replica], None, false).await.unwrap();
+    let changes = vec![add("d", 7300), Change::DrainNode { node: id("node-a"), lost: true }];
+    let record = fixture.change(changes, balance()).await.unwrap().plan.unwrap();
+    assert!(!record.plan.body.moved_slots().is_empty());
+    fixture.execute(&record).await;
+    let revert = fixture.change(Vec::new(), Propose { reverts: Some(record.plan.id.clone()), ..balance() }).await;
+    assert!(matches!(revert, Err(ControlError::Rejected(Rejection::Conflict { .. }))));
+}
+
+#[tokio::test]
 async fn rollback_discards_the_changes() {
     let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let before = fixture.cluster().topology();

@@ -8,7 +8,6 @@ use anyhow::{Context as _, Result, bail, ensure};
 use crate::client::Client;
 use crate::draw::Random;
 use crate::focus::Focus;
-use crate::history::Period;
 use crate::judge::SETTLE_TIMEOUT;
 use crate::process::{log, repeat_during, retry};
 use crate::records::{Action, Kind, Record};
@@ -57,12 +56,11 @@ impl ReplicaReader {
         repeat_during(PAUSE, read, work)
     }
 
-    /// Fails if a document has read as missing since the last call, unless its slot `is_excused`. During `cuts`, a
-    /// source can hear of a hand-over and delete the keys long before its replica does.
-    pub fn judge(&mut self, cuts: &[Period], is_excused: impl Fn(u16) -> bool) -> Result<()> {
+    /// Fails if a document has read as missing since the last call, unless its slot `is_excused`.
+    pub fn judge(&mut self, is_excused: impl Fn(u16) -> bool) -> Result<()> {
         let mut misses = mem::take(&mut self.misses);
         log(format_args!("The replica reader got {} nil replies", misses.len()));
-        misses.retain(|(slot, time)| !is_excused(*slot) && !cuts.iter().any(|cut| cut.contains(time)));
+        misses.retain(|(slot, _)| !is_excused(*slot));
         let Some(&(slot, time)) = misses.first() else { return self.probe() };
         let time = humantime::format_rfc3339_millis(SystemTime::now() - time.elapsed());
         bail!("{} reads from replicas returned nil without a warning, the first at {time} in slot {slot}", misses.len())

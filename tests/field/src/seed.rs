@@ -111,12 +111,17 @@ impl Field {
         self.deployment.start_servers(&new_hosts)?;
 
         let mut staying = list_hosts(&self.layout.shards);
-        // A regrouping can reset any server and let it join again.
-        let keeps_members = !request.goal.is_restarted && !request.goal.may_regroup;
-        staying.retain(|host| keeps_members && !request.removals.contains(host));
+        staying.retain(|host| !request.goal.is_restarted && !request.removals.contains(host));
+        let ids: Vec<String> = staying.iter().map(|&host| self.deployment.read_node_id(host)).collect::<Result<_>>()?;
         let mut messages = Messages::subscribe(&self.deployment, &staying)?;
         let mut effects = messages.publish_during(|| self.submit(step, &request))?;
-        let delivery = messages.judge(&effects.disturbed).inspect_err(|error| log(format_args!("{error:#}")));
+        let mut disturbed = effects.disturbed.clone();
+        if request.goal.may_regroup {
+            // A server that is reset in order to join another shard has left the bus for a while.
+            let was_reset = |host, id| self.deployment.read_node_id(host).is_ok_and(|current| current != id);
+            disturbed.extend(staying.into_iter().zip(ids).filter_map(|(host, id)| was_reset(host, id).then_some(host)));
+        }
+        let delivery = messages.judge(&disturbed).inspect_err(|error| log(format_args!("{error:#}")));
         let layout = self.judge(&request, &effects)?;
         effects.failure.take().map_or(Ok(()), Err)?;
         delivery?;
@@ -214,7 +219,7 @@ impl Field {
         let hosts = [list_hosts(&layout.shards), request.removals.clone()].concat();
         let is_explained = |slot| self.losses.explains(slot, effects);
         let results = [
-            self.replica_reader.judge(&effects.cuts, |slot| effects.has_replica_warning || is_explained(slot)),
+            self.replica_reader.judge(|slot| effects.has_replica_warning || is_explained(slot)),
             self.queues.judge(is_explained).map(|slots| self.losses.harmed_queues = slots),
             judge::check_evictions(&self.deployment, &hosts),
             self.judge_histories(&layout, effects),

@@ -24,10 +24,8 @@ pub struct Facts {
     pub methods: RouteMethods,
     /// What the duration of the moves depends on. Measured only for a new plan.
     pub timing: Timing,
-    /// Whether clients read from each replica that will answer nil for moved keys, if known. Read only for a new plan.
-    pub replica_reads: BTreeMap<NodeId, Option<bool>>,
-    /// The nodes with `READONLY` readers that may copy another shard once theirs is empty. Read only for a new plan.
-    pub emptied_reads: Vec<NodeId>,
+    /// Read only for a new plan.
+    pub replica_reads: ReplicaReads,
     /// The reasons why the plan's repairs cannot run.
     pub repair_errors: Vec<String>,
     /// The reasons why servers cannot join or leave as the plan requires.
@@ -40,6 +38,17 @@ pub struct Facts {
     pub leaving_lost_shards: SlotSet,
     /// Slots of other shards that a lost shard claims or was receiving.
     pub entering_lost_shards: SlotSet,
+}
+
+/// The servers that can answer nil for existing keys during a plan, if a client reads from them as replicas.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReplicaReads {
+    /// The replicas of sources that do not redirect reads of moved keys.
+    pub sources: BTreeSet<NodeId>,
+    /// The servers that may copy another shard once theirs is empty.
+    pub emptied: BTreeSet<NodeId>,
+    /// Whether any client of the cluster reads from replicas, if that is known.
+    pub has_readers: Option<bool>,
 }
 
 impl Facts {

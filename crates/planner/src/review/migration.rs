@@ -18,7 +18,6 @@ pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> impl
     [
         method(&routes, facts),
         replica_reads(facts),
-        emptied_reads(facts),
         subscribers(&routes, shards, facts),
         rollback(&routes, facts),
         slot_loss_bug(body, facts),
@@ -59,29 +58,26 @@ fn method(routes: &BTreeSet<Route>, facts: &Facts) -> Option<Check> {
 }
 
 fn replica_reads(facts: &Facts) -> Option<Check> {
-    let describe = |evidence: Option<bool>, prefix: &str| {
-        let replicas = facts.replica_reads.iter().filter(|(_, found)| **found == evidence);
-        let names: Vec<&str> = replicas.filter_map(|(id, _)| Some(facts.nodes.get(id)?.address.as_str())).collect();
-        (!names.is_empty()).then(|| format!("{prefix}clients read from replicas ({})", format_list(names.into_iter())))
+    let reads = &facts.replica_reads;
+    let readers = match reads.has_readers {
+        Some(true) => "clients read from replicas",
+        None => "it is unknown whether clients would read from replicas",
+        Some(false) => return None,
     };
-    let finding = describe(Some(true), "").or_else(|| describe(None, "CLIENT LIST did not show whether "))?;
-    let text = format!(
-        "{finding}; while a slot moves, they can get nil for its moved keys; if that matters, let them read \
-         from the primaries during the rollout"
-    );
-    Some(Check::warn(CheckName::ReplicaReads, text))
-}
-
-fn emptied_reads(facts: &Facts) -> Option<Check> {
-    let names: Vec<&str> =
-        facts.emptied_reads.iter().filter_map(|id| Some(facts.nodes.get(id)?.address.as_str())).collect();
-    names.first()?;
-    let text = format!(
-        "READONLY clients read from {}; an emptied server copies another shard and answers nil meanwhile, unless \
-         slotkeeper may run CONFIG SET; allow that, or turn cluster-allow-replica-migration off there",
-        format_list(names.into_iter())
-    );
-    Some(Check::warn(CheckName::ReplicaReads, text))
+    let describe = |ids: &BTreeSet<NodeId>, effect: &str| {
+        let names = ids.iter().map(|id| facts.nodes.get(id).map_or(id.as_str(), |node| &node.address));
+        (!ids.is_empty()).then(|| format!("{} can answer nil {effect}", format_list(names)))
+    };
+    let effects = [
+        describe(&reads.sources, "for moved keys; if that matters, read from the primaries during the rollout"),
+        describe(
+            &reads.emptied,
+            "while copying another shard after the drain; allow CONFIG SET, or turn cluster-allow-replica-migration \
+             off there",
+        ),
+    ];
+    let effects = summarize(&effects.into_iter().flatten().collect())?;
+    Some(Check::warn(CheckName::ReplicaReads, format!("{readers}; {effects}")))
 }
 
 /// Warns of the subscriptions on a source that depend on its slots. No migration takes them along.

@@ -259,7 +259,6 @@ impl Controller {
         if let Some(plan) = &trial {
             let facts = &mut observations.facts;
             migration::probe_plan(inspector.nodes(), &after, &plan.body, &survey, facts).await;
-            facts.emptied_reads = migration::find_emptied_reads(inspector.nodes(), &after, &plan.body, facts).await;
             facts.replica_reads = migration::find_replica_reads(inspector.nodes(), &after, &plan.body, facts).await;
             facts.timing = migration::measure_timing(inspector.nodes(), &after, &plan.body, facts).await;
         }

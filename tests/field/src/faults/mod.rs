@@ -13,7 +13,6 @@ use self::draw::{Fault, Kind, Moment, Rival};
 use self::watch::{Route, Watch};
 use crate::deployment::Deployment;
 use crate::draw::Step;
-use crate::history::Period;
 use crate::layout::Layout;
 use crate::losses::Exposure;
 use crate::network::Host;
@@ -44,8 +43,6 @@ pub struct Effects {
     pub has_replica_warning: bool,
     /// The servers that were cut off the bus or killed.
     pub disturbed: Vec<Host>,
-    /// The periods in which a cut has delayed messages on the bus.
-    pub cuts: Vec<Period>,
     pub crashed: Option<Host>,
     /// The slots of a source that was replaced.
     pub failed_over: Option<Exposure>,

@@ -37,8 +37,6 @@ impl Injector<'_> {
         if let Some(Cut { side, seconds }) = cut {
             let host = if side == Side::Source { route.source } else { route.target };
             self.effects.disturbed.push(host);
-            // TCP doubles its pauses, so a link can stay silent for as long again.
-            self.effects.cuts.push(Instant::now()..Instant::now() + Duration::from_secs(2 * seconds + 1));
             block_ports(host, &list_bus_ports())?;
             log(format_args!("{host} is off the bus"));
             timer = Some(thread::spawn(move || {

@@ -26,7 +26,7 @@ const PROBES: [&str; 3] = [
     r#""cluster" "migration" "status" "all""#,
 ];
 /// The start of the script that counts stray keys. `MONITOR` lists the commands of a script too.
-const COUNT_SCRIPT: &str = r#""eval" "local keys = tonumber("#;
+const COUNT_SCRIPT: &str = r#""eval" "local function read(section, pattern) "#;
 /// Marks the end of a recording.
 const LAST_COMMAND: &str = r#""ping" "last""#;
 

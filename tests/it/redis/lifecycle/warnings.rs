@@ -53,10 +53,20 @@ async fn classic_move_warns_of_crowded_slots_and_replica_reads(flavor: Flavor) {
         assert!(check(&plan, "crowded-slot").to_string().contains("slot 866 "), "{}", plan["checks"]);
     }
 
-    // The key is in slot 12182.
-    let mut reader = servers[1].connect().unwrap();
-    reader.call(&["READONLY"]).unwrap();
-    reader.call(&["GET", "foo"]).unwrap();
+    // The client has not found the other shard's replica yet.
+    let plan = fixture.propose(json!({"move_slots": {"ranges": [[12000, 12010]], "to": servers[0].id()}})).await;
+    assert_eq!(has_check(&plan, "replica-reads"), !matches!(flavor, Flavor::Valkey), "{}", plan["checks"]);
+}
+test_on!(classic_move_warns_of_crowded_slots_and_replica_reads: redis7, redis8, valkey);
+
+/// A client that prefers replicas shows that only once the emptied server has become one.
+async fn drain_warns_if_the_emptied_server_will_become_a_replica(flavor: Flavor) {
+    let dir = tempfile::tempdir().unwrap();
+    let options = Options { binary: flavor.binary(), durable: false, ..Options::default() };
+    let fixture =
+        Fixture { cluster: Cluster::start(dir.path(), 2, 0, &options), member: controller(dir.path(), "").await };
+    fixture.import(0).await;
+    let servers = &fixture.cluster.servers;
     servers[1].query(&["CONFIG", "SET", "cluster-allow-replica-migration", "yes"]);
     for (rule, is_warned, slots_per_move) in [("+config|set", false, 64), ("-config|set", true, 63)] {
         servers[1].query(&["ACL", "SETUSER", "default", rule]);
@@ -65,7 +75,7 @@ async fn classic_move_warns_of_crowded_slots_and_replica_reads(flavor: Flavor) {
         assert_eq!(has_check(&plan, "replica-reads"), is_warned, "{}", plan["checks"]);
     }
 }
-test_on!(classic_move_warns_of_crowded_slots_and_replica_reads: redis7, redis8, valkey);
+test_on!(drain_warns_if_the_emptied_server_will_become_a_replica: redis7; matrix: redis8, valkey);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn move_warns_of_subscriptions_that_stay_on_its_source() {

@@ -7,7 +7,7 @@ use std::time::Instant;
 use clap::Args;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
-use slotkeeper_core::domain::{CheckName, MaintenanceTarget, NodeId, NodeState, ShardId, hex, plural};
+use slotkeeper_core::domain::{CheckName, Condition, MaintenanceTarget, NodeId, NodeState, ShardId, hex, plural};
 use slotkeeper_core::wire::{MaintenanceBegin, MaintenanceEnd, MaintenanceView, NodeRole, NodeView, Text};
 use slotkeeper_render::format::duration;
 
@@ -269,10 +269,19 @@ impl Roll<'_> {
             running
         };
         report("synchronizing");
-        requests.end(
-            &MaintenanceEnd { target: begin.target, restore: true, force: false, run_ids, roll: begin.roll, reason },
-            timeout,
-        )?;
+        requests
+            .end(
+                &MaintenanceEnd {
+                    target: begin.target,
+                    restore: true,
+                    force: false,
+                    run_ids,
+                    roll: begin.roll,
+                    reason,
+                },
+                timeout,
+            )
+            .map_err(|error| explain_absence(error, step, self.session))?;
         if self.progress.current.take().is_some_and(|current| !current.is_abandoned) {
             let api = &self.session.api;
             let nodes = api.call(api.cluster.nodes())?;
@@ -320,6 +329,31 @@ fn check_unreserved(step: &Step, begun: &[MaintenanceView], settings: &Settings)
         }
     }
     Ok(())
+}
+
+/// Adds the way on for each server of `step` that has not returned at its address. Nothing identifies a server that has
+/// lost both its ID and its address, so repeating the roll would not find it.
+fn explain_absence(error: CliError, step: &Step, session: &Session) -> CliError {
+    let CliError::Exit(exit, message) = error else { return error };
+    let Session { api, settings, .. } = session;
+    let nodes = api.call(api.cluster.nodes()).unwrap_or_default();
+    let apply = match &settings.seed_flags {
+        Some(flags) => format!("slotkeeper apply{flags}"),
+        None => format!("slotkeeper{} apply", settings.global_flags()),
+    };
+    let may_be_gone = |node: &&NodeView| {
+        let condition = node.status.as_ref().map_or(Condition::Unknown, |status| status.condition);
+        step.ids().contains(&node.id) && matches!(condition, Condition::Unreachable | Condition::Unknown)
+    };
+    let advice = nodes.iter().filter(may_be_gone).filter_map(|node| {
+        let primary = nodes.iter().find(|other| other.shard == node.shard && other.role == NodeRole::Primary)?;
+        let (old, primary) = (node.address(), primary.address());
+        Some(format!(
+            "\n  if {old} has restarted empty at a NEW address, a roll cannot find it; replace the node instead:\
+             \n    {apply} --drain {old} --lost\n    {apply} --add NEW,replica-of={primary}"
+        ))
+    });
+    CliError::Exit(exit, message + &advice.collect::<String>())
 }
 
 /// Adds where the roll has stopped, and how to go on.

@@ -328,10 +328,8 @@ impl NodeAdmin for Servers {
         Box::pin(async move { self.client(address).has_readers().await })
     }
 
-    fn can_suspend_replica_migration<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, bool> {
-        Box::pin(async move {
-            self.client(address).may_run(&["CONFIG", "SET", REPLICA_MIGRATION, "no"]).await == Some(true)
-        })
+    fn can_suspend_replica_migration<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, Option<bool>> {
+        Box::pin(async move { self.client(address).may_run(&["CONFIG", "SET", REPLICA_MIGRATION, "no"]).await })
     }
 
     fn measure_timing<'a>(&'a self, topology: &'a Topology, shards: &'a BTreeSet<ShardId>) -> BoxFuture<'a, Timing> {
