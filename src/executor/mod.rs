@@ -12,6 +12,7 @@ mod leadership;
 mod memory;
 mod observer;
 mod rate_limit;
+mod readers;
 mod resizes;
 mod runner;
 mod scheduler;

@@ -21,6 +21,7 @@ use super::admission::{admit, check_load};
 use super::backoff::{AutomaticBackoff, LoadLimits, RecoveryWait};
 use super::claims::ReplicatedClaims;
 use super::in_flight::{CallResult, InFlightCalls, drive_calls_until};
+use super::readers::ReaderWatch;
 use super::scheduler::{ATTEMPTS_MAX, LocalProgress, OutageWait, Step, next_step, route_of, surveys_max};
 use super::shards::RolloutShards;
 use super::{Drivers, memory, resizes};
@@ -93,6 +94,7 @@ pub struct RolloutRunner {
     /// Whether the driver has fenced the leaders of earlier terms.
     fenced: bool,
     fence_attempts: u32,
+    readers: ReaderWatch,
     /// The cluster state from which node addresses were last passed to the driver.
     addresses: Option<Arc<Cluster>>,
     /// When the grace period after the last address change ends.
@@ -128,6 +130,7 @@ impl RolloutRunner {
             progress: ProgressReporter::default(),
             fenced: false,
             fence_attempts: 0,
+            readers: ReaderWatch::default(),
             addresses: None,
             rejoin_until_ms: 0,
             idle_check_ms: IDLE_CHECK_MS,
@@ -163,6 +166,7 @@ impl RolloutRunner {
                 local.automatic_backoff = self.load_limits.map(AutomaticBackoff::new);
                 calls = InFlightCalls::new();
                 self.progress = self.create_reporter(record);
+                self.readers = ReaderWatch::default();
             }
             let Some(driver) = self.drivers.get(&cluster.driver).cloned() else {
                 return self.block_without_driver(&cluster, record).await;
@@ -600,6 +604,11 @@ impl RolloutRunner {
                 return WaitFor::Nothing;
             }
             *cause = cause.clone().with_hint(advise_check());
+        }
+        if let Step::Finish(ids) = &step
+            && let Some(warning) = self.readers.check(&self.controller, cluster, record, ids).await
+        {
+            self.try_report(record, Step::Warn(warning)).await;
         }
         if matches!(step, Step::ReportDataLoss(_)) {
             // The same fault may have hit finished actions. Find them now, so that the operator sees the entire loss.

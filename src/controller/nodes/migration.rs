@@ -41,6 +41,27 @@ impl Controller {
         }
         self.submit(caller, op).await
     }
+
+    /// Returns a replica of one of the first sources of `body` from which a client reads keys.
+    pub async fn find_read_replica(&self, cluster: &Cluster, body: &PlanBody) -> Option<Address> {
+        let inspector = &self.inspector(cluster.driver)?;
+        let sources: BTreeSet<ShardId> = body.routes().into_iter().map(|(from, _)| from).collect();
+        let mut queries = stream::FuturesUnordered::new();
+        for id in sources
+            .iter()
+            .filter_map(|id| cluster.shards.get(id))
+            .flat_map(|shard| &shard.value.replicas)
+            .take(CLIENT_LISTS_MAX)
+        {
+            let address = Address::from(&cluster.nodes[id].value);
+            queries.push(async move { inspector.nodes().has_readers(&address).await?.then_some(address) });
+        }
+        loop {
+            if let Some(address) = queries.next().await? {
+                return Some(address);
+            }
+        }
+    }
 }
 
 async fn rollback_error(controller: &Controller, cluster: &Cluster) -> Option<RouteError> {

@@ -23,8 +23,14 @@ pub fn load(deployment: &Deployment, layout: &Layout, records: &[Record]) -> Res
     Ok(())
 }
 
-/// Ends the history of each record with a read on its primary. Fails if a replica has another value.
-pub fn read_all(deployment: &Deployment, layout: &Layout, records: &mut [&mut Record]) -> Result<()> {
+/// Ends the history of each record with a read on its primary. Fails if a replica has another value, except
+/// for a lost key in one of the slots with reported `leftovers`.
+pub fn read_all(
+    deployment: &Deployment,
+    layout: &Layout,
+    records: &mut [&mut Record],
+    leftovers: &[u16],
+) -> Result<()> {
     for shard in &layout.shards {
         let own: Vec<_> = records.iter_mut().filter(|record| shard.slots.contains(&record.slot)).collect();
         let commands: Vec<_> = own.iter().map(|record| record.format_command(Action::Read)).collect();
@@ -35,7 +41,11 @@ pub fn read_all(deployment: &Deployment, layout: &Layout, records: &mut [&mut Re
             retry(SETTLE_TIMEOUT, || {
                 let copies = pipeline(deployment, replica, &commands)?;
                 for ((record, reply), copy) in own.iter().zip(&replies).zip(&copies) {
-                    ensure!(copy == reply, "{record} is {copy} on {replica}, but {reply} on its primary");
+                    let is_leftover = reply.is_null() && leftovers.contains(&record.slot);
+                    ensure!(
+                        copy == reply || is_leftover,
+                        "{record} is {copy} on {replica}, but {reply} on its primary"
+                    );
                 }
                 Ok(())
             })?;

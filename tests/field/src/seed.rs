@@ -69,6 +69,8 @@ struct Field {
     ask_redirects: BTreeMap<String, usize>,
     layout: Layout,
     losses: Losses,
+    /// The slots whose lost keys are reported to stay on replicas.
+    leftovers: Vec<u16>,
     fault_outcomes: Vec<String>,
 }
 
@@ -97,6 +99,7 @@ impl Field {
             ask_redirects: BTreeMap::new(),
             layout,
             losses: Losses::default(),
+            leftovers: Vec::new(),
             fault_outcomes: Vec::new(),
         })
     }
@@ -153,6 +156,7 @@ impl Field {
         effects.has_replica_warning = submission.has_replica_warning();
         self.fault_outcomes.append(&mut effects.outcomes);
         for report in submission.into_reports() {
+            self.leftovers.extend(report.slots.iter().filter(|_| report.text.contains("replicas keep")));
             self.losses.add_report(report);
         }
         if let Some(failed_over) = &mut effects.failed_over {
@@ -233,7 +237,7 @@ impl Field {
     fn judge_histories(&mut self, layout: &Layout, effects: &Effects) -> Result<()> {
         let evidence = File::options().create(true).append(true).open(ANOMALIES_FILE)?;
         self.applications.with_records(|records| {
-            data::read_all(&self.deployment, layout, records)?;
+            data::read_all(&self.deployment, layout, records, &self.leftovers)?;
             self.losses.judge(records, effects, evidence)?;
             records.iter_mut().try_for_each(|record| record.restart_history())
         })

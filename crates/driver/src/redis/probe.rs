@@ -229,6 +229,11 @@ impl NodeProbe {
         matches!(self.version[..], [6, 2, 0..=7])
     }
 
+    /// Returns whether the server deletes the keys of a slot that it has lost without telling its replicas.
+    pub(crate) fn deletes_slots_only_locally(&self) -> bool {
+        matches!(self.version[..], [..=6, ..])
+    }
+
     /// Returns whether the server has never been promoted from replica to primary since its process started.
     pub(crate) fn was_never_promoted(&self) -> bool {
         self.history.ends_with(" -1")

@@ -62,7 +62,8 @@ fn replica_reads(facts: &Facts) -> Option<Check> {
     let readers = match reads.has_readers {
         Some(true) => "clients read from replicas",
         None => "it is unknown whether clients would read from replicas",
-        Some(false) => return None,
+        Some(false) if reads.sources.is_empty() => return None,
+        Some(false) => return Some(Check::ok(CheckName::ReplicaReads, "no client reads from replicas now".to_owned())),
     };
     let describe = |ids: &BTreeSet<NodeId>, effect: &str| {
         let names = ids.iter().map(|id| facts.nodes.get(id).map_or(id.as_str(), |node| &node.address));

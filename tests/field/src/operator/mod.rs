@@ -121,7 +121,7 @@ impl Operator {
             };
             let group = &submission.process_group;
             let run = Run::execute_within(REQUEST_TIMEOUT, &self.user(), &arguments, &self.connection, group, react)?;
-            submission.read_plan(&run.text);
+            submission.read_warnings(&run.text);
             submission.reports.lock().unwrap().extend(run.list_reports()?);
             submission.rollouts.lock().unwrap().extend_from_slice(&run.rollouts);
             loss_acks = run.find_loss_ack().into_iter().chain(submission.choose_values(&run.text)).collect();

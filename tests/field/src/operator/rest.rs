@@ -92,8 +92,10 @@ impl Group {
         author.repeat(&call, plan)?;
         let after = read_shards()?;
         ensure!(after == before, "plans without an approval changed the topology from {before} to {after}");
-        submission
-            .read_plan(&author.get(&format!("{CLUSTER}/plans/{}", read_text(plan, "id")?))?["checks"].to_string());
+        let document = author.get(&format!("{CLUSTER}/plans/{}", read_text(plan, "id")?))?;
+        for check in document["checks"].as_array().into_iter().flatten().filter(|check| check["level"] != "ok") {
+            submission.read_warnings(&check.to_string());
+        }
         self.approve(plan, &request.acks)?;
         let rollout = retry(TIMEOUT, || author.get(&path)).context("the approved plan did not start")?;
         if let Some(rate) = submission.slots_per_second
@@ -273,6 +275,7 @@ impl Caller {
             let outcome = self.get(&format!("{href}/outcome?wait=10s"))?;
             let rollout = self.get(path)?;
             submission.reports.lock().unwrap().extend(list_reports(&rollout)?);
+            submission.read_warnings(&rollout["warnings"].to_string());
             let status =
                 format!("the request is {}: {} {}", outcome["status"], outcome["shortfalls"], rollout["cause"]);
             log(&status);

@@ -76,9 +76,9 @@ impl Submission {
         self.has_discarded_values.load(Ordering::Relaxed)
     }
 
-    /// Notes the warnings in the text or the JSON of a plan.
-    pub fn read_plan(&self, plan: &str) {
-        self.has_replica_warning.fetch_or(plan.contains(replica_reader::WARNING), Ordering::Relaxed);
+    /// Notes the warnings in the text or the JSON of a plan or a rollout.
+    pub fn read_warnings(&self, text: &str) {
+        self.has_replica_warning.fetch_or(text.contains(replica_reader::WARNING), Ordering::Relaxed);
     }
 
     pub fn has_replica_warning(&self) -> bool {

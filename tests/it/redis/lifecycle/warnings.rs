@@ -21,7 +21,7 @@ int RedisModule_OnLoad(void *context) {
 }"#;
 
 fn has_check(plan: &Value, name: &str) -> bool {
-    plan["checks"].as_array().unwrap().iter().any(|check| check["name"] == name)
+    plan["checks"].as_array().unwrap().iter().any(|check| check["name"] == name && check["level"] != "ok")
 }
 
 async fn classic_move_warns_of_crowded_slots_and_replica_reads(flavor: Flavor) {
@@ -58,6 +58,25 @@ async fn classic_move_warns_of_crowded_slots_and_replica_reads(flavor: Flavor) {
     assert_eq!(has_check(&plan, "replica-reads"), !matches!(flavor, Flavor::Valkey), "{}", plan["checks"]);
 }
 test_on!(classic_move_warns_of_crowded_slots_and_replica_reads: redis7, redis8, valkey);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rollout_warns_of_a_reader_that_came_after_the_plan() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start(dir.path(), 2, 1, &Options { durable: false, ..Options::default() });
+    let fixture = Fixture { cluster, member: controller(dir.path(), "").await };
+    fixture.import(0).await;
+    let servers = &fixture.cluster.servers;
+    let plan = fixture.propose(json!({"move_slots": {"ranges": [[0, 5]], "to": servers[1].id()}})).await;
+    assert!(!has_check(&plan, "replica-reads"), "{}", plan["checks"]);
+    let mut reader = servers[2].connect().unwrap();
+    reader.call(&["READONLY"]).unwrap();
+    reader.call(&["GET", "hello"]).unwrap();
+    fixture.approve(&plan).await;
+    let id = plan["id"].as_str().unwrap();
+    fixture.member.cli_ok(&["plan", "start", id, "--yes", "--watch"]);
+    let rollout = crate::e2e::cli_json(&fixture.member, &["rollout", "show", id]);
+    assert!(rollout["warnings"].to_string().contains("replica-reads"), "{rollout}");
+}
 
 /// A client that prefers replicas shows that only once the emptied server has become one.
 async fn drain_warns_if_the_emptied_server_will_become_a_replica(flavor: Flavor) {

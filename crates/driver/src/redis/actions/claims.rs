@@ -78,7 +78,10 @@ pub(crate) async fn check(
         keys => (Loss::Possible, format!("their {keys} keys are deleted unless another tool migrated them")),
     };
     let winner = find_address(&job.topology, &winner.id);
-    let message = format!("{} lost the slots to {winner} after the hand-over, and {consequence}", target.node);
+    let has_leftovers = own.len() > 1 && target.deletes_slots_only_locally();
+    let leftovers = if has_leftovers { "; its replicas keep these keys until their next full sync" } else { "" };
+    let message =
+        format!("{} lost the slots to {winner} after the hand-over, and {consequence}{leftovers}", target.node);
     let taken: SlotSet = claim.keys.iter().map(|(slot, _)| *slot).collect();
     job.report_data_loss(loss, &taken, &message);
     Ok(())
