@@ -97,7 +97,7 @@ impl<'a> Injector<'a> {
             thread.join().unwrap()
         })?;
         if let Some(rival) = &self.rival {
-            submission.read_plan(&rival.text);
+            submission.read_warnings(&rival.text);
             ensure!(!submission.overlaps(rival), "the rival's rollout ran at the same time as the request's");
             log("== The same request again, because the rival may have come last");
             submit()?;

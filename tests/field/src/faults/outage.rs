@@ -87,11 +87,30 @@ impl Injector<'_> {
         };
         // The former primary acknowledges writes until it hears of its successor.
         self.poll(SETTLE_TIMEOUT, |watch| watch.list_slots(source).is_empty().then_some(()));
+        let mut outcome = format!("failover landed, {successor} elected");
         if failover == Failover::Forced {
             self.effects.unreplicated = Some(expose());
+            if self.restart_after_assertion(source)? {
+                outcome += ", the former primary CRASHED";
+            }
         }
         self.effects.failed_over = Some(expose());
-        Ok(format!("failover landed, {successor} elected"))
+        Ok(outcome)
+    }
+
+    /// Restarts a server after the crash of Redis 8.8.0 that `docs/guarantees.md` warns of, as its supervisor would.
+    fn restart_after_assertion(&mut self, host: Host) -> Result<bool> {
+        let is_down = self.deployment.call(host, "PING").is_err();
+        if !is_down
+            || !std::fs::read_to_string(format!("{host}/log"))?.contains("!(isPausedActions(PAUSE_ACTION_REPLICA)")
+        {
+            return Ok(false);
+        }
+        log(format_args!("Starting {host}, which has failed an assertion"));
+        self.effects.disturbed.push(host);
+        self.effects.crashed = Some(host);
+        run_script(&format!("sh server start {host}"))?;
+        retry(TIMEOUT, || self.deployment.call(host, "PING")).map(|_| true)
     }
 
     fn poll<T>(&mut self, timeout: Duration, find: impl Fn(&Watch) -> Option<T>) -> Option<T> {
