@@ -55,10 +55,10 @@ use crate::publish::Publisher;
 pub use crate::raft::{BOUNDS_US, Backup, CommitLatency, Freshness, LEADER_SILENCE_MAX_MS, LeaderStatus, Status};
 use crate::raft::{RaftError, off_thread};
 pub use crate::state::{
-    Approval, AuditRecord, Change, Choice, Cluster, Credential, Desired, DesiredNodes, DesiredShard, Edit, Expectation,
-    Failover, FollowUp, Idempotency, NodeActions, Op, Place, PlanRecord, Precondition, Previous, Propose, Receipt,
-    RepairOptions, RequestedMove, ResolvedRequest, Resource, Source, StateChange, SteerVerb, Switchover, Token,
-    Transition, Verdict, Versioned,
+    Approval, AuditRecord, Change, Choice, ClaimReport, Cluster, Credential, Desired, DesiredNodes, DesiredShard, Edit,
+    Expectation, Failover, FollowUp, Idempotency, NodeActions, Op, Place, PlanRecord, Precondition, Previous, Propose,
+    Receipt, RepairOptions, RequestedMove, ResolvedRequest, Resource, Source, StateChange, SteerVerb, Switchover,
+    Token, Transition, Verdict, Versioned,
 };
 use crate::state::{AuditOnlyOp, Command, State};
 

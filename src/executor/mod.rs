@@ -10,6 +10,7 @@ mod health;
 mod in_flight;
 mod leadership;
 mod memory;
+mod movers;
 mod observer;
 mod rate_limit;
 mod readers;

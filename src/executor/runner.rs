@@ -21,6 +21,7 @@ use super::admission::{admit, check_load};
 use super::backoff::{AutomaticBackoff, LoadLimits, RecoveryWait};
 use super::claims::ReplicatedClaims;
 use super::in_flight::{CallResult, InFlightCalls, drive_calls_until};
+use super::movers::IdleTimer;
 use super::readers::ReaderWatch;
 use super::scheduler::{ATTEMPTS_MAX, LocalProgress, OutageWait, Step, next_step, route_of, surveys_max};
 use super::shards::RolloutShards;
@@ -103,6 +104,7 @@ pub struct RolloutRunner {
     idle_check_ms: u64,
     /// When the number of migrated keys is committed next, if it has changed.
     migrated_due_ms: u64,
+    idle: IdleTimer,
 }
 
 impl RolloutRunner {
@@ -135,6 +137,7 @@ impl RolloutRunner {
             rejoin_until_ms: 0,
             idle_check_ms: IDLE_CHECK_MS,
             migrated_due_ms: 0,
+            idle: IdleTimer::default(),
         }
     }
 
@@ -165,6 +168,7 @@ impl RolloutRunner {
                 local = LocalProgress::new(self.now_ms());
                 local.automatic_backoff = self.load_limits.map(AutomaticBackoff::new);
                 calls = InFlightCalls::new();
+                self.idle = IdleTimer::default();
                 self.progress = self.create_reporter(record);
                 self.readers = ReaderWatch::default();
             }
@@ -289,6 +293,10 @@ impl RolloutRunner {
     ) -> Step {
         let now_ms = self.now_ms();
         let step = next_step(record, cluster.driver, driver.is_executor_driven(), local, now_ms, self.controller.now());
+        if !driver.is_executor_driven() {
+            let is_idle = step == Step::Wait(None);
+            return if is_idle { self.idle.next_step(cluster, record, now_ms, self.controller.now()) } else { step };
+        }
         let total = self.progress.total();
         let is_due = step == Step::Complete || matches!(step, Step::Wait(_)) && now_ms >= self.migrated_due_ms;
         if is_due && record.rollout.as_ref().is_some_and(|rollout| rollout.migrated != total) {

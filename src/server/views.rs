@@ -84,12 +84,19 @@ fn cluster_health(cluster: &Cluster) -> ClusterHealthView {
         .map(|node| &node.value)
         .filter(|node| node.state == NodeState::Lost && cluster.health_status(&node.id) == HealthStatus::Healthy);
     problems.extend(recovered.take(NODES_SHOWN.saturating_sub(nodes.len())).map(|node| {
+        if cluster.driver.capabilities().external_movers {
+            return format!("node {node} is healthy but still lost; it has its data from before the outage");
+        }
         let flush = if cluster.can_revive_values() { "flush it and " } else { "" };
         format!(
             "node {node} is healthy but still lost, and counts against the ejection limit; remove it, or {flush}return \
              it to service"
         )
     }));
+    let is_idle = cluster.driver.capabilities().external_movers && cluster.active.is_none();
+    let detached = cluster.unjoined.keys().filter(|id| is_idle && !cluster.is_drained(id)).take(NODES_SHOWN);
+    problems
+        .extend(detached.map(|id| format!("replica {} has no copy until a plan joins it", cluster.nodes[id].value)));
     let status = nodes.first().map_or(HealthStatus::Healthy, |(_, status)| *status);
     ClusterHealthView { status, failover_suspended, problems }
 }

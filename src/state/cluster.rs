@@ -112,8 +112,8 @@ pub struct Cluster {
     pub active: Option<PlanId>,
     /// The values that the changes of the running plan have replaced.
     pub undo: UndoLog,
-    /// New Redis nodes, and new cache replicas of shards with slots. They join when a plan runs. Until then, they own
-    /// no slots and are not in [`Self::topology`].
+    /// New Redis nodes, new cache replicas of shards with slots, and replicas of a `manual` cluster that lack a copy.
+    /// They join when a plan runs. Until then, they own no slots and are not in [`Self::topology`].
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub unjoined: SharedMap<NodeId, ()>,
     /// The ids of removed nodes, oldest first, so that drift detection can report one that rejoins. Recorded only if

@@ -264,6 +264,30 @@ pub enum Op {
         /// The cause of the failure.
         error: Cause,
     },
+    /// Renew or end a mover's claim.
+    ReportClaim {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The plan id.
+        plan: PlanId,
+        /// The action id.
+        action: ActionId,
+        /// The fencing number of the claim. Only an admin may omit it.
+        fence: Option<Version>,
+        /// What the mover has copied since its last report.
+        copied: Migrated,
+        /// What becomes of the claim.
+        report: ClaimReport,
+    },
+    /// Record the primary that a service with the `manual` driver has elected.
+    ReportElection {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The result of the election.
+        failover: Failover,
+        /// Whether the new primary may have missed writes. The other nodes of its shard are then lost.
+        force: bool,
+    },
     /// Set or clear what a rollout is waiting for, without changing its state.
     SetCause {
         /// The cluster name.
@@ -521,6 +545,22 @@ pub struct HealthReport {
     pub error: Option<String>,
 }
 
+/// What a mover reports about its claim.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ClaimReport {
+    /// The mover is still working.
+    Working,
+    /// The action is executed or reverted.
+    Done {
+        /// See [`Op::Finish`].
+        undone: Option<bool>,
+    },
+    /// This attempt has failed, and any mover may make another.
+    Interrupted(String),
+    /// The action has failed.
+    Failed(String),
+}
+
 /// An unplanned change of a shard's primary.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failover {
@@ -774,8 +814,10 @@ impl Op {
             },
             Self::Throttle { .. } => "rollout.throttle",
             Self::Begin { .. } | Self::BeginMerged { .. } => "action.begin",
-            Self::Finish { .. } => "action.finish",
-            Self::Fail { .. } => "action.fail",
+            Self::Finish { .. } | Self::ReportClaim { report: ClaimReport::Done { .. }, .. } => "action.finish",
+            Self::ReportClaim { report: ClaimReport::Working, .. } => "action.renew",
+            Self::Fail { .. } | Self::ReportClaim { .. } => "action.fail",
+            Self::ReportElection { .. } => "shard.elect",
             Self::Block { .. } => "rollout.block",
             Self::SetCause { .. } => "rollout.set_cause",
             Self::Warn { .. } => "rollout.warn",
@@ -844,6 +886,8 @@ impl Op {
             | Self::BeginMerged { cluster, .. }
             | Self::Finish { cluster, .. }
             | Self::Fail { cluster, .. }
+            | Self::ReportClaim { cluster, .. }
+            | Self::ReportElection { cluster, .. }
             | Self::SetCause { cluster, .. }
             | Self::Warn { cluster, .. }
             | Self::ReportDataLoss { cluster, .. }
@@ -898,6 +942,7 @@ impl Op {
             | Self::Member { .. }
             | Self::Note { .. }
             | Self::CreateToken { .. }
+            | Self::ReportElection { force: true, .. }
             | Self::RevokeToken { .. } => Some(Permission::Administer),
             _ if self.changes().iter().any(|change| matches!(change, Change::Import { .. })) => {
                 Some(Permission::Administer)
@@ -914,9 +959,12 @@ impl Op {
             | Self::Throttle { .. } => Some(Permission::Operate),
             Self::Maintain { .. } => Some(Permission::Maintain),
             Self::Approve { .. } | Self::Reject { .. } => Some(Permission::Review),
-            Self::Begin { .. } | Self::BeginMerged { .. } | Self::Finish { .. } | Self::Fail { .. } => {
-                Some(Permission::Move)
-            }
+            Self::Begin { .. }
+            | Self::BeginMerged { .. }
+            | Self::Finish { .. }
+            | Self::Fail { .. }
+            | Self::ReportClaim { .. }
+            | Self::ReportElection { .. } => Some(Permission::Move),
             Self::InTerm { what, .. } => what.permission(),
             Self::Block { .. }
             | Self::SetCause { .. }

@@ -29,8 +29,8 @@ pub use cluster::{
     NODES_MAX, NodeHealth, PlanClosure, PlanRecord, REMOVED_MAX, SHARDS_MAX, State, TOKENS_MAX, Token, Verdict,
 };
 pub use command::{
-    AuditOnlyOp, BASE_VERSION, COMMAND_VERSION, Change, Command, Failover, HealthReport, Idempotency, MaintenanceStep,
-    MemberChange, ObservedAddress, Op, Place, Predecessor, StateVersion, SteerVerb,
+    AuditOnlyOp, BASE_VERSION, COMMAND_VERSION, Change, ClaimReport, Command, Failover, HealthReport, Idempotency,
+    MaintenanceStep, MemberChange, ObservedAddress, Op, Place, Predecessor, StateVersion, SteerVerb,
 };
 pub use event::{Applied, Event, Receipt};
 pub use indexed::{IdempotencyCache, IdempotencyRecord, Nodes, Shards, Versioned};

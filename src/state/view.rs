@@ -44,9 +44,14 @@ impl Cluster {
         self.shards.iter().map(|(id, shard)| (id.clone(), shard.value.nodes().map(node).collect())).collect()
     }
 
-    /// Sets the epoch to that of `before`, plus one if the topology changed. Returns whether it changed.
+    /// Sets the epoch to that of `before`, plus one if the topology changed or a claim needs a fencing number. Returns
+    /// whether the epoch changed.
     pub(super) fn update_epoch(&mut self, before: &Self) -> bool {
-        let changed = !self.has_same_topology(before);
+        let rollout = self.active_plan().and_then(|record| record.rollout.as_ref());
+        let has_new_claim = rollout
+            .filter(|_| self.driver.capabilities().external_movers)
+            .is_some_and(|rollout| rollout.in_flight().any(|id| rollout.actions[&id].fence > Some(before.version())));
+        let changed = has_new_claim || !self.has_same_topology(before);
         self.epoch = Epoch(before.epoch.0 + u64::from(changed));
         changed
     }

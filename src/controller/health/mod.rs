@@ -1,5 +1,6 @@
-//! Checks the health of cache nodes, and plans their failover and return. See decision record 0035.
+//! Checks the health of nodes, and plans their failover and return. See decision records 0035 and 0071.
 
+mod service;
 mod tracker;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -99,7 +100,7 @@ impl HealthChecker {
             node.state == NodeState::Active && *primary_of(node) != node.id && self.tracker.failures(node) == 0
         };
         let replicas: Vec<Node> =
-            nodes.iter().filter(|_| policy.manages_replication()).filter(is_candidate).cloned().collect();
+            nodes.iter().filter(|_| cluster.manages_replication()).filter(is_candidate).cloned().collect();
         let check =
             |node: Node| async move { prober.check_replication(policy, &node).await.err().map(|error| (node, error)) };
         let links: Vec<_> = stream::iter(replicas).map(check).buffer_unordered(BATCH_SIZE).collect().await;
@@ -151,7 +152,9 @@ impl HealthChecker {
         }
         self.proposed.retain(|node| cluster.health_status(node) == HealthStatus::Unhealthy);
         let failed = self.tracker.failed_nodes(&cluster);
-        if failed.iter().any(|node| self.needs_failover(&cluster, node)) {
+        if cluster.driver.capabilities().external_movers {
+            self.tend_service(&cluster, &failed).await
+        } else if failed.iter().any(|node| self.needs_failover(&cluster, node)) {
             self.eject(&cluster, &failed).await
         } else if cluster.is_idle() {
             self.readmit(&cluster).await
@@ -206,7 +209,7 @@ impl HealthChecker {
         let cluster = self.controller.cluster(&self.cluster)?;
         let policy = &cluster.policy.health;
         let mut errors = BTreeMap::new();
-        if !policy.manages_replication() {
+        if !cluster.manages_replication() {
             return Ok(errors);
         }
         let edits = cluster.list_edits();

@@ -120,6 +120,9 @@ impl Controller {
         if changed.plan.is_none() {
             self.finish_without_plan(caller, &changed.cluster, &resolved, commit, &mut found).await?;
         }
+        if seen.active.is_some() && seen.is_failover(&resolved.changes) && !request.keep {
+            found.notes.push("a lost node stays listed during the rollout; remove it afterwards".to_owned());
+        }
         if resolved.options.shutdown && changed.plan.as_ref().is_none_or(|record| !record.plan.intent.shutdown) {
             found.notes.push("no server is left to remove, so no further one is stopped".to_owned());
         }
@@ -180,7 +183,7 @@ impl Controller {
         request: ResolvedRequest,
         commit: Commit,
     ) -> Result<ChangeResult, ControlError> {
-        if !seen.is_interrupted_by(&request.changes) {
+        if !seen.is_interrupted_by(&request.changes) && !seen.is_failover(&request.changes) {
             seen.ensure_no_rollout()?;
         }
         self.propose(caller, seen, request, commit).await
@@ -204,7 +207,8 @@ impl Controller {
         found.notes.extend(relate::describe_aborted_growth(cluster, &found.named));
         let mut nodes: Vec<NodeId> =
             request.options.node_actions.iter().flat_map(|actions| actions.removals.clone()).collect();
-        nodes.retain(|node| cluster.is_drained(node) && !cluster.needs_plan_to_remove(node));
+        nodes
+            .retain(|node| cluster.active.is_none() && cluster.is_drained(node) && !cluster.needs_plan_to_remove(node));
         nodes.sort_by_cached_key(|node| (cluster.is_primary(node), node.clone()));
         nodes.dedup();
         for node in &nodes {

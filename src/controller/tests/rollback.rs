@@ -108,6 +108,9 @@ fn observe_rollback(mut state: State, plan: Plan) -> Rollback {
         submit(&mut state, op);
     }
     let executed = layout(&state);
+    if state.clone().apply(&command(1, roll_back([CheckName::StaleCache.into()].into()))).outcome.is_err() {
+        return Rollback::Refused;
+    }
     let needs_ack = state.apply(&command(1, roll_back(BTreeSet::new()))).outcome.is_err();
     if needs_ack {
         submit(&mut state, roll_back([CheckName::StaleCache.into()].into()));

@@ -129,6 +129,7 @@ mod tests {
             error: None,
             came_from: None,
             merged_into: None,
+            fence: None,
             by: None,
         };
         let actions = (1..).zip(states).filter_map(|(number, state)| Some((ActionId(number), progress((*state)?))));

@@ -79,6 +79,7 @@ fn set_actions(record: &mut PlanRecord, state: ActionState, actions: impl IntoIt
             error: error.clone(),
             came_from: None,
             merged_into: None,
+            fence: None,
             by: None,
         };
         rollout.actions.insert(action, progress);

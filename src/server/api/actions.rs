@@ -4,14 +4,15 @@
 use axum::Json;
 use axum::extract::State;
 use serde::{Deserialize, Deserializer};
-use slotkeeper_core::domain::{ActionId, Cause, CauseCode, ClusterName, PlanId, Rejection};
+use slotkeeper_core::domain::{ActionId, ClusterName, Epoch, Generation, Migrated, PlanId, Rejection, Version};
 use slotkeeper_core::wire::{
-    ActionStatus, DoneRequest, FailedRequest, Page, ReasonRequest, RolloutAction, RolloutResponse, schema,
+    ActionStatus, DoneRequest, FailedRequest, Fence, Page, ReasonRequest, RenewRequest, RolloutAction, RolloutResponse,
+    schema,
 };
 use utoipa::IntoParams;
 
 use super::{ConditionalHeaders, PlanPath};
-use crate::controller::{Caller, Op, Resource};
+use crate::controller::{Caller, ClaimReport, Op, Resource};
 use crate::server::error::ApiError;
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{Consistency, HasConsistency, ListQuery, PathParams, Read, number};
@@ -32,6 +33,13 @@ pub struct ActionPath {
     #[param(value_type = String, pattern = "^a-(0|[1-9][0-9]{0,8})$", example = "a-1")]
     #[serde(deserialize_with = "action_id")]
     pub action: ActionId,
+}
+
+impl ActionPath {
+    fn report(&self, fence: Option<Fence>, copied: Migrated, report: ClaimReport) -> Op {
+        let (cluster, plan) = (self.cluster.clone(), self.plan.clone());
+        Op::ReportClaim { cluster, plan, action: self.action, fence: fence.map(|fence| fence.0), copied, report }
+    }
 }
 
 fn action_id<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ActionId, D::Error> {
@@ -109,9 +117,9 @@ pub async fn list_actions(
 /// For clusters with the `manual` driver, where an external program migrates the data. After the claim, the caller
 /// executes the action itself or, during a rollback, reverts it.
 ///
-/// The principal that holds the claim renews it by repeating this request; all others are rejected. Each process that
-/// claims actions therefore needs a token with a unique name. A claim that is not renewed within the policy's
-/// `claim_timeout` expires, and any mover can then claim the action.
+/// The response has the claim's fencing number. A claim that is not renewed within the policy's `claim_timeout`
+/// expires, and any mover can then claim the action. If a failover has left nothing to do, the action ends at once and
+/// has no fencing number.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/actions/{action}/begin", tag = "rollouts",
     params(ActionPath, ConditionalHeaders), request_body = Option<ReasonRequest>,
     responses((status = 200, description = "The rollout and the claimed action.", body = RolloutResponse)))]
@@ -122,13 +130,36 @@ pub async fn begin_action(
 ) -> Result<Json<RolloutResponse>, ApiError> {
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), input.body.0.reason.as_ref());
     let op = Op::Begin { cluster: path.cluster.clone(), plan: path.plan.clone(), actions: vec![path.action] };
+    let response = app.acknowledge(&caller, path, op).await?;
+    // The response shows the present state, in which another mover may already have the action.
+    let own = Fence(Version { generation: Generation(response.generation), epoch: Epoch(response.epoch) });
+    if let Some(other) = response.rollout.actions.iter().find(|action| action.fence.is_some_and(|fence| fence != own)) {
+        let reason = format!("the claim {} has ended", own.0);
+        return Err(Rejection::ActionRefused { action: other.action.id.0.to_string(), reason }.into());
+    }
+    Ok(response)
+}
+
+/// Renew a claim.
+///
+/// Restarts the claim's timeout, and adds to the rollout's progress.
+#[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/actions/{action}/renew", tag = "rollouts",
+    params(ActionPath, ConditionalHeaders), request_body = RenewRequest,
+    responses((status = 200, description = "The rollout and the claimed action.", body = RolloutResponse)))]
+pub async fn renew_action(
+    State(app): State<Shared>,
+    PathParams(path): PathParams<ActionPath>,
+    input: ConditionalWrite<Body<RenewRequest>>,
+) -> Result<Json<RolloutResponse>, ApiError> {
+    let RenewRequest { fence, keys, bytes } = input.body.0;
+    let caller = input.caller_for(Resource::Plan(path.plan.clone()), None);
+    let op = path.report(Some(fence), Migrated { keys: keys.into(), bytes }, ClaimReport::Working);
     app.acknowledge(&caller, path, op).await
 }
 
 /// Complete an action.
 ///
-/// Set `undone` to `false` after executing the action, or to `true` after reverting it. If a report of the execution
-/// arrives late, during a rollback, this keeps the controller from treating the action as reverted.
+/// The topology then shows the result of the action. The request is refused if the claim has ended.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/actions/{action}/done", tag = "rollouts",
     params(ActionPath, ConditionalHeaders), request_body = Option<DoneRequest>,
     responses((status = 200, description = "The rollout and the completed action.", body = RolloutResponse)))]
@@ -139,14 +170,8 @@ pub async fn finish_action(
 ) -> Result<Json<RolloutResponse>, ApiError> {
     let MaybeJson(done) = &input.body;
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), done.reason.as_ref());
-    let actions = vec![path.action];
-    let op = Op::Finish {
-        cluster: path.cluster.clone(),
-        plan: path.plan.clone(),
-        actions,
-        undone: done.undone,
-        arrivals: Vec::new(),
-    };
+    let copied = Migrated { keys: done.keys.into(), bytes: done.bytes };
+    let op = path.report(done.fence, copied, ClaimReport::Done { undone: done.undone });
     app.acknowledge(&caller, path, op).await
 }
 
@@ -162,7 +187,9 @@ pub async fn fail_action(
     input: ConditionalWrite<Body<FailedRequest>>,
 ) -> Result<Json<RolloutResponse>, ApiError> {
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), None);
-    let error = Cause::new(CauseCode::MoverFailed, input.body.0.error.as_str());
-    let op = Op::Fail { cluster: path.cluster.clone(), plan: path.plan.clone(), action: path.action, error };
+    let Body(failure) = &input.body;
+    let error = failure.error.as_str().to_owned();
+    let report = if failure.retry { ClaimReport::Interrupted(error) } else { ClaimReport::Failed(error) };
+    let op = path.report(failure.fence, Migrated::default(), report);
     app.acknowledge(&caller, path, op).await
 }

@@ -5,12 +5,14 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 use slotkeeper_core::domain::{ClusterName, Rejection, ShardId};
-use slotkeeper_core::wire::{Page, ShardDrainRequest, ShardPatch, ShardResponse, ShardView};
+use slotkeeper_core::wire::{ElectionReport, Page, ShardDrainRequest, ShardPatch, ShardResponse, ShardView};
 
 use super::nodes::{ReasonQuery, default_proposal};
 use super::plans::ProposeQuery;
-use super::{ClusterPath, ConditionalHeaders, ListQuery, ReadQuery, ShardPath, missing_resource, shard_id, with_etag};
-use crate::controller::{Caller, Change, Propose, Request, Resource};
+use super::{
+    ClusterPath, ConditionalHeaders, ListQuery, ReadQuery, ShardPath, missing_resource, node_id, shard_id, with_etag,
+};
+use crate::controller::{Caller, Change, Failover, Op, Propose, Request, Resource};
 use crate::server::error::ApiError;
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{PathParams, Read};
@@ -103,6 +105,33 @@ pub async fn change_shard(
     let caller = input.caller_for(Resource::Shard(shard.clone()), update.reason.as_ref());
     let response = app.change_shard(&caller, &path.cluster, &shard, &request).await?;
     Ok(with_etag(StatusCode::OK, response.shard.revision.0, response))
+}
+
+/// Report an elected primary.
+///
+/// For a service with the `manual` driver that elects its own primaries. The report needs no review, and also applies
+/// during a rollout. The former primary becomes a replica.
+#[utoipa::path(post, path = "/v1/clusters/{cluster}/shards/{shard}/primary", tag = "shards",
+    params(ShardPath, ConditionalHeaders), request_body = ElectionReport,
+    responses((status = 200, description = "The shard.", body = ShardView)))]
+pub async fn report_primary(
+    State(app): State<Shared>,
+    PathParams(path): PathParams<ShardPath>,
+    input: ConditionalWrite<Body<ElectionReport>>,
+) -> Result<Json<ShardView>, ApiError> {
+    let Body(report) = &input.body;
+    app.controller.linearize().await?;
+    let cluster = app.controller.cluster(&path.cluster)?;
+    let shard = shard_id(&cluster, &path.shard)?;
+    let (from, to) = (node_id(&cluster, &report.from)?, node_id(&cluster, &report.to)?);
+    let op = Op::ReportElection {
+        cluster: path.cluster.clone(),
+        failover: Failover { shard: shard.clone(), from, to },
+        force: report.force,
+    };
+    let receipt = app.controller.submit(&input.caller_for(Resource::Shard(shard.clone()), None), op).await?;
+    let view = views::shard_with_status(&*app.controller.cluster(&path.cluster)?, &shard, None);
+    view.map(Json).ok_or_else(|| missing_resource(Some(&receipt), "shard", &shard))
 }
 
 /// Drain a shard.

@@ -68,18 +68,19 @@ async fn plan_is_proposed_approved_and_executed_by_a_mover() {
     assert_eq!(plan["actions"].as_array().unwrap().len(), actions.len());
     for (index, action) in actions.iter().enumerate() {
         let step = format!("{href}/rollout/actions/{}", action["id"].as_str().unwrap());
-        let begun = server.as_role(Role::Mover, "POST", &format!("{step}/begin"), "").await;
+        let mut begun = server.as_role(Role::Mover, "POST", &format!("{step}/begin"), "").await;
         assert_eq!(200, begun.status, "{}", begun.json());
         if index == 0 {
-            let failed =
-                server.as_role(Role::Mover, "POST", &format!("{step}/failed"), r#"{"error":"disk full"}"#).await;
+            let body = json!({"fence": begun.json()["rollout"]["actions"][0]["fence"], "error": "disk full"});
+            let failed = server.as_role(Role::Mover, "POST", &format!("{step}/failed"), &body.to_string()).await;
             assert_eq!("failed", failed.json()["rollout"]["actions"][0]["state"]);
             let error = &failed.json()["rollout"]["actions"][0]["error"];
             assert_eq!((&json!("mover-failed"), &json!("disk full")), (&error["code"], &error["message"]));
-            let begun = server.as_role(Role::Mover, "POST", &format!("{step}/begin"), "").await;
+            begun = server.as_role(Role::Mover, "POST", &format!("{step}/begin"), "").await;
             assert_eq!(200, begun.status, "{}", begun.json());
         }
-        let done = server.as_role(Role::Mover, "POST", &format!("{step}/done"), "").await;
+        let body = json!({"fence": begun.json()["rollout"]["actions"][0]["fence"]});
+        let done = server.as_role(Role::Mover, "POST", &format!("{step}/done"), &body.to_string()).await;
         assert_eq!((200, "done"), (done.status, done.json()["rollout"]["actions"][0]["state"].as_str().unwrap()));
     }
     let rollout = server.get(&format!("{href}/rollout")).await.json();
@@ -416,8 +417,16 @@ async fn rollout_waits_for_the_next_time_window() {
     for action in &record.plan.body.actions {
         let view = crate::server::views::rollout(record, &rollout, since, None, |_| false);
         assert!(view.next_window_at.is_some(), "{} is still pending", action.id);
-        let progress =
-            ActionProgress { state, since, attempts: 1, error: None, came_from: None, merged_into: None, by: None };
+        let progress = ActionProgress {
+            state,
+            since,
+            attempts: 1,
+            error: None,
+            came_from: None,
+            merged_into: None,
+            fence: None,
+            by: None,
+        };
         rollout.actions.insert(action.id, progress);
     }
     assert_eq!(None, crate::server::views::rollout(record, &rollout, since, None, |_| false).next_window_at);
@@ -434,17 +443,20 @@ async fn delayed_done_request_does_not_complete_a_rollback() {
         (response.status, response.json())
     };
     let state = |response: &(u16, Value)| response.1["rollout"]["actions"][0]["state"].clone();
-    assert_eq!(json!("begun"), state(&step("begin", "").await));
-    assert_eq!(json!("done"), state(&step("done", r#"{"undone":false}"#).await));
+    let report = |claim: &(u16, Value), undone: Option<bool>| {
+        json!({"fence": claim.1["rollout"]["actions"][0]["fence"], "undone": undone}).to_string()
+    };
+    let execution = step("begin", "").await;
+    assert_eq!(json!("begun"), state(&execution));
+    assert_eq!(json!("done"), state(&step("done", &report(&execution, Some(false))).await));
     server.as_role(Role::Operator, "POST", &format!("{href}/rollout/rollback"), "").await;
-    assert_eq!(json!("reverting"), state(&step("begin", "").await));
-    let (status, late) = step("done", r#"{"undone":false}"#).await;
-    assert_eq!((409, &json!("action-refused")), (status, &late["code"]));
-    assert!(
-        late["detail"].as_str().unwrap().contains("a-1: reported as completed, but it is already being reverted"),
-        "{late}"
-    );
-    assert_eq!(200, step("done", r#"{"undone":true}"#).await.0);
+    let revert = step("begin", "").await;
+    assert_eq!(json!("reverting"), state(&revert));
+    for body in [report(&execution, None), report(&revert, Some(false))] {
+        let (status, late) = step("done", &body).await;
+        assert_eq!((409, &json!("action-refused")), (status, &late["code"]));
+    }
+    assert_eq!(200, step("done", &report(&revert, Some(true))).await.0);
     let rollout = server.get(&format!("{href}/rollout")).await.json();
     assert_eq!(json!("rolled_back"), rollout["state"]);
 }

@@ -54,10 +54,10 @@ impl Team {
     async fn execute(&self, plan: &Value) {
         self.ask(Operator, &path_of(plan, "/rollout"), json!({})).await;
         for action in plan["actions"].as_array().unwrap() {
-            for verb in ["begin", "done"] {
-                let step = format!("/rollout/actions/{}/{verb}", action["id"].as_str().unwrap());
-                self.ask(Role::Mover, &path_of(plan, &step), json!({})).await;
-            }
+            let path = path_of(plan, &format!("/rollout/actions/{}", action["id"].as_str().unwrap()));
+            let begun = self.post(Role::Mover, &format!("{path}/begin"), json!({})).await.json();
+            self.ask(Role::Mover, &format!("{path}/done"), json!({"fence": begun["rollout"]["actions"][0]["fence"]}))
+                .await;
         }
         let complete = Op::Complete { cluster: id("default"), plan: id(plan["id"].as_str().unwrap()) };
         self.0.controller.submit(&Caller::system("executor"), complete).await.unwrap();

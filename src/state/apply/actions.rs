@@ -1,19 +1,19 @@
-//! Starting, finishing and failing actions. Repeating a start or finish is accepted, and at most renews a claim.
+//! Starting, finishing and failing actions. The executor may repeat a start or a finish.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    Action, ActionId, ActionKind, ActionProgress, ActionState, Address, Arrival, Cause, Instant, NodeId, NodeState,
-    PlanId, Rejection, Role, Rollout, RolloutState, ShardId, opens_at, plural,
+    Action, ActionId, ActionKind, ActionProgress, ActionState, Address, Arrival, Cause, CauseCode, Epoch, Instant,
+    Migrated, NodeId, NodeState, PlanId, Rejection, Role, Rollout, RolloutState, ShardId, Version, opens_at, plural,
 };
 
 use super::active::{active_rollout, active_rollout_mut, end_when_idle, rollout_outcome};
 use super::effect::{Direction, apply_failure, apply_start, apply_success};
-use super::roles::{membership_blocker, role_change_blocker};
+use super::roles::{is_overtaken, membership_blocker, role_change_blocker};
 use super::staleness::invalid_plan_state;
 use super::{Context, Outcome, TEXT_MAX_BYTES, nodes};
-use crate::state::{ActionBatch, AuditEvent, Cluster, Overlap};
+use crate::state::{ActionBatch, AuditEvent, ClaimReport, Cluster, Overlap};
 
 /// Starts several slot moves between the same two shards as one job, which the driver transfers together. Rejects moves
 /// that have already started, so that a job in flight never gains or loses slots.
@@ -54,19 +54,16 @@ pub(super) fn begin(
         return Err(reject(actions[0].id, "the rollout was restored and not resumed".to_owned()));
     }
     let rolling_back = rollout.state == RolloutState::RollingBack;
-    // Choose the action states in which a repeated start succeeds without effect. The executor may repeat any start
-    // after a leader change. With the `manual` driver, starting a completed action must fail, because the external
-    // program that sent the request would move the data again.
-    let already_started: &[S] = match (rolling_back, cluster.driver.capabilities().external_movers) {
+    // The executor may repeat any start after a leader change. For a mover, each start is a new claim.
+    let has_movers = cluster.driver.capabilities().external_movers;
+    let already_started: &[S] = match (rolling_back, has_movers) {
         (false, false) => &[S::Begun, S::Done],
         (true, false) => &[S::Reverting, S::Reverted],
-        (_, true) => &[S::Begun, S::Reverting],
+        (_, true) => &[],
     };
     let pending: Vec<_> = actions.iter().filter(|a| !is_in(rollout, a.id, already_started)).collect();
-    let claimed: Vec<_> = actions.iter().filter(|a| is_in(rollout, a.id, already_started)).collect();
-    let renewal = renew_claims(cluster, context, id, &claimed)?;
     if pending.is_empty() {
-        return Ok(renewal.map_or_else(|| unchanged(id), |event| rollout_outcome(cluster, id, vec![event])));
+        return Ok(unchanged(id));
     }
     let rollout = active_rollout(cluster, id, "begin")?;
     let direction = match rollout.state {
@@ -74,17 +71,7 @@ pub(super) fn begin(
         RolloutState::RollingBack => Direction::Reverse,
         state => return Err(reject(pending[0].id, format!("the rollout is {}", state.as_str()))),
     };
-    for action in &pending {
-        let reason = match (direction, rollout.state_of(action.id)) {
-            (Direction::Forward, None | Some(S::Failed)) | (Direction::Reverse, Some(S::Done)) => continue,
-            (Direction::Reverse, Some(S::Begun)) => "still in flight; finish it before reverting it",
-            (Direction::Reverse, Some(S::Reverted)) => "already reverted",
-            (Direction::Reverse, _) => "never completed, so there is nothing to revert",
-            (Direction::Forward, Some(S::Done)) => "already completed",
-            (Direction::Forward, _) => "currently being reverted",
-        };
-        return Err(reject(action.id, reason.to_owned()));
-    }
+    pending.iter().try_for_each(|action| check_startable(rollout, action.id, direction))?;
     let limits = &cluster.plans[id].plan.limits;
     // Rollbacks ignore time windows.
     if let Some(opens) = opens_at(&limits.windows, context.now).filter(|_| direction == Direction::Forward) {
@@ -98,8 +85,17 @@ pub(super) fn begin(
     let overlap_ms = limits.overlap_ms;
     let mut in_flight = InFlightCounts::of(cluster, id);
     let mut completed = 0;
-    let mut audit = Vec::from_iter(renewal);
+    let mut audit = Vec::new();
+    let fence = has_movers.then(|| Version { epoch: Epoch(cluster.epoch.0 + 1), ..cluster.version() });
+    active_rollout_mut(cluster, id)?.cause.take_if(|cause| has_movers && cause.code != CauseCode::ActionWaiting);
     for action in &pending {
+        if is_overtaken(cluster, &action.kind, direction) {
+            let state = if direction == Direction::Reverse { S::Reverted } else { S::Done };
+            update(cluster, context, id, action.id, state, |progress| progress.error = None)?;
+            active_rollout_mut(cluster, id)?.cause.take_if(|cause| cause.action == Some(action.id));
+            completed += 1;
+            continue;
+        }
         let record = &cluster.plans[id];
         let rollout = record.rollout.as_ref().expect("`resolve` checked that the plan has a rollout");
         let blocker = membership_blocker(cluster, &action.kind, direction)
@@ -117,6 +113,7 @@ pub(super) fn begin(
             progress.attempts += u32::from(direction == Direction::Forward);
             progress.by = Some(context.by.name.clone());
             progress.merged_into = merged_into;
+            progress.fence = fence;
         })?;
         if is_immediate {
             audit.extend(membership_event(cluster, action, direction));
@@ -132,31 +129,82 @@ pub(super) fn begin(
     Ok(end_when_idle(cluster, context, id, audit))
 }
 
-/// Restarts the timeout of a mover's claims. To limit the audit log, skips claims that have used less than a tenth of
-/// it.
-fn renew_claims(
+fn check_startable(rollout: &Rollout, action: ActionId, direction: Direction) -> Result<(), Rejection> {
+    use ActionState as S;
+    let reason = match (direction, rollout.state_of(action)) {
+        (Direction::Forward, None | Some(S::Failed)) | (Direction::Reverse, Some(S::Done)) => return Ok(()),
+        (Direction::Forward, Some(S::Begun)) | (Direction::Reverse, Some(S::Reverting)) => "already claimed",
+        (Direction::Reverse, Some(S::Begun)) => "still in flight; finish it before reverting it",
+        (Direction::Reverse, Some(S::Reverted)) => "already reverted",
+        (Direction::Reverse, _) => "never completed, so there is nothing to revert",
+        (Direction::Forward, Some(S::Done)) => "already completed",
+        (Direction::Forward, _) => "currently being reverted",
+    };
+    Err(reject(action, reason.to_owned()))
+}
+
+/// Applies the report of a mover, unless the claim with the number `fence` has ended.
+pub(super) fn report_claim(
     cluster: &mut Cluster,
     context: &Context<'_>,
     id: &PlanId,
-    actions: &[&Action],
-) -> Result<Option<AuditEvent>, Rejection> {
-    if !cluster.driver.capabilities().external_movers || actions.is_empty() {
-        return Ok(None);
+    action: ActionId,
+    fence: Option<Version>,
+    copied: Migrated,
+    report: &ClaimReport,
+) -> Result<Outcome, Rejection> {
+    let (actions, rollout) = resolve(cluster, context, id, &[action], "report")?;
+    if fence.is_none() && context.by.role == Role::Mover {
+        return Err(Rejection::invalid("fence", &"a mover must send the fencing number of its claim"));
     }
-    let age_min_ms = cluster.policy.claim_timeout_ms / 10;
-    let progress = &mut active_rollout_mut(cluster, id)?.actions;
-    let mut renewed = Vec::new();
-    for action in actions {
-        let claim = &progress[&action.id];
-        if context.now.since_ms(claim.since) >= age_min_ms {
-            progress.insert(action.id, ActionProgress { since: context.now, ..claim.clone() });
-            renewed.push(action.id);
+    let claim = rollout.actions.get(&action).filter(|claim| claim.state.is_in_flight());
+    let claim = claim.cloned().ok_or_else(|| reject(action, "not in flight".to_owned()))?;
+    // A claim from before a restore may have ended since the backup.
+    if let Some(fence) = fence.filter(|fence| claim.fence != Some(*fence) || fence.generation != cluster.generation) {
+        return Err(reject(action, format!("the claim {fence} has ended")));
+    }
+    let rollout = active_rollout_mut(cluster, id)?;
+    rollout.migrated.keys = rollout.migrated.keys.saturating_add(copied.keys);
+    rollout.migrated.bytes = rollout.migrated.bytes.saturating_add(copied.bytes);
+    let has_news = copied.keys > 0 || *report != ClaimReport::Working;
+    rollout.cause.take_if(|cause| has_news && cause.code == CauseCode::ActionWaiting && cause.action == Some(action));
+    match report {
+        ClaimReport::Working => {
+            rollout.actions.insert(action, ActionProgress { since: context.now, ..claim });
+            Ok(rollout_outcome(cluster, id, vec![AuditEvent::ClaimsRenewed { actions: vec![action] }]))
+        }
+        ClaimReport::Done { undone } => finish(cluster, context, id, &[action], *undone, &[]),
+        ClaimReport::Failed(error) => {
+            fail(cluster, context, id, action, &Cause::new(CauseCode::MoverFailed, error.as_str()))
+        }
+        ClaimReport::Interrupted(error) => {
+            let cause =
+                Cause::new(CauseCode::ActionWaiting, error.as_str()).truncated(TEXT_MAX_BYTES).for_action(action);
+            let cause = Some(rollout.cause.get_or_insert(cause).clone());
+            release(cluster, context, id, &actions[0])?;
+            Ok(end_when_idle(cluster, context, id, vec![AuditEvent::RolloutWaiting { cause }]))
         }
     }
-    Ok((!renewed.is_empty()).then_some(AuditEvent::ClaimsRenewed { actions: renewed }))
 }
 
 impl Cluster {
+    /// Returns why no remaining action of the active rollout can begin, or `None` if one can.
+    #[must_use]
+    pub fn find_claim_obstacle(&self) -> Option<String> {
+        let record = self.active_plan()?;
+        let (body, rollout) = (&record.plan.body, record.rollout.as_ref()?);
+        let (direction, state) = match rollout.state {
+            RolloutState::RollingBack => (Direction::Reverse, Some(ActionState::Done)),
+            _ => (Direction::Forward, None),
+        };
+        let obstacles = body.actions.iter().filter(|action| rollout.state_of(action.id) == state).map(|action| {
+            let reason = membership_blocker(self, &action.kind, direction)
+                .or_else(|| role_change_blocker(self, body, rollout, action, direction))?;
+            (!is_overtaken(self, &action.kind, direction)).then(|| format!("{} cannot begin: {reason}", action.id))
+        });
+        obstacles.collect::<Option<Vec<_>>>()?.into_iter().next()
+    }
+
     /// Returns the actions in flight whose mover has not renewed its claim in time.
     #[must_use]
     pub fn find_expired_claims(&self, now: Instant) -> Vec<ActionId> {
@@ -180,17 +228,27 @@ pub(super) fn expire_claims(cluster: &mut Cluster, context: &Context<'_>) -> Res
     };
     let mut audit = Vec::new();
     for action in expired.iter().filter_map(|id| plan.body.action(*id)) {
-        let claim = active_rollout(cluster, &plan.id, "expire")?.actions[&action.id].clone();
-        if claim.state == ActionState::Reverting {
-            apply_failure(cluster, action, Direction::Reverse);
-            update(cluster, context, &plan.id, action.id, ActionState::Done, |_| ())?;
-        } else {
-            apply_failure(cluster, action, Direction::Forward);
-            active_rollout_mut(cluster, &plan.id)?.actions.remove(action.id);
-        }
-        audit.push(AuditEvent::ClaimExpired { action: action.id, mover: claim.by });
+        audit.push(release(cluster, context, &plan.id, action)?);
     }
     Ok(if audit.is_empty() { Outcome::default() } else { end_when_idle(cluster, context, &plan.id, audit) })
+}
+
+/// Ends the claim on an action in flight, and returns the action to its state before the claim.
+pub(super) fn release(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    id: &PlanId,
+    action: &Action,
+) -> Result<AuditEvent, Rejection> {
+    let claim = active_rollout(cluster, id, "release")?.actions[&action.id].clone();
+    if claim.state == ActionState::Reverting {
+        apply_failure(cluster, action, Direction::Reverse);
+        update(cluster, context, id, action.id, ActionState::Done, |_| ())?;
+    } else {
+        apply_failure(cluster, action, Direction::Forward);
+        active_rollout_mut(cluster, id)?.actions.remove(action.id);
+    }
+    Ok(AuditEvent::ClaimExpired { action: action.id, mover: claim.by })
 }
 
 /// Lets the overlap of a cache move continue if its action finishes early.
@@ -321,7 +379,7 @@ fn with_merged(cluster: &Cluster, id: &PlanId, ids: &[ActionId]) -> Vec<ActionId
     rollout.map_or_else(|| ids.to_vec(), |rollout| rollout.with_merged(ids))
 }
 
-/// When a cache rollout starts, immediately completes the actions for slots that no node serves: assignments, and
+/// When a cache rollout or a failover starts, completes the actions for slots that no node serves: assignments, and
 /// promotions that replace a lost primary. They ignore limits and time windows, because a delay would only prolong the
 /// outage.
 pub(super) fn restore_service(
@@ -414,6 +472,7 @@ fn update(
     let actions = &mut active_rollout_mut(cluster, plan)?.actions;
     let mut progress = actions.get(&action).cloned().unwrap_or_else(|| new_progress(context));
     progress.merged_into = None;
+    progress.fence = None;
     change(&mut progress);
     progress.state = state;
     progress.since = context.now;
@@ -502,6 +561,7 @@ fn new_progress(context: &Context<'_>) -> ActionProgress {
         came_from: None,
         by: None,
         merged_into: None,
+        fence: None,
     }
 }
 

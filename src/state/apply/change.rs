@@ -3,7 +3,7 @@
 use slotkeeper_core::domain::{NodeId, NodeState, Permission, Rejection};
 
 use super::edit::apply_changes;
-use super::{ChangeLog, Context, Outcome, rollout};
+use super::{ChangeLog, Context, Outcome, rollout, service};
 use crate::state::{Change, Cluster, PlanRecord, Receipt, UndoLog};
 
 impl Cluster {
@@ -15,6 +15,8 @@ impl Cluster {
     pub fn with_changes(&self, changes: &[Change]) -> Result<Self, Rejection> {
         let mut after = if self.is_interrupted_by(changes) {
             self.preview(|cluster, context| rollout::interrupt(cluster, context).map(drop))?
+        } else if self.is_failover(changes) {
+            Self { undo: UndoLog::default(), ..self.clone() }
         } else {
             self.clone()
         };
@@ -66,6 +68,11 @@ pub(super) fn change(cluster: &mut Cluster, context: &Context<'_>, changes: &[Ch
         _ => outcome.subject,
     };
     outcome.audit.extend(log.audit);
+    if cluster.is_failover(changes) {
+        let Outcome { audit, events, .. } = service::continue_without(cluster, context, changes)?;
+        outcome.audit.extend(audit);
+        outcome.events.extend(events);
+    }
     outcome.receipt = Receipt { revision: log.revision, node: log.node, shard: log.shard, ..outcome.receipt };
     Ok(outcome)
 }

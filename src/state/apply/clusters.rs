@@ -183,8 +183,8 @@ fn policy_changes(before: &Policy, after: &Policy) -> Vec<SettingChange> {
 }
 
 fn validate_policy(policy: &Policy, driver: DriverKind) -> Result<(), Rejection> {
-    if policy.health.is_enabled() && driver.capabilities().moves_data {
-        return Err(Rejection::invalid("policy.health.probe", &"must be off unless the driver is cache"));
+    if policy.health.is_enabled() && driver.capabilities().observes_nodes {
+        return Err(Rejection::invalid("policy.health.probe", &"must be off with the redis driver"));
     }
     if !policy.hash_tags && driver.capabilities().moves_data {
         return Err(Rejection::invalid("policy.hash_tags", &"must be true unless the driver is cache"));

@@ -15,7 +15,8 @@ pub(super) fn apply_changes(cluster: &mut Cluster, changes: &[Change]) -> Result
     // Address changes are allowed during a rollout if the driver queries its nodes. Plans refer to nodes by id, and
     // such a driver checks the id at each address.
     let sets_addresses = changes.iter().all(|change| matches!(change, Change::SetNode { zone: None, .. }));
-    if !sets_addresses || !cluster.driver.capabilities().observes_nodes {
+    let is_verified = sets_addresses && cluster.driver.capabilities().observes_nodes;
+    if !is_verified && !cluster.is_failover(changes) {
         cluster.ensure_no_rollout()?;
     }
     let mut before = cluster.clone();
@@ -47,9 +48,13 @@ pub(super) fn apply_changes(cluster: &mut Cluster, changes: &[Change]) -> Result
             Change::UndrainShard { shard } => nodes::undrain_shard(cluster, shard, &mut log)?,
         }
     }
+    cluster.detach_lost_replicas();
     cluster.record_undo(&before);
     check_size_limits(cluster)?;
-    check_weights(cluster, changes)?;
+    // A failover must succeed even if it leaves the slots on a node that is draining.
+    if !cluster.is_failover(changes) {
+        check_weights(cluster, changes)?;
+    }
     Ok(log)
 }
 

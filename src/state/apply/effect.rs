@@ -34,6 +34,10 @@ pub(super) fn apply_start(cluster: &mut Cluster, action: &Action, direction: Dir
     // Only `MoveSlots` adds its ranges to `cluster.moving`. With `AssignSlots`, there is no previous owner that clients
     // could read from.
     let is_move = matches!(action.kind, ActionKind::MoveSlots { .. });
+    if let (ActionKind::SetReplicaOf { node, .. }, true) = (&action.kind, cluster.driver.capabilities().external_movers)
+    {
+        cluster.unjoined.insert(node.clone(), ());
+    }
     if assign_at_start {
         assign(cluster, action.kind.ranges(), to);
         if !is_move || overlap_ms == 0 {
@@ -139,6 +143,7 @@ pub(super) fn promote(
 
 fn move_replica(cluster: &mut Cluster, node: &NodeId, to: &ShardId) -> ShardId {
     let from = cluster.shard_of(node).expect("every node is in a shard").value.id.clone();
+    cluster.unjoined.remove(node);
     edit_shard(cluster, &from, |value| value.replicas.retain(|replica| replica != node));
     edit_shard(cluster, to, |value| value.replicas.push(node.clone()));
     // Recompute whether each of the two shards is active or draining. With the `manual` driver, actions may run in any

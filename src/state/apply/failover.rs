@@ -1,16 +1,16 @@
-//! Health checks in cache clusters: recording each node's health, ejecting dead nodes (marking them as lost) and
+//! Health checks: recording each node's health, ejecting dead nodes (marking them as lost) and
 //! returning recovered nodes to service. See `docs/decisions/0035-cache-failover.md`.
 
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    ActionState, Address, FailoverMode, HealthStatus, NodeId, NodeState, Plan, PlanId, PlanState, Rejection, Role,
-    SharedMap,
+    ActionKind, ActionState, Address, FailoverMode, HealthStatus, NodeId, NodeState, Plan, PlanId, PlanState,
+    Rejection, Role, SharedMap,
 };
 
-use super::{Context, Outcome, active, change, propose, review, rollout};
+use super::{Context, Outcome, active, change, propose, review, rollout, service};
 use crate::state::{
-    Approval, AuditEvent, Change, Cluster, Edit, HealthReport, NodeHealth, PlanRecord, ResolvedRequest,
+    Approval, AuditEvent, Change, Cluster, Edit, HealthReport, NodeHealth, PlanRecord, Propose, ResolvedRequest,
 };
 
 /// After a node has been healthy for this many milliseconds, its earlier outages no longer count as flapping.
@@ -32,7 +32,9 @@ impl Cluster {
         for (shard, slots) in self.shards.values().zip(self.table.counts()) {
             for id in shard.value.nodes() {
                 let state = self.nodes[id].value.state;
-                if state != NodeState::Draining || slots > 0 {
+                // In a `manual` cluster, a replica outside the topology puts no load on the other shards.
+                let is_detached = self.driver.capabilities().external_movers && !self.has_joined(id);
+                if !is_detached && (state != NodeState::Draining || slots > 0) {
                     let is_unhealthy = self.health_status(id) == HealthStatus::Unhealthy;
                     total += 1;
                     down += usize::from(state == NodeState::Lost || is_unhealthy || is_failing(id));
@@ -41,6 +43,12 @@ impl Cluster {
         }
         down > 0 && down == total
             || down > 1 && down * 100 > total * usize::from(self.policy.health.max_ejected_percent)
+    }
+
+    /// Whether the leader checks and changes the replication of the nodes, which it does only for Redis caches.
+    #[must_use]
+    pub fn manages_replication(&self) -> bool {
+        self.policy.health.manages_replication() && !self.driver.capabilities().moves_data
     }
 
     /// Whether failover is enabled but suspended because too many nodes are down (see `exceeds_ejection_limit`).
@@ -96,7 +104,7 @@ impl Cluster {
                 .zip(new)
                 .is_some_and(|(old, new)| old.value.state != NodeState::Active && new.value.state == NodeState::Active);
             let is_replica = self.shard_of(id).is_some_and(|shard| shard.value.primary != *id);
-            let is_outdated = returns && is_replica && self.policy.health.manages_replication();
+            let is_outdated = returns && is_replica && self.manages_replication();
             match (old, new, self.health.get_mut(id).filter(|_| !is_outdated)) {
                 (Some(old), Some(new), Some(health)) if Address::from(&old.value) == Address::from(&new.value) => {
                     health.ejected &= new.value.state == NodeState::Lost;
@@ -108,7 +116,11 @@ impl Cluster {
 }
 
 /// Records changes in node health. Skips nodes that were removed or changed their address after they were probed.
-pub(super) fn report_health(cluster: &mut Cluster, context: &Context<'_>, reports: &[HealthReport]) -> Outcome {
+pub(super) fn report_health(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    reports: &[HealthReport],
+) -> Result<Outcome, Rejection> {
     let mut outcome = Outcome::default();
     for HealthReport { node, address, status, error } in reports.iter().cloned() {
         let old = cluster.health.get(&node);
@@ -124,7 +136,13 @@ pub(super) fn report_health(cluster: &mut Cluster, context: &Context<'_>, report
         cluster.health.insert(node.clone(), health);
         outcome.audit.push(AuditEvent::NodeHealthChanged { node, status, error });
     }
-    outcome
+    // Movers may have given up on a node that is back.
+    let has_recovery = !outcome.audit.is_empty() && reports.iter().any(|report| report.status == HealthStatus::Healthy);
+    if let Some(plan) = cluster.active.clone().filter(|_| has_recovery && cluster.driver.capabilities().external_movers)
+    {
+        outcome.append(rollout::retry(cluster, context, &plan)?);
+    }
+    Ok(outcome)
 }
 
 /// Proposes `plan`, which marks unhealthy nodes as lost. With automatic failover, also executes the plan.
@@ -135,6 +153,9 @@ pub(super) fn eject(
     plan: Option<&Arc<Plan>>,
 ) -> Result<Outcome, Rejection> {
     check_status(cluster, nodes, |status| status != HealthStatus::Healthy)?;
+    if cluster.driver.capabilities().external_movers {
+        return eject_from_service(cluster, context, nodes, plan);
+    }
     // Require the primary of each affected shard to still be unhealthy. Its address may have been corrected after the
     // probe, which resets its health to unknown.
     let primaries: Vec<_> = nodes.iter().filter_map(|id| Some(cluster.shard_of(id)?.value.primary.clone())).collect();
@@ -181,6 +202,46 @@ pub(super) fn eject(
     Ok(outcome)
 }
 
+/// Like [`eject`], for a `manual` cluster. The rollout continues, and each shard keeps a node with its data.
+fn eject_from_service(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    nodes: &[NodeId],
+    plan: Option<&Arc<Plan>>,
+) -> Result<Outcome, Rejection> {
+    check_status(cluster, nodes, |status| status == HealthStatus::Unhealthy)?;
+    let changes: Vec<_> = nodes.iter().map(|node| Change::DrainNode { node: node.clone(), lost: true }).collect();
+    let is_current = match plan {
+        Some(plan) => cluster.is_failover_plan(&changes, plan),
+        None => cluster.is_failover(&changes) && !nodes.iter().any(|node| cluster.is_primary(node)),
+    };
+    if !is_current {
+        return Err(Rejection::conflict("another request changed the cluster".to_owned()));
+    }
+    // If the rollout is undone, a node that it was draining is needed again.
+    let was_active = |id: &&NodeId| !cluster.is_drained(id) || cluster.undo.states.get(*id) == Some(&NodeState::Active);
+    let returning: Vec<&NodeId> = nodes.iter().filter(was_active).collect();
+    let outcome = if let Some(plan) = plan {
+        let mut outcome = withdraw_failover(cluster, context)?;
+        let mut request = ResolvedRequest::of(plan, changes);
+        // A refresh chooses the replica again.
+        request.options = Propose { reason: request.options.reason, ..Propose::default() };
+        outcome.append(propose::propose(cluster, context, &Arc::new(request), plan)?);
+        if cluster.policy.health.failover == FailoverMode::Automatic {
+            outcome.append(approve_and_start(cluster, context, &plan.id)?);
+        }
+        outcome
+    } else {
+        change::change(cluster, context, &changes)?
+    };
+    for id in returning {
+        if let (Some(node), Some(health)) = (cluster.nodes.get(id), cluster.health.get_mut(id)) {
+            health.ejected = node.value.state == NodeState::Lost;
+        }
+    }
+    Ok(outcome)
+}
+
 /// Proposes `plan`, which reactivates the recovered nodes of a failover and gives them slots again. With
 /// automatic failover, also starts the plan if the nodes cannot serve old values and no other shard receives slots.
 pub(super) fn readmit(
@@ -204,9 +265,11 @@ pub(super) fn readmit(
     for node in nodes {
         cluster.health.get_mut(node).expect("the node is healthy").ejected = false;
     }
-    let mut targets = plan.body.actions.iter().map(|action| action.kind.target());
-    let only_returns = targets.all(|to| to.is_some_and(|to| nodes.contains(&cluster.shards[to].value.primary)));
-    let is_safe = flushed || !cluster.can_revive_values();
+    let only_returns = plan.body.actions.iter().all(|action| match &action.kind {
+        ActionKind::Join { node, .. } => nodes.contains(node),
+        kind => kind.target().is_some_and(|to| nodes.contains(&cluster.shards[to].value.primary)),
+    });
+    let is_safe = (flushed || !cluster.can_revive_values()) && plan.checks.iter().all(|check| !check.needs_ack);
     if is_safe && only_returns && cluster.policy.health.failover == FailoverMode::Automatic {
         outcome.append(approve_and_start(cluster, context, &plan.id)?);
     }
@@ -226,6 +289,14 @@ fn check_status(cluster: &Cluster, nodes: &[NodeId], is_expected: fn(HealthStatu
 /// Ends the rollout and the open failover. The plans of users stay open.
 fn make_idle(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
     let mut outcome = rollout::interrupt(cluster, context)?;
+    if cluster.open_failover().is_some() {
+        outcome.append(withdraw_failover(cluster, context)?);
+    }
+    Ok(outcome)
+}
+
+fn withdraw_failover(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
+    let mut outcome = Outcome::default();
     if let Some(open) = cluster.open_failover().map(|open| open.plan.id.clone()) {
         outcome.audit.push(AuditEvent::PlanPreempted { plan: open.clone() });
         outcome.append(review::end(cluster, context, &open, review::Decision::Withdrawn)?);
@@ -239,7 +310,7 @@ fn approve_and_start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) 
     review::check_acks(&record.plan, &record.acks)?;
     record.approvals.push(Approval { by: context.by.clone(), at: context.now, digest: record.digest });
     record.state = PlanState::Approved;
-    let mut outcome = rollout::start(cluster, context, id)?;
+    let mut outcome = service::start(cluster, context, id)?;
     outcome.audit.insert(0, AuditEvent::FailoverApproved);
     Ok(outcome)
 }

@@ -27,6 +27,7 @@ mod roles;
 mod roll;
 mod rollout;
 mod scope;
+mod service;
 mod sessions;
 mod staleness;
 mod succession;
@@ -190,7 +191,7 @@ impl State {
                 review::end(cluster, context, plan, review::Decision::Withdrawn)
             }),
             Op::Start { cluster, plan } => {
-                self.update_cluster(context, cluster, |cluster| rollout::start(cluster, context, plan))
+                self.update_cluster(context, cluster, |cluster| service::start(cluster, context, plan))
             }
             Op::Steer { cluster, plan, verb, acks } => {
                 self.update_cluster(context, cluster, |cluster| rollout::steer(cluster, context, plan, *verb, acks))
@@ -212,6 +213,14 @@ impl State {
             Op::Fail { cluster, plan, action, error } => {
                 self.update_cluster(context, cluster, |cluster| actions::fail(cluster, context, plan, *action, error))
             }
+            Op::ReportClaim { cluster, plan, action, fence, copied, report } => {
+                self.update_cluster(context, cluster, |cluster| {
+                    actions::report_claim(cluster, context, plan, *action, *fence, *copied, report)
+                })
+            }
+            Op::ReportElection { cluster, failover, force } => self.update_cluster(context, cluster, |cluster| {
+                service::record_election(cluster, context, failover, *force)
+            }),
             Op::Block { cluster, plan, cause } => {
                 self.update_cluster(context, cluster, |cluster| rollout::block(cluster, plan, cause))
             }
@@ -248,7 +257,7 @@ impl State {
                 self.update_cluster(context, cluster, |cluster| observe::addresses(cluster, context, addresses))
             }
             Op::ReportHealth { cluster, reports } => {
-                self.update_cluster(context, cluster, |cluster| Ok(failover::report_health(cluster, context, reports)))
+                self.update_cluster(context, cluster, |cluster| failover::report_health(cluster, context, reports))
             }
             Op::Eject { cluster, nodes, plan } => {
                 self.update_cluster(context, cluster, |cluster| failover::eject(cluster, context, nodes, plan.as_ref()))
@@ -294,6 +303,7 @@ impl State {
             outcome.receipt.version = Some(before.version());
             return Ok(outcome);
         }
+        after.detach_lost_replicas();
         after.prune_health(before);
         after.update_ownership(before);
         outcome.audit.extend(after.prune_maintenance());

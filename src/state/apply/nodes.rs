@@ -52,7 +52,8 @@ pub(super) fn add(cluster: &mut Cluster, node: &Node, place: &Place, log: &mut C
     cluster.nodes.insert(added);
     // A cache failover can give a shard's slots to a replica without a review, so the replica itself needs one.
     let capabilities = cluster.driver.capabilities();
-    if capabilities.changes_membership || !capabilities.moves_data && cluster.table.count_of(shard) > 0 {
+    let needs_copy = capabilities.external_movers && new_shard_weight.is_none();
+    if needs_copy || capabilities.changes_membership || !capabilities.moves_data && cluster.table.count_of(shard) > 0 {
         cluster.unjoined.insert(node.id.clone(), ());
     }
     Ok(())

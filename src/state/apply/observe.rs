@@ -14,6 +14,14 @@ use crate::state::{AuditEvent, Cluster, Failover, ObservedAddress};
 /// Fails if an in-flight action changes the role of an affected node. In-flight slot moves do not prevent a failover.
 pub(super) fn observe(cluster: &mut Cluster, now: Instant, failovers: &[Failover]) -> Result<Outcome, Rejection> {
     check_observable(cluster)?;
+    record_failovers(cluster, now, failovers)
+}
+
+pub(super) fn record_failovers(
+    cluster: &mut Cluster,
+    now: Instant,
+    failovers: &[Failover],
+) -> Result<Outcome, Rejection> {
     let mut audit = Vec::new();
     let mut shards = BTreeSet::new();
     for Failover { shard: id, from, to } in failovers {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Action, ActionKind, ActionState, NodeId, NodeState, Placement, PlanBody, Rollout, ShardId, ShardState,
+    Action, ActionKind, ActionState, HealthStatus, NodeId, NodeState, Placement, PlanBody, Rollout, ShardId, ShardState,
 };
 
 use super::effect::Direction;
@@ -45,6 +45,11 @@ impl<'a> RoleSimulator<'a> {
         }
         if self.cluster.nodes[to].value.state == NodeState::Lost {
             return Some(format!("node {to} is lost"));
+        }
+        if self.cluster.driver.capabilities().external_movers
+            && self.cluster.health_status(to) == HealthStatus::Unhealthy
+        {
+            return Some(format!("node {to} is unhealthy, and may lack the data of shard {shard}"));
         }
         self.primary.insert(shard, to);
         None
@@ -120,6 +125,9 @@ pub(super) fn role_change_blocker(
     action: &Action,
     direction: Direction,
 ) -> Option<String> {
+    if let Some(other) = find_predecessor(cluster, body, rollout, action, direction) {
+        return Some(format!("must wait for {}, so that the slots have all their replicas", other.id));
+    }
     let nodes = action.kind.nodes();
     if nodes.is_empty() {
         return None;
@@ -158,6 +166,48 @@ pub(super) fn role_change_blocker(
     }
 }
 
+/// Movers choose their own order, but a shard gets its replicas before its slots, and a rollback takes the slots first.
+fn find_predecessor<'a>(
+    cluster: &Cluster,
+    body: &'a PlanBody,
+    rollout: &Rollout,
+    action: &Action,
+    direction: Direction,
+) -> Option<&'a Action> {
+    use ActionState::{Begun, Done, Reverting};
+    if !cluster.driver.capabilities().external_movers {
+        return None;
+    }
+    let protects = |join: &Action, slots: &Action| match &join.kind {
+        ActionKind::Join { node, replica_of: Some(shard) } => {
+            slots.kind.target() == Some(shard) && !cluster.is_drained(node)
+        }
+        _ => false,
+    };
+    body.actions.iter().find(|other| match direction {
+        Direction::Forward => protects(other, action) && rollout.state_of(other.id) != Some(Done),
+        Direction::Reverse => {
+            protects(action, other) && matches!(rollout.state_of(other.id), Some(Begun | Done | Reverting))
+        }
+    })
+}
+
+/// Returns whether a failover in a `manual` cluster has left a mover nothing to do for an action.
+pub(super) fn is_overtaken(cluster: &Cluster, kind: &ActionKind, direction: Direction) -> bool {
+    cluster.driver.capabilities().external_movers
+        && match (kind, direction) {
+            (ActionKind::Promote { shard, to, .. }, Direction::Forward) => cluster.shards[shard].value.primary == *to,
+            (ActionKind::Promote { shard, from, .. }, Direction::Reverse) => {
+                cluster.shards[shard].value.primary == *from || cluster.nodes[from].value.state == NodeState::Lost
+            }
+            (ActionKind::Join { node, .. }, Direction::Forward) => {
+                cluster.has_joined(node) || cluster.nodes[node].value.state == NodeState::Lost
+            }
+            (ActionKind::Join { node, .. }, Direction::Reverse) => cluster.is_primary(node),
+            _ => false,
+        }
+}
+
 /// Returns the reason why an action cannot start because of which nodes have joined, or `None` if it can. This ensures
 /// that no slot and no member of the cluster depends on a node that is outside it.
 pub(super) fn membership_blocker(cluster: &Cluster, kind: &ActionKind, direction: Direction) -> Option<String> {
@@ -175,6 +225,11 @@ pub(super) fn membership_blocker(cluster: &Cluster, kind: &ActionKind, direction
                 .then(|| format!("node {node} is the primary of shard {} now", shard.id));
         }
         (ActionKind::Join { replica_of, .. }, Direction::Forward) => replica_of.iter().filter_map(primary_of).collect(),
+        // The mover empties the node, which may have the last copy of its shard.
+        (ActionKind::SetReplicaOf { node, .. }, _) if cluster.driver.capabilities().external_movers => {
+            let primary = &cluster.shard_of(node)?.value.primary;
+            return (!cluster.may_hold_data(primary)).then(|| format!("the primary of node {node} is lost"));
+        }
         (ActionKind::SetReplicaOf { node, shard }, _) => primary_of(shard).into_iter().chain([node]).collect(),
         (ActionKind::RepairSlot { owner, .. }, _) => primary_of(owner).into_iter().collect(),
         _ => kind.target().and_then(primary_of).into_iter().chain(kind.nodes()).collect::<Vec<_>>(),

@@ -103,6 +103,14 @@ pub(super) fn steer(
             "cannot roll back plan {id}: it has begun to remove the drained nodes; let the rollout finish, or abort it"
         )));
     }
+    let assigns = |action: &Action| matches!(action.kind, ActionKind::AssignSlots { .. });
+    let has_assigned = body.actions.iter().any(|action| assigns(action) && rollout.state_of(action.id).is_some());
+    if verb == RolloutVerb::RollBack && has_assigned && cluster.driver.capabilities().external_movers {
+        return Err(Rejection::conflict(format!(
+            "cannot roll back plan {id}: no node could take the data that was written to the assigned slots; let the \
+             rollout finish, or abort it"
+        )));
+    }
     let has_progress =
         rollout.in_state(&[ActionState::Begun, ActionState::Done, ActionState::Reverting]).next().is_some();
     let exposes_stale_cache = has_progress && cluster.can_revive_values();
@@ -143,7 +151,7 @@ pub(super) fn steer(
 /// Retries failed actions and resumes a blocked rollout. Does nothing after a pause, a restore from backup or
 /// unacknowledged data loss, when only an operator may resume.
 pub(super) fn retry(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
-    use CauseCode::{ActionFailed, ActionIncomplete, FencingFailed, Outage, VerificationFailed};
+    use CauseCode::{ActionFailed, ActionIncomplete, FencingFailed, MoverFailed, Outage, VerificationFailed};
     let rollout = active_rollout(cluster, id, "retry")?;
     if rollout.restored || !rollout.data_loss.unacknowledged().is_empty() {
         return Ok(Outcome::default());
@@ -152,7 +160,7 @@ pub(super) fn retry(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
     match (rollout.state, rollout.cause.as_ref().map(|cause| cause.code)) {
         (
             RolloutState::Blocked,
-            Some(ActionFailed | ActionIncomplete | FencingFailed | Outage | VerificationFailed),
+            Some(ActionFailed | ActionIncomplete | FencingFailed | MoverFailed | Outage | VerificationFailed),
         ) => steer(cluster, context, id, SteerVerb::Resume, &BTreeSet::new()),
         (RolloutState::Running, _) if has_failures => {
             let in_flight = rollout.in_flight().count();

@@ -49,6 +49,12 @@ impl Fixture {
         applied
     }
 
+    /// Stands in for the plan that joins the new replicas.
+    fn join_all(&mut self) {
+        Arc::make_mut(self.state.clusters.values_mut().next().unwrap()).unjoined =
+            slotkeeper_core::domain::SharedMap::new();
+    }
+
     fn rollout(&self) -> &Rollout {
         let cluster = &self.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")];
         cluster.plans[&id::<slotkeeper_core::domain::PlanId>("p-1")].rollout.as_ref().unwrap()
@@ -209,6 +215,7 @@ fn only_failovers_during_an_action_are_reported() {
     let node = Node { id: id("r1"), host, port: 7100, zone: None, state: NodeState::Active, announced: None };
     let changes = vec![Change::AddNode { node, place: Place::ReplicaOf { shard: id("a") } }];
     fixture.accept(Op::Change { cluster: id("main"), changes });
+    fixture.join_all();
     fixture.accept(use_redis());
     let cluster = &fixture.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")];
     let plan = Arc::new(plan(cluster, "p-1", &[("a", "b", "0-9"), ("a", "b", "10-19")]));
@@ -252,6 +259,7 @@ fn with_replicas() -> Fixture {
     };
     let changes = [("ra", "a", 7100), ("rb", "b", 7101)].map(add).into();
     fixture.accept(Op::Change { cluster: id("main"), changes });
+    fixture.join_all();
     fixture
 }
 
@@ -306,7 +314,6 @@ fn failover_to_a_lost_node_clears_its_lost_state() {
     }
 }
 
-/// Changes the driver. Nodes that were added under the `manual` driver then count as joined.
 fn use_redis() -> Op {
     Op::ConfigureCluster { name: id("main"), if_match: None, driver: Some(DriverKind::Redis), policy: None }
 }

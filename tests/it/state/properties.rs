@@ -216,6 +216,13 @@ fn unshared_json(state: &State, other: &State) -> String {
 fn check_preview(before: &State, after: &State, op: &Op) {
     if let Op::Change { cluster, changes } = op {
         let mut preview = before.clusters[cluster].with_changes(changes).unwrap();
+        // The commit of a failover also adapts the rollout, which no plan depends on.
+        if before.clusters[cluster].is_failover(changes) {
+            let actual = &after.clusters[cluster];
+            assert_eq!(preview.table, actual.table);
+            assert!(preview.has_same_members(actual) || preview.active != actual.active);
+            return;
+        }
         // A change without a plan is final.
         preview.undo =
             if preview.active.is_some() { before.clusters[cluster].undo.clone() } else { UndoLog::default() };
@@ -246,7 +253,7 @@ fn remove_request_details(value: &mut serde_json::Value) {
     }
 }
 
-/// Checks that the epoch advances by one, with one event, if and only if the topology changed.
+/// Checks that the epoch advances by one, with one event, if and only if the topology changed or a mover has made a claim.
 fn check_epochs(before: &State, after: &State, applied: &Applied) {
     for (name, now) in &after.clusters {
         let is_topology_event =
@@ -260,7 +267,11 @@ fn check_epochs(before: &State, after: &State, applied: &Applied) {
         let (mut old, new) = (then.topology(), now.topology());
         let epochs = new.version.epoch.0 - old.version.epoch.0;
         old.version = new.version;
-        assert_eq!(epochs, u64::from(old != new));
+        let count_claims = |cluster: &Cluster| {
+            cluster.active_plan().map_or(0, |record| record.rollout.as_ref().unwrap().in_flight().count())
+        };
+        let has_new_claim = now.driver.capabilities().external_movers && count_claims(now) > count_claims(then);
+        assert_eq!(epochs, u64::from(old != new || has_new_claim));
         assert_eq!(events as u64, epochs);
     }
 }

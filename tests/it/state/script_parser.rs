@@ -7,14 +7,14 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use slotkeeper::state::{
-    Change, Cluster, Command, Failover, HealthReport, Idempotency, MaintenanceStep, ObservedAddress, Op, Place,
-    Previous, ResolvedRequest, State, SteerVerb,
+    Change, ClaimReport, Cluster, Command, Failover, HealthReport, Idempotency, MaintenanceStep, ObservedAddress, Op,
+    Place, Previous, ResolvedRequest, State, SteerVerb,
 };
 use slotkeeper_core::domain::{
     Ack, Action, ActionId, ActionKind, Base, Cause, CauseCode, Certificate, Check, CheckLevel, ClusterName,
-    ClusterScope, DriverKind, Goal, HealthPolicy, Host, Instant, Intent, Limits, MaintenanceKey, Node, NodeState, Plan,
-    PlanBody, PlanId, PlanMetrics, Policy, Principal, PrincipalName, Quota, Role, Shard, ShardBounds, ShardChange,
-    ShardId, SlotTable, Summary, Tolerance, Weight,
+    ClusterScope, DriverKind, Goal, HealthPolicy, Host, Instant, Intent, Limits, MaintenanceKey, Migrated, Node,
+    NodeState, Plan, PlanBody, PlanId, PlanMetrics, Policy, Principal, PrincipalName, Quota, Role, Shard, ShardBounds,
+    ShardChange, ShardId, SlotTable, Summary, Tolerance, Weight,
 };
 
 /// A line split into positional words and `key=value` pairs.
@@ -99,6 +99,19 @@ pub fn command(state: &State, line: &str, at: Instant) -> Command {
     }
 }
 
+fn report_op(cluster: ClusterName, plan: PlanId, words: &Words<'_>) -> Op {
+    let report =
+        if words.word(0) == "renew" { ClaimReport::Working } else { ClaimReport::Interrupted("no reply".to_owned()) };
+    Op::ReportClaim {
+        cluster,
+        plan,
+        action: words.actions(3)[0],
+        fence: words.get("fence"),
+        copied: Migrated::default(),
+        report,
+    }
+}
+
 fn finish_op(cluster: ClusterName, plan: PlanId, words: &Words<'_>) -> Op {
     Op::Finish { cluster, plan, actions: words.actions(3), undone: words.get("undone"), arrivals: Vec::new() }
 }
@@ -147,6 +160,7 @@ fn op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
         }
         "begin" => Op::Begin { cluster: name(), plan: plan(), actions: words.actions(3) },
         "begin-merged" => Op::BeginMerged { cluster: name(), plan: plan(), actions: words.actions(3) },
+        "renew" | "release" => report_op(name(), plan(), words),
         "finish" => finish_op(name(), plan(), words),
         "fail" => Op::Fail {
             cluster: name(),

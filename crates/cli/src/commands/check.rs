@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde_json::json;
 use slotkeeper_core::domain::{
-    Advice, CheckName, Condition, DriftKind, NextStep, NodeId, Remedy, RolloutState, Serving, Topology, Zone,
+    Advice, CauseCode, CheckName, Condition, DriftKind, NextStep, NodeId, Remedy, RolloutState, Serving, Topology, Zone,
 };
 use slotkeeper_core::wire::{CauseView, DriftItem, DriftView, NodeRole, NodeStatusView, NodeView, RolloutView};
 use slotkeeper_render::addresses::Addresses;
@@ -79,7 +79,7 @@ pub struct Health {
     /// `None` if the driver does not query nodes.
     drift: Option<DriftView>,
     violations: Vec<String>,
-    /// The active rollout, if the driver queries nodes.
+    /// The active rollout, if the driver moves data.
     rollout: Option<RolloutView>,
     /// Whether the topology, which was read from the servers, lacks a replica that they have forgotten.
     lacks_replica: bool,
@@ -93,7 +93,12 @@ impl Health {
         let drift = is_monitored.then(|| api.call_while(CHECKING, api.cluster.drift())).transpose()?;
         let mut violations = violations(&topology);
         violations.extend_from_slice(health_problems(&view));
-        let active = view.active_plan.as_ref().filter(|_| is_monitored);
+        let has_movers = view.driver.capabilities().external_movers;
+        if has_movers && view.health.is_none() && !topology.shards.is_empty() {
+            violations
+                .push(format!("the nodes are not probed; run `slotkeeper cluster set {} --probe http`", view.name));
+        }
+        let active = view.active_plan.as_ref().filter(|_| is_monitored || has_movers);
         let rollout = active.map(|plan| api.call(api.cluster.plan(plan).rollout())).transpose()?;
         Ok(Self { topology, drift, violations, rollout, lacks_replica: false })
     }
@@ -112,7 +117,11 @@ impl Health {
 
     /// Returns what blocks the rollout. Its open slots are no drift, so nothing else would report them.
     fn find_blockage(&self) -> Option<&CauseView> {
-        self.rollout.as_ref().filter(|rollout| rollout.state == RolloutState::Blocked)?.cause.as_ref()
+        let rollout = self.rollout.as_ref()?;
+        rollout
+            .cause
+            .as_ref()
+            .filter(|cause| rollout.state == RolloutState::Blocked || cause.code == CauseCode::NoMover)
     }
 
     pub fn name_servers(&self, settings: &Settings) -> Settings {

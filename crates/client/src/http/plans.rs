@@ -3,7 +3,7 @@
 use slotkeeper_core::domain::{ActionId, PlanId, ShardId, Slot};
 use slotkeeper_core::wire::{
     ApprovalRequest, DoneRequest, FailedRequest, OutcomeView, PlanDiff, PlanExplainView, PlanResponse, PlanView,
-    ReasonRequest, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest,
+    ReasonRequest, RenewRequest, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest,
 };
 
 use super::{Cluster, Request};
@@ -182,6 +182,14 @@ impl PlanHandle {
     /// Returns [`ClientError`] if the request fails.
     pub async fn begin_action(&self, action: ActionId) -> Result<RolloutResponse, ClientError> {
         self.action(action, "begin", &serde_json::json!({})).await
+    }
+
+    /// Renews the claim on an action.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails, with status 409 if the claim has ended.
+    pub async fn renew_action(&self, action: ActionId, body: &RenewRequest) -> Result<RolloutResponse, ClientError> {
+        self.action(action, "renew", body).await
     }
 
     /// Reports that an action was executed or rolled back.

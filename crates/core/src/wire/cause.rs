@@ -11,7 +11,7 @@ use crate::domain::{Advice, Cause, CauseCode, DataLoss, Rollout, RolloutState, S
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CauseView {
     /// A stable code: `action-waiting`, `action-failed`, `action-incomplete`, `action-rejected`, `action-warning`,
-    /// `unsafe-to-continue`, `mover-failed`, `fencing-failed`, `verification-failed`, `slots-open`,
+    /// `unsafe-to-continue`, `mover-failed`, `no-mover`, `fencing-failed`, `verification-failed`, `slots-open`,
     /// `commit-rejected`, `driver-unavailable`, `backing-off`, `outage`, `target-full`, `keys-evicted`, `restored`,
     /// `action-stalled`, `clients-remain`, `shutdown-failed`, `data-loss` or `possible-data-loss`.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]

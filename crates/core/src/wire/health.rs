@@ -1,4 +1,4 @@
-//! Health checks and failover for cache nodes.
+//! Health checks and failover for the nodes of `cache` and `manual` clusters.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,7 +11,7 @@ use crate::domain::{FailoverMode, HealthPolicy, HealthStatus, ProbeKind};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HealthPolicyBody {
-    /// How the leader checks each node. Only the `cache` driver supports probes.
+    /// How the leader checks each node. The `redis` driver has its own checks instead.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::Probe))]
     pub probe: ProbeKind,
     /// Path of the `http` probe.
@@ -49,7 +49,7 @@ pub struct HealthPolicyBody {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct HealthPolicyPatch {
-    /// How the leader checks each node. Only the `cache` driver supports probes.
+    /// How the leader checks each node. The `redis` driver has its own checks instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Probe>))]
     pub probe: Option<ProbeKind>,

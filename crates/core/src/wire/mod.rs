@@ -71,10 +71,10 @@ pub use remedy::{RemedyChoice, RemedyRequest, RemedyView};
 pub use review::ApprovalRequest;
 pub use revision::Revision;
 pub use rollout::{
-    ActionStatus, DoneRequest, FailedRequest, ProgressBody, ReasonRequest, RolloutAction, RolloutResponse, RolloutView,
-    SteerRequest, ThrottleRequest, UnhealthyNode,
+    ActionStatus, DoneRequest, FailedRequest, Fence, ProgressBody, ReasonRequest, RenewRequest, RolloutAction,
+    RolloutResponse, RolloutView, SteerRequest, ThrottleRequest, UnhealthyNode,
 };
-pub use shard::{ShardDrainRequest, ShardPatch, ShardResponse, ShardView};
+pub use shard::{ElectionReport, ShardDrainRequest, ShardPatch, ShardResponse, ShardView};
 pub use slot::{ExplainView, KeySlotView, NodeAddress, PlanExplainView, SlotView};
 pub use snapshot::{SnapshotSummary, SnapshotTaken};
 pub use statistics::{SlotStatistics, StatisticsFile, StatisticsView};

@@ -7,7 +7,8 @@ use super::plan::ActionView;
 use super::schema;
 use super::{CauseView, DataLossView, NodeStatusView, PrincipalBody, Text, Timestamp};
 use crate::domain::{
-    Ack, Action, ActionState, Address, Advice, Migrated, PlanBody, PlanId, PrincipalName, Rollout, RolloutState,
+    Ack, Action, ActionState, Address, Advice, Invalid, Migrated, PlanBody, PlanId, PrincipalName, Rollout,
+    RolloutState, ShardId, Version,
 };
 
 /// The execution state of an action.
@@ -29,6 +30,27 @@ pub enum ActionStatus {
     Reverted,
 }
 
+/// The fencing number of a claim, as `GENERATION.EPOCH`. It is the topology version that the claim has created, so it
+/// only rises, also across a restore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(value_type = String, pattern = "^(0|[1-9][0-9]{0,17})\\.(0|[1-9][0-9]{0,17})$"))]
+#[serde(try_from = "String", into = "String")]
+pub struct Fence(pub Version);
+
+impl TryFrom<String> for Fence {
+    type Error = Invalid;
+    fn try_from(text: String) -> Result<Self, Invalid> {
+        text.parse().map(Self)
+    }
+}
+
+impl From<Fence> for String {
+    fn from(fence: Fence) -> Self {
+        fence.0.to_string()
+    }
+}
+
 /// An action and its execution state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -47,6 +69,13 @@ pub struct RolloutAction {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
     pub by: Option<PrincipalName>,
+    /// The fencing number of the mover's claim. Present only while the action is in flight.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fence: Option<Fence>,
+    /// For a completed `set_replica_of`, the shard to which a rollback returns the node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub came_from: Option<ShardId>,
     /// Why the last attempt failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<CauseView>,
@@ -70,7 +99,7 @@ pub struct ProgressBody {
     pub slots_done: u32,
     /// Slots in actions that are in progress.
     pub slots_in_flight: u32,
-    /// Keys that the `redis` driver has sent, including those of actions in progress and of a rollback.
+    /// Keys that the driver or the movers have sent, including those of actions in progress and of a rollback.
     #[serde(default)]
     pub keys_moved: u64,
     /// Estimated memory usage of those keys.
@@ -199,11 +228,35 @@ pub struct ThrottleRequest {
     pub reason: Option<Text>,
 }
 
+/// Renews a claim.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RenewRequest {
+    /// The fencing number of the claim.
+    pub fence: Fence,
+    /// The number of keys that the mover has copied since its last report.
+    #[serde(default)]
+    pub keys: u32,
+    /// The size of those keys and their values in bytes.
+    #[serde(default)]
+    pub bytes: u64,
+}
+
 /// Reports a completed action. Sent by the mover, the external program that executes actions for the `manual` driver.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct DoneRequest {
+    /// The fencing number of the claim. Only an admin may omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fence: Option<Fence>,
+    /// The number of keys that the mover has copied since its last report.
+    #[serde(default)]
+    pub keys: u32,
+    /// The size of those keys and their values in bytes.
+    #[serde(default)]
+    pub bytes: u64,
     /// `true` if the caller rolled the action back, `false` if it executed the action. Send `true` if the `begin`
     /// endpoint returned the state `reverting`, and `false` if it returned `begun`. A mismatch is rejected, so that a
     /// delayed report of the execution cannot mark a later rollback as done. If omitted, this check is skipped.
@@ -219,6 +272,12 @@ pub struct DoneRequest {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct FailedRequest {
+    /// The fencing number of the claim. Only an admin may omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fence: Option<Fence>,
+    /// Whether the failure may be temporary. The claim then ends as if it had expired.
+    #[serde(default)]
+    pub retry: bool,
     /// Error message.
     pub error: Text,
 }
@@ -268,7 +327,16 @@ impl RolloutAction {
     /// Builds the view of `action` in the `pending` state, for a plan that has no rollout yet.
     #[must_use]
     pub fn pending(action: &Action) -> Self {
-        Self { action: action.into(), state: ActionStatus::Pending, since: None, attempts: 0, by: None, error: None }
+        Self {
+            action: action.into(),
+            state: ActionStatus::Pending,
+            since: None,
+            attempts: 0,
+            by: None,
+            fence: None,
+            came_from: None,
+            error: None,
+        }
     }
 
     /// Combines a plan action with its progress in `rollout`.
@@ -282,6 +350,8 @@ impl RolloutAction {
             since: progress.map(|progress| progress.since.into()),
             attempts: progress.map_or(0, |progress| progress.attempts),
             by: progress.and_then(|progress| progress.by.clone()),
+            fence: progress.and_then(|progress| progress.fence).map(Fence),
+            came_from: progress.and_then(|progress| progress.came_from.clone()),
             error: error.map(|error| CauseView::of_action_error(error, rollout)),
         }
     }

@@ -149,6 +149,23 @@ impl ShardView {
     }
 }
 
+/// Reports that a service has elected another primary.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ElectionReport {
+    /// The ID or address of the former primary. The report is refused if a third node is the primary by now.
+    #[cfg_attr(feature = "openapi", schema(value_type = String, example = "10.0.0.1:9000"))]
+    pub from: super::NodeRef,
+    /// The ID or address of the elected replica.
+    #[cfg_attr(feature = "openapi", schema(value_type = String, example = "10.0.0.2:9000"))]
+    pub to: super::NodeRef,
+    /// Accepts a replica that has left the topology, and marks the other nodes of the shard as lost. The writes that it
+    /// has missed are lost too. Stop the other nodes first, because nothing fences them. Requires an admin.
+    #[serde(default)]
+    pub force: bool,
+}
+
 impl ShardPatch {
     /// Validates constraints that deserialization does not enforce.
     ///

@@ -64,7 +64,7 @@ pub fn checks(review: &ReviewInput<'_>) -> Vec<Check> {
     let mut findings = vec![
         Some(minimal(review)),
         placement(review),
-        unobserved_sync(review),
+        cache_promotion(review),
         Some(driver_support(review)),
         data_loss(review),
         unknown_owner(review),
@@ -177,27 +177,20 @@ fn placement(review: &ReviewInput<'_>) -> Option<Check> {
     Some(Check::ok(CheckName::Placement, text))
 }
 
-/// Reports replicas that the plan promotes when the driver cannot check whether they are in sync.
-fn unobserved_sync(review: &ReviewInput<'_>) -> Option<Check> {
+/// Reports the cache replicas that the plan promotes.
+fn cache_promotion(review: &ReviewInput<'_>) -> Option<Check> {
     let promoted: Vec<&str> = review
         .body
         .actions
         .iter()
         .filter_map(|action| if let ActionKind::Promote { to, .. } = &action.kind { Some(to.as_str()) } else { None })
         .collect();
-    if promoted.is_empty() || review.driver.capabilities().observes_nodes {
+    if promoted.is_empty() || review.driver.capabilities().moves_data {
         return None;
     }
     let names = format_list(promoted.iter().copied());
-    Some(if review.driver.capabilities().moves_data {
-        Check::warn(
-            CheckName::UnobservedSync,
-            format!("this driver cannot check whether {names} are in sync; verify that first"),
-        )
-    } else {
-        let text = format!("{names} will serve only the values that they already have; a promotion has no overlap");
-        Check::warn(CheckName::Promotion, text)
-    })
+    let text = format!("{names} will serve only the values that they already have; a promotion has no overlap");
+    Some(Check::warn(CheckName::Promotion, text))
 }
 
 fn driver_support(review: &ReviewInput<'_>) -> Check {

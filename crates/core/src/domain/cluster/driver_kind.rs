@@ -77,7 +77,6 @@ impl DriverKind {
         let capabilities = self.capabilities();
         match action {
             ActionKind::RepairSlot { .. } | ActionKind::RepairNode { .. } => capabilities.repairs_slots,
-            ActionKind::Join { .. } => !capabilities.external_movers,
             ActionKind::Remove { .. } => capabilities.changes_membership,
             _ => true,
         }

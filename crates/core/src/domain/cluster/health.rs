@@ -1,4 +1,4 @@
-//! Health checks and failover for cache nodes.
+//! Health checks and failover for the nodes of `cache` and `manual` clusters.
 
 use serde::{Deserialize, Serialize};
 

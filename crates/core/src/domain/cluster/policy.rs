@@ -66,7 +66,7 @@ impl Policy {
             health: HealthPolicy::default(),
             hash_tags: true,
             plain_keys: false,
-            claim_timeout_ms: 300_000,
+            claim_timeout_ms: 10_000,
         }
     }
 

@@ -103,7 +103,6 @@ check_names! {
     UnknownFacts = "unknown-facts",
     UnknownOwner = "unknown-owner",
     UnknownReplica = "unknown-replica",
-    UnobservedSync = "unobserved-sync",
     Unsampled = "unsampled",
     Versions = "versions",
     Writable = "writable",

@@ -36,7 +36,9 @@ impl Plan {
             ActionKind::Remove { .. } => self.body.is_removal(),
         };
         let actions = &self.body.actions;
-        if self.has_check(CheckName::NoRollback) {
+        let assigns = |action: &Action| matches!(action.kind, ActionKind::AssignSlots { .. });
+        let strands_data = self.driver.capabilities().external_movers && actions.iter().any(assigns);
+        if self.has_check(CheckName::NoRollback) || strands_data {
             Rollback::Refused
         } else if actions.iter().any(is_final) {
             if actions.iter().all(is_final) { Rollback::Ineffective } else { Rollback::Partial }

@@ -39,6 +39,8 @@ pub enum CauseCode {
     UnsafeToContinue,
     /// The external program that moves data for the `manual` driver reported that its action failed.
     MoverFailed,
+    /// An action of the `manual` driver could begin, but no mover claims it.
+    NoMover,
     /// The driver could not keep former Raft leaders or another slotkeeper from changing the data nodes.
     FencingFailed,
     /// All actions are done, but the nodes disagree with the slot table.

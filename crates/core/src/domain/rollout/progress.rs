@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::domain::{
     ActionId, Advice, Cause, CauseCode, DataLoss, Evidence, Instant, NextStep, PlanId, Principal, PrincipalName,
-    ShardId, SharedMap,
+    ShardId, SharedMap, Version,
 };
 
 /// The lifecycle state of a rollout.
@@ -164,6 +164,9 @@ pub struct ActionProgress {
     /// to. Set only while in flight. Combined actions finish or fail together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub merged_into: Option<ActionId>,
+    /// The fencing number of a mover's claim: the topology version that the claim has created. Set only while in flight.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fence: Option<Version>,
 }
 
 /// The data that a rollout has sent between nodes, in either direction.

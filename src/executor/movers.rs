@@ -1,0 +1,49 @@
+//! Tells the operator why a rollout of the `manual` driver stands still. Performs no I/O.
+
+use slotkeeper_core::domain::{ActionState, Advice, Cause, CauseCode, Instant, NextStep, RolloutState, opens_at};
+
+use super::scheduler::Step;
+use crate::controller::{Cluster, PlanRecord};
+
+const IDLE_TIMEOUT_MS: u64 = 5000;
+
+/// Measures for how long a rollout has not changed.
+#[derive(Debug, Default)]
+pub struct IdleTimer {
+    revision: u64,
+    since_ms: u64,
+}
+
+impl IdleTimer {
+    /// Returns the step for a rollout that otherwise waits. `now_ms` is the monotonic clock.
+    pub fn next_step(&mut self, cluster: &Cluster, record: &PlanRecord, now_ms: u64, now: Instant) -> Step {
+        let Some(rollout) = &record.rollout else { return Step::Wait(None) };
+        let is_running = rollout.state == RolloutState::Running;
+        let has_work = is_running || rollout.state == RolloutState::RollingBack;
+        if !has_work || rollout.restored || rollout.in_flight().next().is_some() {
+            return Step::Wait(None);
+        }
+        if self.revision != record.revision || is_running && opens_at(&record.plan.limits.windows, now).is_some() {
+            *self = Self { revision: record.revision, since_ms: now_ms };
+        }
+        let due_ms = self.since_ms + IDLE_TIMEOUT_MS;
+        if now_ms < due_ms {
+            return Step::Wait(Some(due_ms - now_ms));
+        }
+        let cause = match cluster.find_claim_obstacle() {
+            None => Cause::new(CauseCode::NoMover, "no mover claims the next action")
+                .or_hint(Advice::from("start a mover with a token of the role mover, or read its log")),
+            Some(reason) => {
+                let failure =
+                    rollout.in_state(&[ActionState::Failed]).find_map(|id| rollout.actions[&id].error.clone());
+                let hint = Advice::from(NextStep::Abort).and(", and then repeat the request");
+                failure.unwrap_or_else(|| Cause::new(CauseCode::ActionRejected, reason).or_hint(hint))
+            }
+        };
+        match cause.code {
+            code if rollout.cause.as_ref().is_some_and(|current| current.code == code) => Step::Wait(None),
+            CauseCode::NoMover if is_running => Step::SetCause(Some(cause)),
+            _ => Step::Block(cause),
+        }
+    }
+}
