@@ -35,6 +35,14 @@ build-tests:
 build-field:
 	$(COMPILE) build $(BUILD_FLAGS) --bin slotkeeper-field-test
 
+.PHONY: build-service
+build-service:
+	$(COMPILE) build $(BUILD_FLAGS) --bin slotkeeper --bin kv
+
+.PHONY: demo-service
+demo-service: build-service ## Add, drain and kill the nodes of a key-value service under writes
+	@demo/service.py
+
 .PHONY: demo
 demo: build ## Add a server to a real cluster under writes, with a kill -9 halfway; then a review and a long-polling client
 	@demo/run
@@ -93,11 +101,12 @@ test-monitoring: servers build ## Check the metrics, alert rules and dashboard w
 	promtool test rules deploy/monitoring/alerts_test.yml
 	tests/monitoring.py
 
-.PHONY: test-field test-repair
+.PHONY: test-field test-repair test-service
 test-field test-repair: SEEDS ?= 20
-test-field test-repair: FIRST ?= 1
-test-field test-repair: JOBS ?= 5
-test-field test-repair: ONLY ?= $$(seq $(FIRST) $$(($(FIRST) + $(SEEDS) - 1)))
+test-service: SEEDS ?= 50
+test-field test-repair test-service: FIRST ?= 1
+test-field test-repair test-service: JOBS ?= 5
+test-field test-repair test-service: ONLY ?= $$(seq $(FIRST) $$(($(FIRST) + $(SEEDS) - 1)))
 test-field: servers build-field $(if $(BINARY),,build) ## Random changes on stock servers (SEEDS=N, FIRST=N, JOBS=N, ONLY='3 7')
 	@scripts/provide curl
 	@scripts/install-deps network venv npm
@@ -115,11 +124,16 @@ test-repair: servers build-field $(if $(BINARY),,build) ## Break and repair clus
 	  --repair $(TOOL) --logs target/repair/$(TOOL) $(if $(FAULTS),--faults $(FAULTS)) \
 	  --binary "$(or $(BINARY),$(DEBUG_DIR)/slotkeeper)" $(ONLY)
 
+test-service: build-service ## Test examples/kv under random changes and faults (as test-field)
+	@scripts/provide curl jq
+	python3 -m unittest discover --verbose --start-directory tests/service
+	tests/service/seeds.py --jobs $(JOBS) $(ONLY)
+
 # .ci/run runs the same targets, except for test-matrix and test-upgrade, and with only a few seeds.
 .PHONY: test-full
 test-full: export SLOTKEEPER_TEST_FULL := 1
 test-full: test test-redis test-matrix test-python test-generated-clients test-console test-monitoring test-fuzz
-test-full: test-field test-repair test-upgrade
+test-full: test-field test-repair test-service test-upgrade
 test-full: ## The entire suite, with 300 simulation seeds and all property cases
 
 .PHONY: dist
@@ -238,6 +252,11 @@ bench-fanout: python-client ## Compare serving topologies with Nchan, and put 45
 	SLOTKEEPER="$(abspath $(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/release/slotkeeper))" \
 	  PYTHONPATH=clients/python/tests $(PYTHON_CLIENT)/python benches/fanout $(ARGS)
 
+.PHONY: bench-service
+bench-service: ## Measure the write pauses of examples/kv in moves and failovers
+	cargo build $(CARGO_FLAGS) --release -p slotkeeper -p slotkeeper-kv-example
+	SLOTKEEPER="$(abspath $(or $(CARGO_TARGET_DIR),target))/release/slotkeeper" benches/service.py
+
 .PHONY: bench-maintenance
 bench-maintenance: redis-server ## Compare the write pauses of `maintenance roll` with those of plain restarts
 	cargo bench $(CARGO_FLAGS) --bench maintenance
@@ -245,8 +264,10 @@ bench-maintenance: redis-server ## Compare the write pauses of `maintenance roll
 .PHONY: verify
 verify: lint test-full ## Run everything that CI runs, with more simulation seeds and all servers
 
-.PHONY: lint
-lint: fmt-check next-patch workflows deny lint-python clippy doc sdk ## Run the static checks, the quickest first
+.PHONY: lint lint-sources lint-builds
+lint: lint-sources lint-builds ## Run the static checks, the quickest first
+lint-sources: fmt-check next-patch workflows deny lint-python
+lint-builds: clippy doc sdk
 
 .PHONY: fmt-check
 fmt-check:
@@ -254,7 +275,7 @@ fmt-check:
 
 .PHONY: lint-python
 lint-python: RUFF_ARGS := --no-cache --config clients/python/pyproject.toml clients demo deploy benches/python_*.py \
-  benches/cache_overlap.py benches/migration benches/fanout
+  benches/cache_overlap.py benches/migration benches/fanout benches/service.py examples tests/service
 lint-python: python-client
 	$(PYTHON_CLIENT)/ruff format --check $(RUFF_ARGS)
 	$(PYTHON_CLIENT)/ruff check $(RUFF_ARGS)
@@ -275,7 +296,7 @@ sdk:
 
 .PHONY: doc
 doc:
-	RUSTDOCFLAGS="-D warnings" $(COMPILE) doc $(CARGO_FLAGS) --no-deps --lib
+	RUSTDOCFLAGS="-D warnings" $(COMPILE) doc $(CARGO_FLAGS) --no-deps --lib --features slotkeeper-client/service
 
 .PHONY: deny
 deny: cargo-deny

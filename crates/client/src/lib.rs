@@ -33,6 +33,7 @@
 //! | Start during a controller outage | [`CacheOptions::file`] | `follow_changes` |
 //! | Store values in a cache cluster, also while slots move | [`Routes::locate`] | `read_through` |
 //! | Spread the reads of a hot key | [`Routes::locate_hot_copies`] | `read_through` |
+//! | Shard and replicate your own service | The module `service`, with the feature of that name | |
 //! | Add nodes, approve plans, control rollouts | [`Cluster`], [`PlanHandle`] | |
 
 mod backoff;
@@ -42,6 +43,8 @@ mod http;
 mod keyslot;
 mod placement;
 mod routes;
+#[cfg(feature = "service")]
+pub mod service;
 mod topology_file;
 
 pub use cache::{CacheError, CacheOptions, CacheStatus, TopologyCache};

@@ -54,7 +54,7 @@ pub struct ClientBuilder {
 }
 
 pub(super) struct Inner {
-    http: reqwest::Client,
+    pub(super) http: reqwest::Client,
     transport: Option<Transport>,
     /// Base URLs without a trailing slash. Never empty.
     pub(super) endpoints: Vec<String>,
