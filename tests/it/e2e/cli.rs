@@ -169,6 +169,9 @@ async fn cluster_member_token_and_config_commands_work() {
         &["--cluster", "other", "cluster", "import", exported.to_str().unwrap()],
         &["6 nodes in 3 shards"],
     );
+    // Without a probe, nothing shows that these nodes exist.
+    assert_exit(m, &["--cluster", "other", "check"], 3);
+    m.cli_ok(&["cluster", "set", "other", "--driver", "cache", "--yes"]);
     assert_prints(m, &["--cluster", "other", "check"], &["cluster other, epoch ", "16384 of 16384 slots assigned"]);
     let owners = |cluster| m.cli_ok(&["--cluster", cluster, "cluster", "export", "--cluster-nodes"]);
     assert_eq!(owners("other"), owners("default"));

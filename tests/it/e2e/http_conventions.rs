@@ -56,6 +56,8 @@ async fn every_write_to_a_cluster_checks_if_match() {
             "{shard}" => json!({"weight": 2}),
             "approvals" => json!({"digest": plan["digest"]}),
             "throttle" => json!({"slots_per_second": 1}),
+            "renew" => json!({"fence": "1.1"}),
+            "primary" => json!({"from": FIRST, "to": FIRST}),
             "failed" => json!({"error": "disk full"}),
             _ if route.path.contains("/maintenance/") => json!({"target": {"node": FIRST}}),
             _ => json!({}),
