@@ -5,7 +5,8 @@ use slotkeeper_core::domain::{ActionState, Advice, Cause, CauseCode, Instant, Ne
 use super::scheduler::Step;
 use crate::controller::{Cluster, PlanRecord};
 
-const IDLE_TIMEOUT_MS: u64 = 5000;
+/// Movers count as absent after the claim timeout, but not within their pause between two attempts.
+const IDLE_TIMEOUT_MIN_MS: u64 = 5000;
 
 /// Measures for how long a rollout has not changed.
 #[derive(Debug, Default)]
@@ -26,7 +27,7 @@ impl IdleTimer {
         if self.revision != record.revision || is_running && opens_at(&record.plan.limits.windows, now).is_some() {
             *self = Self { revision: record.revision, since_ms: now_ms };
         }
-        let due_ms = self.since_ms + IDLE_TIMEOUT_MS;
+        let due_ms = self.since_ms + cluster.policy.claim_timeout_ms.max(IDLE_TIMEOUT_MIN_MS);
         if now_ms < due_ms {
             return Step::Wait(Some(due_ms - now_ms));
         }

@@ -147,12 +147,12 @@ class ServiceTest(unittest.TestCase):
         self.clients.check()
 
     def test_reviewed_failover_runs_beside_a_rollout_that_has_no_mover(self):
-        self.start(failover="propose")
+        self.start(failover="propose", claim_timeout="5s")
         self.assertEqual(self.cli("check").returncode, 0)
         self.request_move()
         self.wait_for_cause(self.plan, "no-mover")
+        self.kv.call("PATCH", CLUSTER, {"policy": {"approvals": 1, "claim_timeout": "5m"}})
         self.copy()
-        self.kv.call("PATCH", CLUSTER, {"policy": {"approvals": 1}})
         self.kv.nodes[self.source[0]].kill()
         [item] = eventually(lambda: self.kv.call("GET", f"{CLUSTER}/plans?state=proposed")["items"])
         self.assertFalse(json.loads(self.cli("check", "-o", "json").stdout)["ok"])
@@ -224,7 +224,7 @@ class ServiceTest(unittest.TestCase):
         self.clients.check()
 
     def test_last_shard_survives_the_death_of_its_next_primary(self):
-        self.start(failover="automatic")
+        self.start(failover="automatic", claim_timeout="5s")
         self.kv.finish(self.kv.request(drain_shards=[self.target[0]]))
         self.kv.movers[0].kill()
         plan = self.kv.request(drain=[self.source[0]])
