@@ -264,10 +264,8 @@ bench-maintenance: redis-server ## Compare the write pauses of `maintenance roll
 .PHONY: verify
 verify: lint test-full ## Run everything that CI runs, with more simulation seeds and all servers
 
-.PHONY: lint lint-sources lint-builds
-lint: lint-sources lint-builds ## Run the static checks, the quickest first
-lint-sources: fmt-check next-patch workflows deny lint-python
-lint-builds: clippy doc sdk
+.PHONY: lint
+lint: fmt-check next-patch workflows deny lint-python clippy doc sdk ## Run the static checks, the quickest first
 
 .PHONY: fmt-check
 fmt-check:
