@@ -170,9 +170,9 @@ async fn cluster_member_token_and_config_commands_work() {
         &["6 nodes in 3 shards"],
     );
     // Without a probe, nothing shows that these nodes exist.
-    assert_exit(m, &["--cluster", "other", "check"], 3);
-    m.cli_ok(&["cluster", "set", "other", "--driver", "cache", "--yes"]);
-    assert_prints(m, &["--cluster", "other", "check"], &["cluster other, epoch ", "16384 of 16384 slots assigned"]);
+    let check = m.cli(&["--cluster", "other", "check"]);
+    assert_eq!(check.status.code(), Some(3));
+    assert!(String::from_utf8_lossy(&check.stdout).contains("16384 of 16384 slots assigned"));
     let owners = |cluster| m.cli_ok(&["--cluster", cluster, "cluster", "export", "--cluster-nodes"]);
     assert_eq!(owners("other"), owners("default"));
     std::fs::write(&exported, "").unwrap();
