@@ -1,4 +1,4 @@
-//! Tells the operator why a rollout of the `manual` driver stands still. Performs no I/O.
+//! Tells the operator why a rollout of the `manual` driver makes no progress. Performs no I/O.
 
 use slotkeeper_core::domain::{ActionState, Advice, Cause, CauseCode, Instant, NextStep, RolloutState, opens_at};
 
