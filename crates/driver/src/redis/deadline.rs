@@ -43,6 +43,10 @@ pub(crate) fn is_late(error_reply: &ErrorReply) -> bool {
 /// A Lua script that runs a command unless its deadline has passed. `ARGV` holds the deadline, followed by the command.
 const SCRIPT: &str = concat!(deadline_check!("1"), "return redis.pcall(unpack(ARGV, 2))");
 
+/// Like [`SCRIPT`], but the server does not pass the command to its replicas or write it to its append-only file.
+const UNREPLICATED_SCRIPT: &str =
+    concat!(deadline_check!("1"), "redis.set_repl(redis.REPL_NONE)\n", "return redis.pcall(unpack(ARGV, 2))");
+
 /// Returns the deadline for a command sent now, in Unix milliseconds on the server's clock. Servers before Redis 6.0 do
 /// not report their clock and get no deadline.
 pub(crate) fn deadline_ms(server: &NodeProbe) -> u64 {
@@ -101,6 +105,17 @@ pub(crate) async fn exec_with_deadline(
     Ok(())
 }
 
+/// Like [`exec_with_deadline`], for a command that must run only on this server. Replicas still receive the deletions
+/// that the command causes. This function fails if the server rejects scripts.
+pub(crate) async fn exec_unreplicated(
+    conn: &Connection,
+    server: &NodeProbe,
+    command: &Cmd,
+) -> Result<(), ConnectionError> {
+    conn.call(&wrap(UNREPLICATED_SCRIPT, command, deadline_ms(server))).await?;
+    Ok(())
+}
+
 /// Like [`pipeline_with_deadline`], for commands that Valkey also allows in scripts. A server that has paused writes
 /// delays scripts until the pause ends.
 pub(crate) async fn pipeline_in_scripts(
@@ -126,7 +141,7 @@ async fn send(
     commands: Vec<Cmd>,
     asking: bool,
 ) -> Result<Vec<Reply>, ConnectionError> {
-    let wrapped = commands.iter().map(|command| wrap(command, deadline_ms)).collect();
+    let wrapped = commands.iter().map(|command| wrap(SCRIPT, command, deadline_ms)).collect();
     let replies = pipeline(conn, wrapped, asking).await?;
     // Resend the plain commands if the server rejects the scripts. This includes `MASTERDOWN`, which a replica before
     // Redis 7 returns for every script once it has lost its primary.
@@ -147,8 +162,8 @@ async fn pipeline(conn: &Connection, commands: Vec<Cmd>, asking: bool) -> Result
     Ok(conn.pipeline(prefixed, conn.timeout()).await?.into_iter().skip(1).step_by(2).collect())
 }
 
-fn wrap(inner: &Cmd, deadline_ms: u64) -> Cmd {
-    let mut eval = command(&["EVAL", SCRIPT, "0"]);
+fn wrap(script: &str, inner: &Cmd, deadline_ms: u64) -> Cmd {
+    let mut eval = command(&["EVAL", script, "0"]);
     eval.arg(deadline_ms);
     for word in inner.args_iter() {
         if let Arg::Simple(word) = word {

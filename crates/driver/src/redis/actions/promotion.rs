@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use slotkeeper_cluster_nodes::NodeEntry;
-use slotkeeper_core::domain::{Node, NodeId, NodeState, Remedy, Risk, TopologyShard};
+use slotkeeper_core::domain::{FindingCode, Node, NodeId, NodeState, Remedy, Risk, ServerVersion, TopologyShard};
 use tokio::time::Instant;
 
 use super::election;
@@ -180,7 +180,14 @@ impl Promotion<'_> {
             return Ok(Step::Wait(format!("{to} does not regard its primary {} as down", shard.primary).into()));
         }
         job.lease.held().await;
-        deadline::exec_with_deadline(&conn, &replica, command(words)).await?;
+        if matches!(mode, Mode::Takeover) && may_delete_keys_on_promotion(job, &replica) {
+            // The server replicates every command that changes its data. The other replicas would therefore take over
+            // too, and crash. An election is not affected, because it ends after the command has returned.
+            let result = deadline::exec_unreplicated(&conn, &replica, &command(words)).await;
+            result.map_err(|error| explain_failed_takeover(error.into()))?;
+        } else {
+            deadline::exec_with_deadline(&conn, &replica, command(words)).await?;
+        }
         self.requested_at = Some(Instant::now());
         Ok(Step::Requested)
     }
@@ -339,6 +346,22 @@ impl Promotion<'_> {
             conn.call(&command(&["CLUSTER", "REPLICATE", to.id.as_str()])).await?;
         }
         Ok(Some(format!("{replica} does not replicate the new primary yet").into()))
+    }
+}
+
+/// Returns whether `replica` may have stray keys that it deletes when it is promoted. A plan cannot promote such a
+/// replica without the `discard-keys` acknowledgement.
+fn may_delete_keys_on_promotion(job: &Job, replica: &NodeProbe) -> bool {
+    replica.facts.release().is_some_and(ServerVersion::deletes_stray_keys_on_promotion)
+        && job.has_ack(&FindingCode::DiscardKeys.into())
+}
+
+fn explain_failed_takeover(error: NodeError) -> NodeError {
+    match error {
+        NodeError::Permanent(reason) => NodeError::Permanent(
+            reason.context("cannot run the takeover in a script, which keeps it from crashing the other replicas"),
+        ),
+        NodeError::Transient(_) => error,
     }
 }
 

@@ -1,7 +1,7 @@
 //! Restores the redirects of half-moved slots after a failover of their source.
 //!
 //! Redis does not replicate `MIGRATING`. A promoted replica reports the moved keys as missing, and clients write them
-//! anew. An action can be waiting for a timeout or a rate limit just then, so a watch of its own polls the replicas.
+//! again. An action can be waiting for a timeout or a rate limit just then, so a watch of its own polls the replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;

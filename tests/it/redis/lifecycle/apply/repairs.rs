@@ -401,6 +401,47 @@ async fn promotion_that_deletes_stray_keys_needs_an_ack(flavor: Flavor) {
 }
 test_on!(promotion_that_deletes_stray_keys_needs_an_ack: valkey);
 
+/// Valkey 9.1 replicates a `CLUSTER FAILOVER TAKEOVER` that deletes stray keys, and the other replicas crash on it.
+async fn takeover_that_deletes_stray_keys_keeps_the_other_replica(flavor: Flavor) {
+    let mut user = User::with_cluster(2, 2, &quick_failures(flavor));
+    user.half_move_large_slot(1, 20);
+    for index in [0, 1] {
+        user.cluster.servers[index].query(&["CLUSTER", "SETSLOT", "3300", "STABLE"]);
+        user.cluster.wait_for_replication(index);
+    }
+    let lost = user.cluster.servers[1].id();
+    let follows_lost = |index: &usize| {
+        let nodes = user.cluster.servers[*index].query(&["CLUSTER", "NODES"]).text();
+        nodes.contains(&format!("myself,slave {lost}"))
+    };
+    let replicas: Vec<usize> = (2..6).filter(follows_lost).collect();
+    let keys = user.list_keys_of(1);
+    assert_eq!((replicas.len(), user.count_large_slot(1)), (2, 20));
+    user.cluster.servers[1].kill_9();
+    let suspects = |index: usize| user.cluster.servers[index].query(&["CLUSTER", "NODES"]).text().contains("fail");
+    until("the survivors suspect the primary", || [0, 2, 3, 4, 5].into_iter().all(suspects).then_some(()));
+
+    let acks = "--ack stale-replica --ack takeover --ack discard-keys";
+    let give_up = format!("--lost --drain {} {acks}", user.address(1));
+    let set_permission = |rule: &str| {
+        for index in &replicas {
+            user.cluster.servers[*index].query(&["ACL", "SETUSER", "default", rule]);
+        }
+    };
+    set_permission("-eval");
+    user.repair(&give_up, 7);
+    assert_eq!(user.primaries(), [0]);
+
+    set_permission("+eval");
+    user.repair(&give_up, 0);
+    assert_eq!(user.layout(0), [(8192, 1), (8192, 2)]);
+    let owned: BTreeSet<String> = keys.into_iter().filter(|key| !key.starts_with("{b}")).collect();
+    for index in replicas {
+        until("the node has only the keys of its slots", || (user.list_keys_of(index) == owned).then_some(()));
+    }
+}
+test_on!(takeover_that_deletes_stray_keys_keeps_the_other_replica: valkey);
+
 async fn switchover_and_maintenance_do_not_delete_stray_keys_unasked(flavor: Flavor) {
     let user = User::with_cluster(3, 1, &options(flavor));
     user.half_move_large_slot(2, 20);
