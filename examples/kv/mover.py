@@ -127,7 +127,7 @@ class Claim:
     def send_step(self, address, step, **fields):
         if self.ended.is_set():
             raise MoverError(f"the claim {self.fence} has ended")
-        body = {"step": step, "fence": self.fence, **fields}
+        body = {"step": step, "node": address, "fence": self.fence, **fields}
         return send(f"http://{address}/slotkeeper", SECRET, body, STEP_TIMEOUT_SECONDS)
 
     def execute(self):

@@ -48,21 +48,22 @@ class HistoryTest(unittest.TestCase):
 
 
 class ServiceTest(unittest.TestCase):
-    def start(self, unfenced="", failover="report", claim_timeout="5m"):
-        """Starts two shards. `source` has the nodes that serve KEY, and `target` the others."""
+    def start(self, unfenced="", failover="report", claim_timeout="5m", shards=2):
+        """Starts a cluster. `source` has the nodes that serve KEY, and `target` those of another shard."""
         self.kv = self.enterContext(Deployment(self.enterContext(tempfile.TemporaryDirectory()), unfenced))
         health = {**FAST_PROBES, "timeout": "5s", "failover": failover}
-        self.kv.start(controllers=1, health=health, claim_timeout=claim_timeout)
+        self.kv.start(controllers=1, shards=shards, health=health, claim_timeout=claim_timeout)
         self.clients = Clients(self.kv)
         self.clients.complete("PUT", HOT_KEYS)
-        self.target, self.source = map(list_nodes, sorted(self.kv.read_shards(), key=lambda shard: owns(shard, KEY)))
+        owner_last = sorted(self.kv.read_shards(), key=lambda shard: owns(shard, KEY))
+        self.target, self.source = map(list_nodes, owner_last[-2:])
 
     def cli(self, *arguments):
         command = [BINARY, *arguments, "--token-file", self.kv.token_file]
         return subprocess.run(command, env=self.kv.env, cwd=self.kv.directory, capture_output=True, timeout=120)
 
     def step(self, address, fence, step, status=200, **fields):
-        body = json.dumps({"fence": fence, "step": step, **fields})
+        body = json.dumps({"node": address, "fence": fence, "step": step, **fields})
         reply = send(address, "POST", "/slotkeeper", body, {"Authorization": f"Bearer {self.kv.env['KV_SECRET']}"})
         self.assertEqual(reply[0], status, reply)
         return status == 200 and json.loads(reply[1])
@@ -145,6 +146,27 @@ class ServiceTest(unittest.TestCase):
         self.assertEqual(send(self.source[0], "POST", "/slotkeeper", "{}")[0], 401)
         self.report("done", fence=new)
         self.clients.check()
+
+    def test_node_takes_no_slots_under_a_second_name(self):
+        self.start()
+        self.clients.complete("PUT", COLD_KEYS)
+        alias = self.target[0].replace("127.0.0.1", "localhost")
+        self.assertEqual(self.cli("apply", "--add", alias, "--yes").returncode, 3)
+        # The API cannot tell that both names lead to one node.
+        plan = self.kv.request(add=[alias])
+        self.wait_for_cause(plan, "action-waiting")
+        self.assertEqual(self.cli("check").returncode, 3)
+        self.clients.complete("GET", COLD_KEYS)
+        self.assertEqual(self.cli("rollout", "rollback", "--yes").returncode, 0)
+        self.kv.finish(plan, "failed")
+        self.clients.check()
+
+    def test_only_the_target_of_a_move_accepts_its_pages(self):
+        self.start(shards=3)
+        [bystander] = {list_nodes(shard)[0] for shard in self.kv.read_shards()} - {self.source[0], self.target[0]}
+        self.request_move()
+        fence, pages = self.copy()
+        self.step(bystander, fence, "write", 409, page=pages[0])
 
     def test_reviewed_failover_runs_beside_a_rollout_that_has_no_mover(self):
         self.start(failover="propose", claim_timeout="5s")

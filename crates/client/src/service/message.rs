@@ -34,6 +34,8 @@ pub enum Refusal {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Message {
+    /// The address to which the step was sent.
+    pub node: Address,
     /// The fencing number of the claim, or the term of the primary that sends `replicate`.
     pub fence: Fence,
     #[serde(flatten)]

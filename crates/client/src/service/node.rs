@@ -131,6 +131,11 @@ impl<S: Store> Node<S> {
     }
 
     async fn execute(&self, message: Message) -> Result<String, Error> {
+        // A node finds its shard by its own address. It would store the data of another shard, and then delete it.
+        let (own, requested) = (&self.shared.address, &message.node);
+        if own != requested {
+            return Err(format!("this node was started as {own}, so it cannot act as {requested}").into());
+        }
         self.shared.service.wait_for(message.fence.0).await?;
         // Otherwise, two nodes that each take themselves for the primary would wait for each other's worker.
         if let Step::Replicate { shard, primary, .. } = &message.step {

@@ -82,7 +82,8 @@ impl Service {
 
     pub(super) async fn send(&self, to: &Address, fence: Version, step: Step, limit: Duration) -> Result<Reply, Error> {
         let request = self.http.post(format!("{}://{to}{PATH}", self.scheme)).timeout(limit);
-        let request = request.header("authorization", &self.authorization).json(&Message { fence: Fence(fence), step });
+        let message = Message { node: to.clone(), fence: Fence(fence), step };
+        let request = request.header("authorization", &self.authorization).json(&message);
         let describe = |error: reqwest::Error| format!("the request to {to} failed: {}", root_cause(&error));
         let response = request.send().await.map_err(describe)?;
         let status = response.status();

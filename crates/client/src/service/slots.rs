@@ -30,6 +30,7 @@ pub enum Status {
 pub struct View {
     pub version: Version,
     pub is_owner: bool,
+    /// Whether the slot is moving to or from this shard.
     pub is_moving: bool,
 }
 
@@ -45,10 +46,11 @@ pub enum Conflict {
 
 impl View {
     pub fn of(topology: &Topology, shard: &ShardId, slot: Slot) -> Self {
+        let mut own_moves = topology.moving.iter().filter(|moving| moving.from == *shard || moving.to == *shard);
         Self {
             version: topology.version,
             is_owner: topology.table.owner(slot) == Some(shard),
-            is_moving: topology.moving.iter().any(|moving| moving.range.contains(slot)),
+            is_moving: own_moves.any(|moving| moving.range.contains(slot)),
         }
     }
 

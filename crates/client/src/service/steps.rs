@@ -15,7 +15,7 @@ use crate::slot_of_key;
 
 impl<S: Store> Worker<S> {
     /// Executes a step. The topology must have reached the step's fencing number.
-    pub async fn execute(&mut self, Message { fence, step }: Message) -> Result<Reply, Error> {
+    pub async fn execute(&mut self, Message { fence, step, .. }: Message) -> Result<Reply, Error> {
         self.recover().await?;
         let fence = fence.0;
         match step {
