@@ -260,6 +260,7 @@ impl SlotAssignment<'_> {
         }
         authorize_claim(self.pool, self.job, target, &Vec::from_iter(&others), slots).await?;
         self.execute(target, commands).await?;
+        self.sent.fetch_add(1, Ordering::Relaxed);
         Err(NodeError::Transient(format!("waiting for {} to confirm its new slots", target.node).into()))
     }
 
