@@ -131,8 +131,17 @@ async fn start_with_cluster(temp_dir: &std::path::Path) -> Member {
         assert_prints(&member, &["cluster", "adopt", "--nodes", file.to_str().unwrap()], &["6 nodes in 3 shards"]);
     assert!(stdout.contains("0 slots unassigned"), "{stdout}");
     // This linearizable read also waits until the topology is published.
-    assert_prints(&member, &["check"], &["3 shards, 3 ranges, 16384 of 16384 slots assigned"]);
+    assert_only_probe_is_missing(&member, "3 shards, 3 ranges, 16384 of 16384 slots assigned");
     member
+}
+
+/// Runs `check` on a cache without a probe, which cannot pass because its servers may be down.
+#[track_caller]
+fn assert_only_probe_is_missing(member: &Member, heading: &str) {
+    let output = member.cli(&["check"]);
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert_eq!((output.status.code(), stdout.matches("FAIL").count()), (Some(3), 1), "{output:?}");
+    assert!(stdout.contains(heading) && stdout.contains("--probe memcached"), "{stdout}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -434,7 +443,7 @@ async fn rollouts_are_watched_and_controlled() {
     let lines = m.cli_ok(&["plan", "start", text(&plan, "id"), "--yes", "--watch", "-o", "jsonl"]);
     let last: Value = serde_json::from_str(lines.lines().last().unwrap()).unwrap();
     assert_eq!(last["state"], "succeeded");
-    assert_prints(m, &["check"], &["4 shards"]);
+    assert_only_probe_is_missing(m, "4 shards");
     assert_prints(m, &["topology", "show"], &["new-1"]);
     assert_eq!(find_shard(m, "new-1")["slots"], 4096);
     assert_exit(m, &["plan", "create", "--detailed-exitcode"], 0);

@@ -146,6 +146,13 @@ async fn repeating_an_aborted_addition_is_no_success() {
 }
 
 #[tokio::test]
+async fn second_name_of_a_server_is_refused() {
+    let fleet = Fleet::start().await;
+    fleet.run("apply --add localhost:2 --yes", 3);
+    assert_eq!(fleet.member.get(NODES).await.expect(200)["items"].as_array().unwrap().len(), 2);
+}
+
+#[tokio::test]
 async fn servers_without_a_probe_result_are_no_success() {
     let fleet = Fleet::start().await;
     fleet.run("cluster set --probe tcp --probe-interval 500ms", 0);

@@ -94,9 +94,14 @@ impl Health {
         let mut violations = violations(&topology);
         violations.extend_from_slice(health_problems(&view));
         let has_movers = view.driver.capabilities().external_movers;
-        if has_movers && view.health.is_none() && !topology.shards.is_empty() {
-            violations
-                .push(format!("the nodes are not probed; run `slotkeeper cluster set {} --probe http`", view.name));
+        if !is_monitored && view.health.is_none() && !topology.shards.is_empty() {
+            let (probe, alternative) =
+                if has_movers { ("http", "") } else { ("memcached", ", or use `--probe redis`") };
+            violations.push(format!(
+                "the nodes are not probed, so they may be down; run `slotkeeper cluster set {} --probe {probe}`\
+                 {alternative}",
+                view.name
+            ));
         }
         let active = view.active_plan.as_ref().filter(|_| is_monitored || has_movers);
         let rollout = active.map(|plan| api.call(api.cluster.plan(plan).rollout())).transpose()?;
@@ -118,10 +123,10 @@ impl Health {
     /// Returns what blocks the rollout. Its open slots are no drift, so nothing else would report them.
     fn find_blockage(&self) -> Option<&CauseView> {
         let rollout = self.rollout.as_ref()?;
-        rollout
-            .cause
-            .as_ref()
-            .filter(|cause| rollout.state == RolloutState::Blocked || cause.code == CauseCode::NoMover)
+        let has_movers = self.drift.is_none();
+        // A mover reports a wait only when a step has failed, and then retries it without end.
+        let is_stuck = |code| code == CauseCode::NoMover || has_movers && code == CauseCode::ActionWaiting;
+        rollout.cause.as_ref().filter(|cause| rollout.state == RolloutState::Blocked || is_stuck(cause.code))
     }
 
     pub fn name_servers(&self, settings: &Settings) -> Settings {

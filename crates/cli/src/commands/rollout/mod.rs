@@ -185,7 +185,11 @@ fn steer(api: &Api, args: SteerArgs, verb: Steer, settings: &Settings) -> Result
     show_response(&response, &api.name_servers(settings))?;
     if matches!(verb, Steer::Abort) && settings.output.is_human_readable() {
         let flags = settings.global_flags();
-        settings.output.text("If the plan was filling a new shard, `max_slots` now keeps it at its current size.")?;
+        // The abort has succeeded, so a plan that cannot be read must not fail the command.
+        let shards = api.call(handle.show()).map(|plan| plan.shards).unwrap_or_default();
+        if shards.iter().any(|shard| shard.before == 0 && shard.after > 0) {
+            settings.output.text("If a new shard has received slots, `max_slots` now keeps it at that size.")?;
+        }
         settings.output.text(&format!("To continue later: slotkeeper{flags} plan refresh {plan}"))?;
     }
     Ok(())
