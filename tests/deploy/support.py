@@ -17,7 +17,7 @@ ROOT = processes.ROOT
 TOOLS = Path(os.environ["TOOLS"])
 BINARY = ROOT / "target/dist-stage/bin/slotkeeper"
 # Nothing is inherited, so the tests cannot use the developer's kubeconfig or controller.
-ENV = {"PATH": f"{BINARY.parent}:{TOOLS}/kubernetes/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/run"}
+ENV = {"PATH": f"{BINARY.parent}:{TOOLS}/bin:{TOOLS}/kubernetes/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/run"}
 
 eventually = functools.partial(processes.eventually, interval=0.5, ignore=(AssertionError, OSError))
 
