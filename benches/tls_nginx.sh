@@ -10,6 +10,9 @@ rounds=${ROUNDS:-7} duration=${DURATION:-2s} port=${PORT:-17443}
 cpus=$(awk '/^Cpus_allowed_list/ { print $2 }' /proc/self/status)
 server_cpu=${cpus%%[,-]*} client_cpu=${cpus##*[,-]}
 PATH=$PATH:/usr/sbin
+for program in nginx wrk curl taskset; do
+  command -v $program >/dev/null || { echo "error: $program is not installed" >&2; exit 1; }
+done
 work=$(mktemp -d)
 trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -rf "$work"' EXIT
 cd "$work"
