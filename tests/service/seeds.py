@@ -76,7 +76,8 @@ class Run:
     def draw_request(self, rng):
         deployment = self.deployment
         shards = [shard for shard in deployment.read_shards() if shard["state"] == "active"]
-        primary, *replicas = list_nodes(rng.choice(shards))
+        shard = rng.choice(shards)
+        primary, *replicas = list_nodes(shard)
         kinds = ["move", "move", "switchover"] + ["drain"] * 2 * (len(shards) > 2)
         kinds += ["add", "add", "replace", "replica"] * (len(deployment.nodes) < NODES_MAX)
         kind = rng.choice(kinds)
@@ -89,6 +90,9 @@ class Run:
             return {"add": [{"address": deployment.start_node(), "replica_of": primary}], "drain": drain}
         if kind == "switchover" and replicas:
             return {"switchover": {"shard": primary}}
+        # An aborted addition leaves its shard with a limit, beyond which a move is invalid.
+        if deployment.call("GET", f"{CLUSTER}/shards/{shard['id']}").get("max_slots") is not None:
+            return self.draw_request(rng)
         first = rng.randrange(8192)
         return {"move_slots": {"ranges": [[first, first + 8191]], "to": primary}}
 
