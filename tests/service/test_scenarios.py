@@ -97,6 +97,8 @@ class ServiceTest(unittest.TestCase):
         eventually(lambda: (self.kv.call("GET", f"{plan}/rollout")["cause"] or {}).get("code") == code, code)
 
     def wait_for_write(self, address):
+        # A write follows a redirect, so it could otherwise succeed on another node.
+        eventually(lambda: send(address, "GET", f"/keys/{KEY}")[0] == 200, f"a read on {address}")
         eventually(lambda: self.clients.attempt(address, "PUT", KEY), f"a write on {address}")
 
     def write_to_former_source(self, unfenced):
@@ -114,7 +116,6 @@ class ServiceTest(unittest.TestCase):
         self.start(unfenced)
         self.kv.links[self.source[0]].is_open.clear()
         self.give_up(self.source[0])
-        eventually(lambda: send(self.source[1], "GET", f"/keys/{KEY}")[0] == 200)
         self.wait_for_write(self.source[1])
         self.clients.attempt(self.source[0], "GET", KEY, timeout=60)
         self.kv.nodes[self.source[0]].kill()
