@@ -102,6 +102,7 @@ def run(members, args):
     follower, lagging, leader = sorted(members, key=lambda member: member.call("/v1/status")["role"] == "leader")
     term = leader.call("/v1/status")["term"]
     policy = {"author_may_approve": True, "limits": {"slots_per_second": 1_000_000, "overlap": "0s"}}
+    policy["health"] = {"probe": "off"}
     follower.call("/v1/clusters", {"name": "large", "driver": "cache", "policy": policy})
 
     imported = SHARDS - args.batch - 1

@@ -60,7 +60,8 @@ echo '| Shards | Bytes | slotkeeper, requests/s | nginx, requests/s | Median rat
 echo '|--:|--:|--:|--:|--:|'
 for shards in 3 100; do
   cluster=/v1/clusters/c$shards
-  request --json "{\"name\": \"c$shards\", \"driver\": \"cache\"}" "$slotkeeper/v1/clusters" >/dev/null
+  request --json '{"name": "c'$shards'", "driver": "cache", "policy": {"health": {"probe": "off"}}}' \
+    "$slotkeeper/v1/clusters" >/dev/null
   for ((n = 0; n < shards; n++)); do
     printf '%040x 10.0.0.%d:7000@17000 %smaster - 0 0 1 connected %d-%d\n' "$n" $((n + 1)) \
       "$( ((n)) || echo myself,)" $((n * 16384 / shards)) $(((n + 1) * 16384 / shards - 1))

@@ -55,7 +55,7 @@ def create_clusters(processes, member):
     """Returns the ports of the Redis servers."""
     for driver, slots_per_move in (("cache", 64), ("redis", 64), ("manual", 1024)):
         limits = {"slots_per_second": 1_000_000, "slots_per_move": slots_per_move, "overlap": "0s"}
-        policy = {"author_may_approve": True, "limits": limits}
+        policy = {"author_may_approve": True, "limits": limits, "health": {"probe": "off"}}
         member.call("/v1/clusters", {"name": driver, "driver": driver, "policy": policy})
     roll_out(member, "cache", {"add": list_hosts(10)})
     ports = [start_redis(processes) for _ in range(3)]

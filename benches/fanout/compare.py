@@ -51,7 +51,8 @@ class Slotkeeper:
         options += ["--tls-cert-file", "server.pem", "--tls-key-file", "server.key"] if ca_file else ["--insecure-dev"]
         self.pid = processes.spawn("slotkeeper", BINARY, "serve", *options).child.pid
         self.call = functools.partial(call, address, token=ADMIN_TOKEN, ca_file=ca_file)
-        eventually(lambda: self.call("POST", "/v1/clusters", '{"name": "default", "driver": "cache"}'))
+        cluster = json.dumps({"name": "default", "driver": "cache", "policy": {"health": {"probe": "off"}}})
+        eventually(lambda: self.call("POST", "/v1/clusters", cluster))
         self.call("POST", f"{CLUSTER}/import", NODES, {"Content-Type": "text/plain"})
         self.body = self.call("GET", f"{CLUSTER}/topology?consistency=linearizable")[1]
         self.epoch = json.loads(self.body)["epoch"]

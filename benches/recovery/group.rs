@@ -56,10 +56,11 @@ impl Group {
         let http = http_client().build().expect("an HTTP client");
         let group = Self { processes, addresses, token, http };
         let leader = group.leader().await;
-        // With the `redis` driver, the leader would poll the fictitious nodes.
+        // The leader must not contact the fictitious nodes.
+        let cluster = json!({"name": "default", "driver": "cache", "policy": {"health": {"probe": "off"}}});
         eventually("cluster", async || {
             let request = group.request(leader, Method::POST, "/v1/clusters").header("idempotency-key", "create");
-            succeeded(request.json(&json!({"name": "default", "driver": "cache"}))).await
+            succeeded(request.json(&cluster)).await
         })
         .await;
         eventually("import", async || {

@@ -13,9 +13,11 @@ const SHARDS: usize = 4;
 /// Creates the sample in the `default` cluster through the API at `address`, unless the cluster already has nodes.
 pub async fn create(address: SocketAddr) -> anyhow::Result<()> {
     let cluster = Client::builder(vec![format!("http://{address}")]).build()?.cluster(&ClusterName::new("default")?);
-    if cluster.show().await?.nodes > 0 {
+    let view = cluster.show().await?;
+    if view.nodes > 0 {
         return Ok(());
     }
+    cluster.configure(view.revision, &from_value(json!({"policy": {"health": {"probe": "off"}}}))?).await?;
     let mut nodes = String::new();
     let mut zones = json!({});
     for n in 1..=SHARDS {

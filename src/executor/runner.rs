@@ -338,9 +338,18 @@ impl RolloutRunner {
         local.data_loss = self.progress.pending_data_loss();
     }
 
-    fn shards<'a>(&'a self, cluster: &Cluster, record: &'a PlanRecord, driver: &'a dyn Driver) -> RolloutShards<'a> {
+    fn shards<'a>(&'a self, cluster: &'a Cluster, record: &'a PlanRecord, driver: &'a dyn Driver) -> RolloutShards<'a> {
         let rollout = record.rollout.as_ref().expect("the active plan has a rollout");
-        RolloutShards { driver, topology: cluster.topology(), record, rollout, progress: &self.progress }
+        let nodes = self.controller.nodes();
+        RolloutShards {
+            driver,
+            nodes,
+            cluster,
+            topology: cluster.topology(),
+            record,
+            rollout,
+            progress: &self.progress,
+        }
     }
 
     /// Keeps the evidence up to date while the rollout is paused, blocked or throttled, and resumes a blocked rollout

@@ -5,14 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use slotkeeper_core::domain::{
     ActionId, ActionKind, ActionState, Cause, CauseCode, Rollout, RolloutState, ShardId, SlotSet, Topology,
 };
-use slotkeeper_driver::{Driver, ProgressReporter, ShardQuery, ShardReport};
+use slotkeeper_driver::{Driver, ProgressReporter, Reason, ShardQuery, ShardReport};
 
 use super::scheduler::route_of;
-use crate::controller::PlanRecord;
+use crate::controller::{Cluster, Nodes, PlanRecord};
 
 /// The shards of one rollout, as the driver sees them.
 pub struct RolloutShards<'a> {
     pub driver: &'a dyn Driver,
+    pub nodes: Nodes<'a>,
+    pub cluster: &'a Cluster,
     pub topology: Topology,
     pub record: &'a PlanRecord,
     pub rollout: &'a Rollout,
@@ -35,7 +37,13 @@ impl RolloutShards<'_> {
             targets,
             progress: self.progress,
         };
-        self.driver.check_shards(&query).await
+        let mut report = self.driver.check_shards(&query).await;
+        if report.outage.is_none() && !reverting {
+            let body = &self.record.plan.body;
+            let actions: Vec<_> = actions.iter().filter_map(|id| body.action(*id)).collect();
+            report.outage = self.nodes.probe_targets(self.cluster, body, &actions).await.map(Reason::from);
+        }
+        report
     }
 
     /// Returns whether a shard that `actions` need, or any other primary with slots, is down.

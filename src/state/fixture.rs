@@ -2,8 +2,8 @@
 
 use slotkeeper_core::domain::{
     Action, ActionId, ActionKind, Actor, Base, Certificate, ClusterId, ClusterName, DriverKind, Goal, Host, Instant,
-    Intent, Node, NodeId, NodeState, Plan, PlanBody, PlanId, PlanMetrics, Policy, Principal, PrincipalName, Quota,
-    Role, Shard, ShardBounds, ShardChange, ShardId, SlotTable, Summary, Tolerance, Weight,
+    Intent, Node, NodeId, NodeState, Plan, PlanBody, PlanId, PlanMetrics, Policy, Principal, PrincipalName, ProbeKind,
+    Quota, Role, Shard, ShardBounds, ShardChange, ShardId, SlotTable, Summary, Tolerance, Weight,
 };
 
 use super::{Change, Cluster, Command, Op};
@@ -25,9 +25,10 @@ pub(crate) fn command(seconds: u64, op: Op) -> Command {
     Command { version: op.version(), at, by, reason: None, idempotency: None, precondition: None, op }
 }
 
-/// Returns the default policy without an overlap, so that a cache move finishes when it begins.
+/// Returns the default policy without probes, and without an overlap, so that a cache move finishes when it begins.
 pub(crate) fn policy(driver: DriverKind) -> Policy {
     let mut policy = Policy::default_for(driver);
+    policy.health.probe = ProbeKind::Off;
     policy.limits.overlap_ms = 0;
     policy
 }

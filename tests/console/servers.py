@@ -152,6 +152,7 @@ class Servers(Processes):
         policy["claim_timeout"] = "5m"
         # With plain keys, a rollback shows its acknowledgement.
         policy["plain_keys"] = driver == "cache"
+        policy["health"] = {"probe": "off"}
         self.api("/clusters", {"name": cluster, "driver": driver, "policy": policy})
         self.api(f"/clusters/{cluster}/import", {"nodes_text": "".join(lines), "zones": zones})
         body = {"add": [{"host": host, "port": 6379} for host in hosts[shards:]], "reason": reason, **fields}

@@ -566,7 +566,7 @@ class OneMember(Case):
         self.assertIn(self.plan.split("/")[-1], browser.text(".note"))
         self.api(f"{self.plan}/withdrawal", {})
         # Only the replica of a cache shard without slots needs no plan.
-        self.api("/clusters/shop", {"driver": "cache"}, method="PATCH")
+        self.api("/clusters/shop", {"driver": "cache", "policy": {"health": {"probe": "off"}}}, method="PATCH")
         self.api("/clusters/shop/nodes", {"host": "10.0.0.8", "port": 6379, "weight": 0})
         browser.get(self.url("/clusters/shop/new-plan?replica_of=10.0.0.8:6379"))
         for button, text, nodes in ("#preview", "saves these changes at once", 4), ("#propose", "were saved", 5):

@@ -11,8 +11,8 @@ use slotkeeper::controller::{
 use slotkeeper::executor;
 use slotkeeper::raft::{Config, FatalHook, Raft, Tuning};
 use slotkeeper_core::domain::{
-    ActionState, Actor, ClusterName, DriverKind, Host, Limits, Node, NodeState, Policy, Principal, PrincipalName, Role,
-    RolloutState, Shard, SlotTable, Version, Weight,
+    ActionState, Actor, ClusterName, DriverKind, HealthPolicy, Host, Limits, Node, NodeState, Policy, Principal,
+    PrincipalName, Role, RolloutState, Shard, SlotTable, Version, Weight,
 };
 use slotkeeper_driver::{Cache, Driver};
 use slotkeeper_test_support::eventually_every;
@@ -145,7 +145,8 @@ fn node(shard: &str, port: u16) -> Node {
 async fn rollout_continues_after_the_leader_stops() {
     let (_dirs, mut members) = start_three_members().await;
     let limits = Limits { slots_per_second: Some(1024), overlap_ms: 0, ..DriverKind::Cache.default_limits() };
-    let policy = Policy { approvals: 0, limits, ..Policy::default_for(DriverKind::Cache) };
+    let policy =
+        Policy { approvals: 0, limits, health: HealthPolicy::default(), ..Policy::default_for(DriverKind::Cache) };
     let first = BootstrapConfig { cluster: Some((DriverKind::Cache, policy)), admin_token: None };
     let tokens = Arc::new(Mutex::new(Vec::new()));
     let starts = members.iter().map(|member| {

@@ -18,6 +18,7 @@ from deployment import (
     KV,
     ROOT,
     Deployment,
+    Link,
     RefusedError,
     eventually,
     find_slot,
@@ -153,8 +154,8 @@ class ServiceTest(unittest.TestCase):
         self.clients.complete("PUT", COLD_KEYS)
         alias = self.target[0].replace("127.0.0.1", "localhost")
         self.assertEqual(self.cli("apply", "--add", alias, "--yes").returncode, 3)
-        # The API cannot tell that both names lead to one node.
-        plan = self.kv.request(add=[alias])
+        # The controller cannot tell that a forwarded port leads to the same node.
+        plan = self.kv.request(add=Link([self.target[0]]).addresses)
         self.wait_for_cause(plan, "action-waiting")
         self.assertEqual(self.cli("check").returncode, 3)
         self.clients.complete("GET", COLD_KEYS)

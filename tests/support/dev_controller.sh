@@ -15,3 +15,5 @@ for _ in $(seq 1200); do
   sleep 0.05
 done
 [ -n "$url" ] || { echo "the controller printed no URL" >&2; cat "$work/log" >&2; exit 1; }
+# The tests invent their servers.
+"${CARGO_TARGET_DIR:-target}/debug/slotkeeper" cluster set default --probe off --yes --endpoint "$url" >/dev/null

@@ -39,7 +39,8 @@ class Fleet(Processes):
             self.members.append(self.processes[member])
             self.urls.append(f"{scheme}://{address}")
         eventually(lambda: self.cli("whoami"))
-        self.cli("cluster", "create", "default", "--driver=cache")
+        # Some tests invent servers, and others count connections.
+        self.cli("cluster", "create", "default", "--driver=cache", "--probe=off")
         self.configure("--approvals=1", "--author-may-approve=true", "--overlap=0s")
         self.client_token = self.cli("token", "create", "application", "--role=client")["secret"]
 

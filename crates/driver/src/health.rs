@@ -219,7 +219,11 @@ pub async fn contains_server(
     Ok(false)
 }
 
-async fn lookup_ips(policy: &HealthPolicy, host: &str) -> Result<Vec<IpAddr>, ProbeError> {
+/// Returns the IP addresses of `host`, or none if the name does not resolve.
+///
+/// # Errors
+/// Fails if the lookup exceeds the policy's timeout.
+pub async fn lookup_ips(policy: &HealthPolicy, host: &str) -> Result<Vec<IpAddr>, ProbeError> {
     let result = timeout(Duration::from_millis(policy.timeout_ms), lookup_host((host, 0_u16))).await;
     let addresses = result.map_err(|_| ProbeError::Failed(format!("the lookup of {host} timed out")))?;
     Ok(addresses.into_iter().flatten().map(|address| address.ip().to_canonical()).collect())

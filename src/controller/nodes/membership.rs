@@ -1,14 +1,11 @@
 //! Checks that servers can join or leave a cluster. Nothing here changes a server: only the actions of a plan do.
 
-use futures::{StreamExt as _, stream};
 use slotkeeper_core::domain::{ActionKind, Address, ClusterName, Rejection};
 use slotkeeper_driver::nodes::{Candidate, Depth, NodesError};
 
 use super::address::authorize_connection;
 use crate::controller::planning::draft;
 use crate::controller::{Caller, Change, Cluster, ControlError, Controller, Nodes, Place, Propose};
-
-const CONCURRENT_PROBES_MAX: usize = 256;
 
 impl From<NodesError> for ControlError {
     fn from(error: NodesError) -> Self {
@@ -45,25 +42,6 @@ impl Nodes<'_> {
         }
         authorize_connection(self.controller, caller, inspector.nodes(), cluster, address).await?;
         Ok(Some(inspector.nodes().inspect(&current.planned_topology(), address, together).await?))
-    }
-
-    /// Refuses a new server that fails the probe of its cluster. A probe can send a password, so `changes` must have
-    /// been authorized.
-    pub(in crate::controller) async fn probe_new_nodes(
-        self,
-        cluster: &Cluster,
-        changes: &[Change],
-    ) -> Result<(), ControlError> {
-        let policy = &cluster.policy.health;
-        let Some(prober) = self.access.prober.get().filter(|_| policy.is_enabled()) else { return Ok(()) };
-        let mut checks = Vec::new();
-        for node in changes.iter().flat_map(Change::new_nodes) {
-            checks.push(async move {
-                let result = prober.probe(policy, node).await;
-                result.map_err(|error| ControlError::NodeUnreachable(format!("cannot add {node}: {error}")))
-            });
-        }
-        stream::iter(checks).buffered(CONCURRENT_PROBES_MAX).collect::<Vec<_>>().await.into_iter().collect()
     }
 }
 

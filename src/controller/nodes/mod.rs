@@ -8,6 +8,7 @@ mod leader_call;
 pub(super) mod membership;
 pub(super) mod migration;
 pub(super) mod monitor;
+mod probes;
 pub(super) mod readings;
 mod returning;
 pub(super) mod slot_stats;

@@ -133,6 +133,8 @@ impl Requests<'_> {
         }
         let op = Op::Change { cluster: cluster.name.clone(), changes: changes.clone() };
         self.controller.dry_run_op(caller, op.clone())?;
+        self.controller.nodes().refuse_second_names(&cluster, &changes).await?;
+        self.controller.nodes().probe_new_addresses(&cluster, &changes).await?;
         if dry_run {
             let after = cluster.with_changes(&changes)?;
             return Ok(ChangeResult::uncommitted(Arc::new(after), None));
@@ -154,7 +156,8 @@ impl Requests<'_> {
             // The caller must be allowed to name a server before it is probed.
             self.controller.dry_run_op(caller, Op::Change { cluster: seen.name.clone(), changes: changes.clone() })?;
         }
-        self.controller.nodes().probe_new_nodes(seen, changes).await?;
+        self.controller.nodes().refuse_second_names(seen, changes).await?;
+        self.controller.nodes().probe_new_addresses(seen, changes).await?;
         membership::check_request(self.controller, seen, changes, &request.options).await?;
         request.options = self.controller.nodes().with_live_statistics(seen, request.options).await?;
         let observations = self.controller.nodes().observe_for_plan(caller, seen, changes, &request.options).await;
@@ -220,6 +223,10 @@ impl Proposal<'_> {
         let Some(plan) = plan.map(Arc::new) else {
             return self.finish_without_plan(cluster, &planned, no_plan_reason).await;
         };
+        let actions: Vec<_> = plan.body.actions.iter().collect();
+        if let Some(reason) = controller.nodes().probe_targets(&planned, &plan.body, &actions).await {
+            return Err(ControlError::NodeUnreachable(reason));
+        }
         let request = Arc::new(request);
         let record = Arc::new(PlanRecord::new(&planned, Arc::clone(&plan), Arc::clone(&request)));
         let is_duplicate = |open: &&Arc<PlanRecord>| {

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use serde_json::Value;
-use slotkeeper_core::domain::{ClusterScope, DriverKind, Policy, PrincipalName, Role};
+use slotkeeper_core::domain::{ClusterScope, DriverKind, HealthPolicy, Policy, PrincipalName, Role};
 use slotkeeper_test_support::eventually_every;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -87,7 +87,9 @@ impl Server {
         let controller = Controller::new(group.clone());
         let (background, stopped) = watch::channel(false);
         drop(controller.spawn_background(stopped));
-        let first = BootstrapConfig { cluster: Some((driver, Policy::default_for(driver))), admin_token: None };
+        // This server sends no probes.
+        let policy = Policy { health: HealthPolicy::default(), ..Policy::default_for(driver) };
+        let first = BootstrapConfig { cluster: Some((driver, policy)), admin_token: None };
         controller.member_admin().bootstrap(&first, |_| {}).await.expect("a local group starts");
         let caller = Caller::system("test");
         let mut tokens = BTreeMap::new();

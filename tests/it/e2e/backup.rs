@@ -203,7 +203,7 @@ async fn snapshot_requested_during_another_snapshot_completes() {
         |n: u32| format!("{n:040x} 10.0.0.1:{}@0 master - 0 0 {n} connected {}-{}\n", n + 1, n * 16, n * 16 + 15);
     let nodes: String = (0..1024).map(line).collect();
     for number in 0..8 {
-        member.post("/v1/clusters", json!({"name": format!("c{number}"), "driver": "cache"})).await.expect(201);
+        member.post("/v1/clusters", super::unprobed_cache(&format!("c{number}"))).await.expect(201);
         member.post(&format!("/v1/clusters/c{number}/import"), Value::String(nodes.clone())).await.expect(200);
     }
     let take_snapshot = || async { member.request(Method::POST, "/v1/snapshots", None).await.unwrap().expect(200) };

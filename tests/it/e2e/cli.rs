@@ -125,6 +125,7 @@ impl Drop for BackgroundCommand {
 async fn start_with_cluster(temp_dir: &std::path::Path) -> Member {
     let member = Member::dev(temp_dir);
     member.ready().await;
+    super::turn_off_probe(&member).await;
     let file = temp_dir.join("nodes.txt");
     std::fs::write(&file, fixture("01-3m3r.nodes.txt")).unwrap();
     let stdout =
@@ -427,7 +428,7 @@ async fn rollouts_are_watched_and_controlled() {
 
     // Plan the remaining moves, roll them back, then plan again and run to completion.
     let lift_limit = ["shard", "set", "new-1", "--max-slots", "none"];
-    m.cli_ok(&["cluster", "set", "--plain-keys", "true"]);
+    m.cli_ok(&["cluster", "set", "--plain-keys", "true", "--yes"]);
     m.cli_ok(&[&["cluster", "set"][..], &SLOW].concat());
     let plan = cli_json(m, &lift_limit)["plan"].take();
     approve(m, &plan);

@@ -36,6 +36,7 @@ async fn cache_routes_through_a_leader_kill_and_a_full_outage() {
     let file = temp_dir.path().join("topology.json");
     let mut group = Group::start(temp_dir.path(), [0, 1, 2]).await;
     super::configure(&group.members[0], serde_json::json!({"driver": "cache"})).await;
+    super::turn_off_probe(&group.members[0]).await;
     let leader = group.leader().await;
     // The cache polls the leader first.
     let urls = (0..3).map(|offset| &group.members[(leader + offset) % 3].url);

@@ -128,6 +128,7 @@ async fn client_that_stops_reading_is_disconnected() {
     let dir = tempfile::tempdir().unwrap();
     let member = Member::dev(dir.path());
     member.ready().await;
+    super::turn_off_probe(&member).await;
     member.post(&format!("{CLUSTER}/import"), crate::support::nodes_text::generate(100).into()).await.expect(200);
     topology(&member).await;
     let mut reader = EventStream::open(&member, TOPOLOGY).await;

@@ -20,7 +20,7 @@ async fn proposed_plan(dir: &Path) -> (Member, Value) {
     let member = Member::dev(dir);
     member.ready().await;
     import(&member, "01-3m3r.nodes.txt").await;
-    member.cli_ok(&["cluster", "set", "--driver", "manual", "--claim-timeout", "5m"]);
+    member.cli_ok(&["cluster", "set", "--driver", "manual", "--claim-timeout", "5m", "--yes"]);
     let node = json!({"name": "new-1", "host": "::1", "port": 7004, "reason": "```\n# <b>growth</b>"});
     let added = member.post(&format!("{CLUSTER}/nodes"), node).await.expect(201);
     (member, added["plan"].clone())
@@ -122,6 +122,7 @@ async fn spellings_of_an_address_name_the_same_node() {
     let dir = tempfile::tempdir().unwrap();
     let member = Member::dev(dir.path());
     member.ready().await;
+    super::turn_off_probe(&member).await;
     let line = |id: &str, host| format!("{} {host}:1@2 master - 0 0 1 connected\n", id.repeat(40));
     let text = line("a", "Cache.z1") + &line("b", "fd00::a").replace("master", "myself,master");
     let body = json!({"nodes_text": text, "zones": {"FD00:0::A": "z2"}, "zone_pattern": "CACHE.{zone}"});

@@ -24,7 +24,7 @@ async fn captured_cluster_nodes_are_imported_or_rejected_with_a_reason() {
     member.ready().await;
     for (index, (name, min_moves)) in PLANNED.iter().enumerate() {
         let cluster = format!("/v1/clusters/f{index}");
-        member.post("/v1/clusters", json!({"name": format!("f{index}"), "driver": "cache"})).await.expect(201);
+        member.post("/v1/clusters", super::unprobed_cache(&format!("f{index}"))).await.expect(201);
         let imported = member.post(&format!("{cluster}/import"), Value::String(fixture(name))).await;
         assert_eq!(imported.status, 200, "{name}: {}", imported.body);
         assert_eq!(imported.body["cluster"]["unassigned"], 0, "{name}");
@@ -34,7 +34,7 @@ async fn captured_cluster_nodes_are_imported_or_rejected_with_a_reason() {
         assert_eq!(plan["summary"]["lower_bound"], *min_moves, "{name}");
     }
 
-    member.post("/v1/clusters", json!({"name": "open", "driver": "cache"})).await.expect(201);
+    member.post("/v1/clusters", super::unprobed_cache("open")).await.expect(201);
     let text = Value::String(fixture("02-midmigration-source.nodes.txt"));
     let rejected = member.post("/v1/clusters/open/import", text).await;
     assert_eq!(rejected.status, 409, "slot 5 is open: {}", rejected.body);

@@ -35,7 +35,11 @@ async fn import_add_drain_reweight_and_restart_at_4096_shards() {
     token["secret"].as_str().unwrap().clone_into(&mut group.members[leader].token);
 
     let (operator, approver) = (&group.members[follower], &group.members[leader]);
-    super::configure(approver, json!({"driver": "cache", "policy": {"limits": {"overlap": "0s"}}})).await;
+    super::configure(
+        approver,
+        json!({"driver": "cache", "policy": {"health": {"probe": "off"}, "limits": {"overlap": "0s"}}}),
+    )
+    .await;
     operator.post(&format!("{CLUSTER}/import"), generate(4095).into()).await.expect(200);
     let (primary, replica) = (node_id(8190), node_id(8191));
     let add = json!({"add": [

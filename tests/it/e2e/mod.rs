@@ -26,6 +26,7 @@ mod open_plans;
 mod peer_address;
 mod peer_auth;
 mod placement;
+mod probes;
 mod removal;
 mod rest_guide;
 mod scoped_tokens;
@@ -45,15 +46,25 @@ use crate::support::harness::{Member, eventually, fixture};
 const CLUSTER: &str = "/v1/clusters/default";
 
 /// Imports a `CLUSTER NODES` fixture into the default cluster. The fixture's servers do not exist, so the `cache`
-/// driver replaces the `redis` driver, without an overlap.
+/// driver replaces the `redis` driver, without probes or an overlap.
 async fn import(member: &Member, name: &str) -> Value {
     if member.get(CLUSTER).await.body["driver"] == "redis" {
         configure(member, json!({"driver": "cache"})).await;
     }
     if member.get(CLUSTER).await.body["policy"]["limits"]["overlap"] == "5m" {
-        set_limits(member, json!({"overlap": "0s"})).await;
+        configure(member, json!({"policy": {"health": {"probe": "off"}, "limits": {"overlap": "0s"}}})).await;
     }
     member.post(&format!("{CLUSTER}/import"), Value::String(fixture(name))).await.expect(200)
+}
+
+/// Returns the request that creates a cache cluster for servers that do not exist.
+fn unprobed_cache(name: &str) -> Value {
+    json!({"name": name, "driver": "cache", "policy": {"health": {"probe": "off"}}})
+}
+
+/// Lets the default cluster have servers that do not exist.
+async fn turn_off_probe(member: &Member) {
+    configure(member, json!({"policy": {"health": {"probe": "off"}}})).await;
 }
 
 /// Sets the limits for future plans without changing the rest of the policy.

@@ -33,7 +33,9 @@ pub fn webhook_env(dir: &Path, address: &str) -> Vec<(String, String)> {
 async fn propose_growth(member: &Member, driver: &str) -> Value {
     member.ready().await;
     let limits = ["--slots-per-second", "16384", "--slots-per-move", "512"];
-    member.cli_ok(&[&["cluster", "set", "--driver", driver, "--author-may-approve", "true"][..], &limits].concat());
+    member.cli_ok(
+        &[&["cluster", "set", "--driver", driver, "--author-may-approve", "true", "--yes"][..], &limits].concat(),
+    );
     import(member, "01-3m3r.nodes.txt").await;
     cli_json(member, &["plan", "create", "--add", "127.0.0.1:21003,name=new-1"])["plan"].clone()
 }

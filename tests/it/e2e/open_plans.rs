@@ -9,7 +9,7 @@ async fn start(dir: &std::path::Path) -> Member {
     let member = Member::dev(dir);
     member.ready().await;
     import(&member, "01-3m3r.nodes.txt").await;
-    member.cli_ok(&["cluster", "set", "--driver", "manual"]);
+    member.cli_ok(&["cluster", "set", "--driver", "manual", "--yes"]);
     set_limits(&member, json!({"slots_per_move": 1024})).await;
     member
 }
@@ -193,7 +193,7 @@ async fn operator_cannot_redirect_a_serving_node() {
 async fn start_cache(dir: &std::path::Path) -> Member {
     let member = Member::dev(dir);
     member.ready().await;
-    member.cli_ok(&["cluster", "set", "--driver", "cache"]);
+    super::turn_off_probe(&member).await;
     set_limits(&member, json!({"slots_per_move": 1024, "slots_per_second": null, "overlap": "0s"})).await;
     let plan = propose(&member, json!({"add": [{"name": "a", "host": "cache", "port": 1}]})).await;
     approve_and_start(&member, &member, &show(&member, &plan).await).await;

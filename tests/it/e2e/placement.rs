@@ -34,6 +34,7 @@ async fn placement_spreads_replicas_by_zone_and_primaries_by_host() {
     let temp_dir = tempfile::tempdir().unwrap();
     let member = Member::dev(temp_dir.path());
     member.ready().await;
+    super::turn_off_probe(&member).await;
     let m = &member;
     let (nodes, zones) = (temp_dir.path().join("nodes.txt"), temp_dir.path().join("zones.csv"));
     std::fs::write(&nodes, nodes_text()).unwrap();

@@ -8,6 +8,7 @@ use super::{cli_json, find_shard};
 use crate::support::harness::Member;
 
 const NODES: &str = "/v1/clusters/default/nodes";
+const PLANS: &str = "/v1/clusters/default/plans";
 
 struct Fleet {
     member: Member,
@@ -20,7 +21,7 @@ impl Fleet {
         let dir = tempfile::tempdir().unwrap();
         let fleet = Self { member: Member::dev(dir.path()), dir };
         fleet.member.ready().await;
-        fleet.run("cluster set --auto-approve-max-slots 16384 --overlap 0s", 0);
+        fleet.run("cluster set --auto-approve-max-slots 16384 --overlap 0s --probe off", 0);
         fleet.run("cluster set --slots-per-second 100000 --slots-per-move 1024", 0);
         fleet.run("apply --add 127.0.0.1:1 127.0.0.1:2 --yes", 0);
         fleet
@@ -149,7 +150,14 @@ async fn repeating_an_aborted_addition_is_no_success() {
 async fn second_name_of_a_server_is_refused() {
     let fleet = Fleet::start().await;
     fleet.run("apply --add localhost:2 --yes", 3);
-    assert_eq!(fleet.member.get(NODES).await.expect(200)["items"].as_array().unwrap().len(), 2);
+    fleet.run("apply --add localhost:3 --yes", 0);
+    for add in [json!(["localhost:1"]), json!(["127.0.0.1:3"]), json!(["localhost:4", "127.0.0.1:4"])] {
+        let problem = fleet.member.post(PLANS, json!({"add": add})).await.expect(409);
+        assert_eq!(problem["code"], "conflict", "{add}");
+    }
+    fleet.run("node set 127.0.0.1:1 --host localhost --port 2", 3);
+    fleet.run("node set 127.0.0.1:1 --host localhost", 0);
+    assert_eq!(fleet.member.get(NODES).await.expect(200)["items"].as_array().unwrap().len(), 3);
 }
 
 #[tokio::test]

@@ -45,7 +45,7 @@ impl Fixture {
         member.token.clone_from(&unscoped);
         member.ready().await;
         for name in [HIDDEN, OWN] {
-            let (body, key) = (json!({"name": name, "driver": "cache"}), [("idempotency-key", name)]);
+            let (body, key) = (super::unprobed_cache(name), [("idempotency-key", name)]);
             member.request_with(Method::POST, "/v1/clusters", Some(body), &key).await.unwrap().expect(201);
             member.post(&format!("/v1/clusters/{name}/import"), nodes_text::generate(2).into()).await.expect(200);
             let drain = json!({"drain_shards": [nodes_text::node_id(0)]});
@@ -142,7 +142,7 @@ async fn scoped_admin_creates_only_its_own_clusters() {
     let member = &fixture.member;
     // The first request repeats one of the unscoped admin, with the same principal name and idempotency key.
     for (name, status) in [(HIDDEN, 403), ("other", 403), ("future", 201)] {
-        let (body, key) = (json!({"name": name, "driver": "cache"}), [("idempotency-key", name)]);
+        let (body, key) = (super::unprobed_cache(name), [("idempotency-key", name)]);
         let response = member.request_with(Method::POST, "/v1/clusters", Some(body), &key).await.unwrap();
         assert_eq!(response.expect(status)["epoch"].is_null(), status == 403, "{name}");
     }
@@ -165,16 +165,12 @@ async fn only_an_unscoped_token_chooses_servers_that_may_be_flushed() {
     let id = "a".repeat(40);
     let text = format!("{id} {host}:1@2 myself,master - 0 0 1 connected\n");
     fixture.member.post("/v1/clusters/future/import", text.into()).await.expect(200);
-    for (added, changed) in [(403, 403), (409, 200)] {
+    for status in [403, 409] {
         fixture.swap_tokens();
         let member = &fixture.member;
         // Only a permitted request gets as far as the probe.
-        member.post(nodes, json!({"host": host, "port": 4})).await.expect(added);
-        member
-            .request(Method::PATCH, &format!("{nodes}/{id}"), Some(json!({"port": 3})))
-            .await
-            .unwrap()
-            .expect(changed);
+        member.post(nodes, json!({"host": host, "port": 4})).await.expect(status);
+        member.request(Method::PATCH, &format!("{nodes}/{id}"), Some(json!({"port": 3}))).await.unwrap().expect(status);
     }
     fixture.member.post("/v1/clusters", json!({"name": "data", "driver": "redis"})).await.expect(201);
 }

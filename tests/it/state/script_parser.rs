@@ -124,7 +124,7 @@ fn op(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
     match words.word(0) {
         "create" => {
             let driver = words.get("driver").map_or(DriverKind::Cache, |driver: String| driver_kind(&driver));
-            let mut base = Policy::default_for(driver);
+            let mut base = Policy { health: HealthPolicy::default(), ..Policy::default_for(driver) };
             // A cache move is one command unless the script sets an overlap.
             base.limits.overlap_ms = 0;
             let policy = policy(words, &base);

@@ -40,7 +40,7 @@ pub struct Member {
 
 impl Member {
     /// Starts `slotkeeper dev`, which requires no token. The `default` cluster uses the `cache` driver, so its nodes do
-    /// not have to exist.
+    /// not have to exist if its probe is turned off.
     pub fn dev(temp_dir: &Path) -> Self {
         Self::dev_with(temp_dir, &["--driver", "cache"])
     }

@@ -10,13 +10,14 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use serde_json::{Value, json};
+use serde_json::Value;
 use slotkeeper_client::{Client, ClientError, Cluster};
 use slotkeeper_core::domain::{ClusterName, NodeId, Zone};
 use slotkeeper_core::wire::{NodePatch, NodeView};
 use tokio::task::JoinHandle;
 
 use super::Testbed;
+use crate::e2e::unprobed_cache;
 use crate::support::harness::{eventually, fixture};
 use crate::support::linearizability::{Call, Operation, Outcome, check};
 
@@ -45,7 +46,7 @@ impl Registers {
     /// Creates the registers and starts the clients. Preferred members are assigned round-robin.
     pub async fn start(testbed: &Testbed, clients: usize) -> Self {
         let member = testbed.member(0);
-        member.post("/v1/clusters", json!({"name": CLUSTER, "driver": "cache"})).await.expect(201);
+        member.post("/v1/clusters", unprobed_cache(CLUSTER)).await.expect(201);
         let nodes = Value::String(fixture("01-3m3r.nodes.txt"));
         member.post(&format!("/v1/clusters/{CLUSTER}/import"), nodes).await.expect(200);
         let nodes = cluster(&testbed.client(0)).nodes().await.unwrap();

@@ -340,7 +340,7 @@ test_on!(one_plan_creates_a_cluster_with_replicas: redis7; matrix: redis8, valke
 async fn one_plan_creates_a_cluster_with_replicas(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
     let member = controller(dir.path(), "").await;
-    member.cli_ok(&["cluster", "set", "--driver", "redis"]);
+    member.cli_ok(&["cluster", "set", "--driver", "redis", "--yes"]);
     let servers: Vec<Server> = (0..6).map(|_| Server::start(dir.path(), &options(flavor))).collect();
     let mut args = vec!["plan".to_owned(), "create".to_owned()];
     for pair in servers.chunks(2) {

@@ -334,7 +334,7 @@ async fn replica_moved_to_another_cluster_is_left_untouched() {
 async fn one_plan_joins_the_first_servers_of_a_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let member = controller(dir.path(), "").await;
-    member.cli_ok(&["cluster", "set", "--driver", "redis"]);
+    member.cli_ok(&["cluster", "set", "--driver", "redis", "--yes"]);
     let servers: Vec<Server> = (0..6).map(|_| Server::start(dir.path(), &Options::default())).collect();
     let ids: Vec<String> = servers.iter().map(Server::id).collect();
     let primary_of = |index: usize| index.checked_sub(3).map(|primary| &ids[primary]);

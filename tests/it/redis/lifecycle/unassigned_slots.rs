@@ -21,7 +21,7 @@ async fn start_with_unassigned_slots(dir: &std::path::Path) -> Fixture {
         if gone { Ok(()) } else { Err(info.concat()) }
     });
     let member = controller(dir, "").await;
-    member.cli_ok(&["cluster", "set", "default", "--driver", "redis", "--reason", "they are redis servers"]);
+    member.cli_ok(&["cluster", "set", "default", "--driver", "redis", "--reason", "they are redis servers", "--yes"]);
     let text = cluster.servers[0].query(&["CLUSTER", "NODES"]).text();
     let import = json!({"nodes_text": text, "default_host": "127.0.0.1"});
     let imported = member.post(&format!("{CLUSTER}/import"), import).await.expect(200);

@@ -142,8 +142,11 @@ impl Apply<'_> {
         let Self { api, args, .. } = *self;
         self.open_console()?;
         let mut removed = BTreeSet::new();
-        match api.call(api.cluster.show())?.active_plan {
+        let cluster = api.call(api.cluster.show())?;
+        match cluster.active_plan {
             Some(plan) if args.abort || args.rollback => return self.end_unfinished(&plan),
+            // The rollout may be waiting for the dead server. The controller decides whether it must end first.
+            Some(_) if args.lost && !cluster.driver.capabilities().observes_nodes => {}
             Some(plan) => {
                 let before = self.list_addresses()?;
                 self.finish_unfinished(&plan, &request)?;
@@ -172,7 +175,6 @@ impl Apply<'_> {
         {
             merge_entries(self.session, desired, &api.call(api.cluster.nodes())?);
         }
-        self.refuse_aliases(&request)?;
         self.wait_for_probes()?;
         let no_plan_reason = match self.apply(&request) {
             // The controller refuses to drain a dead server that is not a node, even if this rollout removed it.
@@ -189,22 +191,6 @@ impl Apply<'_> {
             self.finish_request()?;
         }
         self.summarize(no_plan_reason.as_deref())
-    }
-
-    /// Refuses a server that is already a node under another name. Only the Redis driver can ask a server for its ID.
-    fn refuse_aliases(&self, request: &PlanRequest) -> Result<(), CliError> {
-        let Self { api, session, .. } = *self;
-        if api.call(api.cluster.show())?.driver.capabilities().observes_nodes {
-            return Ok(());
-        }
-        let nodes = api.call(api.cluster.nodes())?;
-        for address in request.desired.iter().flat_map(DesiredState::listed) {
-            let known = find_node(session, &nodes, address).map(NodeView::address);
-            if let Some(known) = known.filter(|known| known != address) {
-                return Err(CliError::conflict(format!("{address} is already in the cluster, as {known}")));
-            }
-        }
-        Ok(())
     }
 
     /// Repairs what only a new reading of the servers brings to light. A group proposes such follow-ups itself.

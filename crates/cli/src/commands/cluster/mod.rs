@@ -135,8 +135,14 @@ pub fn run(command: ClusterCommand, settings: &Settings, local: LocalHooks) -> R
             if body.driver.is_none() && body.policy.is_none() {
                 return Err(CliError::invalid("nothing to change: see slotkeeper cluster set --help"));
             }
-            let revision = api.call(cluster.show())?.revision;
-            let response = api.call(cluster.configure(revision, &body))?;
+            let before = api.call(cluster.show())?;
+            if empties_cache(&before, &body) {
+                let warning =
+                    format!("Clients of {} will look for keys elsewhere, and miss cached values.", before.name);
+                settings.output.note(&warning);
+                confirm(settings, "Change the cluster?")?;
+            }
+            let response = api.call(cluster.configure(before.revision, &body))?;
             if settings.output.is_human_readable() {
                 show(&response.cluster, settings)
             } else {
@@ -162,6 +168,17 @@ pub fn run(command: ClusterCommand, settings: &Settings, local: LocalHooks) -> R
             }
         }
     }
+}
+
+/// Returns whether `patch` changes where the clients of a cache store their keys.
+fn empties_cache(before: &ClusterView, patch: &ClusterPatch) -> bool {
+    let differs = |new: Option<bool>, old: bool| new.is_some_and(|new| new != old);
+    let changes_keys = patch.policy.as_ref().is_some_and(|policy| {
+        differs(policy.hash_tags, before.policy.hash_tags) || differs(policy.plain_keys, before.policy.plain_keys)
+    });
+    // Only the cache driver has ownership numbers.
+    let loses_numbers = !before.policy.plain_keys && patch.driver.is_some_and(|driver| driver != DriverKind::Cache);
+    before.driver == DriverKind::Cache && before.nodes > 0 && (changes_keys || loses_numbers)
 }
 
 fn create(args: &CreateArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
 
-use crate::domain::{Invalid, format_millis};
+use crate::domain::{DriverKind, Invalid, format_millis};
 
 /// The request with which the leader checks a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, IntoStaticStr)]
@@ -115,6 +115,14 @@ impl Default for HealthPolicy {
 }
 
 impl HealthPolicy {
+    /// Returns the settings of a new cluster. A cache is probed, because no other step of a rollout contacts its
+    /// servers. A mistyped address would otherwise receive slots.
+    #[must_use]
+    pub fn default_for(driver: DriverKind) -> Self {
+        let probe = if driver == DriverKind::Cache { ProbeKind::Tcp } else { ProbeKind::Off };
+        Self { probe, ..Self::default() }
+    }
+
     /// Whether the leader probes the nodes.
     #[must_use]
     pub fn is_enabled(&self) -> bool {

@@ -55,7 +55,7 @@ impl Policy {
     }
 
     /// Returns the default policy: one approval by someone other than the author, a 24 h TTL and the driver's default
-    /// limits.
+    /// limits and health checks.
     #[must_use]
     pub fn default_for(driver: DriverKind) -> Self {
         Self {
@@ -67,19 +67,22 @@ impl Policy {
             limits: driver.default_limits(),
             max_transfer_bytes: 1 << 30,
             backoff: BackoffLimits::NONE,
-            health: HealthPolicy::default(),
+            health: HealthPolicy::default_for(driver),
             hash_tags: true,
             plain_keys: false,
             claim_timeout_ms: 10_000,
         }
     }
 
-    /// Adapts the policy when the cluster's driver changes from `before` to `driver`. If the rollout limits are the old
-    /// driver's defaults, they become the new driver's defaults. Customized limits are kept.
+    /// Adapts the policy when the cluster's driver changes from `before` to `driver`. If the rollout limits or the
+    /// health checks are the old driver's defaults, they become the new driver's defaults. Customized ones are kept.
     #[must_use]
     pub fn with_driver(mut self, before: DriverKind, driver: DriverKind) -> Self {
         if self.limits == before.default_limits() {
             self.limits = driver.default_limits();
+        }
+        if self.health == HealthPolicy::default_for(before) {
+            self.health = HealthPolicy::default_for(driver);
         }
         self
     }

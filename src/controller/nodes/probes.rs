@@ -1,0 +1,115 @@
+//! Checks the servers of `cache` and `manual` clusters before clients are sent to them. Their drivers cannot do this.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use futures::{StreamExt as _, stream};
+use slotkeeper_core::domain::{Action, ActionKind, Host, Node, NodeId, PlanBody, Rejection, ShardId};
+use slotkeeper_driver::health::{ProbeError, lookup_ips};
+
+use crate::controller::{Change, Cluster, ControlError, Nodes};
+
+const CONCURRENT_PROBES_MAX: usize = 256;
+
+impl Nodes<'_> {
+    /// Refuses `changes` that would list one server both by its IP address and by a host name. Two host names may share
+    /// an IP address, because a proxy can route by name. A driver that queries its servers compares their IDs instead.
+    pub(in crate::controller) async fn refuse_second_names(
+        self,
+        before: &Cluster,
+        changes: &[Change],
+    ) -> Result<(), ControlError> {
+        if changes.is_empty() || before.driver.capabilities().observes_nodes || self.access.prober.get().is_none() {
+            return Ok(());
+        }
+        let after = before.with_changes(changes)?;
+        let is_new = |node: &Node| before.nodes.at(&node.host, node.port).is_none();
+        let (by_ip, by_name): (Vec<&Node>, Vec<&Node>) =
+            after.nodes.values().map(|node| &node.value).partition(|node| node.host.as_str().parse::<IpAddr>().is_ok());
+        let ports: BTreeSet<u16> = by_ip.iter().map(|node| node.port).collect();
+        let new_ports: BTreeSet<u16> = by_ip.iter().filter(|node| is_new(node)).map(|node| node.port).collect();
+        let mut lookups = Vec::new();
+        for node in by_name {
+            if new_ports.contains(&node.port) || is_new(node) && ports.contains(&node.port) {
+                lookups.push(async move { (node, lookup_ips(&before.policy.health, node.host.as_str()).await) });
+            }
+        }
+        for (named, ips) in stream::iter(lookups).buffered(CONCURRENT_PROBES_MAX).collect::<Vec<_>>().await {
+            // The name of a dead node may no longer resolve, and that must not prevent its replacement.
+            let hosts = ips.into_iter().flatten().filter_map(|ip| Host::new(&ip.to_string()).ok());
+            let mut same = hosts.filter_map(|host| after.nodes.at(&host, named.port)).map(|id| &after.nodes[id].value);
+            if let Some(other) = same.find(|other| other.id != named.id && (is_new(named) || is_new(other))) {
+                return Err(Rejection::conflict(format!("{named} and {other} are the same server")).into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses a new server, or the new address of a cache server, that fails the probe of its cluster. A probe can
+    /// send a password, so `changes` must have been authorized.
+    pub(in crate::controller) async fn probe_new_addresses(
+        self,
+        cluster: &Cluster,
+        changes: &[Change],
+    ) -> Result<(), ControlError> {
+        let nodes = changes.iter().filter_map(|change| find_new_address(cluster, change)).collect();
+        let Some((node, error)) = self.find_failing(cluster, nodes).await else { return Ok(()) };
+        Err(ControlError::NodeUnreachable(format!("cannot use {node}: {error}")))
+    }
+
+    /// Probes the cache servers to which `actions` of `plan` move slots, and the replicas that they promote. Returns
+    /// why the actions must not begin, if one of these servers fails. Slots without a working owner have nothing to
+    /// lose, so an assignment is not checked.
+    pub(crate) async fn probe_targets(self, cluster: &Cluster, plan: &PlanBody, actions: &[&Action]) -> Option<String> {
+        if cluster.driver.capabilities().moves_data {
+            return None;
+        }
+        let nodes = list_targets(cluster, plan, actions).into_iter().filter_map(|id| cluster.nodes.get(id));
+        let (node, error) = self.find_failing(cluster, nodes.map(|node| node.value.clone()).collect()).await?;
+        Some(format!(
+            "{node} cannot take over slots, because it fails its probe ({error}); start it, or drain it as lost"
+        ))
+    }
+
+    /// Returns the first of `nodes` that fails the probe of `cluster`, if the cluster has one.
+    async fn find_failing(self, cluster: &Cluster, nodes: Vec<Node>) -> Option<(Node, ProbeError)> {
+        let policy = &cluster.policy.health;
+        let prober = self.access.prober.get().filter(|_| policy.is_enabled())?;
+        let mut probes = Vec::new();
+        for node in nodes {
+            probes.push(async move { prober.probe(policy, &node).await.err().map(|error| (node, error)) });
+        }
+        stream::iter(probes).buffered(CONCURRENT_PROBES_MAX).collect::<Vec<_>>().await.into_iter().flatten().next()
+    }
+}
+
+/// Returns the node that `change` adds or gives another address. An import only records what already exists. The node
+/// of a service can fail its probe until the topology has its new address.
+fn find_new_address(cluster: &Cluster, change: &Change) -> Option<Node> {
+    match change {
+        Change::AddNode { node, .. } => Some(node.clone()),
+        Change::SetNode { node, host, port, .. } if !cluster.driver.capabilities().moves_data => {
+            let old = &cluster.nodes.get(node)?.value;
+            let host = host.clone().unwrap_or_else(|| old.host.clone());
+            let new = Node { host, port: port.unwrap_or(old.port), ..old.clone() };
+            (new != *old).then_some(new)
+        }
+        _ => None,
+    }
+}
+
+/// Returns the nodes that serve the slots of the moves and promotions among `actions` once `plan` has run.
+fn list_targets<'a>(cluster: &'a Cluster, plan: &'a PlanBody, actions: &[&'a Action]) -> BTreeSet<&'a NodeId> {
+    let promotions = plan.actions.iter().filter_map(|action| match &action.kind {
+        ActionKind::Promote { shard, to, .. } => Some((shard, to)),
+        _ => None,
+    });
+    let promoted: BTreeMap<&ShardId, &NodeId> = promotions.collect();
+    let targets = actions.iter().filter_map(|action| match &action.kind {
+        ActionKind::MoveSlots { to: shard, .. } | ActionKind::Promote { shard, .. } => {
+            promoted.get(shard).copied().or_else(|| Some(&cluster.shards.get(shard)?.value.primary))
+        }
+        _ => None,
+    });
+    targets.collect()
+}
