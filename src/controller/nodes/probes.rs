@@ -75,11 +75,11 @@ impl Nodes<'_> {
     async fn find_failing(self, cluster: &Cluster, nodes: Vec<Node>) -> Option<(Node, ProbeError)> {
         let policy = &cluster.policy.health;
         let prober = self.access.prober.get().filter(|_| policy.is_enabled())?;
-        let mut probes = Vec::new();
+        let mut checks = Vec::new();
         for node in nodes {
-            probes.push(async move { prober.probe(policy, &node).await.err().map(|error| (node, error)) });
+            checks.push(async move { prober.probe(policy, &node).await.err().map(|error| (node, error)) });
         }
-        stream::iter(probes).buffered(CONCURRENT_PROBES_MAX).collect::<Vec<_>>().await.into_iter().flatten().next()
+        stream::iter(checks).buffered(CONCURRENT_PROBES_MAX).collect::<Vec<_>>().await.into_iter().flatten().next()
     }
 }
 
