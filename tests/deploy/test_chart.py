@@ -110,7 +110,7 @@ class Chart(unittest.TestCase):
               --set 'extraEnv[0].name=A,extraEnv[0].value=b,imagePullSecrets[0].name=a,persistence.storageClass=a'""")
         self.assertNotIn("kind: Secret", self.sh("helm get manifest slotkeeper"))
         self.assertEqual(self.voters(), [1, 2, 3])
-        self.sh("slotkeeper cluster create default --driver cache")
+        self.sh("slotkeeper cluster create default --driver cache --probe off")
         curl = "curl -so /dev/null -w %{http_code} --cacert $SLOTKEEPER_CACERT $SLOTKEEPER_ENDPOINT"
         topology = curl + "/v1/clusters/default/topology --oauth2-bearer ${SLOTKEEPER_TOKEN}"
         eventually(lambda: self.sh(topology) == "200")
