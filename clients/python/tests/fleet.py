@@ -44,13 +44,13 @@ class Fleet(Processes):
         self.configure("--approvals=1", "--author-may-approve=true", "--overlap=0s")
         self.client_token = self.cli("token", "create", "application", "--role=client")["secret"]
 
-    def start_server(self, kind):
+    def start_server(self, kind, *options):
         node = Node("127.0.0.1", free_port())
         commands = {
             "memcached": ["memcached", "-l", node.host, "-p", node.port, "-t", 1, "-u", "nobody"],
             "redis": ["redis-server", "--bind", node.host, "--port", node.port, "--save", ""],
         }
-        self.servers[node] = self.spawn(f"{kind}-{node.port}", *commands[kind])
+        self.servers[node] = self.spawn(f"{kind}-{node.port}", *commands[kind], *options)
         eventually(lambda: socket.create_connection(node)).close()
         return node
 

@@ -356,15 +356,29 @@ def test_rollback_during_the_overlap_keeps_every_value_and_revives_none(fleet, k
     assert {key: client.get(key) for key in expected} == expected | {written: b"new", deleted: None}
 
 
-def test_promoted_replica_of_another_server_is_reported_and_not_changed(fleet):
+def test_replica_of_another_server_is_reported_and_neither_promoted_nor_changed(fleet):
+    (primary, *others), cache = start(fleet, "--max-ejected-percent=70", kind="redis")
+    other = fleet.start_server("redis", "--repl-diskless-sync-delay", 0)
+    replica = fleet.start_server("redis", "--replicaof", *other)
+    server = fleet.enter_context(connect(replica, "redis"))
+    eventually(lambda: server.info("replication")["master_link_status"] == "up")
+    join(fleet, replica, primary)
+    eventually(lambda: health(fleet, replica).get("error"))
+    assert health(fleet, replica)["status"] == "unknown"
+    fleet.servers[primary].kill()
+    eventually(lambda: cache.route(KEY) != primary)
+    assert cache.route(KEY) in others
+    assert server.info("replication")["master_port"] == other.port
+
+
+def test_failed_promotion_is_reported(fleet):
     (primary, *_), _ = start(fleet, kind="redis")
-    other = fleet.start_server("redis")
-    replica, server = add_redis_replica(fleet, primary, other)
+    replica, server = add_redis_replica(fleet, primary, primary)
+    server.execute_command("ACL SETUSER", "default", "-replicaof")
     fleet.servers[primary].kill()
     wait_for_status(fleet, "unknown", replica)
     assert "REPLICAOF" in health(fleet, replica)["error"]
-    assert server.info("replication")["master_port"] == other.port
-    server.replicaof("NO", "ONE")
+    server.slaveof()
     wait_for_status(fleet, "healthy", replica)
 
 

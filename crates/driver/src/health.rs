@@ -1,21 +1,71 @@
 //! Probes, flushes and promotes cache servers. Every call opens a new connection, as a new client would.
 
+use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use redis::Value;
-use slotkeeper_core::domain::{HealthPolicy, Node, ProbeKind};
+use slotkeeper_core::domain::{Condition, HealthPolicy, Node, ProbeKind};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::redis::{Connection, ConnectionError, Settings, tcp};
+use super::redis::{Connection, ConnectionError, ErrorReply, Settings, tcp};
 
 const LINE_BYTES_MAX: u64 = 1024;
 const ERROR_CHARS_MAX: usize = 200;
+/// Keys that nothing stores. They are in different slots, so every node of a Redis Cluster refuses to delete both.
+const UNUSED_KEYS: [&str; 2] = ["slotkeeper:probe:1", "slotkeeper:probe:2"];
+const OTHER_PROBES: &str = "a cache with a password or TLS needs `--probe redis`, or `--probe tcp` for memcached";
+
+/// The protocol in which a cache server replies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    /// The text protocol of memcached.
+    Memcached,
+    /// The protocol of Redis and Valkey.
+    Redis,
+}
+
+impl fmt::Display for Protocol {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match self {
+            Self::Memcached => "memcached",
+            Self::Redis => "Redis",
+        })
+    }
+}
+
+/// Whether a cache server accepts writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// The server accepts writes.
+    Writable,
+    /// The server is a read-only Redis replica.
+    ReadOnly,
+    /// The controller's Redis user may not write. The users of applications probably may.
+    Unknown,
+}
+
+/// What a probe has learned about a cache server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CacheServer {
+    /// The protocol of the server's reply.
+    pub protocol: Protocol,
+    /// Whether the server accepts writes.
+    pub access: Access,
+}
+
+impl CacheServer {
+    const MEMCACHED: Self = Self { protocol: Protocol::Memcached, access: Access::Writable };
+
+    const fn redis(access: Access) -> Self {
+        Self { protocol: Protocol::Redis, access }
+    }
+}
 
 /// An unsuccessful request to a cache server.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -23,16 +73,26 @@ pub enum ProbeError {
     /// The node is unreachable or did not send the expected reply.
     #[error("{0}")]
     Failed(String),
-    /// The controller may not connect to the node or cannot authenticate. The node may be healthy.
+    /// A setting of the controller or the node is wrong, such as a password. The node may be running, so this is no
+    /// reason for a failover.
     #[error("{0}")]
     Inconclusive(String),
 }
 
+impl ProbeError {
+    fn invalid_reply(expected: &str) -> Self {
+        Self::Failed(format!("invalid reply: expected {expected}"))
+    }
+}
+
 impl From<ConnectionError> for ProbeError {
     fn from(error: ConnectionError) -> Self {
-        let message = error.to_string().chars().take(ERROR_CHARS_MAX).collect();
+        let message: String = error.to_string().chars().take(ERROR_CHARS_MAX).collect();
         match error {
-            ConnectionError::Address { .. } | ConnectionError::Denied { .. } => Self::Inconclusive(message),
+            ConnectionError::Address { .. } => Self::Inconclusive(message),
+            ConnectionError::Denied { table, .. } => {
+                Self::Inconclusive(format!("{message} (the controller takes its user and password from {table})"))
+            }
             _ => Self::Failed(message),
         }
     }
@@ -49,6 +109,15 @@ struct ReplicationSource {
     host: String,
     port: u16,
     is_connected: bool,
+}
+
+impl ReplicationSource {
+    async fn check_is(&self, policy: &HealthPolicy, primary: &Node) -> Result<(), ProbeError> {
+        if contains_server(policy, &[primary], &self.host, self.port).await? {
+            return Ok(());
+        }
+        Err(ProbeError::Inconclusive(format!("the server replicates from another address than {primary}")))
+    }
 }
 
 /// Sends health probes and failover commands to cache servers. Connects only to addresses that the Redis driver's
@@ -76,6 +145,7 @@ impl Prober {
         let probe = async {
             match policy.probe {
                 ProbeKind::Off => Err(ProbeError::Inconclusive("health checks are off".to_owned())),
+                ProbeKind::Auto => self.identify(node).await.map(drop),
                 ProbeKind::Tcp => self.connect(node).await.map(drop),
                 ProbeKind::Redis => self.call_redis(node, &redis::cmd("PING")).await.map(drop),
                 ProbeKind::Memcached => self.exchange(node, "version\r\n", &["VERSION "], "a memcached version").await,
@@ -87,6 +157,20 @@ impl Prober {
             }
         };
         with_timeout(policy, probe).await
+    }
+
+    /// Probes a cache server once, and describes it unless the probe is TCP or HTTP. Redis gets a write that changes
+    /// nothing, because a replica, a Sentinel and a node of a Redis Cluster also reply to `PING`.
+    ///
+    /// # Errors
+    /// Fails as [`Self::probe`] does, or if Redis refuses the write for a reason that [`Access`] does not list.
+    pub async fn probe_cache(&self, policy: &HealthPolicy, node: &Node) -> Result<Option<CacheServer>, ProbeError> {
+        match policy.probe {
+            ProbeKind::Auto => with_timeout(policy, self.identify(node)).await.map(Some),
+            ProbeKind::Redis => with_timeout(policy, self.try_write(node)).await.map(CacheServer::redis).map(Some),
+            ProbeKind::Memcached => self.probe(policy, node).await.map(|()| Some(CacheServer::MEMCACHED)),
+            ProbeKind::Off | ProbeKind::Tcp | ProbeKind::Http => self.probe(policy, node).await.map(|()| None),
+        }
     }
 
     /// Deletes all values on a node.
@@ -103,16 +187,31 @@ impl Prober {
         }
     }
 
-    /// Checks that the Redis server `node` receives its primary's writes.
+    /// Checks that the Redis server `node` receives the writes of `primary`.
     ///
     /// # Errors
-    /// Fails if `ROLE` fails, if the server does not replicate, or if its link is down or still synchronizing.
-    pub async fn check_replication(&self, policy: &HealthPolicy, node: &Node) -> Result<(), ProbeError> {
+    /// Fails if `ROLE` fails, if the server does not replicate from `primary`, or if its link is down or still
+    /// synchronizing.
+    pub async fn check_replication(
+        &self,
+        policy: &HealthPolicy,
+        node: &Node,
+        primary: &Node,
+    ) -> Result<(), ProbeError> {
         match self.replication_source(policy, node).await? {
             Some(source) if !source.is_connected => Err(ProbeError::Failed("the replication link is down".to_owned())),
-            Some(_) => Ok(()),
+            Some(source) => source.check_is(policy, primary).await,
             None => Err(ProbeError::Failed("the server does not replicate".to_owned())),
         }
+    }
+
+    /// Checks that [`Self::redirect_replica`] can promote the Redis server `node` once `primary` leaves.
+    ///
+    /// # Errors
+    /// Fails if `ROLE` fails, or if the server replicates from another server than `primary`.
+    pub async fn check_promotion(&self, policy: &HealthPolicy, node: &Node, primary: &Node) -> Result<(), ProbeError> {
+        let Some(source) = self.replication_source(policy, node).await? else { return Ok(()) };
+        source.check_is(policy, primary).await
     }
 
     /// Reconfigures the Redis server `node` if it replicates from one of the `leaving` nodes. If `node` is the new
@@ -163,28 +262,79 @@ impl Prober {
         Ok(stream)
     }
 
-    /// Sends `request` and checks that the reply starts with one of `prefixes`. Errors do not quote the reply.
-    /// Otherwise, an API user could register any internal service as a node and read its responses.
-    async fn exchange(&self, node: &Node, request: &str, prefixes: &[&str], expected: &str) -> Result<(), ProbeError> {
-        let mut stream = self.connect(node).await?;
-        stream.write_all(request.as_bytes()).await?;
-        let mut line = Vec::new();
-        BufReader::new(stream.take(LINE_BYTES_MAX)).read_until(b'\n', &mut line).await?;
-        if prefixes.iter().any(|prefix| line.starts_with(prefix.as_bytes())) {
-            Ok(())
-        } else {
-            Err(ProbeError::Failed(format!("invalid reply: expected {expected}")))
+    /// Deletes the unused keys without credentials. Memcached rejects this Redis command with a fixed line.
+    async fn identify(&self, node: &Node) -> Result<CacheServer, ProbeError> {
+        let request = format!("DEL {}\r\n", UNUSED_KEYS.join(" "));
+        // A server that expects TLS either closes the connection or resets it.
+        let line = read_reply(self.connect(node).await?, &request).await.unwrap_or_default();
+        let needs_password = || ProbeError::Inconclusive(format!("the server requires a password; {OTHER_PROBES}"));
+        match (line.as_str(), ErrorReply::parse(&line)) {
+            ("ERROR\r\n", _) => Ok(CacheServer::MEMCACHED),
+            (":0\r\n", _) => Ok(CacheServer::redis(Access::Writable)),
+            ("CLIENT_ERROR unauthenticated\r\n", _) => Err(needs_password()),
+            (_, Some(reply)) if reply.is_denied() => Err(needs_password()),
+            (_, Some(reply)) => interpret_refusal(&reply).map(CacheServer::redis),
+            _ if line.ends_with("\r\n") => Err(ProbeError::invalid_reply("memcached or Redis")),
+            _ => Err(ProbeError::Failed(format!("no reply in the protocol of memcached or Redis; {OTHER_PROBES}"))),
         }
+    }
+
+    /// Deletes the unused keys as the controller's Redis user.
+    async fn try_write(&self, node: &Node) -> Result<Access, ProbeError> {
+        let (_term, term_ended) = watch::channel(false);
+        let connection = self.dial_redis(node, term_ended).await?;
+        // A replica that is still loading its data would reply only `READONLY` to the write.
+        connection.call(&redis::cmd("PING")).await?;
+        match connection.call(redis::cmd("DEL").arg(UNUSED_KEYS.as_slice())).await {
+            Ok(_) => Ok(Access::Writable),
+            Err(ConnectionError::Denied { .. }) => Ok(Access::Unknown),
+            Err(ConnectionError::Server { reply, .. }) => interpret_refusal(&reply),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Sends `request` and checks that the reply starts with one of `prefixes`.
+    async fn exchange(&self, node: &Node, request: &str, prefixes: &[&str], expected: &str) -> Result<(), ProbeError> {
+        let line = read_reply(self.connect(node).await?, request).await?;
+        let is_expected = prefixes.iter().any(|prefix| line.starts_with(prefix));
+        if is_expected { Ok(()) } else { Err(ProbeError::invalid_reply(expected)) }
     }
 
     async fn call_redis(&self, node: &Node, command: &redis::Cmd) -> Result<Value, ProbeError> {
         let (_term, term_ended) = watch::channel(false);
-        let settings = self.0.load_full();
-        let (credentials, _) = settings.access(&node.host, node.port);
-        let connection =
-            Box::pin(Connection::dial(&settings, credentials, (&node.host, node.port), term_ended)).await?;
+        let connection = self.dial_redis(node, term_ended).await?;
         Ok(connection.call(command).await?)
     }
+
+    async fn dial_redis(&self, node: &Node, term_ended: watch::Receiver<bool>) -> Result<Connection, ConnectionError> {
+        let settings = self.0.load_full();
+        let (credentials, _) = settings.access(&node.host, node.port);
+        Box::pin(Connection::dial(&settings, credentials, (&node.host, node.port), term_ended)).await
+    }
+}
+
+/// Sends `request` and returns the first line of the reply. Errors must not quote that line. Otherwise, an API user
+/// could register any internal service as a node and read its responses.
+async fn read_reply(mut stream: TcpStream, request: &str) -> std::io::Result<String> {
+    stream.write_all(request.as_bytes()).await?;
+    let mut line = Vec::new();
+    BufReader::new(stream.take(LINE_BYTES_MAX)).read_until(b'\n', &mut line).await?;
+    Ok(String::from_utf8_lossy(&line).into_owned())
+}
+
+/// Explains why Redis has refused a write. Does not quote the reply, for the reason that [`read_reply`] gives.
+fn interpret_refusal(reply: &ErrorReply) -> Result<Access, ProbeError> {
+    let reason = match (reply.code(), reply.condition()) {
+        ("READONLY", _) => return Ok(Access::ReadOnly),
+        ("CROSSSLOT" | "CLUSTERDOWN" | "MOVED", _) => "runs in cluster mode, but a cache needs standalone servers",
+        ("DENIED", _) => "runs in protected mode",
+        (_, Condition::RefusingConnections) => "has reached its limit of clients",
+        (_, Condition::Loading) => "is loading its data",
+        (_, Condition::Busy) => "is busy with a script",
+        (_, Condition::RefusingWrites) => "refuses writes, because it cannot save or has too few replicas",
+        _ => "replies to DEL with an error",
+    };
+    Err(ProbeError::Failed(format!("the server {reason}")))
 }
 
 const fn adapt_to_probes(mut settings: Settings) -> Settings {

@@ -10,12 +10,14 @@ use std::time::Duration;
 use futures::{StreamExt as _, stream};
 use slotkeeper_core::domain::{
     Address, ClusterName, FailoverMode, Goal, HealthStatus, Node, NodeId, NodeState, Plan, Shard, ShardId, ShardState,
+    Version,
 };
 use slotkeeper_driver::health::{ProbeError, Prober, contains_server};
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
 use self::tracker::HealthTracker;
+use super::nodes::fitness::{Role, check_servers};
 use super::planning::draft::draft;
 use super::{Caller, Change, Cluster, ControlError, Controller, Op, Propose};
 use crate::state::{Edit, UndoLog};
@@ -46,9 +48,10 @@ impl HealthChecker {
     pub async fn run(mut self) {
         let started = Instant::now();
         let mut last_error = None;
-        let mut replication_errors = BTreeMap::<NodeId, ProbeError>::new();
         while let Ok(cluster) = self.controller.cluster(&self.cluster) {
             let next_round = Instant::now() + Duration::from_millis(cluster.policy.health.interval_ms);
+            // Complete promotions first, or the probes would report their new primaries as read-only.
+            let replication_errors = Box::pin(self.redirect_replicas()).await.unwrap_or_default();
             let results = Box::pin(self.probe_nodes(&cluster, replication_errors)).await;
             let now_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
             let error = Box::pin(self.handle_round(results, now_ms)).await.err().map(|error| error.to_string());
@@ -56,8 +59,24 @@ impl HealthChecker {
                 warn!(cluster = %self.cluster, error = message, "could not apply health check results; retrying");
             }
             last_error = error;
-            replication_errors = Box::pin(self.redirect_replicas()).await.unwrap_or_default();
-            sleep_until(next_round).await;
+            Box::pin(self.complete_promotions_until(next_round, cluster.version())).await;
+        }
+    }
+
+    /// Redirects the replicas as soon as a topology follows `version`, because a promoted replica rejects writes until
+    /// then. The next round of probes repeats a failed attempt and records its errors.
+    async fn complete_promotions_until(&self, deadline: Instant, mut version: Version) {
+        let mut applied = self.controller.applied();
+        while let Ok(cluster) = self.controller.cluster(&self.cluster) {
+            if cluster.version() != version {
+                version = cluster.version();
+                _ = self.redirect_replicas().await;
+            }
+            tokio::select! {
+                biased;
+                () = sleep_until(deadline) => return,
+                Ok(()) = applied.changed() => {}
+            }
         }
     }
 
@@ -79,15 +98,19 @@ impl HealthChecker {
         };
         let replicas: Vec<Node> =
             nodes.iter().filter(|_| cluster.manages_replication()).filter(is_candidate).cloned().collect();
-        let check =
-            |node: Node| async move { prober.check_replication(policy, &node).await.err().map(|error| (node, error)) };
+        let check = |node: Node| async move {
+            let primary = &cluster.nodes[primary_of(&node)].value;
+            prober.check_replication(policy, &node, primary).await.err().map(|error| (node, error))
+        };
         let links: Vec<_> = stream::iter(replicas).map(check).buffer_unordered(BATCH_SIZE).collect().await;
 
-        let probe = |node: Node| async move {
-            let result = prober.probe(policy, &node).await;
-            (node, result)
-        };
-        let mut results: Vec<_> = stream::iter(nodes).map(probe).buffer_unordered(BATCH_SIZE).collect().await;
+        let mut servers: Vec<_> = nodes.iter().map(|node| (node, Role::of(cluster, node))).collect();
+        // The first server sets the protocol of a cache, so it should be one that has been running all along.
+        servers.sort_by_key(|(node, _)| {
+            (cluster.health_status(&node.id) != HealthStatus::Healthy, self.tracker.failures(node))
+        });
+        let results = check_servers(prober, cluster, servers, None).await;
+        let mut results: Vec<_> = results.into_iter().map(|(node, result)| (node.clone(), result)).collect();
         let passed: BTreeSet<&NodeId> =
             results.iter().filter(|(_, result)| result.is_ok()).map(|(node, _)| &node.id).collect();
         for (replica, error) in links.into_iter().flatten() {
@@ -97,8 +120,10 @@ impl HealthChecker {
                 errors.entry(replica.id).or_insert(ProbeError::Inconclusive(message));
             }
         }
-        for (node, result) in results.iter_mut().filter(|(_, result)| result.is_ok()) {
-            *result = errors.remove(&node.id).map_or(Ok(()), Err);
+        for (node, result) in results.iter_mut().filter(|(_, result)| !matches!(result, Err(ProbeError::Failed(_)))) {
+            if let Some(error) = errors.remove(&node.id) {
+                *result = Err(error);
+            }
         }
         results
     }
@@ -181,7 +206,7 @@ impl HealthChecker {
     }
 
     /// Sends `REPLICAOF` to Redis servers that still replicate from a lost or draining node after a promotion, because
-    /// a replica rejects writes and deletes. Runs after every round of probes, so that a new leader completes an
+    /// a replica rejects writes and deletes. Runs before every round of probes, so that a new leader completes an
     /// interrupted promotion. Returns the errors to record in each node's health.
     async fn redirect_replicas(&self) -> Result<BTreeMap<NodeId, ProbeError>, ControlError> {
         let cluster = self.controller.cluster(&self.cluster)?;

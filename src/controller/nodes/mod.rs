@@ -9,6 +9,7 @@ pub(super) mod membership;
 pub(super) mod migration;
 pub(super) mod monitor;
 mod probes;
+pub(super) mod fitness;
 pub(super) mod readings;
 mod returning;
 pub(super) mod slot_stats;

@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use futures::{StreamExt as _, stream};
-use slotkeeper_core::domain::{Action, ActionKind, Host, Node, NodeId, PlanBody, Rejection, ShardId};
-use slotkeeper_driver::health::{ProbeError, lookup_ips};
+use futures::{StreamExt as _, future, stream};
+use slotkeeper_core::domain::{
+    Action, ActionKind, Host, Node, NodeId, NodeState, PlanBody, ProbeKind, Rejection, ShardId,
+};
+use slotkeeper_driver::health::{ProbeError, Prober, Protocol, lookup_ips};
 
-use crate::controller::{Change, Cluster, ControlError, Nodes};
-
-const CONCURRENT_PROBES_MAX: usize = 256;
+use super::fitness::{CONCURRENT_PROBES_MAX, Role, check_servers};
+use crate::controller::{Change, Cluster, ControlError, Nodes, Place};
 
 impl Nodes<'_> {
     /// Refuses `changes` that would list one server both by its IP address and by a host name. Two host names may share
@@ -45,71 +46,88 @@ impl Nodes<'_> {
         Ok(())
     }
 
-    /// Refuses a new server, or the new address of a cache server, that fails the probe of its cluster. A probe can
-    /// send a password, so `changes` must have been authorized.
+    /// Refuses a new server, or the new address of a cache server, that fails the probe of its cluster or has another
+    /// protocol than the other servers. A probe can send a password, so `changes` must have been authorized.
     pub(in crate::controller) async fn probe_new_addresses(
         self,
         cluster: &Cluster,
         changes: &[Change],
     ) -> Result<(), ControlError> {
-        let nodes = changes.iter().filter_map(|change| find_new_address(cluster, change)).collect();
-        let Some((node, error)) = self.find_failing(cluster, nodes).await else { return Ok(()) };
-        Err(ControlError::NodeUnreachable(format!("cannot use {node}: {error}")))
+        let nodes: Vec<_> = changes.iter().filter_map(|change| find_new_address(cluster, change)).collect();
+        let is_needed = cluster.policy.health.is_enabled() && !nodes.is_empty();
+        let Some(prober) = self.access.prober.get().filter(|_| is_needed) else { return Ok(()) };
+        let servers = nodes.iter().map(|(node, role)| (node, *role)).collect();
+        let example = find_protocol(prober, cluster).await;
+        for (node, result) in check_servers(prober, cluster, servers, example).await {
+            result.map_err(|error| ControlError::NodeUnreachable(format!("cannot use {node}: {error}")))?;
+        }
+        Ok(())
     }
 
     /// Probes the cache servers to which `actions` of `plan` move slots, and the replicas that they promote. Returns
     /// why the actions must not begin, if one of these servers fails. Slots without a working owner have nothing to
     /// lose, so an assignment is not checked.
     pub(crate) async fn probe_targets(self, cluster: &Cluster, plan: &PlanBody, actions: &[&Action]) -> Option<String> {
-        if cluster.driver.capabilities().moves_data {
-            return None;
-        }
-        let nodes = list_targets(cluster, plan, actions).into_iter().filter_map(|id| cluster.nodes.get(id));
-        let (node, error) = self.find_failing(cluster, nodes.map(|node| node.value.clone()).collect()).await?;
-        Some(format!(
-            "{node} cannot take over slots, because it fails its probe ({error}); start it, or drain it as lost"
-        ))
+        let is_needed = cluster.policy.health.is_enabled() && !cluster.driver.capabilities().moves_data;
+        let prober = self.access.prober.get().filter(|_| is_needed)?;
+        let results = check_servers(prober, cluster, list_targets(cluster, plan, actions), None).await;
+        let (node, error) = results.into_iter().find_map(|(node, result)| Some((node, result.err()?)))?;
+        Some(match error {
+            ProbeError::Failed(_) => format!(
+                "{node} cannot take over slots, because it fails its probe ({error}); repair it, or drain it as lost"
+            ),
+            ProbeError::Inconclusive(_) => format!("{node} cannot take over slots, because {error}"),
+        })
     }
+}
 
-    /// Returns the first of `nodes` that fails the probe of `cluster`, if the cluster has one.
-    async fn find_failing(self, cluster: &Cluster, nodes: Vec<Node>) -> Option<(Node, ProbeError)> {
-        let policy = &cluster.policy.health;
-        let prober = self.access.prober.get().filter(|_| policy.is_enabled())?;
-        let mut checks = Vec::new();
-        for node in nodes {
-            checks.push(async move { prober.probe(policy, &node).await.err().map(|error| (node, error)) });
-        }
-        stream::iter(checks).buffered(CONCURRENT_PROBES_MAX).collect::<Vec<_>>().await.into_iter().flatten().next()
+/// Returns the first node of `cluster` that replies, with its protocol. Only the `auto` probe accepts two protocols.
+async fn find_protocol<'a>(prober: &Prober, cluster: &'a Cluster) -> Option<(&'a Node, Protocol)> {
+    let policy = &cluster.policy.health;
+    if policy.probe != ProbeKind::Auto {
+        return None;
     }
+    let mut checks = Vec::new();
+    for node in cluster.nodes.values().map(|node| &node.value).filter(|node| node.state != NodeState::Lost) {
+        checks.push(async move { Some((node, prober.probe_cache(policy, node).await.ok()??.protocol)) });
+    }
+    stream::iter(checks).buffer_unordered(CONCURRENT_PROBES_MAX).filter_map(future::ready).next().await
 }
 
 /// Returns the node that `change` adds or gives another address. An import only records what already exists. The node
 /// of a service can fail its probe until the topology has its new address.
-fn find_new_address(cluster: &Cluster, change: &Change) -> Option<Node> {
+fn find_new_address(cluster: &Cluster, change: &Change) -> Option<(Node, Role<'static>)> {
     match change {
-        Change::AddNode { node, .. } => Some(node.clone()),
+        Change::AddNode { node, place: Place::NewShard { .. } } => Some((node.clone(), Role::Primary)),
+        Change::AddNode { node, place: Place::ReplicaOf { .. } } => Some((node.clone(), Role::Replica)),
         Change::SetNode { node, host, port, .. } if !cluster.driver.capabilities().moves_data => {
             let old = &cluster.nodes.get(node)?.value;
             let host = host.clone().unwrap_or_else(|| old.host.clone());
             let new = Node { host, port: port.unwrap_or(old.port), ..old.clone() };
-            (new != *old).then_some(new)
+            let role = Role::of(cluster, old);
+            (new != *old).then_some((new, role))
         }
         _ => None,
     }
 }
 
 /// Returns the nodes that serve the slots of the moves and promotions among `actions` once `plan` has run.
-fn list_targets<'a>(cluster: &'a Cluster, plan: &'a PlanBody, actions: &[&'a Action]) -> BTreeSet<&'a NodeId> {
+fn list_targets<'a>(cluster: &'a Cluster, plan: &'a PlanBody, actions: &[&'a Action]) -> Vec<(&'a Node, Role<'a>)> {
     let promotions = plan.actions.iter().filter_map(|action| match &action.kind {
         ActionKind::Promote { shard, to, .. } => Some((shard, to)),
         _ => None,
     });
     let promoted: BTreeMap<&ShardId, &NodeId> = promotions.collect();
-    let targets = actions.iter().filter_map(|action| match &action.kind {
-        ActionKind::MoveSlots { to: shard, .. } | ActionKind::Promote { shard, .. } => {
-            promoted.get(shard).copied().or_else(|| Some(&cluster.shards.get(shard)?.value.primary))
-        }
+    let shards = actions.iter().filter_map(|action| match &action.kind {
+        ActionKind::MoveSlots { to: shard, .. } | ActionKind::Promote { shard, .. } => Some(shard),
         _ => None,
+    });
+    let targets = shards.collect::<BTreeSet<_>>().into_iter().filter_map(|shard| {
+        let primary = &cluster.nodes.get(&cluster.shards.get(shard)?.value.primary)?.value;
+        match promoted.get(shard).filter(|id| ***id != primary.id) {
+            Some(id) => Some((&cluster.nodes.get(*id)?.value, Role::SuccessorOf(primary))),
+            None => Some((primary, Role::Primary)),
+        }
     });
     targets.collect()
 }

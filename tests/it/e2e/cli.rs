@@ -142,7 +142,7 @@ fn assert_only_probe_is_missing(member: &Member, heading: &str) {
     let output = member.cli(&["check"]);
     let stdout = String::from_utf8_lossy(&output.stdout);
     assert_eq!((output.status.code(), stdout.matches("FAIL").count()), (Some(3), 1), "{output:?}");
-    assert!(stdout.contains(heading) && stdout.contains("--probe memcached"), "{stdout}");
+    assert!(stdout.contains(heading) && stdout.contains("--probe auto"), "{stdout}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,13 +2,14 @@
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
 use super::{CLUSTER, cli_json, propose, rollout, topology};
 use crate::support::harness::{Member, eventually, free_port};
 
-/// Accepts connections, which is all that the default probe asks for.
+/// Replies to the default probe as memcached does. `clients/python/tests/test_probes.py` uses real servers.
 struct Server {
     port: u16,
     address: String,
@@ -23,7 +24,15 @@ impl Server {
     async fn start_on(port: u16) -> Self {
         let address = format!("127.0.0.1:{port}");
         let listener = TcpListener::bind(&address).await.unwrap();
-        Self { port, address, task: tokio::spawn(async move { while listener.accept().await.is_ok() {} }) }
+        let task = tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let mut stream = BufReader::new(stream);
+                // The controller closes a connection early if another server has replied first.
+                _ = stream.read_line(&mut String::new()).await;
+                _ = stream.write_all(b"ERROR\r\n").await;
+            }
+        });
+        Self { port, address, task }
     }
 
     async fn stop(&mut self) {

@@ -95,11 +95,9 @@ impl Health {
         violations.extend_from_slice(health_problems(&view));
         let has_movers = view.driver.capabilities().external_movers;
         if !is_monitored && view.health.is_none() && !topology.shards.is_empty() {
-            let (probe, alternative) =
-                if has_movers { ("http", "") } else { ("memcached", ", or use `--probe redis`") };
+            let probe = if has_movers { "http" } else { "auto" };
             violations.push(format!(
-                "the nodes are not probed, so they may be down; run `slotkeeper cluster set {} --probe {probe}`\
-                 {alternative}",
+                "the nodes are not probed, so they may be down; run `slotkeeper cluster set {} --probe {probe}`",
                 view.name
             ));
         }

@@ -87,7 +87,7 @@ pub struct PolicyArgs {
 #[derive(Args, Clone, Debug, Default)]
 #[command(next_help_heading = "Health checks (cache and manual drivers)")]
 pub struct HealthArgs {
-    /// Kind of probe: off, tcp (the default for a cache), redis, memcached or http
+    /// Kind of probe: auto (a cache's default), redis, memcached, http, tcp or off
     #[arg(long, value_name = "KIND", value_parser = variant::<ProbeKind>)]
     pub probe: Option<ProbeKind>,
     /// Path of the http probe

@@ -49,7 +49,7 @@ pub struct HealthPolicyBody {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct HealthPolicyPatch {
-    /// How the leader checks each node. The default is `tcp` for a cache, and otherwise `off`. The `redis` driver has
+    /// How the leader checks each node. The default is `auto` for a cache, and otherwise `off`. The `redis` driver has
     /// its own checks instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Probe>))]

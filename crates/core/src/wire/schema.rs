@@ -196,7 +196,8 @@ pub enum Driver {
     Redis,
 }
 
-/// The kind of health check that the leader sends to each cache node.
+/// The kind of health check that the leader sends to each node. `auto` accepts memcached or Redis without TLS or
+/// a password. `tcp` only opens a connection.
 #[derive(ToSchema)]
 #[schema(rename_all = "snake_case")]
 #[expect(missing_docs, reason = "see `domain::ProbeKind`")]
@@ -206,6 +207,7 @@ pub enum Probe {
     Redis,
     Memcached,
     Http,
+    Auto,
 }
 
 /// What the leader does when a cache primary fails: `report` only records the failure, `propose` also proposes a

@@ -14,12 +14,14 @@ pub enum ProbeKind {
     Off,
     /// A TCP connection.
     Tcp,
-    /// The Redis `PING` command.
+    /// The Redis `PING` command, and for a cache also a `DEL` of unused keys.
     Redis,
     /// The memcached `version` command.
     Memcached,
     /// A `GET` request that must return a 2xx status.
     Http,
+    /// A request without credentials, to which both memcached and Redis reply.
+    Auto,
 }
 
 /// What the leader does when a primary fails.
@@ -69,8 +71,8 @@ pub enum HealthStatus {
     Healthy,
     /// The node has failed and has not yet passed its probes for long enough to count as recovered.
     Unhealthy,
-    /// The node was not probed yet, the controller's configuration prevents a probe, or the node is a Redis replica
-    /// whose replication link is down.
+    /// The node was not probed yet, the controller's configuration prevents a probe, or the node runs but cannot serve
+    /// in its role. An example is a Redis replica whose replication link is down.
     Unknown,
 }
 
@@ -119,7 +121,7 @@ impl HealthPolicy {
     /// servers. A mistyped address would otherwise receive slots.
     #[must_use]
     pub fn default_for(driver: DriverKind) -> Self {
-        let probe = if driver == DriverKind::Cache { ProbeKind::Tcp } else { ProbeKind::Off };
+        let probe = if driver == DriverKind::Cache { ProbeKind::Auto } else { ProbeKind::Off };
         Self { probe, ..Self::default() }
     }
 
@@ -160,7 +162,7 @@ impl HealthPolicy {
         if !path.starts_with('/') || path.len() > 256 || !path.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(Invalid::new("health.http_path", "expected / followed by up to 255 visible ASCII characters"));
         }
-        if self.flush_on_return && matches!(self.probe, ProbeKind::Tcp | ProbeKind::Http) {
+        if self.flush_on_return && matches!(self.probe, ProbeKind::Tcp | ProbeKind::Http | ProbeKind::Auto) {
             return Err(Invalid::new("health.flush_on_return", "requires the redis or memcached probe"));
         }
         Ok(())

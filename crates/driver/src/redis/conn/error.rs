@@ -54,7 +54,7 @@ impl ErrorReply {
     }
 
     /// Parses a line of the protocol, such as `-ERR unknown command`. Returns `None` if it is not an error.
-    pub(super) fn parse(line: &str) -> Option<Self> {
+    pub(crate) fn parse(line: &str) -> Option<Self> {
         let text = line.strip_prefix('-')?.trim_end();
         Some(Self { code: text.split(' ').next()?.to_owned(), text: text.to_owned() })
     }

@@ -1,0 +1,86 @@
+//! Decides whether probed servers can serve the clients of their cluster. Plans, rollouts and health checks all apply
+//! this one rule.
+
+use futures::{StreamExt as _, stream};
+use slotkeeper_core::domain::{Node, ProbeKind};
+use slotkeeper_driver::health::{Access, ProbeError, Prober, Protocol};
+
+use crate::controller::Cluster;
+
+pub(super) const CONCURRENT_PROBES_MAX: usize = 256;
+
+/// What a server is, or is about to become.
+#[derive(Clone, Copy)]
+pub enum Role<'a> {
+    Primary,
+    Replica,
+    /// A replica that takes over from this primary.
+    SuccessorOf(&'a Node),
+}
+
+impl Role<'_> {
+    /// Returns the present role of `node`.
+    pub fn of(cluster: &Cluster, node: &Node) -> Self {
+        let is_primary = cluster.shard_of(&node.id).is_some_and(|shard| shard.value.primary == node.id);
+        if is_primary { Self::Primary } else { Self::Replica }
+    }
+}
+
+/// Probes `servers` concurrently, and returns their results in the same order. Cache servers must have the protocol of
+/// `example`, or else that of the first server that passes.
+pub async fn check_servers<'a>(
+    prober: &Prober,
+    cluster: &Cluster,
+    servers: Vec<(&'a Node, Role<'a>)>,
+    mut example: Option<(&'a Node, Protocol)>,
+) -> Vec<(&'a Node, Result<(), ProbeError>)> {
+    let mut checks = Vec::new();
+    for (index, (node, role)) in servers.into_iter().enumerate() {
+        checks.push(async move { (index, node, check_server(prober, cluster, node, role).await) });
+    }
+    // An ordered stream would let one hung server delay the probes behind it.
+    let mut results: Vec<_> = stream::iter(checks).buffer_unordered(CONCURRENT_PROBES_MAX).collect().await;
+    results.sort_by_key(|(index, ..)| *index);
+    let mut compare = |node, protocol: Option<Protocol>| {
+        let Some(protocol) = protocol else { return Ok(()) };
+        let (other, expected) = *example.get_or_insert((node, protocol));
+        if protocol == expected {
+            return Ok(());
+        }
+        Err(ProbeError::Inconclusive(format!("the server is {protocol}, but {other} is {expected}")))
+    };
+    results.into_iter().map(|(_, node, result)| (node, result.and_then(|protocol| compare(node, protocol)))).collect()
+}
+
+/// Probes `node`, and checks that a cache server accepts writes in `role`, or can be made to. Returns its protocol.
+async fn check_server(
+    prober: &Prober,
+    cluster: &Cluster,
+    node: &Node,
+    role: Role<'_>,
+) -> Result<Option<Protocol>, ProbeError> {
+    let policy = &cluster.policy.health;
+    if cluster.driver.capabilities().moves_data {
+        return prober.probe(policy, node).await.map(|()| None);
+    }
+    let Some(server) = prober.probe_cache(policy, node).await? else { return Ok(None) };
+    match (role, server.access) {
+        (_, Access::Writable) | (Role::Primary, Access::Unknown) => {}
+        (Role::Primary, Access::ReadOnly) => {
+            let message = "the server is a read-only replica; if it should be a primary, run `REPLICAOF NO ONE` on it";
+            return Err(ProbeError::Inconclusive(message.to_owned()));
+        }
+        (Role::Replica, _) if policy.probe == ProbeKind::Redis => {}
+        (Role::SuccessorOf(primary), _) if cluster.manages_replication() => {
+            prober.check_promotion(policy, node, primary).await?;
+        }
+        (Role::Replica | Role::SuccessorOf(_), _) => {
+            return Err(ProbeError::Inconclusive(format!(
+                "the controller may not promote this Redis replica; run `slotkeeper cluster set {} --probe redis` with \
+                 `--failover propose` or `--failover automatic`",
+                cluster.name
+            )));
+        }
+    }
+    Ok(Some(server.protocol))
+}
