@@ -105,7 +105,8 @@ async fn all_surfaces_give_the_same_actions() {
     user.run(&format!("apply --seed {0} --add {0},weight=2 --yes", nodes[0]), 0);
     let (new, member) = (user.add_server(), adopt(&user).await);
     compare_surfaces(&member, &nodes, &new).await;
-    member.cli_ok(&["cluster", "set", "--driver", "cache", "--yes"]);
+    // Only the plans are compared. The default probe refuses these servers, because they run in cluster mode.
+    member.cli_ok(&["cluster", "set", "--driver", "cache", "--probe", "tcp", "--yes"]);
     compare_surfaces(&member, &nodes, &new).await;
 }
 
