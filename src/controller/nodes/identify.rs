@@ -14,6 +14,8 @@ use crate::controller::{Caller, Cluster, ControlError, Controller, Desired, Node
 const CONCURRENT_QUERIES: usize = 32;
 /// The number of recently removed servers that are asked for their ID.
 const FORMER_ADDRESSES_MAX: usize = 8;
+/// A removal pauses its server for 6 s, and an attempt to connect times out after 2 s.
+const PAUSED_SERVER_RETRIES: usize = 3;
 
 impl Nodes<'_> {
     /// Returns the changes that bring `cluster` to the `desired` state. Changes nothing.
@@ -198,13 +200,14 @@ impl Identifier<'_> {
         if let Some(id) = self.cluster.find_at(address).cloned() {
             return Ok(id);
         }
-        let departed = Box::pin(async {
-            Some(self.controller.nodes().find_departed(self.caller, self.cluster, address).await?.1)
-        });
+        let find_departed = || {
+            Box::pin(async { Some(self.controller.nodes().find_departed(self.caller, self.cluster, address).await?.1) })
+        };
         let id = match self.identify(address).await {
-            Err(ControlError::NodeUnreachable(_)) => {
-                return Ok(departed.await.ok_or_else(|| Rejection::not_found("node", address))?);
-            }
+            Err(ControlError::NodeUnreachable(_)) => match find_departed().await {
+                Some(id) => return Ok(id),
+                None => Box::pin(self.identify_after_pause(address)).await?,
+            },
             result => result?,
         };
         if self.cluster.nodes.contains_key(&id) {
@@ -212,7 +215,19 @@ impl Identifier<'_> {
         }
         // A script that sees success stops the server.
         self.nodes.check_unused(address).await?;
-        Ok(departed.await.unwrap_or(id))
+        Ok(find_departed().await.unwrap_or(id))
+    }
+
+    /// Asks a silent server again, because a run that was killed may have just removed and paused it. A closed port
+    /// fails each attempt at once.
+    async fn identify_after_pause(&self, address: &Address) -> Result<NodeId, ControlError> {
+        for _ in 0..PAUSED_SERVER_RETRIES {
+            match self.identify(address).await {
+                Err(ControlError::NodeUnreachable(_)) => {}
+                result => return result,
+            }
+        }
+        Err(Rejection::not_found("node", address).into())
     }
 }
 

@@ -97,6 +97,18 @@ fn retry_does_not_forget_a_failed_node_that_nobody_named() {
     }
 }
 
+/// A removal ends with a pause of its server, which outlasts a killed run.
+#[test]
+fn retry_waits_for_a_removed_server_that_is_still_paused() {
+    let mut user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+    let removed = user.add_server();
+    let drain = format!("apply --seed {} --yes --drain {removed}", user.address(0));
+    user.cluster.servers[3].query(&["CLIENT", "PAUSE", "6000"]);
+    user.run(&drain, 0);
+    user.cluster.servers[3].kill_9();
+    user.run(&drain, 5);
+}
+
 #[test]
 fn retry_does_not_refill_a_shard_whose_named_node_has_left() {
     let mut user = User::with_cluster(3, 0, &options(Flavor::Redis7));
