@@ -253,13 +253,19 @@ def join(fleet, replica, primary):
     fleet.finish("plan", "create", "--add", f"{replica},replica-of={primary}")
 
 
+def replicate(server, source):
+    """Makes the Redis `server` a replica of `source`, and waits until it has synchronized."""
+    with connect(Node(*source), "redis") as upstream:
+        upstream.config_set("repl-diskless-sync-delay", 0)
+    eventually(lambda: server.replicaof(*source), ignore=(redis.BusyLoadingError,))
+    eventually(lambda: server.info("replication")["master_link_status"] == "up")
+
+
 def add_redis_replica(fleet, primary, source):
     """Adds a node to the shard of `primary`. Its server replicates from `source`."""
     replica = fleet.start_server("redis")
     server = fleet.enter_context(connect(replica, "redis"))
-    with connect(Node(*source), "redis") as upstream:
-        upstream.config_set("repl-diskless-sync-delay", 0)
-    server.replicaof(*source)
+    replicate(server, source)
     join(fleet, replica, primary)
     wait_for_status(fleet, "healthy", replica)
     return replica, server
@@ -320,11 +326,9 @@ def test_former_redis_primary_that_replicates_keeps_its_values_in_a_second_failo
     fleet.servers[first].kill()
     eventually(lambda: cache.route(KEY) == second and server.info("replication")["role"] == "master")
     client.set(KEY, b"value")
-    server.config_set("repl-diskless-sync-delay", 0)
     restart(fleet, first)
     returned = fleet.enter_context(connect(first, "redis"))
-    eventually(lambda: returned.replicaof(*second), ignore=(redis.BusyLoadingError,))
-    eventually(lambda: returned.info("replication")["master_link_status"] == "up")
+    replicate(returned, second)
     wait_for_status(fleet, "healthy", first)
     fleet.cli("node", "undrain", first)
     # The leader promotes only a replica that it has seen replicating.
@@ -358,11 +362,9 @@ def test_rollback_during_the_overlap_keeps_every_value_and_revives_none(fleet, k
 
 def test_replica_of_another_server_is_reported_and_neither_promoted_nor_changed(fleet):
     (primary, *others), cache = start(fleet, "--max-ejected-percent=70", kind="redis")
-    other = fleet.start_server("redis", "--repl-diskless-sync-delay", 0)
-    replica = fleet.start_server("redis", "--replicaof", *other)
-    server = fleet.enter_context(connect(replica, "redis"))
-    eventually(lambda: server.info("replication")["master_link_status"] == "up")
-    join(fleet, replica, primary)
+    other = fleet.start_server("redis")
+    replica, server = add_redis_replica(fleet, primary, primary)
+    replicate(server, other)
     eventually(lambda: health(fleet, replica).get("error"))
     assert health(fleet, replica)["status"] == "unknown"
     fleet.servers[primary].kill()
@@ -393,11 +395,12 @@ def test_ejected_replica_is_reported_and_cannot_return_unnoticed_with_plain_keys
     with pytest.raises(CommandError, match="flush or resynchronize"):
         fleet.cli("node", "undrain", primary)
     fleet.cli("node", "remove", primary)
+    with pytest.raises(CommandError):
+        join(fleet, primary, replica)
+    with connect(primary, "redis") as server:
+        replicate(server, replica)
     join(fleet, primary, replica)
-    wait_for_status(fleet, "unknown", primary)
-    with connect(replica, "redis") as upstream, connect(primary, "redis") as server:
-        upstream.config_set("repl-diskless-sync-delay", 0)
-        server.replicaof(*replica)
+    wait_for_status(fleet, "healthy", primary)
     eventually(lambda: not fleet.cli("cluster", "show")["health"]["problems"])
 
 

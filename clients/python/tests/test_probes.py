@@ -14,7 +14,7 @@ from fleet import FAST_MOVES, ROOT, TIMEOUT, CommandError, eventually, free_port
 from slotkeeper import Node
 from slotkeeper.memcached import MemcachedClient
 from slotkeeper.redis import RedisClient
-from test_failover import PROBES, add_redis_replica, connect, owners, wait_for_probes, wait_for_status
+from test_failover import PROBES, add_redis_replica, connect, join, owners, replicate, wait_for_probes, wait_for_status
 
 
 def start(fleet, kind, probe="auto"):
@@ -151,3 +151,40 @@ def test_drain_to_a_replica_of_another_server_is_refused(fleet):
     add_redis_replica(fleet, primary, fleet.start_server("redis"))
     fleet.configure("--failover=propose")
     assert_refused(fleet, "drain", primary)
+
+
+def test_new_redis_replica_must_receive_the_writes_of_its_primary(fleet):
+    primary, replica = start(fleet, "redis", probe="redis"), fleet.start_server("redis")
+    fleet.configure("--failover=automatic")
+    server = fleet.enter_context(connect(replica, "redis"))
+    assert_refused(fleet, "add", replica, replica_of=str(primary))
+    replicate(server, fleet.start_server("redis"))
+    assert_refused(fleet, "add", replica, replica_of=str(primary))
+    server.config_set("masterauth", "wrong")
+    server.replicaof(*primary)
+    assert_refused(fleet, "add", replica, replica_of=str(primary))
+    server.config_set("masterauth", "")
+    replicate(server, primary)
+    join(fleet, replica, primary)
+    wait_for_status(fleet, "healthy", replica)
+
+
+def test_redis_replica_is_checked_against_a_primary_of_the_same_plan(fleet):
+    first = start(fleet, "redis", probe="redis")
+    fleet.configure("--failover=automatic")
+    second, replica = fleet.start_server("redis"), fleet.start_server("redis")
+    server = fleet.enter_context(connect(replica, "redis"))
+    command = ["plan", "create", "--add", second, "--add", f"{replica},replica-of={second}"]
+    replicate(server, first)
+    with pytest.raises(CommandError):
+        fleet.cli(*command)
+    replicate(server, second)
+    fleet.finish(*command)
+    wait_for_status(fleet, "healthy", second, replica)
+
+
+def test_empty_redis_server_can_replace_a_primary(fleet):
+    old, new = start(fleet, "redis", probe="redis"), fleet.start_server("redis")
+    fleet.configure("--failover=automatic")
+    fleet.finish("plan", "create", "--add", f"{new},replica-of={old}", "--drain", old)
+    assert set(owners(fleet.cache())) == {new}

@@ -199,9 +199,11 @@ impl Prober {
         primary: &Node,
     ) -> Result<(), ProbeError> {
         match self.replication_source(policy, node).await? {
-            Some(source) if !source.is_connected => Err(ProbeError::Failed("the replication link is down".to_owned())),
+            Some(source) if !source.is_connected => {
+                Err(ProbeError::Failed("the replication link is down or still synchronizing".to_owned()))
+            }
             Some(source) => source.check_is(policy, primary).await,
-            None => Err(ProbeError::Failed("the server does not replicate".to_owned())),
+            None => Err(ProbeError::Failed(format!("the server does not replicate from {primary}"))),
         }
     }
 

@@ -14,6 +14,8 @@ pub(super) const CONCURRENT_PROBES_MAX: usize = 256;
 pub enum Role<'a> {
     Primary,
     Replica,
+    /// A server that joins the shard of this primary.
+    NewReplicaOf(&'a Node),
     /// A replica that takes over from this primary.
     SuccessorOf(&'a Node),
 }
@@ -65,16 +67,19 @@ async fn check_server(
     }
     let Some(server) = prober.probe_cache(policy, node).await? else { return Ok(None) };
     match (role, server.access) {
+        (Role::NewReplicaOf(primary), _) if cluster.manages_replication() => {
+            prober.check_replication(policy, node, primary).await?;
+        }
         (_, Access::Writable) | (Role::Primary, Access::Unknown) => {}
         (Role::Primary, Access::ReadOnly) => {
             let message = "the server is a read-only replica; if it should be a primary, run `REPLICAOF NO ONE` on it";
             return Err(ProbeError::Inconclusive(message.to_owned()));
         }
-        (Role::Replica, _) if policy.probe == ProbeKind::Redis => {}
+        (Role::Replica | Role::NewReplicaOf(_), _) if policy.probe == ProbeKind::Redis => {}
         (Role::SuccessorOf(primary), _) if cluster.manages_replication() => {
             prober.check_promotion(policy, node, primary).await?;
         }
-        (Role::Replica | Role::SuccessorOf(_), _) => {
+        (Role::Replica | Role::NewReplicaOf(_) | Role::SuccessorOf(_), _) => {
             return Err(ProbeError::Inconclusive(format!(
                 "the controller may not promote this Redis replica; run `slotkeeper cluster set {} --probe redis` with \
                  `--failover propose` or `--failover automatic`",

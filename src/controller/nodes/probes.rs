@@ -53,7 +53,7 @@ impl Nodes<'_> {
         cluster: &Cluster,
         changes: &[Change],
     ) -> Result<(), ControlError> {
-        let nodes: Vec<_> = changes.iter().filter_map(|change| find_new_address(cluster, change)).collect();
+        let nodes: Vec<_> = changes.iter().filter_map(|change| find_new_address(cluster, changes, change)).collect();
         let is_needed = cluster.policy.health.is_enabled() && !nodes.is_empty();
         let Some(prober) = self.access.prober.get().filter(|_| is_needed) else { return Ok(()) };
         let servers = nodes.iter().map(|(node, role)| (node, *role)).collect();
@@ -96,10 +96,13 @@ async fn find_protocol<'a>(prober: &Prober, cluster: &'a Cluster) -> Option<(&'a
 
 /// Returns the node that `change` adds or gives another address. An import only records what already exists. The node
 /// of a service can fail its probe until the topology has its new address.
-fn find_new_address(cluster: &Cluster, change: &Change) -> Option<(Node, Role<'static>)> {
+fn find_new_address<'a>(cluster: &'a Cluster, changes: &'a [Change], change: &Change) -> Option<(Node, Role<'a>)> {
     match change {
         Change::AddNode { node, place: Place::NewShard { .. } } => Some((node.clone(), Role::Primary)),
-        Change::AddNode { node, place: Place::ReplicaOf { .. } } => Some((node.clone(), Role::Replica)),
+        Change::AddNode { node, place: Place::ReplicaOf { shard } } => {
+            let primary = find_remaining_primary(cluster, changes, shard);
+            Some((node.clone(), primary.map_or(Role::Replica, Role::NewReplicaOf)))
+        }
         Change::SetNode { node, host, port, .. } if !cluster.driver.capabilities().moves_data => {
             let old = &cluster.nodes.get(node)?.value;
             let host = host.clone().unwrap_or_else(|| old.host.clone());
@@ -109,6 +112,21 @@ fn find_new_address(cluster: &Cluster, change: &Change) -> Option<(Node, Role<'s
         }
         _ => None,
     }
+}
+
+/// Returns the primary of `shard`, which `changes` may add. Returns `None` if the primary leaves, because its
+/// replacement need not replicate from it.
+fn find_remaining_primary<'a>(cluster: &'a Cluster, changes: &'a [Change], shard: &ShardId) -> Option<&'a Node> {
+    let Some(existing) = cluster.shards.get(shard) else {
+        return changes.iter().find_map(|change| match change {
+            Change::AddNode { node, place: Place::NewShard { shard: added, .. } } if added == shard => Some(node),
+            _ => None,
+        });
+    };
+    let primary = &cluster.nodes.get(&existing.value.primary)?.value;
+    let is_drained =
+        changes.iter().any(|change| matches!(change, Change::DrainNode { node, .. } if *node == primary.id));
+    (primary.state == NodeState::Active && !is_drained).then_some(primary)
 }
 
 /// Returns the nodes that serve the slots of the moves and promotions among `actions` once `plan` has run.
