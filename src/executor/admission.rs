@@ -1,10 +1,10 @@
-//! Queries the nodes before actions begin, to decide whether the rollout waits and how much it moves at once.
+//! Queries the nodes before and during moves, to decide whether the rollout waits and how much it moves at once.
 
 use futures::future::join_all;
-use slotkeeper_core::domain::{ActionId, BackoffLimits, RolloutState, Route};
-use slotkeeper_driver::Driver;
+use slotkeeper_core::domain::{ActionId, BackoffLimits, Rollout, RolloutState, Route};
+use slotkeeper_driver::{Driver, StopMode};
 
-use super::backoff::{Violation, check_shard};
+use super::backoff::{ShardCheck, Violation, check_shard};
 use super::scheduler::{LocalProgress, MergeCandidates, Step, route_of};
 use crate::controller::{Cluster, PlanRecord};
 
@@ -29,6 +29,55 @@ pub async fn check_load(
     backoff.check(driver, &shards).await
 }
 
+/// Checks the shards of the moves among `ids` against the back-off limits of the policy.
+async fn check_policy_limits(
+    ids: &[ActionId],
+    cluster: &Cluster,
+    record: &PlanRecord,
+    driver: &dyn Driver,
+) -> Vec<ShardCheck> {
+    let limits = cluster.policy.backoff;
+    // A rollback ignores the back-off limits, because rolling back is often what relieves an overloaded node.
+    if limits == BackoffLimits::NONE || record.rollout.as_ref().is_some_and(Rollout::is_ending) {
+        return Vec::new();
+    }
+    let routes: Vec<Route> = ids.iter().filter_map(|id| route_of(record.plan.body.action(*id)?, false)).collect();
+    let topology = cluster.topology();
+    let mut checks = Vec::new();
+    for shard in &topology.shards {
+        let is_target = routes.iter().any(|(_, to)| *to == shard.id);
+        if is_target || routes.iter().any(|(from, _)| *from == shard.id) {
+            checks.push(check_shard(driver, limits, shard, is_target));
+        }
+    }
+    join_all(checks).await
+}
+
+/// Stops the moves in flight if one of their nodes exceeds a back-off limit. The rollout reports that node when it
+/// tries to continue them.
+pub async fn stop_if_overloaded(
+    cluster: &Cluster,
+    record: &PlanRecord,
+    driver: &dyn Driver,
+    local: &mut LocalProgress,
+) {
+    let mut moving = Vec::new();
+    for (id, signal) in &local.stops {
+        if !signal.is_requested() {
+            moving.push(*id);
+        }
+    }
+    let mut violations = check_load(&moving, cluster, record, driver, local).await;
+    for check in check_policy_limits(&moving, cluster, record, driver).await {
+        violations.extend(check.violations);
+    }
+    if !violations.is_empty() {
+        for signal in local.stops.values() {
+            signal.request(StopMode::FinishTransfer);
+        }
+    }
+}
+
 /// Returns the step that begins the actions `ids`. If the first action can be merged with later moves into one
 /// transfer, returns the step that begins that transfer instead.
 ///
@@ -43,29 +92,16 @@ pub async fn admit(
 ) -> Result<Step, Vec<Violation>> {
     let (Some(nodes), Some(rollout)) = (driver.nodes(), &record.rollout) else { return Ok(Step::Begin(ids)) };
     let plan = &record.plan;
-    let limits = cluster.policy.backoff;
     let mut max_bytes = cluster.policy.max_transfer_bytes;
-    // A rollback ignores the back-off limits, because rolling back is often what relieves an overloaded node.
-    if rollout.state == RolloutState::Running && limits != BackoffLimits::NONE {
-        let routes: Vec<Route> = ids.iter().filter_map(|id| route_of(plan.body.action(*id)?, false)).collect();
-        let topology = cluster.topology();
-        let mut checks = Vec::new();
-        let mut violations = Vec::new();
-        for shard in &topology.shards {
-            let is_target = routes.iter().any(|(_, to)| *to == shard.id);
-            if is_target || routes.iter().any(|(from, _)| *from == shard.id) {
-                checks.push(check_shard(driver, limits, shard, is_target));
-            }
+    let mut violations = Vec::new();
+    for check in check_policy_limits(&ids, cluster, record, driver).await {
+        violations.extend(check.violations);
+        if let Some(bytes) = check.headroom_bytes {
+            max_bytes = max_bytes.min(bytes / u64::from(plan.limits.moves_per_target));
         }
-        for check in join_all(checks).await {
-            violations.extend(check.violations);
-            if let Some(bytes) = check.headroom_bytes {
-                max_bytes = max_bytes.min(bytes / u64::from(plan.limits.moves_per_target));
-            }
-        }
-        if !violations.is_empty() {
-            return Err(violations);
-        }
+    }
+    if !violations.is_empty() {
+        return Err(violations);
     }
     let Some(candidates) = MergeCandidates::find(plan, rollout, local, ids[0]).filter(|_| max_bytes > 0) else {
         return Ok(Step::Begin(ids));

@@ -1,5 +1,6 @@
 //! Runs one cluster's rollout during one leader term: performs the steps that the scheduler chooses.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,13 +18,15 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{Instrument as _, debug, error, info, info_span, warn};
 
-use super::admission::{admit, check_load};
+use super::admission::{admit, check_load, stop_if_overloaded};
 use super::backoff::{AutomaticBackoff, LoadLimits, RecoveryWait};
 use super::claims::ReplicatedClaims;
 use super::in_flight::{CallResult, InFlightCalls, drive_calls_until};
 use super::movers::IdleTimer;
 use super::readers::ReaderWatch;
-use super::scheduler::{ATTEMPTS_MAX, LocalProgress, OutageWait, Step, next_step, route_of, surveys_max};
+use super::scheduler::{
+    ATTEMPTS_MAX, LocalProgress, OutageWait, Step, next_step, request_stops, route_of, surveys_max,
+};
 use super::shards::RolloutShards;
 use super::{Drivers, memory, resizes};
 use crate::controller::{Caller, Cluster, ControlError, Controller, Op, PlanRecord, SteerVerb, hold_if_busy};
@@ -56,6 +59,8 @@ const OUTAGE_REPORT_MS: u64 = 4_000;
 const OUTAGE_BLOCK_MS: u64 = 25_000;
 /// The time between two checks of the shards while no action runs.
 const IDLE_CHECK_MS: u64 = 2_000;
+/// The time between two checks of the load and the time windows while keys move.
+const MOVING_CHECK_MS: u64 = 500;
 /// The minimum time between two commits of the number of migrated keys.
 const MIGRATED_INTERVAL_MS: u64 = 2_000;
 
@@ -98,6 +103,8 @@ pub struct RolloutRunner {
     rejoin_until_ms: u64,
     /// When the shards are checked next, if no action runs.
     idle_check_ms: u64,
+    /// When the load is checked next, if keys move.
+    moving_check_ms: u64,
     /// When the number of migrated keys is committed next, if it has changed.
     migrated_due_ms: u64,
     idle: IdleTimer,
@@ -132,6 +139,7 @@ impl RolloutRunner {
             addresses: None,
             rejoin_until_ms: 0,
             idle_check_ms: IDLE_CHECK_MS,
+            moving_check_ms: 0,
             migrated_due_ms: 0,
             idle: IdleTimer::default(),
         }
@@ -183,22 +191,7 @@ impl RolloutRunner {
                 }
                 continue;
             }
-            if let Some(rollout) = &record.rollout {
-                local.observe(rollout, self.now_ms(), self.controller.now());
-                if rollout.is_ending() {
-                    self.progress.mark_ending();
-                    // `rollout.cause` may have been set by a former leader or after a fencing failure. Copy it to
-                    // `local.reported`, so that the scheduler clears it when it no longer applies. Skip this while
-                    // commits fail, so that a `CommitRejected` cause stays visible.
-                    if local.reported.is_none() && self.commit_failures == 0 {
-                        local.reported.clone_from(&rollout.cause);
-                    }
-                }
-            }
-            self.progress.set_acks(&record.acks);
-            self.read_driver_reports(&mut local);
-            local.surveys_max = surveys_max(cluster.shards.len(), cluster.nodes.len());
-            local.followed_primaries = list_followed_primaries(&cluster, record);
+            self.update_progress(&cluster, record, &mut local);
             let step = self.choose_step(&cluster, record, driver.as_ref(), &mut local);
             if !matches!(step, Step::Wait(_)) {
                 debug!(cluster = %self.cluster, ?step, "scheduled step");
@@ -210,6 +203,15 @@ impl RolloutRunner {
                 }
                 Step::Wait(wait_ms) if calls.is_empty() && driver.is_executor_driven() => {
                     self.check_while_idle(wait_ms, &cluster, record, driver.as_ref(), &mut local).await
+                }
+                Step::Wait(_) if !calls.is_empty() && self.now_ms() >= self.moving_check_ms => {
+                    let checking = stop_if_overloaded(&cluster, record, driver.as_ref(), &mut local);
+                    let ((), results) = drive_calls_until(checking, &mut calls).await;
+                    for result in results {
+                        self.record_result(result, record, &mut local);
+                    }
+                    self.moving_check_ms = self.now_ms() + MOVING_CHECK_MS;
+                    WaitFor::Nothing
                 }
                 Step::Wait(wait_ms) => WaitFor::Change(wait_ms),
                 step => {
@@ -233,6 +235,27 @@ impl RolloutRunner {
                 () = self.wait(wait_for, &cluster, &mut applied) => {}
             }
         }
+    }
+
+    /// Passes the replicated state to `local` and to the running actions, and their reports to `local`.
+    fn update_progress(&self, cluster: &Cluster, record: &PlanRecord, local: &mut LocalProgress) {
+        if let Some(rollout) = &record.rollout {
+            local.observe(rollout, self.now_ms(), self.controller.now());
+            request_stops(&record.plan, rollout, local, self.now_ms(), self.controller.now());
+            if rollout.is_ending() {
+                self.progress.mark_ending();
+                // `rollout.cause` may have been set by a former leader or after a fencing failure. Copy it to
+                // `local.reported`, so that the scheduler clears it when it no longer applies. Skip this while
+                // commits fail, so that a `CommitRejected` cause stays visible.
+                if local.reported.is_none() && self.commit_failures == 0 {
+                    local.reported.clone_from(&rollout.cause);
+                }
+            }
+        }
+        self.progress.set_acks(&record.acks);
+        self.read_driver_reports(local);
+        local.surveys_max = surveys_max(cluster.shards.len(), cluster.nodes.len());
+        local.followed_primaries = list_followed_primaries(cluster, record);
     }
 
     fn create_reporter(&self, record: &PlanRecord) -> ProgressReporter {
@@ -294,7 +317,13 @@ impl RolloutRunner {
             return if is_idle { self.idle.next_step(cluster, record, now_ms, self.controller.now()) } else { step };
         }
         let total = self.progress.total();
-        let is_due = step == Step::Complete || matches!(step, Step::Wait(_)) && now_ms >= self.migrated_due_ms;
+        let is_due = match step {
+            // The count must not rise after the rollout has paused or ended.
+            Step::Complete => true,
+            Step::Stop(..) => local.executing.is_empty(),
+            Step::Wait(_) => now_ms >= self.migrated_due_ms,
+            _ => false,
+        };
         if is_due && record.rollout.as_ref().is_some_and(|rollout| rollout.migrated != total) {
             self.migrated_due_ms = now_ms + MIGRATED_INTERVAL_MS;
             return Step::SetMigrated(total);
@@ -302,7 +331,7 @@ impl RolloutRunner {
         match step {
             // The driver does not wake the runner for each batch of keys.
             Step::Wait(wait_ms) if cluster.driver.capabilities().counts_bytes && !local.executing.is_empty() => {
-                Step::Wait(Some(wait_ms.map_or(MIGRATED_INTERVAL_MS, |ms| ms.min(MIGRATED_INTERVAL_MS))))
+                Step::Wait(Some(wait_ms.map_or(MOVING_CHECK_MS, |ms| ms.min(MOVING_CHECK_MS))))
             }
             step => step,
         }
@@ -529,6 +558,7 @@ impl RolloutRunner {
                 acks: Arc::clone(&acks),
                 checks: record.plan.checks.as_slice().into(),
                 ending,
+                stop: local.stops.get(id).cloned().unwrap_or_default(),
                 lease: self.controller.rollouts().lease(self.term),
                 progress: self.progress.clone(),
             };
@@ -549,9 +579,11 @@ impl RolloutRunner {
         self.progress.set_waiting(id, None);
         let transfer = self.progress.take_transfer(id);
         let arrival = self.progress.take_arrival(id);
+        let unmoved = self.progress.take_unmoved(id);
         let Err(error) = result else {
             local.arrivals.extend(arrival.iter().flat_map(|arrival| split_arrival(record, id, arrival)));
             local.transfers.extend(transfer.map(|transfer| (transfer.route.clone(), transfer)));
+            local.unmoved.extend(unmoved.map(|slots| (id, slots)));
             local.executed.insert(id, self.now_ms());
             return;
         };
@@ -855,6 +887,11 @@ impl RolloutRunner {
                 let arrivals = finished.filter_map(|id| Some((id, arrivals.get(&id)?.clone()))).collect();
                 Op::Finish { cluster, plan, actions, undone: None, arrivals }
             }
+            Step::Stop(action, unmoved) => {
+                let stopped = with_merged(record, action).into_iter();
+                let arrivals = stopped.filter_map(|id| Some((id, arrivals.get(&id)?.clone()))).collect();
+                Op::Stop { cluster, plan, action, unmoved, arrivals }
+            }
             Step::AddCheckpoints(checkpoints) => Op::AddCheckpoints { cluster, plan, checkpoints },
             Step::SetMigrated(total) => Op::SetMigrated { cluster, plan, total },
             Step::Retry => Op::Retry { cluster, plan },
@@ -993,8 +1030,10 @@ fn is_repair_of(action: &Action, slot: Slot) -> bool {
 fn report_step(rollout: &Rollout, cause: Cause) -> Option<Step> {
     match rollout.state {
         RolloutState::Running | RolloutState::Aborting | RolloutState::RollingBack => Some(Step::Block(cause)),
-        // Report the failure even for a paused rollout, because its actions in flight still affect clients.
-        RolloutState::Paused => Some(Step::SetCause(Some(cause.for_action(rollout.in_flight().next()?)))),
+        // Report the failure even during a pause, because the actions in flight still affect clients.
+        RolloutState::Pausing | RolloutState::Paused => {
+            Some(Step::SetCause(Some(cause.for_action(rollout.in_flight().next()?))))
+        }
         _ => None,
     }
 }
@@ -1015,12 +1054,20 @@ fn with_merged(record: &PlanRecord, id: ActionId) -> Vec<ActionId> {
     record.rollout.as_ref().map_or_else(|| vec![id], |rollout| rollout.with_merged(&[id]))
 }
 
-/// Returns action `id` of the plan. If other moves were merged into its transfer, the result includes their slots.
+/// Returns action `id` of the plan, without the slots that it has dealt with before a stop.
+fn active_part(record: &PlanRecord, id: ActionId) -> Cow<'_, Action> {
+    let rollout = record.rollout.as_ref().expect("the active plan has a rollout");
+    rollout.active_part(record.plan.body.action(id).expect("the action is in the plan"))
+}
+
+/// Returns the active part of action `id`. If other moves were merged into its transfer, it includes their slots.
 fn merged_action(record: &PlanRecord, id: ActionId) -> Action {
-    let planned = |id| record.plan.body.action(id).expect("the action is in the plan");
-    let mut action = planned(id).clone();
+    let mut action = active_part(record, id).into_owned();
     if let ActionKind::MoveSlots { ranges, .. } = &mut action.kind {
-        *ranges = with_merged(record, id).into_iter().flat_map(|id| planned(id).kind.ranges()).copied().collect();
+        ranges.clear();
+        for merged in with_merged(record, id) {
+            ranges.extend(active_part(record, merged).kind.ranges());
+        }
         ranges.sort_unstable();
     }
     action
@@ -1048,7 +1095,7 @@ fn is_reverting(record: &PlanRecord, id: ActionId) -> bool {
 }
 
 fn slot_count(record: &PlanRecord, actions: &[ActionId]) -> usize {
-    actions.iter().filter_map(|id| record.plan.body.action(*id)).map(|action| action.kind.touched()).sum()
+    actions.iter().map(|id| active_part(record, *id).kind.touched()).sum()
 }
 
 fn is_ending(record: &PlanRecord) -> bool {

@@ -51,10 +51,11 @@ impl RolloutShards<'_> {
         self.check(actions).await.outage.is_some() || self.driver.find_outage(&self.topology).await.is_some()
     }
 
-    /// Returns the actions that have not begun or have failed.
+    /// Returns the actions that have not begun, have stopped or have failed.
     pub fn remaining_actions(&self) -> Vec<ActionId> {
         let ids = self.record.plan.body.actions.iter().map(|action| action.id);
-        ids.filter(|id| matches!(self.rollout.state_of(*id), None | Some(ActionState::Failed))).collect()
+        ids.filter(|id| matches!(self.rollout.state_of(*id), None | Some(ActionState::Stopped | ActionState::Failed)))
+            .collect()
     }
 
     /// Returns whether a rollout that `cause` has blocked can continue without a decision by an operator.
@@ -84,15 +85,24 @@ impl RolloutShards<'_> {
                 }
             }
         }
-        for (id, arrival) in &self.rollout.evidence.arrivals {
-            let is_finished = self.rollout.state_of(*id).is_some_and(|state| !state.is_in_flight());
-            let Some(action) = self.record.plan.body.action(*id).filter(|_| is_finished) else { continue };
-            let slots = finished.entry(arrival.shard.clone()).or_default();
-            action.kind.ranges().iter().for_each(|range| slots.insert_range(*range));
-            if let ActionKind::RepairSlot { slot, .. } = action.kind
-                && !moved.contains(slot)
-            {
-                slots.insert(slot);
+        for (id, arrivals) in &self.rollout.evidence.arrivals {
+            let Some(action) = self.record.plan.body.action(*id) else { continue };
+            if self.rollout.state_of(*id) == Some(ActionState::Reverting) {
+                continue;
+            }
+            for arrival in arrivals.iter() {
+                let slots = finished.entry(arrival.shard.clone()).or_default();
+                // A move that has stopped has slots on both of its shards.
+                for slot in action.kind.ranges().iter().flat_map(|range| range.slots()) {
+                    if self.topology.table.owner(slot) == Some(&arrival.shard) {
+                        slots.insert(slot);
+                    }
+                }
+                if let ActionKind::RepairSlot { slot, .. } = action.kind
+                    && !moved.contains(slot)
+                {
+                    slots.insert(slot);
+                }
             }
         }
         finished

@@ -7,15 +7,15 @@ use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
     Ack, ActionId, Actor, Address, Arrival, Cause, Checkpoint, ClusterId, ClusterName, ClusterScope, DataLossReport,
     Digest, DriverKind, HealthStatus, Host, Instant, MaintenanceKey, MemberId, Migrated, Node, NodeId, Permission,
-    Plan, PlanId, Policy, PrincipalName, Role, Shard, ShardId, Shortfall, SlotRange, SlotTable, TokenId, Version,
-    Weight, Zone, double_option,
+    Plan, PlanId, Policy, PrincipalName, Role, Shard, ShardId, Shortfall, SlotRange, SlotSet, SlotTable, TokenId,
+    Version, Weight, Zone, double_option,
 };
 
 use super::{Credential, Precondition, ResolvedRequest, Source};
 
 /// The lowest command version that this build supports. It also numbers the format of stores and backups, and the peer
 /// protocol. Raise it for an incompatible change to any of them: the data and members of other builds are then refused.
-pub const BASE_VERSION: u16 = 7;
+pub const BASE_VERSION: u16 = 8;
 
 /// The highest command version that this build supports. The behavior of a released version must never change.
 pub const COMMAND_VERSION: u16 = BASE_VERSION;
@@ -251,6 +251,19 @@ pub enum Op {
         undone: Option<bool>,
         /// What the receiving shards held afterwards, for each action that moved keys.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        arrivals: Vec<(ActionId, Arrival)>,
+    },
+    /// Record that a move in flight has stopped part of the way, together with the moves that were merged into it.
+    Stop {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The plan id.
+        plan: PlanId,
+        /// The action id.
+        action: ActionId,
+        /// The slots that keep their owner. All others have moved.
+        unmoved: SlotSet,
+        /// What the receiving shard holds in the slots that have moved.
         arrivals: Vec<(ActionId, Arrival)>,
     },
     /// Mark an action as failed. Its slots keep their previous owner.
@@ -816,6 +829,7 @@ impl Op {
             Self::Begin { .. } | Self::BeginMerged { .. } => "action.begin",
             Self::Finish { .. } | Self::ReportClaim { report: ClaimReport::Done { .. }, .. } => "action.finish",
             Self::ReportClaim { report: ClaimReport::Working, .. } => "action.renew",
+            Self::Stop { .. } => "action.stop",
             Self::Fail { .. } | Self::ReportClaim { .. } => "action.fail",
             Self::ReportElection { .. } => "shard.elect",
             Self::Block { .. } => "rollout.block",
@@ -885,6 +899,7 @@ impl Op {
             | Self::Begin { cluster, .. }
             | Self::BeginMerged { cluster, .. }
             | Self::Finish { cluster, .. }
+            | Self::Stop { cluster, .. }
             | Self::Fail { cluster, .. }
             | Self::ReportClaim { cluster, .. }
             | Self::ReportElection { cluster, .. }
@@ -962,6 +977,7 @@ impl Op {
             Self::Begin { .. }
             | Self::BeginMerged { .. }
             | Self::Finish { .. }
+            | Self::Stop { .. }
             | Self::Fail { .. }
             | Self::ReportClaim { .. }
             | Self::ReportElection { .. } => Some(Permission::Move),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{Actor, Generation, Instant, MemberId, RolloutVerb};
+use slotkeeper_core::domain::{Actor, Generation, Instant, MemberId, RolloutState};
 
 use super::{AuditEvent, AuditRecord, Cluster, RestoreSource, State, invariants};
 
@@ -50,7 +50,9 @@ impl State {
             {
                 // Pause a running rollout. One that is aborting or rolling back keeps its state, but the `restored`
                 // flag suspends it until an operator resumes it.
-                rollout.state = rollout.state.after(RolloutVerb::Pause).unwrap_or(rollout.state);
+                if matches!(rollout.state, RolloutState::Running | RolloutState::Pausing) {
+                    rollout.state = RolloutState::Paused;
+                }
                 rollout.restored = true;
                 rollout.cause = None;
                 record.revision += 1;

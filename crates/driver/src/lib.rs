@@ -19,6 +19,7 @@ pub mod redis;
 mod scripted;
 mod progress;
 mod reason;
+mod stop;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -42,6 +43,7 @@ pub use self::progress::{ClaimLog, Loss, MigrationCounters, ProgressReporter, Tr
 pub use self::reason::Reason;
 #[cfg(any(test, feature = "test-util"))]
 pub use self::scripted::{Script, Scripted};
+pub use self::stop::{StopMode, StopSignal};
 
 /// One action to execute or roll back.
 #[derive(Clone, Debug)]
@@ -81,6 +83,8 @@ pub struct Job {
     /// Whether the rollout was aborting or rolling back when this job was created. If so, the driver reverts an action
     /// that cannot complete.
     pub ending: bool,
+    /// Asks a move to stop early. A driver that does so calls [`ProgressReporter::record_unmoved`] and returns `Ok`.
+    pub stop: StopSignal,
     /// The leader lease. The driver checks it before every batch of commands.
     pub lease: Lease,
     /// Lets the driver tell the executor why the action is waiting, and report warnings and data loss.
@@ -251,7 +255,7 @@ pub trait Driver: Send + Sync {
     /// Called when this member loses Raft leadership. Drops the node connections and other state kept for that term.
     fn step_down(&self) {}
 
-    /// Executes one action to completion. The future is dropped if this member loses leadership.
+    /// Executes one action until it is complete or has stopped. The future is dropped if this member loses leadership.
     fn execute<'a>(&'a self, job: &'a Job) -> BoxFuture<'a, Result<(), DriverError>>;
 
     /// Returns the node administration interface, if the driver has one.

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use slotkeeper_core::domain::{Ack, ActionId, Arrival, Cause, CauseCode, DataLossReport, Migrated, Route, SlotSet};
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::error;
 
@@ -31,11 +31,12 @@ struct Inner {
     reports: Mutex<Reports>,
     transfers: Mutex<BTreeMap<ActionId, Transfer>>,
     arrivals: Mutex<BTreeMap<ActionId, Arrival>>,
+    unmoved: Mutex<BTreeMap<ActionId, SlotSet>>,
     claims: Mutex<BTreeMap<ActionId, Arrival>>,
     claim_log: Option<Box<dyn ClaimLog>>,
     acks: Mutex<BTreeSet<Ack>>,
     changed: Notify,
-    ending: watch::Sender<bool>,
+    ending: AtomicBool,
     migrated: Arc<MigrationCounters>,
     total: Mutex<Migrated>,
 }
@@ -168,6 +169,18 @@ impl ProgressReporter {
     #[must_use]
     pub fn take_arrival(&self, action: ActionId) -> Option<Arrival> {
         self.0.arrivals.lock().remove(&action)
+    }
+
+    /// Records that a move has stopped, and that `slots` are closed and entirely on their old owner.
+    pub fn record_unmoved(&self, action: ActionId, slots: SlotSet) {
+        self.0.claims.lock().remove(&action);
+        self.0.unmoved.lock().insert(action, slots);
+    }
+
+    /// Removes and returns what `record_unmoved` stored for `action`.
+    #[must_use]
+    pub fn take_unmoved(&self, action: ActionId) -> Option<SlotSet> {
+        self.0.unmoved.lock().remove(&action)
     }
 
     /// Sets or clears the reason for a wait that ends by itself, such as that for a timer.
@@ -305,7 +318,7 @@ impl ProgressReporter {
 
     /// Notifies running actions that the rollout is aborting or rolling back.
     pub fn mark_ending(&self) {
-        self.0.ending.send_if_modified(|ending| !std::mem::replace(ending, true));
+        self.0.ending.store(true, Ordering::Relaxed);
     }
 
     /// Tells running actions what an operator has acknowledged so far.
@@ -320,12 +333,6 @@ impl ProgressReporter {
     /// Returns whether the rollout is aborting or rolling back.
     #[must_use]
     pub fn is_ending(&self) -> bool {
-        *self.0.ending.borrow()
-    }
-
-    /// Waits until the rollout is aborting or rolling back.
-    pub async fn wait_until_ending(&self) {
-        // This cannot fail, because `self` owns the sender.
-        drop(self.0.ending.subscribe().wait_for(|ending| *ending).await);
+        self.0.ending.load(Ordering::Relaxed)
     }
 }

@@ -54,7 +54,7 @@ pub(in crate::controller) async fn rollback_error(controller: &Controller, clust
     for action in &record.plan.body.actions {
         let may_have_moved = rollout
             .state_of(action.id)
-            .map_or(is_running, |state| !matches!(state, ActionState::Failed | ActionState::Reverted));
+            .map_or(is_running, |state| state.is_in_flight() || rollout.is_revertible(action.id));
         if may_have_moved && let ActionKind::MoveSlots { from, to, .. } = &action.kind {
             routes.insert((to.clone(), from.clone()));
         }
@@ -231,11 +231,15 @@ fn aborted_slots(cluster: &Cluster) -> SlotSet {
     for (rollout, body) in rollouts {
         for action in &body.actions {
             let ActionKind::MoveSlots { ranges, .. } = &action.kind else { continue };
-            let moved = ranges.iter().flat_map(|range| range.slots());
-            match rollout.state_of(action.id) {
-                Some(ActionState::Failed) => moved.for_each(|slot| _ = slots.insert(slot)),
-                Some(ActionState::Done) => moved.for_each(|slot| _ = slots.remove(slot)),
-                _ => {}
+            if rollout.state_of(action.id) == Some(ActionState::Failed) {
+                for range in ranges {
+                    slots.insert_range(*range);
+                }
+            }
+            if let Some(part) = rollout.completed_part(action) {
+                for slot in part.kind.ranges().iter().flat_map(|range| range.slots()) {
+                    slots.remove(slot);
+                }
             }
         }
     }

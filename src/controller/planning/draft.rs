@@ -553,10 +553,14 @@ fn plan_revert(
     limits: &Limits,
     record: &PlanRecord,
 ) -> Result<PlanBody, ControlError> {
-    // Revert only completed actions. Another plan may have moved the remaining slots.
+    // Revert only what was completed. Another plan may have moved the remaining slots.
     let mut original = record.plan.body.clone();
-    let done = |id| record.rollout.as_ref().and_then(|rollout| rollout.state_of(id)) == Some(ActionState::Done);
-    original.actions.retain(|action| done(action.id));
+    original.actions.clear();
+    if let Some(rollout) = &record.rollout {
+        for part in record.plan.body.actions.iter().filter_map(|action| rollout.completed_part(action)) {
+            original.actions.push(part.into_owned());
+        }
+    }
     let impossible =
         |reason: String| Rejection::conflict(format!("plan {} cannot be reverted: {reason}", record.plan.id));
     let body = planner::revert(input, &original, limits).map_err(|error| match error {

@@ -78,6 +78,7 @@ fn explain_in_plan(cluster: &Cluster, record: &PlanRecord, slot: Slot) -> Vec<St
             None => "pending",
             Some(ActionState::Begun) => "in flight",
             Some(ActionState::Done) => "done",
+            Some(ActionState::Stopped) => "partly done",
             Some(ActionState::Failed) => "failed",
             Some(ActionState::Reverting) => "being reverted",
             Some(ActionState::Reverted) => "reverted",

@@ -1,6 +1,6 @@
 //! Derives the previous owners of slots from the retained plans.
 
-use slotkeeper_core::domain::{ActionKind, ActionState, PlanId, Slot};
+use slotkeeper_core::domain::{ActionKind, PlanId, Slot};
 use slotkeeper_planner::OwnerHistory;
 
 use crate::controller::{Cluster, PlanRecord};
@@ -23,8 +23,8 @@ pub fn owner_history(cluster: &Cluster, as_of: Option<&PlanRecord>) -> OwnerHist
     for record in finished {
         let rollout = record.rollout.as_ref().expect("`finished` holds only plans that have a rollout");
         for action in record.plan.body.actions.iter().rev() {
-            if let (ActionKind::MoveSlots { .. } | ActionKind::AssignSlots { .. }, Some(ActionState::Done)) =
-                (&action.kind, rollout.state_of(action.id))
+            if let Some(action) = rollout.completed_part(action)
+                && matches!(action.kind, ActionKind::MoveSlots { .. } | ActionKind::AssignSlots { .. })
                 && let (Some(from), Some(to)) = (action.kind.source(), action.kind.target())
             {
                 match &action.kind {
@@ -47,10 +47,12 @@ pub fn first_later_move<'a>(
     let later = others.filter_map(|record| {
         let moves = |kind: &ActionKind| kind.target().is_some() && kind.affects_slot(slot);
         let action = record.plan.body.actions.iter().find(|action| moves(&action.kind))?;
-        let progress = record.rollout.as_ref()?.actions.get(&action.id)?;
+        let rollout = record.rollout.as_ref()?;
+        let progress = rollout.actions.get(&action.id)?;
+        let has_moved = rollout.completed_part(action)?.kind.affects_slot(slot);
         // If two timestamps are equal, the plan that was proposed first counts as earlier.
         let when = (progress.since, record.sequence);
-        let is_later = progress.state == ActionState::Done && when > (reference.plan.created_at, reference.sequence);
+        let is_later = has_moved && when > (reference.plan.created_at, reference.sequence);
         is_later.then_some((when, &record.plan.id, &action.kind))
     });
     later.min_by_key(|(when, ..)| *when).map(|(_, plan, kind)| (plan, kind))

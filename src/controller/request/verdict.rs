@@ -214,7 +214,7 @@ impl Cluster {
             RolloutState::Succeeded if record.request.expectation.is_none() => return (Done, Vec::new()),
             RolloutState::CompletedWithDataLoss => (Failed, DataLoss),
             RolloutState::Aborted | RolloutState::RolledBack => (Failed, RolloutStopped),
-            RolloutState::Paused | RolloutState::Blocked => (Blocked, RolloutStopped),
+            RolloutState::Pausing | RolloutState::Paused | RolloutState::Blocked => (Blocked, RolloutStopped),
             RolloutState::Aborting | RolloutState::RollingBack if rollout.effective_cause().is_some() => {
                 (Blocked, RolloutStopped)
             }

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use slotkeeper_core::domain::{
     ActionState, CauseCode, ClusterId, Instant, Migrated, PlanId, Rollout, RolloutState, opens_at,
 };
+use slotkeeper_core::wire::ProgressBody;
 use slotkeeper_planner as planner;
 use tokio::time::sleep;
 
@@ -69,14 +70,8 @@ struct Position {
 impl Position {
     fn read(record: &PlanRecord, rollout: &Rollout, now: Instant) -> Self {
         let plan = &record.plan;
-        let count_slots = |is_counted: fn(Option<ActionState>) -> bool| {
-            let actions = plan.body.actions.iter().filter(|action| is_counted(rollout.state_of(action.id)));
-            let slots: usize = actions.map(|action| action.kind.touched()).sum();
-            u32::try_from(slots).expect("a slot count fits in u32: the size of a plan is limited")
-        };
-        let total = count_slots(|_| true);
-        let done = count_slots(|state| state == Some(ActionState::Done));
-        let in_flight = count_slots(|state| state.is_some_and(ActionState::is_in_flight));
+        let ProgressBody { slots_total: total, slots_done: done, slots_in_flight: in_flight, .. } =
+            ProgressBody::new(&plan.body, rollout);
         // A cache move in flight has changed its owner, and only waits for its overlap to end.
         let in_overlap = record.find_overlap_end().map_or(0, |_| in_flight);
         let (slots_left, moved, expected) = if rollout.is_ending() {

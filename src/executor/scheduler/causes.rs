@@ -41,7 +41,7 @@ impl Scheduler<'_> {
         };
         let outage = local.outage.as_ref().and_then(|wait| wait.cause.as_ref());
         match self.rollout.state {
-            RolloutState::Running | RolloutState::Paused => {
+            RolloutState::Running | RolloutState::Pausing | RolloutState::Paused => {
                 let backoff = local.recovery_wait.as_ref().map(|wait| &wait.violation.cause);
                 // Partly applied actions normally block the rollout, but a paused rollout cannot become blocked. They
                 // still affect clients, so report them as something that the rollout is waiting for.

@@ -132,7 +132,7 @@ impl<'a> ConcurrencyLimits<'a> {
                     usage.promoting.insert(shard);
                 }
                 (ActionKind::Promote { .. }, _) => {}
-                (kind, Some(ActionState::Begun | ActionState::Done | ActionState::Reverting)) => {
+                (kind, Some(state)) if state.is_in_flight() || scheduler.rollout.is_revertible(action.id) => {
                     usage.moved.extend(kind.source().into_iter().chain(kind.target()));
                 }
                 _ => {}

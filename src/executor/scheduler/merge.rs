@@ -9,7 +9,7 @@ use slotkeeper_driver::Transfer;
 
 use super::{LocalProgress, slots_per_second};
 
-/// The intended duration of a transfer. A pause or an abort waits for the transfers in flight.
+/// The intended duration of a transfer. A back-off and the end of a time window wait for the transfers in flight.
 const TARGET_DURATION: Duration = Duration::from_secs(5);
 /// The size limit that is derived from the measured throughput is never lower than this. A smaller transfer would spend
 /// most of its time on fixed costs, such as the fork.
@@ -38,7 +38,7 @@ impl<'a> MergeCandidates<'a> {
         if reverting {
             order.reverse();
         }
-        let is_eligible = |id: &ActionId| rollout.state_of(*id) == rollout.state_of(first);
+        let is_eligible = |id: &ActionId| rollout.is_queued(*id);
         let mut slots_left = local.rate_limiter.allowance(slots_per_second(&plan.limits, rollout)).min(SLOTS_MAX);
         let mut actions = Vec::new();
         for id in order.into_iter().skip_while(|id| *id != first).filter(is_eligible) {

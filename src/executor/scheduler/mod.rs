@@ -5,18 +5,20 @@ mod limits;
 mod merge;
 mod progress;
 mod roles;
+mod stops;
 #[cfg(test)]
 mod tests;
 
 use slotkeeper_core::domain::{
     Action, ActionId, ActionKind, ActionState, Cause, CauseCode, Checkpoint, DataLossReport, DriverKind, Instant,
-    Limits, Migrated, PlanBody, Rollout, RolloutState, RolloutVerb, ShardId, opens_at,
+    Limits, Migrated, PlanBody, Rollout, RolloutState, RolloutVerb, ShardId, SlotSet, opens_at,
 };
 
 use self::limits::ConcurrencyLimits;
 pub use self::limits::surveys_max;
 pub use self::merge::{MergeCandidates, route_of};
 pub use self::progress::{ATTEMPTS_MAX, LocalProgress, OutageWait};
+pub use self::stops::request_stops;
 use crate::controller::PlanRecord;
 
 /// Maximum slots per Raft entry, unless a single action has more.
@@ -37,6 +39,8 @@ pub enum Step {
     BeginMerged(Vec<ActionId>),
     /// Commit that these actions succeeded.
     Finish(Vec<ActionId>),
+    /// Commit that this move has stopped, and has left these slots with their owner.
+    Stop(ActionId, SlotSet),
     /// Commit that this action failed.
     Fail(ActionId, Cause),
     /// Block the rollout. During an abort or a rollback, this records the cause but does not change the rollout's
@@ -190,6 +194,9 @@ impl Scheduler<'_> {
             if local.executing.contains(&id) {
                 continue;
             }
+            if let Some(unmoved) = local.unmoved.get(&id) {
+                return Some(Step::Stop(id, unmoved.clone()));
+            }
             if local.executed.contains_key(&id) {
                 let overlap_ms = if self.rollout.finishes_early(id) { 0 } else { overlap_ms };
                 let overlap_end_ms = local.in_flight_for(id, overlap_ms).unwrap_or(now_ms);
@@ -224,22 +231,21 @@ impl Scheduler<'_> {
             }
             _ => return None,
         };
-        let eligible_state = if self.rollout.state == RolloutState::Running { None } else { Some(ActionState::Done) };
+        let reverting = self.rollout.state == RolloutState::RollingBack;
         let per_second = slots_per_second(self.limits, self.rollout);
         let mut limits = ConcurrencyLimits::of(self);
         let mut chosen = Vec::new();
         let mut slots = 0;
         let mut filled = false;
         for id in order {
-            if self.rollout.state_of(*id) != eligible_state {
+            if !self.rollout.is_queued(*id) {
                 continue;
             }
             let action = self.action(*id);
-            let size = action.kind.touched();
+            let size = self.rollout.active_part(action).kind.touched();
             if !chosen.is_empty() && slots + size > BATCH_SLOTS_MAX {
                 break;
             }
-            let reverting = eligible_state.is_some();
             let deferred = local.deferred.get(id).map(|(deferred, _)| deferred);
             // Do not retry a failed revert of `AssignSlots`. It can never succeed, because the slots have no previous
             // owner to return to.
@@ -282,7 +288,7 @@ impl Scheduler<'_> {
     fn count_open_waves<'w>(&self, waves: impl Iterator<Item = &'w Vec<ActionId>>) -> usize {
         let is_finished = |id: &ActionId| match self.rollout.state_of(*id) {
             state if self.rollout.state == RolloutState::Running => state == Some(ActionState::Done),
-            state => matches!(state, None | Some(ActionState::Failed | ActionState::Reverted)),
+            state => !state.is_some_and(ActionState::is_in_flight) && !self.rollout.is_revertible(*id),
         };
         let mut has_unfinished = false;
         for (index, wave) in waves.enumerate() {
@@ -323,13 +329,13 @@ impl Scheduler<'_> {
     fn can_end(&self) -> bool {
         match self.rollout.state {
             RolloutState::Aborting => true,
-            RolloutState::RollingBack => self.rollout.in_state(&[ActionState::Done]).next().is_none(),
+            RolloutState::RollingBack => !self.rollout.has_revertible(),
             _ => false,
         }
     }
 
     fn has_pending(&self) -> bool {
-        self.body.actions.iter().any(|action| self.rollout.state_of(action.id).is_none())
+        self.body.actions.iter().any(|action| self.rollout.is_pending(action.id))
     }
 
     /// Returns the longest prefix of `ids` that fits in one Raft entry.

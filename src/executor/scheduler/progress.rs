@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    ActionId, ActionState, Arrival, Cause, DataLossReport, Instant, NodeId, Rollout, RolloutState, Route,
+    ActionId, ActionState, Arrival, Cause, DataLossReport, Instant, NodeId, Rollout, RolloutState, Route, SlotSet,
 };
-use slotkeeper_driver::Transfer;
+use slotkeeper_driver::{StopSignal, Transfer};
 
 use super::limits;
 use crate::executor::backoff::{AutomaticBackoff, RecoveryWait};
@@ -38,6 +38,12 @@ pub struct LocalProgress {
     pub executing: BTreeSet<ActionId>,
     /// Actions whose success is not committed yet, with the time they finished.
     pub executed: BTreeMap<ActionId, u64>,
+    /// For the moves in `executed` that have stopped early, the slots that have not moved.
+    pub unmoved: BTreeMap<ActionId, SlotSet>,
+    /// The signal of each move in flight. It outlasts the retries of the move.
+    pub stops: BTreeMap<ActionId, StopSignal>,
+    /// The operator's rate limit when the stops were last requested.
+    pub(super) throttle: Option<u32>,
     /// Actions in flight whose last driver call failed and will be retried.
     pub retries: BTreeMap<ActionId, Backoff>,
     /// Actions whose failure is not committed yet.
@@ -111,6 +117,9 @@ impl LocalProgress {
             rate_limiter: SlotRateLimiter::new(now_ms),
             executing: BTreeSet::new(),
             executed: BTreeMap::new(),
+            unmoved: BTreeMap::new(),
+            stops: BTreeMap::new(),
+            throttle: None,
             retries: BTreeMap::new(),
             failed: BTreeMap::new(),
             failed_before_resume: BTreeSet::new(),
@@ -146,6 +155,8 @@ impl LocalProgress {
             rollout.in_flight().map(|id| (id, rollout.actions[&id].since)).collect();
         self.since_ms.retain(|id, (since, _)| in_flight.get(id) == Some(since));
         self.executed.retain(|id, _| in_flight.contains_key(id));
+        self.unmoved.retain(|id, _| in_flight.contains_key(id));
+        self.stops.retain(|id, _| in_flight.contains_key(id));
         self.arrivals.retain(|id, _| in_flight.contains_key(id));
         self.retries.retain(|id, _| in_flight.contains_key(id));
         self.failed.retain(|id, _| in_flight.contains_key(id));
@@ -160,10 +171,15 @@ impl LocalProgress {
             }
         }
         self.deferred.retain(|id, _| match rollout.state_of(*id) {
-            None => forward,
+            _ if forward => rollout.is_pending(*id),
             // Keep the entry during a retry, so that the reported cause stays the same.
-            Some(state) => !forward && matches!(state, ActionState::Done | ActionState::Reverting),
+            Some(ActionState::Reverting) => true,
+            _ => rollout.is_revertible(*id),
         });
+        if self.last_state.is_none() {
+            // The moves that a new leader finds have begun under this limit.
+            self.throttle = rollout.slots_per_second;
+        }
         let state_changed = self.last_state.replace(rollout.state) != Some(rollout.state);
         if state_changed {
             self.state_since_ms = now_ms;
@@ -185,7 +201,9 @@ impl LocalProgress {
             self.deferred.clear();
         }
         // Retry incomplete actions immediately after a resume, an abort or a rollback.
-        if state_changed && !matches!(rollout.state, RolloutState::Paused | RolloutState::Blocked) {
+        if state_changed
+            && !matches!(rollout.state, RolloutState::Pausing | RolloutState::Paused | RolloutState::Blocked)
+        {
             for id in std::mem::take(&mut self.incomplete).into_keys() {
                 self.retries.remove(&id);
             }
@@ -199,7 +217,7 @@ impl LocalProgress {
         let is_pending =
             |id: &ActionId| matches!(rollout.state_of(*id), Some(ActionState::Begun | ActionState::Failed));
         self.failed_before_resume.retain(|id| is_pending(id) && !self.executing.contains(id));
-        if matches!(rollout.state, RolloutState::Blocked | RolloutState::Paused) {
+        if matches!(rollout.state, RolloutState::Blocked | RolloutState::Pausing | RolloutState::Paused) {
             self.failed_before_resume.extend(self.failed.keys());
         }
         // The scheduler fails these actions instead of starting them.

@@ -123,6 +123,7 @@ mod tests {
             (1..).zip(kinds).map(|(number, kind)| Action { id: ActionId(number), kind: kind.clone() }).collect();
         plan.body.waves = waves.iter().map(|wave| wave.iter().copied().map(ActionId).collect()).collect();
         let progress = |state| ActionProgress {
+            moved: slotkeeper_core::domain::SlotSet::new(),
             state,
             since: Instant(0),
             attempts: 1,

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{ActionProgress, ClusterName, Digest, Plan, PlanState, Remedy, Role};
+use slotkeeper_driver::StopMode;
 
 use super::*;
 use crate::state::State;
@@ -73,6 +74,7 @@ fn set_actions(record: &mut PlanRecord, state: ActionState, actions: impl IntoIt
     let rollout = record.rollout.as_mut().unwrap();
     for action in ids(actions) {
         let progress = ActionProgress {
+            moved: SlotSet::new(),
             state,
             since,
             attempts: 1,
@@ -663,4 +665,54 @@ fn merged_moves_fit_the_duration_and_every_limit() {
     let mut mixed = moves();
     (mixed[1], mixed[3]) = (move_slots("b", "c", "9000"), move_slots("c", "b", "9001"));
     assert_eq!(merged(&record(mixed, |_| {}), 1, 2000, u64::MAX), ids([1, 3]), "the target exports first");
+}
+
+fn requested_stop(record: &PlanRecord, local: &mut LocalProgress, now: Instant) -> Option<StopMode> {
+    let rollout = record.rollout.as_ref().unwrap();
+    local.observe(rollout, 0, now);
+    request_stops(&record.plan, rollout, local, 0, now);
+    local.stops[&ActionId(1)].mode()
+}
+
+#[test]
+fn move_in_flight_stops_when_it_could_not_begin() {
+    use ActionState::{Begun, Reverting};
+    use StopMode::{CancelTransfer, FinishTransfer};
+    // The Unix epoch began on a Thursday.
+    let open = Instant(3_599_999);
+    let closed = Instant(3_600_000);
+    for (state, action, now, expected) in [
+        (RolloutState::Running, Begun, open, None),
+        (RolloutState::Running, Begun, closed, Some(FinishTransfer)),
+        (RolloutState::Blocked, Begun, open, Some(FinishTransfer)),
+        (RolloutState::Pausing, Begun, open, Some(CancelTransfer)),
+        (RolloutState::Aborting, Begun, open, Some(CancelTransfer)),
+        (RolloutState::Aborting, Reverting, open, Some(CancelTransfer)),
+        (RolloutState::RollingBack, Begun, open, Some(CancelTransfer)),
+        (RolloutState::RollingBack, Reverting, closed, None),
+    ] {
+        let mut record =
+            record(vec![move_slots("a", "c", "0-63")], |limits| limits.windows = vec![id("thu 00:00-01:00")]);
+        set_state(&mut record, state);
+        set_actions(&mut record, action, [1]);
+        assert_eq!(requested_stop(&record, &mut LocalProgress::new(0), now), expected, "{state:?} {action:?}");
+    }
+}
+
+#[test]
+fn lower_rate_stops_a_move_and_delays_only_its_rest() {
+    let mut record = record(vec![move_slots("a", "c", "0-63")], |_| {});
+    set_actions(&mut record, ActionState::Begun, [1]);
+    let mut local = LocalProgress::new(0);
+    local.rate_limiter.refund(64);
+    for (rate, expected) in [(10, None), (20, None), (2, Some(StopMode::FinishTransfer))] {
+        record.rollout.as_mut().unwrap().slots_per_second = Some(rate);
+        assert_eq!(requested_stop(&record, &mut local, Instant(0)), expected);
+    }
+    let actions = &mut record.rollout.as_mut().unwrap().actions;
+    let moved = SlotSet::from_ranges([id("0-53")]).unwrap();
+    let stopped = ActionProgress { state: ActionState::Stopped, moved, ..actions[&ActionId(1)].clone() };
+    actions.insert(ActionId(1), stopped);
+    assert_eq!(step(&record, &mut local, 0), Step::Wait(Some(5000)), "10 slots at 2 a second");
+    assert_eq!(step(&record, &mut local, 5000), Step::Begin(ids([1])));
 }

@@ -116,13 +116,13 @@ async fn steer_then_change_leader(verb: SteerVerb) -> (Fixture, Arc<AtomicBool>)
 async fn paused_rollout_reports_a_fencing_failure_once() {
     let (fixture, can_fence) = steer_then_change_leader(SteerVerb::Pause).await;
     let cause = "action a-1: cannot fence former leaders: node-a is unreachable";
-    fixture.until("cause reported", has_status(RolloutState::Paused, Some("lunch"), Some(cause))).await;
+    fixture.until("cause reported", has_status(RolloutState::Pausing, Some("lunch"), Some(cause))).await;
     sleep(Duration::from_secs(30)).await;
     let reported =
         fixture.group.log().into_iter().filter(|command| matches!(inner_op(command.op.clone()), Op::SetCause { .. }));
     assert_eq!(reported.count(), 1, "once");
     can_fence.store(true, Ordering::Relaxed);
-    fixture.until("cause cleared", has_status(RolloutState::Paused, Some("lunch"), None)).await;
+    fixture.until("cause cleared", has_status(RolloutState::Pausing, Some("lunch"), None)).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -412,10 +412,10 @@ async fn paused_rollout_keeps_its_reason_next_to_the_cause() {
     let caller = Caller { reason: Some("a quiet hour".to_owned()), ..admin() };
     fixture.controller.submit(&caller, op).await.unwrap();
     gate.add_permits(100);
-    let paused = |cause| has_status(RolloutState::Paused, Some("a quiet hour"), cause);
-    fixture.until("cause reported", paused(Some("action a-1: slot 0 is open"))).await;
+    let paused = |state, cause| has_status(state, Some("a quiet hour"), cause);
+    fixture.until("cause reported", paused(RolloutState::Pausing, Some("action a-1: slot 0 is open"))).await;
     closed.store(true, Ordering::Relaxed);
-    fixture.until("cause cleared", paused(None)).await;
+    fixture.until("cause cleared", paused(RolloutState::Paused, None)).await;
     fixture.steer(SteerVerb::Resume, &[]).await;
     fixture.until_rollout(RolloutState::Succeeded).await;
 }

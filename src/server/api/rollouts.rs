@@ -211,10 +211,11 @@ pub async fn start_rollout(
 
 /// Pause a rollout.
 ///
-/// In-flight actions finish, but no new actions start.
+/// No further action starts. A move on Redis or Valkey finishes its open slots and opens no more, and a long atomic
+/// transfer is cancelled. The state is `pausing` until no data moves, and then `paused`.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/pause", tag = "rollouts",
     params(PlanPath, ConditionalHeaders), request_body = Option<SteerRequest>,
-    responses((status = 200, description = "Paused.", body = RolloutResponse)))]
+    responses((status = 200, description = "Pausing or paused.", body = RolloutResponse)))]
 pub async fn pause_rollout(
     State(app): State<Shared>,
     PathParams(path): PathParams<PlanPath>,
@@ -240,7 +241,7 @@ pub async fn resume_rollout(
 
 /// Abort a rollout.
 ///
-/// The rollout ends once no actions are in flight. Completed moves are not reverted.
+/// The actions in flight stop as for a pause, and then the rollout ends. Moved slots are not returned.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/abort", tag = "rollouts",
     params(PlanPath, ConditionalHeaders), request_body = Option<SteerRequest>,
     responses((status = 200, description = "Aborting.", body = RolloutResponse)))]

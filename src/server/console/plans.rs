@@ -59,6 +59,9 @@ async fn moved_slots(
         // The rollout ended early, and later plans may have changed the slot table since. Use its completed actions to
         // find the slots that it moved.
         let actions: Vec<RolloutAction> = rest.list(&format!("/v1{path}/actions")).await?;
+        for stopped in &actions {
+            slots.extend(stopped.moved.iter().flat_map(|range| range.slots()));
+        }
         for done in actions.iter().filter(|action| action.state == ActionStatus::Done) {
             if let ActionKindView::MoveSlots { ranges, .. } | ActionKindView::AssignSlots { ranges, .. } =
                 &done.action.kind

@@ -418,6 +418,7 @@ async fn rollout_waits_for_the_next_time_window() {
         let view = crate::server::views::rollout(record, &rollout, since, None, |_| false);
         assert!(view.next_window_at.is_some(), "{} is still pending", action.id);
         let progress = ActionProgress {
+            moved: slotkeeper_core::domain::SlotSet::new(),
             state,
             since,
             attempts: 1,

@@ -1,15 +1,16 @@
-//! Starting, finishing and failing actions. The executor may repeat a start or a finish.
+//! Starting, finishing, stopping and failing actions. The executor may repeat a start or a finish.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
     Action, ActionId, ActionKind, ActionProgress, ActionState, Address, Arrival, Cause, CauseCode, Epoch, Instant,
-    Migrated, NodeId, NodeState, PlanId, Rejection, Role, Rollout, RolloutState, ShardId, Version, opens_at, plural,
+    Migrated, NodeId, NodeState, PlanId, Rejection, Role, Rollout, RolloutState, ShardId, SlotSet, Version, opens_at,
+    plural,
 };
 
 use super::active::{active_rollout, active_rollout_mut, end_when_idle, rollout_outcome};
-use super::effect::{Direction, apply_failure, apply_start, apply_success};
+use super::effect::{Direction, apply_failure, apply_start, apply_stop, apply_success};
 use super::roles::{is_overtaken, membership_blocker, role_change_blocker};
 use super::staleness::invalid_plan_state;
 use super::{Context, Outcome, TEXT_MAX_BYTES, nodes};
@@ -25,11 +26,10 @@ pub(super) fn begin_merged(
 ) -> Result<Outcome, Rejection> {
     let (actions, rollout) = resolve(cluster, context, id, ids, "begin")?;
     let first = &actions[0];
-    let startable = (rollout.state == RolloutState::RollingBack).then_some(ActionState::Done);
     let can_merge = |action: &Action| {
         matches!(action.kind, ActionKind::MoveSlots { .. })
             && (action.kind.source(), action.kind.target()) == (first.kind.source(), first.kind.target())
-            && rollout.state_of(action.id) == startable
+            && rollout.is_queued(action.id)
     };
     if !cluster.driver.capabilities().observes_nodes || !actions.iter().all(can_merge) {
         return Err(Rejection::invalid("actions", &"only pending moves between the same two servers can be merged"));
@@ -132,7 +132,8 @@ pub(super) fn begin(
 fn check_startable(rollout: &Rollout, action: ActionId, direction: Direction) -> Result<(), Rejection> {
     use ActionState as S;
     let reason = match (direction, rollout.state_of(action)) {
-        (Direction::Forward, None | Some(S::Failed)) | (Direction::Reverse, Some(S::Done)) => return Ok(()),
+        (Direction::Forward, None | Some(S::Failed | S::Stopped)) => return Ok(()),
+        (Direction::Reverse, _) if rollout.is_revertible(action) => return Ok(()),
         (Direction::Forward, Some(S::Begun)) | (Direction::Reverse, Some(S::Reverting)) => "already claimed",
         (Direction::Reverse, Some(S::Begun)) => "still in flight; finish it before reverting it",
         (Direction::Reverse, Some(S::Reverted)) => "already reverted",
@@ -302,18 +303,7 @@ pub(super) fn finish(
     for (action, direction) in &steps {
         keep_overlap(cluster, context, id, action)?;
         complete(cluster, context, id, action, *direction)?;
-        let rollout = active_rollout_mut(cluster, id)?;
-        let arrival = arrivals.iter().find(|(id, _)| *id == action.id).map(|(_, arrival)| arrival);
-        if let (Some(arrival), ActionKind::MoveSlots { .. }) = (arrival, &action.kind) {
-            let counts = arrival.keys.iter().map(|(_, keys)| *keys);
-            rollout.arrived_keys = counts.fold(rollout.arrived_keys, u64::saturating_add);
-        }
-        rollout.evidence.claims.remove(&action.id);
-        let recorded = &mut rollout.evidence.arrivals;
-        match arrival {
-            Some(arrival) => recorded.insert(action.id, Arc::new(arrival.clone())),
-            None => recorded.remove(&action.id),
-        };
+        record_arrival(active_rollout_mut(cluster, id)?, action, arrivals);
     }
     let audit = [Direction::Forward, Direction::Reverse].into_iter().filter_map(|direction| {
         let actions: Vec<_> = steps.iter().filter(|outcome| outcome.1 == direction).map(|outcome| outcome.0).collect();
@@ -321,6 +311,72 @@ pub(super) fn finish(
             .then(|| AuditEvent::ActionsFinished(ActionBatch::new(&actions, direction == Direction::Reverse)))
     });
     Ok(end_when_idle(cluster, context, id, audit.chain(members).collect()))
+}
+
+/// Records the evidence for `part`, whose slots have just changed their owner.
+fn record_arrival(rollout: &mut Rollout, part: &Action, arrivals: &[(ActionId, Arrival)]) {
+    let arrival = arrivals.iter().find(|(id, _)| *id == part.id).map(|(_, arrival)| arrival);
+    if let (Some(arrival), ActionKind::MoveSlots { .. }) = (arrival, &part.kind) {
+        let counts = arrival.keys.iter().map(|(_, keys)| *keys);
+        rollout.arrived_keys = counts.fold(rollout.arrived_keys, u64::saturating_add);
+    }
+    rollout.evidence.add_arrival(part, arrival);
+}
+
+/// Ends the move `job` and those that were merged into it. All their slots except `unmoved` change their owner.
+pub(super) fn stop(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    id: &PlanId,
+    job: ActionId,
+    unmoved: &SlotSet,
+    arrivals: &[(ActionId, Arrival)],
+) -> Result<Outcome, Rejection> {
+    let (parts, _) = resolve(cluster, context, id, &with_merged(cluster, id, &[job]), "stop")?;
+    for part in &parts {
+        if !cluster.driver.capabilities().observes_nodes || !matches!(part.kind, ActionKind::MoveSlots { .. }) {
+            return Err(reject(part.id, "only a move between two servers can stop part of the way".to_owned()));
+        }
+        let direction = match active_rollout(cluster, id, "stop")?.state_of(part.id) {
+            Some(ActionState::Begun) => Direction::Forward,
+            Some(ActionState::Reverting) => Direction::Reverse,
+            _ => return Err(reject(part.id, "not in flight".to_owned())),
+        };
+        let arrived = part.filter_slots(|slot| !unmoved.contains(slot));
+        apply_stop(cluster, part, &arrived, direction);
+        record_arrival(active_rollout_mut(cluster, id)?, &arrived, arrivals);
+        set_state_from_owners(cluster, context, id, part.id, direction)?;
+    }
+    let event = AuditEvent::ActionStopped { action: job, unmoved_slots: unmoved.len() };
+    Ok(end_when_idle(cluster, context, id, vec![event]))
+}
+
+/// Gives a move that has stopped the state that matches the owners of its slots.
+fn set_state_from_owners(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    id: &PlanId,
+    action: ActionId,
+    direction: Direction,
+) -> Result<(), Rejection> {
+    let planned = &cluster.plans[id].plan.body.action(action).expect("`resolve` has found the action").kind;
+    let slots = planned.ranges().iter().flat_map(|range| range.slots());
+    let on_target: SlotSet = slots.filter(|slot| cluster.table.owner(*slot) == planned.target()).collect();
+    let (state, moved) = if on_target.len() == planned.slots() {
+        (ActionState::Done, SlotSet::new())
+    } else if !on_target.is_empty() {
+        (ActionState::Stopped, on_target)
+    } else if direction == Direction::Reverse {
+        (ActionState::Reverted, SlotSet::new())
+    } else {
+        // Nothing has moved, so the action is pending again.
+        active_rollout_mut(cluster, id)?.actions.remove(action);
+        return Ok(());
+    };
+    update(cluster, context, id, action, state, |progress| {
+        progress.moved = moved;
+        progress.error = None;
+    })
 }
 
 /// Returns the audit event that names the server, if completing the action makes one join or leave.
@@ -360,7 +416,10 @@ fn fail_one(
     let rollout = active_rollout(cluster, id, "fail")?;
     let (direction, state) = match rollout.state_of(action.id) {
         Some(ActionState::Begun) => (Direction::Forward, ActionState::Failed),
-        Some(ActionState::Reverting) => (Direction::Reverse, ActionState::Done),
+        Some(ActionState::Reverting) if rollout.actions[&action.id].moved.is_empty() => {
+            (Direction::Reverse, ActionState::Done)
+        }
+        Some(ActionState::Reverting) => (Direction::Reverse, ActionState::Stopped),
         _ => return Err(reject(action.id, "not in flight".to_owned())),
     };
     apply_failure(cluster, action, direction);
@@ -408,7 +467,8 @@ pub(super) fn restore_service(
     Ok((!urgent.is_empty()).then(|| AuditEvent::ActionsFinished(ActionBatch::new(&urgent, false))))
 }
 
-/// Looks up the actions and their rollout, which may have ended, and checks that the caller may operate on them.
+/// Looks up the actions and their rollout, which may have ended, and checks that the caller may operate on them. Of a
+/// move that has stopped earlier, returns only the [active part](Rollout::active_part).
 fn resolve<'a>(
     cluster: &'a Cluster,
     context: &Context<'_>,
@@ -436,8 +496,12 @@ fn resolve<'a>(
             return Err(reject(*id, format!("already started by {other}")));
         }
     }
-    let find = |id: &ActionId| record.plan.body.action(*id).cloned().ok_or_else(|| Rejection::not_found("action", id));
-    Ok((ids.iter().map(find).collect::<Result<_, _>>()?, rollout))
+    let mut actions = Vec::new();
+    for id in ids {
+        let action = record.plan.body.action(*id).ok_or_else(|| Rejection::not_found("action", id))?;
+        actions.push(rollout.active_part(action).into_owned());
+    }
+    Ok((actions, rollout))
 }
 
 /// Marks an in-flight action as done or reverted and applies its result.
@@ -456,6 +520,7 @@ fn complete(
     let state = if direction == Direction::Reverse { ActionState::Reverted } else { ActionState::Done };
     update(cluster, context, id, action.id, state, |progress| {
         progress.came_from = came_from;
+        progress.moved = SlotSet::new();
         progress.error = None;
     })
 }
@@ -562,6 +627,7 @@ fn new_progress(context: &Context<'_>) -> ActionProgress {
         by: None,
         merged_into: None,
         fence: None,
+        moved: SlotSet::new(),
     }
 }
 

@@ -1,8 +1,6 @@
 //! Finds and ends a cluster's active rollout. Both `rollout` and `actions` build on these steps.
 
-use slotkeeper_core::domain::{
-    ActionState, Evidence, PlanId, PlanState, PlanVerb, Rejection, Rollout, RolloutState, RolloutVerb,
-};
+use slotkeeper_core::domain::{Evidence, PlanId, PlanState, PlanVerb, Rejection, Rollout, RolloutState, RolloutVerb};
 
 use super::discard::close_undo_log;
 use super::review::plan_outcome;
@@ -10,14 +8,15 @@ use super::staleness::invalid_plan_state;
 use super::{Context, Outcome};
 use crate::state::{AuditEvent, Cluster, Event, PlanRecord};
 
-/// Ends an abort or rollback that has no work left. With a driver that can query nodes, the rollout stays active: the
-/// executor verifies the nodes first and then ends it.
+/// Completes a pause, an abort or a rollback that has no work left. With a driver that can query nodes, an abort or a
+/// rollback stays active: the executor verifies the nodes first and then ends it.
 pub(super) fn end_when_idle(
     cluster: &mut Cluster,
     context: &Context<'_>,
     id: &PlanId,
     mut audit: Vec<AuditEvent>,
 ) -> Outcome {
+    end_pause_when_idle(cluster, id);
     let rollout = cluster.plans[id].rollout.as_ref().expect("the plan has a rollout");
     if !cluster.driver.capabilities().observes_nodes
         && let Some(transition) = final_transition(rollout)
@@ -27,10 +26,19 @@ pub(super) fn end_when_idle(
     rollout_outcome(cluster, id, audit)
 }
 
+fn end_pause_when_idle(cluster: &mut Cluster, id: &PlanId) {
+    let rollout = cluster.plans[id].rollout.as_ref().expect("the plan has a rollout");
+    let Some(paused) = rollout.state.after(RolloutVerb::EndPause) else { return };
+    // A cache move in flight has changed its owner already, and only waits for its overlap to end.
+    if rollout.in_flight().next().is_none() || !cluster.driver.capabilities().moves_data {
+        active_rollout_mut(cluster, id).expect("the plan exists").state = paused;
+    }
+}
+
 /// Returns the transition that ends an abort or rollback, if no work is left.
 pub(super) fn final_transition(rollout: &Rollout) -> Option<(RolloutVerb, PlanVerb, AuditEvent)> {
     let idle = rollout.in_flight().next().is_none();
-    let undone = rollout.in_state(&[ActionState::Done]).next().is_none();
+    let undone = !rollout.has_revertible();
     match rollout.state {
         RolloutState::Aborting if idle => Some((RolloutVerb::EndAbort, PlanVerb::Abort, AuditEvent::RolloutAborted)),
         RolloutState::RollingBack if idle && undone => {

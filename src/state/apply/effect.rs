@@ -107,6 +107,12 @@ pub(super) fn apply_failure(cluster: &mut Cluster, action: &Action, direction: D
     assign(cluster, action.kind.ranges(), direction.endpoints(&action.kind).0);
 }
 
+/// Ends a move of which only the part `arrived` has changed its owner.
+pub(super) fn apply_stop(cluster: &mut Cluster, action: &Action, arrived: &Action, direction: Direction) {
+    clear_moving(cluster, action);
+    assign(cluster, arrived.kind.ranges(), direction.endpoints(&action.kind).1);
+}
+
 fn clear_moving(cluster: &mut Cluster, action: &Action) {
     for range in action.kind.ranges() {
         if let Ok(at) = cluster.moving.binary_search_by_key(range, |moving| moving.range) {

@@ -210,6 +210,9 @@ impl State {
                     actions::finish(cluster, context, plan, actions, *undone, arrivals)
                 })
             }
+            Op::Stop { cluster, plan, action, unmoved, arrivals } => self.update_cluster(context, cluster, |cluster| {
+                actions::stop(cluster, context, plan, *action, unmoved, arrivals)
+            }),
             Op::Fail { cluster, plan, action, error } => {
                 self.update_cluster(context, cluster, |cluster| actions::fail(cluster, context, plan, *action, error))
             }

@@ -291,7 +291,7 @@ pub(super) fn block(cluster: &mut Cluster, id: &PlanId, cause: &Cause) -> Result
 pub(super) fn set_cause(cluster: &mut Cluster, id: &PlanId, cause: Option<&Cause>) -> Result<Outcome, Rejection> {
     let rollout = active_rollout(cluster, id, "update")?;
     match rollout.state {
-        RolloutState::Running | RolloutState::Paused => {}
+        RolloutState::Running | RolloutState::Pausing | RolloutState::Paused => {}
         RolloutState::Aborting | RolloutState::RollingBack if cause.is_none() => {}
         _ => return Err(invalid_rollout_state(rollout, "update")),
     }

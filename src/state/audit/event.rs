@@ -88,6 +88,7 @@ pub enum AuditEvent {
     ClaimExpired { action: ActionId, mover: Option<PrincipalId> },
     OverlapEnded { slots: usize },
     ActionsFinished(ActionBatch),
+    ActionStopped { action: ActionId, unmoved_slots: usize },
     ActionFailed { action: ActionId, slots: usize, reverting: bool, error: Cause },
 
     AuthenticationAllowed { address: Address },
@@ -118,6 +119,7 @@ impl AuditEvent {
             self,
             Self::ActionsStarted(_)
                 | Self::ActionsFinished(_)
+                | Self::ActionStopped { .. }
                 | Self::ClaimsRenewed { .. }
                 | Self::SlotsClaimed { .. }
                 | Self::CheckpointAdded { .. }

@@ -139,6 +139,9 @@ impl Display for AuditEvent {
             Self::ActionsFinished(batch) => {
                 write!(f, "{} {batch}", if batch.reverting { "reverted" } else { "completed" })
             }
+            Self::ActionStopped { action, unmoved_slots } => {
+                write!(f, "{action} stopped with {} left", plural(*unmoved_slots, "slot"))
+            }
             Self::ActionFailed { action, slots, reverting, error } => {
                 let result = if *reverting { "could not be reverted" } else { "failed" };
                 write!(f, "{action} {result} ({}): {}", plural(*slots, "slot"), error.message)

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{Action, ActionId, ActionState, Node, NodeId, Rollout, Shard, Slot, SlotSet, UNASSIGNED};
+use slotkeeper_core::domain::{Action, ActionId, Node, NodeId, Rollout, Shard, Slot, SlotSet, UNASSIGNED};
 
 use super::{
     assert_action, assert_actions, assert_counts, assert_moving, assert_moving_count, assert_node, assert_plan_counts,
@@ -145,9 +145,8 @@ impl RolloutDiff<'_> {
         for action in self.changed() {
             assert_action(after, self.after, action);
             action.kind.ranges().iter().for_each(|range| touched.insert_range(*range));
-            let in_flight = |rollout: &Rollout| rollout.state_of(action.id).is_some_and(ActionState::is_in_flight);
-            expected += if in_flight(self.after) { moving_range_count(action) } else { 0 };
-            expected = expected.saturating_sub(if in_flight(self.before) { moving_range_count(action) } else { 0 });
+            expected += moving_range_count(self.after, action);
+            expected = expected.saturating_sub(moving_range_count(self.before, action));
         }
         let moved: Vec<Slot> = after.table.differing_slots(&before.table).collect();
         if !moved.iter().all(|slot| touched.contains(*slot)) {
@@ -166,7 +165,8 @@ impl RolloutDiff<'_> {
 
     /// Returns the actions whose state changed.
     fn changed(&self) -> impl Iterator<Item = &Action> {
-        let changed = self.before.actions.differences(&self.after.actions, |a, b| a.state == b.state);
+        let changed =
+            self.before.actions.differences(&self.after.actions, |a, b| a.state == b.state && a.moved == b.moved);
         changed.filter_map(|(id, ..): (&ActionId, _, _)| self.record.plan.body.action(*id))
     }
 }

@@ -213,7 +213,8 @@ fn assert_plan_counts(cluster: &Cluster) {
 fn assert_moving(cluster: &Cluster) {
     cluster.moving.iter().for_each(|moving| assert_served(cluster, moving));
     let in_flight = |record: &PlanRecord, rollout: &Rollout| {
-        rollout.in_flight().filter_map(|id| record.plan.body.action(id)).map(moving_range_count).sum()
+        let actions = rollout.in_flight().filter_map(|id| record.plan.body.action(id));
+        actions.map(|action| moving_range_count(rollout, action)).sum()
     };
     let expected: usize = cluster
         .active_plan()
@@ -222,9 +223,14 @@ fn assert_moving(cluster: &Cluster) {
     assert_moving_count(cluster, expected);
 }
 
-/// Returns the number of entries that `action` adds to `Cluster::moving` while it is in flight.
-fn moving_range_count(action: &Action) -> usize {
-    if matches!(action.kind, ActionKind::MoveSlots { .. }) { action.kind.ranges().len() } else { 0 }
+/// Returns the number of entries that `action` has in `Cluster::moving`.
+fn moving_range_count(rollout: &Rollout, action: &Action) -> usize {
+    let is_in_flight = rollout.state_of(action.id).is_some_and(ActionState::is_in_flight);
+    if is_in_flight && matches!(action.kind, ActionKind::MoveSlots { .. }) {
+        rollout.active_part(action).kind.ranges().len()
+    } else {
+        0
+    }
 }
 
 fn assert_served(cluster: &Cluster, moving: &Moving) {
@@ -249,14 +255,27 @@ fn assert_actions(cluster: &Cluster, record: &PlanRecord) {
 }
 
 fn assert_action(cluster: &Cluster, rollout: &Rollout, action: &Action) {
+    if let Some(progress) = rollout.actions.get(&action.id)
+        && !progress.moved.is_empty()
+    {
+        let moved = action.filter_slots(|slot| progress.moved.contains(slot));
+        let unmoved = action.filter_slots(|slot| !progress.moved.contains(slot));
+        assert_owner(cluster, rollout, &moved, action.kind.target());
+        assert_owner(cluster, rollout, &unmoved, action.kind.source());
+        return;
+    }
     let assign_at_start = !cluster.driver.capabilities().moves_data;
     let at_target = match rollout.state_of(action.id) {
-        None | Some(ActionState::Failed | ActionState::Reverted) => false,
+        None | Some(ActionState::Stopped | ActionState::Failed | ActionState::Reverted) => false,
         Some(ActionState::Done) => true,
         Some(ActionState::Begun) => assign_at_start,
         Some(ActionState::Reverting) => !assign_at_start,
     };
     let owner = if at_target { action.kind.target() } else { action.kind.source() };
+    assert_owner(cluster, rollout, action, owner);
+}
+
+fn assert_owner(cluster: &Cluster, rollout: &Rollout, action: &Action, owner: Option<&ShardId>) {
     assert!(
         owned_by(cluster, action.kind.ranges(), owner),
         "slots of {} of plan {} of {} have the wrong owner",

@@ -7,7 +7,7 @@ use std::time::Duration;
 pub use rand::rngs::Xoshiro256PlusPlus as Random;
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::faults::draw::{Fault, draw_faults};
+use crate::faults::draw::{Fault, draw_faults, insert_pauses};
 use crate::memory::{Room, draw_policy};
 
 const SHARDS: RangeInclusive<usize> = 3..=6;
@@ -176,6 +176,7 @@ impl Scenario {
             };
         }
         scenario.site.memory_policy = draw_policy(&mut scenario.data_random, &mut scenario.steps);
+        insert_pauses(extra_random, &mut scenario.steps);
         scenario
     }
 

@@ -225,7 +225,7 @@ impl Oracle {
                     let (requires_execution, back) = match progress.state {
                         ActionState::Done | ActionState::Reverting => (true, false),
                         ActionState::Reverted => (true, true),
-                        ActionState::Begun | ActionState::Failed => (false, false),
+                        ActionState::Begun | ActionState::Stopped | ActionState::Failed => (false, false),
                     };
                     let executed = !requires_execution || self.executed.contains(&(id.clone(), *action, back));
                     self.check(executed, || format!("{action} of {id} is {:?} but was not executed", progress.state));

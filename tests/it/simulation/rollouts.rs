@@ -77,7 +77,7 @@ impl Client {
             let state = response.json["state"].as_str().unwrap_or_default().to_owned();
             let verb = match state.as_str() {
                 "succeeded" | "aborted" | "rolled_back" => return,
-                "paused" | "blocked" => "resume",
+                "pausing" | "paused" | "blocked" => "resume",
                 "running" if !self.shared.healed() && self.rng.random_bool(0.08) => {
                     ["pause", "abort", "rollback"][self.rng.random_range(0..3)]
                 }

@@ -409,7 +409,8 @@ fn rollout_transitions_match_specification() {
     use RolloutVerb as V;
     let verbs = [V::Pause, V::Resume, V::Block, V::Abort, V::RollBack, V::Succeed, V::EndAbort, V::EndRollBack];
     let table = [
-        (S::Running, "paused - blocked aborting rolling_back succeeded - -"),
+        (S::Running, "pausing - blocked aborting rolling_back succeeded - -"),
+        (S::Pausing, "- running - aborting rolling_back - - -"),
         (S::Paused, "- running - aborting rolling_back - - -"),
         (S::Blocked, "- running - aborting rolling_back - - -"),
         (S::Aborting, "- - - - rolling_back - aborted -"),

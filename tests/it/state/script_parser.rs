@@ -116,6 +116,12 @@ fn finish_op(cluster: ClusterName, plan: PlanId, words: &Words<'_>) -> Op {
     Op::Finish { cluster, plan, actions: words.actions(3), undone: words.get("undone"), arrivals: Vec::new() }
 }
 
+/// Parses `stop CLUSTER PLAN ACTION UNMOVED_RANGE`.
+fn stop_op(cluster: ClusterName, plan: PlanId, words: &Words<'_>) -> Op {
+    let unmoved = vec![id(words.word(4))].try_into().unwrap();
+    Op::Stop { cluster, plan, action: words.actions(3)[0], unmoved, arrivals: Vec::new() }
+}
+
 fn op(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
     let name = || id(words.word(1));
     let plan = || id(words.word(2));
@@ -162,6 +168,7 @@ fn op(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
         "begin-merged" => Op::BeginMerged { cluster: name(), plan: plan(), actions: words.actions(3) },
         "renew" | "release" => report_op(name(), plan(), words),
         "finish" => finish_op(name(), plan(), words),
+        "stop" => stop_op(name(), plan(), words),
         "fail" => Op::Fail {
             cluster: name(),
             plan: plan(),

@@ -194,6 +194,7 @@ fn progress(rollout: &Rollout) -> String {
         let state = match progress.state {
             ActionState::Begun => "begun",
             ActionState::Done => "done",
+            ActionState::Stopped => "stopped",
             ActionState::Failed => "failed",
             ActionState::Reverting => "reverting",
             ActionState::Reverted => "reverted",

@@ -8,7 +8,7 @@ use super::schema;
 use super::{CauseView, DataLossView, NodeStatusView, Text, Timestamp};
 use crate::domain::{
     Ack, Action, ActionState, Address, Invalid, Migrated, PlanBody, PlanId, Principal, PrincipalId, Remedy, Rollout,
-    RolloutState, ShardId, Version,
+    RolloutState, ShardId, SlotRange, Version,
 };
 
 /// The execution state of an action.
@@ -22,7 +22,9 @@ pub enum ActionStatus {
     Begun,
     /// Completed.
     Done,
-    /// Failed. The source still owns the slots.
+    /// Stopped part of the way, for example by a pause. The target owns the slots in `moved`.
+    Stopped,
+    /// Failed. The source still owns the slots, except those in `moved`.
     Failed,
     /// Being rolled back.
     Reverting,
@@ -76,6 +78,10 @@ pub struct RolloutAction {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub came_from: Option<ShardId>,
+    /// For a move that has stopped part of the way, the inclusive slot ranges that were on its target at that time.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<[u16; 2]>))]
+    pub moved: Vec<SlotRange>,
     /// Why the last attempt failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<CauseView>,
@@ -95,7 +101,7 @@ pub struct ProgressBody {
     pub actions_failed: u32,
     /// Number of slots to move or repair.
     pub slots_total: u32,
-    /// Slots in completed actions.
+    /// Slots in completed actions, and the moved slots of stopped ones.
     pub slots_done: u32,
     /// Slots in actions that are in progress.
     pub slots_in_flight: u32,
@@ -336,6 +342,7 @@ impl RolloutAction {
             by: None,
             fence: None,
             came_from: None,
+            moved: Vec::new(),
             error: None,
         }
     }
@@ -353,6 +360,7 @@ impl RolloutAction {
             by: progress.and_then(|progress| progress.by.clone()),
             fence: progress.and_then(|progress| progress.fence).map(Fence),
             came_from: progress.and_then(|progress| progress.came_from.clone()),
+            moved: progress.map(|progress| progress.moved.ranges()).unwrap_or_default(),
             error: error.map(|error| CauseView::of_action_error(error, rollout)),
         }
     }
@@ -365,24 +373,27 @@ impl ProgressBody {
         let Migrated { keys: keys_moved, bytes: bytes_moved } = rollout.total_migrated();
         let mut progress = Self { keys_moved, bytes_moved, keys_est: body.summary.keys_est, ..Self::default() };
         for action in &body.actions {
-            let slots = u32::try_from(action.kind.touched()).expect("a slot count fits in u32: it is at most 16384");
             progress.actions_total += 1;
-            progress.slots_total += slots;
+            progress.slots_total += count_slots(action);
+            if let Some(part) = rollout.completed_part(action) {
+                progress.slots_done += count_slots(&part);
+            }
             match rollout.state_of(action.id) {
-                Some(ActionState::Done) => {
-                    progress.actions_done += 1;
-                    progress.slots_done += slots;
-                }
+                Some(ActionState::Done) => progress.actions_done += 1,
                 Some(ActionState::Begun | ActionState::Reverting) => {
                     progress.actions_in_flight += 1;
-                    progress.slots_in_flight += slots;
+                    progress.slots_in_flight += count_slots(&rollout.active_part(action));
                 }
                 Some(ActionState::Failed) => progress.actions_failed += 1,
-                Some(ActionState::Reverted) | None => {}
+                Some(ActionState::Stopped | ActionState::Reverted) | None => {}
             }
         }
         progress
     }
+}
+
+fn count_slots(action: &Action) -> u32 {
+    u32::try_from(action.kind.touched()).expect("a slot count fits in u32: it is at most 16384")
 }
 
 impl From<ActionState> for ActionStatus {
@@ -390,6 +401,7 @@ impl From<ActionState> for ActionStatus {
         match state {
             ActionState::Begun => Self::Begun,
             ActionState::Done => Self::Done,
+            ActionState::Stopped => Self::Stopped,
             ActionState::Failed => Self::Failed,
             ActionState::Reverting => Self::Reverting,
             ActionState::Reverted => Self::Reverted,

@@ -104,8 +104,8 @@ pub struct ActionTimeouts {
     pub fork: Duration,
     /// How long an atomic migration task may send data or wait for another task. A transfer is sized to take seconds.
     pub transfer: Duration,
-    /// How long an atomic migration task may continue after the rollout starts to abort or roll back.
-    pub abort_grace: Duration,
+    /// How long an atomic migration task may continue after a pause, an abort or a rollback.
+    pub cancel_grace: Duration,
     /// The delay before an atomic migration is retried, multiplied by the number of failures.
     pub retry_delay: Duration,
     /// How long the nodes that a plan removes keep redirecting the clients that are connected to them.
@@ -119,7 +119,7 @@ impl Default for ActionTimeouts {
             task_stall: Duration::from_secs(90),
             fork: Duration::from_secs(10),
             transfer: Duration::from_secs(30 * 60),
-            abort_grace: Duration::from_secs(10),
+            cancel_grace: Duration::from_secs(1),
             retry_delay: Duration::from_millis(500),
             redirect: Duration::from_secs(30),
         }

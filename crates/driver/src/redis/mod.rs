@@ -74,7 +74,9 @@ use self::wait::{Interval, PollTimer};
 use crate::hold::{Hold, HoldRequest};
 use crate::memory::Memory;
 use crate::nodes::{Depth, NodesError};
-use crate::{Direction, Driver, DriverError, Job, Lease, Loss, NodeAdmin, Reason, ShardQuery, ShardReport, Vitals};
+use crate::{
+    Direction, Driver, DriverError, Job, Lease, Loss, NodeAdmin, Reason, ShardQuery, ShardReport, StopSignal, Vitals,
+};
 
 /// The delay before slots are handed over again after a failover, in which the former primary can learn of it.
 const HAND_OVER_DELAY: Interval = Interval::Fixed(Duration::from_millis(20));
@@ -272,28 +274,37 @@ impl Redis {
         let loss_check = self.loss_check(job);
         self.suspensions.prepare_move(&self.pool, job, from, slots).await;
         let mut repetition = None;
-        loop {
-            self.hand_over(job, (from, to), slots, &loss_check).await?;
+        let unmoved = loop {
+            let unmoved = self.hand_over(job, (from, to), slots, &loss_check).await?;
+            let moved: Vec<Slot> = slots.iter().copied().filter(|slot| !unmoved.contains(*slot)).collect();
+            if moved.is_empty() {
+                break unmoved;
+            }
             let timer = repetition.get_or_insert_with(|| PollTimer::start(HAND_OVER_DELAY));
             let repeating_for = timer.elapsed();
-            match self.complete(job, (Some(from), to), slots, &loss_check).await? {
+            match self.complete(job, (Some(from), to), &moved, &loss_check).await? {
+                Verdict::Confirmed => break unmoved,
                 // The source or the target failed over to a replica that had not learned of the slots.
                 Verdict::NotOwned(_) if repeating_for < hints::stall_timeout(&self.pool, job) => {
                     timer.pause().await;
                 }
-                verdict => return verdict.into_result(),
+                Verdict::NotOwned(reason) => return Err(DriverError::Incomplete(reason)),
             }
+        };
+        if !unmoved.is_empty() {
+            job.progress.record_unmoved(job.action.id, unmoved);
         }
+        Ok(())
     }
 
-    /// Makes the target's primary the owner of `slots`.
+    /// Makes the target's primary the owner of `slots`. Returns those that a stop has left on the source.
     async fn hand_over(
         &self,
         job: &Job,
         (from, to): (&TopologyShard, &TopologyShard),
         slots: &[Slot],
         loss_check: &LossCheck,
-    ) -> Result<(), DriverError> {
+    ) -> Result<SlotSet, DriverError> {
         Box::pin(self.recover(job, from, to, slots)).await?;
         let mut result = Box::pin(self.migrate(job, (from, to), slots, loss_check)).await;
         // A primary that failed over may have restarted during the failed attempt and still own some of the slots. If
@@ -345,9 +356,10 @@ impl Redis {
             let message = format!("{node} restarted while it had the only copy of the slots");
             job.report_data_loss(Loss::Possible, &recovery.slots.iter().copied().collect(), &message);
         }
-        // Run the recovery as a rollback job, so that an abort cannot cancel it and leave the slots on the former
-        // primary.
-        let mut job = Job { direction: Direction::Back, ending: false, checkpoint: None, ..job.clone() };
+        // Run the recovery as a rollback job without the stop signal, so that an abort or a pause cannot leave the slots
+        // on the former primary.
+        let stop = StopSignal::default();
+        let mut job = Job { direction: Direction::Back, ending: false, stop, checkpoint: None, ..job.clone() };
         // The job can be older than the failover. The target's keys in these slots then are not stray keys.
         job.failed_over.insert(recovery.from.id.clone());
         let job = &job;
@@ -367,14 +379,14 @@ impl Redis {
         Ok(true)
     }
 
-    /// Migrates slots between the primaries of two shards.
+    /// Migrates slots between the primaries of two shards. Returns those that a stop has left on the source.
     async fn migrate(
         &self,
         job: &Job,
         shards: (&TopologyShard, &TopologyShard),
         slots: &[Slot],
         loss_check: &LossCheck,
-    ) -> Result<(), DriverError> {
+    ) -> Result<SlotSet, DriverError> {
         let outcome = if let Some(dialect) = self.dialects.dialect(&self.pool, job, shards, slots).await {
             let pool = &self.pool;
             let (from, to) = shards;
@@ -399,7 +411,8 @@ impl Redis {
             Ok(Outcome::Classic)
         };
         let result = match outcome {
-            Ok(Outcome::Migrated) => Ok(()),
+            Ok(Outcome::Migrated) => Ok(SlotSet::new()),
+            Ok(Outcome::Stopped { unmoved }) => Ok(unmoved),
             Ok(Outcome::Classic) => {
                 let result = self.move_by_key(job, shards, slots, loss_check).await;
                 if job.resumed && !matches!(result, Err(DriverError::Incomplete(_))) {
@@ -409,6 +422,14 @@ impl Redis {
             }
             Err(error) => Err(error),
         };
+        // A task that remains on a server could still move the slots that this job leaves behind.
+        if let Ok(unmoved) = &result
+            && !unmoved.is_empty()
+        {
+            let unmoved: Vec<Slot> = unmoved.iter().collect();
+            let cancelled = self.dialects.cancel_tasks(&self.pool, job, shards, &unmoved).await;
+            cancelled.map_err(|error| DriverError::Incomplete(format!("cannot stop the move: {error}").into()))?;
+        }
         let Err(DriverError::Failed(reason)) = result else { return result };
         let Err(error) = self.dialects.cancel_tasks(&self.pool, job, shards, slots).await else {
             return Err(DriverError::Failed(reason));
@@ -447,7 +468,7 @@ impl Redis {
         shards: (&TopologyShard, &TopologyShard),
         slots: &[Slot],
         loss_check: &LossCheck,
-    ) -> Result<(), DriverError> {
+    ) -> Result<SlotSet, DriverError> {
         let key = (job.action.id, job.direction == Direction::Back);
         let mut retry_state = self.with_plan(job, |state| state.retries.remove(&key)).unwrap_or_default();
         let limiter = self.limiter(job);

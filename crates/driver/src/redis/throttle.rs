@@ -143,14 +143,22 @@ impl ByteRateLimiter {
     /// no limit. `bytes` may exceed `per_second`: a large reservation delays only the reservations after it.
     pub(crate) fn reserve(&self, bytes: u64, per_second: Option<u64>) -> Option<Instant> {
         let per_second = per_second.filter(|limit| *limit > 0)?;
-        let duration = Duration::from_nanos(
-            u64::try_from(u128::from(bytes) * 1_000_000_000 / u128::from(per_second)).unwrap_or(u64::MAX),
-        );
         let mut free_at = self.free_at.lock();
         let start = (*free_at).max(Instant::now());
-        *free_at = start + duration;
+        *free_at = start + time_to_send(bytes, per_second);
         Some(start)
     }
+
+    /// Returns the bandwidth that was reserved for `bytes` which will not be sent.
+    pub(crate) fn refund(&self, bytes: u64, per_second: Option<u64>) {
+        let Some(per_second @ 1..) = per_second else { return };
+        *self.free_at.lock() -= time_to_send(bytes, per_second);
+    }
+}
+
+fn time_to_send(bytes: u64, per_second: u64) -> Duration {
+    let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(per_second);
+    Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }
 
 #[cfg(test)]

@@ -148,7 +148,7 @@ impl Overview {
                         detail: format!("{name} · {error}"),
                         ..summary.item(plan)
                     });
-                } else if plan.rollout_state == Some(RolloutState::Paused) {
+                } else if matches!(plan.rollout_state, Some(RolloutState::Pausing | RolloutState::Paused)) {
                     items.push(summary.item(plan));
                 }
             }

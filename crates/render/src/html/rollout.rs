@@ -45,8 +45,10 @@ impl RolloutPage<'_> {
 
     /// Returns the plan's estimate of the keys to move, while they are moving to their targets.
     fn keys_est(&self) -> Option<u64> {
-        let is_moving =
-            matches!(self.rollout.state, RolloutState::Running | RolloutState::Paused | RolloutState::Blocked);
+        let is_moving = matches!(
+            self.rollout.state,
+            RolloutState::Running | RolloutState::Pausing | RolloutState::Paused | RolloutState::Blocked
+        );
         self.rollout.progress.keys_est.filter(|_| is_moving)
     }
 

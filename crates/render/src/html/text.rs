@@ -84,8 +84,8 @@ impl Words for str {
             "approved" | "succeeded" | "healthy" | "passed" | "new" | "granted" => "good",
             "proposed" | "running" | "leader" | "moving" | "synchronizing" | "maintenance" | "restoring"
             | "verifying" | "continued" => "info",
-            "warning" | "stale" | "paused" | "aborting" | "rolling_back" | "draining" | "unknown" | "no-replica"
-            | "one-zone" | "requested" | "overdue" => "warn",
+            "warning" | "stale" | "pausing" | "paused" | "aborting" | "rolling_back" | "draining" | "unknown"
+            | "no-replica" | "one-zone" | "requested" | "overdue" => "warn",
             "failed"
             | "action failed"
             | "not fulfilled"

@@ -16,6 +16,8 @@ pub struct Fault {
 pub enum Kind {
     /// `apply` gets SIGKILL, and its state directory is lost.
     Kill,
+    /// The operator pauses the rollout for a few seconds, or interrupts `apply` and repeats it.
+    Pause,
     Rival(Rival),
     /// With both, the failover begins during the cut.
     Outage {
@@ -108,6 +110,18 @@ pub fn draw_faults(random: &mut Random, step: &Step, earlier: &[Step], replicas:
     faults
 }
 
+/// Begins some of the requests that have faults during their moves with a pause.
+pub fn insert_pauses(random: &mut Random, steps: &mut [Step]) {
+    for step in steps {
+        let is_moving = matches!(step.faults.first(), Some(Fault { moment: Moment::Move { .. }, .. }));
+        // A lack of memory can block the rollout, which then cannot be paused.
+        if is_moving && step.room.is_none() && random.random_ratio(1, 2) {
+            let moment = Moment::Move { percent: random.random_range(1..=5) };
+            step.faults.insert(0, Fault { kind: Kind::Pause, moment });
+        }
+    }
+}
+
 fn draw_outage(random: &mut Random, can_fail_over: bool, replicas: &[usize]) -> Kind {
     let mut failovers = vec![Failover::Manual, Failover::Manual, Failover::Forced];
     // A spare replica would migrate to a shard that a crash has left without one.
@@ -127,6 +141,7 @@ impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = match self.kind {
             Kind::Kill => "kill".to_owned(),
+            Kind::Pause => "pause".to_owned(),
             Kind::Rival(rival) => format!("rival {rival:?}"),
             Kind::Outage { cut, failover } => {
                 let cut = cut.map(|Cut { side, seconds }| format!("{side:?} cut of {seconds} s"));

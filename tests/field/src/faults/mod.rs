@@ -2,6 +2,7 @@
 
 pub mod draw;
 mod outage;
+mod pause;
 pub mod watch;
 
 use std::thread;
@@ -143,6 +144,9 @@ impl<'a> Injector<'a> {
         log(format_args!("== Fault: {fault}"));
         match fault.kind {
             Kind::Kill => Ok(submission.disturb(|| submission.kill()).then(|| "landed".to_owned())),
+            // So few moves can end before the pause arrives.
+            Kind::Pause if self.moving_slots < pause::MOVING_SLOTS_MIN => Ok(None),
+            Kind::Pause => submission.disturb(|| self.pause(submission)).map(Some),
             Kind::Rival(rival) if fault.moment == Moment::Start => submission.disturb(|| self.race(rival)).map(Some),
             // No rate limit makes so few moves last until the rival arrives, and the hold ends with them.
             Kind::Rival(_) if fault.moment != Moment::NodeChange && self.moving_slots < MOVE_SECONDS => Ok(None),

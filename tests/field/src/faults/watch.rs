@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use std::{mem, thread};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use slotkeeper_test_support::redis::cluster::NodeLine;
 use slotkeeper_test_support::redis::resp::{Connection, Reply};
 
@@ -30,6 +30,12 @@ pub struct Route {
 struct View {
     node: NodeLine,
     member_count: usize,
+}
+
+impl View {
+    fn imported_slots(&self) -> impl Iterator<Item = u16> {
+        self.node.open.iter().filter_map(|open| open[1..].split_once("-<-")?.0.parse().ok())
+    }
 }
 
 pub struct Watch<'a> {
@@ -84,7 +90,7 @@ impl<'a> Watch<'a> {
     /// opens no slot.
     pub fn list_routes(&self) -> impl Iterator<Item = Route> {
         self.current.iter().filter(|&(&host, _)| self.is_primary(host)).filter_map(|(&target, view)| {
-            let imported = view.node.open.iter().find_map(|open| open[1..].split_once("-<-")?.0.parse().ok());
+            let imported = view.imported_slots().next();
             let slot = imported.or_else(|| self.find_new_slot(target))?;
             let shard = self.before.shards.iter().find(|shard| shard.slots.contains(&slot))?;
             let source = shard.hosts.iter().copied().find(|&host| self.is_primary(host))?;
@@ -103,6 +109,31 @@ impl<'a> Watch<'a> {
             thread::sleep(TRANSFER_POLL_INTERVAL);
         }
         false
+    }
+
+    /// Returns the slots that the primaries import, each with its target.
+    pub fn list_imports(&self) -> Vec<(Host, u16)> {
+        let mut imports = Vec::new();
+        for (&host, view) in self.current.iter().filter(|&(&host, _)| self.is_primary(host)) {
+            imports.extend(view.imported_slots().map(|slot| (host, slot)));
+        }
+        imports
+    }
+
+    /// Describes each primary by its number of slots and its statistics of `MIGRATE`. Fails if one has an open slot or
+    /// an atomic transfer.
+    pub fn read_idle_primaries(&mut self) -> Result<Vec<String>> {
+        self.refresh();
+        let mut primaries = Vec::new();
+        for (&host, view) in self.current.iter().filter(|(_, view)| view.node.primary.is_none()) {
+            let mut connection = self.deployment.connect(host)?;
+            ensure!(view.node.open.is_empty(), "{host} has the open slots {:?}", view.node.open);
+            ensure!(!is_transferring(&mut connection, self.deployment.site.server)?, "{host} has a transfer");
+            let statistics = connection.call(&["INFO", "commandstats"])?.text();
+            let migrations = statistics.lines().find(|line| line.starts_with("cmdstat_migrate:")).unwrap_or_default();
+            primaries.push(format!("{host}: {} slots {migrations}", view.node.slots.len()));
+        }
+        Ok(primaries)
     }
 
     /// Returns a slot that a server has claimed between the last two readings.

@@ -18,7 +18,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use rustix::process::{Pid, Signal};
 
 use self::rest::Group;
-use self::run::EXIT_STOPPED;
+use self::run::{EXIT_INTERRUPTED, EXIT_STOPPED};
 pub use self::run::{EXIT_REFUSED, EXIT_UNCONFIRMED, EXIT_UNREACHABLE, Run};
 pub use self::submission::Submission;
 use crate::deployment::{Deployment, RESTART_COMMAND};
@@ -133,7 +133,7 @@ impl Operator {
             match run.status.code() {
                 Some(0) => return Ok(()),
                 Some(EXIT_REFUSED) => apply::follow_refusal(deployment, request, &run, &mut goal),
-                Some(EXIT_STOPPED) => {}
+                Some(EXIT_STOPPED | EXIT_INTERRUPTED) => {}
                 Some(EXIT_UNCONFIRMED) if !loss_acks.is_empty() => {}
                 None if run.status.signal() == Some(Signal::KILL.as_raw()) => {
                     self.kill_count.fetch_add(1, Ordering::Relaxed);
@@ -141,6 +141,22 @@ impl Operator {
                 _ => bail!(failure),
             }
             submission.wait_to_retry(&mut retries).context(failure)?;
+        }
+    }
+
+    /// Pauses the running request, and returns when slotkeeper says that it has paused.
+    pub fn pause(&self, submission: &Submission) -> Result<()> {
+        match &self.group {
+            Some(group) => group.pause(),
+            None => submission.interrupt(),
+        }
+    }
+
+    /// Ends a pause. An interrupted `apply` needs nothing, because the operator repeats it after the fault.
+    pub fn resume(&self) -> Result<()> {
+        match &self.group {
+            Some(_) => run_once(&self.user(), &["rollout", "resume"], &self.connection),
+            None => Ok(()),
         }
     }
 

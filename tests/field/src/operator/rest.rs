@@ -117,6 +117,20 @@ impl Group {
         Ok(())
     }
 
+    /// Pauses the active rollout, and waits until its state is `paused`.
+    pub fn pause(&self) -> Result<()> {
+        let operator = &self.operators[0];
+        let plan = read_text(&operator.get(CLUSTER)?, "active_plan")?;
+        let path = format!("{CLUSTER}/plans/{plan}/rollout");
+        let mut rollout = operator.post(&format!("{path}/pause"), &json!({}))?["rollout"].take();
+        let started = Instant::now();
+        while rollout["state"] == "pausing" && started.elapsed() < TIMEOUT {
+            rollout = operator.get(&format!("{path}?wait=10s&known_state=pausing"))?;
+        }
+        ensure!(rollout["state"] == "paused", "the rollout has not paused: {rollout}");
+        Ok(())
+    }
+
     /// Restarts every server. Fails if that needs more than one approval.
     pub fn roll(&self) -> Result<()> {
         let user = self.operators[0].name;

@@ -18,6 +18,7 @@ pub const EXIT_REFUSED: i32 = 3;
 pub const EXIT_UNREACHABLE: i32 = 6;
 pub const EXIT_STOPPED: i32 = 7;
 pub const EXIT_UNCONFIRMED: i32 = 8;
+pub const EXIT_INTERRUPTED: i32 = 130;
 /// The exit code of timeout(1).
 const EXIT_TIMED_OUT: i32 = 124;
 /// An interrupted command has about 30 s to undo its temporary changes. After this time, it gets SIGKILL.

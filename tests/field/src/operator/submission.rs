@@ -6,13 +6,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
-use rustix::process::{Pid, Signal, kill_process_group};
+use anyhow::{Context as _, Result, ensure};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use slotkeeper_test_support::TIMEOUT;
 
 use super::Run;
 use super::advice::find_discard_ack;
 use crate::losses::Report;
 use crate::memory::Shortage;
+use crate::process::retry;
 use crate::replica_reader;
 
 /// The pause before each further attempt.
@@ -49,6 +51,17 @@ impl Submission {
     /// Sends SIGKILL to `apply`. Returns whether it was running.
     pub fn kill(&self) -> bool {
         self.process_group.lock().unwrap().is_some_and(|group| kill_process_group(group, Signal::KILL).is_ok())
+    }
+
+    /// Sends SIGINT to `apply`, and waits until it has ended.
+    pub(super) fn interrupt(&self) -> Result<()> {
+        // The leader of the group is timeout(1), which passes the signal on. A second signal would skip the pause.
+        let leader = self.process_group.lock().unwrap().context("`apply` is not running")?;
+        kill_process(leader, Signal::INT)?;
+        retry(TIMEOUT, || {
+            ensure!(self.process_group.lock().unwrap().is_none(), "`apply` still runs after SIGINT");
+            Ok(())
+        })
     }
 
     /// Waits for the end of the fault, and counts a retry. Fails if none is allowed.

@@ -21,6 +21,7 @@ mod proposals;
 mod reload;
 mod scoped_tokens;
 mod stats;
+mod stops;
 mod tls;
 mod transport;
 mod unassigned_slots;

@@ -51,6 +51,7 @@ impl PausedRollout {
         }
         rollout.wait_for("the first action is done", |rollout| rollout["progress"]["actions_done"] != 0).await;
         rollout.post("pause", json!({})).await;
+        rollout.wait_for("the rollout is paused", |rollout| rollout["state"] == "paused").await;
         rollout.wait_for("no action is in flight", |rollout| rollout["actions"] == json!([])).await;
         rollout
     }

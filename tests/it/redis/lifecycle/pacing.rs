@@ -154,20 +154,45 @@ async fn abort_cancels_all_merged_moves(flavor: Flavor) {
     let (fixture, path) = crash_during_merged_transfer(dir.path(), flavor).await;
     fixture.member.post(&format!("{path}/abort"), json!({})).await.expect(200);
     let rollout = wait_for(&fixture, &path, "the abort ends", |rollout| rollout["state"] == "aborted").await;
-    assert!(rollout["progress"]["actions_done"] == 1 && rollout["progress"]["actions_failed"] == 7, "{rollout}");
+    assert!(rollout["progress"]["actions_done"] == 1 && rollout["progress"]["slots_done"] == 64, "{rollout}");
     fixture.wait_for_drift(&[]).await;
     assert_has_all_keys(&fixture.cluster);
 }
 test_on!(abort_cancels_all_merged_moves: valkey; matrix: redis8);
 
-/// Only Valkey can resume a stalled transfer.
-async fn new_leader_finishes_and_rolls_back_merged_moves(flavor: Flavor) {
+async fn pause_cancels_a_long_transfer_and_resume_repeats_it(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, path) = crash_during_merged_transfer(dir.path(), flavor).await;
     fixture.member.post(&format!("{path}/pause"), json!({})).await.expect(200);
+    let rollout = fixture.wait_for_state(&path, "paused").await;
+    assert!(rollout["progress"]["slots_done"] == 64 && rollout["actions"] == json!([]), "{rollout}");
+    for server in &fixture.cluster.servers {
+        server.query(&match flavor {
+            Flavor::Valkey => ["DEBUG", "SLOTMIGRATION", "PREVENT-PAUSE", "0"],
+            _ => ["CONFIG", "SET", "rdb-key-save-delay", "0"],
+        });
+    }
+    assert_has_all_keys(&fixture.cluster);
+    assert_eq!(fixture.cluster.primaries()[1].1.slots.len(), 8192 + 64);
+    fixture.member.post(&format!("{path}/resume"), json!({})).await.expect(200);
+    fixture.wait_for_success(&path).await;
+    assert_has_all_keys(&fixture.cluster);
+}
+test_on!(pause_cancels_a_long_transfer_and_resume_repeats_it: valkey, redis8);
+
+/// Only Valkey can resume a stalled transfer.
+async fn new_leader_finishes_and_rolls_back_merged_moves(flavor: Flavor) {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut fixture, path) = crash_during_merged_transfer(dir.path(), flavor).await;
+    // A pause would cancel the stalled transfer, so the controller is held until the servers have ended it.
+    let hold_file = dir.path().join("hold");
+    restart_controller(&mut fixture, "after-task", &hold_file).await;
     for server in &fixture.cluster.servers {
         server.query(&["DEBUG", "SLOTMIGRATION", "PREVENT-PAUSE", "0"]);
     }
+    eventually("the second transfer ends", || async { hold_file.exists() }).await;
+    fixture.member.post(&format!("{path}/pause"), json!({})).await.expect(200);
+    std::fs::remove_file(&hold_file).unwrap();
     wait_for(&fixture, &path, "all moves finish", |rollout| rollout["progress"]["slots_done"] == 512).await;
     fixture.member.post(&format!("{path}/rollback"), json!({})).await.expect(200);
     wait_for(&fixture, &path, "the rollback ends", |rollout| rollout["state"] == "rolled_back").await;

@@ -63,7 +63,7 @@ impl Apply<'_> {
             self.watch(handle, &deferral, settings)?
         };
         self.outcome.borrow_mut().rollout = Some(rollout.clone());
-        if self.interrupts.is_received() || rollout.state == RolloutState::Paused {
+        if self.interrupts.is_received() || matches!(rollout.state, RolloutState::Pausing | RolloutState::Paused) {
             let status = rollout::line(&rollout);
             let next =
                 if rollout.state.is_final() { "" } else { "\n  run the same command to continue, abort or roll back" };
@@ -150,7 +150,7 @@ impl Apply<'_> {
     /// Pauses the rollout. An abort or a rollback cannot pause, and runs to its end.
     fn pause(&self, handle: &PlanHandle) {
         let is_paused = self.api.call(handle.steer(Steer::Pause, &SteerRequest::default())).is_ok();
-        let goal = if is_paused { "Pausing after the moves in flight" } else { "Waiting for the rollout to stop" };
+        let goal = if is_paused { "Pausing after the open slots" } else { "Waiting for the rollout to stop" };
         warn_line(&format!("\n{goal}. A second Ctrl-C exits at once, and can leave slots open until the next run."));
     }
 

@@ -184,7 +184,8 @@ impl Apply<'_> {
             text.extend(["Its state is in ", &local.state_dir().display().to_string(), "\n"]);
         }
         // No process has been running a local rollout.
-        let is_interrupted = self.session.local.is_some() && rollout.state == RolloutState::Running;
+        let is_interrupted =
+            self.session.local.is_some() && matches!(rollout.state, RolloutState::Running | RolloutState::Pausing);
         let shown = if is_interrupted {
             RolloutView { state: RolloutState::Paused, eta_seconds: None, ..rollout.clone() }
         } else {
@@ -242,7 +243,9 @@ impl Apply<'_> {
         let rollout = api.call(handle.rollout())?;
         let answers_action = args.ack.iter().any(Ack::answers_action);
         let commands: &[Steer] = match (decision, rollout.state) {
-            (Decision::Continue, RolloutState::Paused | RolloutState::Blocked) => &[Steer::Resume],
+            (Decision::Continue, RolloutState::Pausing | RolloutState::Paused | RolloutState::Blocked) => {
+                &[Steer::Resume]
+            }
             // Only a resume retries failed actions.
             (Decision::Continue, RolloutState::Running) => &[Steer::Pause, Steer::Resume],
             (Decision::Continue, _)

@@ -149,7 +149,8 @@ impl<'a> Requests<'a> {
     /// propose it again, or if it needs a person and the command does not wait for one.
     fn attend(&self, handle: &PlanHandle, plan: &PlanView, policy: WaitPolicy, reason: &str) -> Result<(), CliError> {
         let Session { api, local, .. } = self.session;
-        let is_stopped = matches!(plan.rollout_state, Some(RolloutState::Paused | RolloutState::Blocked));
+        let is_stopped =
+            matches!(plan.rollout_state, Some(RolloutState::Pausing | RolloutState::Paused | RolloutState::Blocked));
         let again = "run this command again to continue, or end the maintenance to cancel";
         match plan.state {
             PlanState::Proposed if local.is_some() => {

@@ -36,11 +36,11 @@ pub enum RolloutCommand {
     Show(ShowArgs),
     /// Watch a rollout until it ends or is blocked
     Watch(RolloutArgs),
-    /// Pause a rollout; actions in flight finish
+    /// Pause a rollout; only the open slots still move
     Pause(PauseArgs),
     /// Resume a rollout and retry failed actions
     Resume(SteerArgs),
-    /// Stop a rollout after the actions in flight; moved slots are not returned
+    /// Stop a rollout after its open slots; moved slots are not returned
     Abort(SteerArgs),
     /// Stop a rollout and return moved slots to their sources
     Rollback(SteerArgs),
@@ -384,7 +384,10 @@ fn describe_progress(rollout: &RolloutView) -> String {
         let _ = write!(text, ", {}", step.unwrap_or_else(|| format!("{in_flight} {phase}")));
     }
     if progress.keys_moved > 0 {
-        let is_moving = matches!(rollout.state, RolloutState::Running | RolloutState::Paused | RolloutState::Blocked);
+        let is_moving = matches!(
+            rollout.state,
+            RolloutState::Running | RolloutState::Pausing | RolloutState::Paused | RolloutState::Blocked
+        );
         let total =
             progress.keys_est.filter(|_| is_moving).map(|keys| format!(" of ~{}", si(keys))).unwrap_or_default();
         let _ = write!(text, ", {}{total} keys, {}", si(progress.keys_moved), iec(progress.bytes_moved));
@@ -436,7 +439,11 @@ fn outcome(state: RolloutState) -> Option<Result<(), CliError>> {
         | RolloutState::RolledBack
         | RolloutState::Blocked
         | RolloutState::CompletedWithDataLoss => Some(Err(CliError::Exit(Exit::RolloutStopped, String::new()))),
-        RolloutState::Running | RolloutState::Paused | RolloutState::Aborting | RolloutState::RollingBack => None,
+        RolloutState::Running
+        | RolloutState::Pausing
+        | RolloutState::Paused
+        | RolloutState::Aborting
+        | RolloutState::RollingBack => None,
     }
 }
 

@@ -20,7 +20,7 @@ pub fn already_applied(
     let ClientError::Problem(problem) = error else { return Ok(None) };
     let state = problem.state.as_deref().filter(|_| problem.code == "invalid-rollout-state");
     let is_in_state = match verb {
-        Steer::Pause => state == Some("paused"),
+        Steer::Pause => matches!(state, Some("pausing" | "paused")),
         Steer::Resume => state == Some("running"),
         Steer::Abort => matches!(state, Some("aborting" | "aborted")),
         Steer::RollBack => matches!(state, Some("rolling_back" | "rolled_back")),

@@ -8,7 +8,7 @@ use strum::{IntoStaticStr, VariantArray};
 use crate::domain::{
     Ack, ActionId, Address, ApprovalRules, Check, ClusterId, DriverKind, FindingCode, Fingerprint, Instant, Intent,
     Limits, NodeId, Placement, PlanId, PlanMetrics, Principal, SLOT_COUNT, Shard, ShardId, ShardState, Slot, SlotRange,
-    SlotSet, Version, Weight,
+    SlotSet, Version, Weight, ranges_of,
 };
 
 /// The cluster state from which a plan was computed.
@@ -30,6 +30,19 @@ pub struct Action {
     /// The operation to perform.
     #[serde(flatten)]
     pub kind: ActionKind,
+}
+
+impl Action {
+    /// Returns a copy of a move with only the slots that `keep` accepts. Any other action is copied unchanged.
+    #[must_use]
+    pub fn filter_slots(&self, keep: impl Fn(Slot) -> bool) -> Self {
+        let mut part = self.clone();
+        if let ActionKind::MoveSlots { ranges, .. } = &mut part.kind {
+            let slots = ranges.iter().flat_map(|range| range.slots());
+            *ranges = ranges_of(slots.filter(|slot| keep(*slot)));
+        }
+        part
+    }
 }
 
 /// The operation that an action performs.

@@ -5,12 +5,11 @@
 //! action's checkpoint. Client traffic does not affect this test. See `shiftReplicationId` in Redis 7.0 and
 //! `docs/decisions/0010-data-safety.md`.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::domain::{ActionId, Durability, Instant, NodeId, ShardId, SharedMap, Slot, SlotSet};
+use crate::domain::{Action, ActionId, Durability, Instant, NodeId, ShardId, SharedMap, Slot, SlotSet};
 
 /// With `appendfsync everysec`, a write is on disk after this time. Redis delays a write by at most two seconds.
 const EVERY_SECOND_FLUSHED_MS: u64 = 5_000;
@@ -121,11 +120,20 @@ pub struct Arrival {
     pub keys: Vec<(Slot, u64)>,
 }
 
+impl Arrival {
+    fn without(&self, slots: &SlotSet) -> Self {
+        let mut rest = self.clone();
+        rest.keys.retain(|(slot, _)| !slots.contains(*slot));
+        rest
+    }
+}
+
 /// The evidence of an active rollout. It is discarded when the rollout ends.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Evidence {
-    /// The latest arrival of each finished or reverted action.
-    pub arrivals: SharedMap<ActionId, Arc<Arrival>>,
+    /// The arrivals of each action, oldest first. A move that has stopped has one for each part, because a restart
+    /// between two parts can lose the first and keep the second.
+    pub arrivals: SharedMap<ActionId, Arc<Vec<Arrival>>>,
     /// For each unfinished move, the slots that its target has claimed or is about to claim, including empty ones.
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub claims: SharedMap<ActionId, Arc<Arrival>>,
@@ -164,29 +172,42 @@ impl Evidence {
         newest_first.find(|(committed, _)| *committed <= time).map(|(_, checkpoint)| checkpoint)
     }
 
+    /// Records that the slots of `part` have changed their owner. `arrival` replaces what was known about them.
+    pub fn add_arrival(&mut self, part: &Action, arrival: Option<&Arrival>) {
+        let mut arrivals = self.arrivals.get(&part.id).map(|known| known.to_vec()).unwrap_or_default();
+        for earlier in &mut arrivals {
+            earlier.keys.retain(|(slot, _)| !part.kind.affects_slot(*slot));
+        }
+        arrivals.retain(|earlier| !earlier.keys.is_empty());
+        arrivals.extend(arrival.cloned());
+        if arrivals.is_empty() {
+            self.arrivals.remove(&part.id);
+        } else {
+            self.arrivals.insert(part.id, Arc::new(arrivals));
+        }
+        self.claims.remove(&part.id);
+    }
+
     /// Stops tracking the keys of `slots`, so that their loss is reported only once.
     pub fn forget_keys(&mut self, slots: &SlotSet) {
-        let is_named = |(slot, _): &(Slot, u64)| slots.contains(*slot);
-        for records in [&mut self.arrivals, &mut self.claims] {
-            let affected = records.iter().filter(|(_, arrival)| arrival.keys.iter().any(is_named));
-            let mut affected: Vec<(ActionId, Arc<Arrival>)> =
-                affected.map(|(id, old)| (*id, Arc::clone(old))).collect();
-            for (_, arrival) in &mut affected {
-                Arc::make_mut(arrival).keys.retain(|entry| !is_named(entry));
-            }
-            records.extend(affected);
+        for (id, claim) in &self.claims.clone() {
+            self.claims.insert(*id, Arc::new(claim.without(slots)));
+        }
+        for (id, arrivals) in &self.arrivals.clone() {
+            let arrivals = arrivals.iter().map(|arrival| arrival.without(slots)).collect();
+            self.arrivals.insert(*id, Arc::new(arrivals));
         }
     }
 
     /// Returns the actions whose keys cannot be shown to be on `current`, the latest checkpoint of `shard`.
     #[must_use]
-    pub fn unproven_arrivals(&self, shard: &ShardId, current: &Checkpoint) -> BTreeMap<ActionId, &Arrival> {
+    pub fn unproven_arrivals(&self, shard: &ShardId, current: &Checkpoint) -> Vec<(ActionId, &Arrival)> {
         let arrivals = self.arrivals_at(shard).filter(|(_, arrival)| !arrival.keys.is_empty());
-        let mut unproven: BTreeMap<ActionId, &Arrival> =
+        let mut unproven: Vec<(ActionId, &Arrival)> =
             arrivals.filter(|(_, arrival)| !current.contains(&arrival.checkpoint)).collect();
         if !unproven.is_empty() {
             let proven = self.proven_checkpoints(shard, current);
-            unproven.retain(|_, arrival| !proven.contains(&&arrival.checkpoint));
+            unproven.retain(|(_, arrival)| !proven.contains(&&arrival.checkpoint));
         }
         unproven
     }
@@ -194,10 +215,10 @@ impl Evidence {
     /// Returns the actions whose keys `current` can only have read from disk, if it is the first checkpoint of `shard`
     /// after a restart. The server's settings say nothing about whether its files were still there.
     #[must_use]
-    pub fn reloaded_arrivals(&self, shard: &ShardId, current: &Checkpoint) -> BTreeMap<ActionId, &Arrival> {
+    pub fn reloaded_arrivals(&self, shard: &ShardId, current: &Checkpoint) -> Vec<(ActionId, &Arrival)> {
         let latest = self.checkpoints.get(shard).and_then(|known| known.last());
         if latest.is_some_and(|(_, latest)| current.continues(latest)) {
-            return BTreeMap::new();
+            return Vec::new();
         }
         self.arrivals_at(shard).filter(|(_, arrival)| current.has_restarted_from_log(&arrival.checkpoint)).collect()
     }
@@ -214,8 +235,10 @@ impl Evidence {
         newest.is_some_and(|newest| current.has_flushed(newest) && !latest.has_flushed(newest))
     }
 
-    fn arrivals_at(&self, shard: &ShardId) -> impl Iterator<Item = (ActionId, &Arrival)> {
-        self.arrivals.iter().filter(move |(_, arrival)| arrival.shard == *shard).map(|(id, arrival)| (*id, &**arrival))
+    /// Returns the arrivals at `shard` with their actions.
+    pub fn arrivals_at(&self, shard: &ShardId) -> impl Iterator<Item = (ActionId, &Arrival)> {
+        let all = self.arrivals.iter().flat_map(|(id, arrivals)| arrivals.iter().map(|arrival| (*id, arrival)));
+        all.filter(move |(_, arrival)| arrival.shard == *shard)
     }
 
     /// Returns the recorded checkpoints that `current` contains, directly or through other checkpoints. A server
@@ -274,13 +297,13 @@ mod tests {
         for (number, checkpoint) in (1..).zip(checkpoints) {
             let keys = vec![(Slot::at(number as usize), 1)];
             let arrival = Arrival { shard: shard(), checkpoint: checkpoint.clone(), keys };
-            evidence.arrivals.insert(ActionId(number), Arc::new(arrival));
+            evidence.arrivals.insert(ActionId(number), Arc::new(vec![arrival]));
         }
         evidence
     }
 
     fn unproven(evidence: &Evidence, current: &Checkpoint) -> Vec<u32> {
-        evidence.unproven_arrivals(&shard(), current).keys().map(|id| id.0).collect()
+        evidence.unproven_arrivals(&shard(), current).iter().map(|(id, _)| id.0).collect()
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Rollouts: the execution state of approved plans.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::ops::Deref;
 
@@ -7,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use strum::{IntoStaticStr, VariantArray};
 
 use crate::domain::{
-    ActionId, Cause, CauseCode, DataLoss, Evidence, Instant, PlanId, Principal, PrincipalId, Remedy, ShardId,
-    SharedMap, Version,
+    Action, ActionId, Cause, CauseCode, DataLoss, Evidence, Instant, PlanId, Principal, PrincipalId, Remedy, ShardId,
+    SharedMap, SlotSet, Version,
 };
 
 /// The lifecycle state of a rollout.
@@ -20,7 +21,9 @@ use crate::domain::{
 pub enum RolloutState {
     /// Actions are being started.
     Running,
-    /// No new actions start. In-flight actions continue.
+    /// An operator has paused the rollout, and the actions in flight have not stopped yet.
+    Pausing,
+    /// No data moves until an operator resumes the rollout.
     Paused,
     /// The rollout cannot continue until its cause is gone. A decision about data needs an operator.
     Blocked,
@@ -58,6 +61,8 @@ pub enum RolloutVerb {
     ReportDataLoss,
     /// Every action is done and verified, but keys were lost.
     CompleteWithDataLoss,
+    /// The last action in flight ended after a pause.
+    EndPause,
     /// The last action in flight ended after an abort.
     EndAbort,
     /// The last action was undone.
@@ -69,12 +74,17 @@ impl RolloutState {
     pub const ALL: &[Self] = Self::VARIANTS;
 
     /// All valid transitions as `(from, verb, to)`.
-    pub const TRANSITIONS: [(Self, RolloutVerb, Self); 19] = [
-        (Self::Running, RolloutVerb::Pause, Self::Paused),
+    pub const TRANSITIONS: [(Self, RolloutVerb, Self); 24] = [
+        (Self::Running, RolloutVerb::Pause, Self::Pausing),
         (Self::Running, RolloutVerb::Block, Self::Blocked),
         (Self::Running, RolloutVerb::Abort, Self::Aborting),
         (Self::Running, RolloutVerb::RollBack, Self::RollingBack),
         (Self::Running, RolloutVerb::Succeed, Self::Succeeded),
+        (Self::Pausing, RolloutVerb::EndPause, Self::Paused),
+        (Self::Pausing, RolloutVerb::Resume, Self::Running),
+        (Self::Pausing, RolloutVerb::Abort, Self::Aborting),
+        (Self::Pausing, RolloutVerb::RollBack, Self::RollingBack),
+        (Self::Pausing, RolloutVerb::ReportDataLoss, Self::Blocked),
         (Self::Paused, RolloutVerb::Resume, Self::Running),
         (Self::Paused, RolloutVerb::Abort, Self::Aborting),
         (Self::Paused, RolloutVerb::RollBack, Self::RollingBack),
@@ -118,7 +128,9 @@ pub enum ActionState {
     Begun,
     /// Done.
     Done,
-    /// The action failed. The source still owns the slots.
+    /// The move stopped between two turns. The target owns some of its slots, and none is open.
+    Stopped,
+    /// The action failed. The source still owns the slots that this attempt was to move.
     Failed,
     /// Being undone.
     Reverting,
@@ -151,6 +163,10 @@ pub struct ActionProgress {
     /// The fencing number of a mover's claim: the topology version that the claim has created. Set only while in flight.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fence: Option<Version>,
+    /// For a move that has stopped part of the way, the slots that were on its target at that time. Empty once the move
+    /// is done or reverted.
+    #[serde(default, skip_serializing_if = "SlotSet::is_empty")]
+    pub moved: SlotSet,
 }
 
 /// The data that a rollout has sent between nodes, in either direction.
@@ -246,9 +262,18 @@ impl RolloutActions {
         self.all.insert(id, progress);
     }
 
-    /// Resets failed actions to pending.
+    /// Lets the failed actions begin again.
     pub fn forget_failed(&mut self) {
-        self.all.retain(|_, progress| progress.state != ActionState::Failed);
+        for (id, progress) in &self.all.clone() {
+            if progress.state != ActionState::Failed {
+                continue;
+            }
+            if progress.moved.is_empty() {
+                self.remove(*id);
+            } else {
+                self.insert(*id, ActionProgress { state: ActionState::Stopped, error: None, ..progress.clone() });
+            }
+        }
     }
 
     /// Makes an action pending again.
@@ -369,6 +394,67 @@ impl Rollout {
     #[must_use]
     pub fn state_of(&self, action: ActionId) -> Option<ActionState> {
         self.actions.get(&action).map(|progress| progress.state)
+    }
+
+    /// Returns whether an action waits to begin, or to continue after a stop.
+    #[must_use]
+    pub fn is_pending(&self, action: ActionId) -> bool {
+        matches!(self.state_of(action), None | Some(ActionState::Stopped))
+    }
+
+    /// Returns whether an action is not in flight, and has left a change that a rollback must undo.
+    #[must_use]
+    pub fn is_revertible(&self, action: ActionId) -> bool {
+        let Some(progress) = self.actions.get(&action) else { return false };
+        match progress.state {
+            ActionState::Done | ActionState::Stopped => true,
+            ActionState::Failed => !progress.moved.is_empty(),
+            ActionState::Begun | ActionState::Reverting | ActionState::Reverted => false,
+        }
+    }
+
+    /// Returns whether a rollback would have an action to begin.
+    #[must_use]
+    pub fn has_revertible(&self) -> bool {
+        self.actions.keys().any(|id| self.is_revertible(*id))
+    }
+
+    /// Returns whether an action waits to begin in the direction that the rollout has now.
+    #[must_use]
+    pub fn is_queued(&self, action: ActionId) -> bool {
+        if self.state == RolloutState::RollingBack { self.is_revertible(action) } else { self.is_pending(action) }
+    }
+
+    /// Returns the part of `action` that is in effect: all of it if it is done, and the moved slots if it has stopped.
+    /// A part that is being reverted does not count.
+    #[must_use]
+    pub fn completed_part<'a>(&self, action: &'a Action) -> Option<Cow<'a, Action>> {
+        let progress = self.actions.get(&action.id)?;
+        match progress.state {
+            ActionState::Done => Some(Cow::Borrowed(action)),
+            ActionState::Reverting => None,
+            _ if progress.moved.is_empty() => None,
+            _ => Some(Cow::Owned(action.filter_slots(|slot| progress.moved.contains(slot)))),
+        }
+    }
+
+    /// Returns the part of `action` that is in flight, or that would begin next. After a stop, this is the rest of the
+    /// move, or the moved slots in a rollback.
+    #[must_use]
+    pub fn active_part<'a>(&self, action: &'a Action) -> Cow<'a, Action> {
+        let Some(progress) = self.actions.get(&action.id).filter(|progress| !progress.moved.is_empty()) else {
+            return Cow::Borrowed(action);
+        };
+        let is_reverting = match progress.state {
+            ActionState::Begun => false,
+            ActionState::Reverting => true,
+            _ => self.state == RolloutState::RollingBack,
+        };
+        if is_reverting {
+            Cow::Owned(action.filter_slots(|slot| progress.moved.contains(slot)))
+        } else {
+            Cow::Owned(action.filter_slots(|slot| !progress.moved.contains(slot)))
+        }
     }
 
     /// Ids of the actions in one of the states, ascending.

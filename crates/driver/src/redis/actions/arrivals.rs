@@ -68,7 +68,7 @@ async fn check_shard(
     let unproven = query.evidence.unproven_arrivals(&shard.id, &primary.checkpoint);
     let Some(count) = KeyCount::read(pool, query, &primary, finished, &unproven).await? else { return Ok(primary) };
     // A loss hardly leaves every slot with the very count that it had. The committed checkpoint keeps this finding.
-    let last = unproven.values().map(|arrival| &arrival.checkpoint).max_by_key(|checkpoint| checkpoint.uptime_ms);
+    let last = unproven.iter().map(|(_, arrival)| &arrival.checkpoint).max_by_key(|checkpoint| checkpoint.uptime_ms);
     match last.filter(|last| count.is_unchanged && primary.checkpoint.has_restarted_from_log(last)) {
         Some(last) => _ = primary.checkpoint.fork.get_or_insert_with(|| Fork::after(last)),
         None => count.report(query),
@@ -88,7 +88,7 @@ fn report_taken(query: &ShardQuery<'_>, shard: &TopologyShard, primary: &NodePro
         }
     }
     for (owner, slots) in taken {
-        let arrivals = query.evidence.arrivals.iter().filter(|(_, arrival)| arrival.shard == shard.id);
+        let arrivals = query.evidence.arrivals_at(&shard.id);
         let first = arrivals.min_by_key(|(_, arrival)| !arrival.keys.iter().any(|(slot, _)| slots.contains(*slot)));
         let Some((action, _)) = first else { continue };
         let message = format!(
@@ -96,7 +96,7 @@ fn report_taken(query: &ShardQuery<'_>, shard: &TopologyShard, primary: &NodePro
             primary.node,
             find_address(query.topology, owner)
         );
-        query.progress.report_data_loss(*action, Direction::Forward, Loss::Possible, &slots, &message);
+        query.progress.report_data_loss(action, Direction::Forward, Loss::Possible, &slots, &message);
     }
 }
 
@@ -122,7 +122,7 @@ impl KeyCount {
         query: &ShardQuery<'_>,
         primary: &NodeProbe,
         finished: &SlotSet,
-        arrivals: &BTreeMap<ActionId, &Arrival>,
+        arrivals: &[(ActionId, &Arrival)],
     ) -> Result<Option<Self>, NodeError> {
         let reported = query.progress.pending_lost_slots();
         let is_counted = |slot: Slot| finished.contains(slot) && primary.owns(slot) && !reported.contains(slot);

@@ -139,7 +139,7 @@ impl LossCheck {
                     owner.node
                 );
                 job.report_data_loss(Loss::Shown, &shrunk, &message);
-            } else if allowance.is_none() && total > 1 && total == baseline.keys.values().sum::<u64>() {
+            } else if allowance.is_none() && total > 1 && total == baseline.count_keys_of(owner) {
                 let message =
                     format!("{} holds none of the {total} keys that the slots had before the action", owner.node);
                 job.report_data_loss(Loss::Possible, &shrunk, &message);
@@ -166,6 +166,11 @@ impl LossCheck {
 }
 
 impl Baseline {
+    /// Returns how many keys the slots had that `owner` owns now.
+    fn count_keys_of(&self, owner: &NodeProbe) -> u64 {
+        self.keys.iter().filter(|(slot, _)| owner.owns(**slot)).map(|(_, keys)| keys).sum()
+    }
+
     /// Returns how many keys are missing from each slot that `owner` owns and that has shrunk.
     fn missing_keys(&self, owner: &NodeProbe) -> BTreeMap<Slot, u64> {
         let counts = self.keys.iter().filter(|(slot, _)| owner.owns(**slot));

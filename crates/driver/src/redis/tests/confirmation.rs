@@ -310,7 +310,7 @@ async fn check_arrival(cluster: &Cluster, job: &Job, evidence: &Evidence) -> (Sh
 async fn move_with_evidence(cluster: &Cluster, job: &Job) -> Evidence {
     cluster.execute(job).await.unwrap();
     let mut evidence = Evidence::default();
-    evidence.arrivals.insert(job.action.id, Arc::new(job.progress.take_arrival(job.action.id).unwrap()));
+    evidence.add_arrival(&job.action, Some(&job.progress.take_arrival(job.action.id).unwrap()));
     evidence
 }
 

@@ -7,9 +7,9 @@ use slotkeeper_core::domain::Pace;
 use slotkeeper_test_support::{Flavor, eventually, test_on};
 
 use super::confirmation::once_at;
-use super::fixture::{Cluster, driver, execute_with_retries, key_in};
+use super::fixture::{Cluster, abort, assert_unmoved, driver, execute_with_retries, key_in};
 use crate::redis::{Failpoints, MethodSetting, Settings};
-use crate::{Driver as _, DriverError, Job};
+use crate::{Driver as _, DriverError, Job, StopMode};
 
 const SOURCE: usize = 0;
 const TARGET: usize = 1;
@@ -81,6 +81,56 @@ async fn slot_is_migrating_only_during_its_turn(flavor: Flavor) {
     }
 }
 test_on!(slot_is_migrating_only_during_its_turn: redis7; matrix: redis8, valkey);
+
+/// Asserts that slots 100 to 105 are closed, and that only `moved` are on the target.
+fn assert_stopped_after(cluster: &Cluster, moved: &[u16]) {
+    for slot in 100..=105 {
+        let owner = if moved.contains(&slot) { TARGET } else { SOURCE };
+        cluster.assert_owned(slot, owner);
+        assert_eq!(cluster.servers[owner].keys_in(slot), 300);
+    }
+    for server in &cluster.servers {
+        assert_eq!(server.view().myself().unwrap().open, []);
+    }
+}
+
+async fn stop_finishes_the_open_slots_and_opens_no_more(flavor: Flavor) {
+    let cluster = Cluster::start_with(&flavor.binary(), (3, 0, 0), &[]);
+    (100..=105).for_each(|slot| write(&cluster, slot, 300, 10));
+    let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(100, 105)]);
+    let stop = job.stop.clone();
+    let turns = AtomicU32::new(0);
+    let failpoints = Failpoints::new(move |reached| {
+        if reached == "after-migrate" && turns.fetch_add(1, Ordering::Relaxed) == 2 {
+            stop.request(StopMode::FinishTransfer);
+        }
+        Box::pin(async {})
+    });
+    let settings = Settings { failpoints, migration_method: MethodSetting::Classic, ..Settings::default() };
+    driver(settings).execute(&job).await.unwrap();
+    assert_unmoved(&job, "103-105");
+    assert_stopped_after(&cluster, &[100, 101, 102]);
+    assert_eq!(job.progress.take_arrival(job.action.id).unwrap().keys.len(), 3);
+    assert_eq!(job.progress.pending_data_loss(), None);
+}
+test_on!(stop_finishes_the_open_slots_and_opens_no_more: redis7; matrix: redis8, valkey);
+
+/// Failovers of both shards have cleared the flags of a half-moved slot. Redis 8 then counts no key on the target.
+async fn stop_finishes_a_half_moved_slot_without_flags(flavor: Flavor) {
+    let cluster = Cluster::start_with(&flavor.binary(), (3, 0, 0), &[]);
+    (100..=105).for_each(|slot| write(&cluster, slot, if slot == 104 { 299 } else { 300 }, 10));
+    let target = &cluster.servers[TARGET];
+    target.call(&["CLUSTER", "SETSLOT", "104", "IMPORTING", cluster.servers[SOURCE].id().as_str()]);
+    redis::pipe().cmd("ASKING").cmd("SET").arg(key_in(104, 299)).arg(1).exec(&mut target.connect().unwrap()).unwrap();
+    target.call(&["CLUSTER", "SETSLOT", "104", "STABLE"]);
+    let mut job = abort(&cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(100, 105)]));
+    job.resumed = true;
+    job.failed_over = job.topology.shards.iter().map(|shard| shard.id.clone()).collect();
+    cluster.execute(&job).await.unwrap();
+    assert_unmoved(&job, "100-103,105");
+    assert_stopped_after(&cluster, &[104]);
+}
+test_on!(stop_finishes_a_half_moved_slot_without_flags: redis8; matrix: redis7, valkey);
 
 /// A claim waits until the next turn has moved its keys. The controller then dies, and the source fails over.
 #[tokio::test(flavor = "multi_thread")]

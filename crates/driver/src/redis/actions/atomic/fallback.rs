@@ -110,21 +110,27 @@ impl AtomicMigration<'_> {
         }
     }
 
-    /// Hands the action to classic migration once the target has discarded the keys of the failed import. A Redis
-    /// target hides such keys and rejects `SETSLOT` until they are gone, so only Valkey needs to be asked.
+    /// Returns whether the target has yet to discard the keys of an import that has ended on the source. A Redis target
+    /// hides such keys and rejects `SETSLOT` until they are gone, so only Valkey needs to be asked.
+    pub(super) async fn is_still_importing(&self, observed: &Observation, slots: &SlotSet) -> Result<bool, NodeError> {
+        if self.dialect != Dialect::Valkey {
+            return Ok(false);
+        }
+        let numbers: Vec<Slot> = slots.iter().collect();
+        let imports = self.tasks(&observed.target.node).await?.others;
+        Ok(imports.iter().any(|task| is_active(self.dialect, task, &numbers)))
+    }
+
+    /// Hands the action to classic migration once the target has discarded the keys of the failed import.
     pub(super) async fn fall_back(
         &self,
         observed: &Observation,
         slots: &SlotSet,
         state: &mut PollState,
     ) -> Result<NextPoll, Interrupt> {
-        if self.dialect == Dialect::Valkey {
-            let numbers: Vec<Slot> = slots.iter().collect();
-            let imports = self.tasks(&observed.target.node).await?.others;
-            if imports.iter().any(|task| is_active(self.dialect, task, &numbers)) {
-                state.rejection = format!("{} has not ended the failed import", observed.target.node);
-                return self.wait_for_other_task(slots, state);
-            }
+        if self.is_still_importing(observed, slots).await? {
+            state.rejection = format!("{} has not ended the failed import", observed.target.node);
+            return self.wait_for_other_task(slots, state);
         }
         Err(Interrupt::Finished(Outcome::Classic))
     }

@@ -47,7 +47,7 @@ use crate::redis::tasks::{self, POLL_INTERVAL, TaskList};
 use crate::redis::throttle::{BatchLimits, ByteRateLimiter};
 use crate::redis::wait::{Interval, PollTimer, delay, delay_until};
 use crate::redis::{method, nodes};
-use crate::{Direction, DriverError, Job, Reason, Transfer};
+use crate::{DriverError, Job, Reason, StopMode, Transfer};
 
 /// The minimum poll interval while other transfers wait for this one to end, if a poll takes less than half of it.
 const QUICK_POLL_INTERVAL: Duration = Duration::from_millis(4);
@@ -55,13 +55,14 @@ const QUICK_POLL_INTERVAL: Duration = Duration::from_millis(4);
 const LAG_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const HAND_OVER_PENDING: &str = "the source and the target disagree on which of them owns the slots";
 const OTHER_TASK_RUNNING: &str = "the source or target has another task, and runs only one at a time";
-const ROLLOUT_ENDED: &str = "the rollout ended before the migration started";
 
 /// The result of an atomic migration that did not fail.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     /// The target owns every slot.
     Migrated,
+    /// The executor has asked for a stop. No task is running, and the source keeps `unmoved`.
+    Stopped { unmoved: SlotSet },
     /// The caller must fall back to classic migration.
     Classic,
 }
@@ -113,6 +114,8 @@ struct PollState {
     target_is_empty: bool,
     /// When the rate limit allows the next task to start.
     start_at: Option<Instant>,
+    /// The bytes that the rate limiter has reserved from `start_at` on.
+    reserved_bytes: u64,
     /// Whether the current task's bytes were charged to the rate limiter.
     is_charged: bool,
     /// The reservation of both shards on Redis, which runs one task at a time, or of a Valkey target with replicas.
@@ -127,7 +130,8 @@ struct PollState {
     fork_blocked_at: Option<Instant>,
     /// The source's child process when it was last read.
     child: Option<fallback::Child>,
-    ending_since: Option<Instant>,
+    /// When the running task is cancelled, because the move must stop.
+    cancel_at: Option<Instant>,
     /// The previous step, and when it was first selected.
     last: Option<(Next, Instant)>,
     /// The source and target primaries at the last poll.
@@ -180,6 +184,7 @@ impl AtomicMigration<'_> {
             last_progress: Instant::now(),
             target_is_empty: false,
             start_at: None,
+            reserved_bytes: 0,
             is_charged: false,
             permit: None,
             failure: None,
@@ -187,7 +192,7 @@ impl AtomicMigration<'_> {
             has_cancelled_stall: false,
             fork_blocked_at: None,
             child: None,
-            ending_since: None,
+            cancel_at: None,
             last: None,
             last_primaries: (self.from.primary.id.clone(), self.to.primary.id.clone()),
             task_holder: task_holder.clone(),
@@ -205,6 +210,9 @@ impl AtomicMigration<'_> {
             .fold(started, Instant::min);
         loop {
             self.job.lease.held().await;
+            if self.job.stop.mode() == Some(StopMode::CancelTransfer) {
+                state.cancel_at.get_or_insert(Instant::now() + self.pool.settings().action_timeouts.cancel_grace);
+            }
             let polled_at = Instant::now();
             let observed = self.observe(&slots, &mut state).await;
             let quick_interval = (2 * polled_at.elapsed()).clamp(QUICK_POLL_INTERVAL, POLL_INTERVAL.0);
@@ -277,19 +285,18 @@ impl AtomicMigration<'_> {
         slots: &SlotSet,
         state: &mut PollState,
     ) -> Result<NextPoll, Interrupt> {
-        // Do not retry failed tasks once the rollout is aborting or rolling back, unless this job is itself a rollback
-        // or some of its slots have already moved.
-        let is_ending = self.job.is_ending() && observed.pending.remaining == *slots;
-        state.ending_since = state.ending_since.filter(|_| is_ending).or_else(|| is_ending.then(Instant::now));
+        let must_stop = self.job.stop.is_requested();
         let request = MigrationRequest {
             dialect: self.dialect,
             slots,
             target: &observed.target.id,
             members: &member_ids(self.to),
-            failures_max: if is_ending { 1 } else { FAILURES_MAX },
+            failures_max: if must_stop { 1 } else { FAILURES_MAX },
         };
         let next = match request.next(&observed.pending, &observed.tasks, &mut state.failures) {
             Ok(next) => next,
+            // No task is running, so `try_start` can end the move.
+            Err(_) if must_stop => Next::Start,
             Err(reason) if is_about_open_slots(&reason) => return Err(Interrupt::Finished(Outcome::Classic)),
             Err(reason) => {
                 let mut reason = state.failure.take().unwrap_or(reason);
@@ -324,9 +331,7 @@ impl AtomicMigration<'_> {
             Next::Wait(status) => {
                 self.reach("in-task").await;
                 self.charge_inherited_task(observed, state).await;
-                let is_overdue = state
-                    .ending_since
-                    .is_some_and(|since| since.elapsed() >= self.pool.settings().action_timeouts.abort_grace);
+                let is_overdue = state.cancel_at.is_some_and(|at| Instant::now() >= at);
                 let may_cancel = !self.dialect.hands_over(&observed.tasks);
                 if may_cancel && is_overdue {
                     self.cancel(observed).await?;
@@ -367,7 +372,15 @@ impl AtomicMigration<'_> {
         slots: &SlotSet,
         state: &mut PollState,
     ) -> Result<NextPoll, Interrupt> {
-        if let Some(reason) = state.failure.take() {
+        let must_stop = self.job.stop.is_requested();
+        if must_stop {
+            // A Valkey target has the keys of a cancelled task until it notices. The next attempt would take them for
+            // stray keys. The wait is bounded, because a target that is cut off notices only after a minute.
+            let is_recent = state.last.as_ref().is_some_and(|(_, since)| since.elapsed() < REPORT_AFTER);
+            if is_recent && self.is_still_importing(observed, slots).await? {
+                return Ok(NextPoll::Later);
+            }
+        } else if let Some(reason) = state.failure.take() {
             return self.give_up(observed, slots, state, reason).await;
         }
         if self.has_switched_to_classic() {
@@ -385,8 +398,8 @@ impl AtomicMigration<'_> {
             return Err(Interrupt::Finished(Outcome::Classic));
         }
         state.target_is_empty = true;
-        if self.job.is_ending() && observed.pending.remaining == *slots {
-            return Err(abandon(observed, slots, ROLLOUT_ENDED.to_owned()));
+        if must_stop {
+            return Err(Interrupt::Finished(self.stop(observed, slots, state).await?));
         }
         // Select the migration method again before every task, because settings and primaries can change during a
         // rollout.
@@ -396,13 +409,11 @@ impl AtomicMigration<'_> {
             tracing::debug!(action = %self.job.action.id, reason = choice.reason, "migrating key by key");
             return Err(Interrupt::Finished(Outcome::Classic));
         }
-        if !self.wait_for_rate_limit(observed, slots, state).await? {
+        if !self.wait_for_rate_limit(observed, state).await? {
             return Ok(NextPoll::Now);
         }
         if !self.acquire_shards(observed, state).await {
-            // `acquire_shards` does not wait if the rollout is aborting or rolling back. Delay the next poll in that
-            // case, to avoid a busy loop.
-            return Ok(if self.job.is_ending() { NextPoll::Later } else { NextPoll::Now });
+            return Ok(NextPoll::Now);
         }
         if self.dialect == Dialect::Redis && (observed.busy || self.tasks(&observed.source.node).await?.busy) {
             // Another client started a task, or the source has not noticed that the previous one ended.
@@ -427,6 +438,20 @@ impl AtomicMigration<'_> {
                 DriverError::Incomplete(reason)
             }));
         }
+        if self.job.stop.is_requested() {
+            // The request has arrived during one of the waits above.
+            return Ok(NextPoll::Now);
+        }
+        self.start_task(observed, slots, state).await
+    }
+
+    /// Starts the task, and records in `state` how the server has answered.
+    async fn start_task(
+        &self,
+        observed: &Observation,
+        slots: &SlotSet,
+        state: &mut PollState,
+    ) -> Result<NextPoll, Interrupt> {
         self.reach("before-ask").await;
         self.pool.last_keys.forget(Some(&observed.target.id));
         let sent = Instant::now();
@@ -455,6 +480,19 @@ impl AtomicMigration<'_> {
         }
         self.reach("after-ask").await;
         Ok(NextPoll::Later)
+    }
+
+    /// Ends a move that must stop and has no running task.
+    async fn stop(&self, observed: &Observation, slots: &SlotSet, state: &mut PollState) -> Result<Outcome, NodeError> {
+        let unmoved = observed.pending.remaining.clone();
+        let moved: SlotSet = slots.iter().filter(|slot| !unmoved.contains(*slot)).collect();
+        if !moved.is_empty() {
+            self.check_hand_over(observed, &moved).await?;
+        }
+        if state.start_at.take().is_some() {
+            self.limiter.refund(state.reserved_bytes, self.job.limits.bytes_per_second);
+        }
+        Ok(Outcome::Stopped { unmoved })
     }
 
     async fn select_method(
@@ -805,10 +843,9 @@ impl AtomicMigration<'_> {
             self.job.progress.set_waiting(self.job.action.id, None);
             // The caller must keep polling, to notice a failover.
             let freed = timeout(REPORT_AFTER, freed);
-            let forward = self.job.direction == Direction::Forward;
             tokio::select! {
                 _ = freed => {}
-                () = self.job.progress.wait_until_ending(), if forward => {}
+                () = self.job.stop.wait() => {}
             }
             state.last_progress = Instant::now();
         }
@@ -817,16 +854,12 @@ impl AtomicMigration<'_> {
 
     /// Returns `true` if the rate limit allows the task now. Otherwise waits and returns `false`, so that the caller
     /// polls again.
-    async fn wait_for_rate_limit(
-        &self,
-        observed: &Observation,
-        slots: &SlotSet,
-        state: &mut PollState,
-    ) -> Result<bool, Interrupt> {
+    async fn wait_for_rate_limit(&self, observed: &Observation, state: &mut PollState) -> Result<bool, Interrupt> {
         let Some(per_second) = self.job.limits.bytes_per_second else { return Ok(true) };
         if state.start_at.is_none() {
             let bytes = self.remaining_bytes(observed).await?;
             state.start_at = self.limiter.reserve(bytes, Some(per_second));
+            state.reserved_bytes = bytes;
             state.is_charged = true;
         }
         let now = Instant::now();
@@ -837,17 +870,9 @@ impl AtomicMigration<'_> {
                 format!("the migration starts in about {seconds} s: the plan allows {per_second} bytes per second");
             self.job.progress.set_waiting(self.job.action.id, Some(reason.into()));
         }
-        // An abort or rollback request interrupts this wait only for a forward move. A move that is part of a rollback
-        // always waits for the rate limit.
-        let forward = self.job.direction == Direction::Forward;
         tokio::select! {
             () = delay_until(start_at) => {}
-            () = self.job.progress.wait_until_ending(), if forward => {
-                if observed.pending.remaining == *slots {
-                    return Err(abandon(observed, slots, format!("{ROLLOUT_ENDED} (bytes_per_second)")));
-                }
-                state.start_at = Some(Instant::now());
-            }
+            () = self.job.stop.wait() => {}
         }
         self.job.progress.set_waiting(self.job.action.id, None);
         state.last_progress = Instant::now();

@@ -82,7 +82,7 @@ impl ClassicMigration<'_> {
             if owned == 0 && !target.has_slots() {
                 self.turns.keep_narrowest_turn(source, &mut candidates);
             }
-            let may_begin = is_idle && is_counted && !self.is_doomed();
+            let may_begin = is_idle && is_counted && self.may_begin_turn();
             let migrating = self.turns.choose_migrating(source, candidates, may_begin);
             self.take_turn((source, target), migrating, slots_at(Step::MoveKeys), mode).await?;
         }
@@ -145,7 +145,7 @@ impl ClassicMigration<'_> {
             hand_over.release_early_lock();
             result
         };
-        let migrating = self.turns.choose_migrating(source, next, !self.is_doomed());
+        let migrating = self.turns.choose_migrating(source, next, self.may_begin_turn());
         // An error must not cancel the other half, which may have a claim or a batch in flight.
         let (owned, moved) =
             futures::join!(handing_over, self.take_turn((source, target), migrating, Vec::new(), Mode::Forward));

@@ -7,7 +7,7 @@
 //! This module has the loop, and decides when a rollback begins. One iteration uses the other modules in this order:
 //!
 //! 1. `observe` probes both nodes.
-//! 2. `decide` selects the next step of each slot.
+//! 2. `decide` selects the next step of each slot. If the move must stop, `stop` takes out the slots that are not open.
 //! 3. `advance` executes these steps through the modules below.
 //!
 //! | Step | Module |
@@ -35,23 +35,25 @@ mod problems;
 mod rollback;
 mod send;
 mod step_history;
+mod stop;
 mod turns;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use slotkeeper_core::domain::{Ack, Remedy, Slot, TopologyShard};
+use slotkeeper_core::domain::{Ack, Remedy, Slot, SlotSet, TopologyShard};
 use tracing::debug;
 
 use self::changes::Changes;
 use self::context::Context;
-use self::decide::{Decision, decide};
+use self::decide::decide;
 use self::early_lock::EarlyLock;
 use self::import::Importer;
 use self::move_keys::KeyMover;
 use self::observe::{KeyCopies, Observer};
 use self::problems::{OBSTACLE_TIMEOUT, Problems};
 use self::step_history::StepHistory;
+use self::stop::UnmovedSlots;
 use self::turns::Turns;
 use super::loss_check::LossCheck;
 use super::replica_migration::Suspensions;
@@ -128,8 +130,12 @@ impl<'a> ClassicMigration<'a> {
     }
 
     /// Migrates the slots. If they cannot be migrated and the rollout is aborting or rolling back, returns them to the
-    /// source.
-    pub(in crate::redis) async fn run(mut self, slots: &[Slot], suspensions: &Suspensions) -> Result<(), DriverError> {
+    /// source. The result has the slots that a stop has left on the source.
+    pub(in crate::redis) async fn run(
+        mut self,
+        slots: &[Slot],
+        suspensions: &Suspensions,
+    ) -> Result<SlotSet, DriverError> {
         let result = self.move_or_return(slots, suspensions).await;
         // A node has come back during the rollback, so its half-moved slots may be able to move forward now.
         if result.is_err() && self.must_move_forward() && self.rollback_reason.take().is_some() {
@@ -138,13 +144,16 @@ impl<'a> ClassicMigration<'a> {
         result
     }
 
-    async fn move_or_return(&mut self, slots: &[Slot], suspensions: &Suspensions) -> Result<(), DriverError> {
+    async fn move_or_return(&mut self, slots: &[Slot], suspensions: &Suspensions) -> Result<SlotSet, DriverError> {
         let Context { pool, migrations, job, from, to, .. } = self.context;
         self.changes.assume_unclean(slots);
         // Never restart a migration whose rollback has begun. Each rollback briefly hides keys from clients.
         if self.rollback_reason.is_none() {
             let _export = migrations.begin_export(job, &from.id);
-            let Err(stall) = self.drive(slots, Destination::Target).await else { return Ok(()) };
+            let stall = match self.drive(slots, Destination::Target).await {
+                Ok(unmoved) => return Ok(unmoved),
+                Err(stall) => stall,
+            };
             let is_ending = job.ending || job.is_ending();
             // An action that waits for a replica stays in flight, so that it continues when the replica is back.
             if stall.clean && (is_ending || !self.importer.waits_for_replica()) {
@@ -166,8 +175,8 @@ impl<'a> ClassicMigration<'a> {
         let result = self.drive(slots, Destination::Source).await;
         let reason = self.rollback_reason.as_deref().unwrap_or_default();
         match result {
-            Ok(()) if self.observer.has_arrived() => Ok(()),
-            Ok(()) => {
+            Ok(_) if self.observer.has_arrived() => Ok(SlotSet::new()),
+            Ok(_) => {
                 let remedy = self.problems.has_foreign().then_some(Remedy::Check);
                 Err(DriverError::Failed(Reason::new(reason, remedy)))
             }
@@ -196,8 +205,9 @@ impl<'a> ClassicMigration<'a> {
         DriverError::Failed(reason)
     }
 
-    /// Repeats the probe and the next steps until `slots` are on `destination`, or the migration stalls.
-    async fn drive(&mut self, slots: &[Slot], destination: Destination) -> Result<(), Stall> {
+    /// Repeats the probe and the next steps until `slots` are on `destination`, or the migration stalls. Returns the
+    /// slots that a stop has left out.
+    async fn drive(&mut self, slots: &[Slot], destination: Destination) -> Result<SlotSet, Stall> {
         let Context { pool, job, from, to, loss_check, .. } = self.context;
         let mut remaining: Vec<Slot> = slots.to_vec();
         self.problems.forget_obstacles();
@@ -205,6 +215,7 @@ impl<'a> ClassicMigration<'a> {
         let outages = [from, to].map(|shard| pool.outages.unreachable_since(&shard.primary));
         let mut timer = PollTimer::start_at(outages[0].min(outages[1]), BACKOFF);
         let mut history = StepHistory::default();
+        let mut unmoved = UnmovedSlots::default();
         loop {
             remaining.retain(|slot| !self.problems.is_blocked(*slot));
             if remaining.iter().all(|slot| self.is_doomed() && self.turns.is_waiting(*slot)) {
@@ -219,9 +230,13 @@ impl<'a> ClassicMigration<'a> {
                     return Err(Stall { reason: "a slot is half-moved".into(), clean: false });
                 }
                 Ok(Some(pair)) => {
-                    let Decision { steps, waiting } =
-                        decide(self.context, &pair, destination, &mut remaining, &mut self.problems);
-                    self.turns.set_waiting(waiting);
+                    let mut decision = decide(self.context, &pair, destination, &mut remaining, &mut self.problems);
+                    if self.must_stop() {
+                        unmoved.withhold(job, &pair.target, &self.changes, &mut decision);
+                        remaining.retain(|slot| !unmoved.closed.contains(*slot));
+                    }
+                    let steps = decision.steps;
+                    self.turns.set_waiting(decision.waiting);
                     if remaining.is_empty() {
                         continue;
                     }
@@ -267,7 +282,16 @@ impl<'a> ClassicMigration<'a> {
                 () = loss_check.redirects.wait_for_failover() => timer = PollTimer::start(BACKOFF),
             }
         }
-        if self.problems.has_blocked() { Err(self.stall(&[], None)) } else { Ok(()) }
+        if self.problems.has_blocked() { Err(self.stall(&[], None)) } else { Ok(unmoved.closed) }
+    }
+
+    /// Returns whether the executor has asked for a stop. The rollback of a failed move must return all of its slots.
+    fn must_stop(&self) -> bool {
+        self.context.job.stop.is_requested() && self.rollback_reason.is_none()
+    }
+
+    fn may_begin_turn(&self) -> bool {
+        !self.must_stop() && !self.is_doomed()
     }
 
     /// Returns whether the move cannot succeed. Further turns would only disturb clients and lengthen a rollback.

@@ -11,11 +11,11 @@ use slotkeeper_test_support::{Flavor, eventually_every, test_on};
 use tokio::time::timeout;
 
 use super::super::binaries::dialect_of;
-use super::super::fixture::{Cluster, TIMEOUT, atomic_driver, driver};
+use super::super::fixture::{Cluster, TIMEOUT, abort, assert_unmoved, atomic_driver, driver};
 use super::{assert_keys_on, cluster, fill, requested_tasks, states, tasks};
 use crate::redis::protocol::atomic::Dialect;
 use crate::redis::{Failpoints, Settings};
-use crate::{Driver as _, DriverError, Job};
+use crate::{Driver as _, DriverError, Job, StopMode};
 
 /// The phase in which a migration is stalled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -259,7 +259,7 @@ async fn abandoned_task_does_not_resume_after_source_restart(flavor: Flavor) {
     StallPoint::Replicating.set(&cluster, dialect, false);
     let result = moving.await.unwrap();
     assert!(matches!(result, Err(DriverError::Incomplete(_))), "{result:?}");
-    let result = execute(Job { ending: true, ..job }).await;
+    let result = execute(abort(&job)).await;
     assert!(matches!(result, Err(DriverError::Failed(_))), "{result:?}");
     cluster.servers[0].restart();
     cluster.settle();
@@ -312,18 +312,20 @@ async fn abort_abandons_action_queued_behind_another_task(flavor: Flavor) {
         )
         .await;
     let job = cluster.job(&topology, 1, 3, &[(6000, 6003)]);
-    let abort = async {
+    let stopping = async {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        job.progress.mark_ending();
+        job.stop.request(StopMode::CancelTransfer);
     };
-    let both = async { tokio::join!(driver.execute(&job), abort) };
+    let both = async { tokio::join!(driver.execute(&job), stopping) };
     let (result, ()) = timeout(Duration::from_secs(5), both).await.expect("must not wait for the first task");
-    assert_eq!(result, Err(DriverError::Failed("the rollout ended before the migration started".into())));
+    result.unwrap();
+    assert_unmoved(&job, "6000-6003");
     // A new leader must also abandon the action without waiting, although it learns of the first task only from the
     // servers.
-    let job = Job { ending: true, ..cluster.job(&topology, 1, 3, &[(6000, 6003)]) };
-    let result = timeout(Duration::from_secs(4), execute(job)).await.expect("must not wait for the first task");
-    assert_eq!(result, Err(DriverError::Failed("the rollout ended before the migration started".into())));
+    let job = abort(&cluster.job(&topology, 1, 3, &[(6000, 6003)]));
+    let result = timeout(Duration::from_secs(4), execute(job.clone())).await.expect("must not wait for the first task");
+    result.unwrap();
+    assert_unmoved(&job, "6000-6003");
     first.await.unwrap().unwrap();
     assert_eq!(requested_tasks(&cluster, dialect, (0, 3)).len(), 1);
     assert_keys_on(&cluster, 900..=903, 3);
@@ -337,11 +339,9 @@ async fn abort_cancels_slow_atomic_migration(flavor: Flavor) {
     let job = cluster.job(&topology, 0, 3, &[(500, 503)]);
     StallPoint::Replicating.set(&cluster, dialect, true);
     start_until_stalled(&cluster, dialect, StallPoint::Replicating, execute(job.clone())).await.abort();
-    let Err(DriverError::Failed(reason)) = execute(Job { ending: true, ..job }).await else {
-        panic!("expected Failed")
-    };
+    execute(abort(&job)).await.unwrap();
+    assert_unmoved(&job, "500-503");
     let cancelled = final_states(dialect).1;
-    assert!(reason.message.starts_with(&format!("atomic migration failed once: {cancelled}")), "{reason}");
     assert_eq!(states(&cluster, dialect, (0, 3)), [cancelled]);
     assert_keys_on(&cluster, 500..=503, 0);
 }
@@ -378,7 +378,7 @@ async fn handover_granted_since_last_poll_is_not_cancelled(flavor: Flavor) {
         })
     });
     let settings = Settings { failpoints, ..Settings::default() };
-    driver(settings).execute(&Job { ending: true, ..job }).await.unwrap();
+    driver(settings).execute(&abort(&job)).await.unwrap();
     assert_eq!(states(&cluster, dialect, (0, 3)), ["success"]);
     assert_keys_on(&cluster, 500..=503, 3);
 }
@@ -429,8 +429,8 @@ async fn stalled_task_is_reported_and_cancelled_on_abort(flavor: Flavor) {
     );
     assert_eq!(states(&cluster, dialect, (0, 3)), ["waiting-to-pause"], "the task must keep running");
     // The rollout is aborted.
-    let result = cluster.execute(&Job { ending: true, ..job.clone() }).await;
-    assert_eq!(result, Err(DriverError::Failed("atomic migration failed once: cancelled".into())));
+    cluster.execute(&abort(&job)).await.unwrap();
+    assert_unmoved(&job, "500-503");
     assert_eq!(states(&cluster, dialect, (0, 3)), ["cancelled"]);
     assert_keys_on(&cluster, 500..=503, 0);
     // The cancelled task must not prevent a later attempt.

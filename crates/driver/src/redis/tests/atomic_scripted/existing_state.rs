@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use slotkeeper_core::domain::{Node, NodeId, ShardId, Slot};
 use tokio::time::{sleep, timeout};
 
-use super::super::fixture::{TIMEOUT, driver};
+use super::super::fixture::{TIMEOUT, abort, assert_unmoved, driver};
 use super::{SOURCE, Shared, TARGET, Task, commands_until_slot_opens, job, job_slots, migrate, start, task};
 use crate::redis::actions::atomic::capability::DialectCache;
 use crate::redis::protocol::atomic::Dialect;
 use crate::redis::{ConnectionPool, Settings};
-use crate::{Driver as _, DriverError, Job, Reason};
+use crate::{Driver as _, DriverError, Job, Reason, StopMode};
 
 /// Starts fake nodes whose migration tasks succeed after a delay. The delay, `after`, starts when the driver first
 /// polls a task.
@@ -26,16 +26,27 @@ fn start_succeeding(dialect: Dialect, after: Duration) -> Shared {
     })
 }
 
-/// Some slots have already moved, so stopping at the abort would leave the action neither completed nor reverted.
 #[tokio::test(flavor = "multi_thread")]
-async fn partial_migration_completes_during_abort() {
-    // The task takes longer than `abort_grace`, after which an abort would cancel it if no slot had moved yet.
-    let fake = start_succeeding(Dialect::Redis, Duration::from_millis(1500));
-    let job = Job { ending: true, ..job(&fake) };
+async fn abort_keeps_the_slots_of_a_partial_migration() {
+    let fake = start_succeeding(Dialect::Redis, Duration::ZERO);
+    let job = abort(&job(&fake));
     fake.lock().unwrap().moved.insert(0);
     fake.lock().unwrap().tasks.push(task(7, "1-3 5-9", "canceled"));
     driver(Settings::default()).execute(&job).await.unwrap();
-    assert_eq!(fake.lock().unwrap().commands, ["target: CLUSTER MIGRATION IMPORT 1 3 5 9"]);
+    assert_unmoved(&job, "1-3,5-9");
+    assert_eq!(fake.lock().unwrap().commands, [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backoff_lets_a_running_transfer_finish() {
+    // The task takes longer than `cancel_grace`.
+    let fake = start_succeeding(Dialect::Redis, Duration::from_millis(1500));
+    let job = job(&fake);
+    job.stop.request(StopMode::FinishTransfer);
+    fake.lock().unwrap().tasks.push(task(7, "0-3 5-9", "connecting"));
+    driver(Settings::default()).execute(&job).await.unwrap();
+    assert_eq!(job.progress.take_unmoved(job.action.id), None);
+    assert_eq!(fake.lock().unwrap().commands, [""; 0]);
 }
 
 /// Returns a job whose target has failed over and may have lost its `IMPORTING` flags.
@@ -165,12 +176,9 @@ async fn unconfirmed_cancellation_leaves_action_incomplete() {
     let fake = start(Some(Dialect::Redis), |_, _, _| {});
     // The invalid slot range makes the source's task list unparsable.
     fake.lock().unwrap().exports.push(task(7, "none", "failed"));
-    let result = driver(Settings::default()).execute(&Job { ending: true, ..job(&fake) }).await;
-    let is_expected = |reason: &Reason| {
-        reason
-            .message
-            .starts_with("the rollout ended before the migration started; cannot determine whether 127.0.0.1:")
-    };
+    let result = driver(Settings::default()).execute(&abort(&job(&fake))).await;
+    let is_expected =
+        |reason: &Reason| reason.message.starts_with("cannot stop the move: cannot determine whether 127.0.0.1:");
     assert!(matches!(&result, Err(DriverError::Incomplete(reason)) if is_expected(reason)), "{result:?}");
 }
 

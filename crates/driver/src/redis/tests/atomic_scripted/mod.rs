@@ -15,10 +15,10 @@ use std::thread;
 use slotkeeper_core::domain::{Action, ActionId, ActionKind, ClusterName, DriverKind, PlanId, ShardId, SlotRange};
 use slotkeeper_test_support::eventually_every;
 
-use super::fixture::{TIMEOUT, atomic_driver, driver, key_in, topology_from};
+use super::fixture::{TIMEOUT, assert_unmoved, atomic_driver, driver, key_in, topology_from};
 use crate::redis::Settings;
 use crate::redis::protocol::atomic::Dialect;
-use crate::{Direction, Driver as _, DriverError, Job, Lease};
+use crate::{Direction, Driver as _, DriverError, Job, Lease, StopMode, StopSignal};
 
 const SOURCE: &str = "00000000000000000000000000000000000000aa";
 const TARGET: &str = "00000000000000000000000000000000000000bb";
@@ -296,6 +296,7 @@ fn job(fake: &Shared) -> Job {
         failed_over: BTreeSet::new(),
         primary_replaced_ago: None,
         ending: false,
+        stop: StopSignal::default(),
         lease: Lease::new(1, || true),
         progress: crate::ProgressReporter::default(),
     }
@@ -421,7 +422,7 @@ async fn rate_limit_wait_is_reported_and_ends_on_abort() {
     let abort = async {
         job.progress.changed().await;
         let (_, message) = job.progress.first_waiting().unwrap();
-        job.progress.mark_ending();
+        job.stop.request(StopMode::CancelTransfer);
         message.to_string()
     };
     let both = async { tokio::join!(driver.execute(&job), abort) };
@@ -429,8 +430,8 @@ async fn rate_limit_wait_is_reported_and_ends_on_abort() {
     let words: Vec<&str> = message.split_whitespace().collect();
     assert!(words[5].parse::<u64>().is_ok_and(|seconds| (800..=900).contains(&seconds)), "{message}");
     assert!(message.ends_with("s: the plan allows 10000 bytes per second"), "{message}");
-    let reason = "the rollout ended before the migration started (bytes_per_second)";
-    assert_eq!(result, Err(DriverError::Failed(reason.into())));
+    result.unwrap();
+    assert_unmoved(&job, "0-3,5-9");
     assert_eq!(fake.lock().unwrap().commands.len(), 1);
 }
 

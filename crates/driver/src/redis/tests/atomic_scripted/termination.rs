@@ -7,7 +7,7 @@ use slotkeeper_core::domain::{ActionKind, Continuation, Remedy, ShardId};
 use tokio::time::{sleep, timeout};
 
 use super::super::fenced::driver_with_lease_expiring_at;
-use super::super::fixture::{TIMEOUT, driver};
+use super::super::fixture::{TIMEOUT, abort, assert_unmoved, driver};
 use super::{SOURCE, Shared, TARGET, job, migrate_atomically, start, task};
 use crate::redis::protocol::atomic::Dialect;
 use crate::redis::{ActionTimeouts, ConnectionPool, MethodSetting, Redis, Settings, hints};
@@ -33,8 +33,9 @@ async fn disappearing_tasks_count_as_failed_attempts() {
 async fn ending_rollout_starts_no_task() {
     for dialect in DIALECTS {
         let fake = start(Some(dialect), |_, _, _| {});
-        let result = driver(Settings::default()).execute(&Job { ending: true, ..job(&fake) }).await;
-        assert_eq!(result, Err(DriverError::Failed("the rollout ended before the migration started".into())));
+        let job = abort(&job(&fake));
+        driver(Settings::default()).execute(&job).await.unwrap();
+        assert_unmoved(&job, "0-3,5-9");
         assert_eq!(fake.lock().unwrap().commands, [""; 0]);
     }
 }
@@ -142,9 +143,9 @@ fn job_with_ranges(fake: &Shared, ranges: &[&str]) -> Job {
     job
 }
 
-/// A partially migrated action continues during an abort, and has to wait because Redis runs one task at a time.
+/// The action has to wait because Redis runs one task at a time.
 #[tokio::test(flavor = "multi_thread")]
-async fn queued_action_does_not_busy_poll_during_abort() {
+async fn queued_action_does_not_busy_poll_and_stops_on_abort() {
     let fake = start(Some(Dialect::Redis), |tasks, moved, _| {
         moved.insert(0);
         for task in tasks {
@@ -158,10 +159,11 @@ async fn queued_action_does_not_busy_poll_during_abort() {
         sleep(Duration::from_millis(10)).await;
     }
     let (job, before) = (job_with_ranges(&fake, &["0", "10"]), fake.lock().unwrap().polls);
-    job.progress.mark_ending();
     assert!(timeout(Duration::from_secs(1), driver.execute(&job)).await.is_err(), "the job must stay queued");
     let polls = fake.lock().unwrap().polls - before;
     assert!(polls < 100, "{polls} polls in one second");
+    timeout(TIMEOUT, driver.execute(&abort(&job))).await.unwrap().unwrap();
+    assert_unmoved(&job, "10");
     other.abort();
 }
 

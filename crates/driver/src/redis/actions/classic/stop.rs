@@ -1,0 +1,52 @@
+//! Ends a migration between two turns: the open slots finish, and those that wait for their turn stay on the source.
+
+use slotkeeper_core::domain::{Slot, SlotSet};
+
+use super::changes::Changes;
+use super::decide::Decision;
+use crate::Job;
+use crate::redis::probe::NodeProbe;
+use crate::redis::protocol::{Mode, Step};
+
+/// The slots that a stop leaves on the source.
+#[derive(Default)]
+pub(super) struct UnmovedSlots {
+    /// The slots in which the target had no key while it imported them.
+    counted: SlotSet,
+    /// The slots that are back in their original state on both nodes.
+    pub(super) closed: SlotSet,
+}
+
+impl UnmovedSlots {
+    /// Changes `decision` so that the waiting slots are closed on the target instead of opened on the source.
+    pub(super) fn withhold(&mut self, job: &Job, target: &NodeProbe, changes: &Changes, decision: &mut Decision) {
+        let claimed = job.progress.claim(job.action.id).map(|claim| claim.keys).unwrap_or_default();
+        let claimed: SlotSet = claimed.into_iter().map(|(slot, _)| slot).collect();
+        // After a failover, such a target shows the keys that it has received only once it imports their slot again.
+        let may_hide_keys = target.hides_unowned_keys() && !changes.is_first_attempt(job);
+
+        let mut withheld = SlotSet::new();
+        let mut closing: Vec<Slot> = Vec::new();
+        for &slot in &decision.waiting {
+            if claimed.contains(slot) {
+                // The hand-over of this slot has begun, so it must finish.
+                continue;
+            }
+            if target.flag(slot).is_some() {
+                self.counted.insert(slot);
+                closing.push(slot);
+                withheld.insert(slot);
+            } else if !may_hide_keys || self.counted.contains(slot) {
+                self.closed.insert(slot);
+                withheld.insert(slot);
+            }
+        }
+
+        for slots in decision.steps.values_mut() {
+            slots.retain(|slot| !withheld.contains(*slot));
+        }
+        decision.steps.entry((Mode::Forward, Step::CloseTarget)).or_default().extend(closing);
+        decision.steps.retain(|_, slots| !slots.is_empty());
+        decision.waiting.retain(|slot| !withheld.contains(*slot) && !claimed.contains(*slot));
+    }
+}
