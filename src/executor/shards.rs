@@ -27,7 +27,7 @@ impl RolloutShards<'_> {
         let reverting = self.rollout.state == RolloutState::RollingBack;
         let routes = actions.iter().filter_map(|id| route_of(self.record.plan.body.action(*id)?, reverting));
         let (sources, targets): (BTreeSet<ShardId>, BTreeSet<ShardId>) = routes.unzip();
-        let reports = self.rollout.data_loss.reports.iter().filter(|report| !report.is_chosen);
+        let reports = self.rollout.data_loss.reports.iter().filter(|report| report.kind.is_missing());
         let query = ShardQuery {
             topology: &self.topology,
             evidence: &self.rollout.evidence,

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use slotkeeper_core::domain::{Ack, ActionId, Arrival, Cause, CauseCode, DataLossReport, Migrated, Route, SlotSet};
+use slotkeeper_core::domain::{
+    Ack, ActionId, Arrival, Cause, CauseCode, DataLossReport, LossKind, Migrated, Route, SlotSet,
+};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::error;
@@ -56,7 +58,7 @@ pub trait ClaimLog: Send + Sync + std::fmt::Debug {
     /// Replaces or removes the claim of `action`.
     fn commit(&self, action: ActionId, claim: Option<Arrival>) -> BoxFuture<'_, Result<(), Reason>>;
 
-    /// Records a loss that the driver is about to cause.
+    /// Records a conflict, or a loss that the driver is about to cause.
     fn commit_loss(&self, report: DataLossReport) -> BoxFuture<'_, Result<(), Reason>>;
 }
 
@@ -105,6 +107,8 @@ struct Reports {
     /// Data loss reports, oldest first.
     data_loss: Vec<(Direction, DataLossReport)>,
     data_loss_committed: usize,
+    /// The committed conflicts. Each retry of a blocked action finds them again.
+    conflicts: Vec<DataLossReport>,
 }
 
 impl ProgressReporter {
@@ -254,12 +258,31 @@ impl ProgressReporter {
 
     /// Commits a loss that an operator has chosen. The driver deletes only afterwards, so that no crash hides the loss.
     pub(crate) async fn commit_loss(&self, direction: Direction, report: DataLossReport) -> Result<(), Reason> {
-        let report = DataLossReport { is_chosen: true, ..report };
+        let report = DataLossReport { kind: LossKind::Chosen, ..report };
         let Some(log) = &self.0.claim_log else {
             self.queue_loss(direction, report);
             return Ok(());
         };
         log.commit_loss(report).await
+    }
+
+    /// Commits a [`LossKind::Conflict`] once. A delete, an expiry or a restart can remove its evidence at any moment.
+    pub(crate) async fn commit_conflict(&self, report: DataLossReport) -> Result<(), Reason> {
+        let report = DataLossReport { kind: LossKind::Conflict, ..report };
+        if self.0.reports.lock().conflicts.contains(&report) {
+            return Ok(());
+        }
+        if let Some(log) = &self.0.claim_log {
+            log.commit_loss(report.clone()).await?;
+        }
+        self.0.reports.lock().conflicts.push(report);
+        Ok(())
+    }
+
+    /// Returns what `commit_conflict` has committed.
+    #[cfg(test)]
+    pub(crate) fn conflicts(&self) -> Vec<DataLossReport> {
+        self.0.reports.lock().conflicts.clone()
     }
 
     /// Returns the oldest uncommitted data loss report.

@@ -111,7 +111,7 @@ pub fn draft(
         facts,
     });
     checks.retain(|check| is_relevant(propose, check.name));
-    let auto_approved = cluster.policy.is_small(&body, cluster.driver) && !checks.iter().any(|check| check.needs_ack);
+    let auto_approved = cluster.is_small_plan(&body) && !checks.iter().any(|check| check.needs_ack);
     let plan = Plan {
         id: new_plan_id(cluster, random),
         supersedes: propose.superseded().cloned(),

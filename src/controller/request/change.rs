@@ -135,6 +135,7 @@ impl Requests<'_> {
         self.controller.dry_run_op(caller, op.clone())?;
         self.controller.nodes().refuse_second_names(&cluster, &changes).await?;
         self.controller.nodes().probe_new_addresses(&cluster, &changes).await?;
+        self.controller.nodes().refuse_running_lost_nodes(&cluster, &changes).await?;
         if dry_run {
             let after = cluster.with_changes(&changes)?;
             return Ok(ChangeResult::uncommitted(Arc::new(after), None));

@@ -1,8 +1,16 @@
 //! Checks a plan against the cluster policy when it is proposed, approved and started.
 
-use slotkeeper_core::domain::{CheckLevel, Limits, Plan, Rejection, are_within};
+use slotkeeper_core::domain::{CheckLevel, Limits, Plan, PlanBody, Rejection, are_within};
 
 use crate::state::Cluster;
+
+impl Cluster {
+    /// Returns whether the policy finds a plan small enough to need no approval.
+    #[must_use]
+    pub fn is_small_plan(&self, body: &PlanBody) -> bool {
+        self.policy.is_small(body, self.driver, |node| self.shards.containing(node))
+    }
+}
 
 /// Checks that `plan` is at least as strict as the cluster's policy. Returns `true` if it needs no approval.
 pub(super) fn check_policy(cluster: &Cluster, plan: &Plan) -> Result<bool, Rejection> {
@@ -14,7 +22,7 @@ pub(super) fn check_policy(cluster: &Cluster, plan: &Plan) -> Result<bool, Rejec
     };
     check_limits(&plan.limits, &Limits { slots_per_move, ..policy.limits.clone() })?;
     let clean = plan.checks.iter().all(|check| !check.needs_ack && check.level != CheckLevel::Fail);
-    let small = policy.is_small(&plan.body, cluster.driver) && !plan.checks.iter().any(|check| check.needs_ack);
+    let small = cluster.is_small_plan(&plan.body) && !plan.checks.iter().any(|check| check.needs_ack);
     if plan.approvals_required > 2 || (plan.approvals_required < policy.approvals && !small) {
         let reason = format!("is {}, but the policy requires {}", plan.approvals_required, policy.approvals);
         return Err(Rejection::invalid("approvals_required", &reason));

@@ -302,7 +302,7 @@ pub(super) fn set_cause(cluster: &mut Cluster, id: &PlanId, cause: Option<&Cause
 }
 
 /// Records evidence of lost keys and blocks the rollout. A rollout that is aborting is not blocked, because it starts
-/// no new actions anyway. A loss that an operator has chosen blocks nothing.
+/// no new actions anyway. Only a report of missing keys blocks the rollout.
 ///
 /// A duplicate of a report that no operator has acknowledged yet is ignored. A duplicate of an acknowledged report is
 /// recorded as a new loss.
@@ -317,8 +317,8 @@ pub(super) fn report_data_loss(
     }
     let event = AuditEvent::DataLossReported { report: report.clone() };
     let rollout = active_rollout_mut(cluster, id)?;
-    if report.is_chosen {
-        rollout.data_loss.add_chosen(report);
+    if !report.kind.is_missing() {
+        rollout.data_loss.add_without_ack(report);
         return Ok(rollout_outcome(cluster, id, vec![event]));
     }
     rollout.evidence.forget_keys(&report.slots);

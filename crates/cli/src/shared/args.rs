@@ -56,7 +56,8 @@ pub struct PolicyArgs {
     #[arg(long = "plan-ttl", value_name = "DURATION", value_parser = duration)]
     pub ttl: Option<Duration>,
     /// Automatically approve plans that move or repair at most this many slots (a join counts as the largest shard; a
-    /// promotion counts as 0 with the redis driver, and needs a review with the others); none disables this
+    /// removed or reassigned node counts as its shard; a promotion counts as 0 with the redis driver, and needs a
+    /// review with the others); none disables this
     #[arg(long, value_name = "N|none", value_parser = number_or_none)]
     pub auto_approve_max_slots: Option<Bound>,
     /// Whether clients hash only the part of a key between { and } (cache driver); a change moves keys to other slots

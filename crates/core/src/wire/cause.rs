@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::domain::{Cause, CauseCode, DataLoss, Remedy, Rollout, SlotRange};
+use crate::domain::{Cause, CauseCode, DataLoss, LossKind, Remedy, Rollout, SlotRange};
 
 /// Why a rollout or an action is waiting, has failed, or needs attention.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -127,7 +127,7 @@ impl DataLossView {
                 evidence: (&report.evidence).into(),
                 keys: report.keys.clone(),
                 keys_omitted: report.keys_omitted,
-                acknowledged: index < loss.acknowledged,
+                acknowledged: index < loss.acknowledged && report.kind != LossKind::Conflict,
             })
             .collect()
     }

@@ -27,7 +27,8 @@ pub struct PolicyBody {
     pub ttl_ms: u64,
     /// Plans that move or repair at most this many slots are approved automatically. With the `redis` driver, promoting
     /// a replica counts as zero slots; with other drivers, it always needs a review. A plan that joins a server is at
-    /// least as large as the largest shard. `null` disables automatic approval.
+    /// least as large as the largest shard. A plan that removes a node or assigns it to another shard erases a copy, so
+    /// the slots of the node's shard count too, and its size is never zero. `null` disables automatic approval.
     pub auto_approve_max_slots: Option<u32>,
     /// Rollout limits.
     pub limits: LimitsView,
@@ -124,7 +125,8 @@ pub struct PolicyPatch {
     pub ttl_ms: Option<u64>,
     /// Plans that move or repair at most this many slots are approved automatically. With the `redis` driver, promoting
     /// a replica counts as zero slots; with other drivers, it always needs a review. A plan that joins a server is at
-    /// least as large as the largest shard. `null` disables automatic approval.
+    /// least as large as the largest shard. A plan that removes a node or assigns it to another shard erases a copy, so
+    /// the slots of the node's shard count too, and its size is never zero. `null` disables automatic approval.
     #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>))]
     pub auto_approve_max_slots: Option<Option<u32>>,

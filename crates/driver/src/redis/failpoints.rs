@@ -10,9 +10,8 @@ type Hook = Arc<dyn Fn(&'static str) -> BoxFuture<'static, ()> + Send + Sync>;
 /// An optional hook that runs at every failpoint.
 ///
 /// Classic migration has `before-` and `after-` points for `import`, `migrate`, `drain`, `own`, `release`, `announce`,
-/// `close-source` and `close-target`. It also has `in-drain` after each round of keys, and `after-compare` after
-/// comparing keys that exist on both nodes. `before-veto` comes after the voters were read, and `before-own` after the
-/// veto.
+/// `close-source`, `close-target` and `compare`, which compares keys that exist on both nodes. It also has `in-drain`
+/// after each round of keys. `before-veto` comes after the voters were read, and `before-own` after the veto.
 ///
 /// Atomic migration has `before-ask` and `after-ask` around the start command, `in-task` at every poll, and
 /// `after-task`.

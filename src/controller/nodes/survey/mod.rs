@@ -153,6 +153,29 @@ impl Nodes<'_> {
         Ok(collect_observations(&self.require_inspector(cluster)?, cluster, scope).await.0)
     }
 
+    /// Refuses `changes` that need no plan if they mark a running node as lost. A plan has a check for this.
+    pub(in crate::controller) async fn refuse_running_lost_nodes(
+        self,
+        cluster: &Cluster,
+        changes: &[Change],
+    ) -> Result<(), ControlError> {
+        let Some(inspector) = self.inspector(cluster.driver) else { return Ok(()) };
+        let topology = cluster.topology();
+        let mut lost: Vec<_> = topology.nodes().collect();
+        lost.retain(|node| changes.contains(&Change::DrainNode { node: node.id.clone(), lost: true }));
+        if lost.is_empty() {
+            return Ok(());
+        }
+        let survey = inspector.nodes().survey(&topology, Depth::Views).await;
+        let runs = drift::runs(&topology, &survey);
+        let running: Vec<String> = lost.iter().filter(|node| runs(&node.id)).map(ToString::to_string).collect();
+        if running.is_empty() {
+            return Ok(());
+        }
+        Err(Rejection::conflict(format!("{}: {}", FindingCode::LostNodeRunning, Finding::LostNodesRunning(running)))
+            .into())
+    }
+
     /// Adds statistics from the nodes to a request that needs them and has none. Fails if the plan depends on them
     /// and they cannot be read.
     pub(in crate::controller) async fn with_live_statistics(

@@ -300,6 +300,10 @@ impl Caller {
             match outcome["status"].as_str() {
                 Some("done") => return Ok(()),
                 Some("failed") if outcome["shortfalls"][0]["code"] == "data-loss" && retries > 0 => return Ok(()),
+                // Such a report did not need to block the rollout. It still needs a fault that explains it.
+                Some("failed") if outcome["shortfalls"][0]["code"] == "data-loss" && has_only_conflicts(&rollout) => {
+                    return submission.wait_to_retry(&mut retries).context(status);
+                }
                 Some("in_progress") if started.elapsed() < REQUEST_TIMEOUT => {}
                 Some("blocked") if lacks_memory => _ = self.post(&format!("{path}/resume"), &json!({}))?,
                 Some("blocked") => {
@@ -346,6 +350,12 @@ impl Caller {
         command.args(["--oauth2-bearer", &self.token]).arg(format!("{ENDPOINT}{path}"));
         command
     }
+}
+
+/// Returns whether all data loss reports are about keys with two values, a conflict that a client's delete can end.
+fn has_only_conflicts(rollout: &Value) -> bool {
+    let mut reports = rollout["data_loss"].as_array().into_iter().flatten();
+    reports.all(|report| report["evidence"]["message"].as_str().is_some_and(|text| text.contains("a value on both")))
 }
 
 fn list_reports(rollout: &Value) -> Result<Vec<Report>> {

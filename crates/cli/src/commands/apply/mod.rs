@@ -18,8 +18,8 @@ use secrecy::ExposeSecret as _;
 use serde::Serialize;
 use slotkeeper_core::domain::Address;
 use slotkeeper_core::wire::{
-    ClusterPatch, DesiredShard, DesiredState, LimitsPatch, NodeView, PlanRequest, PlanView, PolicyPatch, RolloutView,
-    ShortfallView,
+    ClusterPatch, DataLossView, DesiredShard, DesiredState, LimitsPatch, NodeView, PlanRequest, PlanView, PolicyPatch,
+    RolloutView, ShortfallView,
 };
 
 pub use self::args::ApplyArgs;
@@ -52,6 +52,9 @@ struct Outcome {
     plan: Option<PlanView>,
     /// The last rollout.
     rollout: Option<RolloutView>,
+    /// The data loss reports of the rollout that a repair has aborted.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    earlier_data_loss: Vec<DataLossView>,
     notes: Vec<String>,
     /// Why the request is not fulfilled.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -289,11 +292,12 @@ impl Apply<'_> {
             health = Health::read(self.api)?;
         }
         let settings = &health.name_servers(self.settings);
+        let has_earlier_loss = !self.outcome.borrow().earlier_data_loss.is_empty();
         let shortfall = describe_shortfalls(&self.outcome.borrow().shortfalls, settings);
         if !matches!(output.format, Format::Json | Format::Jsonl) {
             let verdict = match no_plan_reason.filter(|_| !changed) {
                 Some(reason) => format!("No changes: {}.", settings.describe(reason)),
-                None if shortfall.is_some() => "The plan has run.".to_owned(),
+                None if shortfall.is_some() || has_earlier_loss => "The plan has run.".to_owned(),
                 None => "Done.".to_owned(),
             };
             output.text(&format!("{verdict} The cluster has {}.\n{}", health.size(), health.problems(settings)))?;
@@ -303,6 +307,10 @@ impl Apply<'_> {
         }
         if self.args.repair && !health.is_ok() {
             return Err(CliError::conflict("problems remain that a repair cannot fix"));
+        }
+        if has_earlier_loss {
+            let message = "the cluster is repaired, but the aborted rollout may have lost keys, as reported above";
+            return Err(CliError::Exit(Exit::RolloutStopped, message.to_owned()));
         }
         let exit = if changed { Exit::RolloutStopped } else { Exit::Conflict };
         shortfall.map_or(Ok(()), |reason| Err(CliError::Exit(exit, reason)))

@@ -2,7 +2,7 @@
 
 use slotkeeper_client::{PlanHandle, Steer};
 use slotkeeper_core::domain::{
-    Ack, Address, CauseCode, FindingCode, NodeRepair, NodeState, PlanId, RemedyStep, RolloutState, SlotSet,
+    Ack, Address, CauseCode, FindingCode, NodeState, PlanId, RemedyStep, RolloutState, SlotSet,
 };
 use slotkeeper_core::wire::plan::ActionKindView;
 use slotkeeper_core::wire::{
@@ -52,6 +52,10 @@ impl Apply<'_> {
         if self.args.dry_run {
             return Err(CliError::conflict("no plan can be shown until this rollout has ended"));
         }
+        let has_chosen = self.answers_block(&before);
+        if self.args.repair && !has_chosen && self.yields_to_repair(&before)? {
+            return self.abort_for_repair(&handle);
+        }
         let Some(local) = &self.session.local else {
             // The rollout may belong to another user, so it is neither resumed nor ended.
             self.require_success(&self.follow(&handle, || Ok(()))?)?;
@@ -60,18 +64,11 @@ impl Apply<'_> {
         let options = [("continue", Decision::Continue), ("abort", Decision::Abort), ("roll back", Decision::RollBack)];
         let decision = choose(settings, "Continue, abort (keep the moved slots) or roll back?", &options)?;
         let is_ending = matches!(before.state, RolloutState::Aborting | RolloutState::RollingBack);
-        // The user has answered what has blocked the rollout.
-        let steps = before.remedy().map(|remedy| remedy.steps()).unwrap_or_default();
-        let is_offered = |ack: &Ack| steps.contains(&RemedyStep::Resume { ack: Some(ack.clone()) });
-        let is_answer = |ack: &Ack| matches!(ack, Ack::DiscardValues(_)) || ack.answers_action() && is_offered(ack);
-        let has_chosen = self.args.ack.iter().any(is_answer);
         let may_replace = decision == Decision::Continue && !is_ending && !has_chosen;
         let changes = if may_replace { self.find_other_changes(&handle)? } else { Vec::new() };
         if let Some(change) = changes.first() {
             let change = escape(&api.name_servers(settings).describe(&change.message));
             settings.output.note(&format!("The cluster has changed since: {change}."));
-        }
-        if !changes.is_empty() || may_replace && self.args.repair && self.needs_new_repair(&handle, before.state)? {
             settings.output.note("A new plan replaces the rest of this rollout.");
             let rollout = self.carry_out(Decision::Abort, &handle)?;
             if rollout.state != RolloutState::Aborted {
@@ -100,12 +97,53 @@ impl Apply<'_> {
         self.read_cluster_again(&local.seed().address)
     }
 
-    /// Returns whether the rollout is stuck, or treats stray keys differently than this repair is to.
-    fn needs_new_repair(&self, handle: &PlanHandle, state: RolloutState) -> Result<bool, CliError> {
-        let unwanted = if self.args.discard_stray_keys { NodeRepair::CollectKeys } else { NodeRepair::DiscardKeys };
-        let mut kinds = self.api.call(handle.show())?.actions.into_iter().map(|action| action.kind);
-        Ok(state == RolloutState::Blocked
-            || kinds.any(|kind| matches!(kind, ActionKindView::RepairNode { repair, .. } if repair == unwanted)))
+    /// Returns whether an `--ack` of this command answers what has blocked the rollout.
+    fn answers_block(&self, rollout: &RolloutView) -> bool {
+        let steps = rollout.remedy().map(|remedy| remedy.steps()).unwrap_or_default();
+        self.args.ack.iter().any(|ack| {
+            let is_offered = steps.contains(&RemedyStep::Resume { ack: Some(ack.clone()) });
+            matches!(ack, Ack::DiscardValues(_)) || ack.answers_action() && is_offered
+        })
+    }
+
+    /// Returns whether a repair replaces the rollout instead of waiting for it.
+    ///
+    /// # Errors
+    /// Fails if somebody has paused the rollout of a group, because the wait would have no end.
+    fn yields_to_repair(&self, rollout: &RolloutView) -> Result<bool, CliError> {
+        // No process is running a local rollout, so its state does not tell whether it could finish.
+        if self.session.local.is_some() {
+            return Ok(true);
+        }
+        // The controller refuses the repair of such a cluster, so nothing may be aborted for it.
+        if !self.api.call(self.api.cluster.show())?.driver.capabilities().observes_nodes {
+            return Ok(false);
+        }
+        let cause = rollout.cause.as_ref().map(|cause| cause.code);
+        let is_stuck = !matches!(cause, None | Some(CauseCode::ActionWaiting | CauseCode::BackingOff));
+        match rollout.state {
+            RolloutState::Blocked | RolloutState::Aborting => Ok(true),
+            RolloutState::Paused if !is_stuck => Err(CliError::conflict(
+                "no repair can start while the rollout is paused\n  resume it, or end it with --abort",
+            )),
+            _ => Ok(is_stuck),
+        }
+    }
+
+    /// Aborts the rollout. Unlike the rollout itself, an abort gives up on the actions that cannot finish.
+    fn abort_for_repair(&self, handle: &PlanHandle) -> Result<(), CliError> {
+        confirm(self.settings, "Abort it, and plan a repair? Moved slots stay on their targets.")?;
+        self.print_notes(vec!["the repair aborts this rollout; to finish its change, request that again".to_owned()])?;
+        let rollout = self.carry_out(Decision::Abort, handle)?;
+        if !rollout.state.is_final() {
+            return self.require_success(&rollout);
+        }
+        // The cluster may be down, so the repair runs before these reports fail the command.
+        self.outcome.borrow_mut().earlier_data_loss = rollout.data_loss;
+        match &self.session.local {
+            Some(local) => self.read_cluster_again(&local.seed().address),
+            None => Ok(()),
+        }
     }
 
     /// Refuses to continue a rollout that adds or drains a server or moves named slots, if the request asks for
@@ -225,7 +263,6 @@ impl Apply<'_> {
         drift.retain(|item| match item.kind {
             FindingCode::OpenSlot if is_open_at_target(item) => false,
             FindingCode::Unreachable => self.args.lost && !is_known_lost(item),
-            FindingCode::OtherNode => self.args.repair,
             kind => kind.affects_ownership() && !item.ranges.iter().flat_map(|range| range.slots()).all(is_planned),
         });
         Ok(drift)

@@ -1,8 +1,12 @@
 //! The approval policy and rollout limits of a cluster.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
-use crate::domain::{ActionKind, BackoffLimits, DriverKind, HealthPolicy, Invalid, Limits, PlanBody};
+use crate::domain::{
+    ActionKind, BackoffLimits, DriverKind, HealthPolicy, Invalid, Limits, NodeId, PlanBody, SLOT_COUNT, ShardId,
+};
 
 /// The approval rules and rollout limits of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -16,7 +20,7 @@ pub struct Policy {
     pub tokens_may_approve: bool,
     /// How long a proposal waits before it expires, 1 s ..= 30 days.
     pub ttl_ms: u64,
-    /// Plans that move or repair at most this many slots need no approval. See [`Policy::is_small`].
+    /// Plans that move, repair or erase at most this many slots need no approval. See [`Policy::is_small`].
     pub auto_approve_max_slots: Option<u32>,
     /// Upper limits for rollouts.
     pub limits: Limits,
@@ -45,13 +49,22 @@ impl Policy {
     ///
     /// A plan that joins a server is at least as large as the largest shard, because a member of a Redis cluster can
     /// replicate any shard.
+    ///
+    /// A plan that removes a node, or makes it replicate another shard, erases a copy of the node's shard. The slots of
+    /// that shard count too. `shard_of` returns a node's shard before the plan.
     #[must_use]
-    pub fn is_small(&self, body: &PlanBody, driver: DriverKind) -> bool {
+    pub fn is_small<'a>(
+        &self,
+        body: &PlanBody,
+        driver: DriverKind,
+        shard_of: impl Fn(&NodeId) -> Option<&'a ShardId>,
+    ) -> bool {
         let promotes = body.actions.iter().any(|action| matches!(action.kind, ActionKind::Promote { .. }));
         let joins = body.actions.iter().any(|action| matches!(action.kind, ActionKind::Join { .. }));
         let exposed = body.shards.iter().filter(|_| joins).map(|shard| shard.before as usize).max().unwrap_or(0);
+        let size = count_affected_slots(body, shard_of).max(exposed);
         (!promotes || driver.capabilities().observes_nodes)
-            && self.auto_approve_max_slots.is_some_and(|limit| body.touched().max(exposed) <= limit as usize)
+            && self.auto_approve_max_slots.is_some_and(|limit| size <= limit as usize)
     }
 
     /// Returns the default policy: one approval by someone other than the author, a 24 h TTL and the driver's default
@@ -109,4 +122,24 @@ impl Policy {
         self.health.validate()?;
         self.limits.validate()
     }
+}
+
+/// Returns the number of slots that a plan moves, assigns or repairs, or of which it erases a copy.
+fn count_affected_slots<'a>(body: &PlanBody, shard_of: impl Fn(&NodeId) -> Option<&'a ShardId>) -> usize {
+    let mut losing_a_copy = BTreeSet::new();
+    for action in &body.actions {
+        if let ActionKind::Remove { node } | ActionKind::SetReplicaOf { node, .. } = &action.kind {
+            losing_a_copy.extend(shard_of(node));
+        }
+    }
+    let mut slots = body.touched();
+    if losing_a_copy.is_empty() {
+        return slots;
+    }
+    for shard in body.shards.iter().filter(|shard| losing_a_copy.contains(&shard.id)) {
+        // The slots that the shard gains or gives up are already counted.
+        slots += shard.before.min(shard.after) as usize;
+    }
+    // A limit of zero must not let anyone reset or stop a server, even one without slots.
+    slots.clamp(1, SLOT_COUNT)
 }

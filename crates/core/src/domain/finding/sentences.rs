@@ -208,7 +208,7 @@ impl Display for Finding {
             ),
             Self::LostNodesRunning(nodes) => write!(
                 f,
-                "{} is marked as lost but is running, and this plan would discard its keys; drain it without the \
+                "{} is marked as lost but is running, so its keys could be discarded; drain it without the \
                  option `lost` (undrain it first if it is listed as lost); if another server now has its address, give \
                  the node an unused address",
                 list(nodes)

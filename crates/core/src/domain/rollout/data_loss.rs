@@ -9,6 +9,28 @@ use crate::domain::{Ack, Cause, CauseCode, SlotSet};
 /// The most key names that one stored report keeps.
 const KEYS_MAX: usize = 1_000;
 
+/// What a [`DataLossReport`] is about. A rollout with a report of any kind cannot end as `succeeded`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LossKind {
+    /// Keys are missing, or may be. The report blocks the rollout until an operator acknowledges it.
+    #[default]
+    Missing,
+    /// A node holds values that clients cannot read, and that the driver cannot move safely. The action itself waits
+    /// for a decision, so the report needs no acknowledgement. The report remains if the values vanish meanwhile.
+    Conflict,
+    /// An operator has chosen this loss, so it needs no further acknowledgement.
+    Chosen,
+}
+
+impl LossKind {
+    /// Returns whether the report is about missing keys, and therefore blocks the rollout.
+    #[must_use]
+    pub const fn is_missing(&self) -> bool {
+        matches!(self, Self::Missing)
+    }
+}
+
 /// A driver's report that one action may have lost keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataLossReport {
@@ -22,16 +44,16 @@ pub struct DataLossReport {
     /// The number of known keys that `keys` leaves out.
     #[serde(default)]
     pub keys_omitted: u64,
-    /// Whether an operator has chosen this loss, so that it needs no further acknowledgement.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_chosen: bool,
+    /// What the report is about.
+    #[serde(default, skip_serializing_if = "LossKind::is_missing")]
+    pub kind: LossKind,
 }
 
 impl DataLossReport {
     /// Creates a report that names no keys and needs an acknowledgement.
     #[must_use]
     pub const fn new(slots: SlotSet, evidence: Cause) -> Self {
-        Self { slots, evidence, keys: Vec::new(), keys_omitted: 0, is_chosen: false }
+        Self { slots, evidence, keys: Vec::new(), keys_omitted: 0, kind: LossKind::Missing }
     }
 }
 
@@ -50,7 +72,7 @@ impl fmt::Display for DataLossReport {
 pub struct DataLoss {
     /// The reports, oldest first.
     pub reports: Vec<DataLossReport>,
-    /// How many reports, counted from the oldest, an operator has acknowledged.
+    /// How many reports, counted from the oldest, are acknowledged or need no acknowledgement.
     pub acknowledged: usize,
 }
 
@@ -61,14 +83,14 @@ impl DataLoss {
         self.reports.is_empty()
     }
 
-    /// Records a chosen loss as acknowledged. Those with the same evidence share one report.
-    pub fn add_chosen(&mut self, report: DataLossReport) {
-        let DataLossReport { slots, evidence, keys, .. } = report;
+    /// Records a report that needs no acknowledgement. Those with the same evidence share one report.
+    pub fn add_without_ack(&mut self, report: DataLossReport) {
+        let DataLossReport { slots, evidence, keys, kind, .. } = report;
         let evidence = Cause { action: None, ..evidence };
-        let known = self.reports.iter().position(|known| known.is_chosen && known.evidence == evidence);
+        let known = self.reports.iter().position(|known| known.kind == kind && known.evidence == evidence);
         let index = known.unwrap_or(self.acknowledged);
         if known.is_none() {
-            let empty = DataLossReport { is_chosen: true, ..DataLossReport::new(SlotSet::new(), evidence) };
+            let empty = DataLossReport { kind, ..DataLossReport::new(SlotSet::new(), evidence) };
             self.reports.insert(index, empty);
             self.acknowledged += 1;
         }
@@ -134,8 +156,8 @@ mod tests {
         let possible = report(1, CauseCode::PossibleDataLoss, 0..0);
         let mut loss = DataLoss { reports: vec![possible.clone()], acknowledged: 0 };
         assert_eq!(loss.summary().code, CauseCode::PossibleDataLoss);
-        loss.add_chosen(report(2, CauseCode::DataLoss, 0..600));
-        loss.add_chosen(report(3, CauseCode::DataLoss, 500..1200));
+        loss.add_without_ack(DataLossReport { kind: LossKind::Chosen, ..report(2, CauseCode::DataLoss, 0..600) });
+        loss.add_without_ack(DataLossReport { kind: LossKind::Chosen, ..report(3, CauseCode::DataLoss, 500..1200) });
         assert_eq!(loss.unacknowledged(), [possible]);
         let chosen = &loss.reports[0];
         assert_eq!((chosen.slots.len(), chosen.keys.len(), chosen.keys_omitted), (2, 1000, 200));

@@ -11,7 +11,7 @@ mod window;
 
 pub use backoff::BackoffLimits;
 pub use cause::{Cause, CauseCode};
-pub use data_loss::{DataLoss, DataLossReport};
+pub use data_loss::{DataLoss, DataLossReport, LossKind};
 pub use evidence::{Arrival, Checkpoint, Evidence, Fork};
 pub use key_size::{MIGRATE_BYTES_PER_MS, max_safe_key_bytes};
 pub use migration::{ASSUMED_NODE_TIMEOUT_MS, MethodChoice, MigrationMethod, Route, RouteError, RouteMethods, Timing};

@@ -846,6 +846,7 @@ impl SlotAssignment<'_> {
         if let Some(owner) = owner.filter(|_| !is_last) {
             let conn = self.pool.shared(&self.job.cluster, &owner.node).await?;
             wait_for_gossip(&conn, &self.job.lease, slot, &claimant.id).await?;
+            // The next probe shows whether the former owner still claims the slot.
             drop(self.notify_owner(owner, &claimant.id, &[slot]).await);
         }
         self.loss_check.redirects.clear();
@@ -881,8 +882,14 @@ impl SlotAssignment<'_> {
         if state.owner.as_ref() == Some(&state.me)
             && state.flag.is_none()
             && let Some(other) = probes.iter().filter(serves).max_by_key(|other| other.slot_state(slot).keys)
+            && let Err(error) = self.execute(target, vec![set_slot(slot, SetSlot::Migrating(&other.id))]).await
         {
-            drop(self.execute(target, vec![set_slot(slot, SetSlot::Migrating(&other.id))]).await);
+            self.job.warn(&format!(
+                "slot {slot}: its keys on {} read as missing, because {} could not be made to redirect clients: {}",
+                other.node,
+                target.node,
+                error.reason().message
+            ));
         }
     }
 

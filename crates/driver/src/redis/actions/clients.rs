@@ -116,7 +116,11 @@ pub(super) async fn imitate_outage(job: &Job, stranded: Option<Connection>) {
     let commands = [&close[..], &pause, &close].concat();
     job.lease.held().await;
     // The warning already says what to do if this fails.
-    if let Err(error) = conn.pipeline(commands, OUTAGE_DURATION + conn.timeout()).await {
+    let error = match conn.pipeline(commands, OUTAGE_DURATION + conn.timeout()).await {
+        Ok(replies) => replies.into_iter().find_map(Result::err).map(|reply| conn.reply_error(reply)),
+        Err(error) => Some(error),
+    };
+    if let Some(error) = error {
         info!(%error, "could not disconnect the clients of a removed server");
     }
 }

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::clients;
 use super::replica_migration::recall_replicas;
 use super::roles;
-use crate::drift::runs;
+use crate::drift::{has_expected_id, runs};
 use crate::nodes::{Depth, LeaseGuard, NodesError};
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::hints;
@@ -120,7 +120,7 @@ pub(in crate::redis) async fn undo_join(servers: &Servers, job: &Job, node: &Nod
 }
 
 async fn leave(servers: &Servers, job: &Job, topology: Topology, id: &NodeId) -> Result<(), NodesError> {
-    let topology = mark_lost_nodes(job, topology);
+    let topology = mark_lost_nodes(servers, job, topology).await;
     let node = topology.nodes().find(|node| node.id == *id);
     let node = node.ok_or_else(|| NodesError::Refused(format!("the cluster has no node {id}")))?;
     for warning in servers.undo_join(&guard(job), &topology, node).await? {
@@ -137,7 +137,7 @@ pub(in crate::redis) async fn remove(
     node: &NodeId,
     redirecting_since: Instant,
 ) -> Result<(), DriverError> {
-    let topology = mark_lost_nodes(job, Topology::clone(&job.topology));
+    let topology = mark_lost_nodes(servers, job, Topology::clone(&job.topology)).await;
     if let Some(server) = find_running(&topology, node) {
         clients::wait_for_departure(pool, job, server, redirecting_since).await?;
     }
@@ -202,10 +202,16 @@ async fn advise_on_dead_node(servers: &Servers, topology: &Topology) -> Option<R
 }
 
 /// Marks the nodes that an operator has declared lost during the rollout, so that a removal does not wait for them.
-fn mark_lost_nodes(job: &Job, mut topology: Topology) -> Topology {
+/// A node that replies again is treated as planned, with all the checks for a running node.
+async fn mark_lost_nodes(servers: &Servers, job: &Job, mut topology: Topology) -> Topology {
+    if !job.acks.iter().any(|ack| matches!(ack, Ack::LostNode(_))) {
+        return topology;
+    }
+    let survey = servers.survey_cluster(&topology, Depth::Views).await;
     for shard in &mut topology.shards {
         for node in std::iter::once(&mut shard.primary).chain(&mut shard.replicas) {
-            if job.acks.contains(&Ack::LostNode(node.id.clone())) {
+            let replies = survey.report(&node.id).is_some_and(|report| has_expected_id(&node.id, report));
+            if job.acks.contains(&Ack::LostNode(node.id.clone())) && !replies {
                 node.state = NodeState::Lost;
             }
         }

@@ -15,6 +15,7 @@ use slotkeeper_cluster_nodes::NodeEntry;
 use slotkeeper_core::domain::{Node, Remedy, Slot, TopologyShard};
 use tokio::sync::Notify;
 use tokio::time::timeout;
+use tracing::warn;
 
 use crate::reading::Reading;
 use crate::redis::confirm::gather_quorum;
@@ -157,7 +158,10 @@ impl<'a> Veto<'a> {
         }
         self.job.lease.held().await;
         let commands = vec![set_slot(self.slot, SetSlot::Node(&self.source.id))];
-        join_all(self.voters.iter().map(|voter| send(self.pool, self.job, voter.node, commands.clone()))).await;
+        let lifts = self.voters.iter().map(|voter| send(self.pool, self.job, voter.node, commands.clone()));
+        for error in join_all(lifts).await.into_iter().filter_map(Result::err) {
+            warn!(slot = %self.slot, reason = %error.reason(), "could not lift a veto; it ends with the target's next ping");
+        }
     }
 
     /// Returns the view of the target, or else that of the source, to which the target broadcasts a claim.

@@ -503,7 +503,12 @@ impl KeyMigrator<'_> {
         batch: &KeyBatch,
         node_timeout_ms: u64,
     ) -> Result<Option<SlotOutcome>, NodeError> {
+        self.pool.settings().failpoints.reach("before-compare").await;
         let Duplicates { equal: mut redundant, different } = self.compare(conn, &batch.keys).await?;
+        if redundant.is_empty() && different.is_empty() && self.source_is_newer(batch.slot).await?.is_err() {
+            // One copy has vanished since the `BUSYKEY`, and it may have been the newer one.
+            self.commit_conflict(batch.slot, &different).await?;
+        }
         let mut keeps_target = self.returns_keys || self.target_owns(batch.slot);
         if let Some(key) = different.first()
             && let Err(reason) = self.source_is_newer(batch.slot).await?
@@ -512,6 +517,7 @@ impl KeyMigrator<'_> {
             let (owner, other) = if keeps_target { (target, source) } else { (source, target) };
             let is_discarded = |node: &&Node| self.job.has_ack(&Ack::DiscardValues(node.id.clone()));
             let Some(loser) = [other, owner].into_iter().find(is_discarded) else {
+                self.commit_conflict(batch.slot, &different).await?;
                 let reason = format!(
                     "key {} has different values on {source} and {target}, and the newer one cannot be determined: \
                      {reason}",
@@ -554,6 +560,17 @@ impl KeyMigrator<'_> {
                 Some(SlotOutcome::Retry(self.describe_error(batch, &error_reply)))
             }
         })
+    }
+
+    /// Records that keys of `slot` are on both nodes, and that either copy may be newer. `names` has the known ones.
+    async fn commit_conflict(&self, slot: Slot, names: &BTreeSet<Vec<u8>>) -> Result<(), NodeError> {
+        let message = format!(
+            "keys had a value on both {} and {}; if one value is deleted or expires, clients read the other",
+            self.source.node, self.target.node
+        );
+        let mut report = Loss::Possible.to_report(self.job.action.id, &[slot].into_iter().collect(), &message);
+        report.keys = names.iter().map(|name| format_key(name)).collect();
+        self.job.progress.commit_conflict(report).await.map_err(NodeError::Transient)
     }
 
     /// Records that the values of `names` on `loser` are about to be deleted.

@@ -11,7 +11,7 @@ use slotkeeper_core::domain::{Address, Node, NodeId, NodeRepair, NodeState, Topo
 use super::introduction::is_meeting;
 use super::members::{address_of, check_last_copy, has_expected_id, is_member, members};
 use super::{CONCURRENCY, Servers, marks, nodes_of};
-use crate::drift::node_repairs;
+use crate::drift::{node_repairs, runs};
 use crate::nodes::{Depth, LeaseGuard, NodesError, Survey};
 use crate::reading::Reading;
 use crate::redis::wait::{Interval, PollTimer};
@@ -93,7 +93,7 @@ impl Removal<'_> {
     }
 }
 
-/// Resets a node that owns no slots, if it is reachable. Idempotent.
+/// Resets a node that owns no slots, if it is reachable. Refuses a lost node that is running. Idempotent.
 pub(in crate::redis) async fn start_removal<'a>(
     servers: &'a Servers,
     guard: &'a LeaseGuard,
@@ -152,6 +152,7 @@ async fn wait_until_removable(servers: &Servers, topology: &Topology, id: &NodeI
     let mut timer = PollTimer::start(RETRY_INTERVAL);
     loop {
         let mut survey = servers.survey_cluster(topology, Depth::Views).await;
+        check_still_lost(topology, &survey, id)?;
         let is_late = timer.has_lasted(GOSSIP_TIMEOUT);
         let mut lagging = list_lagging(&survey, id);
         match check(topology, &survey, id) {
@@ -165,6 +166,17 @@ async fn wait_until_removable(servers: &Servers, topology: &Topology, id: &NodeI
             servers.refresh(&mut survey, &lagging).await;
             lagging = list_lagging(&survey, id);
         }
+    }
+}
+
+/// Fails if the node is marked as lost but has returned. The reviewers have not agreed to erase a working copy.
+fn check_still_lost(topology: &Topology, survey: &Survey, id: &NodeId) -> Result<(), NodesError> {
+    match topology.nodes().find(|node| node.id == *id) {
+        Some(node) if node.state == NodeState::Lost && runs(topology, survey)(id) => Err(NodesError::Refused(format!(
+            "{node} is marked as lost but is running, so it was not removed; to keep it, abort the rollout, and undrain \
+             the node if it is still listed as lost; to remove it, stop it and continue the rollout"
+        ))),
+        _ => Ok(()),
     }
 }
 

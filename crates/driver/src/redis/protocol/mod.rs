@@ -88,7 +88,8 @@ impl<N: PartialEq> SlotPair<'_, N> {
 /// The next step for a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Step {
-    /// Send `SETSLOT <slot> IMPORTING <source>` to the target.
+    /// Send `SETSLOT <slot> IMPORTING <source>` to the target. If the target names another owner, first send it
+    /// `SETSLOT <slot> NODE <source>`.
     Import,
     /// Send `SETSLOT <slot> MIGRATING <target>` to the source.
     Migrate,
@@ -318,7 +319,9 @@ fn before_hand_over<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obsta
         return Err(open_elsewhere(source, &Flag::Migrating(to.clone())));
     }
     match &target.flag {
-        Some(Flag::Importing(from)) if *from == source.me => {}
+        // An importing node ignores gossip about the slot. If it names a failed primary as the owner, it answers
+        // `CLUSTERDOWN` for all slots until another `Step::Import` corrects that.
+        Some(Flag::Importing(from)) if *from == source.me && target.owner == source.owner => {}
         // An import from outside the source shard belongs to another tool. If the flag is missing or names a former
         // primary of the source shard, the next arm sets it again.
         Some(Flag::Importing(from)) if !pair.from.contains(from) => {

@@ -62,7 +62,9 @@ fn after_a_failover_flags_name_the_new_primary() {
         Ok(Step::Import),
         "from the new primary"
     );
-    assert_eq!(step(&state("s2", "s2", None, 3), &state("t", "s", Some(Flag::Importing("s2")), 1)), Ok(Step::Migrate));
+    for (owner, next) in [("s", Step::Import), ("", Step::Import), ("s2", Step::Migrate)] {
+        assert_eq!(step(&state("s2", "s2", None, 3), &state("t", owner, Some(Flag::Importing("s2")), 1)), Ok(next));
+    }
     assert_eq!(step(&state("s", "s", TO_T, 3), &state("t2", "s", None, 1)), Ok(Step::Import));
     assert_eq!(step(&state("s", "s", TO_T, 3), &state("t2", "s", FROM_S, 1)), Ok(Step::Migrate), "to the new primary");
     assert_eq!(step(&state("s", "t", None, 0), &state("t2", "t", None, 1)), Ok(Step::Import), "the owner died");

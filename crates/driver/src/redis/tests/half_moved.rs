@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use redis::{Cmd, Value, cmd};
 use slotkeeper_cluster_nodes::{Flag, Role};
-use slotkeeper_core::domain::{Ack, CauseCode, FindingCode, Remedy, RemedyStep, Slot};
+use slotkeeper_core::domain::{Ack, CauseCode, FindingCode, LossKind, Remedy, RemedyStep, Slot};
 use slotkeeper_test_support::{Flavor, eventually, test_on};
 
 use super::confirmation::fill;
-use super::fixture::{Cluster, Server, abort_hiding_keys, driver, key_in};
+use super::fixture::{Cluster, Server, abort_hiding_keys, driver, execute_with_retries, key_in};
 use super::hand_over::follow_redirects;
 use super::network_latency::repair;
 use crate::drift::{ExpectedChanges, drift};
@@ -176,5 +176,61 @@ async fn only_keys_whose_values_differ_are_reported_as_discarded() {
     cluster.execute(&job).await.unwrap();
     let loss = job.progress.pending_data_loss().expect("the loss is reported");
     let name = format!("{:?}", String::from_utf8(key_in(SLOT, 3)).unwrap());
-    assert_eq!((loss.evidence.code, loss.is_chosen, loss.keys), (CauseCode::DataLoss, true, vec![name]));
+    assert_eq!((loss.evidence.code, loss.kind, loss.keys), (CauseCode::DataLoss, LossKind::Chosen, vec![name]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn second_value_that_vanishes_before_the_comparison_is_reported() {
+    let cluster = Arc::new(Cluster::start(2, 0, 0, &[]));
+    let [source, target] = [SOURCE, TARGET].map(|index| &cluster.servers[index]);
+    let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(SLOT, SLOT)]);
+    set_slot(target, "IMPORTING", source);
+    for server in [source, target] {
+        send_asking(server, cmd("SET").arg(key_in(SLOT, 1)).arg(server.port));
+    }
+    let shared = Arc::clone(&cluster);
+    let failpoints = Failpoints::new(move |name| {
+        if name == "before-compare" {
+            send_asking(&shared.servers[SOURCE], cmd("DEL").arg(key_in(SLOT, 1)));
+        }
+        Box::pin(async {})
+    });
+    driver(Settings { failpoints, ..Settings::default() }).execute(&job).await.unwrap();
+    assert_one_conflict(&job);
+}
+
+fn assert_one_conflict(job: &Job) {
+    let slots: Vec<Slot> = job.progress.conflicts().iter().flat_map(|report| report.slots.iter()).collect();
+    assert_eq!(slots, [Slot::at(SLOT.into())]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_left_on_the_source_are_reported_before_they_vanish() {
+    let cluster = Cluster::start(2, 0, 0, &[]);
+    let [source, target] = [SOURCE, TARGET].map(|index| &cluster.servers[index]);
+    let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(SLOT, SLOT)]);
+    cluster.execute(&job).await.unwrap();
+    set_slot(source, "IMPORTING", target);
+    send_asking(source, cmd("SET").arg(key_in(SLOT, 1)).arg("only copy"));
+    source.call(&["CLUSTER", "SETSLOT", &SLOT.to_string(), "STABLE"]);
+    let job = Job { resumed: true, ..job };
+    cluster.execute(&job).await.unwrap_err();
+    source.call(&["FLUSHALL"]);
+    cluster.execute(&job).await.unwrap();
+    assert_one_conflict(&job);
+}
+
+/// The target has refused `SETSLOT NODE` for the new source, and has accepted `SETSLOT IMPORTING` a moment later.
+#[tokio::test(flavor = "multi_thread")]
+async fn target_that_names_the_failed_source_as_owner_is_corrected() {
+    let mut cluster = Cluster::start(3, 0, 1, &[]);
+    let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(SLOT, SLOT)]);
+    half_move(&cluster.servers[SOURCE], &cluster.servers[TARGET]);
+    cluster.settle_replicas(SOURCE);
+    let heir = cluster.fail_over(SOURCE);
+    let target = &cluster.servers[TARGET];
+    set_slot(target, "IMPORTING", &cluster.servers[heir]);
+    cluster.wait("the target is down", || target.text(&["CLUSTER", "INFO"]).contains("cluster_state:fail"));
+    execute_with_retries(&driver(Settings::default()), &Job { resumed: true, ..job }).await.unwrap();
+    assert_eq!(target.keys_in(SLOT), KEYS);
 }

@@ -49,6 +49,7 @@ pub(crate) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     let participants = &Participants::of(body, shards, facts);
     let mut findings = servers::missing_modules(participants, body, facts);
     findings.extend(readiness::refused_replicas(participants, body, facts));
+    findings.extend(readiness::running_lost_nodes(facts));
     if body.changes_only_membership() {
         findings.extend(readiness::membership(body, facts));
         findings.extend(replicas::orphaned_primaries(body, shards, facts));

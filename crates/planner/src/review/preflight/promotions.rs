@@ -4,16 +4,14 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use slotkeeper_core::domain::{
-    ActionKind, Finding, FindingCode, MissedWrites, Named, NodeFacts, NodeId, PlanBody, Shard, ShardChange, ShardId,
-    Unready,
+    Finding, FindingCode, MissedWrites, Named, NodeFacts, NodeId, PlanBody, Shard, ShardChange, ShardId, Unready,
 };
 
 use super::{Facts, list_joining_nodes, list_promotions, name};
 use crate::review::if_any;
 
 pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<Finding> {
-    let mut findings = Vec::from_iter(running_lost_nodes(body, shards, facts));
-    findings.extend(stale_replicas(body, facts));
+    let mut findings = stale_replicas(body, facts);
     findings.extend(takeovers(body, shards, facts));
     findings.extend(list_promotions(body).filter_map(|(from, to)| {
         let stays = body.removed_nodes().all(|removed| removed != from);
@@ -21,20 +19,6 @@ pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     }));
     findings.extend(unready_replicas(body, shards, facts));
     findings
-}
-
-/// Finds nodes that are marked as lost but are running. The plan would discard keys that could be kept.
-fn running_lost_nodes(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Finding> {
-    let lost_shards = body.actions.iter().filter_map(|action| match &action.kind {
-        ActionKind::AssignSlots { from: Some(from), .. } => Some(from),
-        _ => None,
-    });
-    let lost_shards: BTreeSet<&ShardId> = lost_shards.collect();
-    let nodes = shards.iter().filter(|shard| lost_shards.contains(&shard.id)).flat_map(Shard::nodes);
-    let replaced = list_promotions(body).map(|(from, _)| from);
-    let alive = nodes.chain(replaced).filter_map(|node| facts.nodes.get(node)).filter(|node| node.alive);
-    let names: BTreeSet<String> = alive.map(|node| node.address.clone()).collect();
-    if_any(names, Finding::LostNodesRunning)
 }
 
 /// Finds the successors of lost primaries that have missed writes, the stalest first.

@@ -101,3 +101,19 @@ async fn console_needs_the_token_of_this_run() {
         earlier = token;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn plan_that_removes_a_server_is_as_large_as_its_shard() {
+    let user = User::with_cluster(2, 2, &options(Flavor::Redis7));
+    let member = controller(user.home.path(), "").await;
+    member.cli_ok(&["cluster", "adopt", "--seed", &user.address(0)]);
+    // Servers 0 and 1 are the primaries, and each has 8192 slots.
+    for (limit, drained, approvals) in [("0", &[0][..], 1), ("8191", &[2], 1), ("8192", &[0, 1], 1), ("8192", &[1], 0)]
+    {
+        member.cli_ok(&["cluster", "set", "--approvals", "1", "--auto-approve-max-slots", limit]);
+        let addresses: Vec<String> = drained.iter().map(|index| user.address(*index)).collect();
+        let plan = member.propose(CLUSTER, json!({"drain": addresses})).await;
+        assert_eq!(plan["required_acks"], json!([]));
+        assert_eq!(plan["approvals_required"], approvals, "{limit}, {drained:?}: {plan}");
+    }
+}

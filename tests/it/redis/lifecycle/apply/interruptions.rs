@@ -258,6 +258,22 @@ fn continued_removal_of_a_lost_node_succeeds() {
 }
 
 #[test]
+fn lost_node_that_returns_during_its_removal_is_not_reset() {
+    let mut user = User::with_cluster(3, 1, &Options { node_timeout_ms: 2000, ..options(Flavor::Redis7) });
+    let id = user.cluster.servers[5].id();
+    user.kill_and_wait_for_failure(5);
+    let apply = format!("apply --seed {} --yes", user.address(0));
+    let drain = format!("{apply} --lost --drain {}", user.address(5));
+    user.run_until_killed(&drain, "before-forget:1");
+    user.cluster.servers[5].restart();
+    user.cluster.wait_for_replication(2);
+    user.run(&drain, 7);
+    user.run(&format!("{apply} --repair"), 0);
+    assert_eq!(user.cluster.servers[5].id(), id);
+    assert_eq!(user.layout(0), [(5461, 1), (5461, 1), (5462, 1)]);
+}
+
+#[test]
 fn nohup_keeps_the_rollout_running() {
     let mut user = User::with_cluster(3, 0, &options(Flavor::Redis7));
     let add = format!("apply --seed {} --add {} --yes --slots-per-second 1000", user.address(0), user.add_server());

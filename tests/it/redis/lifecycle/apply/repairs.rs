@@ -128,6 +128,82 @@ fn user_chooses_between_two_values() {
     }
 }
 
+/// A client deletes the new value while the rollout is blocked, so the old value returns.
+#[test]
+fn two_values_stay_reported_after_one_is_deleted() {
+    let user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+    for (flags, reports) in [("", "/rollout/data_loss/0"), ("--repair --ack stray-keys", "/earlier_data_loss/0")] {
+        let key = user.strand_keys(1, &[0, 1]).pop_first().unwrap();
+        user.cluster.servers[0].query(&["SET", &key, "rewritten"]);
+        user.repair("--ack stray-keys", 7);
+        user.cluster.servers[0].query(&["DEL", &key]);
+        let output = user.command(&format!("apply --seed {} --yes -o json {flags}", user.address(0))).output().unwrap();
+        assert_eq!(output.status.code(), Some(7), "{output:?}");
+        let outcome: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+        let report = outcome.pointer(reports).unwrap();
+        assert_eq!(report["evidence"]["code"], "possible-data-loss");
+        assert_eq!(report["keys"], json!([format!("{key:?}")]));
+        user.check_seed(0);
+    }
+}
+
+#[test]
+fn repair_ends_an_interrupted_rollout_that_cannot_finish() {
+    let user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+    user.run_until_killed(
+        &format!("apply --seed {} --drain {} --yes", user.address(0), user.address(2)),
+        "after-import",
+    );
+    user.cluster.servers[2].query(&["ACL", "SETUSER", "default", "-migrate"]);
+    user.repair("", 0);
+    assert_eq!(user.layout(0).len(), 3);
+    user.assert_intact();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn repair_replaces_the_blocked_rollout_of_a_group() {
+    let user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+    let member = controller(user.home.path(), "").await;
+    member.cli_ok(&["cluster", "adopt", "--seed", &user.address(0)]);
+    let key = user.strand_keys(1, &[0, 1]).pop_first().unwrap();
+    user.cluster.servers[0].query(&["SET", &key, "rewritten"]);
+    // The first repair blocks on the two values. The second exits with 7 only because of the first one's report.
+    for flags in ["", "--discard-stray-keys"] {
+        let run = user.start(&format!("apply --endpoint {} --repair --yes {flags}", member.url));
+        let link = super::group::word_after(&run.wait_for("waiting for the approval"), "Review: ");
+        let path = format!("{CLUSTER}/plans/{}", link.rsplit('/').next().unwrap());
+        let plan = member.get(&path).await.expect(200);
+        let approval = json!({"digest": plan["digest"], "acks": plan["required_acks"]});
+        member.post(&format!("{path}/approvals"), approval).await.expect(200);
+        run.finish(7);
+    }
+    assert_eq!(user.cluster.servers[0].query(&["GET", &key]).text(), "rewritten");
+    user.check_seed(0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn running_replica_is_not_lost_at_the_proposal_or_the_start() {
+    let mut user = User::with_cluster(3, 1, &quick_failures(Flavor::Redis7));
+    let member = controller(user.home.path(), "").await;
+    member.cli_ok(&["cluster", "adopt", "--seed", &user.address(0)]);
+    let request = json!({"drain": [user.address(5)], "lost": true});
+    let plan = member.propose(CLUSTER, request.clone()).await;
+    assert_eq!(crate::redis::lifecycle::check(&plan, "lost-node-running")["level"], "fail");
+    let without_plan = json!({"drain": [user.address(5)], "lost": true, "keep": true});
+    assert_contains(
+        &member.post(&format!("{CLUSTER}/plans"), without_plan).await.expect(409).to_string(),
+        "lost-node-running",
+    );
+
+    user.kill_and_wait_for_failure(5);
+    let plan = member.propose(CLUSTER, request).await;
+    let mut fixture = Fixture { member, cluster: user.cluster };
+    fixture.approve(&plan).await;
+    fixture.cluster.servers[5].restart();
+    let path = format!("{CLUSTER}/plans/{}/rollout", plan["id"].as_str().unwrap());
+    assert_contains(&fixture.member.post(&path, json!({})).await.expect(409).to_string(), "lost-node-running");
+}
+
 async fn primary_without_its_configuration_takes_its_slots_back(flavor: Flavor) {
     let mut user = User::with_cluster(3, 0, &quick_failures(flavor));
     let before = user.layout(0);

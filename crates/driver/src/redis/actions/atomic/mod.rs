@@ -808,7 +808,8 @@ impl AtomicMigration<'_> {
 
     /// Sends `SETSLOT` for the remaining slots to the target. The target rejects the command for a slot that it is
     /// importing atomically, or whose leftover keys it is deleting (trimming). Those errors are ignored, because the
-    /// keys in such slots need not be preserved.
+    /// keys in such slots need not be preserved. After any other refusal, the target would count no keys where it may
+    /// have some. It refuses, for example, until it has heard of the source's election.
     async fn set_remaining(&self, observed: &Observation, state: SetSlot<'_>) -> Result<(), NodeError> {
         let conn = self.pool.shared(&self.job.cluster, &observed.target.node).await?;
         let commands = observed.pending.remaining.iter().map(|slot| set_slot(slot, state)).collect();
@@ -816,10 +817,15 @@ impl AtomicMigration<'_> {
         for reply in
             deadline::pipeline_with_deadline(&conn, &observed.target, deadline_ms(&observed.target), commands).await?
         {
-            if let Err(error_reply) = reply
-                && (error_reply.is_denied() || error_reply.is_transient())
-            {
+            let Err(error_reply) = reply else { continue };
+            if error_reply.is_denied() {
                 return Err(conn.reply_error(error_reply).into());
+            }
+            if !["pending trim job", "active atomic slot migration"]
+                .iter()
+                .any(|words| error_reply.text().contains(words))
+            {
+                return Err(NodeError::Transient(conn.reply_error(error_reply).to_string().into()));
             }
         }
         Ok(())

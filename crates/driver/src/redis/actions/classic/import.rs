@@ -74,7 +74,7 @@ impl<'a> Importer<'a> {
     pub(super) async fn import(
         &mut self,
         (source, target): (&NodeProbe, &NodeProbe),
-        slots: Vec<Slot>,
+        mut slots: Vec<Slot>,
         changes: &mut Changes,
         problems: &mut Problems,
     ) -> Result<Vec<Slot>, NodeError> {
@@ -96,9 +96,12 @@ impl<'a> Importer<'a> {
         authorize_claim(pool, job, target, &[source], &implicit).await?;
         // Tell the target who owns these slots, because an importing node ignores gossip about them. After a
         // failover of the source, it would keep the failed primary as the owner and report the cluster as down.
-        let stale = slots.iter().filter(|slot| target.slot_state(**slot).owner.as_ref() != Some(&source.id));
-        let stale = stale.copied().collect();
-        set_slots(self.context, rejections, target, stale, SetSlot::Node(&source.id), SetSlotStep::Import).await?;
+        let is_stale = |slot: &Slot| !target.sees_as_owner(&source.id, *slot);
+        let stale = slots.iter().copied().filter(is_stale).collect();
+        let corrected =
+            set_slots(self.context, rejections, target, stale, SetSlot::Node(&source.id), SetSlotStep::Import).await?;
+        // The target refuses until it has heard of the source's election. Those slots wait for the next probe.
+        slots.retain(|slot| !is_stale(slot) || corrected.contains(slot));
         let may_hide_keys = changes.is_first_attempt(job) && target.hides_unowned_keys() && !new.is_empty();
         changes.mark_opened(&slots);
         let mut imported =

@@ -10,6 +10,7 @@ use super::changes::Changes;
 use super::context::Context;
 use super::import::find_stray_keys;
 use super::problems::Problems;
+use crate::Loss;
 use crate::redis::actions::{claims, redirects};
 use crate::redis::keys::in_doubt;
 use crate::redis::probe::{NodeError, NodeProbe, has_absorbed, member_ids, probe_primary};
@@ -134,7 +135,10 @@ impl<'a> Observer<'a> {
         claims::check(pool, job, &source, &target).await?;
         self.follow_keys(slots, destination, &source, &target).await;
         match destination {
-            Destination::Target => self.warn_of_hidden_keys(slots, &source, &target),
+            Destination::Target => {
+                self.warn_of_hidden_keys(slots, &source, &target);
+                self.report_keys_left_behind(slots, &source, &target).await?;
+            }
             Destination::Source => claims::withdraw(job).await?,
         }
         self.last_primaries = (source.id.clone(), target.id.clone());
@@ -261,6 +265,31 @@ impl<'a> Observer<'a> {
         let is_hidden = |slot: &Slot| source.slot_state(*slot).is_stable_owner() && target.slot_state(*slot).keys > 0;
         let hidden: SlotSet = slots.iter().copied().filter(is_hidden).collect();
         redirects::warn_of_hidden_keys(self.context.job, &source.node, &target.node, &hidden);
+    }
+
+    /// Reports keys that the source still holds after the target has taken their slot. They block the move only until
+    /// they vanish, for example when the source becomes a replica.
+    async fn report_keys_left_behind(
+        &self,
+        slots: &[Slot],
+        source: &NodeProbe,
+        target: &NodeProbe,
+    ) -> Result<(), NodeError> {
+        let job = self.context.job;
+        let mut affected = SlotSet::new();
+        for &slot in slots {
+            // A target that is returning the slot has a flag, and redirects clients to these keys.
+            if target.slot_state(slot).is_stable_owner() && !source.owns(slot) && source.slot_state(slot).keys > 0 {
+                affected.insert(slot);
+            }
+        }
+        // An abort or a rollback returns the slot to these keys.
+        if affected.is_empty() || job.is_ending() {
+            return Ok(());
+        }
+        let message = format!("{} still held keys after {} had taken their slots", source.node, target.node);
+        let report = Loss::Possible.to_report(job.action.id, &affected, &message);
+        job.progress.commit_conflict(report).await.map_err(NodeError::Transient)
     }
 
     /// Records which of `slots` either node redirects to the other.

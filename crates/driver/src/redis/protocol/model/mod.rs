@@ -57,6 +57,8 @@ struct Coordinator {
     ending: bool,
     source: Option<(Id, SlotState<Id>)>,
     pending: Option<(Step, Id, Id)>,
+    /// Whether the server has refused the `SETSLOT NODE` of a pending `Step::Import`.
+    is_owner_refused: bool,
     done: bool,
 }
 
@@ -72,6 +74,8 @@ struct State {
     behind: Option<(Id, usize, u8)>,
     /// For each key, whether the coordinator has recorded that its `MIGRATE` had an unknown outcome.
     in_doubt: [bool; KEYS],
+    /// A promoted node that the other shard still knows as a replica, and therefore refuses in `Step::Import`.
+    unannounced: Option<Id>,
     current_epoch: u8,
     /// The leaders of two successive terms. The first may still have a command in flight.
     coordinators: [Coordinator; 2],
@@ -105,6 +109,8 @@ enum Event {
     },
     Write(usize),
     Gossip(Id, Id),
+    /// The other shard learns that a replica has become a primary.
+    AnnouncePromotion,
     Crash(Id),
     Restart(Id),
     /// The target completes an atomic import, saves its claim and fails. Its replica is promoted without the slot or
@@ -134,6 +140,8 @@ enum Flaw {
     TrustedReplica,
     /// The coordinator ignores former primaries and assigns the slot without checking that its owner holds no keys.
     NoOwnershipCheck,
+    /// The coordinator assumes that a target which imports from the source also names the source as the owner.
+    AssumedOwner,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -153,6 +161,13 @@ impl State {
     /// Returns the last acknowledged value of a key.
     fn newest(&self, key: usize) -> Option<u8> {
         (!self.deleted[key]).then_some(self.acknowledged[key])
+    }
+
+    /// Returns whether a server answers `CLUSTERDOWN` until a coordinator corrects it: it names a replaced primary as
+    /// the owner, and ignores gossip because it imports the slot.
+    const fn stays_down(&self, id: Id) -> bool {
+        let server = &self.servers[id];
+        matches!(server.flag, Some(Flag::Importing(_))) && !self.servers[server.owner].is_primary
     }
 }
 
@@ -235,6 +250,10 @@ impl Move {
                 }
             }
             _ if is_rollback => back(&pair).ok()?,
+            Flaw::AssumedOwner if target.flag == Some(Flag::Importing(source.me)) => {
+                let assumed = SlotState { owner: Some(source.me), ..target.clone() };
+                forward(&SlotPair { target: &assumed, ..pair }).ok()?
+            }
             Flaw::EarlyFinalise if forward(&pair) == Ok(Step::MoveKeys) && !handed_over => Step::Own,
             Flaw::SourceFirst if forward(&pair) == Ok(Step::Own) && source.owner == Some(source.me) => Step::Release,
             _ => forward(&pair).ok()?,
@@ -280,6 +299,7 @@ impl Model for Move {
             late: None,
             behind: None,
             in_doubt: [false; KEYS],
+            unannounced: None,
             current_epoch: 2,
             coordinators: Default::default(),
             leader: 0,
@@ -329,6 +349,9 @@ impl Model for Move {
         }
         if state.deletes > 0 {
             events.extend((0..KEYS).map(Event::Delete));
+        }
+        if state.unannounced.is_some() {
+            events.push(Event::AnnouncePromotion);
         }
         if state.late.is_some() {
             events.push(Event::Late);
@@ -382,12 +405,8 @@ impl Model for Move {
                     state.coordinators[n].pending = Some(decided);
                 }
             }
-            Event::Send(n) | Event::SendAndDie(n) => {
-                let (step, node, peer) = state.coordinators[n].pending.take()?;
-                let dies = matches!(events, Event::SendAndDie(_));
-                state.crashes -= u8::from(dies);
-                Self::execute(&mut state, step, node, peer, dies);
-            }
+            Event::Send(n) => Self::send(&mut state, n, false),
+            Event::SendAndDie(n) => Self::send(&mut state, n, true),
             Event::SendAndTimeOut(n) => {
                 let (_, node, peer) = state.coordinators[n].pending.take()?;
                 state.stalls -= 1;
@@ -423,6 +442,7 @@ impl Model for Move {
                 state.servers[node].values[key].take()?;
             }
             Event::Gossip(from, to) => Self::gossip(&mut state, from, to),
+            Event::AnnouncePromotion => state.unannounced = None,
             Event::Crash(id) => {
                 state.crashes -= 1;
                 state.servers[id].up = false;
@@ -458,6 +478,15 @@ impl Model for Move {
                 model.failovers > 0
                     || model.interrupted_hand_over
                     || (0..KEYS).all(|key| Self::route(state, key) != Route::Unserved)
+            }),
+            // Such a `MIGRATE` fails and changes nothing, so the coordinator would repeat it forever.
+            Property::always("no migration waits for a node that stays down", |_, state: &State| {
+                match state.coordinators[state.leader].pending {
+                    Some((Step::MoveKeys, sender, receiver)) => {
+                        !state.stays_down(sender) && !state.stays_down(receiver)
+                    }
+                    _ => true,
+                }
             }),
             Property::always("completion is reported correctly", |_, state: &State| !state.finished_early),
             Property::sometimes("the migration completes", |_, state: &State| state.coordinators[0].done),

@@ -5,8 +5,45 @@ use super::{
 };
 
 impl Move {
-    /// Executes a step on a server, unless the server would reject it.
-    pub(super) fn execute(state: &mut State, step: Step, node: Id, peer: Id, dies: bool) {
+    /// Delivers the pending command of coordinator `n`. If `dies`, the server crashes in the middle of a `MIGRATE`.
+    pub(super) fn send(state: &mut State, n: usize, dies: bool) {
+        let Some((step, node, peer)) = state.coordinators[n].pending.take() else { return };
+        state.crashes -= u8::from(dies);
+        if step == Step::Import {
+            Self::import(state, n, node, peer);
+        } else {
+            Self::execute(state, step, node, peer, dies);
+        }
+    }
+
+    /// Executes `Step::Import` for coordinator `n`, which is `SETSLOT NODE` and then `SETSLOT IMPORTING`.
+    ///
+    /// The server refuses both while it knows `peer` as a replica, and the news of the promotion can arrive between
+    /// them. The second command follows even a refusal, as it does where the driver sends both in one pipeline.
+    fn import(state: &mut State, n: usize, node: Id, peer: Id) {
+        let peer_epoch = state.servers[peer].epoch;
+        let server = &mut state.servers[node];
+        let coordinator = &mut state.coordinators[n];
+        let is_owner_refused = std::mem::take(&mut coordinator.is_owner_refused);
+        if !server.up || !server.is_primary || server.owns(node) {
+            return;
+        }
+        if state.unannounced == Some(peer) {
+            if !is_owner_refused {
+                coordinator.is_owner_refused = true;
+                coordinator.pending = Some((Step::Import, node, peer));
+            }
+            return;
+        }
+        if server.owner != peer && !is_owner_refused {
+            server.owner = peer;
+            server.claim = peer_epoch;
+        }
+        server.flag = Some(Flag::Importing(peer));
+    }
+
+    /// Executes any other step on a server, unless the server would reject it.
+    fn execute(state: &mut State, step: Step, node: Id, peer: Id, dies: bool) {
         if !state.servers[node].up || !state.servers[node].is_primary {
             return;
         }
@@ -23,14 +60,6 @@ impl Move {
             }
         }
         match step {
-            Step::Import if !owns => {
-                state.servers[node].flag = Some(Flag::Importing(peer));
-                // If the importing node has an outdated owner for the slot, the driver corrects it with `SETSLOT NODE`.
-                if state.servers[node].owner != peer {
-                    state.servers[node].owner = peer;
-                    state.servers[node].claim = state.servers[peer].epoch;
-                }
-            }
             Step::Migrate if owns => state.servers[node].flag = Some(Flag::Migrating(peer)),
             Step::Own => {
                 if matches!(state.servers[node].flag, Some(Flag::Importing(_))) {
@@ -148,6 +177,7 @@ impl Move {
         let newest_claimant = (0..4).filter(claims).max_by_key(|&node| state.servers[node].epoch);
         let owner = newest_claimant.unwrap_or(state.servers[id].owner);
         state.failovers -= 1;
+        state.unannounced = Some(id + 1);
         state.current_epoch += 1;
         let epoch = state.current_epoch;
         let (owner, claim) = if owner == id { (id + 1, epoch) } else { (owner, state.servers[owner].epoch) };
@@ -187,6 +217,9 @@ impl Move {
     }
 
     pub(super) fn gossip(state: &mut State, from: Id, to: Id) {
+        if state.unannounced == Some(from) {
+            state.unannounced = None;
+        }
         let epoch = state.servers[from].epoch;
         let receiver = &mut state.servers[to];
         // An importing node ignores gossip about the slot.

@@ -100,3 +100,10 @@ fn claim_without_ownership_check_loses_keys() {
     let violations = violations(Move { flaw: Flaw::NoOwnershipCheck, interrupted_hand_over: true, ..Move::default() });
     assert!(violations.contains(&"acknowledged writes survive"), "{violations:?}");
 }
+
+/// The target hears of the source's failover between `SETSLOT NODE`, which it refuses, and `SETSLOT IMPORTING`.
+#[test]
+fn unchecked_owner_leaves_the_target_down() {
+    let violations = violations(Move { flaw: Flaw::AssumedOwner, crashes: 1, failovers: 1, ..Move::default() });
+    assert_eq!(violations, ["no migration waits for a node that stays down"]);
+}

@@ -197,3 +197,14 @@ async fn cancellation_fails_during_or_after_handover() {
     let reason = cancel_tasks(&fake).await.unwrap_err();
     assert!(reason.ends_with(" ended before it could be cancelled"), "{reason}");
 }
+
+/// The target has not heard of the source's election. It counts no keys in a slot that it has refused to import.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_import_starts_while_the_target_cannot_count_its_keys() {
+    let fake = start_succeeding(Dialect::Redis, Duration::ZERO);
+    fake.lock().unwrap().leftover_keys = 3;
+    fake.lock().unwrap().error_reply = Some("ERR Target node is not a master");
+    driver(Settings::default()).execute(&after_failover(&fake)).await.unwrap_err();
+    let commands = fake.lock().unwrap().commands.clone();
+    assert!(!commands.is_empty() && commands.iter().all(|line| line.contains(" SETSLOT ")), "{commands:?}");
+}
