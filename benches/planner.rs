@@ -1,16 +1,16 @@
 //! Measures complete plans for 16384 slots. Targets with 1000 shards: 1 ms for a typical change, 10 ms for the worst
 //! case (random slot owners and weights), and 50 ms for load balancing.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::hint::black_box;
 
 use criterion::measurement::WallTime;
 use criterion::{BenchmarkGroup, Criterion, criterion_group, criterion_main};
 use slotkeeper_core::domain::{
-    DriverKind, Goal, Host, LoadMetric, Node, NodeId, NodeState, Objective, PlacementGoal, Shard, ShardId, ShardState,
-    Slot, SlotRange, SlotTable, Spread, Statistics, Tolerance, Weight, Zone,
+    DriverKind, Goal, Host, LoadMetric, NodeId, Objective, Shard, ShardId, ShardState, Slot, SlotRange, SlotTable,
+    Statistics, Tolerance, Weight, Zone,
 };
-use slotkeeper_planner::{Input, PlacementInput, check, place, plan, plan_for};
+use slotkeeper_planner::{Input, PlacementInput, Server, ShardRank, check, place, plan, plan_for};
 
 const SLOTS: usize = 16384;
 
@@ -122,56 +122,22 @@ fn with_statistics(group: &mut BenchmarkGroup<'_, WallTime>) {
     }
 }
 
-/// Places 1000 shards of three nodes on 300 hosts in six zones, first from a random assignment and then from a valid
-/// placement with one host draining.
+/// Places lists in which every shard starts on one host. The short list uses all steps of the search.
 fn placement(criterion: &mut Criterion) {
-    let goal = PlacementGoal { replicas: 2, spread: Spread::Zone };
-    let mut state = 1_u64;
-    let mut random = |below: usize| {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        usize::try_from(state >> 33).expect("31 bits") % below
-    };
-    let id = |number: usize| NodeId::new(&format!("node-{number:04}")).expect("valid");
-    let node = |number: usize| Node {
-        id: id(number),
-        host: Host::new(&format!("host-{:03}", number % 300)).expect("valid"),
-        port: u16::try_from(7000 + number / 300).expect("port fits"),
-        zone: Some(Zone::new(&format!("zone-{}", number % 300 % 6)).expect("valid")),
-        state: NodeState::Active,
-        announced: None,
-    };
-    let mut nodes: Vec<Node> = (0..3000).map(node).collect();
-    let mut order: Vec<usize> = (0..3000).collect();
-    for i in (1..3000).rev() {
-        order.swap(i, random(i + 1));
-    }
-    let mut shards = Cluster::new(1000).shards;
-    for (shard, members) in shards.iter_mut().zip(order.chunks(3)) {
-        shard.primary = id(members[0]);
-        shard.replicas = members[1..].iter().map(|&member| id(member)).collect();
-        shard.replicas.sort();
-    }
     let mut group = criterion.benchmark_group("planner");
-    let by_id: BTreeMap<&NodeId, &Node> = nodes.iter().map(|node| (&node.id, node)).collect();
-    let input = PlacementInput { shards: &shards, nodes: &by_id };
-    group.bench_function("placement/1000x3/300", |bencher| bencher.iter(|| place(black_box(&input), goal)));
-    let host_goal = PlacementGoal { replicas: 2, spread: Spread::Host };
-    group.bench_function("placement/hosts/1000x3/300", |bencher| bencher.iter(|| place(black_box(&input), host_goal)));
-    let placed = place(&input, goal).expect("feasible");
-    let (changes, failovers) = (placed.placement.changes, placed.placement.failovers);
-    eprintln!("{changes} nodes change shard, {failovers} shards fail over");
-    for (shard, placed) in shards.iter_mut().zip(placed.placement.shards) {
-        (shard.primary, shard.replicas) = (placed.primary, placed.replicas);
+    let zones = ["a", "b", "c"].map(|name| Zone::new(name).expect("valid"));
+    for count in [64, 2048] {
+        let hosts: Vec<Host> = (0..count).map(|host| Host::new(&format!("host-{host}")).expect("valid")).collect();
+        let mut servers = Vec::new();
+        for (shard, host) in hosts.iter().enumerate() {
+            let zone = Some(&zones[shard % zones.len()]);
+            servers.extend([true, false].map(|is_primary| Server { host, zone, shard: Some(shard), is_primary }));
+        }
+        let shards = &vec![ShardRank { has_pins: false, slots: 8, is_active: true }; count];
+        let input =
+            PlacementInput { servers: &servers, shards, shard_size: 2, has_elections: true, may_rearrange: true };
+        group.bench_function(format!("placement/{count}x2"), |bencher| bencher.iter(|| place(black_box(&input))));
     }
-    // Drain one host and add a replica to each of the first ten shards.
-    nodes.iter_mut().filter(|node| node.host.as_str() == "host-007").for_each(|node| node.state = NodeState::Draining);
-    for number in 3000..3010 {
-        nodes.push(node(number));
-        shards[number - 3000].replicas.push(id(number));
-    }
-    let by_id: BTreeMap<&NodeId, &Node> = nodes.iter().map(|node| (&node.id, node)).collect();
-    let input = PlacementInput { shards: &shards, nodes: &by_id };
-    group.bench_function("placement/drain-a-host", |bencher| bencher.iter(|| place(black_box(&input), goal)));
     group.finish();
 }
 

@@ -84,7 +84,6 @@ pub(crate) fn plan(cluster: &Cluster, name: &str, moves: &[(&str, &str, &str)]) 
         actions,
         figures: PlanMetrics::default(),
         no_plan_reason: None,
-        placement: None,
     };
     let fingerprint = cluster.fingerprint(&body.moved_slots());
     let goal = Goal::Balance { tolerance: Tolerance(0) };
@@ -107,7 +106,6 @@ pub(crate) fn plan(cluster: &Cluster, name: &str, moves: &[(&str, &str, &str)]) 
             remove: Vec::new(),
             reweight: Vec::new(),
             reason: String::new(),
-            placement: None,
         },
         base: Base { cluster_id: cluster.id.clone(), version: cluster.version(), fingerprint },
         body,

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    ActionKind, Address, FindingCode, Goal, Limits, NodeId, Objective, PlacementGoal, Plan, PlanId, Resize, ShardId,
-    SlotMove, SlotRange, Statistics, Weight, Zone,
+    ActionKind, Address, FindingCode, Goal, Limits, NodeId, Objective, Plan, PlanId, Resize, ShardId, SlotMove,
+    SlotRange, Statistics, Weight, Zone,
 };
 
 use super::Change;
@@ -66,7 +66,8 @@ pub struct Expectation {
 pub enum FollowUp {
     /// Repair what the rollout has brought to light, such as the stray keys of a promoted replica.
     Repair,
-    /// Add the servers that had to leave before they could take their places in the desired state.
+    /// Compare the cluster with the desired state again. That adds the servers that had to leave before they could take
+    /// their places, and makes the changes of role that had to wait.
     Rejoin,
 }
 
@@ -123,8 +124,6 @@ pub struct Propose {
     pub previous: Option<Previous>,
     /// A finished plan to revert. If set, the goal is ignored.
     pub reverts: Option<PlanId>,
-    /// The goal for distributing replicas among the active shards. If `None`, nodes stay in their shards.
-    pub placement: Option<PlacementGoal>,
     /// Whether to only repair drift between the nodes and the slot table. If set, the goal is ignored.
     pub repair: bool,
     /// Whether to limit the repair to what an interrupted rollout leaves behind.
@@ -182,6 +181,9 @@ pub struct NodeActions {
     pub named: BTreeSet<NodeId>,
     /// Replicas to move before any slot does, each with its new shard.
     pub replica_moves: Vec<(NodeId, ShardId)>,
+    /// The nodes that become primaries after those moves, each with its shard.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub primaries: Vec<(NodeId, ShardId)>,
     /// Drained nodes to remove last.
     pub removals: Vec<NodeId>,
 }

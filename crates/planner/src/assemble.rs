@@ -1,14 +1,10 @@
 //! Combines slot moves and role changes into one verified plan, for the controller and for offline plans alike.
 
-use std::collections::BTreeMap;
-
-use slotkeeper_core::domain::{
-    ActionKind, Goal, Limits, Node, NodeId, Objective, PlacementGoal, PlanBody, Resizes, ShardId, ShardState, SlotMove,
-};
+use slotkeeper_core::domain::{ActionKind, Goal, Limits, Objective, PlanBody, Resizes, SlotMove};
 
 use crate::{
-    Input, OwnerHistory, PlacementInput, PlanError, check, check_placement, check_scoped, check_slot_move, place,
-    plan_scoped, plan_with_history, slot_move, with_leading_waves,
+    Input, OwnerHistory, PlanError, check, check_scoped, check_slot_move, plan_scoped, plan_with_history, slot_move,
+    with_leading_waves,
 };
 
 /// A cluster and the goals to plan for.
@@ -16,8 +12,6 @@ use crate::{
 pub struct AssemblyInput<'a> {
     /// The slot table and the shards.
     pub input: Input<'a>,
-    /// The nodes of the shards.
-    pub nodes: &'a BTreeMap<&'a NodeId, &'a Node>,
     /// The goal for the slots, or `None` to move only what the changes need.
     pub goal: Option<Goal>,
     /// The resized shards, for a plan without a goal. See [`plan_scoped`].
@@ -26,13 +20,11 @@ pub struct AssemblyInput<'a> {
     pub move_slots: Option<&'a SlotMove>,
     /// Decides which slots move.
     pub objective: Objective,
-    /// The goal for primaries and replicas, if any.
-    pub placement: Option<PlacementGoal>,
     /// The rate and concurrency limits.
     pub limits: &'a Limits,
     /// The previous owners of the slots.
     pub history: &'a OwnerHistory,
-    /// The promotions that replace draining or lost primaries. A placement goal overrides those of active shards.
+    /// The promotions that replace draining or lost primaries.
     pub promotions: &'a [ActionKind],
 }
 
@@ -50,37 +42,20 @@ pub enum AssemblyError {
 /// Plans the role changes, followed by the slot moves, and verifies the result.
 ///
 /// # Errors
-/// Returns the errors of [`plan_with_history`] and [`place`], and the violations that the verifier finds.
+/// Returns the errors of [`plan_with_history`], and the violations that the verifier finds.
 pub fn assemble(assembly: &AssemblyInput<'_>) -> Result<PlanBody, AssemblyError> {
-    let AssemblyInput { input, nodes, goal, scope, move_slots, objective, placement, limits, history, promotions } =
-        *assembly;
-    let mut body = match (move_slots, goal) {
+    let AssemblyInput { input, goal, scope, move_slots, objective, limits, history, promotions } = *assembly;
+    let body = match (move_slots, goal) {
         (Some(named), _) => slot_move::plan(&input, named, limits)?,
         (None, Some(goal)) => plan_with_history(&input, goal, objective, limits, history)?,
         (None, None) => plan_scoped(&input, scope, objective, limits, history)?,
     };
-    let mut waves = vec![promotions.to_vec()];
-    let members = PlacementInput { shards: input.shards, nodes };
-    if let Some(placement) = placement {
-        let placed = place(&members, placement)?;
-        // `place` chooses the primaries of active shards, but ignores draining shards.
-        let is_draining =
-            |id: &ShardId| input.shards.iter().any(|shard| shard.id == *id && shard.state == ShardState::Draining);
-        waves[0].retain(|kind| matches!(kind, ActionKind::Promote { shard, .. } if is_draining(shard)));
-        waves.extend(placed.waves);
-        body.placement = Some(placed.placement);
-        body.no_plan_reason =
-            body.no_plan_reason.map(|reason| reason + ", and replica placement already meets the goal");
-    }
-    let body = with_leading_waves(body, waves);
+    let body = with_leading_waves(body, vec![promotions.to_vec()]);
     let verdict = match (move_slots, goal) {
         (Some(named), _) => check_slot_move(&input, named, limits, &body),
         (None, Some(goal)) => check(&input, goal, limits, &body),
         (None, None) => check_scoped(&input, scope, limits, &body),
     };
     verdict.map_err(AssemblyError::Defect)?;
-    if let Some(placement) = placement {
-        check_placement(&members, placement, &body).map_err(AssemblyError::Defect)?;
-    }
     Ok(body)
 }

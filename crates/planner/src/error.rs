@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use slotkeeper_core::domain::{Host, Invalid, LoadMetric, NodeId, ShardId, Slot, Zone};
+use slotkeeper_core::domain::{Invalid, LoadMetric, ShardId, Slot};
 
 /// The reason that a plan could not be created.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -57,9 +57,6 @@ pub enum PlanError {
         /// The number of pinned slots that it owns.
         pins: u32,
     },
-    /// Replica placement is infeasible.
-    #[error("placement: {0}")]
-    Placement(#[from] PlacementError),
     /// A rollout limit is out of range.
     #[error("limits: {0}")]
     Limits(#[source] Invalid),
@@ -222,7 +219,6 @@ impl PlanError {
     #[must_use]
     pub const fn field(&self) -> &'static str {
         match self {
-            Self::Placement(_) => "placement",
             Self::CannotMove { .. } => "move_slots",
             _ => "goal",
         }
@@ -284,114 +280,5 @@ impl fmt::Display for Adjustment {
             }
         }
         Ok(())
-    }
-}
-
-/// The reason that replicas could not be placed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum PlacementError {
-    /// The goal requests zero replicas.
-    #[error("replicas must be at least 1")]
-    NoReplicas,
-    /// A shard refers to an unknown node.
-    #[error("the address of node {node} is unknown; placement requires an address for every node")]
-    UnknownNode {
-        /// The node.
-        node: NodeId,
-    },
-    /// Spreading by zone requires a zone for every active node.
-    #[error(
-        "the zone of {} is not known ({}); give each node a zone, or spread over hosts",
-        nodes_text(.nodes.len()), format_nodes(.nodes)
-    )]
-    ZonesUnknown {
-        /// The active nodes without a zone, ascending.
-        nodes: Vec<NodeId>,
-    },
-    /// Nodes on the same host have different zones.
-    #[error(
-        "the nodes of host {host} have different zones ({}); assign them the same zone",
-        zones_text(.nodes.as_slice())
-    )]
-    ZonesDiffer {
-        /// The host address.
-        host: Host,
-        /// Two conflicting nodes and their zones.
-        nodes: Box<[(NodeId, Option<Zone>); 2]>,
-    },
-    /// There are fewer hosts than the replication factor.
-    #[error(
-        "{copies} nodes per shard require as many hosts, but the active nodes are on {hosts}; add {} or request {}",
-        hosts_text(*.copies as usize - .hosts), replicas_text(.hosts.saturating_sub(1))
-    )]
-    TooFewHosts {
-        /// The replication factor, including the primary.
-        copies: u32,
-        /// The number of hosts with active nodes.
-        hosts: usize,
-    },
-    /// There are too few nodes for the replication factor.
-    #[error(
-        "{shards} shards of {copies} nodes each require {} active nodes, but there are {nodes}; add {} or request \
-         fewer replicas",
-        .shards * *.copies as usize, nodes_text(.shards * *.copies as usize - .nodes)
-    )]
-    TooFewNodes {
-        /// The number of active shards.
-        shards: usize,
-        /// The replication factor, including the primary.
-        copies: u32,
-        /// The number of active nodes.
-        nodes: usize,
-    },
-    /// There are enough nodes, but they are spread too unevenly over zones or hosts.
-    #[error(
-        "{missing} of {wanted} replicas cannot be placed on distinct hosts with at most {per_zone} per shard and zone \
-         ({}); add at least {} to the smaller zones",
-        format_zone_sizes(.zones), nodes_text(*.missing as usize)
-    )]
-    Uneven {
-        /// The number of replicas that cannot be placed.
-        missing: u32,
-        /// The total number of replicas requested.
-        wanted: u32,
-        /// Maximum nodes of one shard per zone.
-        per_zone: u32,
-        /// Active node counts by zone, in ascending order.
-        zones: Vec<(String, usize)>,
-    },
-}
-
-fn format_nodes(nodes: &[NodeId]) -> String {
-    let shown: Vec<&str> = nodes.iter().take(5).map(NodeId::as_str).collect();
-    let rest = nodes.len().saturating_sub(5);
-    if rest == 0 { shown.join(", ") } else { format!("{} and {rest} more", shown.join(", ")) }
-}
-
-fn zones_text(nodes: &[(NodeId, Option<Zone>)]) -> String {
-    let zone = |zone: &Option<Zone>| zone.as_ref().map_or_else(|| "no zone".to_owned(), |zone| format!("zone {zone}"));
-    let shown: Vec<String> = nodes.iter().map(|(node, of)| format!("{node}: {}", zone(of))).collect();
-    shown.join(", ")
-}
-
-fn format_zone_sizes(zones: &[(String, usize)]) -> String {
-    let shown: Vec<String> = zones.iter().take(5).map(|(zone, nodes)| format!("{zone} has {nodes}")).collect();
-    let rest = zones.len().saturating_sub(5);
-    if rest == 0 { shown.join(", ") } else { format!("{} and {rest} more zones", shown.join(", ")) }
-}
-
-fn nodes_text(count: usize) -> String {
-    if count == 1 { "1 node".to_owned() } else { format!("{count} nodes") }
-}
-
-fn hosts_text(count: usize) -> String {
-    if count == 1 { "1 host".to_owned() } else { format!("{count} hosts") }
-}
-
-fn replicas_text(count: usize) -> String {
-    match count {
-        0 => "no placement".to_owned(),
-        1 => "1 replica".to_owned(),
-        count => format!("{count} replicas"),
     }
 }

@@ -2,8 +2,8 @@
 //! bound on moves. A shard's *band* is the range of slot counts, or of load, that the goal allows it.
 
 use slotkeeper_core::domain::{
-    Action, ActionKind, Band, Goal, HotSlot, LoadReport, Objective, PlacementGoal, Plan, ShardChange, ShardId,
-    ShardLoad, ShardState, Slot, SlotSet, Tolerance, inflect, plural,
+    Action, ActionKind, Band, Goal, HotSlot, LoadReport, Objective, Plan, ShardChange, ShardId, ShardLoad, ShardState,
+    Slot, SlotSet, Tolerance, inflect, plural,
 };
 
 /// A slot's ownership at the time the plan was created.
@@ -373,7 +373,7 @@ impl<'a> Explainer<'a> {
         [("gives to", given), ("receives from", taken)].into_iter().filter_map(side).collect()
     }
 
-    /// Describes the shard's promotions, replica changes and resulting placement.
+    /// Describes the shard's promotions and replica changes.
     fn roles(&self, shard: &ShardId) -> Vec<String> {
         let body = &self.plan.body;
         let mut lines = Vec::new();
@@ -389,24 +389,6 @@ impl<'a> Explainer<'a> {
                 _ => {}
             }
         }
-        let Some(placement) = &body.placement else { return lines };
-        let Some(placed) = placement.shards.iter().find(|placed| placed.shard == *shard) else { return lines };
-        let PlacementGoal { replicas, spread } = placement.goal;
-        if lines.is_empty() {
-            lines.push(format!("the nodes of {shard} are unchanged: they are already spread by {}", spread.as_str()));
-        }
-        let names: Vec<&str> = placed.replicas.iter().take(4).map(slotkeeper_core::domain::NodeId::as_str).collect();
-        let more = placed.replicas.len().saturating_sub(names.len());
-        let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-        lines.push(format!("{shard} will have primary {} and replicas {}{more}", placed.primary, names.join(", ")));
-        lines.push(format!(
-            "{} shard and {} over in total; no placement of {} spread by {} changes fewer than {}",
-            inflect(placement.changes, "node changes", "nodes change"),
-            inflect(placement.failovers, "shard fails", "shards fail"),
-            plural(replicas, "replica"),
-            spread.as_str(),
-            plural(placement.lower_bound, "node")
-        ));
         lines
     }
 

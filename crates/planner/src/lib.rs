@@ -9,7 +9,7 @@
 //! 3. `schedule` groups the moves into actions and waves.
 //! 4. `verify` checks the result independently, and `review` reports operational risks.
 //!
-//! `placement` assigns replicas and primaries to hosts, and `assemble` combines both into one verified plan.
+//! `assemble` runs these steps up to the verification. `placement` groups a list of servers into shards, and
 //! `switchover` changes only which node of a shard is its primary. See `docs/internals/planner.md` for the guarantees.
 
 use std::collections::BTreeSet;
@@ -27,6 +27,7 @@ use slotkeeper_core::domain::{
 mod assemble;
 mod error;
 mod explain;
+mod failure_domain;
 mod load;
 mod min_cost_flow;
 mod model;
@@ -43,10 +44,10 @@ mod tolerance_curve;
 mod verify;
 
 pub use assemble::{AssemblyError, AssemblyInput, assemble};
-pub use error::{Adjustment, Change, PlacementError, PlanError, Setting};
+pub use error::{Adjustment, Change, PlanError, Setting};
 pub use explain::{SlotHistory, explain_shard, explain_slot};
 pub use model::scope::find_resizes;
-pub use placement::{PlacementInput, PlacementPlan, order_replica_moves, place};
+pub use placement::{PlacedShard, PlacementInput, Server, ShardRank, order_replica_moves, place};
 pub use repair::{repair, with_repairs};
 pub use revert::{revert, with_leading_waves, with_removals, with_trailing_waves};
 pub use review::facts::{Facts, ReplicaReads};
@@ -56,7 +57,7 @@ pub use review::{ReviewInput, checks};
 pub use schedule::eta::{EtaInput, estimate_steps_ms, eta_seconds, expected_move_ms};
 pub use select::affinity::OwnerHistory;
 pub use switchover::{Refusal, Roles};
-pub use verify::{check, check_placement, check_repair, check_revert, check_scoped, check_slot_move};
+pub use verify::{check, check_repair, check_revert, check_scoped, check_slot_move};
 
 /// The cluster state to plan from.
 #[derive(Clone, Copy, Debug)]

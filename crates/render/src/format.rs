@@ -124,11 +124,11 @@ pub(crate) fn membership_changes<'a>(
     [("add", "node", primaries), ("add", "replica", replicas), ("remove", "node", removed)]
 }
 
-/// Returns whether the plan drains primaries by promoting their replicas, and does nothing else. Its author may have
+/// Returns whether the plan replaces primaries with their replicas, and does nothing else. Its author may have
 /// meant to remove their shards.
 pub(crate) fn only_replaces_primaries(plan: &PlanView) -> bool {
     let kinds = plan.actions.iter().map(|action| &action.kind);
     let mut kinds = kinds.filter(|kind| !matches!(kind, ActionKindView::Remove { .. })).peekable();
-    let is_drain = !plan.intent.switchover && plan.intent.placement.is_none() && plan.reverts.is_none();
+    let is_drain = !plan.intent.switchover && plan.reverts.is_none();
     is_drain && kinds.peek().is_some() && kinds.all(|kind| matches!(kind, ActionKindView::Promote { .. }))
 }

@@ -78,7 +78,7 @@ pub fn draft(
         (.., Some(switchover)) => plan_switchover(cluster, &input, &limits, switchover, facts)?,
         _ if !propose.remove.is_empty() => plan_removal(cluster, &input, &limits, changes, propose)?,
         _ if propose.repair => repair(cluster, &input, &limits, observations, propose)?,
-        _ => run_blocking(|| plan_goal(cluster, input, &nodes, propose, in_scope, &limits, observations))?,
+        _ => run_blocking(|| plan_goal(cluster, input, propose, in_scope, &limits, observations))?,
     };
     let move_slots = resolve_move(cluster, propose)?;
     let remove = list_record_removals(cluster, &body, propose)?;
@@ -90,7 +90,7 @@ pub fn draft(
     if propose.limits.is_none() && body.allows_large_actions(cluster.driver) != large_actions {
         limits.slots_per_move =
             if large_actions { cluster.policy.limits.slots_per_move } else { Limits::SLOTS_PER_MOVE_MAX };
-        body = run_blocking(|| plan_goal(cluster, input, &nodes, propose, in_scope, &limits, observations))?;
+        body = run_blocking(|| plan_goal(cluster, input, propose, in_scope, &limits, observations))?;
     }
     if let Some(conflict) = cluster.find_maintenance_conflict(&body) {
         return Err(Rejection::conflict(format!("{conflict}: end the maintenance first")).into());
@@ -169,7 +169,6 @@ const fn is_relevant(propose: &Propose, check: FindingCode) -> bool {
 /// is about shares, then explains nothing.
 fn is_about_servers(propose: &Propose, body: &PlanBody) -> bool {
     let has_other_goal = propose.goal.is_some()
-        || propose.placement.is_some()
         || propose.move_slots.is_some()
         || propose.reverts.is_some()
         || propose.switchover.is_some()
@@ -239,15 +238,15 @@ fn check_statistics_age(statistics: Option<&Statistics>, now: Instant) -> Result
 fn plan_goal(
     cluster: &Cluster,
     input: Input<'_>,
-    nodes: &BTreeMap<&NodeId, &Node>,
     propose: &Propose,
     scope: &Resizes,
     limits: &Limits,
     observations: Option<&Observations>,
 ) -> Result<PlanBody, ControlError> {
     let facts = observations.map(|observations| &observations.facts);
-    let NodeActions { replica_moves, removals, .. } = propose.node_actions.clone().unwrap_or_default();
+    let NodeActions { replica_moves, primaries, removals, .. } = propose.node_actions.clone().unwrap_or_default();
     let mut promotions = promotions(cluster, facts, &replica_moves);
+    promote_placed(&mut promotions, cluster, facts, &primaries);
     // A switchover would lose the primary's open slots, and needs a cluster that can vote.
     let is_settled = |facts: &&Facts| promotions.is_empty() && facts.drift.iter().all(|drift| drift.slots.is_empty());
     if let Some(facts) = facts.filter(|_| propose.repair_options.changes_topology).filter(is_settled) {
@@ -255,18 +254,15 @@ fn plan_goal(
     }
     // Servers join first, so that a failed join costs no failover. But a primary with a disk error cannot be copied.
     let (urgent, promotions): (Vec<_>, Vec<_>) = promotions.into_iter().partition(|kind| {
-        propose.placement.is_none()
-            && matches!(kind, ActionKind::Promote { from, to, .. }
+        matches!(kind, ActionKind::Promote { from, to, .. }
                 if has_disk_error(facts, from) && cluster.has_joined(to))
     });
     let body = planner::assemble(&AssemblyInput {
         input,
-        nodes,
         goal: propose.goal,
         scope,
         move_slots: resolve_move(cluster, propose)?.as_ref(),
         objective: propose.choice.objective.unwrap_or_default(),
-        placement: propose.placement,
         limits,
         history: &history::owner_history(cluster, None),
         promotions: &promotions,
@@ -428,7 +424,6 @@ fn plan_switchover(
 fn choose_failover(cluster: &Cluster, changes: &[Change], propose: &Propose) -> Option<Vec<ActionKind>> {
     let asks_for_more = propose.goal.is_some()
         || propose.move_slots.is_some()
-        || propose.placement.is_some()
         || propose.switchover.is_some()
         || propose.reverts.is_some()
         || propose.node_actions.as_ref().is_some_and(|actions| !actions.replica_moves.is_empty());
@@ -679,12 +674,12 @@ pub fn undrains(cluster: &Cluster, reverted: &PlanId) -> Result<Vec<Change>, Rej
     let can_return =
         |shard: &&Shard| shard.state == ShardState::Draining && shard.nodes().any(|node| rank(cluster, node) > 0);
     let shards = shards.filter(can_return).map(|shard| Change::UndrainShard { shard: shard.id.clone() });
-    // A replica placement or a switchover can replace a primary without draining it. If a later request drained that
+    // A list of servers or a switchover can replace a primary without draining it. If a later request drained that
     // node, the revert must not undrain it.
     let was_drained = |id: &NodeId| {
         let drains = |change: &Edit| matches!(change, Edit::SetState { node, .. } if node == id);
-        let intent = &record.plan.intent;
-        intent.placement.is_none() && !intent.switchover || record.edits.iter().any(drains)
+        let is_placed = record.request.options.node_actions.iter().any(|actions| !actions.primaries.is_empty());
+        !is_placed && !record.plan.intent.switchover || record.edits.iter().any(drains)
     };
     let primaries = current_promotions(cluster, record).map(|(_, from, _)| from);
     let primaries = primaries.filter(|&node| rank(cluster, node) == 1 && was_drained(node));
@@ -745,6 +740,36 @@ fn promotions(cluster: &Cluster, facts: Option<&Facts>, replica_moves: &[(NodeId
         .collect()
 }
 
+/// Promotes the `primaries` that the placement of a list has chosen, in place of other replicas of their shards.
+///
+/// Does nothing if one of them cannot take over, because the others alone could crowd another host.
+fn promote_placed(
+    promotions: &mut Vec<ActionKind>,
+    cluster: &Cluster,
+    facts: Option<&Facts>,
+    primaries: &[(NodeId, ShardId)],
+) {
+    let mut placed = BTreeMap::new();
+    for (node, id) in primaries {
+        let Some(shard) = cluster.shards.get(id).map(|shard| &shard.value) else { return };
+        if shard.primary == *node {
+            continue;
+        }
+        // A node that arrives with this plan is synchronized by its own action.
+        let arrives = !cluster.has_joined(node) || !shard.replicas.contains(node);
+        let (is_linked, _) = sync_status(facts, node);
+        let has_source = cluster.may_hold_data(&shard.primary) && !has_disk_error(facts, &shard.primary);
+        let is_active = cluster.nodes.get(node).is_some_and(|node| node.value.state == NodeState::Active);
+        let is_fit = is_active && !cluster.is_reserved(node) && !has_disk_error(facts, node);
+        if !(has_source && is_fit && (arrives || is_linked)) {
+            return;
+        }
+        placed.insert(id, ActionKind::Promote { shard: id.clone(), from: shard.primary.clone(), to: node.clone() });
+    }
+    promotions.retain(|kind| !matches!(kind, ActionKind::Promote { shard, .. } if placed.contains_key(shard)));
+    promotions.extend(placed.into_values());
+}
+
 /// Ranks a node as a candidate for primary: 2 if active, 1 if draining, 0 if lost.
 fn rank(cluster: &Cluster, node: &NodeId) -> u8 {
     match cluster.nodes.get(node).map(|node| node.value.state) {
@@ -771,7 +796,6 @@ fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose, scope: Optio
     let switchover = propose.switchover.is_some();
     if propose.repair || !propose.remove.is_empty() || switchover {
         // Such a plan adds, drains and reweights no shards, so leave those lists empty.
-        let placement = propose.placement;
         return Intent {
             goal,
             scope,
@@ -781,7 +805,6 @@ fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose, scope: Optio
             remove: vec![],
             reweight: vec![],
             reason,
-            placement,
             switchover,
             roll: None,
             shutdown: false,
@@ -833,7 +856,6 @@ fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose, scope: Optio
         remove: Vec::new(),
         reweight: reweight.into_iter().collect(),
         reason,
-        placement: propose.placement,
         switchover,
         roll: None,
         shutdown: false,

@@ -71,7 +71,7 @@ fn are_equivalent(one: &Plan, other: &Plan) -> bool {
     };
     let actions = &one.body.actions;
     let others = &other.body.actions;
-    (intent.goal, intent.placement) == (other_intent.goal, other_intent.placement)
+    intent.goal == other_intent.goal
         && intent.remove == other_intent.remove
         && intent.move_slots == other_intent.move_slots
         && (&one.reverts, &one.limits) == (&other.reverts, &other.limits)

@@ -164,10 +164,10 @@ impl Requests<'_> {
         options.keep = keep;
         options.desired = if let Target::Desired(desired) = target { Some(desired) } else { None };
         // A node that must rejoin leaves in this plan, and a follow-up plan adds it in its new place.
-        if !found.rejoining.is_empty() {
-            if keep {
-                return Err(Rejection::invalid("keep", &"cannot be set, because a listed node must rejoin").into());
-            }
+        if keep && !found.rejoining.is_empty() {
+            return Err(Rejection::invalid("keep", &"cannot be set, because a listed node must rejoin").into());
+        }
+        if !found.rejoining.is_empty() || found.defers_roles && !keep {
             follow_up = Some(FollowUp::Rejoin);
         }
         let actions = options.node_actions.insert(found.node_actions.clone());

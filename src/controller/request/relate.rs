@@ -108,12 +108,12 @@ pub(super) fn find_progress(cluster: &Cluster, request: &ResolvedRequest, found:
         return None;
     }
     let has_moves = options.move_slots.as_ref().is_some_and(|requested| !requested.is_done(cluster));
-    let has_goal = has_moves || options.goal.is_some() || options.placement.is_some();
+    let has_goal = has_moves || options.goal.is_some();
     if !has_goal && found.named.is_disjoint(&list_changing_nodes(cluster, running)) {
         return Some(Progress::Done);
     }
-    let has_same_goal = (options.goal, options.placement) == (plan.requested_goal(), plan.intent.placement)
-        && RequestedMove::matches(options.move_slots.as_ref(), plan);
+    let has_same_goal =
+        options.goal == plan.requested_goal() && RequestedMove::matches(options.move_slots.as_ref(), plan);
     // A request that keeps a node is not carried out by the plan that removes it.
     let is_contrary = plan.list_removals().any(|node| found.listed.contains(node)) && found.rejoining.is_empty();
     ((!has_goal || has_same_goal) && !is_contrary).then_some(Progress::Running)
@@ -144,7 +144,7 @@ pub(super) fn note_new_node_states(
     }
 }
 
-/// Returns the nodes that a plan adds, drains, moves or removes, and those of the shards that it resizes.
+/// Returns the nodes that a plan adds, drains, moves, promotes or removes, and those of the shards that it resizes.
 fn list_changing_nodes(cluster: &Cluster, record: &PlanRecord) -> BTreeSet<NodeId> {
     let intent = &record.plan.intent;
     let mut nodes: BTreeSet<NodeId> = record.plan.list_removals().cloned().collect();
@@ -155,8 +155,9 @@ fn list_changing_nodes(cluster: &Cluster, record: &PlanRecord) -> BTreeSet<NodeI
             Edit::SetShard { shard, .. } => shards.push(shard),
         }
     }
-    let moves = record.request.options.node_actions.iter().flat_map(|actions| &actions.replica_moves);
-    nodes.extend(moves.map(|(node, _)| node.clone()));
+    if let Some(actions) = &record.request.options.node_actions {
+        nodes.extend(actions.replica_moves.iter().chain(&actions.primaries).map(|(node, _)| node.clone()));
+    }
     let shards = shards.into_iter().filter_map(|shard| cluster.shards.get(shard));
     nodes.extend(shards.flat_map(|shard| shard.value.nodes()).cloned());
     nodes

@@ -1,11 +1,23 @@
 //! Planning, executing and reverting replica placement.
 
-use slotkeeper_core::domain::{ActionKind, PlacementGoal, SlotTable, Spread};
+use slotkeeper_core::domain::{ActionKind, Address, SlotTable};
 
 use super::*;
 
-fn one_replica() -> Propose {
-    Propose { placement: Some(PlacementGoal { replicas: 1, spread: Spread::Zone }), ..balance() }
+/// Plans for the list of all nodes, with one replica per shard.
+async fn list_all(fixture: &Fixture) -> Option<Arc<PlanRecord>> {
+    let nodes = fixture.cluster().nodes.values().map(|node| Address::from(&node.value)).collect();
+    let desired = Desired {
+        members: DesiredNodes::Pool { nodes, replicas: 1 },
+        zones: [].into(),
+        prune: false,
+        drain: Vec::new(),
+        drain_shards: Vec::new(),
+        lost: false,
+        has_history: true,
+    };
+    let request = Request { target: Target::Desired(desired), ..Request::new(Vec::new(), balance()) };
+    fixture.controller.requests().plan(&admin(), &main(), &request).await.unwrap().0.plan
 }
 
 /// Three shards, each with its primary and its replica in one zone.
@@ -39,9 +51,8 @@ fn zones_of(cluster: &Cluster, shard: &str) -> Vec<String> {
 async fn placement_spreads_replicas_minimally_and_reverts() {
     let fixture = single_zone_shards().await;
     let before = fixture.cluster();
-    let record = fixture.change(Vec::new(), one_replica()).await.unwrap().plan.unwrap();
-    let placement = record.plan.body.placement.as_ref().unwrap();
-    assert_eq!((3, 0, 0), (placement.changes, placement.failovers, record.plan.body.summary.slots));
+    let record = list_all(&fixture).await.unwrap();
+    assert_eq!(3, record.plan.body.actions.len());
     assert!(record.plan.body.actions.iter().all(|action| matches!(action.kind, ActionKind::SetReplicaOf { .. })));
     fixture.execute(&record).await;
     let after = fixture.cluster();
@@ -50,11 +61,7 @@ async fn placement_spreads_replicas_minimally_and_reverts() {
         assert!(zones.len() == 2 && zones[0] != zones[1], "{shard}: {zones:?}");
         assert_ne!(after.shards[&id(shard)].value.replicas, before.shards[&id(shard)].value.replicas);
     }
-    let again = fixture.change(Vec::new(), one_replica()).await.unwrap();
-    assert_eq!(
-        Some("every shard already owns its exact share, and replica placement already meets the goal"),
-        again.no_plan_reason.as_deref()
-    );
+    assert!(list_all(&fixture).await.is_none());
     let revert = Propose { reverts: Some(record.plan.id.clone()), ..balance() };
     let undo = fixture.change(Vec::new(), revert).await.unwrap().plan.unwrap();
     fixture.execute(&undo).await;
@@ -69,7 +76,7 @@ async fn placement_reverts_while_a_primary_is_draining() {
     for drained in ["a", "b", "c"] {
         let fixture = single_zone_shards().await;
         let before = fixture.cluster();
-        let record = fixture.change(Vec::new(), one_replica()).await.unwrap().plan.unwrap();
+        let record = list_all(&fixture).await.unwrap();
         fixture.execute(&record).await;
         let drain = Change::DrainNode { node: id(&format!("node-{drained}")), lost: false };
         fixture.controller.requests().change(&admin(), &main(), vec![drain], None, false).await.unwrap();
@@ -92,8 +99,7 @@ async fn revert_does_not_move_the_last_active_node_of_a_shard() {
         Change::AddNode { node, place: Place::ReplicaOf { shard: id("b") } }
     };
     fixture.join(vec![replica(1), replica(2)]).await;
-    let spread = Propose { placement: Some(PlacementGoal { replicas: 1, spread: Spread::Host }), ..balance() };
-    let record = fixture.change(Vec::new(), spread).await.unwrap().plan.unwrap();
+    let record = list_all(&fixture).await.unwrap();
     fixture.execute(&record).await;
     let moved = fixture.cluster().shards[&id::<ShardId>("a")].value.replicas[0].clone();
     let drain = Change::DrainNode { node: id("node-a"), lost: false };
@@ -104,33 +110,6 @@ async fn revert_does_not_move_the_last_active_node_of_a_shard() {
     let undrain = Change::UndrainNode { node: id("node-a") };
     fixture.controller.requests().change(&admin(), &main(), vec![undrain], None, false).await.unwrap();
     assert!(fixture.change(Vec::new(), revert).await.unwrap().plan.is_some(), "the hint works");
-}
-
-#[tokio::test]
-async fn placement_is_stale_after_a_zone_change() {
-    let fixture = single_zone_shards().await;
-    let record = fixture.change(Vec::new(), one_replica()).await.unwrap().plan.unwrap();
-    assert_eq!(Vec::<String>::new(), fixture.cluster().stale_reasons(&record));
-    let change = Change::SetNode {
-        node: id("node-a"),
-        if_match: None,
-        host: None,
-        port: None,
-        zone: Some(Some(id("zone-b"))),
-        verified: false,
-    };
-    fixture.controller.requests().change(&admin(), &main(), vec![change], None, false).await.unwrap();
-    assert_eq!(
-        vec!["the zone or address of a node in the placement has changed".to_owned()],
-        fixture.cluster().stale_reasons(&record)
-    );
-}
-
-#[tokio::test]
-async fn zone_placement_rejects_nodes_without_a_zone() {
-    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
-    let error = fixture.change(Vec::new(), one_replica()).await.unwrap_err().to_string();
-    assert!(error.contains("the zone of 3 nodes is not known (node-a, node-b, node-c)"), "{error}");
 }
 
 #[tokio::test]

@@ -88,6 +88,7 @@ async fn checks_are_sorted_by_level_and_name_the_shards() {
     let expected = [
         (CheckLevel::Warn, "single-node-shard"),
         (CheckLevel::Warn, "zone-single"),
+        (CheckLevel::Warn, "host-single"),
         (CheckLevel::Ok, "minimal"),
         (CheckLevel::Ok, "driver"),
         (CheckLevel::Ok, "coverage"),

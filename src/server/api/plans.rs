@@ -154,9 +154,6 @@ fn build_proposal(request: &PlanRequest, cluster: &Cluster) -> Result<Propose, A
     });
     let statistics = statistics.transpose()?.map(Arc::new);
     let choice = Choice { objective: request.objective, statistics };
-    let placement = request.placement.map(TryInto::try_into).transpose();
-    let placement =
-        placement.map_err(|invalid: Invalid| FieldError::in_field(format!("placement.{}", invalid.what), &invalid))?;
     let reverts = request.revert.clone();
     let clean_up = request.clean_up;
     let repair = request.repair || clean_up;
@@ -165,19 +162,7 @@ fn build_proposal(request: &PlanRequest, cluster: &Cluster) -> Result<Propose, A
         None => request.balance_primaries.then_some(Switchover::Balance),
     };
     let previous = request.replaces.clone().map(Previous::Amended);
-    Ok(Propose {
-        goal,
-        reason,
-        limits,
-        choice,
-        previous,
-        reverts,
-        placement,
-        repair,
-        clean_up,
-        switchover,
-        ..Propose::default()
-    })
+    Ok(Propose { goal, reason, limits, choice, previous, reverts, repair, clean_up, switchover, ..Propose::default() })
 }
 
 fn convert_switchover(request: &SwitchoverRequest, cluster: &Cluster) -> Result<Switchover, ApiError> {

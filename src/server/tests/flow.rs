@@ -308,15 +308,6 @@ async fn a_plan_is_explained_per_slot_and_per_shard() {
         let response = server.get(&format!("{href}/explain{query}")).await;
         assert!(matches!(response.status, 400 | 422), "{query}: {}", response.status);
     }
-    let place = r#"{"placement":{"replicas":1,"spread":"zone"}}"#;
-    let rejected = server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/plans?dry_run=true"), place).await;
-    let detail = rejected.json()["detail"].as_str().unwrap_or_default().to_owned();
-    assert!(rejected.status == 422 && detail.contains("is not known"), "{} {detail}", rejected.status);
-    assert_eq!("placement", rejected.json()["field"]);
-    let none = r#"{"placement":{"replicas":0,"spread":"zone"}}"#;
-    let rejected = server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/plans?dry_run=true"), none).await;
-    assert_eq!("invalid-argument", rejected.problem(422));
-    assert_eq!("placement.replicas", rejected.json()["field"]);
 }
 
 #[tokio::test]

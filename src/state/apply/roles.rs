@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Action, ActionKind, ActionState, HealthStatus, NodeId, NodeState, Placement, PlanBody, Rollout, ShardId, ShardState,
+    Action, ActionKind, ActionState, HealthStatus, NodeId, NodeState, PlanBody, Rollout, ShardId, ShardState,
 };
 
 use super::effect::Direction;
@@ -83,35 +83,6 @@ impl<'a> RoleSimulator<'a> {
         }
         self.shard_of.insert(node, shard);
         None
-    }
-
-    /// Compares the simulated shard members and primaries with `placement`, the layout that the plan should produce,
-    /// and describes the first difference. Call this after simulating all actions.
-    pub fn find_mismatch(&self, placement: &Placement) -> Option<String> {
-        let mut found: BTreeMap<_, (u32, u32)> = BTreeMap::new();
-        for placed in &placement.shards {
-            let shard = &placed.shard;
-            for node in placed.nodes() {
-                let Some(current) = self.cluster.nodes.get(node).map(|node| &node.value) else {
-                    return Some(format!("node {node} does not exist"));
-                };
-                if self.shard_of.get(node) != Some(&shard) {
-                    return Some(format!("node {node} is not in shard {shard}, as the placement requires"));
-                }
-                if current.state != NodeState::Active {
-                    return Some(format!("node {node} is no longer active"));
-                }
-                let counts = found.entry((current.zone.as_ref(), &current.host)).or_default();
-                counts.0 += 1;
-                counts.1 += u32::from(*node == placed.primary);
-            }
-            if self.primary.get(shard) != Some(&&placed.primary) {
-                return Some(format!("the primary of shard {shard} would not be {}", placed.primary));
-            }
-        }
-        let hosts =
-            placement.hosts.iter().map(|host| ((host.zone.as_ref(), &host.host), (host.copies, host.primaries)));
-        (!found.into_iter().eq(hosts)).then(|| "the zone or address of a node in the placement has changed".to_owned())
     }
 }
 

@@ -171,13 +171,11 @@ impl Cluster {
         })
     }
 
-    /// Describes each action of `plan` that cannot run on the current cluster. If all can run, checks that they would
-    /// still produce the plan's layout of primaries and replicas.
+    /// Describes each action of `plan` that cannot run on the current cluster.
     fn action_conflicts(&self, plan: &Plan) -> Vec<String> {
         let changes_role =
             |action: &Action| matches!(action.kind, ActionKind::Promote { .. } | ActionKind::SetReplicaOf { .. });
-        let placement = plan.body.placement.as_ref();
-        let needed = placement.is_some() || plan.body.actions.iter().any(changes_role);
+        let needed = plan.body.actions.iter().any(changes_role);
         let mut roles = needed.then(|| RoleSimulator::of(self));
         let reassigned = plan.body.reassigned_slots();
         let follows_assignment = |action: &Action| match &action.kind {
@@ -185,14 +183,7 @@ impl Cluster {
             _ => false,
         };
         let actions = plan.body.actions.iter().filter(|action| !follows_assignment(action));
-        let mut unmet: Vec<String> =
-            actions.filter_map(|action| self.action_conflict(action, roles.as_mut())).collect();
-        if let (Some(placement), Some(roles)) = (placement, &roles)
-            && unmet.is_empty()
-        {
-            unmet.extend(roles.find_mismatch(placement));
-        }
-        unmet
+        actions.filter_map(|action| self.action_conflict(action, roles.as_mut())).collect()
     }
 
     fn action_conflict<'a>(&'a self, action: &'a Action, roles: Option<&mut RoleSimulator<'a>>) -> Option<String> {

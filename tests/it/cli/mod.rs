@@ -4,7 +4,7 @@ mod plan_files;
 mod compare;
 mod help;
 mod offline;
-mod placement;
+mod explain;
 mod invalid_input;
 mod serve_options;
 mod settings;

@@ -2,8 +2,7 @@
 
 use super::*;
 
-/// Three hosts in three zones, with two nodes each. Both nodes of the first shard share a host, and so do the other two
-/// primaries. Fixing this takes two shard changes and one failover.
+/// Three hosts in three zones, with two nodes each. Both nodes of the first shard share a host.
 const NODES: [(&str, u8, &str); 6] = [
     ("a1", 1, "master - 0 0 1 connected 0-5460"),
     ("a2", 1, "slave a1 0 0 1 connected"),
@@ -30,7 +29,7 @@ fn nodes_text() -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn placement_spreads_replicas_by_zone_and_primaries_by_host() {
+async fn list_spreads_replicas_over_the_recorded_zones() {
     let temp_dir = tempfile::tempdir().unwrap();
     let member = Member::dev(temp_dir.path());
     member.ready().await;
@@ -42,46 +41,33 @@ async fn placement_spreads_replicas_by_zone_and_primaries_by_host() {
     m.cli_ok(&["cluster", "adopt", "--nodes", nodes.to_str().unwrap(), "--zones", zones.to_str().unwrap()]);
     let before = slot_counts(m).await;
 
-    let create = ["plan", "create", "--replicas", "1", "--spread", "zone"];
-    let rejected = m.cli(&["plan", "create", "--replicas", "3"]);
-    assert_eq!(rejected.status.code(), Some(2));
-    let rejected = String::from_utf8(rejected.stderr).unwrap();
-    assert!(rejected.contains("4 nodes per shard require as many hosts, but the active nodes are on 3"), "{rejected}");
-    let plan = cli_json(m, &create)["plan"].clone();
-    let placement = &plan["placement"];
-    assert_eq!((&placement["changes"], &placement["failovers"]), (&json!(2), &json!(1)), "{placement}");
+    let listed: Vec<String> = (7000..).zip(NODES).map(|(port, (_, host, _))| format!("10.0.0.{host}:{port}")).collect();
+    let request = json!({"desired": {"nodes": listed, "replicas": 1}});
+    let plans = format!("{CLUSTER}/plans");
+    let plan = m.post(&plans, request.clone()).await.expect(201)["plan"].clone();
     assert_eq!(plan["summary"]["slots"], 0);
     let plan_id = plan["id"].as_str().unwrap();
-    let stdout = m.cli_ok(&["plan", "show", plan_id]);
-    assert!(stdout.contains("2 nodes change shard, 1 failover: 1 replica per shard, spread by zone"), "{stdout}");
+    assert_eq!(cli_json(m, &["plan", "show", plan_id])["actions"].as_array().unwrap().len(), 2);
 
     // The HTTP API and the CLI give the same explanation.
     let shard = id("a1");
     let path = format!("{CLUSTER}/plans/{plan_id}/explain?shard={shard}");
     let explanation = m.get(&path).await.expect(200)["explanation"].clone();
     let explanation: Vec<&str> = explanation.as_array().unwrap().iter().map(|line| line.as_str().unwrap()).collect();
-    let bound = "2 nodes change shard and 1 shard fails over in total; no placement of 1 replica spread by zone \
-                 changes fewer than 2 nodes";
-    assert!(explanation.contains(&bound), "{explanation:#?}");
     assert!(
         explanation.iter().any(|line| line.contains("becomes a replica of") && line.contains(&shard)),
         "{explanation:#?}"
     );
     let stdout = m.cli_ok(&["plan", "show", plan_id, "--shard", &shard]);
-    assert!(stdout.contains("2 nodes change shard and 1 shard fails over in total"), "{stdout}");
+    assert!(stdout.contains("becomes a replica of"), "{stdout}");
 
     approve_and_execute(m, &plan);
     let topology = topology(m).await;
-    let mut hosts = Vec::new();
     for shard in topology["shards"].as_array().unwrap() {
         let replicas = shard["replicas"].as_array().unwrap();
         assert_eq!(replicas.len(), 1, "{shard}");
         assert_ne!(shard["primary"]["zone"], replicas[0]["zone"], "{shard}");
-        hosts.push(shard["primary"]["host"].as_str().unwrap());
     }
-    hosts.sort_unstable();
-    assert_eq!(hosts, ["10.0.0.1", "10.0.0.2", "10.0.0.3"], "a primary on each host");
     assert_eq!(slot_counts(m).await, before, "no slot moved");
-    let again = m.cli_ok(&[&create[..], &["--detailed-exitcode"]].concat());
-    assert!(again.contains("replica placement already meets the goal"), "{again}");
+    assert!(m.post(&plans, request).await.expect(200)["plan"].is_null());
 }

@@ -474,7 +474,6 @@ pub fn plan(cluster: &Cluster, name: &str, kinds: Vec<ActionKind>, by: &Actor, a
         actions,
         figures: PlanMetrics::default(),
         no_plan_reason: None,
-        placement: None,
     };
     let fingerprint = cluster.fingerprint(&body.moved_slots());
     let goal = Goal::Balance { tolerance: Tolerance(0) };
@@ -497,7 +496,6 @@ pub fn plan(cluster: &Cluster, name: &str, kinds: Vec<ActionKind>, by: &Actor, a
             remove: Vec::new(),
             reweight: Vec::new(),
             reason: String::new(),
-            placement: None,
         },
         base: Base { cluster_id: cluster.id.clone(), version: cluster.version(), fingerprint },
         body,

@@ -270,7 +270,6 @@ fn golden_plan() -> Plan {
             remove: Vec::new(),
             reweight: vec![],
             reason: "golden".into(),
-            placement: None,
         },
         base: Base {
             cluster_id: ClusterId::new("c1").unwrap(),
@@ -285,7 +284,6 @@ fn golden_plan() -> Plan {
             waves: vec![vec![ActionId(1), ActionId(2)], vec![ActionId(3)]],
             figures: PlanMetrics::default(),
             no_plan_reason: None,
-            placement: None,
         },
         checks: vec![ack],
         limits: Limits {

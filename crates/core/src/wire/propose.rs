@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::plan::{GoalView, PlacementGoalView, PlanView};
+use super::plan::{GoalView, PlanView};
 #[cfg(feature = "openapi")]
 use super::schema;
 use super::{
@@ -21,8 +21,7 @@ use crate::domain::{
 #[serde(deny_unknown_fields)]
 #[expect(clippy::struct_excessive_bools, reason = "one field per JSON field")]
 pub struct PlanRequest {
-    /// The state that the cluster should reach. Cannot be combined with `add`, `drain`, `drain_shards`, `reweight` or
-    /// `placement`.
+    /// The state that the cluster should reach. Cannot be combined with `add`, `drain`, `drain_shards` or `reweight`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub desired: Option<DesiredState>,
     /// Nodes to add. `"HOST:PORT"` is short for an entry that has only `address`.
@@ -83,9 +82,6 @@ pub struct PlanRequest {
     /// Per-slot statistics. They are used for this plan only and are not stored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub statistics: Option<StatisticsView>,
-    /// Replica placement goal. If omitted, nodes stay in their current shards.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub placement: Option<PlacementGoalView>,
     /// Overrides for the rollout limits in the cluster policy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limits: Option<LimitsPatch>,
@@ -261,11 +257,7 @@ impl PlanRequest {
     }
 
     fn changes_nodes(&self) -> bool {
-        !(self.add.is_empty()
-            && self.drain.is_empty()
-            && self.drain_shards.is_empty()
-            && self.reweight.is_empty()
-            && self.placement.is_none())
+        !(self.add.is_empty() && self.drain.is_empty() && self.drain_shards.is_empty() && self.reweight.is_empty())
     }
 
     fn validate_move(&self) -> Result<(), FieldError> {
@@ -301,7 +293,7 @@ impl PlanRequest {
         let changes_nodes = self.changes_nodes();
         if let Some(desired) = &self.desired {
             if changes_nodes {
-                let reason = "cannot be combined with add, drain, drain_shards, reweight or placement";
+                let reason = "cannot be combined with add, drain, drain_shards or reweight";
                 return Err(FieldError::new("desired", reason));
             }
             desired.validate()?;
@@ -312,7 +304,7 @@ impl PlanRequest {
         if self.repair && !self.drain.is_empty() && !self.lost {
             return Err(FieldError::new("repair", "can drain only lost nodes"));
         }
-        let resizes = !self.drain_shards.is_empty() || !self.reweight.is_empty() || self.placement.is_some();
+        let resizes = !self.drain_shards.is_empty() || !self.reweight.is_empty();
         let has_changes = changes_nodes && (resizes || !self.repair)
             || self.desired.is_some()
             || self.move_slots.is_some()

@@ -12,11 +12,11 @@ use std::collections::BTreeMap;
 use slotkeeper_core::domain::{ActionKind, NodeId, Shard, ShardId};
 
 /// A node reassignment. `from` and `to` are shard indexes.
-pub(super) struct Move {
-    pub node: NodeId,
-    pub shard: ShardId,
-    pub from: usize,
-    pub to: usize,
+struct Move {
+    node: NodeId,
+    shard: ShardId,
+    from: usize,
+    to: usize,
 }
 
 /// Groups `(node, new shard)` reassignments into waves that must run sequentially.
@@ -47,7 +47,7 @@ pub fn order_replica_moves(
 }
 
 /// Like [`order_replica_moves`], but by shard index. `in_sync` is each shard's number of in-sync replicas.
-pub(super) fn into_waves(
+fn into_waves(
     mut in_sync: Vec<usize>,
     has_active_primary: impl Fn(usize) -> bool,
     mut left: Vec<Move>,

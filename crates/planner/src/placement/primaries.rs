@@ -1,137 +1,86 @@
-//! Chooses each shard's primary by minimum-cost flow. The priorities are, in order: spread the primaries evenly over
-//! hosts, use the fewest failovers, and avoid promoting a node that is new to its shard.
-//!
-//! With `k` nodes per shard, a host with `n` placed nodes should have `⌊n/k⌋..=⌈n/k⌉` primaries. Such a choice exists:
-//! counting each node as `1/k` of a primary gives a fractional flow within these limits, and the integral flow theorem
-//! then guarantees an integer one. This can fail if a shard's primary is inactive, because only that shard's existing
-//! nodes may replace it.
+//! Chooses the primaries, so that a majority of them survives the loss of any zone or host.
 
-use slotkeeper_core::domain::{ActionKind, NodeId, PlacedHost, PlacedShard, Placement};
-
-use super::order::{Move, into_waves};
-use super::replicas::Membership;
-use super::{IndexedNode, PlacementModel, PlacementPlan};
-use crate::min_cost_flow::{ArcId, Network};
+use super::PlacedShard;
+use super::members::{Position, can_leave, exchange, find_exchange, list_offers};
+use super::model::{Domains, Model};
+use crate::min_cost_flow::Network;
 
 const SOURCE: usize = 0;
 const SINK: usize = 1;
+const FIRST_SHARD: usize = 2;
 
-/// Chooses each shard's primary among its nodes in `chosen`, and builds the failover and replica move actions.
-pub(super) fn finish(model: &PlacementModel<'_>, chosen: &Membership) -> PlacementPlan {
-    let primaries = choose(model, chosen);
-    let id = |node: usize| model.nodes[node].id;
-    let mut first = Vec::new();
-    let mut last = Vec::new();
-    let mut shards = Vec::new();
-    for (index, (&primary, members)) in primaries.iter().zip(&chosen.members).enumerate() {
-        let shard = model.shards[index];
-        if *id(primary) != shard.primary {
-            let from = shard.primary.clone();
-            let to = id(primary).clone();
-            let wave = if model.nodes[primary].shard == index { &mut first } else { &mut last };
-            wave.push(ActionKind::Promote { shard: shard.id.clone(), from, to });
+/// Moves the primary of each shard to the front. Exchanges servers between shards only if promotions do not suffice.
+pub(super) fn choose(model: &Model<'_>, layout: &mut [PlacedShard]) {
+    spread_evenly(model, layout);
+    let Some(domains) = &model.limited else { return };
+    // Each exchange lets one more primary leave a crowded domain.
+    for _ in 0..layout.len() {
+        limit_primaries(model, domains, layout);
+        let counts = domains.count(layout.iter().map(|shard| shard.servers[0]));
+        let mut offered = Vec::new();
+        let mut wanted = Vec::new();
+        for (shard, placed) in layout.iter().enumerate() {
+            if counts[domains.of[placed.servers[0]]] > model.primaries_max {
+                offered.extend(list_offers(model, layout, shard));
+            }
+            for (index, &server) in placed.servers.iter().enumerate().skip(1) {
+                if counts[domains.of[server]] < model.primaries_max {
+                    // If this replica must stay, it can take over from the chosen primary, which leaves instead.
+                    let index = if can_leave(model, placed, server) { index } else { 0 };
+                    wanted.push(Position { shard, index });
+                }
+            }
         }
-        let replicas = members.iter().filter(|&&node| node != primary).map(|&node| id(node).clone());
-        let mut replicas: Vec<NodeId> = replicas.collect();
-        replicas.sort();
-        shards.push(PlacedShard { shard: shard.id.clone(), primary: id(primary).clone(), replicas });
+        let Some((_, first, second)) = find_exchange(model, layout, &offered, &wanted) else { return };
+        exchange(layout, first, second);
     }
-    let failovers = u32::try_from(first.len() + last.len()).expect("there is at most one failover per shard");
-    let changes = u32::try_from(chosen.changes.len()).expect("there is at most one reassignment per node");
-    // Every shard has an active primary by the time its replicas move, because the failovers in `first` run earlier.
-    let roles = into_waves(replicas(model), |_| true, moves(model, chosen));
-    let waves = std::iter::once(first).chain(roles).chain([last]).filter(|wave| !wave.is_empty()).collect();
-    let placement = Placement {
-        goal: model.goal,
-        changes,
-        lower_bound: changes,
-        failovers,
-        failovers_lower_bound: failovers,
-        per_zone: model.per_zone,
-        left_out: model.left_out.iter().map(|id| (*id).clone()).collect(),
-        shards,
-        hosts: hosts(model, chosen, &primaries),
-    };
-    PlacementPlan { placement, waves }
 }
 
-/// Counts each shard's active replicas. If the primary is inactive, the replica that replaces it is not counted.
-fn replicas(model: &PlacementModel<'_>) -> Vec<usize> {
-    let mut active = vec![0_usize; model.shards.len()];
-    model.nodes.iter().for_each(|node| active[node.shard] += 1);
-    active.into_iter().map(|nodes| nodes.saturating_sub(1)).collect()
-}
-
-fn moves(model: &PlacementModel<'_>, chosen: &Membership) -> Vec<Move> {
-    let of = |&(to, node): &(usize, usize)| {
-        let IndexedNode { id, shard: from, .. } = model.nodes[node];
-        Move { node: id.clone(), shard: model.shards[to].id.clone(), from, to }
-    };
-    chosen.changes.iter().map(of).collect()
-}
-
-fn copies_on(model: &PlacementModel<'_>, chosen: &Membership) -> Vec<u32> {
-    let mut copies = vec![0; model.hosts.len()];
-    chosen.members.iter().flatten().for_each(|&node| copies[model.nodes[node].host] += 1);
-    copies
-}
-
-fn hosts(model: &PlacementModel<'_>, chosen: &Membership, primaries: &[usize]) -> Vec<PlacedHost> {
-    let copies = copies_on(model, chosen);
-    let mut served = vec![0; model.hosts.len()];
-    for &node in primaries {
-        served[model.nodes[node].host] += 1;
+/// Keeps the present primaries, and gives each other shard one in the zone and on the host with the fewest.
+fn spread_evenly(model: &Model<'_>, layout: &mut [PlacedShard]) {
+    let Model { hosts, zones, .. } = model;
+    let mut on_host = hosts.count([]);
+    let mut in_zone = zones.count([]);
+    let mut shards: Vec<&mut PlacedShard> = layout.iter_mut().collect();
+    shards.sort_by_key(|shard| shard.existing.and_then(|existing| model.find_primary(existing)).is_none());
+    for shard in shards {
+        let best = (0..shard.servers.len()).min_by_key(|&index| {
+            let server = shard.servers[index];
+            let needs_sync = !model.is_member(shard, server);
+            (model.needs_promotion(shard, server), needs_sync, in_zone[zones.of[server]], on_host[hosts.of[server]])
+        });
+        shard.servers.swap(0, best.unwrap_or(0));
+        on_host[hosts.of[shard.servers[0]]] += 1;
+        in_zone[zones.of[shard.servers[0]]] += 1;
     }
-    let of = |(index, host): (usize, &super::IndexedHost<'_>)| PlacedHost {
-        zone: host.zone_name.cloned(),
-        host: host.name.clone(),
-        copies: copies[index],
-        primaries: served[index],
-        lo: copies[index] / model.copies,
-        hi: copies[index].div_ceil(model.copies),
-    };
-    model.hosts.iter().enumerate().map(of).filter(|host| host.copies > 0).collect()
 }
 
-/// Returns the node index of each shard's primary.
-fn choose(model: &PlacementModel<'_>, chosen: &Membership) -> Vec<usize> {
-    let shards = model.shards.len();
-    let hosts = model.hosts.len();
-    // Scale the costs so that host balance always outweighs the number of failovers, which in turn outweighs promoting
-    // a node that is new to its shard.
-    let failover = i64::try_from(shards).expect("a cluster has at most 4096 shards") + 1;
-    let imbalance = failover * (failover + 1);
-    let of_host = |host: usize| 2 + shards + host;
-    let mut network = Network::new(2 + shards + hosts);
-    let mut offers: Vec<Vec<(usize, ArcId)>> = Vec::with_capacity(shards);
-    for (shard, members) in chosen.members.iter().enumerate() {
-        network.arc(SOURCE, 2 + shard, 1, 0);
-        let mut offer = Vec::new();
-        for &node in members {
-            let cost = match (model.keeps_primary(shard), model.nodes[node].shard == shard) {
-                (true, _) if node == model.serving[shard] => 0,
-                (true, true) => failover,
-                (true, false) => failover + 1,
-                // The primary is inactive, so the failover is unavoidable and adds no cost. Only nodes that are already
-                // in the shard are candidates, because only they have its data.
-                (false, true) => 0,
-                (false, false) => continue,
-            };
-            offer.push((node, network.arc(2 + shard, of_host(model.nodes[node].host), 1, cost)));
+/// Chooses the primaries by a minimum-cost flow from shards to domains. It minimizes the primaries above the limit, then
+/// the promotions, and then the differences from the previous choice.
+fn limit_primaries(model: &Model<'_>, domains: &Domains, layout: &mut [PlacedShard]) {
+    let [demand, limit] =
+        [layout.len(), model.primaries_max].map(|count| u32::try_from(count).expect("a list has at most 4096 servers"));
+    let promotion_cost = i64::from(demand) + 1;
+    let excess_cost = promotion_cost * promotion_cost;
+    let first_domain = FIRST_SHARD + layout.len();
+    let mut network = Network::new(first_domain + domains.sizes.len());
+    for domain in 0..domains.sizes.len() {
+        network.arc(first_domain + domain, SINK, limit, 0);
+        network.arc(first_domain + domain, SINK, demand, excess_cost);
+    }
+    let mut choices = Vec::new();
+    for (shard, placed) in layout.iter().enumerate() {
+        network.arc(SOURCE, FIRST_SHARD + shard, 1, 0);
+        for (index, &server) in placed.servers.iter().enumerate() {
+            let cost = promotion_cost * i64::from(model.needs_promotion(placed, server)) + i64::from(index > 0);
+            let arc = network.arc(FIRST_SHARD + shard, first_domain + domains.of[server], 1, cost);
+            choices.push((arc, Position { shard, index }));
         }
-        offers.push(offer);
     }
-    let all = u32::try_from(shards).expect("a cluster has at most 4096 shards");
-    for (host, copies) in copies_on(model, chosen).into_iter().enumerate() {
-        let lo = copies / model.copies;
-        let hi = copies.div_ceil(model.copies);
-        network.arc(of_host(host), SINK, lo, 0);
-        network.arc(of_host(host), SINK, hi - lo, imbalance);
-        network.arc(of_host(host), SINK, all, 2 * imbalance);
+    network.send(SOURCE, SINK, demand);
+    for (arc, Position { shard, index }) in choices {
+        if network.flow(arc) > 0 {
+            layout[shard].servers.swap(0, index);
+        }
     }
-    let sent = network.send(SOURCE, SINK, all);
-    assert_eq!(sent, all, "a shard has no node that can become its primary");
-    let picked =
-        |offer: &Vec<(usize, ArcId)>| offer.iter().find(|(_, arc)| network.flow(*arc) > 0).map(|(node, _)| *node);
-    offers.iter().map(|offer| picked(offer).expect("the flow selects one primary for every shard")).collect()
 }

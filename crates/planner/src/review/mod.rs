@@ -2,16 +2,15 @@
 
 pub(super) mod facts;
 pub(super) mod preflight;
-mod redundancy;
+mod result;
 pub(super) mod standing;
 mod statistics;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    ActionId, ActionKind, Address, Check, DriverKind, Exposure, Finding, FindingCode, Goal, Limits, Name, Node,
-    NodeFacts, NodeId, Pace, PlacedShard, PlanBody, Shard, ShardChange, ShardId, ShardState, Slot, SlotSet,
-    is_redis_id,
+    ActionKind, Address, Check, DriverKind, Finding, FindingCode, Goal, Limits, Name, Node, NodeFacts, NodeId, Pace,
+    PlanBody, ShardChange, ShardId, ShardState, Slot, SlotSet, is_redis_id,
 };
 
 use self::facts::Facts;
@@ -74,7 +73,6 @@ pub fn checks(review: &ReviewInput<'_>) -> Vec<Check> {
     let ReviewInput { body, limits, driver, input, facts, .. } = *review;
     let eta = EtaInput { body, limits, driver, shards: input.shards, facts };
     let mut findings = vec![minimal(review)];
-    findings.extend(placement(review));
     findings.extend(cache_promotion(review));
     findings.push(driver_support(review));
     findings.extend(abandoned_keys(review));
@@ -91,9 +89,7 @@ pub fn checks(review: &ReviewInput<'_>) -> Vec<Check> {
     findings.extend(if_any(limits.windows.clone(), Finding::TimeWindows));
     findings.extend(off_balance(review));
     findings.extend(unreached(review));
-    findings.extend(redundancy::added_exposure(review, Exposure::NoReplica));
-    findings.extend(redundancy::added_exposure(review, Exposure::OneZone));
-    findings.extend(redundancy::added_host_exposure(review));
+    findings.extend(result::find_new_risks(review));
     findings.extend(open_slots(review));
     findings.extend(repairs(review));
     findings.extend(one_way(review));
@@ -146,12 +142,6 @@ fn minimal(review: &ReviewInput<'_>) -> Finding {
     } else {
         Finding::Minimal { bound }
     }
-}
-
-fn placement(review: &ReviewInput<'_>) -> Option<Finding> {
-    let placement = review.body.placement.as_ref()?;
-    let replicas = placement.goal.replicas;
-    Some(Finding::MinimalPlacement { replicas, changes: placement.changes, failovers: placement.failovers })
 }
 
 /// Reports the cache replicas that the plan promotes.
@@ -238,30 +228,34 @@ fn not_emptied(review: &ReviewInput<'_>) -> Vec<Finding> {
 /// Warns if a shard will temporarily have no in-sync replica: all of its replicas are replaced, and no new one joins
 /// before the last old one leaves.
 fn all_replicas_replaced(review: &ReviewInput<'_>) -> Option<Finding> {
-    let placement = review.body.placement.as_ref().filter(|_| review.driver.capabilities().moves_data)?;
-    let current: BTreeMap<&ShardId, &Shard> = review.input.shards.iter().map(|shard| (&shard.id, shard)).collect();
-    let waves = review.body.waves.iter().zip(0_usize..);
-    let waves: BTreeMap<ActionId, usize> =
-        waves.flat_map(|(ids, wave)| ids.iter().map(move |id| (*id, wave))).collect();
-    let moves = review.body.actions.iter().filter_map(|action| match &action.kind {
-        ActionKind::SetReplicaOf { node, shard } => Some((node, shard, *waves.get(&action.id)?)),
-        _ => None,
-    });
-    let moves: Vec<(&NodeId, &ShardId, usize)> = moves.collect();
-    let has_overlap = |shard: &Shard| {
-        let first_join = moves.iter().filter(|(_, to, _)| **to == shard.id).map(|(.., wave)| wave).min();
-        let last_leave =
-            moves.iter().filter(|(node, ..)| shard.nodes().any(|member| member == *node)).map(|(.., wave)| wave).max();
-        first_join.is_some() && first_join < last_leave
-    };
-    let loses_all = |placed: &&PlacedShard| {
-        let Some(shard) = current.get(&placed.shard).filter(|shard| !shard.replicas.is_empty()) else { return false };
-        let stay = std::iter::once(&placed.primary)
-            .chain(&placed.replicas)
-            .filter(|node| shard.nodes().any(|member| member == *node));
-        stay.count() < 2 && !has_overlap(shard)
-    };
-    let shards = placement.shards.iter().filter(loses_all).map(|placed| review.name_shard(&placed.shard));
+    if !review.driver.capabilities().moves_data {
+        return None;
+    }
+    let mut origins = BTreeMap::new();
+    let mut replicas = BTreeMap::new();
+    for shard in review.input.shards {
+        origins.extend(shard.nodes().map(|node| (node, &shard.id)));
+        replicas.insert(&shard.id, shard.replicas.len());
+    }
+    let mut unreplicated = BTreeSet::new();
+    for wave in &review.body.waves {
+        let mut targets = Vec::new();
+        for action in wave.iter().filter_map(|id| review.body.action(*id)) {
+            let ActionKind::SetReplicaOf { node, shard } = &action.kind else { continue };
+            targets.push(shard);
+            let Some(&origin) = origins.get(node) else { continue };
+            let left = replicas.entry(origin).or_default();
+            *left = left.saturating_sub(1);
+            if *left == 0 {
+                unreplicated.insert(origin);
+            }
+        }
+        // A replica leaves at once, but counts in its new shard only after a full sync.
+        for target in targets {
+            *replicas.entry(target).or_default() += 1;
+        }
+    }
+    let shards = unreplicated.into_iter().filter(|id| replicas[id] > 0).map(|id| review.name_shard(id));
     if_any(shards, Finding::AllReplicasReplaced)
 }
 

@@ -1,14 +1,14 @@
-//! Risks that a cluster has without any plan. `slotkeeper check` and the cluster page show them, and plans do not.
+//! Risks that a cluster has without any plan. `slotkeeper check` and the cluster page show them. A plan shows those
+//! that only its result has.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Check, Condition, Durability, Exposure, Finding, Node, NodeFacts, NodeId, NodeState, Topology, TopologyShard,
+    Check, Condition, Durability, Exposure, Finding, Name, Node, NodeFacts, NodeId, NodeState, Topology, TopologyShard,
 };
 
 use super::if_any;
 use super::preflight::{LAG_MAX_BYTES, find_lockout, unknown_facts};
-use super::redundancy::has_one_host;
 use crate::{Facts, Roles};
 
 /// Returns a warning for each risk of the shards that own slots. `reserved` has the nodes in maintenance.
@@ -18,48 +18,124 @@ pub fn standing_warnings(topology: &Topology, facts: &Facts, reserved: &BTreeSet
     let shards: Vec<&TopologyShard> =
         topology.shards.iter().filter(|shard| topology.table.count_of(&shard.id) > 0).collect();
     let available = |node: &Node| nodes.get(&node.id).filter(|node| node.outage().is_none());
-    let primaries = shards.iter().filter_map(|shard| available(&shard.primary));
     let replicas = topology.shards.iter().flat_map(|shard| &shard.replicas).filter_map(available);
     let in_maintenance = topology.nodes().filter(|node| reserved.contains(&node.id));
-    let volatile = primaries.filter(|node| node.durability == Durability::None);
 
-    let mut findings = Vec::from_iter(exposed(&shards, Exposure::NoReplica));
-    findings.extend(exposed(&shards, Exposure::OneZone));
-    findings.extend(shared_hosts(&shards));
+    let layout: Vec<ShardLayout<'_>> = shards.iter().map(|shard| ShardLayout::of(shard)).collect();
+    let by_id = topology.nodes().map(|node| (&node.id, node)).collect();
+    let rules = RiskRules::new(&by_id, nodes, &layout);
+    let mut findings = Vec::new();
+    for risk in ShardRisk::ALL {
+        let affected: Vec<_> = layout.iter().filter(|shard| rules.reports(risk, shard)).collect();
+        findings.extend(rules.describe(risk, &affected, false));
+    }
     findings.extend(Roles { topology, facts: Some(facts), reserved }.check_concentration());
-    findings.extend(lockouts(&shards, nodes));
     findings.extend(shards.iter().filter_map(|shard| unknown_replica(shard, nodes)));
     findings.extend(if_any(in_maintenance.map(ToString::to_string), Finding::InMaintenance));
     findings.extend(replicas.filter_map(lag));
-    findings.extend(if_any(volatile.map(|node| node.address.clone()), Finding::Volatile));
     findings.extend(unknown_facts(nodes));
     Check::list(&findings)
 }
 
-fn list_copies(shard: &TopologyShard) -> impl Iterator<Item = &Node> {
-    std::iter::once(&shard.primary).chain(&shard.replicas).filter(|node| node.state != NodeState::Lost)
+/// The nodes of a shard that owns slots, now or after a plan.
+pub(super) struct ShardLayout<'a> {
+    pub name: Name,
+    pub primary: &'a NodeId,
+    /// The nodes that have the shard's keys, including the primary.
+    pub copies: Vec<&'a NodeId>,
 }
 
-fn exposed(shards: &[&TopologyShard], exposure: Exposure) -> Option<Finding> {
-    let is_exposed =
-        |shard: &TopologyShard| Exposure::of(list_copies(shard).map(|node| node.zone.as_ref())) == Some(exposure);
-    let names = shards.iter().filter(|shard| is_exposed(shard)).map(|shard| shard.primary.to_string());
-    if_any(names, |shards| Finding::Exposed { exposure, shards, needs_ack: false })
-}
-
-/// Finds the shards whose replicas are all on their primary's host, unless the entire cluster is on one host.
-fn shared_hosts(shards: &[&TopologyShard]) -> Option<Finding> {
-    if has_one_host(shards.iter().flat_map(|shard| list_copies(shard))) {
-        return None;
+impl<'a> ShardLayout<'a> {
+    fn of(shard: &'a TopologyShard) -> Self {
+        let copies = shard.nodes().filter(|node| node.state != NodeState::Lost).map(|node| &node.id);
+        Self { name: shard.primary.to_string(), primary: &shard.primary.id, copies: copies.collect() }
     }
-    let exposed = shards.iter().filter(|shard| list_copies(shard).count() > 1 && has_one_host(list_copies(shard)));
-    if_any(exposed.map(|shard| shard.primary.to_string()), |shards| Finding::OnOneHost { shards, needs_ack: false })
 }
 
-fn lockouts(shards: &[&TopologyShard], nodes: &BTreeMap<NodeId, NodeFacts>) -> Vec<Finding> {
-    let pairs = shards.iter().flat_map(|shard| shard.replicas.iter().map(|replica| (&shard.primary.id, &replica.id)));
-    let find = |(primary, replica)| find_lockout(nodes.get(primary)?, nodes.get_key_value(replica)?, true, false);
-    pairs.filter_map(find).collect()
+/// A risk that follows from which nodes form a shard.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ShardRisk {
+    NoReplica,
+    OneZone,
+    OneHost,
+    Lockout,
+    NoPersistence,
+}
+
+impl ShardRisk {
+    pub const ALL: [Self; 5] = [Self::NoReplica, Self::OneZone, Self::OneHost, Self::Lockout, Self::NoPersistence];
+}
+
+/// Judges the shards of a cluster.
+pub(super) struct RiskRules<'a> {
+    nodes: &'a BTreeMap<&'a NodeId, &'a Node>,
+    facts: &'a BTreeMap<NodeId, NodeFacts>,
+    has_several_hosts: bool,
+}
+
+impl<'a> RiskRules<'a> {
+    pub fn new(
+        nodes: &'a BTreeMap<&'a NodeId, &'a Node>,
+        facts: &'a BTreeMap<NodeId, NodeFacts>,
+        shards: impl IntoIterator<Item = &'a ShardLayout<'a>>,
+    ) -> Self {
+        let copies = shards.into_iter().flat_map(|shard| &shard.copies);
+        let has_several_hosts = !has_one_host(copies.filter_map(|id| nodes.get(id).copied()));
+        Self { nodes, facts, has_several_hosts }
+    }
+
+    /// Returns whether `shard` has `risk`. A shard without a replica is also in one zone and on one host.
+    pub fn has(&self, risk: ShardRisk, shard: &ShardLayout<'_>) -> bool {
+        let nodes = shard.copies.iter().map(|id| self.nodes.get(id).copied());
+        match risk {
+            ShardRisk::NoReplica => shard.copies.len() <= 1,
+            ShardRisk::OneZone => Exposure::of(nodes.map(|node| node?.zone.as_ref())).is_some(),
+            ShardRisk::OneHost => has_one_host(nodes.flatten()),
+            ShardRisk::Lockout => !self.find_lockouts(shard).is_empty(),
+            ShardRisk::NoPersistence => self.find_volatile_primary(shard).is_some(),
+        }
+    }
+
+    /// Like [`Self::has`], but omits what another risk implies, and what a cluster on one host cannot avoid.
+    pub fn reports(&self, risk: ShardRisk, shard: &ShardLayout<'_>) -> bool {
+        match risk {
+            ShardRisk::OneZone | ShardRisk::OneHost if self.has(ShardRisk::NoReplica, shard) => false,
+            ShardRisk::OneHost if !self.has_several_hosts => false,
+            _ => self.has(risk, shard),
+        }
+    }
+
+    /// Returns the findings for `shards`, which have `risk`. `needs_ack` applies to the risks of losing every copy.
+    pub fn describe(&self, risk: ShardRisk, shards: &[&ShardLayout<'_>], needs_ack: bool) -> Vec<Finding> {
+        if shards.is_empty() {
+            return Vec::new();
+        }
+        let names = shards.iter().map(|shard| shard.name.clone()).collect();
+        match risk {
+            ShardRisk::NoReplica => vec![Finding::Exposed { exposure: Exposure::NoReplica, shards: names, needs_ack }],
+            ShardRisk::OneZone => vec![Finding::Exposed { exposure: Exposure::OneZone, shards: names, needs_ack }],
+            ShardRisk::OneHost => vec![Finding::OnOneHost { shards: names, needs_ack }],
+            ShardRisk::Lockout => shards.iter().flat_map(|shard| self.find_lockouts(shard)).collect(),
+            ShardRisk::NoPersistence => {
+                let primaries = shards.iter().filter_map(|shard| self.find_volatile_primary(shard));
+                vec![Finding::Volatile(primaries.map(|node| node.address.clone()).collect())]
+            }
+        }
+    }
+
+    fn find_lockouts(&self, shard: &ShardLayout<'_>) -> Vec<Finding> {
+        let Some(primary) = self.facts.get(shard.primary) else { return Vec::new() };
+        let replicas = shard.copies.iter().filter(|id| **id != shard.primary);
+        replicas.filter_map(|id| find_lockout(primary, self.facts.get_key_value(*id)?, true, false)).collect()
+    }
+
+    fn find_volatile_primary(&self, shard: &ShardLayout<'_>) -> Option<&NodeFacts> {
+        self.facts.get(shard.primary).filter(|node| node.outage().is_none() && node.durability == Durability::None)
+    }
+}
+
+fn has_one_host<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> bool {
+    nodes.into_iter().map(|node| &node.host).collect::<BTreeSet<_>>().len() <= 1
 }
 
 /// Reports a primary that feeds more replicas than its shard has. Such a server may be a node that its peers have

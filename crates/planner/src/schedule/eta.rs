@@ -288,7 +288,6 @@ mod tests {
             waves: vec![],
             figures: PlanMetrics::default(),
             no_plan_reason: None,
-            placement: None,
         }
     }
 

@@ -92,7 +92,7 @@ pub(crate) fn body_from_steps(
     };
     let shards = indexed.shards.iter().enumerate().zip(indexed.shares.quotas()).map(change).collect();
     let figures = PlanMetrics::default();
-    PlanBody { summary, certificate, shards, actions, waves, figures, no_plan_reason: None, placement: None }
+    PlanBody { summary, certificate, shards, actions, waves, figures, no_plan_reason: None }
 }
 
 fn ordered_steps(indexed: &IndexedInput<'_>, after: &[u16], limits: &Limits) -> Vec<Step> {

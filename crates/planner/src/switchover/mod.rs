@@ -13,8 +13,8 @@ use slotkeeper_core::domain::{
     Topology, TopologyShard,
 };
 
-use self::spread::Domain;
 use crate::Facts;
+use crate::failure_domain::find_concentrations;
 use crate::review::preflight::LAG_MAX_BYTES;
 
 /// The nodes of a cluster and what is known about them.
@@ -120,18 +120,8 @@ impl<'a> Roles<'a> {
     pub fn check_concentration(&self) -> Option<Finding> {
         let primaries: Vec<&Node> = self.shards().map(|shard| &shard.primary).collect();
         let nodes: Vec<&Node> = self.shards().flat_map(members).collect();
-        let (domain, count) = [Domain::zone_of, Domain::host_of].into_iter().find_map(|domain_of| {
-            let domains: BTreeSet<Domain<'_>> = nodes.iter().map(|node| domain_of(node)).collect();
-            let fullest = spread::find_fullest(&primaries, domain_of)?;
-            let is_fatal = |count: usize| 2 * count >= primaries.len();
-            (is_fatal(fullest.1) && !is_fatal(primaries.len().div_ceil(domains.len()))).then_some(fullest)
-        })?;
-        Some(Finding::PrimariesConcentrated {
-            domain: domain.to_string(),
-            primaries: count,
-            all_primaries: primaries.len(),
-            can_spread: !self.balance().is_empty(),
-        })
+        let found = find_concentrations(&primaries, &nodes).into_iter().flatten().find(|found| found.is_avoidable)?;
+        Some(found.describe(!self.balance().is_empty()))
     }
 
     fn shards(&self) -> impl Iterator<Item = &'a TopologyShard> + use<'a> {

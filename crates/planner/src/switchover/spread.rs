@@ -5,54 +5,15 @@
 //! primary, with rising costs (Ahuja, Magnanti and Orlin, "Network Flows", section 14.3).
 
 use std::collections::BTreeMap;
-use std::fmt;
 
-use slotkeeper_core::domain::{ActionKind, Host, Node, TopologyShard, Zone};
+use slotkeeper_core::domain::{ActionKind, Node, TopologyShard};
 
+use crate::failure_domain::Domain;
 use crate::min_cost_flow::Network;
 
 const SOURCE: usize = 0;
 const SINK: usize = 1;
 const FIRST_SHARD: usize = 2;
-
-/// A set of nodes that can fail together.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Domain<'a> {
-    Zone(&'a Zone),
-    Host(&'a Host),
-}
-
-impl<'a> Domain<'a> {
-    /// A host without a zone counts as a zone of its own.
-    pub fn zone_of(node: &'a Node) -> Self {
-        node.zone.as_ref().map_or(Self::Host(&node.host), Self::Zone)
-    }
-
-    pub const fn host_of(node: &'a Node) -> Self {
-        Self::Host(&node.host)
-    }
-}
-
-impl fmt::Display for Domain<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Zone(zone) => write!(f, "zone {zone}"),
-            Self::Host(host) => write!(f, "host {host}"),
-        }
-    }
-}
-
-/// Returns the domain with the most of `nodes`, and their number.
-pub(super) fn find_fullest<'a>(
-    nodes: &[&'a Node],
-    domain_of: fn(&'a Node) -> Domain<'a>,
-) -> Option<(Domain<'a>, usize)> {
-    let mut counts = BTreeMap::new();
-    for node in nodes {
-        *counts.entry(domain_of(node)).or_default() += 1;
-    }
-    counts.into_iter().max_by_key(|(_, count)| *count)
-}
 
 /// A host or a zone in the network.
 struct Group {

@@ -3,14 +3,12 @@
 use std::collections::BTreeMap;
 
 use slotkeeper_core::domain::{
-    Action, ActionId, ActionKind, Base, ClusterId, Fingerprint, Goal, Instant, Intent, LoadMetric, Node, NodeId,
-    Objective, Plan, PlanBody, PlanId, Principal, Slot, SlotSet, Statistics, Tolerance, Version,
+    Action, ActionId, ActionKind, Base, ClusterId, Fingerprint, Goal, Instant, Intent, LoadMetric, NodeId, Objective,
+    Plan, PlanBody, PlanId, Principal, Slot, SlotSet, Statistics, Tolerance, Version,
 };
 
 use super::{BALANCE, Cluster, id, limits, range};
-use crate::{
-    OwnerHistory, PlacementInput, SlotHistory, explain_shard, explain_slot, place, plan_for, repair, with_leading_waves,
-};
+use crate::{OwnerHistory, SlotHistory, explain_shard, explain_slot, plan_for, repair, with_leading_waves};
 
 fn example() -> Cluster {
     let mut cluster = Cluster::new();
@@ -41,7 +39,6 @@ fn plan_of(cluster: &Cluster, body: PlanBody) -> Plan {
             remove: Vec::new(),
             reweight: Vec::new(),
             reason: String::new(),
-            placement: None,
         },
         base: Base {
             cluster_id: ClusterId::new("c").unwrap(),
@@ -379,38 +376,9 @@ fn explains_bytes_objective() {
 }
 
 #[test]
-fn explains_placement_and_its_bound() {
-    let mut cluster = Cluster::equal(2);
-    let place_of = |name: &str, host: &str, zone: &str| Node {
-        id: NodeId::new(name).unwrap(),
-        host: slotkeeper_core::domain::Host::new(host).unwrap(),
-        port: 1,
-        zone: Some(slotkeeper_core::domain::Zone::new(zone).unwrap()),
-        state: slotkeeper_core::domain::NodeState::Active,
-        announced: None,
-    };
-    let nodes = [
-        place_of("s-0000", "h1", "a"),
-        place_of("r0", "h2", "a"),
-        place_of("s-0001", "h3", "b"),
-        place_of("r1", "h4", "b"),
-    ];
-    cluster.shards[0].replicas = vec![NodeId::new("r0").unwrap()];
-    cluster.shards[1].replicas = vec![NodeId::new("r1").unwrap()];
-    let known = nodes.iter().map(|node| (&node.id, node)).collect();
-    let goal = slotkeeper_core::domain::PlacementGoal { replicas: 1, spread: slotkeeper_core::domain::Spread::Zone };
-    let placed = place(&PlacementInput { shards: &cluster.shards, nodes: &known }, goal).unwrap();
-    let body = with_leading_waves(cluster.plan(BALANCE), placed.waves);
-    assert!(matches!(body.actions[0].kind, ActionKind::SetReplicaOf { .. }));
-    let plan = plan_of(&cluster, PlanBody { placement: Some(placed.placement), ..body });
-    let lines = explain_shard(&plan, &id(0)).unwrap();
-    assert_eq!(
-        [
-            "r1 becomes a replica of s-0000 in action a-1",
-            "s-0000 will have primary s-0000 and replicas r1",
-            "2 nodes change shard and 0 shards fail over in total; no placement of 1 replica spread by zone changes \
-             fewer than 2 nodes"
-        ],
-        lines[2..5]
-    );
+fn explains_a_replica_move() {
+    let cluster = Cluster::equal(2);
+    let replica_move = ActionKind::SetReplicaOf { node: NodeId::new("r1").unwrap(), shard: id(0) };
+    let plan = plan_of(&cluster, with_leading_waves(cluster.plan(BALANCE), vec![vec![replica_move]]));
+    assert_eq!(explain_shard(&plan, &id(0)).unwrap()[2], "r1 becomes a replica of s-0000 in action a-1");
 }

@@ -18,13 +18,10 @@ mod bands;
 mod budget;
 mod costs;
 mod load;
-mod placement;
 mod replay;
 mod scope;
 pub(super) mod share;
 mod waves;
-
-pub use placement::check_placement;
 
 /// Verifies a plan against the input, goal and limits that it was created for.
 ///

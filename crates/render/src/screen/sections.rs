@@ -7,9 +7,7 @@ use std::fmt::Write as _;
 use slotkeeper_core::domain::{
     CheckLevel, DriverKind, FindingCode, Instant, PlanState, Rollback, ShardId, ShardState, Slot, SlotRange, ranges_of,
 };
-use slotkeeper_core::wire::plan::{
-    ActionKindView, MoveView, PlacementView, PlanView, ShardChangeView, ShardWeight, SpreadView,
-};
+use slotkeeper_core::wire::plan::{ActionKindView, MoveView, PlanView, ShardChangeView, ShardWeight};
 use slotkeeper_core::wire::timestamp::Timestamp;
 
 use super::labels::{Labels, fit_name};
@@ -41,7 +39,7 @@ impl Screen<'_> {
         }
         let mut text = String::new();
         if only_replaces_primaries(self.plan) {
-            text += "  A replica takes over from each drained primary, so its shard stays and no slot moves.\n  \
+            text += "  A replica takes over from each former primary, so its shard stays and no slot moves.\n  \
                      To remove a whole shard, use --drain-shard.\n";
         }
         if summary.slots > 0 || summary.assigned == 0 || self.is_detailed() {
@@ -60,9 +58,6 @@ impl Screen<'_> {
         }
         if summary.assigned > 0 {
             let _ = writeln!(text, "  {} unassigned slots get an owner", summary.assigned);
-        }
-        if let Some(placement) = &self.plan.placement {
-            let _ = writeln!(text, "  {}", placement_summary(placement, self.is_detailed()));
         }
         let mut facts = Vec::new();
         let sizes = [
@@ -290,22 +285,6 @@ fn memory(shard: &ShardChangeView) -> String {
     format!("   {} -> {after}", iec(memory.before_bytes))
 }
 
-fn placement_summary(placement: &PlacementView, is_detailed: bool) -> String {
-    let bound = |bound: u32| if is_detailed { format!(" (bound {bound})") } else { String::new() };
-    let spread = match placement.goal.spread {
-        SpreadView::Zone => "zone",
-        SpreadView::Host => "host",
-    };
-    format!(
-        "{} change shard{}, {}{}: {} per shard, spread by {spread}",
-        plural(u64::from(placement.changes), "node"),
-        bound(placement.lower_bound),
-        plural(u64::from(placement.failovers), "failover"),
-        bound(placement.failovers_lower_bound),
-        plural(u64::from(placement.goal.replicas), "replica"),
-    )
-}
-
 /// Describes an action on a node, such as a promotion. Returns `None` for actions that move, assign or repair slots.
 fn other_action(plan: &PlanView, kind: &ActionKindView, labels: &Labels<'_>, max_width: usize) -> Option<String> {
     Some(match kind {
@@ -403,13 +382,11 @@ pub(super) fn title(plan: &PlanView, names: &ShortIds) -> String {
         words.push(format!("move {} to {}", plural(count as u64, "slot"), names.shard(named.to.as_str())));
     }
     let moved = plan.actions.iter().filter(|action| matches!(action.kind, ActionKindView::SetReplicaOf { .. })).count();
-    if moved > 0 && words.is_empty() && plan.intent.placement.is_none() {
+    if moved > 0 && words.is_empty() {
         words.push(format!("move {}", plural(moved as u64, "replica")));
     }
     let promoted = plan.actions.iter().filter(|action| matches!(action.kind, ActionKindView::Promote { .. })).count();
-    if let Some(goal) = plan.intent.placement {
-        words.push(format!("place {}", plural(u64::from(goal.replicas), "replica")));
-    } else if promoted > 0 {
+    if promoted > 0 {
         words.push(format!("promote {}", plural(promoted as u64, "replica")));
     }
     // A plan without changes or actions uses its `reason` as the title.
@@ -451,12 +428,7 @@ pub(super) const fn describe_undo(rollback: Rollback) -> &'static str {
 /// Returns the command that verifies the plan in `file`.
 pub(super) fn check(plan: &PlanView, file: &str) -> String {
     let stats = if plan.load.is_some() || plan.costs.is_some() { " --stats FILE" } else { "" };
-    // A plan made with `--offline` that spreads replicas across zones needs `--zones` to be verified, because
-    // `CLUSTER NODES` output does not include zones.
-    let needs_zones =
-        plan.placement.as_ref().is_some_and(|placement| matches!(placement.goal.spread, SpreadView::Zone));
-    let zones = if needs_zones && plan.is_offline() { " --zones FILE" } else { "" };
-    format!("slotkeeper plan verify {file} --nodes FILE{stats}{zones}")
+    format!("slotkeeper plan verify {file} --nodes FILE{stats}")
 }
 
 /// Returns the suggested next commands, ready to paste.

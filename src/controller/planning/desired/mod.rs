@@ -1,16 +1,17 @@
 //! Derives the changes that bring a cluster to a desired state. Performs no I/O.
 //!
 //! The result does not depend on which node of a shard is its primary, so a failover makes no difference. The
-//! exception is a shard to drain, which a replica cannot always name.
+//! exceptions are a shard to drain, which a replica cannot always name, and a plain list of servers (see `pool`).
 //!
 //! No action moves a primary to another shard, or lets a replica start one. Such a node *rejoins*: this plan drains and
 //! removes it, and the next comparison finds it as a new server. See decision 0013.
 
-use std::cmp::Reverse;
+mod pool;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Address, Node, NodeId, NodeState, PlanState, Rejection, Shard, ShardId, Shortfall, Weight, plural,
+    Address, Node, NodeId, NodeState, PlanState, Rejection, Shard, ShardId, Shortfall, Weight,
 };
 
 use crate::controller::ids::name_shard;
@@ -39,6 +40,8 @@ pub struct Reconciliation {
     pub unlisted: Vec<Address>,
     /// The listed nodes that the plan removes, so that the next plan can add them in another place.
     pub rejoining: Vec<Address>,
+    /// Whether changes of role may remain that only the next plan can make.
+    pub defers_roles: bool,
 }
 
 impl Desired {
@@ -80,11 +83,16 @@ pub(in crate::controller) fn reconcile(
     result.listed = comparison.listed.keys().copied().cloned().collect();
     let kept: BTreeSet<&ShardId> = groups.iter().filter_map(|group| Some(&group.existing?.id)).collect();
     let mut incomplete = Vec::new();
+    let primaries: Vec<Address> = groups.iter().filter_map(|group| group.shard.nodes.first().cloned()).collect();
     for group in &mut groups {
         let rejoining = comparison.find_rejoining(group, &kept)?;
         group.shard.nodes.retain(|address| !rejoining.contains(address));
         incomplete.extend(group.existing.filter(|_| !rejoining.is_empty()));
         result.rejoining.extend(rejoining);
+    }
+    if matches!(desired.members, DesiredNodes::Pool { .. }) {
+        comparison.defer_replica_moves(&mut groups, &mut incomplete);
+        comparison.request_primaries(&groups, &primaries, &mut result);
     }
     comparison.update_nodes(&mut result);
     for group in &groups {
@@ -135,69 +143,6 @@ impl<'a> Comparison<'a> {
             "drain the nodes that change their shard first, or list the whole cluster with the option `prune`"
         };
         Err(Rejection::conflict(format!("{obstacle}: {remedy}")))
-    }
-
-    /// Groups `nodes` into shards of `size` nodes. Nodes stay in their shards, unless those are too large or too many.
-    fn group(&self, nodes: &[Address], size: usize) -> Result<Vec<Group<'a>>, Rejection> {
-        let mut existing: BTreeMap<&ShardId, Vec<Address>> = BTreeMap::new();
-        let mut free = Vec::new();
-        for address in nodes {
-            match self.shard_at(address) {
-                Some(shard) => existing.entry(&shard.id).or_default().push(address.clone()),
-                None => free.push(address.clone()),
-            }
-        }
-        let count = nodes.len() / size;
-        if existing.len() > count {
-            self.require_rejoin(&format!(
-                "the listed nodes are in {}, but {} with {} each form only {count}",
-                plural(existing.len(), "shard"),
-                plural(nodes.len(), "node"),
-                plural(size - 1, "replica"),
-            ))?;
-            // Give up the shards that cost the fewest full syncs, and then the fewest slot moves.
-            let mut ranked: Vec<&ShardId> = existing.keys().copied().collect();
-            ranked.sort_by_cached_key(|id| {
-                let slots = self.cluster.table.count_of(id);
-                let has_pins = !self.cluster.shards[*id].value.pinned.is_empty();
-                Reverse((has_pins, slots > 0, existing[id].len().min(size), slots))
-            });
-            free.extend(ranked[count..].iter().filter_map(|id| existing.remove(id)).flatten());
-        }
-        let kept: Vec<&Shard> = existing.keys().map(|id| &self.cluster.shards[*id].value).collect();
-        let mut groups: Vec<Vec<Address>> = existing.into_values().collect();
-        for group in &mut groups {
-            group.sort_by_key(|address| !self.is_primary(address));
-            // Surplus replicas come first, so that they fill the other shards and new servers start the new ones.
-            free.splice(0..0, group.split_off(size.min(group.len())));
-        }
-        groups.resize(count, Vec::new());
-        for group in &mut groups {
-            while group.len() < size {
-                group.push(free.remove(self.choose_member(group, &free)));
-            }
-        }
-        let shards = groups.into_iter().map(|nodes| DesiredShard { nodes, weight: None });
-        Ok(shards.enumerate().map(|(index, shard)| Group { shard, existing: kept.get(index).copied() }).collect())
-    }
-
-    /// Returns the index of the server in `free` that best spreads `group` over zones and hosts. Takes from the fullest
-    /// zone and host, so that the last groups are spread too. Among equals, takes the first: shards then consist of
-    /// consecutive servers, and shortening the list removes entire shards.
-    fn choose_member(&self, group: &[Address], free: &[Address]) -> usize {
-        let zone = |address: &Address| self.desired.zones.get(address);
-        let mut in_zone = BTreeMap::new();
-        let mut on_host = BTreeMap::new();
-        for address in free {
-            *in_zone.entry(zone(address)).or_insert(0) += 1;
-            *on_host.entry(&address.host).or_insert(0) += 1;
-        }
-        let cost = |address: &Address| {
-            let shares_zone = zone(address).is_some() && group.iter().any(|member| zone(member) == zone(address));
-            let shares_host = group.iter().any(|member| member.host == address.host);
-            (shares_host, shares_zone, Reverse(in_zone[&zone(address)]), Reverse(on_host[&address.host]))
-        };
-        (0..free.len()).min_by_key(|index| cost(&free[*index])).expect("the groups have room for exactly the servers")
     }
 
     /// Finds the existing shard that each of `shards` describes: that of a drained node that it lists, or else that of

@@ -18,6 +18,11 @@ fn addresses(names: &str) -> Vec<Address> {
 
 /// Builds a Redis cluster from the names in each shard, primary first. The first shard owns all slots.
 fn cluster(layout: &[&str]) -> Cluster {
+    cluster_with_owners(layout, 1)
+}
+
+/// Like [`cluster`], but the first `owners` shards share the slots.
+fn cluster_with_owners(layout: &[&str], owners: usize) -> Cluster {
     let (mut nodes, mut shards, mut table) = (Vec::new(), Vec::new(), SlotTable::new());
     for names in layout {
         let members: Vec<NodeId> = names.split_whitespace().map(id).collect();
@@ -33,7 +38,9 @@ fn cluster(layout: &[&str]) -> Cluster {
     let mut state = State::default();
     state.apply(&command(0, create("main", DriverKind::Redis))).outcome.unwrap();
     if !layout.is_empty() {
-        table.assign(id("0-16383"), Some(&id("s0"))).unwrap();
+        for (index, shard) in shards[..owners].iter().enumerate() {
+            table.assign(id(&format!("{}-16383", 16384 * index / owners)), Some(&shard.id)).unwrap();
+        }
         let changes = vec![Change::Import { nodes, shards, table, replaces: None }];
         state.apply(&command(1, Op::Change { cluster: name.clone(), changes })).outcome.unwrap();
     }
@@ -128,7 +135,7 @@ fn pool_forms_consecutive_shards_on_distinct_hosts() {
     assert_eq!(difference(&empty, &pool("a1 a2 b1 b2 c1 c2", 1)), expected);
     let zones = [("a1", "x"), ("b1", "x"), ("c1", "y"), ("d1", "y")].map(|(name, zone)| (address(name), id(zone)));
     let spread = Desired { zones: zones.into(), ..pool("a1 b1 c1 d1", 1) };
-    assert_eq!(difference(&empty, &spread), "add a1, add c1 to a1, add b1, add d1 to b1");
+    assert_eq!(difference(&empty, &spread), "add a1, add c1 to a1, add d1, add b1 to d1");
 }
 
 #[test]
@@ -206,7 +213,7 @@ fn shard_keeps_its_replica_until_the_rejoining_node_arrives() {
 
 fn cluster_of(layout: &[Vec<String>]) -> Cluster {
     let names: Vec<String> = layout.iter().map(|nodes| nodes.join(" ")).collect();
-    cluster(&names.iter().map(String::as_str).collect::<Vec<_>>())
+    cluster_with_owners(&names.iter().map(String::as_str).collect::<Vec<_>>(), names.len())
 }
 
 /// Returns the layout after one plan for `desired`, and whether another plan must follow.
@@ -214,15 +221,17 @@ fn run_plan(layout: &[Vec<String>], desired: &Desired) -> (Vec<Vec<String>>, boo
     let before = cluster_of(layout);
     let result = compare(&before, desired).unwrap_or_else(|error| panic!("{layout:?} {desired:?}: {error}"));
     let changed = before.with_changes(&result.changes).unwrap();
-    let NodeActions { replica_moves, removals, .. } = &result.node_actions;
+    let NodeActions { replica_moves, primaries, removals, .. } = &result.node_actions;
     let stays = |node: &&NodeId| !removals.contains(node) && replica_moves.iter().all(|(moved, _)| moved != *node);
     let members = |shard: &Shard| -> Vec<String> {
         assert!(replica_moves.iter().all(|(moved, _)| *moved != shard.primary), "{layout:?}");
         let arriving = replica_moves.iter().filter(|(_, to)| *to == shard.id).map(|(node, _)| node);
-        shard.nodes().filter(stays).chain(arriving).map(ToString::to_string).collect()
+        let mut nodes: Vec<&NodeId> = shard.nodes().filter(stays).chain(arriving).collect();
+        nodes.sort_by_key(|node| primaries.iter().all(|(promoted, _)| promoted != *node));
+        nodes.into_iter().map(ToString::to_string).collect()
     };
     let after = changed.shards.values().map(|shard| members(&shard.value)).filter(|nodes| !nodes.is_empty());
-    (after.collect(), !result.rejoining.is_empty())
+    (after.collect(), !result.rejoining.is_empty() || result.defers_roles)
 }
 
 #[test]
@@ -262,4 +271,45 @@ fn two_plans_reach_any_shape_from_any_layout() {
             }
         }
     }
+}
+
+/// Returns every way to pair `names` as primaries and replicas.
+fn list_pairings(names: &[&str]) -> Vec<Vec<Vec<String>>> {
+    let [first, others @ ..] = names else { return vec![Vec::new()] };
+    let mut layouts = Vec::new();
+    for partner in others {
+        let rest: Vec<&str> = others.iter().copied().filter(|name| name != partner).collect();
+        for layout in list_pairings(&rest) {
+            for pair in [[*first, *partner], [*partner, *first]] {
+                layouts.push([layout.clone(), vec![pair.map(str::to_owned).to_vec()]].concat());
+            }
+        }
+    }
+    layouts
+}
+
+#[test]
+fn each_of_three_hosts_ends_with_one_primary_from_any_layout() {
+    let desired = pruned(pool("a1 a2 b1 b2 c1 c2", 1));
+    for before in ["a1 a2 b1 b2", "a1 a2 b1 b2 c1 c2", "a1 a2 b1 b2 d1 d2", "a1 a2 b1 b2 c1 c2 d1 d2"] {
+        for layout in list_pairings(&before.split(' ').collect::<Vec<_>>()) {
+            let first = run_plan(&layout, &desired);
+            assert!(first.0.iter().all(|nodes| nodes.len() > 1), "{layout:?} loses a replica in {first:?}");
+            let (after, continues) = if first.1 { run_plan(&first.0, &desired) } else { first };
+            let hosts: BTreeSet<&str> = after.iter().map(|nodes| &nodes[0][..1]).collect();
+            let is_spread = after.iter().all(|nodes| nodes.len() == 2 && nodes[0][..1] != nodes[1][..1]);
+            assert!(!continues && is_spread && hosts == ["a", "b", "c"].into(), "{layout:?}: {after:?}");
+        }
+    }
+}
+
+#[test]
+fn lost_primary_or_partial_list_rearranges_nothing() {
+    let cluster = cluster_with_owners(&["a1 a2", "b1 c1", "d1 b2"], 3);
+    let servers = || pool("a1 a2 b1 b2 c1 e1", 1);
+    assert_eq!(difference(&cluster, &servers()), "add e1 to s2");
+    let lost = Desired { lost: true, ..pruned(servers()) };
+    assert_eq!(difference(&cluster, &lost), "add e1 to s2, lose d1, remove d1");
+    assert!(compare(&cluster, &lost).unwrap().defers_roles);
+    assert_eq!(compare(&cluster, &pruned(servers())).unwrap().node_actions.replica_moves.len(), 1);
 }

@@ -1,7 +1,7 @@
 //! Arguments of `slotkeeper plan`.
 
 use clap::{Args, Subcommand, ValueEnum};
-use slotkeeper_core::domain::{Ack, Objective, PlacementGoal, Spread};
+use slotkeeper_core::domain::{Ack, Objective};
 
 use crate::shared::args::{LimitArgs, MoveArgs};
 use crate::shared::rebalance::Measure;
@@ -9,18 +9,8 @@ use crate::shared::zones::ZoneArgs;
 
 /// Flags of `plan create` that say what a new plan should achieve. They cannot be combined with `--revert`,
 /// `--repair` or `--balance-primaries`, which determine the plan's actions themselves.
-const GOAL_FLAGS: [&str; 10] = [
-    "move_slots",
-    "offline",
-    "drain_shard",
-    "weight",
-    "tolerance",
-    "max_moves",
-    "rebalance",
-    "objective",
-    "stats",
-    "replicas",
-];
+const GOAL_FLAGS: [&str; 9] =
+    ["move_slots", "offline", "drain_shard", "weight", "tolerance", "max_moves", "rebalance", "objective", "stats"];
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum PlanCommand {
@@ -103,12 +93,6 @@ pub struct CreateArgs {
     #[arg(long, value_name = "K", value_parser = clap::value_parser!(u32).range(0..=16384))]
     #[arg(conflicts_with = "move_slots")]
     pub max_moves: Option<u32>,
-    /// Replicas per active shard; reassigns as few nodes as possible, then spreads primaries evenly
-    #[arg(long, value_name = "R", value_parser = clap::value_parser!(u16).range(1..=64))]
-    pub replicas: Option<u16>,
-    /// Failure domain to spread each shard's nodes across
-    #[arg(long, value_enum, requires = "replicas", default_value_t)]
-    pub spread: SpreadArg,
     #[command(flatten)]
     pub zones: ZoneArgs,
     /// Propose a plan that reverts a completed or aborted rollout
@@ -142,31 +126,11 @@ pub struct CreateArgs {
     pub limits: LimitArgs,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub enum SpreadArg {
-    /// Distinct hosts, and distinct zones where possible
-    #[default]
-    Zone,
-    /// Distinct hosts
-    Host,
-}
-
 /// Returns whether a `PLAN` argument is a file rather than a plan id.
 #[must_use]
 pub fn is_file(plan: &str) -> bool {
     let is_json = std::path::Path::new(plan).extension().is_some_and(|extension| extension == "json");
     plan == "-" || plan.contains('/') || is_json
-}
-
-impl CreateArgs {
-    #[must_use]
-    pub fn placement(&self) -> Option<PlacementGoal> {
-        let spread = match self.spread {
-            SpreadArg::Zone => Spread::Zone,
-            SpreadArg::Host => Spread::Host,
-        };
-        self.replicas.map(|replicas| PlacementGoal { replicas, spread })
-    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -237,8 +201,6 @@ pub struct VerifyArgs {
     /// Per-slot statistics used to create the plan, if any
     #[arg(long, value_name = "FILE")]
     pub stats: Option<String>,
-    #[command(flatten)]
-    pub zones: ZoneArgs,
     /// JSON of the original plan, if this plan reverts one
     #[arg(long, value_name = "FILE")]
     pub revert: Option<String>,

@@ -4,12 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
     ActionKind, Address, Base, DriverKind, FindingCode, Fingerprint, Goal, Intent, Limits, NodeId, NodeState,
-    Objective, PlacementGoal, Plan, PlanId, PlanNode, Principal, SLOT_COUNT, Shard, ShardId, ShardState, SlotMove,
-    SlotTable, Statistics, Tolerance, Weight,
+    Objective, Plan, PlanId, PlanNode, Principal, SLOT_COUNT, Shard, ShardId, ShardState, SlotMove, SlotTable,
+    Statistics, Tolerance, Weight,
 };
-use slotkeeper_planner::{
-    self as planner, AssemblyError, AssemblyInput, Input, OwnerHistory, PlacementError, PlanError, ReviewInput,
-};
+use slotkeeper_planner::{self as planner, AssemblyError, AssemblyInput, Input, OwnerHistory, ReviewInput};
 
 use super::args::{CreateArgs, ObjectiveArg};
 use super::cluster_file::ClusterFile;
@@ -36,7 +34,7 @@ pub struct OfflinePlan {
 pub fn create(file: &str, args: &CreateArgs, output: Output) -> Result<OfflinePlan, CliError> {
     let changes = [&args.add, &args.drain, &args.drain_shard, &args.weight];
     let named = args.moves.request()?;
-    let has_changes = named.is_some() || args.replicas.is_some() || changes.iter().any(|values| !values.is_empty());
+    let has_changes = named.is_some() || changes.iter().any(|values| !values.is_empty());
     // As for a controller, a request without a change can only mean a rebalance.
     let goal = goal(args)?.or((!has_changes).then_some(Goal::EXACT_BALANCE));
     let limits = limits(args)?;
@@ -60,7 +58,7 @@ pub fn create(file: &str, args: &CreateArgs, output: Output) -> Result<OfflinePl
         let to = desired.source.shard(&named.to.to_string()).map_err(|error| error.context("--to"))?;
         move_slots = Some(SlotMove { ranges: named.ranges, to });
     }
-    let goals = Goals { goal, move_slots, objective, placement: args.placement() };
+    let goals = Goals { goal, move_slots, objective };
     let plan = output.while_waiting("planning", || desired.plan(goals, statistics.as_ref(), &limits, reason))?;
     Ok(OfflinePlan { plan, table })
 }
@@ -87,7 +85,6 @@ struct Goals {
     goal: Option<Goal>,
     move_slots: Option<SlotMove>,
     objective: Objective,
-    placement: Option<PlacementGoal>,
 }
 
 /// The cluster with the requested changes applied, and a record of those changes.
@@ -234,7 +231,7 @@ impl DesiredCluster {
 
     fn plan(
         mut self,
-        Goals { goal, move_slots, objective, placement }: Goals,
+        Goals { goal, move_slots, objective }: Goals,
         statistics: Option<&Statistics>,
         limits: &Limits,
         reason: String,
@@ -251,12 +248,10 @@ impl DesiredCluster {
         let scope = &if move_slots.is_some() { BTreeMap::new() } else { planner::find_resizes(&input, &self.former) };
         let assembly = AssemblyInput {
             input,
-            nodes: &nodes,
             goal,
             scope,
             move_slots: move_slots.as_ref(),
             objective,
-            placement,
             limits,
             history,
             promotions,
@@ -302,7 +297,6 @@ impl DesiredCluster {
                 remove: Vec::new(),
                 reweight: self.reweight,
                 reason,
-                placement,
                 switchover: false,
                 shutdown: false,
                 roll: None,
@@ -333,10 +327,6 @@ fn list_plan_nodes(source: &ClusterFile) -> BTreeMap<ShardId, Vec<PlanNode>> {
 
 fn assembly_error(error: &AssemblyError) -> CliError {
     match error {
-        // The planner's error explains how to set zones on a controller. Add how to set them with `--offline`.
-        AssemblyError::Planning(PlanError::Placement(
-            PlacementError::ZonesUnknown { .. } | PlacementError::ZonesDiffer { .. },
-        )) => CliError::invalid(format!("{error}; with --offline, pass --zones FILE or --zone-pattern")),
         AssemblyError::Planning(_) => CliError::invalid(error.to_string()),
         AssemblyError::Defect(_) => CliError::error(error.to_string()),
     }

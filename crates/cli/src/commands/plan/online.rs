@@ -77,7 +77,6 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
         objective: args.objective.map(ObjectiveArg::objective),
         statistics: statistics.map(|statistics| StatisticsView::new(&statistics, Timestamp(super::now()))),
         limits: limits_patch(&args.limits),
-        placement: args.placement().map(Into::into),
         replaces: args.replaces.as_deref().map(PlanId::new).transpose()?,
         revert: args.revert.as_deref().map(PlanId::new).transpose()?,
         reason: parse_reason(args.reason.as_deref())?,

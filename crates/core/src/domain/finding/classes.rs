@@ -45,7 +45,6 @@ impl Finding {
                 (Code::Minimal, Note)
             }
             Self::NotMinimal { .. } => (Code::Minimal, Warn),
-            Self::MinimalPlacement { .. } => (Code::Placement, Note),
             Self::AllSlotsOwned => (Code::Coverage, Note),
             Self::Unassigned(_) => (Code::Coverage, Warn),
             Self::ShareMissed { .. } | Self::Deviation { .. } => (Code::OffBalance, Warn),

@@ -114,8 +114,6 @@ finding_codes! {
         OneWay = "one-way",
         /// Warns that the statistics omit shards or slots.
         PartialStatistics = "partial-statistics",
-        /// States the fewest changes for a placement of replicas.
-        Placement = "placement",
         /// Warns that a promoted cache replica may lack values that its primary has.
         Promotion = "promotion",
         /// Counts the slots that the plan closes and returns to their owners.

@@ -74,11 +74,6 @@ pub enum Finding {
     Revert {
         slots: u32,
     },
-    MinimalPlacement {
-        replicas: u16,
-        changes: u32,
-        failovers: u32,
-    },
     AllSlotsOwned,
     Unassigned(Vec<SlotRange>),
     ShareMissed {

@@ -49,14 +49,6 @@ impl Display for Finding {
                 plural(bound, "move")
             ),
             Self::Revert { slots } => write!(f, "{slots} slots return to their previous owners"),
-            Self::MinimalPlacement { replicas, changes, failovers } => write!(
-                f,
-                "{VERIFIED}: no placement of {} changes fewer than {}, and spreading its primaries as evenly takes at \
-                 least {}",
-                plural(replicas, "replica"),
-                plural(changes, "node"),
-                plural(failovers, "failover")
-            ),
             Self::AllSlotsOwned => f.write_str("every slot has an owner afterwards"),
             Self::Unassigned(slots) => {
                 let remain = inflect(count(slots), "slot remains", "slots remain");

@@ -7,8 +7,8 @@ use strum::{IntoStaticStr, VariantArray};
 
 use crate::domain::{
     Ack, ActionId, Address, ApprovalRules, Check, ClusterId, DriverKind, FindingCode, Fingerprint, Instant, Intent,
-    Limits, NodeId, Placement, PlanId, PlanMetrics, Principal, SLOT_COUNT, Shard, ShardId, ShardState, Slot, SlotRange,
-    SlotSet, Version, Weight, ranges_of,
+    Limits, NodeId, PlanId, PlanMetrics, Principal, SLOT_COUNT, Shard, ShardId, ShardState, Slot, SlotRange, SlotSet,
+    Version, Weight, ranges_of,
 };
 
 /// The cluster state from which a plan was computed.
@@ -403,9 +403,6 @@ pub struct PlanBody {
     pub figures: PlanMetrics,
     /// Explains why `actions` is empty.
     pub no_plan_reason: Option<String>,
-    /// The resulting replica placement, if one was requested.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub placement: Option<Placement>,
 }
 
 /// A node as it was when a plan was proposed.

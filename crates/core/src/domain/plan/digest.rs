@@ -87,11 +87,6 @@ impl Digest {
 
 impl Encoder {
     fn optional_intent(&mut self, intent: &Intent) {
-        if let Some(goal) = intent.placement {
-            self.text("placement");
-            self.number(goal.replicas);
-            self.text(goal.spread.as_str());
-        }
         if intent.shutdown {
             self.text("shutdown");
         }

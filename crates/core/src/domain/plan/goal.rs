@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
 
-use crate::domain::{Invalid, NodeId, PlacementGoal, ShardId, SlotRange, Weight};
+use crate::domain::{Invalid, NodeId, ShardId, SlotRange, Weight};
 
 /// An allowed deviation from a shard's exact share, in parts per million of that share: 1 % is 10 000.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -166,9 +166,6 @@ pub struct Intent {
     pub reweight: Vec<(ShardId, Weight)>,
     /// The reason given by the operator. May be empty.
     pub reason: String,
-    /// The requested replica placement, if any.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub placement: Option<PlacementGoal>,
     /// Whether the plan only switches primaries over. It then ignores `goal`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub switchover: bool,

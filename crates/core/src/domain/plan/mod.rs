@@ -7,7 +7,6 @@ mod goal;
 mod limits;
 mod metrics;
 mod outcome;
-mod placement;
 mod rollback;
 mod state;
 
@@ -22,6 +21,5 @@ pub use metrics::{
     Cost, Costs, CurvePoint, HotSlot, LoadCost, LoadCosts, LoadReport, Objective, PlanMetrics, ShardLoad,
 };
 pub use outcome::{RequestStatus, Shortfall, ShortfallCode};
-pub use placement::{PlacedHost, PlacedShard, Placement, PlacementGoal, Spread};
 pub use rollback::Rollback;
 pub use state::{PlanState, PlanVerb};

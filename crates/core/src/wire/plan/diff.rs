@@ -226,20 +226,8 @@ impl Fields {
     }
 
     fn add_intent(&mut self, intent: &Intent) {
-        let Intent {
-            goal,
-            scope,
-            move_slots,
-            add,
-            drain,
-            remove,
-            shutdown,
-            reweight,
-            reason,
-            placement,
-            switchover,
-            roll,
-        } = intent;
+        let Intent { goal, scope, move_slots, add, drain, remove, shutdown, reweight, reason, switchover, roll } =
+            intent;
         let goal = match *goal {
             Goal::EXACT_BALANCE if scope.is_some() => "move only what the changes need".to_owned(),
             Goal::Balance { tolerance } => format!("balance slots within {}%", tolerance.percent()),
@@ -251,8 +239,6 @@ impl Fields {
             }
         };
         let weighted = |(shard, weight): &(ShardId, Weight)| format!("{shard}={}", weight.get());
-        let placement = placement
-            .map(|goal| format!("{} per shard, spread by {}", plural(goal.replicas, "replica"), goal.spread.as_str()));
         self.add(Group::Intent, "goal", [goal]);
         self.add(Group::Intent, "add", add.iter().map(weighted));
         self.add(Group::Intent, "drain", drain);
@@ -264,7 +250,6 @@ impl Fields {
         }
         self.add(Group::Intent, "reweight", reweight.iter().map(weighted));
         self.add(Group::Intent, "reason", Some(reason).filter(|reason| !reason.is_empty()));
-        self.add(Group::Intent, "placement", placement);
         self.add(Group::Intent, "switchover", switchover.then_some("only promotes replicas"));
         self.add(Group::Intent, "shutdown", shutdown.then_some("stops the removed servers"));
         self.add(Group::Intent, "roll", roll);

@@ -4,7 +4,6 @@
 mod diff;
 mod metrics;
 mod parts;
-mod placement;
 mod parse;
 mod render;
 #[cfg(test)]
@@ -20,7 +19,6 @@ pub use parts::{
     DeviationView, EndedView, FreshnessView, GoalView, IntentView, LimitsView, MoveView, ShardChangeView,
     ShardMemoryView, ShardWeight, SlotMoveView, SummaryView,
 };
-pub use placement::{PlacedHostView, PlacedShardView, PlacementGoalView, PlacementView, SpreadView};
 use serde::{Deserialize, Serialize};
 
 use super::Revision;
@@ -117,9 +115,6 @@ pub struct PlanView {
     /// Explains why the plan has no actions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_plan_reason: Option<String>,
-    /// The primary and replicas of each shard after the plan. Present only if replica placement was requested.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub placement: Option<PlacementView>,
     /// Results of the review and preflight checks.
     pub checks: Vec<CheckView>,
     /// Names of the checks that an approval must acknowledge.
@@ -287,7 +282,6 @@ impl PlanView {
             curve: plan.body.figures.curve.iter().copied().map(CurvePointView::from).collect(),
             load: plan.body.figures.load.as_ref().map(LoadView::from),
             no_plan_reason: plan.body.no_plan_reason.clone(),
-            placement: plan.body.placement.as_ref().map(PlacementView::from),
             checks: plan.checks.iter().map(CheckView::from).collect(),
             required_acks: plan.required_acks().collect(),
             rollback: plan.rollback(),

@@ -109,7 +109,6 @@ impl TryFrom<IntentView> for Intent {
             remove: intent.remove,
             reweight: weights("intent.reweight", intent.reweight)?,
             reason: intent.reason,
-            placement: intent.placement.map(TryInto::try_into).transpose()?,
             switchover: intent.switchover,
             shutdown: intent.shutdown,
             roll: intent.roll,
@@ -227,7 +226,6 @@ fn parse_body(view: &PlanView) -> Result<PlanBody, Invalid> {
         actions,
         figures: parse_metrics(view.costs, &view.curve, view.load.as_ref())?,
         no_plan_reason: view.no_plan_reason.clone(),
-        placement: view.placement.clone().map(TryInto::try_into).transpose()?,
     })
 }
 

@@ -40,9 +40,6 @@ pub struct IntentView {
     pub reweight: Vec<ShardWeight>,
     /// Reason given by the author. May be empty.
     pub reason: String,
-    /// Replica placement goal, if requested.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub placement: Option<super::PlacementGoalView>,
     /// Whether the plan only switches primaries over. It then ignores `goal`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]

@@ -35,7 +35,6 @@ impl From<&Intent> for IntentView {
             remove: intent.remove.clone(),
             reweight: weights(&intent.reweight),
             reason: intent.reason.clone(),
-            placement: intent.placement.map(Into::into),
             switchover: intent.switchover,
             shutdown: intent.shutdown,
             roll: intent.roll.clone(),

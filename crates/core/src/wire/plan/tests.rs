@@ -54,7 +54,6 @@ fn example() -> Plan {
             remove: Vec::new(),
             reweight: vec![],
             reason: "capacity".to_owned(),
-            placement: None,
         },
         base: Base {
             cluster_id: ClusterId::new("c-1").unwrap(),
@@ -78,7 +77,6 @@ fn example() -> Plan {
             waves: vec![vec![ActionId(1)], vec![ActionId(2)]],
             figures: PlanMetrics::default(),
             no_plan_reason: None,
-            placement: None,
         },
         checks: vec![Check::ack(FindingCode::StaleCache, "a")],
         limits: Limits {
@@ -233,7 +231,6 @@ fn complete_plan() -> Value {
     plan["reverts"] = json!("p-older");
     plan["intent"]["drain"] = json!(["c"]);
     plan["intent"]["reweight"] = json!([["a", 2]]);
-    plan["intent"]["placement"] = json!({"replicas": 1, "spread": "zone"});
     plan["limits"]["slots_per_second"] = json!(10);
     plan["limits"]["bytes_per_second"] = json!(1000);
     plan["limits"]["windows"] = json!(["sat 02:00-04:00"]);
@@ -293,7 +290,7 @@ proptest! {
         }
         // The list is from the description of `digest` in the API.
         let documented = "id supersedes reverts intent/goal/kind intent/goal/tolerance intent/add/0/0 intent/add/0/1 \
-            intent/drain/0 intent/reweight/0/1 intent/reason intent/placement/replicas intent/placement/spread \
+            intent/drain/0 intent/reweight/0/1 intent/reason \
             base/cluster_id base/version/generation base/version/epoch base/fingerprint driver nodes/a/0/id \
             nodes/a/0/address body/actions/0/kind body/actions/0/to body/actions/0/ranges/0/0 \
             body/actions/2/replica_of body/actions/3/node body/actions/5/shard body/actions/7/slot \

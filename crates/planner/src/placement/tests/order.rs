@@ -1,9 +1,13 @@
 //! Tests the order of replica reassignments.
 
 use proptest::prelude::*;
+use slotkeeper_core::domain::{ActionKind, NodeId, Shard, ShardId, Weight};
 
-use super::*;
 use crate::placement::order_replica_moves;
+
+fn id(number: usize) -> NodeId {
+    NodeId::new(&format!("n{number:02}")).unwrap()
+}
 
 /// Orders the `(node, new shard)` pairs in `moves` into waves. `shards` lists each shard's node indexes, primary first.
 fn waves(shards: &[&[usize]], moves: &[(usize, usize)]) -> Vec<Vec<(usize, usize)>> {
@@ -12,10 +16,13 @@ fn waves(shards: &[&[usize]], moves: &[(usize, usize)]) -> Vec<Vec<(usize, usize
 
 /// Like `waves`, with the nodes in `idle` draining.
 fn waves_without(idle: &[usize], shards: &[&[usize]], moves: &[(usize, usize)]) -> Vec<Vec<(usize, usize)>> {
-    let nodes = vec![(None, "h1"); shards.iter().map(|members| members.len()).sum()];
-    let cluster = Cluster::new(&nodes, shards);
-    let known: Vec<&Shard> = cluster.shards.iter().collect();
-    let named = moves.iter().map(|&(node, shard)| (id(node), cluster.shards[shard].id.clone())).collect();
+    let mut cluster = Vec::new();
+    for (number, members) in shards.iter().enumerate() {
+        let shard = Shard::new(ShardId::new(&format!("s{number}")).unwrap(), id(members[0]), Weight::ONE);
+        cluster.push(Shard { replicas: members[1..].iter().copied().map(id).collect(), ..shard });
+    }
+    let known: Vec<&Shard> = cluster.iter().collect();
+    let named = moves.iter().map(|&(node, shard)| (id(node), cluster[shard].id.clone())).collect();
     let number = |kind: &ActionKind| match kind {
         ActionKind::SetReplicaOf { node, shard } => {
             (node.as_str()[1..].parse().unwrap(), shard.as_str()[1..].parse().unwrap())

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Action, ActionKind, CheckLevel, Condition, Drift, DriverKind, Durability, FindingCode, LargeKey, MemoryFacts,
-    NodeFacts, NodeId, PlanBody, ReplicaFacts, ReplicationRole, Slot,
+    Action, ActionKind, Check, CheckLevel, Condition, Drift, DriverKind, Durability, FindingCode, LargeKey,
+    MemoryFacts, Node, NodeFacts, NodeId, PlanBody, ReplicaFacts, ReplicationRole, Slot,
 };
 
 use super::{BALANCE, Cluster, id, limits, range};
@@ -48,10 +48,14 @@ fn healthy_cluster() -> (Cluster, Facts) {
 }
 
 fn found(cluster: &Cluster, body: &PlanBody, facts: &Facts) -> Vec<(CheckLevel, String, String, bool)> {
-    let nodes = BTreeMap::new();
+    let checks = review_nodes(cluster, body, facts, &BTreeMap::new());
+    checks.into_iter().map(|check| (check.level, check.name.to_string(), check.text, check.needs_ack)).collect()
+}
+
+fn review_nodes(cluster: &Cluster, body: &PlanBody, facts: &Facts, nodes: &BTreeMap<&NodeId, &Node>) -> Vec<Check> {
     let review = ReviewInput {
         input: cluster.input(),
-        nodes: &nodes,
+        nodes,
         moving: 0,
         notes: &[],
         driver: DriverKind::Redis,
@@ -64,9 +68,6 @@ fn found(cluster: &Cluster, body: &PlanBody, facts: &Facts) -> Vec<(CheckLevel, 
         facts: Some(facts),
     };
     checks(&review)
-        .into_iter()
-        .map(|check| (check.level, check.name.to_string(), check.text, check.needs_ack))
-        .collect()
 }
 
 /// Sets the target's memory limit, host memory and eviction policy.
@@ -576,4 +577,5 @@ fn repair_records_the_owners_of_unassigned_slots() {
     assert_eq!((blockers(&body, &facts), blockers(&balance, &facts)), (1, 1));
 }
 
+mod result;
 mod warnings;

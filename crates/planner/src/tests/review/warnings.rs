@@ -1,9 +1,6 @@
 //! Tests for review warnings and acknowledgements.
 
-use slotkeeper_core::domain::{
-    Check, Goal, Limits, LoadMetric, PlacedShard, Placement, PlacementGoal, Sample, Shard, Spread, Statistics,
-    Tolerance,
-};
+use slotkeeper_core::domain::{Check, Goal, Limits, LoadMetric, Sample, Shard, Statistics, Tolerance};
 
 use super::*;
 use crate::review::preflight;
@@ -169,30 +166,12 @@ fn warns_about_replica_gaps_missing_load_and_partial_drains() {
     for name in ["not-emptied", "partial-statistics", "temporarily-unreplicated"] {
         assert_eq!(warning(&cluster, &body, name), None);
     }
-    let (node, kept) = (|name: &str| NodeId::new(name).unwrap(), cluster.shards[0].primary.clone());
-    let placed = |replica: &str| {
-        let placement = Placement {
-            goal: PlacementGoal { replicas: 1, spread: Spread::Host },
-            changes: 1,
-            lower_bound: 1,
-            failovers: 0,
-            failovers_lower_bound: 0,
-            per_zone: 2,
-            left_out: Vec::new(),
-            shards: vec![PlacedShard { shard: id(0), primary: kept.clone(), replicas: vec![node(replica)] }],
-            hosts: Vec::new(),
-        };
-        PlanBody { placement: Some(placement), ..body.clone() }
-    };
-    assert_eq!(warning(&cluster, &placed("r-0"), "temporarily-unreplicated"), None, "the replica is unchanged");
-    assert!(
-        warning(&cluster, &placed("r-1"), "temporarily-unreplicated").unwrap().2.starts_with("s-0000: all replicas")
-    );
+    let node = |name: &str| NodeId::new(name).unwrap();
     let (joins, leaves) = (
-        ActionKind::SetReplicaOf { node: node("r-1"), shard: id(0) },
+        ActionKind::SetReplicaOf { node: node("r-3"), shard: id(0) },
         ActionKind::SetReplicaOf { node: node("r-0"), shard: id(1) },
     );
-    let in_waves = |waves| warning(&cluster, &with_leading_waves(placed("r-1"), waves), "temporarily-unreplicated");
+    let in_waves = |waves| warning(&cluster, &with_leading_waves(body.clone(), waves), "temporarily-unreplicated");
     assert_eq!(in_waves(vec![vec![joins.clone()], vec![leaves.clone()]]), None, "the new replica joins first");
     assert!(in_waves(vec![vec![joins.clone(), leaves.clone()]]).is_some());
     assert!(in_waves(vec![vec![leaves], vec![joins]]).is_some());

@@ -65,7 +65,6 @@ fn plan() -> Plan {
             remove: Vec::new(),
             reweight: vec![],
             reason: "capacity for spring sale".to_owned(),
-            placement: None,
         },
         base: Base {
             cluster_id: ClusterId::new("c-1").unwrap(),

@@ -5,6 +5,7 @@ mod adoption;
 mod file;
 mod group;
 mod interruptions;
+mod layout;
 mod maintenance;
 mod memory;
 mod pace;

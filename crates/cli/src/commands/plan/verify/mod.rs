@@ -10,16 +10,17 @@ use std::sync::Arc;
 use serde::Serialize;
 use slotkeeper_core::domain::{
     ActionKind, Address, Digest, Fingerprint, Goal, Node, NodeId, NodeState, Plan, PlanBody, PlanId, PlanNode,
-    SLOT_COUNT, Shard, ShardChange, ShardId, ShardState, SlotSet, Spread, Statistics, plural,
+    SLOT_COUNT, Shard, ShardChange, ShardId, ShardState, SlotSet, Statistics, plural,
 };
 use slotkeeper_core::wire::plan::{MoveView, PlanView};
-use slotkeeper_planner::{self as planner, Input, PlacementInput};
+use slotkeeper_planner::{self as planner, Input};
 
 use super::args::VerifyArgs;
 use super::cluster_file::{ClusterFile, OFFLINE};
 use super::offline::new_shard;
 use super::statistics;
 use crate::error::{CliError, Exit};
+use crate::shared::zones::ZoneArgs;
 use crate::term::input;
 use crate::term::output::{Output, Style, escape, format_explanation};
 
@@ -43,11 +44,10 @@ struct Report {
 /// the plan was computed from a different topology. Exits with [`Exit::Error`] if any other check fails.
 pub fn run(args: &VerifyArgs, output: Output) -> Result<(), CliError> {
     let stats = args.stats.as_ref();
-    let zones = args.zones.zones.as_ref();
-    let files = [Some(&args.file), Some(&args.nodes), stats, args.revert.as_ref(), zones];
-    input::ensure_single_stdin("FILE, --nodes, --stats, --revert and --zones", files)?;
+    let files = [Some(&args.file), Some(&args.nodes), stats, args.revert.as_ref()];
+    input::ensure_single_stdin("FILE, --nodes, --stats and --revert", files)?;
     let (view, plan) = read(&args.file)?;
-    let source = ClusterFile::read(&args.nodes, &args.zones)?;
+    let source = ClusterFile::read(&args.nodes, &ZoneArgs::default())?;
     let (source, found) =
         if source.is_topology() { (source, None) } else { shard_matching::match_shards(&view, source)? };
     let source = with_unjoined_nodes(&plan, source);
@@ -65,7 +65,6 @@ pub fn run(args: &VerifyArgs, output: Output) -> Result<(), CliError> {
     }
     verified.push(check_base(&plan, &source, &with_planned_primaries(&view, &source, &shards))?);
 
-    require_zones(&plan, &source)?;
     let lost = lost(&plan);
     let statistics = load_statistics(&plan, args)?;
     let input = Input { table: &table, shards: &shards, lost: &lost, statistics: statistics.as_ref() };
@@ -77,9 +76,7 @@ pub fn run(args: &VerifyArgs, output: Output) -> Result<(), CliError> {
     // as unchecked, because the input files do not show which shards were lost.
     if plan.base.cluster_id.as_str() == OFFLINE { &mut violations } else { &mut unchecked }
         .extend(data_loss_notes(&plan));
-    let roles = check_roles(&plan, &source, &shards);
-    let are_roles_sound = roles.is_empty();
-    violations.extend(roles);
+    violations.extend(check_promotions(&plan, &source, &shards));
     let checked = match (original(&plan, args)?, &plan.intent.move_slots) {
         (Some(original), _) => planner::check_revert(&input, &original, &plan.limits, &body),
         (None, Some(named)) => planner::check_slot_move(&input, named, &plan.limits, &body),
@@ -90,7 +87,7 @@ pub fn run(args: &VerifyArgs, output: Output) -> Result<(), CliError> {
         },
     };
     match checked {
-        Ok(()) => verified.extend(claims(&plan, are_roles_sound)),
+        Ok(()) => verified.extend(claims(&plan)),
         Err(found) => violations.extend(found),
     }
     let explanation = if args.slot.is_some() || args.shard.is_some() {
@@ -128,26 +125,13 @@ fn with_unjoined_nodes(plan: &Plan, mut source: ClusterFile) -> ClusterFile {
                     source.table.insert_shard(change.id.clone());
                 }
             }
-            let mut hosts = plan.body.placement.iter().flat_map(|placement| &placement.hosts);
-            let zone = hosts.find(|placed| placed.host == address.host).and_then(|placed| placed.zone.clone());
             let state = if is_added { NodeState::Active } else { NodeState::Draining };
             let Address { host, port } = address.clone();
-            source.nodes.push(Node { id: id.clone(), host, port, zone, state, announced: None });
+            source.nodes.push(Node { id: id.clone(), host, port, zone: None, state, announced: None });
         }
     }
     source.nodes.sort_by(|a, b| a.id.cmp(&b.id));
     source
-}
-
-fn require_zones(plan: &Plan, source: &ClusterFile) -> Result<(), CliError> {
-    let spreads = plan.intent.placement.is_some_and(|goal| goal.spread == Spread::Zone);
-    if spreads && !source.nodes.is_empty() && source.nodes.iter().all(|node| node.zone.is_none()) {
-        return Err(CliError::invalid(
-            "the plan spreads replicas across zones, but no node has a zone; pass the --zones FILE or \
-             --zone-pattern used to create it",
-        ));
-    }
-    Ok(())
 }
 
 fn needs_statistics(body: &PlanBody) -> bool {
@@ -372,34 +356,20 @@ fn check_move_list(plan: &Plan, view: &PlanView) -> Vec<String> {
     if actual == view.moves { Vec::new() } else { vec!["the move list does not match the actions".to_owned()] }
 }
 
-/// Verifies the plan's changes to primaries and replicas, and returns the violations. Checks the entire replica
-/// placement for a plan created with `--replicas`, and otherwise each promotion of a replica.
-fn check_roles(plan: &Plan, source: &ClusterFile, shards: &[Shard]) -> Vec<String> {
-    let (Some(goal), Some(placement)) = (plan.intent.placement, &plan.body.placement) else {
-        let is_inconsistent = plan.intent.placement.is_some() != plan.body.placement.is_some();
-        let mut violations = check_promotions(plan, source, shards);
-        violations.extend(
-            is_inconsistent
-                .then(|| "the plan has only one of the fields `intent.placement` and `placement`".to_owned()),
-        );
-        return violations;
-    };
-    let mut nodes = source.nodes.clone();
-    // The topology file does not record which nodes are draining. Treat a node as draining if the plan excluded it from
-    // replica placement (`left_out`).
-    for node in nodes.iter_mut().filter(|node| placement.left_out.contains(&node.id)) {
-        node.state = NodeState::Draining;
-    }
-    let nodes: BTreeMap<_, _> = nodes.iter().map(|node| (&node.id, node)).collect();
-    planner::check_placement(&PlacementInput { shards, nodes: &nodes }, goal, &plan.body).err().unwrap_or_default()
-}
-
 fn check_promotions(plan: &Plan, source: &ClusterFile, shards: &[Shard]) -> Vec<String> {
     let mut violations = Vec::new();
+    let mut moved = BTreeMap::new();
     for action in &plan.body.actions {
+        if let ActionKind::SetReplicaOf { node, shard } = &action.kind {
+            moved.insert(node, shard);
+        }
         if let ActionKind::Promote { shard: id, from, to } = &action.kind {
             let known = shards.iter().find(|shard| shard.id == *id);
-            if known.is_none_or(|shard| shard.primary != *from || !shard.replicas.contains(to)) {
+            let is_replica = match moved.get(to) {
+                Some(shard) => *shard == id,
+                None => known.is_some_and(|shard| shard.replicas.contains(to)),
+            };
+            if !is_replica || known.is_none_or(|shard| shard.primary != *from) {
                 violations.push(format!("{}: {to} is not a replica of {from} in shard {id}", action.id));
             } else if !source.serves(to) {
                 violations.push(format!("{}: node {to} is failing", action.id));
@@ -410,7 +380,7 @@ fn check_promotions(plan: &Plan, source: &ClusterFile, shards: &[Shard]) -> Vec<
 }
 
 /// Returns one report line for each property of the plan that the verifier confirmed.
-fn claims(plan: &Plan, are_roles_sound: bool) -> Vec<String> {
+fn claims(plan: &Plan) -> Vec<String> {
     let summary = &plan.body.summary;
     let certificate = &plan.body.certificate;
     let unreached = plan.body.figures.load.as_ref().is_some_and(|load| load.unreached.is_some());
@@ -421,14 +391,6 @@ fn claims(plan: &Plan, are_roles_sound: bool) -> Vec<String> {
     } else {
         format!("gap {}", i64::from(summary.slots) - i64::from(summary.lower_bound))
     };
-    let placed = plan.body.placement.as_ref().filter(|_| are_roles_sound).map(|placement| {
-        format!(
-            "placement: {} per shard, spread as requested; {} and {} are the minimum",
-            plural(u32::from(placement.goal.replicas) + 1, "node"),
-            plural(placement.changes, "reassignment"),
-            plural(placement.failovers, "failover")
-        )
-    });
     let slots = summary.slots;
     let bound = summary.lower_bound;
     let bounded = match &plan.body.figures.load {
@@ -456,14 +418,12 @@ fn claims(plan: &Plan, are_roles_sound: bool) -> Vec<String> {
             load.metric.as_str()
         ),
     };
-    let mut claims = vec![
+    vec![
         bounded,
         format!(
             "table: final slot counts match; {} ranges before and {} after",
             summary.ranges_before, summary.ranges_after
         ),
         format!("waves: {} (lower bound {}), within the limits", summary.waves, summary.waves_lower_bound),
-    ];
-    claims.extend(placed);
-    claims
+    ]
 }

@@ -1,0 +1,149 @@
+//! Chooses the servers of each shard: keeps those that fit, fills the vacancies, and exchanges servers between shards
+//! until no shard depends on one host or zone. The time is quadratic in the number of servers.
+
+use std::cmp::Reverse;
+
+use super::PlacedShard;
+use super::model::{Cost, Model};
+
+/// The place of a server in a layout.
+#[derive(Clone, Copy)]
+pub(super) struct Position {
+    pub shard: usize,
+    pub index: usize,
+}
+
+/// Returns complete shards, whose primaries are not chosen yet.
+pub(super) fn choose(model: &Model<'_>) -> Vec<PlacedShard> {
+    let mut layout = fill_shards(model);
+    if model.input.shard_size == 1 {
+        return layout;
+    }
+    for domains in [&model.hosts, &model.zones] {
+        for shard in 0..layout.len() {
+            if domains.is_single(&layout[shard].servers) {
+                let domain = domains.of[layout[shard].servers[0]];
+                acquire(model, &mut layout, shard, |server| domains.of[server] != domain);
+            }
+        }
+    }
+    // Only a new server can start a shard without leaving the cluster first.
+    for shard in 0..layout.len() {
+        if layout[shard].existing.is_none() && !layout[shard].servers.iter().any(|&server| model.is_new(server)) {
+            acquire(model, &mut layout, shard, |server| model.is_new(server));
+        }
+    }
+    layout
+}
+
+fn fill_shards(model: &Model<'_>) -> Vec<PlacedShard> {
+    let ranked = model.rank_shards();
+    let (kept, drained) = ranked.split_at(model.shard_count.min(ranked.len()));
+    let mut layout = model.start_layout(kept);
+    // Surplus replicas come first, so that they fill the existing shards and new servers start the new ones.
+    let mut free = Vec::new();
+    for shard in &mut layout {
+        let Some(existing) = shard.existing else { continue };
+        shard.servers.extend(model.find_primary(existing));
+        let mut replicas = model.members[existing].clone();
+        replicas.retain(|server| !shard.servers.contains(server));
+        fill(model, shard, &mut replicas);
+        free.extend(replicas);
+    }
+    free.extend((0..model.input.servers.len()).filter(|&server| model.is_new(server)));
+    free.extend(drained.iter().flat_map(|&shard| &model.members[shard]));
+    for shard in &mut layout {
+        fill(model, shard, &mut free);
+    }
+    layout
+}
+
+/// Moves the servers that best spread `shard` out of `free`. Takes from the fullest zone and host, so that the last
+/// shards are spread too. Among equals, takes the first: shards then consist of consecutive servers, and shortening the
+/// list removes entire shards.
+fn fill(model: &Model<'_>, shard: &mut PlacedShard, free: &mut Vec<usize>) {
+    let Model { hosts, zones, .. } = model;
+    while shard.servers.len() < model.input.shard_size {
+        let own_on_host = hosts.count(shard.servers.iter().copied());
+        let own_in_zone = zones.count(shard.servers.iter().copied());
+        let free_on_host = hosts.count(free.iter().copied());
+        let free_in_zone = zones.count(free.iter().copied());
+        let best = (0..free.len()).min_by_key(|&index| {
+            let host = hosts.of[free[index]];
+            let zone = zones.of[free[index]];
+            (own_on_host[host], own_in_zone[zone], Reverse(free_in_zone[zone]), Reverse(free_on_host[host]))
+        });
+        let Some(best) = best else { return };
+        shard.servers.push(free.remove(best));
+    }
+}
+
+/// Brings a wanted server into `shard` by the best exchange, if that lowers the cost.
+fn acquire(model: &Model<'_>, layout: &mut [PlacedShard], shard: usize, is_wanted: impl Fn(usize) -> bool) {
+    let offered = list_offers(model, layout, shard);
+    let mut wanted = Vec::new();
+    for (other, placed) in layout.iter().enumerate() {
+        for (index, &server) in placed.servers.iter().enumerate() {
+            if is_wanted(server) && can_leave(model, placed, server) {
+                wanted.push(Position { shard: other, index });
+            }
+        }
+    }
+    if let Some((change, first, second)) = find_exchange(model, layout, &offered, &wanted)
+        && change < Cost::default()
+    {
+        exchange(layout, first, second);
+    }
+}
+
+/// Returns the servers that `shard` can give away: at most one of its own, one from another shard and one new server.
+pub(super) fn list_offers(model: &Model<'_>, layout: &[PlacedShard], shard: usize) -> Vec<Position> {
+    let placed = &layout[shard];
+    let mut origins = Vec::new();
+    let mut offers = Vec::new();
+    for (index, &server) in placed.servers.iter().enumerate().rev() {
+        let origin = (model.is_member(placed, server), model.is_new(server));
+        if !origins.contains(&origin) && can_leave(model, placed, server) {
+            origins.push(origin);
+            offers.push(Position { shard, index });
+        }
+    }
+    offers
+}
+
+pub(super) fn can_leave(model: &Model<'_>, shard: &PlacedShard, server: usize) -> bool {
+    if !model.is_member(shard, server) {
+        return true;
+    }
+    model.input.may_rearrange && !model.input.servers[server].is_primary && model.count_members(shard) > 1
+}
+
+/// Returns the cheapest exchange of an offered for a wanted server, and by how much it changes the cost.
+pub(super) fn find_exchange(
+    model: &Model<'_>,
+    layout: &mut [PlacedShard],
+    offered: &[Position],
+    wanted: &[Position],
+) -> Option<(Cost, Position, Position)> {
+    let size = model.input.shard_size;
+    let mut best: Option<(Cost, Position, Position)> = None;
+    for &first in offered {
+        let own = model.rate(&layout[first.shard], size);
+        for &second in wanted {
+            let before = own + model.rate(&layout[second.shard], size);
+            exchange(layout, first, second);
+            let change = model.rate(&layout[first.shard], size) + model.rate(&layout[second.shard], size) - before;
+            exchange(layout, first, second);
+            if best.is_none_or(|(lowest, ..)| change < lowest) {
+                best = Some((change, first, second));
+            }
+        }
+    }
+    best
+}
+
+pub(super) fn exchange(layout: &mut [PlacedShard], first: Position, second: Position) {
+    let server = layout[first.shard].servers[first.index];
+    layout[first.shard].servers[first.index] = layout[second.shard].servers[second.index];
+    layout[second.shard].servers[second.index] = server;
+}

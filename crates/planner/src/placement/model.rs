@@ -1,0 +1,179 @@
+//! The servers of a placement by index, and the cost of a shard.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::ops::{Add, Sub};
+
+use super::{PlacedShard, PlacementInput};
+use crate::failure_domain::{Domain, count_tolerated_failures};
+
+/// A division of the servers into hosts, or into zones.
+#[derive(Clone)]
+pub(super) struct Domains {
+    /// The domain of each server.
+    pub of: Vec<usize>,
+    /// The number of servers in each domain.
+    pub sizes: Vec<usize>,
+}
+
+impl Domains {
+    fn new<'a>(domains: impl Iterator<Item = Domain<'a>>) -> Self {
+        let mut indexes = BTreeMap::new();
+        let mut of = Vec::new();
+        let mut sizes = Vec::new();
+        for domain in domains {
+            let index = *indexes.entry(domain).or_insert(sizes.len());
+            sizes.resize(indexes.len(), 0);
+            sizes[index] += 1;
+            of.push(index);
+        }
+        Self { of, sizes }
+    }
+
+    /// Returns whether one domain has all of `servers`.
+    pub fn is_single(&self, servers: &[usize]) -> bool {
+        servers.iter().all(|&server| self.of[server] == self.of[servers[0]])
+    }
+
+    /// Returns how many of `servers` each domain has.
+    pub fn count(&self, servers: impl IntoIterator<Item = usize>) -> Vec<usize> {
+        let mut counts = vec![0; self.sizes.len()];
+        for server in servers {
+            counts[self.of[server]] += 1;
+        }
+        counts
+    }
+}
+
+/// What a placement minimizes, the most important first. The fields are signed, so that costs can be subtracted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Cost {
+    pub shards_on_one_host: isize,
+    pub shards_in_one_zone: isize,
+    /// The servers that are new in their shards.
+    pub arrivals: isize,
+    pub promotions: isize,
+}
+
+impl Cost {
+    fn combine(self, other: Self, operation: impl Fn(isize, isize) -> isize) -> Self {
+        Self {
+            shards_on_one_host: operation(self.shards_on_one_host, other.shards_on_one_host),
+            shards_in_one_zone: operation(self.shards_in_one_zone, other.shards_in_one_zone),
+            arrivals: operation(self.arrivals, other.arrivals),
+            promotions: operation(self.promotions, other.promotions),
+        }
+    }
+}
+
+impl Add for Cost {
+    type Output = Self;
+    fn add(self, other: Self) -> Self {
+        self.combine(other, isize::add)
+    }
+}
+
+impl Sub for Cost {
+    type Output = Self;
+    fn sub(self, other: Self) -> Self {
+        self.combine(other, isize::sub)
+    }
+}
+
+pub(super) struct Model<'a> {
+    pub input: PlacementInput<'a>,
+    pub shard_count: usize,
+    pub hosts: Domains,
+    pub zones: Domains,
+    /// The domains that may have at most `primaries_max` primaries each: the zones if that is possible, or the hosts.
+    pub limited: Option<Domains>,
+    pub primaries_max: usize,
+    /// The listed servers of each existing shard.
+    pub members: Vec<Vec<usize>>,
+}
+
+impl<'a> Model<'a> {
+    pub fn new(input: &PlacementInput<'a>) -> Self {
+        let servers = input.servers;
+        let mut members = vec![Vec::new(); input.shards.len()];
+        let mut host_zones = BTreeMap::new();
+        for (index, server) in servers.iter().enumerate() {
+            if let Some(shard) = server.shard {
+                members[shard].push(index);
+            }
+            if let Some(zone) = server.zone {
+                host_zones.insert(server.host, zone);
+            }
+        }
+        let hosts = Domains::new(servers.iter().map(|server| Domain::Host(server.host)));
+        let zones = Domains::new(servers.iter().map(|server| {
+            let zone = server.zone.or_else(|| host_zones.get(server.host).copied());
+            zone.map_or(Domain::Host(server.host), Domain::Zone)
+        }));
+        let shard_count = servers.len() / input.shard_size;
+        let primaries_max = count_tolerated_failures(shard_count);
+        let mut limited = None;
+        if input.has_elections && input.may_rearrange && input.shard_size > 1 {
+            let count_room =
+                |domains: &Domains| domains.sizes.iter().map(|&size| size.min(primaries_max)).sum::<usize>();
+            limited = [&zones, &hosts].into_iter().find(|domains| count_room(domains) >= shard_count).cloned();
+        }
+        Self { input: *input, shard_count, hosts, zones, limited, primaries_max, members }
+    }
+
+    /// Returns the existing shards, beginning with those that cost the most slot moves and then changes to give up.
+    pub fn rank_shards(&self) -> Vec<usize> {
+        let mut shards: Vec<usize> = (0..self.members.len()).collect();
+        shards.sort_by_cached_key(|&shard| {
+            let members = &self.members[shard];
+            let is_spread = !self.zones.is_single(members);
+            let room = self.input.shard_size - usize::from(!is_spread && self.zones.sizes.len() > 1);
+            Reverse((self.input.shards[shard], members.len().min(room.max(1)), self.find_primary(shard).is_some()))
+        });
+        shards
+    }
+
+    /// Returns shards without servers: the `kept` ones, and as many new ones as the list needs.
+    pub fn start_layout(&self, kept: &[usize]) -> Vec<PlacedShard> {
+        let mut kept = kept.to_vec();
+        kept.sort_unstable();
+        let start = |index| PlacedShard { existing: kept.get(index).copied(), servers: Vec::new() };
+        (0..self.shard_count).map(start).collect()
+    }
+
+    /// Returns the primary of an existing shard, if it is listed.
+    pub fn find_primary(&self, shard: usize) -> Option<usize> {
+        self.members[shard].iter().copied().find(|&server| self.input.servers[server].is_primary)
+    }
+
+    pub fn is_new(&self, server: usize) -> bool {
+        self.input.servers[server].shard.is_none()
+    }
+
+    /// Returns whether `server` is in `shard` before the placement.
+    pub fn is_member(&self, shard: &PlacedShard, server: usize) -> bool {
+        shard.existing.is_some() && self.input.servers[server].shard == shard.existing
+    }
+
+    pub fn count_members(&self, shard: &PlacedShard) -> usize {
+        shard.servers.iter().filter(|&&server| self.is_member(shard, server)).count()
+    }
+
+    /// Returns whether `server` would have to change its role to be the primary of `shard`.
+    pub fn needs_promotion(&self, shard: &PlacedShard, server: usize) -> bool {
+        match shard.existing {
+            Some(_) => !self.is_member(shard, server) || !self.input.servers[server].is_primary,
+            None => !self.is_new(server),
+        }
+    }
+
+    /// Returns the cost of a complete shard, whose primary is the best of its first `candidates` servers.
+    pub fn rate(&self, shard: &PlacedShard, candidates: usize) -> Cost {
+        Cost {
+            shards_on_one_host: self.hosts.is_single(&shard.servers).into(),
+            shards_in_one_zone: self.zones.is_single(&shard.servers).into(),
+            arrivals: (shard.servers.len() - self.count_members(shard)).cast_signed(),
+            promotions: shard.servers[..candidates].iter().all(|&server| self.needs_promotion(shard, server)).into(),
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! Looks for a cheaper layout by branch and bound.
+//!
+//! The construction chooses the shards to keep, their servers and their primaries one after another, so a tie in one
+//! step can cost a change in the next. This search makes the three choices together. Its time is exponential, so it
+//! stops after a fixed number of steps, with the best layout so far.
+
+use super::PlacedShard;
+use super::model::{Cost, Domains, Model};
+
+/// A longer list would use up the steps on its last few shards. This also bounds the recursion.
+const SERVERS_MAX: usize = 128;
+const STEPS_MAX: usize = 500_000;
+
+/// Returns the cheapest layout that the search finds, or `layout` if none is cheaper.
+pub(super) fn improve(model: &Model<'_>, layout: Vec<PlacedShard>) -> Vec<PlacedShard> {
+    let servers = model.input.servers.len();
+    // Without replicas, the choices do not depend on each other.
+    if layout.is_empty() || servers > SERVERS_MAX || model.input.shard_size == 1 {
+        return layout;
+    }
+    let mut search = Search {
+        model,
+        shards_on_one_host_min: count_unavoidable(model, &model.hosts),
+        shards_in_one_zone_min: count_unavoidable(model, &model.zones),
+        best_cost: layout.iter().fold(Cost::default(), |sum, shard| sum + model.rate(shard, 1)),
+        best: layout,
+        layout: Vec::new(),
+        is_used: vec![false; servers],
+        steps: 0,
+    };
+    search.choose_shards(&model.rank_shards(), 0, &mut Vec::new());
+    search.best
+}
+
+/// Returns the number of shards for which no server outside the largest domain is left.
+fn count_unavoidable(model: &Model<'_>, domains: &Domains) -> isize {
+    let outside = domains.of.len() - domains.sizes.iter().max().unwrap_or(&0);
+    model.shard_count.saturating_sub(outside).cast_signed()
+}
+
+struct Search<'a> {
+    model: &'a Model<'a>,
+    shards_on_one_host_min: isize,
+    shards_in_one_zone_min: isize,
+    best: Vec<PlacedShard>,
+    best_cost: Cost,
+    /// The layout so far. Its shards are filled in order.
+    layout: Vec<PlacedShard>,
+    is_used: Vec<bool>,
+    steps: usize,
+}
+
+impl Search<'_> {
+    /// Tries each way to complete `kept` from `ranked[first..]` that moves no more slots than keeping the highest ranks.
+    fn choose_shards(&mut self, ranked: &[usize], first: usize, kept: &mut Vec<usize>) {
+        self.steps += 1;
+        if kept.len() == self.model.shard_count.min(ranked.len()) {
+            self.layout = self.model.start_layout(kept);
+            self.choose_server(0, Cost::default());
+            return;
+        }
+        let ranks = self.model.input.shards;
+        let missing = self.model.shard_count.min(ranked.len()) - kept.len();
+        for index in first..=ranked.len() - missing {
+            if self.steps >= STEPS_MAX || ranks[ranked[index]] != ranks[ranked[kept.len()]] {
+                return;
+            }
+            kept.push(ranked[index]);
+            self.choose_shards(ranked, index + 1, kept);
+            kept.pop();
+        }
+    }
+
+    /// Tries each server for the next place in `shard`. `cost` is that of the shards before it.
+    fn choose_server(&mut self, shard: usize, cost: Cost) {
+        self.steps += 1;
+        if self.steps >= STEPS_MAX || self.bound(shard, cost).is_none_or(|bound| bound >= self.best_cost) {
+            return;
+        }
+        let Some(placed) = self.layout.get(shard) else {
+            self.best.clone_from(&self.layout);
+            self.best_cost = cost;
+            return;
+        };
+        if placed.servers.len() == self.model.input.shard_size {
+            self.choose_server(shard + 1, cost + self.model.rate(placed, 1));
+            return;
+        }
+        for server in self.list_candidates(shard) {
+            self.is_used[server] = true;
+            self.layout[shard].servers.push(server);
+            self.choose_server(shard, cost);
+            self.layout[shard].servers.pop();
+            self.is_used[server] = false;
+        }
+    }
+
+    /// Returns the servers for the next place in `shard`, the most promising first, without interchangeable ones.
+    fn list_candidates(&self, shard: usize) -> Vec<usize> {
+        let model = self.model;
+        let placed = &self.layout[shard];
+        // The order of the replicas means nothing, so only the ascending one is tried.
+        let first = if let [_, .., last] = placed.servers[..] { last + 1 } else { 0 };
+        let mut candidates: Vec<usize> = (first..self.is_used.len()).filter(|&server| !self.is_used[server]).collect();
+        if let Some(domains) = &model.limited
+            && placed.servers.is_empty()
+        {
+            let counts = domains.count(self.layout[..shard].iter().map(|earlier| earlier.servers[0]));
+            candidates.retain(|&server| counts[domains.of[server]] < model.primaries_max);
+        }
+        let classify = |server: usize| {
+            let listed = &model.input.servers[server];
+            let location = (model.hosts.of[server], model.zones.of[server]);
+            (!model.is_member(placed, server), listed.shard, !listed.is_primary, location)
+        };
+        candidates.sort_by_cached_key(|&server| classify(server));
+        candidates.dedup_by_key(|server| classify(*server));
+        candidates
+    }
+
+    /// Adds the least that the shards from `first` on will cost. Returns `None` if one of them cannot keep its keys.
+    fn bound(&self, first: usize, mut cost: Cost) -> Option<Cost> {
+        let model = self.model;
+        let size = model.input.shard_size;
+        let mut new_servers = (0..self.is_used.len()).filter(|&server| !self.is_used[server] && model.is_new(server));
+        for shard in &self.layout[first..] {
+            let vacancies = size - shard.servers.len();
+            let primary = shard.existing.and_then(|existing| model.find_primary(existing));
+            let mut staying = 0;
+            if let Some(existing) = shard.existing {
+                let unused = model.members[existing].iter().filter(|&&server| !self.is_used[server]).count();
+                staying = model.count_members(shard) + unused.min(vacancies);
+                let absent = primary.filter(|primary| !shard.servers.contains(primary));
+                if staying == 0 || absent.is_some_and(|primary| self.is_used[primary] || vacancies == 0) {
+                    return None;
+                }
+            }
+            cost.arrivals += (size - staying).cast_signed();
+            cost.promotions += isize::from(match (shard.servers.first(), shard.existing) {
+                (Some(&chosen), _) => model.needs_promotion(shard, chosen),
+                (None, Some(_)) => primary.is_none(),
+                (None, None) => new_servers.next().is_none(),
+            });
+        }
+        cost.shards_on_one_host = cost.shards_on_one_host.max(self.shards_on_one_host_min);
+        cost.shards_in_one_zone = cost.shards_in_one_zone.max(self.shards_in_one_zone_min);
+        Some(cost)
+    }
+}

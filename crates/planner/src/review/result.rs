@@ -1,0 +1,183 @@
+//! Judges a plan by the cluster that it leaves: applies the standing rules before and after it, and compares.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use slotkeeper_core::domain::{ActionKind, DriverKind, Finding, Node, NodeId, NodeState, ShardId};
+
+use super::ReviewInput;
+use super::standing::{RiskRules, ShardLayout, ShardRisk};
+use crate::failure_domain::{Concentration, find_concentrations};
+
+/// The shards that own slots.
+type Layout<'a> = BTreeMap<&'a ShardId, ShardLayout<'a>>;
+
+/// Returns the standing risks that the cluster has only after the plan.
+pub(super) fn find_new_risks(review: &ReviewInput<'_>) -> Vec<Finding> {
+    let before = &describe_start(review);
+    let after = &predict_result(review);
+    let no_facts = BTreeMap::new();
+    let facts = review.facts.map_or(&no_facts, |facts| &facts.nodes);
+    let rules = RiskRules::new(review.nodes, facts, before.values().chain(after.values()));
+    let comparison = Comparison { review, rules, before, after };
+    let mut findings: Vec<Finding> = ShardRisk::ALL.into_iter().flat_map(|risk| comparison.find_new(risk)).collect();
+    findings.extend(comparison.find_new_concentration());
+    findings
+}
+
+struct Comparison<'a> {
+    review: &'a ReviewInput<'a>,
+    rules: RiskRules<'a>,
+    before: &'a Layout<'a>,
+    after: &'a Layout<'a>,
+}
+
+impl<'a> Comparison<'a> {
+    fn find_new(&self, risk: ShardRisk) -> Vec<Finding> {
+        let Self { review, rules, before, after } = self;
+        if risk == ShardRisk::NoReplica && !review.driver.capabilities().moves_data {
+            return Vec::new();
+        }
+        let is_usual = self.is_by_design(risk, before.values());
+        let mut affected = BTreeMap::new();
+        for (id, shard) in *after {
+            let former = before.get(id);
+            let is_known = former.map_or(is_usual, |former| rules.has(risk, former));
+            if !is_known && rules.reports(risk, shard) && !self.is_left_to_preflight(risk, former, shard) {
+                affected.insert(id, shard);
+            }
+        }
+        // In a cluster without replicas, a shard has one only while its node is replaced.
+        let others = before.iter().filter(|(id, _)| !affected.contains_key(id));
+        let others: Vec<_> = others.map(|(_, shard)| shard).collect();
+        let is_like_others = !others.is_empty() && self.is_by_design(risk, others);
+        // A repair only restores what was there.
+        let needs_ack = review.facts.is_some() && !review.body.has_repairs() && !is_like_others;
+        rules.describe(risk, &affected.into_values().collect::<Vec<_>>(), needs_ack)
+    }
+
+    /// Returns whether all `shards` have `risk`, and an operator can have chosen that for the whole cluster.
+    fn is_by_design(&self, risk: ShardRisk, shards: impl IntoIterator<Item = &'a ShardLayout<'a>>) -> bool {
+        let is_mistake = matches!(risk, ShardRisk::OneHost | ShardRisk::Lockout);
+        !is_mistake && shards.into_iter().all(|shard| self.rules.has(risk, shard))
+    }
+
+    /// Returns whether the risk arises from an action that a preflight check judges. Those checks run again at the
+    /// start, and the driver relies on their acknowledgements.
+    fn is_left_to_preflight(&self, risk: ShardRisk, former: Option<&ShardLayout<'_>>, shard: &ShardLayout<'_>) -> bool {
+        let Some(facts) = self.review.facts else { return false };
+        match (risk, former) {
+            (ShardRisk::NoReplica | ShardRisk::NoPersistence, None) => true,
+            // The settings of a failed primary are unknown, and its replacement cannot wait.
+            (ShardRisk::NoPersistence, Some(former)) => {
+                facts.nodes.get(former.primary).is_none_or(|node| node.outage().is_some())
+            }
+            (ShardRisk::Lockout, Some(former)) => former.primary != shard.primary,
+            _ => false,
+        }
+    }
+
+    fn find_new_concentration(&self) -> Option<Finding> {
+        let has_replicas = self.after.values().any(|shard| shard.copies.len() > 1);
+        if self.review.driver != DriverKind::Redis || !has_replicas {
+            return None;
+        }
+        for (old, new) in self.list_concentrations(self.before).into_iter().zip(self.list_concentrations(self.after)) {
+            let Some(new) = new else { continue };
+            let is_new = match old {
+                Some(old) => new.is_avoidable && !old.is_avoidable,
+                // `check` is silent about what no layout avoids, but the reviewer can still keep the present cluster.
+                None => new.is_avoidable || !self.before.is_empty(),
+            };
+            if is_new {
+                let can_spread = new.is_avoidable && self.after.values().any(|shard| self.can_leave(&new, shard));
+                return Some(new.describe(can_spread));
+            }
+        }
+        None
+    }
+
+    fn list_concentrations(&self, layout: &Layout<'_>) -> [Option<Concentration<'a>>; 2] {
+        let primaries: Vec<&Node> = layout.values().filter_map(|shard| self.find_node(shard.primary)).collect();
+        let copies = layout.values().flat_map(|shard| &shard.copies);
+        let nodes: Vec<&Node> = copies.filter_map(|id| self.find_node(id)).collect();
+        find_concentrations(&primaries, &nodes)
+    }
+
+    /// Returns whether a switchover of `shard` would take a primary out of the crowded domain.
+    fn can_leave(&self, concentration: &Concentration<'_>, shard: &ShardLayout<'_>) -> bool {
+        let is_inside = |id: &NodeId| self.find_node(id).is_some_and(|node| concentration.contains(node));
+        is_inside(shard.primary) && !shard.copies.iter().all(|id| is_inside(id))
+    }
+
+    fn find_node(&self, id: &NodeId) -> Option<&'a Node> {
+        self.review.nodes.get(id).copied()
+    }
+}
+
+/// Returns the layout before the plan. The planner's input already has the nodes that the request adds.
+fn describe_start<'a>(review: &ReviewInput<'a>) -> Layout<'a> {
+    let mut changed = BTreeSet::new();
+    let mut joining = BTreeSet::new();
+    for action in &review.body.actions {
+        changed.extend(action.kind.nodes());
+        if let ActionKind::Join { node, .. } = &action.kind {
+            joining.insert(node);
+        }
+    }
+    let has_copy = |id: &&NodeId| match (find_state(review, id), review.facts) {
+        (NodeState::Lost, _) => false,
+        (_, None) => true,
+        // An earlier request has drained this node and kept it, so this plan does not take its copy away.
+        (NodeState::Draining, _) if !changed.contains(id) => false,
+        (_, Some(facts)) => {
+            let is_down = facts.nodes.get(*id).is_some_and(|node| node.outage().is_some());
+            !is_down && (!joining.contains(id) || facts.returning.contains(*id))
+        }
+    };
+    let owners = review.body.shards.iter().filter(|change| change.before > 0);
+    let mut layout = list_shards(review, &owners.map(|change| &change.id).collect());
+    for shard in layout.values_mut() {
+        shard.copies.retain(has_copy);
+    }
+    layout
+}
+
+/// Returns the layout after all actions. A drained node does not count as a copy, because it may be stopped.
+fn predict_result<'a>(review: &ReviewInput<'a>) -> Layout<'a> {
+    let mut promoted = BTreeMap::new();
+    let mut leaving = BTreeSet::new();
+    let mut arriving = BTreeMap::<&ShardId, Vec<&NodeId>>::new();
+    for action in &review.body.actions {
+        match &action.kind {
+            ActionKind::Promote { shard, to, .. } => _ = promoted.insert(shard, to),
+            ActionKind::Remove { node } => _ = leaving.insert(node),
+            ActionKind::SetReplicaOf { node, shard } => {
+                leaving.insert(node);
+                arriving.entry(shard).or_default().push(node);
+            }
+            _ => {}
+        }
+    }
+    let owners = review.body.shards.iter().filter(|change| change.after > 0);
+    let mut layout = list_shards(review, &owners.map(|change| &change.id).collect());
+    for (id, shard) in &mut layout {
+        shard.primary = promoted.remove(id).unwrap_or(shard.primary);
+        shard.copies.retain(|node| !leaving.contains(node));
+        shard.copies.extend(arriving.remove(id).unwrap_or_default());
+        shard.copies.retain(|node| find_state(review, node) == NodeState::Active);
+    }
+    layout
+}
+
+fn list_shards<'a>(review: &ReviewInput<'a>, ids: &BTreeSet<&ShardId>) -> Layout<'a> {
+    let mut layout = Layout::new();
+    for shard in review.input.shards.iter().filter(|shard| ids.contains(&shard.id)) {
+        let name = review.name(shard.id.as_str(), Some(&shard.primary));
+        layout.insert(&shard.id, ShardLayout { name, primary: &shard.primary, copies: shard.nodes().collect() });
+    }
+    layout
+}
+
+fn find_state(review: &ReviewInput<'_>, id: &NodeId) -> NodeState {
+    review.nodes.get(id).map_or(NodeState::Active, |node| node.state)
+}

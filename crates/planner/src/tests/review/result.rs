@@ -1,0 +1,67 @@
+//! The standing risks that only the result of a plan has.
+
+use slotkeeper_core::domain::{Host, Node, NodeState};
+
+use super::*;
+use crate::with_leading_waves;
+
+fn replica(shard: usize) -> NodeId {
+    NodeId::new(&format!("r-{shard}")).unwrap()
+}
+
+fn promote(shard: usize) -> ActionKind {
+    ActionKind::Promote { shard: id(shard), from: NodeId::new(id(shard).as_str()).unwrap(), to: replica(shard) }
+}
+
+/// Returns the codes of the warnings. Each word of `layout` has the hosts of a primary and its replica.
+fn list_warnings(layout: &str, actions: Vec<ActionKind>, change: impl Fn(&mut Cluster, &mut Facts)) -> Vec<String> {
+    let healthy = healthy_cluster().1;
+    let mut facts = healthy_cluster().1;
+    let mut cluster = Cluster::equal(3);
+    let templates = [cluster.shards[0].primary.clone(), replica(0)].map(|id| &healthy.nodes[&id]);
+    let mut nodes = Vec::new();
+    for (index, hosts) in layout.split(' ').enumerate() {
+        cluster.shards[index].replicas.push(replica(index));
+        for ((id, host), template) in cluster.shards[index].nodes().zip(hosts.chars()).zip(templates) {
+            let host = Host::new(&host.to_string()).unwrap();
+            nodes.push(Node { id: id.clone(), host, port: 1, zone: None, state: NodeState::Active, announced: None });
+            facts.nodes.insert(id.clone(), template.clone());
+        }
+    }
+    change(&mut cluster, &mut facts);
+    let body = with_leading_waves(cluster.plan(BALANCE), vec![actions]);
+    let checks = review_nodes(&cluster, &body, &facts, &nodes.iter().map(|node| (&node.id, node)).collect());
+    checks.into_iter().filter(|check| check.level == CheckLevel::Warn).map(|check| check.name.to_string()).collect()
+}
+
+#[test]
+fn concentration_is_shown_only_if_the_plan_causes_it() {
+    assert_eq!(list_warnings("ab bc ca", vec![promote(0)], |_, _| {}), ["primaries-concentrated"]);
+    assert_eq!(list_warnings("ab bc ca", (0..3).map(promote).collect(), |_, _| {}), [""; 0]);
+    assert_eq!(list_warnings("ab ac bc", vec![promote(2)], |_, _| {}), [""; 0]);
+}
+
+#[test]
+fn drain_that_leaves_no_safe_layout_warns() {
+    assert_eq!(list_warnings("ab bc ca", vec![], |cluster, _| cluster.drain(0)), ["primaries-concentrated"]);
+    assert_eq!(list_warnings("aa aa aa", vec![], |cluster, _| cluster.drain(0)), [""; 0]);
+}
+
+#[test]
+fn promotion_of_a_replica_without_persistence_warns() {
+    let warnings = list_warnings("ad bc ca", vec![promote(0)], |_, facts| {
+        facts.nodes.get_mut(&replica(0)).unwrap().durability = Durability::None;
+    });
+    assert_eq!(warnings, ["durability", "server-settings"]);
+}
+
+#[test]
+fn moved_replica_is_judged_in_its_new_shard() {
+    let moves = [(0, 1), (1, 0)].map(|(from, to)| ActionKind::SetReplicaOf { node: replica(from), shard: id(to) });
+    let warnings = list_warnings("ab bc ca", moves.to_vec(), |cluster, facts| {
+        for id in cluster.shards[0].nodes() {
+            facts.nodes.get_mut(id).unwrap().users = Some(["shop".to_owned()].into());
+        }
+    });
+    assert_eq!(warnings, ["temporarily-unreplicated", "host-single", "lockout"]);
+}

@@ -1,0 +1,130 @@
+//! Lets the planner place a plain list of servers, and decides which of its changes the next plan can make.
+
+use std::collections::BTreeMap;
+
+use slotkeeper_core::domain::{Address, DriverKind, NodeId, NodeState, Rejection, Shard, ShardId, ShardState, plural};
+use slotkeeper_planner::{self as planner, PlacementInput, Server, ShardRank};
+
+use super::{Comparison, Group, Reconciliation};
+use crate::controller::DesiredShard;
+use crate::raft::run_blocking;
+
+impl<'a> Comparison<'a> {
+    /// Groups `nodes` into shards of `size` nodes, each with its primary first.
+    pub(super) fn group(&self, nodes: &[Address], size: usize) -> Result<Vec<Group<'a>>, Rejection> {
+        let existing: BTreeMap<&ShardId, &Shard> =
+            nodes.iter().filter_map(|address| self.shard_at(address)).map(|shard| (&shard.id, shard)).collect();
+        let existing: Vec<&Shard> = existing.into_values().collect();
+        let count = nodes.len() / size;
+        if existing.len() > count {
+            self.require_rejoin(&format!(
+                "the listed nodes are in {}, but {} with {} each form only {count}",
+                plural(existing.len(), "shard"),
+                plural(nodes.len(), "node"),
+                plural(size - 1, "replica"),
+            ))?;
+        }
+        let servers: Vec<Server<'_>> = nodes.iter().map(|address| self.describe_server(address, &existing)).collect();
+        let ranks: Vec<ShardRank> = existing.iter().map(|shard| self.rank_shard(shard)).collect();
+        let input = PlacementInput {
+            servers: &servers,
+            shards: &ranks,
+            shard_size: size,
+            has_elections: self.has_elections(),
+            may_rearrange: self.may_rearrange(),
+        };
+        let mut groups = Vec::new();
+        for placed in run_blocking(|| planner::place(&input)) {
+            let nodes = placed.servers.iter().map(|&server| nodes[server].clone()).collect();
+            let existing = placed.existing.map(|shard| existing[shard]);
+            groups.push(Group { shard: DesiredShard { nodes, weight: None }, existing });
+        }
+        Ok(groups)
+    }
+
+    /// The host is the listed one, because a node can be on record under its IP address while a new server has a name.
+    fn describe_server<'s>(&'s self, address: &'s Address, existing: &[&Shard]) -> Server<'s> {
+        let recorded = self.cluster.nodes.get(&self.ids[address]).and_then(|node| node.value.zone.as_ref());
+        let shard = self.shard_at(address);
+        Server {
+            host: &address.host,
+            zone: self.desired.zones.get(address).or(recorded),
+            shard: shard.and_then(|shard| existing.binary_search_by(|other| other.id.cmp(&shard.id)).ok()),
+            is_primary: self.is_primary(address),
+        }
+    }
+
+    fn rank_shard(&self, shard: &Shard) -> ShardRank {
+        ShardRank {
+            has_pins: !shard.pinned.is_empty(),
+            slots: self.cluster.table.count_of(&shard.id),
+            is_active: shard.state == ShardState::Active,
+        }
+    }
+
+    fn has_elections(&self) -> bool {
+        self.cluster.driver == DriverKind::Redis
+    }
+
+    /// Returns whether the list describes the whole cluster, and each of its servers can take any role.
+    fn may_rearrange(&self) -> bool {
+        let is_whole = self.cluster.nodes.keys().all(|id| self.listed.contains_key(id) || self.is_leaving(id));
+        let is_available = self.listed.keys().all(|id| !self.is_lost(id) && !self.cluster.is_reserved(id));
+        is_whole && is_available && !self.replaces_lost_primary()
+    }
+
+    /// The replica with the most writes must succeed a lost primary, wherever it is.
+    fn replaces_lost_primary(&self) -> bool {
+        self.listed.values().filter_map(|address| self.shard_at(address)).any(|shard| self.is_lost(&shard.primary))
+    }
+
+    fn is_leaving(&self, id: &NodeId) -> bool {
+        let is_pruned = self.desired.prune && !self.listed.contains_key(id);
+        is_pruned || self.desired.drain.iter().any(|address| self.ids[address] == *id)
+    }
+
+    fn is_lost(&self, id: &NodeId) -> bool {
+        let is_marked = self.cluster.nodes.get(id).is_some_and(|node| node.value.state == NodeState::Lost);
+        is_marked || self.desired.lost && self.is_leaving(id)
+    }
+
+    /// Leaves the replicas of the `incomplete` shards in place until their successors have rejoined. The shards that wait
+    /// for those replicas are then incomplete too.
+    pub(super) fn defer_replica_moves(&self, groups: &mut [Group<'a>], incomplete: &mut Vec<&'a Shard>) {
+        let mut pending = incomplete.clone();
+        while let Some(source) = pending.pop() {
+            let members: Vec<&Address> = source.nodes().filter_map(|id| self.listed.get(id)).collect();
+            for group in groups.iter_mut() {
+                let Some(target) = group.existing.filter(|target| target.id != source.id) else { continue };
+                if group.shard.nodes.iter().any(|address| members.contains(&address)) {
+                    group.shard.nodes.retain(|address| !members.contains(&address));
+                    incomplete.push(target);
+                    pending.push(target);
+                }
+            }
+        }
+    }
+
+    /// Asks for the promotions that give each of `groups` its entry in `primaries`.
+    pub(super) fn request_primaries(&self, groups: &[Group<'_>], primaries: &[Address], result: &mut Reconciliation) {
+        if !self.has_elections() {
+            return;
+        }
+        if !self.may_rearrange() {
+            result.defers_roles = self.replaces_lost_primary();
+            return;
+        }
+        for (group, address) in groups.iter().zip(primaries) {
+            let node = &self.ids[address];
+            match group.existing {
+                None if self.shard_at(address).is_none() => {}
+                Some(shard) if shard.primary == *node => {}
+                Some(shard) if group.shard.nodes.contains(address) && self.cluster.table.count_of(&shard.id) > 0 => {
+                    result.node_actions.primaries.push((node.clone(), shard.id.clone()));
+                }
+                // The node arrives later, or the shard cannot hold an election before it has slots.
+                _ => result.defers_roles = true,
+            }
+        }
+    }
+}

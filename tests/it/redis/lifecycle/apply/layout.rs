@@ -1,0 +1,44 @@
+//! Plain lists of servers on several hosts.
+
+use std::net::Ipv4Addr;
+
+use super::*;
+
+impl User {
+    /// Starts two servers on each host, and forms `shards` of them. Returns the output of `apply` too.
+    fn with_hosts(shards: &[[usize; 2]], flags: &str) -> (Self, String) {
+        let mut options = options(Flavor::Redis7);
+        options.extra_args.extend(["--protected-mode", "no"].map(str::to_owned));
+        let mut user = Self::with_empty_servers(2 * shards.len(), &options);
+        for (index, server) in (0..).zip(&mut user.cluster.servers) {
+            server.kill_9();
+            server.ip = Ipv4Addr::new(127, 0, 0, 1 + index / 2);
+            server.restart();
+        }
+        let entry = |shard: &[usize; 2]| format!("[[shard]]\nnodes = {:?}\n", shard.map(|index| user.address(index)));
+        user.write_file(&shards.iter().map(entry).collect::<String>());
+        let output = user.run(&format!("apply -f cluster.toml --yes {flags}"), 0);
+        user.write_keys();
+        (user, output)
+    }
+}
+
+#[test]
+fn list_separates_copies_and_primaries_that_share_a_host() {
+    let (user, created) = User::with_hosts(&[[0, 1], [2, 4], [3, 5]], "--ack host-single");
+    assert_contains(&created, "primaries-concentrated");
+    let nodes: Vec<String> = (0..6).map(|index| user.address(index)).collect();
+    user.write_file(&format!("nodes = {nodes:?}\nreplicas = 1\n"));
+    assert_contains(&user.run("apply -f cluster.toml --yes", 0), "temporarily-unreplicated");
+    let mut primary_hosts = Vec::new();
+    for server in &user.cluster.servers {
+        let info = server.query(&["INFO", "replication"]).text();
+        assert!(!info.contains(&format!("master_host:{}", server.ip)), "{info}");
+        if info.contains("role:master") {
+            primary_hosts.push(server.ip.octets()[3]);
+        }
+    }
+    assert_eq!(primary_hosts, [1, 2, 3]);
+    user.assert_intact();
+    user.run("apply -f cluster.toml --dry-run --detailed-exitcode", 0);
+}
