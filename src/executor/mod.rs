@@ -6,6 +6,7 @@
 mod admission;
 mod backoff;
 mod claims;
+mod evictions;
 mod health;
 mod in_flight;
 mod leadership;

@@ -28,7 +28,7 @@ use super::scheduler::{
     ATTEMPTS_MAX, LocalProgress, OutageWait, Step, next_step, request_stops, route_of, surveys_max,
 };
 use super::shards::RolloutShards;
-use super::{Drivers, memory, resizes};
+use super::{Drivers, evictions, resizes};
 use crate::controller::{Caller, Cluster, ControlError, Controller, Op, PlanRecord, SteerVerb, hold_if_busy};
 
 /// Base and maximum of the exponential backoff after a failed commit.
@@ -489,7 +489,9 @@ impl RolloutRunner {
                 Step::Fail(id, Cause { code: CauseCode::Outage, ..cause })
             }
             Step::Block(cause) if cause.code == CauseCode::Outage && shards.is_resolved(&cause).await => Step::Retry,
-            Step::Block(cause) if cause.code == CauseCode::TargetFull => Step::Block(cause),
+            Step::Block(cause) if matches!(cause.code, CauseCode::TargetFull | CauseCode::KeysEvicted) => {
+                Step::Block(cause)
+            }
             // Report the outage instead of the original error, which is often only a symptom, such as `CLUSTERDOWN`
             // from a healthy node.
             Step::Block(cause) => Step::Block(match driver.find_outage(&shards.topology).await {
@@ -553,7 +555,7 @@ impl RolloutRunner {
                 shutdown: record.plan.intent.shutdown,
                 resumed: !local.undispatched.contains(id),
                 checkpoint: checkpoint_at_start(record, *id),
-                slot_counts: memory::count_slots(&record.plan.body, &topology.table, *id, direction == Direction::Back),
+                memory: local.reservations.describe_move(record, &topology.table, *id, direction),
                 limits: record.plan.limits.clone(),
                 acks: Arc::clone(&acks),
                 checks: record.plan.checks.as_slice().into(),
@@ -662,7 +664,12 @@ impl RolloutRunner {
         if step == Step::Complete {
             match self.verify(cluster, record, driver).await {
                 Verification::Passed if is_aborting(record) => {}
-                Verification::Passed => resizes::clear(cluster, &record.plan, driver).await,
+                Verification::Passed => match evictions::check(&self.shards(cluster, record, driver)).await {
+                    Ok(None) => resizes::clear(cluster, &record.plan, driver).await,
+                    Ok(Some(instead)) => step = instead,
+                    // The next verification reports a target that stays unreachable.
+                    Err(_) => return WaitFor::Delay(OUTAGE_CHECK_MS),
+                },
                 Verification::RetryAfter(delay_ms) => return WaitFor::Delay(delay_ms),
                 Verification::Failed(cause) if local.reported.as_ref() == Some(&cause) => {
                     return WaitFor::Delay(RETRY_MS_MAX);
@@ -671,7 +678,7 @@ impl RolloutRunner {
             }
         }
         if step == Step::Complete
-            && let Some(warning) = memory::describe_evictions(&self.shards(cluster, record, driver)).await
+            && let Some(warning) = evictions::find_warning(&self.shards(cluster, record, driver)).await
         {
             self.try_report(record, Step::Warn(warning)).await;
         }
@@ -893,6 +900,7 @@ impl RolloutRunner {
                 Op::Stop { cluster, plan, action, unmoved, arrivals }
             }
             Step::AddCheckpoints(checkpoints) => Op::AddCheckpoints { cluster, plan, checkpoints },
+            Step::SetTargetMemory(shard, memory) => Op::SetTargetMemory { cluster, plan, shard, memory },
             Step::SetMigrated(total) => Op::SetMigrated { cluster, plan, total },
             Step::Retry => Op::Retry { cluster, plan },
             Step::Fail(action, error) => Op::Fail { cluster, plan, action, error },

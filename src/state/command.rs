@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
     Ack, ActionId, Actor, Address, Arrival, Cause, Checkpoint, ClusterId, ClusterName, ClusterScope, DataLossReport,
     Digest, DriverKind, HealthStatus, Host, Instant, MaintenanceKey, MemberId, Migrated, Node, NodeId, Permission,
-    Plan, PlanId, Policy, PrincipalName, Role, Shard, ShardId, Shortfall, SlotRange, SlotSet, SlotTable, TokenId,
-    Version, Weight, Zone, double_option,
+    Plan, PlanId, Policy, PrincipalName, Role, Shard, ShardId, Shortfall, SlotRange, SlotSet, SlotTable, TargetMemory,
+    TokenId, Version, Weight, Zone, double_option,
 };
 
 use super::{Credential, Precondition, ResolvedRequest, Source};
@@ -347,6 +347,17 @@ pub enum Op {
         action: ActionId,
         /// The claim, or `None` if the slots return to the source.
         claim: Option<Arrival>,
+    },
+    /// Record what a rollout has found out about the memory of a target.
+    SetTargetMemory {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The plan id.
+        plan: PlanId,
+        /// The shard that receives slots.
+        shard: ShardId,
+        /// All that is known now.
+        memory: TargetMemory,
     },
     /// Record how much data a rollout has sent.
     SetMigrated {
@@ -838,7 +849,7 @@ impl Op {
             Self::ReportDataLoss { .. } => "rollout.data_loss",
             Self::AddCheckpoints { .. } => "rollout.checkpoint",
             Self::SetClaim { .. } => "rollout.claim",
-            Self::SetMigrated { .. } => "rollout.progress",
+            Self::SetMigrated { .. } | Self::SetTargetMemory { .. } => "rollout.progress",
             Self::Retry { .. } => "rollout.resume",
             Self::Complete { .. } => "rollout.complete",
             Self::Maintain { step: MaintenanceStep::UndoRejoin, .. } => "rollout.roll_back",
@@ -909,6 +920,7 @@ impl Op {
             | Self::AddCheckpoints { cluster, .. }
             | Self::SetClaim { cluster, .. }
             | Self::SetMigrated { cluster, .. }
+            | Self::SetTargetMemory { cluster, .. }
             | Self::Retry { cluster, .. }
             | Self::Block { cluster, .. }
             | Self::Complete { cluster, .. }
@@ -992,6 +1004,7 @@ impl Op {
             | Self::AddCheckpoints { .. }
             | Self::SetClaim { .. }
             | Self::SetMigrated { .. }
+            | Self::SetTargetMemory { .. }
             | Self::Retry { .. }
             | Self::Complete { .. }
             | Self::Observe { .. }

@@ -33,7 +33,7 @@ const REDIS_LAYERS: &[(&str, &[&str])] = &[
     ("connection", &["conn"]),
     (
         "observation",
-        &["info", "facts", "memory", "replication", "peer_address", "hints", "method", "probe", "tasks", "verify"],
+        &["info", "memory", "facts", "replication", "peer_address", "hints", "method", "probe", "tasks", "verify"],
     ),
     (
         "protocol steps",

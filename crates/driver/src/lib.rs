@@ -36,7 +36,7 @@ pub use self::cache::Cache;
 use self::hold::{Hold, HoldRequest};
 pub use self::lease::Lease;
 pub use self::manual::Manual;
-use self::memory::{Memory, SlotCounts};
+use self::memory::{Effort, Memory, MoveMemory};
 use self::nodes::NodesError;
 pub use self::nodes::{LeaseGuard, NodeAdmin};
 pub use self::progress::{ClaimLog, Loss, MigrationCounters, ProgressReporter, Transfer};
@@ -72,8 +72,8 @@ pub struct Job {
     pub shutdown: bool,
     /// The committed checkpoint of the receiving shard from when the action began.
     pub checkpoint: Option<Checkpoint>,
-    /// For a move, the sizes of its source and its target.
-    pub slot_counts: Option<SlotCounts>,
+    /// For a move, what is known about the memory that it needs.
+    pub memory: MoveMemory,
     /// The plan's rate and concurrency limits.
     pub limits: Limits,
     /// Names of the checks that were acknowledged when the plan was approved.
@@ -273,12 +273,12 @@ pub trait Driver: Send + Sync {
         Box::pin(std::future::ready(Ok(None)))
     }
 
-    /// Measures the keys of slots that are about to leave the server at an address: all of them, unless they are very
-    /// many.
+    /// Measures the keys of slots on the server at an address.
     fn measure_slots<'a>(
         &'a self,
         _address: &'a Address,
         _slots: &'a SlotSet,
+        _effort: Effort,
     ) -> BoxFuture<'a, Result<Sample, NodesError>> {
         Box::pin(std::future::ready(Ok(Sample::default())))
     }

@@ -1,13 +1,16 @@
-//! The memory of a server, and how much of it a move needs. See decision 0011.
+//! Turns measurements of keys into the payloads that the memory rule judges. See decision 0011.
 
-use slotkeeper_core::domain::Address;
+use std::sync::Arc;
 
-/// A move needs one part in this many of its size extra, because the target may allocate differently.
-const ALLOCATION_DIVISOR: u64 = 8;
-/// While a key arrives, the target can hold it twice more: in its query buffer and as a command argument.
-const TRANSIENT_COPIES: u64 = 2;
-/// A cache that has evicted keys is full if it uses this much of its `maxmemory`.
-const FULL_PERCENT: u128 = 90;
+use slotkeeper_core::domain::{Address, Growth, MemoryFacts, Payload, Sample, SlotCounts, SlotSet};
+use tokio::time::Instant;
+
+/// The growth to allow for until it is measured. On Redis 7, a sorted set grows twelvefold without its listpack.
+pub(crate) const UNMEASURED_GROWTH: Growth = Growth { percent: 1600 };
+/// Later keys may grow this many times as much as those that were measured.
+const GROWTH_SAFETY_FACTOR: u32 = 3;
+/// This is added to both sizes of a comparison, so that a client's write to one of a few small keys is no growth.
+const GROWTH_NOISE_BYTES: u128 = 4 << 10;
 
 /// The memory of a shard's primary.
 #[derive(Clone, Debug)]
@@ -16,65 +19,125 @@ pub struct Memory {
     pub address: Address,
     /// The server process. It changes on restart.
     pub run_id: String,
-    /// The memory that counts against `maxmemory`.
-    pub used_bytes: u64,
-    /// The part of it that belongs to keys.
-    pub data_bytes: u64,
-    /// How much the replication backlog can still grow.
-    pub backlog_growth_bytes: u64,
-    /// `maxmemory`, if it is set and the server evicts keys to stay within it.
-    pub eviction_limit_bytes: Option<u64>,
-    /// The keys that the process has evicted.
-    pub evicted_keys: u64,
+    /// What the server reports.
+    pub facts: MemoryFacts,
 }
 
-/// How many slots the two shards of a move own.
-#[derive(Clone, Copy, Debug)]
-pub struct SlotCounts {
-    /// The source before the rollout.
-    pub source_before: u32,
-    /// The source when the move begins.
-    pub source_now: u32,
-    /// The target after the rollout.
-    pub target_after: u32,
+/// What the executor knows about the memory of a move.
+#[derive(Clone, Debug, Default)]
+pub struct MoveMemory {
+    /// The sizes of its source and its target.
+    pub slot_counts: Option<SlotCounts>,
+    /// The measured growth of keys on its target.
+    pub growth: Option<Growth>,
+    /// The measurement by which the move was admitted.
+    pub measurement: Option<Measurement>,
 }
 
-impl Memory {
-    /// Returns how much the server can grow before it evicts keys, or `u64::MAX` if it never does.
+/// How many keys of a server are measured.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Effort {
+    /// A small sample. All data of the server that its ordinary keys do not account for is reported as unexplained.
+    Quick,
+    /// A sample, and more keys if it does not explain the server's data.
+    Estimate,
+    /// All keys, unless they are very many.
+    Thorough,
+}
+
+/// The sizes of slots on their source.
+#[derive(Clone, Debug)]
+pub struct Measurement {
+    sample: Arc<Sample>,
+    pub(crate) effort: Effort,
+    pub(crate) taken_at: Instant,
+}
+
+impl Measurement {
+    /// Wraps a sample that has just been taken with `effort`.
     #[must_use]
-    pub fn free_bytes(&self) -> u64 {
-        self.eviction_limit_bytes.map_or(u64::MAX, |limit_bytes| limit_bytes.saturating_sub(self.used_bytes))
+    pub fn new(sample: Sample, effort: Effort) -> Self {
+        Self { sample: Arc::new(sample), effort, taken_at: Instant::now() }
     }
 
-    /// Returns the memory that the server needs to receive keys that take `bytes` on their source.
+    /// Returns whether `slots` are known to have no keys.
     #[must_use]
-    pub fn needed_bytes(&self, bytes: u64, largest_key_bytes: u64) -> u64 {
-        let overheads = [
-            bytes / ALLOCATION_DIVISOR,
-            largest_key_bytes.saturating_mul(TRANSIENT_COPIES),
-            bytes.min(self.backlog_growth_bytes),
-        ];
-        overheads.into_iter().fold(bytes, u64::saturating_add)
+    pub fn has_no_keys(&self, slots: &SlotSet) -> bool {
+        self.sample.keys_in(slots.iter()) == Some(0)
     }
 
-    /// Returns whether this server is a full cache, and its slots get at least as much memory on `target`. Clients fill
-    /// any server of such a cache, so the rollout does not cause its evictions.
+    /// Returns the size of `slots`, which are some or all of the measured slots of `source`.
     #[must_use]
-    pub fn is_relieved_by(&self, target: &Self, counts: SlotCounts) -> bool {
-        let [own_bytes, target_bytes] = [self, target].map(|server| server.eviction_limit_bytes.map_or(0, u128::from));
-        let slots_before = u128::from(counts.source_before);
-        // The rollout itself frees memory on the source, so the usage is scaled to the slots that it had.
-        let data_bytes = u128::from(self.data_bytes) * slots_before / u128::from(counts.source_now.max(1));
-        self.is_full_with(data_bytes) && target_bytes * slots_before >= own_bytes * u128::from(counts.target_after)
+    pub fn size_of(&self, slots: &SlotSet, source: &MemoryFacts) -> MoveSize {
+        let expected_bytes = self.sample.bytes_in(slots.iter()).unwrap_or(source.data_bytes);
+        let hidden_bytes = self.sample.worst_bytes_in(slots).unwrap_or(0).saturating_sub(expected_bytes);
+        let mut largest_key_bytes = self.sample.largest.first().map_or(0, |key| key.bytes);
+        if self.effort == Effort::Quick {
+            largest_key_bytes = largest_key_bytes.max(hidden_bytes);
+        }
+        MoveSize { expected_bytes, hidden_bytes, largest_key_bytes }
     }
 
-    pub(crate) fn is_full_cache(&self) -> bool {
-        self.is_full_with(self.data_bytes.into())
+    /// Compares `slots` with their sample on the target. Returns `None` if either server has measured no key.
+    #[must_use]
+    pub fn find_growth(&self, slots: &SlotSet, arrived: &Sample) -> Option<Growth> {
+        let keys_before = u128::from(self.sample.keys_in(slots.iter())?);
+        let keys_after = u128::from(arrived.keys_in(slots.iter())?);
+        if keys_before == 0 || self.sample.measured == 0 || arrived.measured == 0 {
+            return None;
+        }
+        let bytes_before = u128::from(self.sample.bytes_in(slots.iter())?);
+        // The keys that clients have added meanwhile are no growth.
+        let bytes_after = u128::from(arrived.bytes_in(slots.iter())?) * keys_before / keys_after.max(keys_before);
+        let percent = (bytes_after + GROWTH_NOISE_BYTES) * 100 / (bytes_before + GROWTH_NOISE_BYTES);
+        Some(Growth { percent: u32::try_from(percent).unwrap_or(u32::MAX) }.max(Growth::NONE))
+    }
+}
+
+/// The size of a move's keys on their source.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MoveSize {
+    /// The best estimate.
+    pub expected_bytes: u64,
+    /// The data of the source that no measured key explains, and that the slots can hold in addition.
+    hidden_bytes: u64,
+    largest_key_bytes: u64,
+}
+
+impl MoveSize {
+    /// Returns the upper bound that needs no measurement: one key with all data of `source`.
+    #[must_use]
+    pub const fn all_of(source: &MemoryFacts) -> Self {
+        Self { expected_bytes: source.data_bytes, hidden_bytes: 0, largest_key_bytes: source.data_bytes }
     }
 
-    fn is_full_with(&self, data_bytes: u128) -> bool {
-        let used_bytes = u128::from(self.used_bytes.saturating_sub(self.data_bytes)) + data_bytes;
-        let is_reached = |limit_bytes| used_bytes * 100 >= u128::from(limit_bytes) * FULL_PERCENT;
-        self.evicted_keys > 0 && self.eviction_limit_bytes.is_some_and(is_reached)
+    /// Returns the least that a thorough measurement is likely to find.
+    #[must_use]
+    pub fn without_large_keys(self) -> Self {
+        Self { expected_bytes: self.expected_bytes, ..Self::default() }
+    }
+
+    /// Returns the payload if the keys grow as measured.
+    #[must_use]
+    pub fn payload(self, growth: Option<Growth>) -> Payload {
+        let bytes = growth.unwrap_or(Growth::NONE).apply(self.expected_bytes.saturating_add(self.hidden_bytes));
+        Payload { bytes, largest_key_bytes: self.largest_key_bytes }
+    }
+
+    /// Returns the payload if the keys grow much more than measured. A target with room for it has *ample* memory.
+    #[must_use]
+    pub fn cautious_payload(self, growth: Option<Growth>) -> Payload {
+        let hidden_bytes = growth.unwrap_or(UNMEASURED_GROWTH).apply(self.hidden_bytes);
+        let bytes = cautious_growth(growth).apply(self.expected_bytes).saturating_add(hidden_bytes);
+        Payload { bytes, largest_key_bytes: self.largest_key_bytes }
+    }
+}
+
+/// Returns the growth to allow for in keys that have not moved yet.
+#[must_use]
+pub const fn cautious_growth(measured: Option<Growth>) -> Growth {
+    match measured {
+        Some(growth) => Growth { percent: growth.percent.saturating_mul(GROWTH_SAFETY_FACTOR) },
+        None => UNMEASURED_GROWTH,
     }
 }

@@ -40,6 +40,7 @@ impl<'a> MergeCandidates<'a> {
         }
         let is_eligible = |id: &ActionId| rollout.is_queued(*id);
         let mut slots_left = local.rate_limiter.allowance(slots_per_second(&plan.limits, rollout)).min(SLOTS_MAX);
+        slots_left = slots_left.min(local.reservations.transfer_slots_max(&route));
         let mut actions = Vec::new();
         for id in order.into_iter().skip_while(|id| *id != first).filter(is_eligible) {
             let action = plan.body.action(id)?;

@@ -11,7 +11,7 @@ mod tests;
 
 use slotkeeper_core::domain::{
     Action, ActionId, ActionKind, ActionState, Cause, CauseCode, Checkpoint, DataLossReport, DriverKind, Instant,
-    Limits, Migrated, PlanBody, Rollout, RolloutState, RolloutVerb, ShardId, SlotSet, opens_at,
+    Limits, Migrated, PlanBody, Rollout, RolloutState, RolloutVerb, ShardId, SlotSet, TargetMemory, opens_at,
 };
 
 use self::limits::ConcurrencyLimits;
@@ -54,6 +54,8 @@ pub enum Step {
     ReportDataLoss(DataLossReport),
     /// Commit where the write sequences of these shards stand.
     AddCheckpoints(Vec<(ShardId, Checkpoint)>),
+    /// Commit what is known about the memory of this target.
+    SetTargetMemory(ShardId, TargetMemory),
     /// Commit how much data the rollout has sent.
     SetMigrated(Migrated),
     /// Retry the failed actions and resume the rollout, because the cause is gone.

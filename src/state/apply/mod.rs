@@ -241,6 +241,8 @@ impl State {
             Op::AddCheckpoints { cluster, plan, checkpoints } => self.update_cluster(context, cluster, |cluster| {
                 rollout::add_checkpoints(cluster, context, plan, checkpoints)
             }),
+            Op::SetTargetMemory { cluster, plan, shard, memory } => self
+                .update_cluster(context, cluster, |cluster| rollout::set_target_memory(cluster, plan, shard, *memory)),
             Op::SetMigrated { cluster, plan, total } => {
                 self.update_cluster(context, cluster, |cluster| rollout::set_migrated(cluster, plan, *total))
             }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use slotkeeper_core::domain::{
     Ack, Action, ActionId, ActionKind, ActionState, Arrival, Cause, CauseCode, Checkpoint, DataLossReport, FindingCode,
-    Migrated, NodeId, PlanId, PlanVerb, Rejection, Rollout, RolloutState, RolloutVerb, ShardId,
+    Migrated, NodeId, PlanId, PlanVerb, Rejection, Rollout, RolloutState, RolloutVerb, ShardId, TargetMemory,
 };
 
 use super::active::{
@@ -205,6 +205,17 @@ pub(super) fn set_claim(
     };
     let slots = claim.iter().flat_map(|claim| &claim.keys).map(|(slot, _)| *slot).collect();
     Ok(rollout_outcome(cluster, id, vec![AuditEvent::SlotsClaimed { action, slots }]))
+}
+
+pub(super) fn set_target_memory(
+    cluster: &mut Cluster,
+    id: &PlanId,
+    shard: &ShardId,
+    memory: TargetMemory,
+) -> Result<Outcome, Rejection> {
+    active_rollout(cluster, id, "record the memory of a target")?;
+    active_rollout_mut(cluster, id)?.evidence.memory.insert(shard.clone(), memory);
+    Ok(rollout_outcome(cluster, id, vec![AuditEvent::MemoryMeasured { shard: shard.clone(), memory }]))
 }
 
 pub(super) fn set_migrated(cluster: &mut Cluster, id: &PlanId, total: Migrated) -> Result<Outcome, Rejection> {

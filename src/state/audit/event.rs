@@ -14,7 +14,7 @@ use serde_json::Value;
 use slotkeeper_core::domain::{
     Ack, Action, ActionId, Address, Cause, ClusterName, DataLossReport, Digest, DriverKind, Epoch, Generation, Grants,
     HealthStatus, MaintenanceTarget, MemberId, NodeId, NodeState, PlanId, Principal, PrincipalId, ShardId, SlotSet,
-    Version, Weight, Zone,
+    TargetMemory, Version, Weight, Zone,
 };
 
 use crate::state::{Edit, ShardSettings, Source, SteerVerb};
@@ -75,6 +75,7 @@ pub enum AuditEvent {
     RolloutWarning { warning: Cause },
     CheckpointAdded { shard: ShardId, node: NodeId },
     SlotsClaimed { action: ActionId, slots: SlotSet },
+    MemoryMeasured { shard: ShardId, memory: TargetMemory },
     KeysMigrated { keys: u64, bytes: u64 },
     DataLossReported { report: DataLossReport },
     RolloutCompleted { actions: usize, data_loss: bool },
@@ -124,6 +125,7 @@ impl AuditEvent {
                 | Self::SlotsClaimed { .. }
                 | Self::CheckpointAdded { .. }
                 | Self::KeysMigrated { .. }
+                | Self::MemoryMeasured { .. }
                 | Self::RolloutWaiting { .. }
                 | Self::OverlapEnded { .. }
                 | Self::RequestFulfilled

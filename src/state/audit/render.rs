@@ -115,6 +115,7 @@ impl Display for AuditEvent {
             Self::CheckpointAdded { shard, node } => write!(f, "recorded a checkpoint of shard {shard} on {node}"),
             Self::SlotsClaimed { action, slots } if slots.is_empty() => write!(f, "action {action} withdrew its claim"),
             Self::SlotsClaimed { action, slots } => write!(f, "action {action} hands over slots {slots}"),
+            Self::MemoryMeasured { shard, .. } => write!(f, "measured the memory of shard {shard}"),
             Self::KeysMigrated { keys, bytes } => write!(f, "moved {} ({bytes} bytes) so far", plural(*keys, "key")),
             Self::DataLossReported { report } => report.fmt(f),
             Self::RolloutCompleted { actions, data_loss } => {

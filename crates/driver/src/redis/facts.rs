@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use slotkeeper_core::domain::{MemoryFacts, NodeFacts, ReplicaFacts, ReplicationRole};
+use slotkeeper_core::domain::{NodeFacts, ReplicaFacts, ReplicationRole};
 
 use super::info::{Info, count_keys, durability, link_lost_ms, modules};
+use super::memory::parse_memory_facts;
 
 /// The server settings that are read with `CONFIG GET`.
 pub(super) const SETTINGS: [&str; 6] = [
@@ -79,7 +80,7 @@ pub(super) fn of(fields: &Info<'_>, settings: &BTreeMap<&'static str, String>) -
         sharded_channels: number("pubsubshard_channels").unwrap_or(0),
         tracking_clients: number("tracking_clients").unwrap_or(0),
         keyspace_events: settings.get("notify-keyspace-events").cloned(),
-        memory: parse_memory(fields),
+        memory: parse_memory_facts(fields),
         bulk_max_bytes: setting("proto-max-bulk-len").and_then(|value| value.parse().ok()),
         modules: fields.text.contains("# Modules").then(list_modules),
         replication_id: fields.get("master_replid").map(str::to_owned),
@@ -110,18 +111,9 @@ fn parse_role(fields: &Info<'_>) -> ReplicationRole {
     }
 }
 
-fn parse_memory(fields: &Info<'_>) -> Option<MemoryFacts> {
-    Some(MemoryFacts {
-        used_bytes: fields.number("used_memory")?,
-        max_bytes: fields.number("maxmemory")?,
-        host_bytes: fields.number("total_system_memory").unwrap_or(0),
-        eviction_policy: fields.get("maxmemory_policy").unwrap_or_default().to_owned(),
-    })
-}
-
 #[cfg(test)]
 mod tests {
-    use slotkeeper_core::domain::Durability;
+    use slotkeeper_core::domain::{Durability, MemoryFacts};
 
     use super::*;
 
@@ -146,7 +138,12 @@ mod tests {
             version: "7.0.15".to_owned(),
             cluster: Some(true),
             keys: Some(5),
-            memory: Some(MemoryFacts { used_bytes: 1 << 20, ..MemoryFacts::default() }),
+            memory: Some(MemoryFacts {
+                used_bytes: 1 << 20,
+                data_bytes: 1 << 20,
+                expiring_keys: 1,
+                ..MemoryFacts::default()
+            }),
             offset: Some(77),
             role: ReplicationRole::Primary,
             durability: Durability::Always,

@@ -3,9 +3,10 @@
 //! The executor checks a move before it begins. This check sees what has changed since, and covers every key that the
 //! driver sends, also in an abort or a repair. See decision 0011.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use slotkeeper_core::domain::{ActionId, FindingCode, Node, Remedy, Slot};
+use slotkeeper_core::domain::{ActionId, FindingCode, Growth, Node, Payload, Remedy, Slot};
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
@@ -14,18 +15,22 @@ use super::conn::reply::{command, text};
 use super::info::Info;
 use super::memory::parse_memory;
 use super::probe::{NodeError, NodeProbe, probe_primary};
-use crate::memory::Memory;
+use crate::memory::{Memory, UNMEASURED_GROWTH};
 use crate::{Job, Reason};
 
-/// This is less than the executor's margin, so that a move which has begun usually ends.
-const MARGIN_BYTES: u64 = 512 << 10;
-/// Batches may use one part in this many of the free memory before it is read again. The rest is for clients.
-const ALLOWANCE_DIVISOR: u64 = 4;
+/// Batches may use one part in this many of the free memory before it is read again, even if their keys grow a lot.
+const ALLOWANCE_DIVISOR: u64 = 3 * UNMEASURED_GROWTH.percent as u64 / 100;
+/// A batch of this size fits into the margin, even if its keys grow a lot.
+const SMALL_BATCH_BYTES: u64 = 16 << 10;
 const ALLOWANCE_LIFETIME: Duration = Duration::from_millis(200);
 
 /// The memory that the batches of all actions may use on one target.
 #[derive(Debug, Default)]
-pub(crate) struct Headroom(Mutex<Allowance>);
+pub(crate) struct Headroom {
+    allowance: Mutex<Allowance>,
+    /// The allowance at the last reading of the target's memory.
+    share_bytes: AtomicU64,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Allowance {
@@ -36,6 +41,14 @@ pub(super) struct Allowance {
 }
 
 impl Headroom {
+    /// Returns the size limit of the next batch. The first batch is small, and so are those to a nearly full target.
+    pub(super) fn batch_bytes_max(&self, job: &Job, target: &NodeProbe) -> u64 {
+        if !needs_check(job, target) {
+            return u64::MAX;
+        }
+        self.share_bytes.load(Ordering::Relaxed).max(SMALL_BATCH_BYTES)
+    }
+
     /// Checks that `target` can take keys of these sizes. `slot` is that of any of them. If memory is short,
     /// returns a guard that holds back other batches.
     ///
@@ -53,25 +66,34 @@ impl Headroom {
             return Ok(None);
         }
         let bytes = key_bytes.iter().sum();
-        let mut allowance = self.0.lock().await;
+        let mut allowance = self.allowance.lock().await;
         if allowance.expires_at <= Some(Instant::now()) {
             *allowance = Allowance { expires_at: Some(Instant::now() + ALLOWANCE_LIFETIME), ..Allowance::default() };
         } else if bytes <= allowance.bytes || allowance.exempt_actions.contains(&job.action.id) {
             allowance.bytes = allowance.bytes.saturating_sub(bytes);
             return Ok(None);
         }
-        let Some(memory) = read_memory(pool, job, &target.node).await? else { return Ok(None) };
-        let share_bytes = memory.free_bytes().saturating_sub(MARGIN_BYTES) / ALLOWANCE_DIVISOR;
+        let Some(memory) = read_memory(pool, job, &target.node).await? else {
+            self.share_bytes.store(u64::MAX, Ordering::Relaxed);
+            return Ok(None);
+        };
+        let margin_bytes = memory.facts.needed_bytes(Payload::default());
+        let share_bytes = memory.facts.free_bytes().saturating_sub(margin_bytes) / ALLOWANCE_DIVISOR;
+        self.share_bytes.store(share_bytes, Ordering::Relaxed);
         allowance.bytes = share_bytes.saturating_sub(bytes);
         if bytes <= share_bytes {
             return Ok(None);
         }
         if is_exempt(pool, job, slot, &memory).await {
             allowance.exempt_actions.push(job.action.id);
+            self.share_bytes.store(u64::MAX, Ordering::Relaxed);
             return Ok(None);
         }
-        let largest_key_bytes = key_bytes.iter().copied().max();
-        match find_shortage(&memory, bytes, largest_key_bytes.unwrap_or(0)) {
+        let payload = Payload {
+            bytes: job.memory.growth.unwrap_or(Growth::NONE).apply(bytes),
+            largest_key_bytes: key_bytes.iter().copied().max().unwrap_or(0),
+        };
+        match find_shortage(&memory, payload) {
             Some(reason) => Err(NodeError::Permanent(reason)),
             None => Ok(Some(allowance)),
         }
@@ -88,15 +110,15 @@ pub(super) async fn is_exempt(pool: &ConnectionPool, job: &Job, slot: Slot, targ
     let Some(shard) = job.topology.shards.iter().find(|shard| Some(&shard.id) == owner) else { return false };
     let Ok(primary) = probe_primary(pool, job.into(), shard, &shard.primary.id, &[]).await else { return false };
     let Ok(Some(owner)) = read_memory(pool, job, &primary.node).await else { return false };
-    match job.slot_counts.filter(|_| owner.run_id != target.run_id) {
-        Some(counts) => owner.is_relieved_by(target, counts),
+    match job.memory.slot_counts.filter(|_| owner.run_id != target.run_id) {
+        Some(counts) => owner.facts.is_relieved_by(&target.facts, counts),
         // The slot ends where it began.
-        None => owner.is_full_cache(),
+        None => owner.facts.is_full_cache(),
     }
 }
 
-pub(super) fn find_shortage(target: &Memory, bytes: u64, largest_key_bytes: u64) -> Option<Reason> {
-    if target.needed_bytes(bytes, largest_key_bytes).saturating_add(MARGIN_BYTES) <= target.free_bytes() {
+pub(super) fn find_shortage(target: &Memory, payload: Payload) -> Option<Reason> {
+    if target.facts.has_room_for(payload) {
         return None;
     }
     let message = format!("{} is so close to its maxmemory that more keys could make it evict", target.address);

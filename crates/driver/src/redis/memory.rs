@@ -1,6 +1,6 @@
 //! Parses the memory figures of `INFO`.
 
-use slotkeeper_core::domain::Address;
+use slotkeeper_core::domain::{Address, MemoryFacts};
 
 use super::info::Info;
 use crate::memory::Memory;
@@ -27,18 +27,28 @@ pub(super) fn parse_data_bytes(info: &Info<'_>) -> Option<u64> {
     Some(overheads.fold(info.number("used_memory")?, u64::saturating_sub))
 }
 
-pub(super) fn parse_memory(address: Address, info: &Info<'_>) -> Option<Memory> {
+pub(super) fn count_expiring_keys(info: &Info<'_>) -> u64 {
+    let counters = info.numbered("db").flat_map(|counters| counters.split(','));
+    counters.filter_map(|counter| counter.strip_prefix("expires=")?.parse().ok()).fold(0, u64::saturating_add)
+}
+
+pub(super) fn parse_memory_facts(info: &Info<'_>) -> Option<MemoryFacts> {
     let number = |name| info.number(name).unwrap_or(0);
-    let max_bytes = info.number("maxmemory")?;
-    let evicts = max_bytes > 0 && info.get("maxmemory_policy") != Some("noeviction");
     let backlog_max_bytes = if number("repl_backlog_active") > 0 { number("repl_backlog_size") } else { 0 };
-    Some(Memory {
-        address,
-        run_id: info.get("run_id").unwrap_or_default().to_owned(),
-        used_bytes: info.number("used_memory")?.saturating_sub(number("mem_not_counted_for_evict")),
+    Some(MemoryFacts {
+        used_bytes: info.number("used_memory")?,
+        uncounted_bytes: number("mem_not_counted_for_evict"),
         data_bytes: parse_data_bytes(info)?,
         backlog_growth_bytes: backlog_max_bytes.saturating_sub(number("mem_replication_backlog")),
-        eviction_limit_bytes: evicts.then_some(max_bytes),
+        max_bytes: info.number("maxmemory")?,
+        host_bytes: number("total_system_memory"),
+        eviction_policy: info.get("maxmemory_policy").unwrap_or_default().to_owned(),
         evicted_keys: number("evicted_keys"),
+        expiring_keys: count_expiring_keys(info),
     })
+}
+
+pub(super) fn parse_memory(address: Address, info: &Info<'_>) -> Option<Memory> {
+    let run_id = info.get("run_id").unwrap_or_default().to_owned();
+    Some(Memory { address, run_id, facts: parse_memory_facts(info)? })
 }

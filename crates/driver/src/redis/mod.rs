@@ -72,7 +72,7 @@ pub use self::probe::{NodeError, NodeProbe, Scope, member_ids, members, probe_pr
 use self::throttle::ByteRateLimiter;
 use self::wait::{Interval, PollTimer};
 use crate::hold::{Hold, HoldRequest};
-use crate::memory::Memory;
+use crate::memory::{Effort, Memory};
 use crate::nodes::{Depth, NodesError};
 use crate::{
     Direction, Driver, DriverError, Job, Lease, Loss, NodeAdmin, Reason, ShardQuery, ShardReport, StopSignal, Vitals,
@@ -561,8 +561,9 @@ impl Driver for Redis {
         &'a self,
         address: &'a Address,
         slots: &'a SlotSet,
+        effort: Effort,
     ) -> BoxFuture<'a, Result<Sample, NodesError>> {
-        Box::pin(nodes::sample_server(&self.pool, address, slots, nodes::Effort::Thorough))
+        Box::pin(nodes::sample_server(&self.pool, address, slots, effort))
     }
 
     fn read_vitals<'a>(&'a self, node: &'a Node) -> BoxFuture<'a, Result<Vitals, String>> {

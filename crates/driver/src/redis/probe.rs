@@ -8,7 +8,8 @@ use futures::future::{BoxFuture, join_all};
 use redis::{Cmd, Value};
 use slotkeeper_cluster_nodes::{Health, NodeEntry};
 use slotkeeper_core::domain::{
-    Checkpoint, ClusterName, Fork, Node, NodeFacts, NodeId, NodeState, Remedy, ShardId, Slot, Topology, TopologyShard,
+    Checkpoint, ClusterName, Fork, MemoryFacts, Node, NodeFacts, NodeId, NodeState, Remedy, ShardId, Slot, Topology,
+    TopologyShard,
 };
 use tokio::time::{Instant, timeout};
 
@@ -207,7 +208,7 @@ impl NodeProbe {
 
     /// Returns whether the server evicts keys at its `maxmemory`, or does not tell.
     pub(crate) fn may_evict(&self) -> bool {
-        self.facts.memory.as_ref().is_none_or(|memory| memory.max_bytes > 0 && memory.eviction_policy != "noeviction")
+        self.facts.memory.as_ref().is_none_or(MemoryFacts::may_evict)
     }
 
     /// Returns whether the server notifies all nodes immediately when it takes ownership of a slot, as Redis 6.2 and

@@ -5,7 +5,9 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::domain::{Address, Diagnosis, Finding, Host, NodeId, ServerVersion, ShardId, Slot, SlotSet, plural};
+use crate::domain::{
+    Address, Diagnosis, Finding, Host, MemoryFacts, NodeId, ServerVersion, ShardId, Slot, SlotSet, plural,
+};
 
 /// The observed state of one node. A fact that was not read, or could not be read, is `None`.
 ///
@@ -97,33 +99,6 @@ pub struct NodeFacts {
     pub has_primary_auth: Option<bool>,
     /// Commands that the controller needs but that its ACL user may not run.
     pub denied: Option<Vec<String>>,
-}
-
-/// The memory of a server, from `INFO memory`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct MemoryFacts {
-    /// Bytes in use.
-    pub used_bytes: u64,
-    /// `maxmemory` in bytes, or 0 if unlimited.
-    pub max_bytes: u64,
-    /// The host's memory in bytes, or 0 if the server does not report it.
-    pub host_bytes: u64,
-    /// `maxmemory-policy`.
-    pub eviction_policy: String,
-}
-
-impl MemoryFacts {
-    /// Returns `maxmemory`, or else the host's memory. Returns 0 if the server reports neither.
-    #[must_use]
-    pub const fn capacity_bytes(&self) -> u64 {
-        if self.max_bytes > 0 { self.max_bytes } else { self.host_bytes }
-    }
-
-    /// Returns whether the server has a `maxmemory` at which it evicts keys with or without an expiry.
-    #[must_use]
-    pub fn may_evict_any_key(&self) -> bool {
-        self.max_bytes > 0 && self.eviction_policy.starts_with("allkeys")
-    }
 }
 
 /// The result of counting stray keys.

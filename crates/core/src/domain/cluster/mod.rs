@@ -8,6 +8,7 @@ mod exposure;
 mod facts;
 mod health;
 mod maintenance;
+mod memory;
 mod node;
 mod policy;
 mod server_version;
@@ -23,11 +24,11 @@ pub use driver_kind::{Capabilities, DriverKind};
 pub use epoch::{Epoch, Generation, Version};
 pub use exposure::Exposure;
 pub use facts::{
-    Durability, Endpoints, LargeKey, MemoryFacts, NodeFacts, ReplicaFacts, ReplicationRole, Sample, StrayCount,
-    Unexplained,
+    Durability, Endpoints, LargeKey, NodeFacts, ReplicaFacts, ReplicationRole, Sample, StrayCount, Unexplained,
 };
 pub use health::{FailoverMode, HealthPolicy, HealthStatus, ProbeKind};
 pub use maintenance::{Maintenance, MaintenanceKey, MaintenanceState, MaintenanceTarget};
+pub use memory::{Growth, MemoryFacts, Payload, SlotCounts, TargetMemory};
 pub use node::{Host, Node, NodeState};
 pub use policy::Policy;
 pub use server_version::{RdbVersion, ServerVersion};

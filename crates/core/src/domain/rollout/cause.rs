@@ -22,7 +22,7 @@ pub enum CauseCode {
     BackingOff,
     /// The next move could make its target evict keys. An operator must make room or acknowledge `memory`.
     TargetFull,
-    /// Targets evicted keys during the rollout.
+    /// Targets evicted keys during the rollout. Unless they are full caches, an operator must acknowledge `memory`.
     KeysEvicted,
     /// An action failed and left its slots with their previous owner.
     ActionFailed,

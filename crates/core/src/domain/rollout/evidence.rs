@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::domain::{Action, ActionId, Durability, Instant, NodeId, ShardId, SharedMap, Slot, SlotSet};
+use crate::domain::{Action, ActionId, Durability, Instant, NodeId, ShardId, SharedMap, Slot, SlotSet, TargetMemory};
 
 /// With `appendfsync everysec`, a write is on disk after this time. Redis delays a write by at most two seconds.
 const EVERY_SECOND_FLUSHED_MS: u64 = 5_000;
@@ -140,13 +140,22 @@ pub struct Evidence {
     /// For each shard that receives slots, a checkpoint from before its first move and one after each restart or
     /// failover, with the times of their commits.
     checkpoints: SharedMap<ShardId, Arc<Vec<(Instant, Checkpoint)>>>,
+    /// What is known about the memory of the shards that receive slots and can evict keys.
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
+    pub memory: SharedMap<ShardId, TargetMemory>,
 }
 
 impl Evidence {
     /// Returns whether nothing is recorded.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.arrivals.is_empty() && self.claims.is_empty() && self.checkpoints.is_empty()
+        self.arrivals.is_empty() && self.claims.is_empty() && self.checkpoints.is_empty() && self.memory.is_empty()
+    }
+
+    /// Returns what is known about the memory of `shard`.
+    #[must_use]
+    pub fn memory_of(&self, shard: &ShardId) -> TargetMemory {
+        self.memory.get(shard).copied().unwrap_or_default()
     }
 
     /// Adds a checkpoint of `shard`, and drops the oldest if there are too many.

@@ -29,7 +29,7 @@ pub(crate) async fn check_shards(pool: &ConnectionPool, query: &ShardQuery<'_>) 
                     let memory = read_memory(pool, shard).await.ok().flatten();
                     let memory = memory.filter(|memory| memory.run_id == primary.checkpoint.run_id);
                     let mut checkpoint = primary.checkpoint.clone();
-                    checkpoint.evicted_keys = memory.map(|memory| memory.evicted_keys);
+                    checkpoint.evicted_keys = memory.map(|memory| memory.facts.evicted_keys);
                     report.checkpoints.push((shard.id.clone(), checkpoint));
                 }
                 let unserved: Vec<Slot> = finished.filter(|slot| !primary.owns(*slot)).collect();

@@ -3,14 +3,16 @@
 //! This *detour* keeps every key readable. The repair simply tries it, except for what a server would not refuse: an
 //! eviction, or a key that blocks it for long.
 
+use std::sync::OnceLock;
+
 use slotkeeper_core::domain::{FindingCode, Remedy, Slot};
 
-use super::transfer_size;
+use super::transfer_size::{TransferSizer, sample};
+use crate::memory::Effort;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, text};
 use crate::redis::info::Info;
 use crate::redis::keys::listing::{Listing, find_big_key, key_size_limit, list_keys};
-use crate::redis::nodes::{Effort, sample_server};
 use crate::redis::probe::{NodeError, NodeProbe};
 use crate::redis::throttle::BatchLimits;
 use crate::{Job, Reason};
@@ -43,12 +45,12 @@ pub(super) async fn check(
     }
     let slots = [slot].into_iter().collect();
     if receiver.may_evict() {
-        let shortage = transfer_size::check(pool, job, (&owner.node, receiver), &slots, &mut None).await?;
+        let shortage =
+            TransferSizer::default().check(pool, job, (&owner.node, receiver), &slots, &OnceLock::new()).await?;
         return shortage
             .map_or(Ok(()), |reason| Err(NodeError::Permanent(reason.context(format_args!("slot {slot}")))));
     }
-    let sample = sample_server(pool, &(&owner.node).into(), &slots, Effort::Thorough).await;
-    let needed_bytes = sample.map_err(|error| NodeError::Transient(error.to_string().into()))?.worst_bytes_in(&slots);
+    let needed_bytes = sample(pool, &owner.node, &slots, Effort::Thorough).await?.worst_bytes_in(&slots);
     if needed_bytes.unwrap_or(u64::MAX) > read_room_bytes(pool, job, receiver).await? {
         let message = format!("{} has no room for the rest of the half-moved slot {slot}", receiver.node);
         return Err(NodeError::Permanent(Reason::new(message, Remedy::FreeMemory)));

@@ -14,7 +14,7 @@ use std::sync::OnceLock;
 
 use futures::future::join_all;
 use redis::Value;
-use slotkeeper_core::domain::{ClusterName, Node, NodeId, Slot, SlotSet};
+use slotkeeper_core::domain::{ClusterName, Growth, Node, NodeId, Slot, SlotSet};
 
 use super::redirects::Redirects;
 use crate::redis::conn::connection::Connection;
@@ -39,6 +39,8 @@ pub(crate) struct LossCheck {
     baseline: OnceLock<Baseline>,
     pub(crate) transit: Transit,
     pub(crate) redirects: Redirects,
+    /// How much the keys of a trial transfer have grown on the target.
+    pub(crate) growth: OnceLock<Growth>,
 }
 
 /// Key counts and server statistics from before an action.

@@ -1,37 +1,119 @@
 //! Checks that whole slots fit on a target that evicts keys, before an atomic transfer or a detour.
 
-use slotkeeper_core::domain::{Node, Sample, SlotSet};
+use std::sync::OnceLock;
+use std::time::Duration;
 
+use slotkeeper_core::domain::{Growth, Node, Sample, SlotSet};
+
+use crate::memory::{Effort, Measurement, Memory, MoveSize};
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::headroom::{find_shortage, is_exempt, needs_check, read_memory};
-use crate::redis::nodes::{Effort, sample_server};
+use crate::redis::nodes::sample_server;
 use crate::redis::probe::{NodeError, NodeProbe};
 use crate::{Job, Reason};
 
-/// Returns why `target` cannot take all keys of `slots` without evicting, if so. Measuring loads the source, so a
-/// caller that asks repeatedly keeps the result in `sample`.
-///
-/// # Errors
-/// Fails if a server cannot be queried.
-pub(super) async fn check(
+/// The executor's measurement is not repeated for a transfer that starts within this time.
+const MEASUREMENT_LIFETIME: Duration = Duration::from_secs(10);
+
+/// Sizes the transfers of one attempt. It keeps its measurement, because measuring loads the source.
+#[derive(Debug, Default)]
+pub(super) struct TransferSizer {
+    measurement: Option<Measurement>,
+    /// The slots that move ahead of the others, to show how much keys grow on the target.
+    trial: Option<SlotSet>,
+}
+
+impl TransferSizer {
+    /// Returns those of the `remaining` slots that the next transfer may have, after [`Self::check`] has passed.
+    pub(super) fn next_slots(&self, remaining: &SlotSet) -> SlotSet {
+        self.trial.as_ref().unwrap_or(remaining).clone()
+    }
+
+    /// Returns why `target` cannot take all keys of `slots` without evicting, if so. `trial_growth` keeps the result of
+    /// a trial for later attempts.
+    ///
+    /// # Errors
+    /// Fails if a server cannot be queried.
+    pub(super) async fn check(
+        &mut self,
+        pool: &ConnectionPool,
+        job: &Job,
+        (source, target): (&Node, &NodeProbe),
+        slots: &SlotSet,
+        trial_growth: &OnceLock<Growth>,
+    ) -> Result<Option<Reason>, NodeError> {
+        if let Some(growth) = self.finish_trial(pool, &target.node, slots).await? {
+            trial_growth.get_or_init(|| growth);
+        }
+        let growth = job.memory.growth.max(trial_growth.get().copied());
+        let Some(first) = slots.iter().next().filter(|_| needs_check(job, target)) else { return Ok(None) };
+        let (origin, memory) =
+            futures::try_join!(read_memory(pool, job, source), read_memory(pool, job, &target.node))?;
+        let Some((origin, memory)) = origin.zip(memory) else { return Ok(None) };
+        let is_ample = |size: MoveSize| memory.facts.has_room_for(size.cautious_payload(growth));
+        if is_ample(MoveSize::all_of(&origin.facts)) || is_exempt(pool, job, first, &memory).await {
+            return Ok(None);
+        }
+        if self.measurement.is_none() {
+            let admitted = job.memory.measurement.clone();
+            self.measurement = admitted.filter(|admitted| admitted.taken_at.elapsed() < MEASUREMENT_LIFETIME);
+        }
+        let measurement = loop {
+            let effort = match &self.measurement {
+                None => Effort::Quick,
+                Some(known) if is_ample(known.size_of(slots, &origin.facts)) => return Ok(None),
+                Some(known) if known.effort == Effort::Thorough => break known,
+                Some(_) => Effort::Thorough,
+            };
+            self.measurement = Some(Measurement::new(sample(pool, source, slots, effort).await?, effort));
+        };
+        let shortage = find_shortage(&memory, measurement.size_of(slots, &origin.facts).payload(growth));
+        if shortage.is_none() && growth.is_none() {
+            self.trial = Some(choose_trial(measurement, slots, &origin, &memory));
+        }
+        Ok(shortage)
+    }
+
+    /// Returns the growth of those slots of the trial that have moved.
+    async fn finish_trial(
+        &mut self,
+        pool: &ConnectionPool,
+        target: &Node,
+        remaining: &SlotSet,
+    ) -> Result<Option<Growth>, NodeError> {
+        let (Some(trial), Some(measurement)) = (&self.trial, &self.measurement) else { return Ok(None) };
+        let moved: SlotSet = trial.iter().filter(|slot| !remaining.contains(*slot)).collect();
+        let mut growth = None;
+        if !measurement.has_no_keys(&moved) {
+            growth = measurement.find_growth(&moved, &sample(pool, target, &moved, Effort::Thorough).await?);
+        }
+        self.trial = None;
+        Ok(growth)
+    }
+}
+
+/// Returns the first of `slots` for which the target has ample memory, but at least one that has keys.
+fn choose_trial(measurement: &Measurement, slots: &SlotSet, source: &Memory, target: &Memory) -> SlotSet {
+    let mut trial = SlotSet::new();
+    for slot in slots.iter() {
+        let mut extended = trial.clone();
+        extended.insert(slot);
+        let payload = measurement.size_of(&extended, &source.facts).cautious_payload(None);
+        let adds_keys = !measurement.has_no_keys(&SlotSet::from_iter([slot]));
+        if adds_keys && !measurement.has_no_keys(&trial) && !target.facts.has_room_for(payload) {
+            break;
+        }
+        trial = extended;
+    }
+    trial
+}
+
+pub(super) async fn sample(
     pool: &ConnectionPool,
-    job: &Job,
-    (source, target): (&Node, &NodeProbe),
+    node: &Node,
     slots: &SlotSet,
-    sample: &mut Option<Sample>,
-) -> Result<Option<Reason>, NodeError> {
-    let Some(first) = slots.iter().next().filter(|_| needs_check(job, target)) else { return Ok(None) };
-    let (origin, memory) = futures::try_join!(read_memory(pool, job, source), read_memory(pool, job, &target.node))?;
-    let Some((origin, memory)) = origin.zip(memory) else { return Ok(None) };
-    let fits_entirely = find_shortage(&memory, origin.data_bytes, origin.data_bytes).is_none();
-    if fits_entirely || is_exempt(pool, job, first, &memory).await {
-        return Ok(None);
-    }
-    if sample.is_none() {
-        let measured = sample_server(pool, &origin.address, slots, Effort::Thorough).await;
-        *sample = Some(measured.map_err(|error| NodeError::Transient(error.to_string().into()))?);
-    }
-    let sample = sample.as_ref().expect("the slots were measured");
-    let bytes = sample.worst_bytes_in(slots).unwrap_or(origin.data_bytes);
-    Ok(find_shortage(&memory, bytes, sample.largest.first().map_or(0, |key| key.bytes)))
+    effort: Effort,
+) -> Result<Sample, NodeError> {
+    let result = sample_server(pool, &node.into(), slots, effort).await;
+    result.map_err(|error| NodeError::Transient(error.to_string().into()))
 }

@@ -220,7 +220,7 @@ impl KeyBatch {
     /// Returns the key count and weight (estimated cost, see `throttle::weight`) of the next `MIGRATE`. The keys are
     /// split into batches of about equal weight. A batch may exceed `weight_max` by a quarter, to save the fixed cost
     /// of another command.
-    pub(crate) fn next_size(&self, weight_max: u64, keys_max: usize) -> (usize, u64) {
+    pub(crate) fn next_size(&self, weight_max: u64, keys_max: usize, bytes_max: u64) -> (usize, u64) {
         let total = self.weight();
         if self.tries > 0 {
             return (self.keys.len(), total);
@@ -232,7 +232,7 @@ impl KeyBatch {
         for key in self.keys.iter().take(keys_max) {
             let next_weight = batch_weight + weight(key.bytes);
             let next_bytes = bytes + key.bytes;
-            if count > 0 && (next_weight > share || next_bytes > BYTES_MAX) {
+            if count > 0 && (next_weight > share || next_bytes > bytes_max.min(BYTES_MAX)) {
                 break;
             }
             count += 1;
@@ -274,7 +274,7 @@ mod tests {
         let mut batch = KeyBatch { slot: Slot::at(1), keys, tries: 0 };
         let mut sizes = Vec::new();
         while !batch.keys.is_empty() {
-            let (count, batch_weight) = batch.next_size(weight_max, KEYS_MAX);
+            let (count, batch_weight) = batch.next_size(weight_max, KEYS_MAX, u64::MAX);
             let front = batch.take(count);
             assert_eq!((front.keys.len(), front.weight()), (count, batch_weight));
             sizes.push(count);

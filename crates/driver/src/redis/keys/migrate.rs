@@ -204,7 +204,8 @@ impl KeyMigrator<'_> {
         // One half of the window moves while the other is confirmed.
         let share_max = if self.replicas().is_empty() { u64::MAX } else { limits.pace.window_keys() / 2 };
         while !batches.is_empty() {
-            let group = next_group(&mut batches, outcomes, sizer, limits, share_max);
+            let bytes_max = self.migrations.headroom(&self.target.id).batch_bytes_max(self.job, self.target);
+            let group = next_group(&mut batches, outcomes, sizer, limits, share_max, bytes_max);
             if group.is_empty() {
                 break;
             }
@@ -448,22 +449,27 @@ fn next_group(
     sizer: &BatchSizer,
     limits: BatchLimits,
     share_max: u64,
+    bytes_max: u64,
 ) -> Vec<KeyBatch> {
     let mut group = Vec::new();
     let mut commands = 0;
     let mut group_weight = 0;
     let mut group_share = 0;
+    let mut group_bytes = 0;
     while let Some(batch) = batches.front_mut() {
         // Skip the remaining keys of a slot that has failed.
         if matches!(outcomes.get(&batch.slot), Some(SlotOutcome::Retry(_) | SlotOutcome::Blocked(_))) {
             batches.pop_front();
             continue;
         }
-        let (count, weight) = batch.next_size(sizer.weight_max(1), limits.widen(KEYS_MAX));
+        let (count, weight) = batch.next_size(sizer.weight_max(1), limits.widen(KEYS_MAX), bytes_max);
         commands += 1;
         group_weight += weight;
-        group_share += window_share(limits.pace, count as u64, batch.keys[..count].iter().map(|key| key.bytes).sum());
-        if !group.is_empty() && (group_weight > sizer.weight_max(commands) || group_share > share_max) {
+        let bytes: u64 = batch.keys[..count].iter().map(|key| key.bytes).sum();
+        group_bytes += bytes;
+        group_share += window_share(limits.pace, count as u64, bytes);
+        let is_full = group_weight > sizer.weight_max(commands) || group_share > share_max || group_bytes > bytes_max;
+        if is_full && !group.is_empty() {
             break;
         }
         group.push(batch.take(count));

@@ -41,7 +41,7 @@ pub(super) use self::condition::diagnose_memory;
 pub(super) use self::join::Standing;
 pub(super) use self::leave::start_removal;
 pub(super) use self::memory::read_memory;
-pub(super) use self::sample::{Effort, sample_server};
+pub(super) use self::sample::sample_server;
 pub(super) use self::vitals::read_vitals;
 use super::config::MethodSetting;
 use super::conn::connection::diagnose_timeout;

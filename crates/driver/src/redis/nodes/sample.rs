@@ -11,16 +11,17 @@ use tokio::time::timeout;
 
 use super::client::NodeClient;
 use super::memory::read_info;
-use super::sizes::{Tally, Totals, estimate};
+use super::sizes::{Tally, Totals, bound_hidden_data, estimate};
 use super::slot_stats::slot_stats;
 use super::{CONCURRENCY, Servers};
+use crate::memory::Effort;
 use crate::nodes::NodesError;
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::error::Reply;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{bytes, command, field, list, number};
 use crate::redis::info::{Info, databases};
-use crate::redis::memory::parse_data_bytes;
+use crate::redis::memory::{count_expiring_keys, parse_data_bytes};
 
 /// The time limit for counting and sampling the keys of one server.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -29,6 +30,8 @@ const PIPELINE_SIZE: usize = 512;
 /// The maximum numbers of keys and slots in the first sample of a server.
 const KEYS_MAX: u64 = 2_000;
 const SLOTS_MAX: u64 = 512;
+/// The maximum number of keys in a first sample that is quick, or that a thorough measurement replaces.
+const FEW_KEYS_MAX: u64 = SLOTS_MAX;
 /// The number of collection elements that `MEMORY USAGE` inspects.
 const MEMORY_SAMPLES: &str = "128";
 /// A smaller key has no more elements than that, or is a single allocation.
@@ -43,21 +46,12 @@ const LISTED_KEYS_MAX: u64 = 4_000;
 const LARGEST_MAX: usize = 16;
 const NAME_MAX: usize = 64;
 
-/// How much is measured after the first sample of a server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::redis) enum Effort {
-    /// More keys only if the sample does not explain the server's data.
-    Estimate,
-    /// Always more keys, because a sample that explains the total can still miss a large key.
-    Thorough,
-}
-
 impl Effort {
     /// Returns the most keys of a slot and the most elements of a key that are measured. A server always reads both from
     /// their start in one command, so only the check that prevents evictions may block it for some milliseconds.
     const fn command_limits(self) -> (u64, &'static str) {
         match self {
-            Self::Estimate => (LISTED_KEYS_MAX, "6000"),
+            Self::Quick | Self::Estimate => (LISTED_KEYS_MAX, "6000"),
             Self::Thorough => (10_000, "50000"),
         }
     }
@@ -65,6 +59,7 @@ impl Effort {
     /// Returns the limits on the further keys and on the time to measure them.
     const fn limits(self) -> (u64, Duration) {
         match self {
+            Self::Quick => (0, Duration::ZERO),
             Self::Estimate => (100_000, Duration::from_secs(2)),
             Self::Thorough => (1_000_000, Duration::from_secs(10)),
         }
@@ -130,7 +125,14 @@ async fn sample_node(
     let server = NodeClient::new(pool, address);
     let timed_out = |_| NodesError::Unavailable(format!("sampling {address} timed out after {SAMPLE_TIMEOUT:?}"));
     let mut sampler =
-        timeout(SAMPLE_TIMEOUT, Sampler::start(&server, slots, owned_slots)).await.map_err(timed_out)??;
+        timeout(SAMPLE_TIMEOUT, Sampler::start(&server, slots, owned_slots, effort)).await.map_err(timed_out)??;
+    if effort == Effort::Quick {
+        let hidden = bound_hidden_data(&sampler.tallies, sampler.totals, &sampler.sample.largest);
+        sampler.tallies.append(&mut sampler.reported);
+        let slot_bytes = estimate(&sampler.tallies, sampler.totals).slot_bytes;
+        let unexplained = [(address.clone(), hidden)].into();
+        return Ok((Sample { slot_bytes, unexplained, ..sampler.sample }, sampler.stray_keys));
+    }
     let is_thorough = effort == Effort::Thorough;
     if sampler.sample.measured > 0 && (is_thorough || !estimate(&sampler.tallies, sampler.totals).is_consistent) {
         let (keys_max, time_limit) = effort.limits();
@@ -162,7 +164,12 @@ struct Sampler<'a> {
 
 impl<'a> Sampler<'a> {
     /// Counts the keys of `slots`, and takes the first sample.
-    async fn start(server: &'a NodeClient<'a>, slots: &[Slot], owned_slots: Option<u64>) -> Result<Self, NodesError> {
+    async fn start(
+        server: &'a NodeClient<'a>,
+        slots: &[Slot],
+        owned_slots: Option<u64>,
+        effort: Effort,
+    ) -> Result<Self, NodesError> {
         let info = read_info(server).await?;
         let stats = slot_stats(server, slots).await?;
         let mut sample = Sample::default();
@@ -179,7 +186,6 @@ impl<'a> Sampler<'a> {
         let is_complete = owned_slots == Some(stats.len() as u64);
         let stray_keys = if is_complete { count_stray_keys(&info, counted_keys, &read_info(server).await?) } else { 0 };
         let fields = Info::parse(&info);
-        let counters = fields.numbered("db").flat_map(|counters| counters.split(','));
         let totals = Totals {
             data_bytes: parse_data_bytes(&fields),
             other_keys: if is_complete {
@@ -187,17 +193,18 @@ impl<'a> Sampler<'a> {
             } else {
                 databases.values().sum::<u64>().saturating_sub(counted_keys)
             },
-            expiring_keys: counters.filter_map(|counter| counter.strip_prefix("expires=")?.parse::<u64>().ok()).sum(),
+            expiring_keys: count_expiring_keys(&fields),
             owned_slots: owned_slots.unwrap_or_else(|| Slot::all().count() as u64),
         };
         let mut sampler =
             Self { server, connections: Vec::new(), tallies: BTreeMap::new(), reported, totals, sample, stray_keys };
-        sampler.measure_first_keys(databases).await?;
+        let keys_max = if effort == Effort::Estimate { KEYS_MAX } else { FEW_KEYS_MAX };
+        sampler.measure_first_keys(databases, keys_max).await?;
         Ok(sampler)
     }
 
     /// Measures the first keys of some slots. `databases` has the key count of each database.
-    async fn measure_first_keys(&mut self, mut databases: BTreeMap<u32, u64>) -> Result<(), NodesError> {
+    async fn measure_first_keys(&mut self, mut databases: BTreeMap<u32, u64>, keys_max: u64) -> Result<(), NodesError> {
         let non_empty: Vec<u16> =
             self.sample.keys.iter().filter(|(_, keys)| **keys > 0).map(|(slot, _)| *slot).collect();
         if databases.is_empty() {
@@ -210,7 +217,7 @@ impl<'a> Sampler<'a> {
             let share = |max: u64| (keys.saturating_mul(max) / total).max(1);
             let step = non_empty.len().div_ceil(usize::try_from(share(SLOTS_MAX)).unwrap_or(1)).max(1);
             let chosen: Vec<u16> = non_empty.iter().copied().step_by(step).collect();
-            let keys_per_slot = (share(KEYS_MAX) / chosen.len().max(1) as u64).max(1);
+            let keys_per_slot = (share(keys_max) / chosen.len().max(1) as u64).max(1);
             let conn = match database {
                 0 => self.server.link().await?,
                 other => Arc::new(self.server.connect_to_database(other).await?),

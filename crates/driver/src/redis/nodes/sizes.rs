@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use slotkeeper_core::domain::Unexplained;
+use slotkeeper_core::domain::{LargeKey, Unexplained};
 
 /// Memory that `INFO` does not tell from data, such as a latency histogram of 24 KiB for each command in use.
 const NOISE_BYTES: u64 = 2 << 20;
@@ -11,6 +11,10 @@ const NOISE_BYTES: u64 = 2 << 20;
 const TABLE_BYTES_PER_KEY: u64 = 32;
 const TABLE_BYTES_PER_EXPIRY: u64 = 48;
 const TABLE_BYTES_PER_SLOT: u64 = 256;
+/// The least that a hash table adds for each key and each expiry: one pointer.
+const TABLE_BYTES_PER_ENTRY_MIN: u64 = 8;
+/// The error of a quick sample can conceal one part in this many of a server's data.
+const SAMPLING_ERROR_DIVISOR: u64 = 32;
 /// A sample explains a server's data if they differ by at most one part in this many.
 const TOLERANCE_DIVISOR: u64 = 10;
 
@@ -96,6 +100,32 @@ pub(super) fn estimate(tallies: &BTreeMap<u16, Tally>, totals: Totals) -> Sizes 
     Sizes { slot_bytes, unexplained, is_consistent: difference_bytes <= data_bytes / TOLERANCE_DIVISOR }
 }
 
+/// Returns the data that can be in large keys which a sample has missed: all that the server has beyond what its keys
+/// would take if they were like the ordinary keys of the sample. `largest` are the sample's largest keys, descending.
+pub(super) fn bound_hidden_data(tallies: &BTreeMap<u16, Tally>, totals: Totals, largest: &[LargeKey]) -> Unexplained {
+    let mut shares = BTreeMap::new();
+    let mut all_keys = totals.other_keys;
+    let mut measured_keys = 0;
+    let mut ordinary_bytes = 0_u64;
+    for (slot, tally) in tallies.iter().filter(|(_, tally)| tally.keys() > 0) {
+        shares.insert(*slot, 0);
+        all_keys = all_keys.saturating_add(tally.keys());
+        measured_keys += tally.measured_keys;
+        ordinary_bytes = ordinary_bytes.saturating_add(tally.measured_bytes);
+    }
+    // One large key in the sample would otherwise explain many others, which can all be in the same slot.
+    let ordinary_key_bytes = largest.last().map_or(0, |key| key.bytes);
+    for key in largest {
+        ordinary_bytes = ordinary_bytes.saturating_sub(key.bytes - ordinary_key_bytes);
+    }
+    let table_bytes = all_keys.saturating_add(totals.expiring_keys).saturating_mul(TABLE_BYTES_PER_ENTRY_MIN);
+    let explained_bytes = scale(all_keys, ordinary_bytes, measured_keys).saturating_add(table_bytes);
+    let data_bytes = totals.data_bytes.unwrap_or(u64::MAX);
+    // A sample that explains too much is as unreliable as one that explains too little.
+    let bytes = data_bytes.abs_diff(explained_bytes).saturating_add(data_bytes / SAMPLING_ERROR_DIVISOR);
+    Unexplained { bytes: bytes.min(data_bytes), shares }
+}
+
 fn bound_table_bytes(keys: u64, totals: Totals) -> u64 {
     let parts = [
         keys.saturating_mul(TABLE_BYTES_PER_KEY),
@@ -140,6 +170,18 @@ mod tests {
         assert_eq!(sizes.slot_bytes, [(1, 1320), (2, 10_003_960)].into());
         assert_eq!(sizes.unexplained, Unexplained { bytes: 40_000_000, shares: [(2, 10_000_000)].into() });
         assert!(!sizes.is_consistent);
+    }
+
+    #[test]
+    fn large_keys_stay_hidden_data_if_the_sample_has_one_of_them() {
+        // The server has 10,000 keys of 1,000 bytes, of which 100 have another megabyte.
+        let totals = Totals { data_bytes: Some(110_080_000), other_keys: 9_000, ..Totals::default() };
+        for extra_bytes in [0, 1_000_000] {
+            let tally = Tally { measured_keys: 100, measured_bytes: 100_000 + extra_bytes, unmeasured_keys: 900 };
+            let largest = [1000 + extra_bytes, 1000].map(|bytes| LargeKey { slot: 1, name: String::new(), bytes });
+            let hidden = bound_hidden_data(&[(1, tally)].into(), totals, &largest);
+            assert!((100_000_000..105_000_000).contains(&hidden.bytes), "{hidden:?}");
+        }
     }
 
     #[test]

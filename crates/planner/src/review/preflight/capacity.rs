@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use slotkeeper_core::domain::{
-    ASSUMED_NODE_TIMEOUT_MS, ActionKind, Finding, LargeKey, MemoryUsage, NodeFacts, PlanBody, Sample, ShardId, Slot,
-    SlotSet, max_safe_key_bytes,
+    ASSUMED_NODE_TIMEOUT_MS, ActionKind, Finding, LargeKey, MemoryFacts, MemoryUsage, NodeFacts, Payload, PlanBody,
+    Sample, ShardId, Slot, SlotCounts, SlotSet, max_safe_key_bytes,
 };
 
 use super::{Facts, Participants, list_promotions};
@@ -39,16 +39,19 @@ pub(super) fn big_keys(participants: &Participants<'_>, body: &PlanBody, facts: 
 /// Checks that each target stays within `maxmemory`, or within the host's memory if that is not set. Returns only the
 /// most severe findings.
 pub(super) fn memory(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Vec<Finding> {
-    let mut incoming: BTreeMap<&ShardId, SlotSet> = BTreeMap::new();
+    let changes: BTreeMap<_, _> = body.shards.iter().map(|change| (&change.id, change)).collect();
+    let mut incoming: BTreeMap<&ShardId, Vec<Move<'_>>> = BTreeMap::new();
     for action in &body.actions {
-        if let ActionKind::MoveSlots { to, ranges, .. } = &action.kind {
-            let slots = incoming.entry(to).or_default();
-            for range in ranges {
-                slots.insert_range(*range);
-            }
-        }
+        let ActionKind::MoveSlots { from, to, ranges } = &action.kind else { continue };
+        let source_before = changes.get(from).map_or(0, |change| change.before);
+        let target_after = changes.get(to).map_or(0, |change| change.after);
+        incoming.entry(to).or_default().push(Move {
+            source: participants.sources.get(from).copied(),
+            slots: ranges.iter().flat_map(|range| range.slots()).collect(),
+            counts: SlotCounts { source_before, source_now: source_before, target_after },
+        });
     }
-    let check = |(id, slots)| check_target(id, participants.targets.get(id)?, &slots, &facts.sample);
+    let check = |(id, moves): (_, Vec<_>)| check_target(id, participants.targets.get(id)?, &moves, &facts.sample);
     let mut findings: Vec<Finding> = incoming.into_iter().filter_map(check).collect();
     let worst = findings.iter().map(Finding::severity).max();
     findings.retain(|finding| Some(finding.severity()) == worst);
@@ -56,22 +59,42 @@ pub(super) fn memory(participants: &Participants<'_>, body: &PlanBody, facts: &F
     findings
 }
 
-/// Returns `None` if the target has no known limit, or if the size of `slots` is unknown.
-fn check_target(shard: &ShardId, node: &NodeFacts, slots: &SlotSet, sample: &Sample) -> Option<Finding> {
+/// A move to the target that is being checked.
+struct Move<'a> {
+    source: Option<&'a NodeFacts>,
+    slots: Vec<Slot>,
+    counts: SlotCounts,
+}
+
+impl Move<'_> {
+    fn payload(&self, sample: &Sample) -> Payload {
+        let largest = sample.largest.iter().find(|key| self.slots.iter().any(|slot| slot.get() == key.slot));
+        let bytes = sample.bytes_in(self.slots.iter().copied()).unwrap_or(0);
+        Payload { bytes, largest_key_bytes: largest.map_or(0, |key| key.bytes) }
+    }
+}
+
+/// Returns `None` if the target has no known limit, or if the size of `moves` is unknown.
+fn check_target(shard: &ShardId, node: &NodeFacts, moves: &[Move<'_>], sample: &Sample) -> Option<Finding> {
     let Some(memory) = &node.memory else { return Some(Finding::UnknownMemory(node.address.clone())) };
     let capacity_bytes = memory.capacity_bytes();
     if capacity_bytes == 0 {
         return None;
     }
+    let slots: SlotSet = moves.iter().flat_map(|next| &next.slots).copied().collect();
     let incoming_bytes = sample.bytes_in(slots.iter())?;
-    let bytes = memory.used_bytes.saturating_add(incoming_bytes);
-    let worst_bytes = memory.used_bytes.saturating_add(sample.worst_bytes_in(slots).unwrap_or(incoming_bytes));
-    let usage =
-        MemoryUsage { node: node.address.clone(), bytes, capacity_bytes, is_host_memory: memory.max_bytes == 0 };
-    Some(if bytes > capacity_bytes && memory.may_evict_any_key() {
-        Finding::Eviction { usage, shard: shard.clone() }
-    } else if bytes > capacity_bytes {
+    let hidden_bytes = sample.worst_bytes_in(&slots)?.saturating_sub(incoming_bytes);
+    let is_host_memory = memory.max_bytes == 0;
+    let used_bytes = if is_host_memory { memory.used_bytes } else { memory.counted_bytes() };
+    let final_bytes = used_bytes.saturating_add(incoming_bytes);
+    let bytes =
+        if memory.may_evict() { final_bytes.max(predict_peak_bytes(memory, moves, sample)) } else { final_bytes };
+    let worst_bytes = bytes.saturating_add(hidden_bytes);
+    let usage = MemoryUsage { node: node.address.clone(), bytes, capacity_bytes, is_host_memory };
+    Some(if final_bytes.saturating_sub(estimate_evictable_bytes(node, memory, moves, sample)) > capacity_bytes {
         Finding::OutOfMemory(usage)
+    } else if bytes > capacity_bytes {
+        Finding::Eviction { usage, shard: shard.clone() }
     } else if worst_bytes > capacity_bytes {
         Finding::LittleMemory { usage, worst_bytes: Some(worst_bytes) }
     } else if bytes > capacity_bytes / 10 * 9 {
@@ -79,6 +102,45 @@ fn check_target(shard: &ShardId, node: &NodeFacts, slots: &SlotSet, sample: &Sam
     } else {
         Finding::EnoughMemory
     })
+}
+
+/// Returns the lowest `maxmemory` with which the executor begins each of `moves`.
+fn predict_peak_bytes(target: &MemoryFacts, moves: &[Move<'_>], sample: &Sample) -> u64 {
+    let mut target = target.clone();
+    let mut peak_bytes = 0;
+    for next in moves {
+        let payload = next.payload(sample);
+        let source = next.source.and_then(|source| source.memory.as_ref());
+        let is_exempt = source.is_some_and(|source| source.is_relieved_by(&target, next.counts));
+        if payload.bytes > 0 && !is_exempt {
+            peak_bytes = peak_bytes.max(target.counted_bytes().saturating_add(target.needed_bytes_to_begin(payload)));
+        }
+        target.add_keys(payload.bytes);
+    }
+    peak_bytes
+}
+
+/// Returns how much the target can free by evictions after `moves`. If that is too little, it rejects writes.
+fn estimate_evictable_bytes(node: &NodeFacts, memory: &MemoryFacts, moves: &[Move<'_>], sample: &Sample) -> u64 {
+    if !memory.may_evict() {
+        return 0;
+    }
+    if !memory.evicts_only_expiring_keys() {
+        return u64::MAX;
+    }
+    let mut bytes = estimate_expiring_bytes(node, memory.data_bytes);
+    for next in moves {
+        if let Some(source) = next.source {
+            bytes = bytes.saturating_add(estimate_expiring_bytes(source, next.payload(sample).bytes));
+        }
+    }
+    bytes
+}
+
+/// Returns the part of `bytes` that belongs to keys with an expiry, by their share of the keys of `node`.
+fn estimate_expiring_bytes(node: &NodeFacts, bytes: u64) -> u64 {
+    let (Some(memory), Some(keys)) = (&node.memory, node.keys) else { return 0 };
+    u64::try_from(u128::from(bytes) * u128::from(memory.expiring_keys) / u128::from(keys.max(1))).unwrap_or(bytes)
 }
 
 /// Finds the replicas to promote that have too little memory for the data of their primary.

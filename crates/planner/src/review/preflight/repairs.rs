@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use slotkeeper_core::domain::{
-    ActionKind, Condition, Finding, FindingCode, NodeFacts, NodeId, NodeRepair, PlanBody, Shard, SlotSet,
+    ActionKind, Condition, Finding, FindingCode, NodeFacts, NodeId, NodeRepair, Payload, PlanBody, Shard, SlotSet,
 };
 
 use super::{Facts, list_promotions, name};
@@ -106,12 +106,12 @@ fn evictions(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Finding
     let mut evicting = Vec::new();
     for shard in shards {
         let Some(node) = facts.nodes.get(&shard.primary) else { continue };
-        let free_bytes = match &node.memory {
-            Some(memory) if memory.may_evict_any_key() => memory.max_bytes.saturating_sub(memory.used_bytes),
-            None if node.outage().is_none() => 0,
-            _ => continue,
+        let payload = Payload { bytes: estimate_returning_bytes(body, shard, facts), largest_key_bytes: 0 };
+        let may_evict = match &node.memory {
+            Some(memory) => !memory.has_room_for(payload),
+            None => node.outage().is_none(),
         };
-        if estimate_returning_bytes(body, shard, facts) > free_bytes {
+        if payload.bytes > 0 && may_evict {
             evicting.push(name(&shard.id, node));
         }
     }

@@ -33,10 +33,37 @@ fn expected_eviction_requires_acknowledgement() {
     set_target_memory(&mut facts, 9 << 20, 0, true);
     let reason = missing_acks(&facts, "big-key");
     assert!(
-        reason.len() == 1 && reason[0].starts_with("memory: s-0003 would use 10 MiB of 9216 KiB and evict"),
+        reason.len() == 1 && reason[0].starts_with("memory: s-0003 would use 11 MiB of 9216 KiB and evict"),
         "{reason:?}"
     );
     assert_eq!(missing_acks(&facts, "memory"), [""; 0]);
+}
+
+/// The target uses 2 MiB and receives 8 MiB.
+#[test]
+fn memory_check_follows_the_policy_and_the_margin() {
+    let cases = [
+        ("volatile-lru", 100, 9 << 20, CheckLevel::Warn, true),
+        ("volatile-ttl", 50, 9 << 20, CheckLevel::Warn, true),
+        // The keys that cannot be evicted do not fit.
+        ("volatile-lru", 5, 9 << 20, CheckLevel::Fail, false),
+        // The keys fit, but the executor would not begin the last move.
+        ("allkeys-lru", 0, 10_500 << 10, CheckLevel::Warn, true),
+        ("noeviction", 0, 10_500 << 10, CheckLevel::Warn, false),
+    ];
+    for (policy, expiring_keys, max_bytes, level, needs_ack) in cases {
+        let (cluster, mut facts) = healthy_cluster();
+        set_target_memory(&mut facts, max_bytes, 0, true);
+        for node in facts.nodes.values_mut() {
+            node.keys = Some(100);
+            let memory = node.memory.as_mut().unwrap();
+            memory.eviction_policy = policy.to_owned();
+            memory.expiring_keys = expiring_keys;
+        }
+        let checks = preflight_checks(&cluster.plan(BALANCE), &cluster.shards, &facts);
+        let check = checks.iter().find(|check| check.name == FindingCode::Memory).unwrap();
+        assert_eq!((check.level, check.needs_ack), (level, needs_ack), "{policy}, {expiring_keys}: {}", check.text);
+    }
 }
 
 #[test]

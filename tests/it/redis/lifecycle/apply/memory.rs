@@ -240,3 +240,73 @@ async fn full_cache_scales_out_under_writes(flavor: Flavor) {
     assert_eq!(user.layout(0), [(4096, 0); 4]);
 }
 test_on!(full_cache_scales_out_under_writes: redis7, valkey; matrix: redis8);
+
+/// Gives the third shard sorted sets of about 3 KB, which take several times as much on the other servers.
+fn write_compact_sets(user: &User, keys: impl Iterator<Item = String>) {
+    let script = "for member = 1, 300 do redis.call('ZADD', KEYS[1], member, 'm' .. member) end";
+    let source = &user.cluster.servers[2];
+    source.query(&["CONFIG", "SET", "zset-max-listpack-entries", "1000"]);
+    for key in keys {
+        source.query(&["EVAL", script, "1", &key]);
+    }
+    user.cluster.servers[..2].iter().for_each(|target| leave_room(target, 5 * MB));
+}
+
+async fn rollout_stops_before_growing_keys_fill_a_target(flavor: Flavor) {
+    let user = start_cache(flavor);
+    write_compact_sets(
+        &user,
+        (0..1800).map(|number| format!("set:{number}")).filter(|key| slot_of(key.as_bytes()) > 10_922),
+    );
+    let keys = count_keys(&user.cluster.servers);
+    // The second command must know the growth that the first has measured.
+    for _ in 0..2 {
+        assert_eq!(run_json(&user, &drain(&user), 7)["rollout"]["cause"]["code"], "target-full");
+    }
+    assert_eq!(user.cluster.open_slots(), [""; 0]);
+    user.cluster.servers[..2].iter().for_each(|target| leave_room(target, 100 * MB));
+    user.run(&drain(&user), 0);
+    assert_eq!(count_keys(&user.cluster.servers), keys);
+}
+test_on!(rollout_stops_before_growing_keys_fill_a_target: valkey; matrix: redis7, redis8);
+
+async fn first_move_waits_if_its_own_keys_grow_too_much(flavor: Flavor) {
+    let user = start_cache(flavor);
+    let keys = (0..u32::MAX).map(|number| format!("set:{number}"));
+    write_compact_sets(&user, keys.filter(|key| (10_923..10_950).contains(&slot_of(key.as_bytes()))).take(500));
+    finish_without_evictions(&user, &drain(&user), &format!("--drain {}", user.address(2)));
+}
+test_on!(first_move_waits_if_its_own_keys_grow_too_much: redis7, valkey; matrix: redis8);
+
+#[test]
+fn evictions_during_and_after_the_moves_block_until_acknowledged() {
+    for failpoint in ["before-import:5", "before-reset"] {
+        let mut user = start_cache(Flavor::Redis7);
+        let line = drain(&user);
+        let run = start_and_interfere(&mut user, &line, failpoint, |user| {
+            let target = &user.cluster.servers[0];
+            target.query(&["CONFIG", "SET", "maxmemory", "1"]);
+            until("the target evicts", || (read_number(target, "evicted_keys") > 0).then_some(()));
+            target.query(&["CONFIG", "SET", "maxmemory", "200mb"]);
+        });
+        assert_contains(&run.finish(7), "--ack memory");
+        user.cluster.servers[0].query(&["CONFIG", "RESETSTAT"]);
+        assert_eq!(run_json(&user, &line, 7)["rollout"]["cause"]["code"], "keys-evicted");
+        let result = run_json(&user, &format!("{line} --ack memory"), 0);
+        assert_eq!(result["rollout"]["warnings"].as_array().unwrap().last().unwrap()["code"], "keys-evicted");
+    }
+}
+
+async fn keys_are_only_sampled_for_a_target_with_ample_memory(flavor: Flavor) {
+    const KEYS: usize = 150_000;
+    let user = start_cache(flavor);
+    let source = &user.cluster.servers[2];
+    write(source, name_keys("page", KEYS), 200);
+    user.cluster.servers[..2].iter().for_each(|target| leave_room(target, 80 * MB));
+    user.run(&format!("{} --keep", drain(&user)), 0);
+    let stats = source.query(&["INFO", "commandstats"]).text();
+    let (_, counters) = stats.split_once("cmdstat_memory|usage:calls=").unwrap();
+    let calls: usize = counters.split(',').next().unwrap().parse().unwrap();
+    assert!(calls < KEYS / 2, "{calls}");
+}
+test_on!(keys_are_only_sampled_for_a_target_with_ample_memory: valkey; matrix: redis8);

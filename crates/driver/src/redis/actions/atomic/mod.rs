@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use slotkeeper_core::domain::{
-    ClusterName, MethodChoice, MigrationMethod, Node, NodeId, Remedy, Sample, ShardId, Slot, SlotSet, TopologyShard,
+    ClusterName, MethodChoice, MigrationMethod, Node, NodeId, Remedy, ShardId, Slot, SlotSet, TopologyShard,
 };
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
@@ -27,7 +27,8 @@ use self::capability::DialectCache;
 use self::fallback::FailedRoutes;
 use super::claims;
 use super::loss_check::LossCheck;
-use super::transfer_size;
+use super::transfer_size::TransferSizer;
+use crate::memory::Effort;
 use crate::progress::STALLED_AFTER;
 use crate::redis::config::MethodSetting;
 use crate::redis::confirm::Replicas;
@@ -144,8 +145,7 @@ struct PollState {
     lag_checked_at: Instant,
     /// The bytes that the target has received from other servers, and when that number last changed.
     received: Option<(u64, Instant)>,
-    /// The sizes of the slots, if the target is short of memory.
-    sample: Option<Sample>,
+    sizer: TransferSizer,
     /// When the target last announced a claim that the source has missed.
     announced_at: Option<Instant>,
 }
@@ -198,7 +198,7 @@ impl AtomicMigration<'_> {
             task_holder: task_holder.clone(),
             lag: None,
             lags_since: None,
-            sample: None,
+            sizer: TransferSizer::default(),
             announced_at: None,
             lag_checked_at: Instant::now(),
             received: None,
@@ -274,7 +274,7 @@ impl AtomicMigration<'_> {
     }
 
     async fn estimate_bytes(&self, owner: &Node, slots: &SlotSet) -> Option<u64> {
-        let sample = nodes::sample_server(self.pool, &owner.into(), slots, nodes::Effort::Estimate).await.ok()?;
+        let sample = nodes::sample_server(self.pool, &owner.into(), slots, Effort::Estimate).await.ok()?;
         sample.bytes_in(slots.iter())
     }
 
@@ -455,7 +455,7 @@ impl AtomicMigration<'_> {
         self.reach("before-ask").await;
         self.pool.last_keys.forget(Some(&observed.target.id));
         let sent = Instant::now();
-        match self.start(observed).await? {
+        match self.start(observed, state.sizer.next_slots(&observed.pending.remaining)).await? {
             Ok(()) => {
                 self.started_at.get_or_init(|| sent);
                 state.rejections = 0;
@@ -545,12 +545,10 @@ impl AtomicMigration<'_> {
             let conn = self.pool.shared(&self.job.cluster, target).await?;
             let info = conn.call(&command(&["INFO"])).await?;
             let nodes = (&observed.source.node, &observed.target);
+            let remaining = &observed.pending.remaining;
             state.lag = match text(&info).and_then(nodes::diagnose_memory) {
                 Some(diagnosis) => Some(Reason::new(format!("{target}: {}", diagnosis.detail), Remedy::FreeMemory)),
-                None => {
-                    transfer_size::check(self.pool, self.job, nodes, &observed.pending.remaining, &mut state.sample)
-                        .await?
-                }
+                None => state.sizer.check(self.pool, self.job, nodes, remaining, &self.loss_check.growth).await?,
             };
             if state.lag.is_some() {
                 state.lags_since.get_or_insert_with(Instant::now);
@@ -691,12 +689,11 @@ impl AtomicMigration<'_> {
     }
 
     /// Sends the start command. The inner error is the server's rejection.
-    async fn start(&self, observed: &Observation) -> Result<Result<(), String>, NodeError> {
+    async fn start(&self, observed: &Observation, mut slots: SlotSet) -> Result<Result<(), String>, NodeError> {
         let (server, mut start) = match self.dialect {
             Dialect::Valkey => (&observed.source, command(&["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE"])),
             Dialect::Redis => (&observed.target, command(&["CLUSTER", "MIGRATION", "IMPORT"])),
         };
-        let mut slots = observed.pending.remaining.clone();
         if self.dialect == Dialect::Redis && observed.would_demote_source() {
             slots = slots.iter().take(1).collect();
         }

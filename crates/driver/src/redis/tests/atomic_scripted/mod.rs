@@ -292,7 +292,7 @@ fn job(fake: &Shared) -> Job {
         shutdown: false,
         resumed: false,
         checkpoint: None,
-        slot_counts: None,
+        memory: crate::memory::MoveMemory::default(),
         failed_over: BTreeSet::new(),
         primary_replaced_ago: None,
         ending: false,

@@ -1,0 +1,80 @@
+//! Counts the keys that the targets of a rollout have evicted. See `docs/decisions/0011-memory.md`.
+
+use std::collections::BTreeSet;
+
+use futures::future::join_all;
+use slotkeeper_core::domain::{
+    Address, Cause, CauseCode, FindingCode, Remedy, ShardId, TargetMemory, TopologyShard, plural,
+};
+use slotkeeper_driver::nodes::NodesError;
+
+use super::scheduler::{Step, route_of};
+use super::shards::RolloutShards;
+
+/// Returns the next step towards blocking the rollout, if a target has evicted keys that nobody has agreed to lose.
+///
+/// # Errors
+/// Fails if a target cannot be queried.
+pub async fn check(shards: &RolloutShards<'_>) -> Result<Option<Step>, NodesError> {
+    if shards.rollout.is_ending() || shards.record.acks.contains(&FindingCode::Memory.into()) {
+        return Ok(None);
+    }
+    let evidence = &shards.rollout.evidence;
+    let ids = list_used_targets(shards);
+    let mut targets = Vec::from_iter(&shards.topology.shards);
+    targets.retain(|shard| ids.contains(&shard.id) && !evidence.memory_of(&shard.id).is_full_cache);
+    let counts = join_all(targets.iter().map(|shard| count_on_server(shards, shard))).await;
+    for (shard, count) in targets.into_iter().zip(counts) {
+        let known = evidence.memory_of(&shard.id);
+        if known.evicted_keys > 0 {
+            let remedy = Remedy::AcceptEvictions.or(Remedy::AbortAndReplan);
+            return Ok(describe(shards).await.map(|cause| Step::Block(cause.with_remedy(remedy))));
+        }
+        let evicted_keys = count?;
+        if evicted_keys > 0 {
+            // The count is committed first, so that a restart of the server cannot end the block.
+            return Ok(Some(Step::SetTargetMemory(shard.id.clone(), TargetMemory { evicted_keys, ..known })));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the targets of the moves that have begun.
+pub fn list_used_targets(shards: &RolloutShards<'_>) -> BTreeSet<ShardId> {
+    let begun = shards.rollout.actions.keys().filter_map(|id| shards.record.plan.body.action(*id));
+    begun.filter_map(|action| route_of(action, false)).map(|(_, to)| to).collect()
+}
+
+/// Returns the warning with which a rollout ends, unless no key was evicted or the rollout has that warning already.
+pub async fn find_warning(shards: &RolloutShards<'_>) -> Option<Cause> {
+    if shards.rollout.warnings.iter().any(|warning| warning.code == CauseCode::KeysEvicted) {
+        return None;
+    }
+    describe(shards).await
+}
+
+/// Names the keys that each target has evicted since its first move, if there are any.
+pub async fn describe(shards: &RolloutShards<'_>) -> Option<Cause> {
+    let counts = join_all(shards.topology.shards.iter().map(|shard| count_on_server(shards, shard))).await;
+    let mut phrases = Vec::new();
+    for (shard, count) in shards.topology.shards.iter().zip(counts) {
+        let keys = count.unwrap_or(0).max(shards.rollout.evidence.memory_of(&shard.id).evicted_keys);
+        if keys > 0 {
+            phrases.push(format!("{} evicted {}", Address::from(&shard.primary), plural(keys, "key")));
+        }
+    }
+    if phrases.is_empty() {
+        return None;
+    }
+    Some(Cause::new(CauseCode::KeysEvicted, format!("during the rollout, {}", phrases.join(", "))))
+}
+
+/// Returns the keys that the shard's primary has evicted since its first checkpoint.
+async fn count_on_server(shards: &RolloutShards<'_>, shard: &TopologyShard) -> Result<u64, NodesError> {
+    let Some(checkpoints) = shards.rollout.evidence.checkpoints_of(&shard.id) else { return Ok(0) };
+    let Some(memory) = shards.driver.read_memory(shard).await? else { return Ok(0) };
+    let mut of_process = checkpoints.iter().filter(|(_, checkpoint)| checkpoint.run_id == memory.run_id);
+    let Some(before) = of_process.find_map(|(_, checkpoint)| checkpoint.evicted_keys) else { return Ok(0) };
+    // The counter is lower after `CONFIG RESETSTAT`.
+    Ok(memory.facts.evicted_keys.checked_sub(before).unwrap_or(memory.facts.evicted_keys))
+}
