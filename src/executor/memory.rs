@@ -192,7 +192,12 @@ impl Reservations {
             let unknown = Payload { bytes: u64::MAX, largest_key_bytes: 0 };
             reserved = combine(reserved, self.moves.get(id).map_or(unknown, |reservation| reservation.payload));
         }
-        let ranges = job.iter().filter_map(|id| plan.body.action(*id)).flat_map(|action| action.kind.ranges());
+        let parts: Vec<_> = job
+            .iter()
+            .filter_map(|id| plan.body.action(*id))
+            .map(|action| shards.rollout.active_part(action))
+            .collect();
+        let ranges = parts.iter().flat_map(|part| part.kind.ranges());
         let candidate = Candidate {
             slots: ranges.flat_map(|range| range.slots()).collect(),
             to,

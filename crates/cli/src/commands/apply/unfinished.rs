@@ -123,7 +123,7 @@ impl Apply<'_> {
         let is_stuck = !matches!(cause, None | Some(CauseCode::ActionWaiting | CauseCode::BackingOff));
         match rollout.state {
             RolloutState::Blocked | RolloutState::Aborting => Ok(true),
-            RolloutState::Paused if !is_stuck => Err(CliError::conflict(
+            RolloutState::Pausing | RolloutState::Paused if !is_stuck => Err(CliError::conflict(
                 "no repair can start while the rollout is paused\n  resume it, or end it with --abort",
             )),
             _ => Ok(is_stuck),

@@ -455,8 +455,14 @@ impl AtomicMigration<'_> {
         self.reach("before-ask").await;
         self.pool.last_keys.forget(Some(&observed.target.id));
         let sent = Instant::now();
-        match self.start(observed, state.sizer.next_slots(&observed.pending.remaining)).await? {
+        let remaining = &observed.pending.remaining;
+        let transfer = state.sizer.next_slots(remaining);
+        let later_slots = remaining.len() - transfer.len();
+        match self.start(observed, transfer).await? {
             Ok(()) => {
+                // The reservation covers all remaining slots, and a later transfer reserves its share again.
+                let later_bytes = state.reserved_bytes / remaining.len() as u64 * later_slots as u64;
+                self.limiter.refund(later_bytes, self.job.limits.bytes_per_second);
                 self.started_at.get_or_init(|| sent);
                 state.rejections = 0;
                 state.rejection = String::new();
