@@ -50,13 +50,13 @@ use self::actions::assign::{AssignmentKind, SlotAssignment};
 use self::actions::atomic::capability::DialectCache;
 use self::actions::atomic::fallback::FailedRoutes;
 use self::actions::atomic::{AtomicMigration, BusyShards, Outcome};
-use self::actions::classic::{ClassicMigration, RetryState};
+use self::actions::classic::{ClassicMigration, RetryState, check_returned};
 use self::actions::completion::{Completion, Verdict};
 use self::actions::former_primary::{Recovery, close_on_replica};
 use self::actions::loss_check::LossCheck;
 use self::actions::replica_migration::Suspensions;
 use self::actions::stray_keys::KeyCollection;
-use self::actions::{arrivals, membership, promotion, roles, veto};
+use self::actions::{arrivals, membership, promotion, roles};
 pub use self::config::{
     Access, ActionTimeouts, Addresses, Credentials, MethodSetting, Network, Networks, Origin, Secret, Settings, Tls,
     Trust,
@@ -312,17 +312,8 @@ impl Redis {
         if result.is_err() && Box::pin(self.recover(job, from, to, slots)).await? {
             result = Box::pin(self.migrate(job, (from, to), slots, loss_check)).await;
         }
-        // The slots are back on the source. Check for lost keys but do not fail, because an abort must be able to
-        // finish even if the source is unreachable.
-        if matches!(result, Err(DriverError::Failed(_)))
-            && let Ok(source) = probe_primary(&self.pool, job.into(), from, &from.primary.id, slots).await
-        {
-            if let Err(error) = loss_check.compare(&self.pool, job, &source).await {
-                job.warn(&format!("{}: cannot check the keys: {}", hints::format_slots(slots), error.reason().message));
-            }
-            if !from.replicas.is_empty() {
-                veto::lift_all(&self.pool, job, &source, to, slots).await;
-            }
+        if matches!(result, Err(DriverError::Failed(_))) {
+            check_returned(&self.pool, job, (from, to), slots, loss_check).await;
         }
         result
     }

@@ -26,12 +26,17 @@ pub(crate) async fn record(job: &Job, to: &TopologyShard, target: &NodeProbe, sl
     job.progress.commit_claim(job.action.id, Some(claim)).await.map_err(NodeError::Transient)
 }
 
-/// Drops the record, before the driver itself returns the slots to the source.
-pub(crate) async fn withdraw(job: &Job) -> Result<(), NodeError> {
-    if job.progress.claim(job.action.id).is_none() {
-        return Ok(());
-    }
-    job.progress.commit_claim(job.action.id, None).await.map_err(NodeError::Transient)
+/// Drops `slots` from the record, before the driver itself returns them to the source.
+pub(crate) async fn withdraw(job: &Job, slots: &[Slot]) -> Result<(), NodeError> {
+    let Some(mut claim) = job.progress.claim(job.action.id) else { return Ok(()) };
+    let count_before = claim.keys.len();
+    claim.keys.retain(|(slot, _)| !slots.contains(slot));
+    let rest = match claim.keys.len() {
+        0 => None,
+        count if count == count_before => return Ok(()),
+        _ => Some(claim),
+    };
+    job.progress.commit_claim(job.action.id, rest).await.map_err(NodeError::Transient)
 }
 
 /// Reports the claimed slots that belong to another shard now, unless `target` still has their keys.

@@ -115,6 +115,20 @@ async fn stop_finishes_the_open_slots_and_opens_no_more(flavor: Flavor) {
 }
 test_on!(stop_finishes_the_open_slots_and_opens_no_more: redis7; matrix: redis8, valkey);
 
+#[tokio::test(flavor = "multi_thread")]
+async fn abort_of_a_blocked_move_keeps_its_finished_slots() {
+    let cluster = Arc::new(Cluster::start(3, 0, 0, &[]));
+    (100..=105).for_each(|slot| write(&cluster, slot, 300, 10));
+    let (result, _) = record_turns(&cluster, 105, |cluster| write(cluster, 101, 1, 2 * BIG_KEY_BYTES)).await;
+    assert!(matches!(result, Err(DriverError::Incomplete(_))), "{result:?}");
+    let mut job = abort(&cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(100, 105)]));
+    job.resumed = true;
+    driver(Settings { big_key_bytes: BIG_KEY_BYTES as u64, ..Settings::default() }).execute(&job).await.unwrap();
+    assert_unmoved(&job, "101-105");
+    assert_stopped_after(&cluster, &[100]);
+    assert_eq!(job.progress.pending_data_loss(), None);
+}
+
 /// Failovers of both shards have cleared the flags of a half-moved slot. Redis 8 then counts no key on the target.
 async fn stop_finishes_a_half_moved_slot_without_flags(flavor: Flavor) {
     let cluster = Cluster::start_with(&flavor.binary(), (3, 0, 0), &[]);

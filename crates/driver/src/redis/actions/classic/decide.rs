@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_cluster_nodes::Flag;
-use slotkeeper_core::domain::{NodeId, Slot};
+use slotkeeper_core::domain::{NodeId, Slot, SlotSet};
 
 use super::Destination;
 use super::context::Context;
@@ -22,6 +22,8 @@ pub(super) struct Decision {
     pub(super) steps: StepGroups,
     /// The slots whose migration has not begun, so that they can wait for their turn.
     pub(super) waiting: BTreeSet<Slot>,
+    /// The slots that have reached their destination since the last probe.
+    pub(super) done: SlotSet,
 }
 
 /// Computes each slot's next step and removes finished slots from `remaining`. A slot without a safe step gets an
@@ -38,6 +40,7 @@ pub(super) fn decide(
     let address_of = |id: &NodeId| find_address(&context.job.topology, id);
     let mut steps = StepGroups::new();
     let mut waiting = BTreeSet::new();
+    let mut done = SlotSet::new();
     remaining.retain(|slot| {
         let mut source = pair.source.slot_state(*slot);
         let mut target = pair.target.slot_state(*slot);
@@ -69,6 +72,7 @@ pub(super) fn decide(
         };
         match next {
             Ok(Step::Done) => {
+                done.insert(*slot);
                 problems.remove_obstacle(*slot);
                 return false;
             }
@@ -90,5 +94,5 @@ pub(super) fn decide(
         }
         true
     });
-    Decision { steps, waiting }
+    Decision { steps, waiting, done }
 }

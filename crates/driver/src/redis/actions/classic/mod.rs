@@ -52,6 +52,7 @@ use self::import::Importer;
 use self::move_keys::KeyMover;
 use self::observe::{KeyCopies, Observer};
 use self::problems::{OBSTACLE_TIMEOUT, Problems};
+pub(in crate::redis) use self::rollback::check_returned;
 use self::step_history::StepHistory;
 use self::stop::UnmovedSlots;
 use self::turns::Turns;
@@ -88,6 +89,8 @@ struct Stall {
 pub(crate) struct RetryState {
     /// Why the migration failed. Set once its rollback has begun.
     rollback_reason: Option<String>,
+    /// The slots that the rollback leaves on the target, because they had moved before the stop.
+    kept: SlotSet,
     copies: KeyCopies,
 }
 
@@ -96,6 +99,10 @@ pub(crate) struct ClassicMigration<'a> {
     context: Context<'a>,
     /// Why the migration failed. Set once its rollback has begun.
     rollback_reason: &'a mut Option<String>,
+    /// See [`RetryState::kept`].
+    kept: &'a mut SlotSet,
+    /// The slots that this attempt has seen in their final state on the target.
+    finished: SlotSet,
     observer: Observer<'a>,
     importer: Importer<'a>,
     turns: Turns<'a>,
@@ -119,6 +126,8 @@ impl<'a> ClassicMigration<'a> {
         Self {
             context,
             rollback_reason: &mut retry_state.rollback_reason,
+            kept: &mut retry_state.kept,
+            finished: SlotSet::new(),
             observer: Observer::new(context, &mut retry_state.copies),
             importer: Importer::new(context),
             turns: Turns::new(context),
@@ -145,7 +154,7 @@ impl<'a> ClassicMigration<'a> {
     }
 
     async fn move_or_return(&mut self, slots: &[Slot], suspensions: &Suspensions) -> Result<SlotSet, DriverError> {
-        let Context { pool, migrations, job, from, to, .. } = self.context;
+        let Context { pool, migrations, job, from, to, loss_check } = self.context;
         self.changes.assume_unclean(slots);
         // Never restart a migration whose rollback has begun. Each rollback briefly hides keys from clients.
         if self.rollback_reason.is_none() {
@@ -169,13 +178,22 @@ impl<'a> ClassicMigration<'a> {
             self.problems.retry_all();
             self.turns.forget_listings();
             *self.rollback_reason = Some(stall.reason.message);
+            if job.stop.is_requested() {
+                *self.kept = std::mem::take(&mut self.finished);
+            }
         }
+        let returning: Vec<Slot> = slots.iter().copied().filter(|slot| !self.kept.contains(*slot)).collect();
         // A new shard must stay one when it returns the only slots that it has.
-        suspensions.prepare_move(pool, job, to, slots).await;
-        let result = self.drive(slots, Destination::Source).await;
+        suspensions.prepare_move(pool, job, to, &returning).await;
+        let result = self.drive(&returning, Destination::Source).await;
         let reason = self.rollback_reason.as_deref().unwrap_or_default();
         match result {
             Ok(_) if self.observer.has_arrived() => Ok(SlotSet::new()),
+            Ok(_) if !self.kept.is_empty() => {
+                job.warn(&format!("the move stopped early: {reason}"));
+                check_returned(pool, job, (from, to), &returning, loss_check).await;
+                Ok(returning.into_iter().collect())
+            }
             Ok(_) => {
                 let remedy = self.problems.has_foreign().then_some(Remedy::Check);
                 Err(DriverError::Failed(Reason::new(reason, remedy)))
@@ -231,6 +249,11 @@ impl<'a> ClassicMigration<'a> {
                 }
                 Ok(Some(pair)) => {
                     let mut decision = decide(self.context, &pair, destination, &mut remaining, &mut self.problems);
+                    if destination == Destination::Target {
+                        for slot in decision.done.iter() {
+                            self.finished.insert(slot);
+                        }
+                    }
                     if self.must_stop() {
                         unmoved.withhold(job, &pair.target, &self.changes, &mut decision);
                         remaining.retain(|slot| !unmoved.closed.contains(*slot));
@@ -285,7 +308,7 @@ impl<'a> ClassicMigration<'a> {
         if self.problems.has_blocked() { Err(self.stall(&[], None)) } else { Ok(unmoved.closed) }
     }
 
-    /// Returns whether the executor has asked for a stop. The rollback of a failed move must return all of its slots.
+    /// Returns whether the executor has asked for a stop. The rollback of a failed move must run to its end.
     fn must_stop(&self) -> bool {
         self.context.job.stop.is_requested() && self.rollback_reason.is_none()
     }

@@ -139,7 +139,7 @@ impl<'a> Observer<'a> {
                 self.warn_of_hidden_keys(slots, &source, &target);
                 self.report_keys_left_behind(slots, &source, &target).await?;
             }
-            Destination::Source => claims::withdraw(job).await?,
+            Destination::Source => claims::withdraw(job, slots).await?,
         }
         self.last_primaries = (source.id.clone(), target.id.clone());
         self.record_target_keys(slots, &target);

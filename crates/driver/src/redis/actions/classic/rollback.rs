@@ -1,13 +1,17 @@
-//! Closes half-moved slots on the source, so that a rollback can return their keys.
+//! Closes half-moved slots on the source, so that a rollback can return their keys, and checks its result.
 
 use slotkeeper_cluster_nodes::Flag;
-use slotkeeper_core::domain::Slot;
+use slotkeeper_core::domain::{Slot, TopologyShard};
 
 use super::context::Context;
 use super::problems::Rejections;
 use super::send::{SetSlotStep, set_slots};
-use crate::redis::actions::redirects;
-use crate::redis::probe::{NodeError, NodeProbe};
+use crate::Job;
+use crate::redis::actions::loss_check::LossCheck;
+use crate::redis::actions::{redirects, veto};
+use crate::redis::conn::pool::ConnectionPool;
+use crate::redis::hints;
+use crate::redis::probe::{NodeError, NodeProbe, probe_primary};
 use crate::redis::setslot::SetSlot;
 
 /// The maximum number of keys that a rollback makes unreachable for clients at one time, unless a single slot has more.
@@ -54,4 +58,22 @@ pub(super) async fn close_for_return(
         source_owns && on_target.keys > 0 && matches!(on_target.flag, Some(Flag::Importing(_)))
     };
     Ok(closed.into_iter().filter(can_return).collect())
+}
+
+/// Checks `slots` for lost keys after they are back on the source, and lifts their vetoes. This cannot fail, because an
+/// abort must be able to finish even if the source is unreachable.
+pub(in crate::redis) async fn check_returned(
+    pool: &ConnectionPool,
+    job: &Job,
+    (from, to): (&TopologyShard, &TopologyShard),
+    slots: &[Slot],
+    loss_check: &LossCheck,
+) {
+    let Ok(source) = probe_primary(pool, job.into(), from, &from.primary.id, slots).await else { return };
+    if let Err(error) = loss_check.compare(pool, job, &source).await {
+        job.warn(&format!("{}: cannot check the keys: {}", hints::format_slots(slots), error.reason().message));
+    }
+    if !from.replicas.is_empty() {
+        veto::lift_all(pool, job, &source, to, slots).await;
+    }
 }
