@@ -357,7 +357,16 @@ impl Cluster {
         records.sort_by_key(|record| std::cmp::Reverse(record.sequence));
         let unplanned = self.departed.iter().filter(|(_, node)| !self.nodes.contains_key(&node.id));
         let planned = records.into_iter().flat_map(|record| {
-            let removed: BTreeSet<_> = record.plan.list_removals().filter(|id| !self.nodes.contains_key(*id)).collect();
+            let mut removed: BTreeSet<_> =
+                record.plan.list_removals().filter(|id| !self.nodes.contains_key(*id)).collect();
+            // An import also drops a dead node. If its removal never began, its shard can still have slots.
+            for action in &record.plan.body.actions {
+                if let ActionKind::Remove { node } = &action.kind
+                    && record.rollout.as_ref().is_some_and(|rollout| rollout.is_pending(action.id))
+                {
+                    removed.remove(node);
+                }
+            }
             let nodes = record.plan.nodes.iter().flat_map(|(shard, nodes)| nodes.iter().map(move |node| (shard, node)));
             nodes.filter(move |(_, node)| removed.contains(&node.id))
         });

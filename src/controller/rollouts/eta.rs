@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use slotkeeper_core::domain::{
-    ActionState, CauseCode, ClusterId, Instant, Migrated, PlanId, Rollout, RolloutState, opens_at,
+    Action, ActionState, CauseCode, ClusterId, Instant, Migrated, PlanId, Rollout, RolloutState, opens_at,
 };
-use slotkeeper_core::wire::ProgressBody;
 use slotkeeper_planner as planner;
 use tokio::time::sleep;
 
@@ -70,8 +69,18 @@ struct Position {
 impl Position {
     fn read(record: &PlanRecord, rollout: &Rollout, now: Instant) -> Self {
         let plan = &record.plan;
-        let ProgressBody { slots_total: total, slots_done: done, slots_in_flight: in_flight, .. } =
-            ProgressBody::new(&plan.body, rollout);
+        let mut total = 0;
+        let mut done = 0;
+        let mut in_flight = 0;
+        for action in &plan.body.actions {
+            total += count_slots(action);
+            if let Some(part) = rollout.completed_part(action) {
+                done += count_slots(&part);
+            }
+            if rollout.state_of(action.id).is_some_and(ActionState::is_in_flight) {
+                in_flight += count_slots(&rollout.active_part(action));
+            }
+        }
         // A cache move in flight has changed its owner, and only waits for its overlap to end.
         let in_overlap = record.find_overlap_end().map_or(0, |_| in_flight);
         let (slots_left, moved, expected) = if rollout.is_ending() {
@@ -109,6 +118,10 @@ impl Position {
         let bytes = left(self.expected.bytes, self.moved.bytes);
         count_work(self.slots_left, Migrated { keys, bytes })
     }
+}
+
+fn count_slots(action: &Action) -> u32 {
+    u32::try_from(action.kind.touched()).expect("a slot count fits in u32: it is at most 16384")
 }
 
 fn count_work(slots: u32, data: Migrated) -> u128 {

@@ -1,6 +1,6 @@
 //! Decides which moves in flight must stop at their next turn. See decision record 0008.
 //!
-//! A request is never taken back. The rest of a stopped move begins like any other action, so it passes the same checks.
+//! A request is final. The rest of a stopped move begins like any other action, so it passes the same checks.
 
 use slotkeeper_core::domain::{ActionKind, ActionState, Instant, Plan, Rollout, RolloutState, opens_at};
 use slotkeeper_driver::StopMode;

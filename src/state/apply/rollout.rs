@@ -254,12 +254,24 @@ fn next_state(rollout: &Rollout, verb: RolloutVerb) -> Option<RolloutState> {
     if rollout.rollback_interrupted && verb == RolloutVerb::Resume {
         return Some(RolloutState::RollingBack);
     }
+    if verb == RolloutVerb::Pause && resumes_by_itself(rollout) {
+        return Some(RolloutState::Pausing);
+    }
     let continues = match rollout.state {
         RolloutState::Aborting => matches!(verb, RolloutVerb::Resume | RolloutVerb::Abort),
         RolloutState::RollingBack => matches!(verb, RolloutVerb::Resume | RolloutVerb::RollBack),
         _ => false,
     };
     if rollout.restored && continues { Some(rollout.state) } else { rollout.state.after(verb) }
+}
+
+/// Returns whether the rollout is blocked, and would continue without an operator once its cause is gone.
+fn resumes_by_itself(rollout: &Rollout) -> bool {
+    use CauseCode::{ActionIncomplete, FencingFailed, Outage};
+    if rollout.state != RolloutState::Blocked || !rollout.data_loss.unacknowledged().is_empty() {
+        return false;
+    }
+    rollout.cause.as_ref().is_some_and(|cause| matches!(cause.code, ActionIncomplete | FencingFailed | Outage))
 }
 
 pub(super) fn throttle(cluster: &mut Cluster, id: &PlanId, rate: Option<u32>) -> Result<Outcome, Rejection> {

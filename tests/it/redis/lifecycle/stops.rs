@@ -133,3 +133,16 @@ async fn loss_of_each_part_of_a_stopped_move_is_reported() {
     let rollout = slow.fixture.wait_for_state(&slow.path, "blocked").await;
     assert_eq!(rollout["data_loss"][0]["slots"], json!([[0, slots - 1]]), "{rollout}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn blocked_move_can_be_paused_before_it_continues() {
+    let dir = tempfile::tempdir().unwrap();
+    let slow = SlowMove::start(dir.path(), 32).await;
+    slow.wait_for_more_than(1).await;
+    let target = &slow.fixture.cluster.servers[1];
+    target.query(&["CONFIG", "SET", "maxmemory", "1"]);
+    slow.fixture.wait_for_state(&slow.path, "blocked").await;
+    assert_eq!(slow.post("pause", json!({})).await["state"], "pausing");
+    target.query(&["CONFIG", "SET", "maxmemory", "0"]);
+    slow.wait_for_stop(|rollout| rollout["state"] == "paused").await;
+}

@@ -51,7 +51,7 @@ pub struct ApplyArgs {
     pub file: Option<String>,
     /// Drain and remove the nodes that the file does not list
     #[arg(long, requires = "file")]
-    prune: bool,
+    pub(super) prune: bool,
     /// Show the plan and change nothing
     #[arg(long)]
     pub dry_run: bool,

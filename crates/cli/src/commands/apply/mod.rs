@@ -16,7 +16,7 @@ use std::net::ToSocketAddrs as _;
 
 use secrecy::ExposeSecret as _;
 use serde::Serialize;
-use slotkeeper_core::domain::Address;
+use slotkeeper_core::domain::{Address, FindingCode, RolloutState};
 use slotkeeper_core::wire::{
     ClusterPatch, DataLossView, DesiredShard, DesiredState, LimitsPatch, NodeView, PlanRequest, PlanView, PolicyPatch,
     RolloutView, ShortfallView,
@@ -153,7 +153,11 @@ impl Apply<'_> {
             Some(plan) => {
                 let before = self.list_addresses()?;
                 self.finish_unfinished(&plan, &request)?;
-                removed = &before - &self.list_addresses()?;
+                // After an abort, a dead server can be missing although its shard has not been drained.
+                let state = self.outcome.borrow().rollout.as_ref().map(|rollout| rollout.state);
+                if state != Some(RolloutState::Aborted) {
+                    removed = &before - &self.list_addresses()?;
+                }
             }
             None if args.abort || args.rollback => {
                 let message = format!("cluster {} has no unfinished rollout", self.settings.cluster);
@@ -307,6 +311,13 @@ impl Apply<'_> {
         }
         if self.args.repair && !health.is_ok() {
             return Err(CliError::conflict("problems remain that a repair cannot fix"));
+        }
+        // A dead primary that has failed over belongs to no shard, so the plan has not removed it.
+        let has_unknown_node = health.items().iter().any(|item| item.kind == FindingCode::UnknownNode);
+        if self.args.prune && self.args.lost && has_unknown_node {
+            return Err(CliError::conflict(
+                "the cluster still knows a node that the file does not list, as shown above",
+            ));
         }
         if has_earlier_loss {
             let message = "the cluster is repaired, but the aborted rollout may have lost keys, as reported above";

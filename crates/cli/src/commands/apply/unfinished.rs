@@ -109,7 +109,7 @@ impl Apply<'_> {
     /// Returns whether a repair replaces the rollout instead of waiting for it.
     ///
     /// # Errors
-    /// Fails if somebody has paused the rollout of a group, because the wait would have no end.
+    /// Fails if the rollout of a group is paused or outside its time window, because the wait could take days.
     fn yields_to_repair(&self, rollout: &RolloutView) -> Result<bool, CliError> {
         // No process is running a local rollout, so its state does not tell whether it could finish.
         if self.session.local.is_some() {
@@ -123,6 +123,11 @@ impl Apply<'_> {
         let is_stuck = !matches!(cause, None | Some(CauseCode::ActionWaiting | CauseCode::BackingOff));
         match rollout.state {
             RolloutState::Blocked | RolloutState::Aborting => Ok(true),
+            // A pause that waits for a server leaves slots open.
+            RolloutState::Pausing if cause.is_some() => Ok(true),
+            RolloutState::Running if rollout.next_window_at.is_some() && !is_stuck => Err(CliError::conflict(
+                "no repair can start while the rollout waits for its time window\n  end it with --abort",
+            )),
             RolloutState::Pausing | RolloutState::Paused if !is_stuck => Err(CliError::conflict(
                 "no repair can start while the rollout is paused\n  resume it, or end it with --abort",
             )),

@@ -97,6 +97,24 @@ fn retry_does_not_forget_a_failed_node_that_nobody_named() {
     }
 }
 
+/// The named primary is in no shard after its failover, but its successor still has the slots.
+#[test]
+fn dead_former_primary_does_not_count_as_drained_or_pruned() {
+    let mut user = User::with_cluster(4, 1, &options(Flavor::Redis7));
+    let apply = format!("apply --seed {} --yes", user.address(0));
+    let drain = format!("{apply} --drain-shard {}", user.address(3));
+    user.run_until_killed(&drain, "after-drain");
+    user.run(&format!("{apply} --abort"), 0);
+    user.cluster.wait_for_replication(3);
+    user.kill_and_wait_for_failure(3);
+    let is_up = |index: usize| user.cluster.servers[index].query(&["CLUSTER", "INFO"]).text().contains("state:ok");
+    until("the replica takes over", || [0, 1, 2, 4, 5, 6, 7].into_iter().all(is_up).then_some(()));
+    user.run(&drain, 5);
+
+    user.write_file(&user.run(&format!("cluster export -q --seed {}", user.address(0)), 0));
+    assert_contains(&user.run("apply -f cluster.toml --yes --prune --lost", 3), "unknown-node");
+}
+
 /// A removal ends with a pause of its server, which outlasts a killed run.
 #[test]
 fn retry_waits_for_a_removed_server_that_is_still_paused() {
