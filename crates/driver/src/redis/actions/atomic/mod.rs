@@ -204,23 +204,24 @@ impl AtomicMigration<'_> {
             received: None,
         };
         let started = Instant::now();
-        let mut last_contact = [self.from, self.to]
+        let mut last_success = [self.from, self.to]
             .map(|shard| self.pool.outages.unreachable_since(&shard.primary))
             .into_iter()
             .fold(started, Instant::min);
         loop {
             self.job.lease.held().await;
-            if self.job.stop.mode() == Some(StopMode::CancelTransfer) {
-                state.cancel_at.get_or_insert(Instant::now() + self.pool.settings().action_timeouts.cancel_grace);
-            }
+            self.schedule_cancellation(&mut state);
             let polled_at = Instant::now();
             let observed = self.observe(&slots, &mut state).await;
             let quick_interval = (2 * polled_at.elapsed()).clamp(QUICK_POLL_INTERVAL, POLL_INTERVAL.0);
             let result = match observed {
                 Ok(Some(observed)) => {
-                    last_contact = Instant::now();
                     self.repeat_claim(&observed, &mut state).await;
                     let result = self.advance(&observed, &slots, &mut state).await;
+                    // A server that answers the polls but keeps refusing a step must also end the attempt.
+                    if result.is_ok() {
+                        last_success = Instant::now();
+                    }
                     if matches!(result, Err(Interrupt::Finished(Outcome::Classic))) {
                         self.prepare_fallback(&observed, &slots).await;
                     }
@@ -236,7 +237,7 @@ impl AtomicMigration<'_> {
                 Err(Interrupt::Driver(error)) => return Err(error),
                 Err(Interrupt::Node(error)) => {
                     if matches!(error, NodeError::Permanent(_))
-                        || last_contact.elapsed() >= hints::stall_timeout(self.pool, self.job)
+                        || last_success.elapsed() >= hints::stall_timeout(self.pool, self.job)
                     {
                         if state.last.is_none() {
                             // No poll has succeeded, so the nodes may no longer support atomic migration. Fall back to
@@ -245,13 +246,20 @@ impl AtomicMigration<'_> {
                         }
                         return Err(DriverError::Incomplete(self.with_context(&slots, error.reason())));
                     }
-                    hints::report_wait(self.job, last_contact, || self.with_context(&slots, error.reason()));
+                    hints::report_wait(self.job, last_success, || self.with_context(&slots, error.reason()));
                 }
             }
             let since = state.last.as_ref().map_or(started, |(_, since)| *since);
             let shortest_interval = if state.permit.is_some() { quick_interval } else { POLL_INTERVAL.0 };
             let interval = Interval::Growing { divisor: 16, min: shortest_interval, max: POLL_INTERVAL.1 };
             PollTimer::start_at(since, interval).pause().await;
+        }
+    }
+
+    /// Starts the grace period of a running task when a stop first asks to cancel it.
+    fn schedule_cancellation(&self, state: &mut PollState) {
+        if self.job.stop.mode() == Some(StopMode::CancelTransfer) {
+            state.cancel_at.get_or_insert(Instant::now() + self.pool.settings().action_timeouts.cancel_grace);
         }
     }
 
