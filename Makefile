@@ -37,7 +37,7 @@ build-field:
 
 .PHONY: build-service
 build-service:
-	$(COMPILE) build $(BUILD_FLAGS) --bin slotkeeper --bin kv
+	$(COMPILE) build $(BUILD_FLAGS) --bin slotkeeper --bin counter
 
 .PHONY: demo-service
 demo-service: build-service ## Add, drain and kill the nodes of a key-value service under writes
@@ -252,11 +252,6 @@ bench-fanout: python-client ## Compare serving topologies with Nchan, and put 45
 	SLOTKEEPER="$(abspath $(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/release/slotkeeper))" \
 	  PYTHONPATH=clients/python/tests $(PYTHON_CLIENT)/python benches/fanout $(ARGS)
 
-.PHONY: bench-service
-bench-service: ## Measure the write pauses of examples/kv in moves and failovers
-	cargo build $(CARGO_FLAGS) --release -p slotkeeper -p slotkeeper-kv-example
-	SLOTKEEPER="$(abspath $(or $(CARGO_TARGET_DIR),target))/release/slotkeeper" benches/service.py
-
 .PHONY: bench-maintenance
 bench-maintenance: redis-server ## Compare the write pauses of `maintenance roll` with those of plain restarts
 	cargo bench $(CARGO_FLAGS) --bench maintenance
@@ -273,7 +268,7 @@ fmt-check:
 
 .PHONY: lint-python
 lint-python: RUFF_ARGS := --no-cache --config clients/python/pyproject.toml clients demo deploy benches/python_*.py \
-  benches/cache_overlap.py benches/migration benches/fanout benches/service.py examples tests/service
+  benches/cache_overlap.py benches/migration benches/fanout examples tests/service
 lint-python: python-client
 	$(PYTHON_CLIENT)/ruff format --check $(RUFF_ARGS)
 	$(PYTHON_CLIENT)/ruff check $(RUFF_ARGS)
@@ -294,7 +289,7 @@ sdk:
 
 .PHONY: doc
 doc:
-	RUSTDOCFLAGS="-D warnings" $(COMPILE) doc $(CARGO_FLAGS) --no-deps --lib --features slotkeeper-client/service
+	RUSTDOCFLAGS="-D warnings" $(COMPILE) doc $(CARGO_FLAGS) --no-deps --lib
 
 .PHONY: deny
 deny: cargo-deny

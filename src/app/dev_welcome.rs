@@ -61,6 +61,9 @@ fn text(
     }
     if plan.is_some() && started.is_empty() {
         next.push(format!("slotkeeper plan list{endpoint}"));
+    } else if driver == DriverKind::None {
+        next.push(format!("slotkeeper apply --add 10.0.0.1:9000 --add 10.0.0.2:9000{endpoint}"));
+        next.push(format!("curl http://{address}/v1/clusters/default/topology"));
     } else if driver != DriverKind::Redis {
         next.push(format!("slotkeeper plan create --add 127.0.0.1:11211 --add 127.0.0.1:11212{endpoint}"));
     } else if started.is_empty() {

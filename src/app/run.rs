@@ -14,7 +14,7 @@ use slotkeeper_core::domain::{Address, ClusterName, DriverKind, Policy};
 use slotkeeper_core::wire::ClusterPatch;
 use slotkeeper_driver::health::Prober;
 use slotkeeper_driver::redis::{ConnectionPool, Redis};
-use slotkeeper_driver::{Cache, Driver, Manual};
+use slotkeeper_driver::{Driver, Manual, TableOnly};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tracing::{Level, error, info, warn};
@@ -174,8 +174,7 @@ async fn run_controller(
     tokio::spawn(Reloader::new(&config, controller.clone(), Arc::clone(&links), Arc::clone(&prober)).run(hangups));
     let (stop, stopping) = watch::channel(false);
 
-    let drivers =
-        executor::drivers([Arc::new(Cache) as Arc<dyn Driver>, Arc::new(Manual), Arc::new(Redis::new(links))]);
+    let drivers = executor::drivers(list_drivers(Redis::new(links)));
     let mut tasks = vec![controller.spawn_background(stopping.clone())];
     tasks.push(monitor::spawn(controller.clone(), webhook, stopping.clone()));
     {
@@ -261,6 +260,10 @@ enum ExitReason {
     TaskFailed,
     /// This member was removed from the group.
     Removed(String),
+}
+
+fn list_drivers(redis: Redis) -> [Arc<dyn Driver>; 4] {
+    [Arc::new(redis), Arc::new(Manual), Arc::new(TableOnly(DriverKind::Cache)), Arc::new(TableOnly(DriverKind::None))]
 }
 
 fn webhook(config: &Config, api: &Listener) -> anyhow::Result<Option<Webhook>> {

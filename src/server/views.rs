@@ -68,8 +68,8 @@ fn cluster_health(cluster: &Cluster) -> ClusterHealthView {
     let failover_suspended = cluster.is_failover_suspended();
     if failover_suspended {
         problems.push(format!(
-            "failover is suspended: more than {}% of the nodes are unhealthy or lost; check the leader's network, \
-             and return or remove the lost nodes; a node counts as lost until the plan that returns it has started",
+            "failover is suspended: more than {}% of the nodes are down at once; check the leader's network, and \
+             restart the nodes or drain them as lost",
             cluster.policy.health.max_ejected_percent
         ));
     }
@@ -88,10 +88,7 @@ fn cluster_health(cluster: &Cluster) -> ClusterHealthView {
             return format!("node {node} is healthy but still lost; it has its data from before the outage");
         }
         let flush = if cluster.can_revive_values() { "flush it and " } else { "" };
-        format!(
-            "node {node} is healthy but still lost, and counts against the ejection limit; remove it, or {flush}return \
-             it to service"
-        )
+        format!("node {node} is healthy but still lost; remove it, or {flush}return it to service")
     }));
     let is_idle = cluster.driver.capabilities().external_movers && cluster.active.is_none();
     let detached = cluster.unjoined.keys().filter(|id| is_idle && !cluster.is_drained(id)).take(NODES_SHOWN);

@@ -15,7 +15,7 @@ use super::{Credential, Precondition, ResolvedRequest, Source};
 
 /// The lowest command version that this build supports. It also numbers the format of stores and backups, and the peer
 /// protocol. Raise it for an incompatible change to any of them: the data and members of other builds are then refused.
-pub const BASE_VERSION: u16 = 8;
+pub const BASE_VERSION: u16 = 9;
 
 /// The highest command version that this build supports. The behavior of a released version must never change.
 pub const COMMAND_VERSION: u16 = BASE_VERSION;
@@ -298,8 +298,6 @@ pub enum Op {
         cluster: ClusterName,
         /// The result of the election.
         failover: Failover,
-        /// Whether the new primary may have missed writes. The other nodes of its shard are then lost.
-        force: bool,
     },
     /// Set or clear what a rollout is waiting for, without changing its state.
     SetCause {
@@ -969,7 +967,6 @@ impl Op {
             | Self::Member { .. }
             | Self::Note { .. }
             | Self::CreateToken { .. }
-            | Self::ReportElection { force: true, .. }
             | Self::RevokeToken { .. } => Some(Permission::Administer),
             _ if self.changes().iter().any(|change| matches!(change, Change::Import { .. })) => {
                 Some(Permission::Administer)

@@ -1,4 +1,4 @@
-//! The ownership numbers and overlaps of a cache cluster. See `docs/decisions/0020-caches.md`.
+//! The ownership numbers of `cache` and `none` clusters, and the overlaps of a cache. See decisions 0020 and 0025.
 //!
 //! Both are derived from the difference between the cluster before and after each command, so no command can give a
 //! server a slot without a new number.
@@ -14,7 +14,12 @@ use slotkeeper_core::domain::{
 
 use super::Cluster;
 
-/// The ownership numbers of a cache cluster. Other clusters keep only `latest`.
+/// What each generation adds to the published numbers of the driver `none`. A restore raises the generation to the Unix
+/// time, and thereby skips far more numbers than a group can have used since. The sum stays below 2^53, so that JSON
+/// parsers read it exactly.
+const NUMBERS_PER_GENERATION: u64 = 1_000_000;
+
+/// The ownership numbers of a cluster. If its driver moves data, it keeps only `latest`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ownership {
     /// No slot has ever had a higher number, and every node has a lower one.
@@ -48,12 +53,12 @@ pub struct Overlap {
 struct PrimaryChanges {
     /// The shards that have another server as their primary.
     replaced: BTreeSet<ShardId>,
-    /// Those whose new primary may have missed writes.
+    /// Those whose slots need a new number, because the new primary may have missed writes or must fence the old one.
     outdated: BTreeSet<ShardId>,
 }
 
 impl Ownership {
-    /// Whether the cluster has never been a cache cluster.
+    /// Whether the cluster has never had ownership numbers.
     #[must_use]
     pub const fn is_unused(&self) -> bool {
         self.latest == 0
@@ -77,7 +82,7 @@ impl Cluster {
     /// Whether a slot that returns to a node exposes the values that the node cached earlier.
     #[must_use]
     pub const fn can_revive_values(&self) -> bool {
-        !self.driver.capabilities().moves_data && self.policy.plain_keys
+        self.driver.capabilities().caches_values && self.policy.plain_keys
     }
 
     /// Renews the numbers that the change from `before` requires, and ends the overlaps that it makes unsafe.
@@ -87,6 +92,7 @@ impl Cluster {
             return;
         }
         let changes_layout = self.ownership.slots.is_empty()
+            || self.driver != before.driver
             || self.policy.hash_tags != before.policy.hash_tags
             || self.policy.plain_keys != before.policy.plain_keys;
         // The generation is a Unix time. It skips the numbers that were used after the backup of a restored cluster.
@@ -117,6 +123,11 @@ impl Cluster {
             renewed.insert_range(range);
         }
         self.ownership.renew(&renewed);
+        if self.driver.capabilities().fences_owners {
+            // Without overlaps, no slot can return to a former number.
+            self.ownership.overlaps.clear();
+            return;
+        }
         if !changes_layout && !renewed.is_empty() {
             self.undo_overlaps(before, &primaries.replaced);
         }
@@ -165,7 +176,8 @@ impl Cluster {
                 let stays_primary = kept.is_some() && before.shards[&shard.id].value.primary == *id;
                 if is_primary && !stays_primary {
                     changes.replaced.insert(shard.id.clone());
-                    if kept.is_none() || old.has_been_primary && !before.is_known_to_follow(id) {
+                    let has_missed_writes = kept.is_none() || old.has_been_primary && !before.is_known_to_follow(id);
+                    if has_missed_writes || self.driver.capabilities().fences_owners {
                         changes.outdated.insert(shard.id.clone());
                     }
                 }
@@ -240,6 +252,19 @@ impl Cluster {
         moves
     }
 
+    /// Returns the numbers of the slots as clients see them.
+    fn publish_numbers(&self) -> SlotNumbers {
+        if !self.driver.capabilities().fences_owners {
+            return self.ownership.slots.clone();
+        }
+        let offset = self.generation.0 * NUMBERS_PER_GENERATION;
+        let mut numbers = SlotNumbers::default();
+        for (range, number) in self.ownership.slots.runs() {
+            numbers.set(range, offset + number);
+        }
+        numbers
+    }
+
     /// Returns how clients hash and store keys.
     pub(super) fn key_layout(&self) -> KeyLayout {
         let hash_tags = self.policy.hash_tags;
@@ -250,7 +275,7 @@ impl Cluster {
         let ownership = &self.ownership;
         KeyLayout {
             hash_tags,
-            numbers: ownership.slots.clone(),
+            numbers: self.publish_numbers(),
             previous: ownership.previous.clone(),
             nodes: ownership.nodes.iter().filter_map(|(id, node)| Some((id.clone(), node.number?))).collect(),
         }

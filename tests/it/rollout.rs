@@ -14,7 +14,7 @@ use slotkeeper_core::domain::{
     ActionState, Actor, ClusterName, DriverKind, HealthPolicy, Host, Limits, Node, NodeState, Policy, Principal,
     PrincipalName, Role, RolloutState, Shard, SlotTable, Version, Weight,
 };
-use slotkeeper_driver::{Cache, Driver};
+use slotkeeper_driver::{Driver, TableOnly};
 use slotkeeper_test_support::eventually_every;
 use tempfile::TempDir;
 use tokio::net::TcpSocket;
@@ -45,7 +45,7 @@ impl Member {
         let serving = tokio::spawn(async move { axum::serve(listener, router).await.unwrap() });
         let controller = Controller::new(raft.clone());
         let (stop, stopping) = watch::channel(false);
-        let drivers = executor::drivers([Arc::new(Cache) as Arc<dyn Driver>]);
+        let drivers = executor::drivers([Arc::new(TableOnly(DriverKind::Cache)) as Arc<dyn Driver>]);
         let executing = executor::spawn(controller.clone(), drivers, stopping.clone());
         let tasks = vec![controller.spawn_background(stopping), executing];
         Self { raft, controller, stop, tasks, serving }

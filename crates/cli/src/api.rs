@@ -68,7 +68,7 @@ fn choose_cluster(names: &[ClusterName], settings: &Settings) -> Result<Settings
         (None, []) => {
             let message = format!(
                 "the group has no cluster that you can access; create one with `slotkeeper{} cluster create NAME \
-                 --driver redis` (or cache, or manual)",
+                 --driver redis` (or cache, manual or none)",
                 settings.global_flags()
             );
             Err(CliError::Exit(Exit::NotFound, message))

@@ -33,7 +33,7 @@
 //! | Start during a controller outage | [`CacheOptions::file`] | `follow_changes` |
 //! | Store values in a cache cluster, also while slots move | [`Routes::locate`] | `read_through` |
 //! | Spread the reads of a hot key | [`Routes::locate_hot_copies`] | `read_through` |
-//! | Shard and replicate your own service | The module `service`, with the feature of that name | |
+//! | Learn which slots this process owns | [`Worker`] | |
 //! | Add nodes, approve plans, control rollouts | [`Cluster`], [`PlanHandle`] | |
 
 mod backoff;
@@ -43,9 +43,8 @@ mod http;
 mod keyslot;
 mod placement;
 mod routes;
-#[cfg(feature = "service")]
-pub mod service;
 mod topology_file;
+mod worker;
 
 pub use cache::{CacheError, CacheOptions, CacheStatus, TopologyCache};
 pub use error::ClientError;
@@ -57,3 +56,4 @@ pub use placement::{HotPath, Location, Placement, ServerKind};
 pub use routes::Routes;
 pub use slotkeeper_core::{domain, wire};
 pub use topology_file::{read_topology_file, write_topology_file};
+pub use worker::{OwnedRange, SlotChange, SlotChanges, Unhealthy, Worker};

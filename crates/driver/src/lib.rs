@@ -3,7 +3,6 @@
 //! A driver knows nothing about Raft or scheduling. The executor commits the start of an action (the *intent*) to the
 //! Raft log before it calls the driver, and commits the outcome afterwards.
 
-mod cache;
 pub mod drift;
 pub mod health;
 pub mod hold;
@@ -20,6 +19,7 @@ mod scripted;
 mod progress;
 mod reason;
 mod stop;
+mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,7 +32,6 @@ use slotkeeper_core::domain::{
 };
 use tracing::warn;
 
-pub use self::cache::Cache;
 use self::hold::{Hold, HoldRequest};
 pub use self::lease::Lease;
 pub use self::manual::Manual;
@@ -44,6 +43,7 @@ pub use self::reason::Reason;
 #[cfg(any(test, feature = "test-util"))]
 pub use self::scripted::{Script, Scripted};
 pub use self::stop::{StopMode, StopSignal};
+pub use self::table::TableOnly;
 
 /// One action to execute or roll back.
 #[derive(Clone, Debug)]

@@ -102,6 +102,7 @@ pub const fn describe_keys(driver: DriverKind, migrates_keys: bool) -> &'static 
         DriverKind::Redis | DriverKind::Manual if !migrates_keys => "the keys of lost shards are not migrated",
         DriverKind::Redis => "keys are migrated with their slots",
         DriverKind::Manual => "keys are migrated by an external mover",
+        DriverKind::None => "only the slot table changes",
         DriverKind::Cache => "keys are not migrated: clients fetch them during the overlap",
     }
 }

@@ -1,6 +1,5 @@
-//! Checks the health of nodes, and plans their failover and return. See decisions 0020 and 0021.
+//! Checks the health of nodes, and plans their failover and return. See decisions 0020 and 0025.
 
-mod service;
 mod tracker;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +24,7 @@ use crate::state::{Edit, UndoLog};
 /// Maximum number of concurrent probes per cluster. Also the maximum number of status changes in one log entry.
 const BATCH_SIZE: usize = 256;
 
-/// Probes the nodes of one cache cluster and fails over the unhealthy ones. Runs on the leader for one Raft term.
+/// Probes the nodes of one cluster and fails over the unhealthy ones. Runs on the leader for one Raft term.
 pub struct HealthChecker {
     controller: Controller,
     prober: Arc<Prober>,
@@ -155,9 +154,7 @@ impl HealthChecker {
         }
         self.proposed.retain(|node| cluster.health_status(node) == HealthStatus::Unhealthy);
         let failed = self.tracker.failed_nodes(&cluster);
-        if cluster.driver.capabilities().external_movers {
-            self.tend_service(&cluster, &failed).await
-        } else if failed.iter().any(|node| self.needs_failover(&cluster, node)) {
+        if failed.iter().any(|node| self.needs_failover(&cluster, node)) {
             self.eject(&cluster, &failed).await
         } else if cluster.is_idle() {
             self.readmit(&cluster).await
@@ -166,16 +163,23 @@ impl HealthChecker {
         }
     }
 
-    /// Whether this failed node is a primary to which clients still send requests. If failovers need a review, a node
-    /// whose failover was already proposed is excluded.
+    /// Whether this failed node is a primary to which clients still send requests, or for which a rollout waits. If
+    /// failovers need a review, a node whose failover was already proposed is excluded.
     fn needs_failover(&self, cluster: &Cluster, node: &NodeId) -> bool {
         let shard = &cluster.shard_of(node).expect("every node is in a shard").value;
+        if shard.primary != *node {
+            return false;
+        }
+        let has_slots = cluster.table.count_of(&shard.id) > 0;
+        if cluster.policy.health.failover == FailoverMode::Automatic {
+            // A rollout whose target has died before its first move would keep all later requests waiting.
+            let mut actions = cluster.active_plan().into_iter().flat_map(|record| &record.plan.body.actions);
+            return has_slots || actions.any(|action| action.kind.target() == Some(&shard.id));
+        }
         let is_proposed = self.proposed.contains(node)
             || cluster.open_failover().is_some_and(|open| open.changes_node(node))
             || cluster.nodes[node].value.state == NodeState::Lost;
-        shard.primary == *node
-            && cluster.table.count_of(&shard.id) > 0
-            && (!is_proposed || cluster.policy.health.failover == FailoverMode::Automatic)
+        has_slots && !is_proposed
     }
 
     async fn eject(&mut self, cluster: &Cluster, failed: &BTreeSet<NodeId>) -> Result<(), ControlError> {

@@ -62,7 +62,7 @@ async fn check_server(
     role: Role<'_>,
 ) -> Result<Option<Protocol>, ProbeError> {
     let policy = &cluster.policy.health;
-    if cluster.driver.capabilities().moves_data {
+    if !cluster.driver.capabilities().caches_values {
         return prober.probe(policy, node).await.map(|()| None);
     }
     let Some(server) = prober.probe_cache(policy, node).await? else { return Ok(None) };

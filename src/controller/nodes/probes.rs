@@ -1,4 +1,4 @@
-//! Checks the servers of `cache` and `manual` clusters before clients are sent to them. Their drivers cannot do this.
+//! Checks servers before clients are sent to them. Only the `redis` driver does this itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -46,7 +46,7 @@ impl Nodes<'_> {
         Ok(())
     }
 
-    /// Refuses a new server, or the new address of a cache server, that fails the probe of its cluster or has another
+    /// Refuses a new server, or the new address of a server, that fails the probe of its cluster or has another
     /// protocol than the other servers. A probe can send a password, so `changes` must have been authorized.
     pub(in crate::controller) async fn probe_new_addresses(
         self,
@@ -94,8 +94,7 @@ async fn find_protocol<'a>(prober: &Prober, cluster: &'a Cluster) -> Option<(&'a
     stream::iter(checks).buffer_unordered(CONCURRENT_PROBES_MAX).filter_map(future::ready).next().await
 }
 
-/// Returns the node that `change` adds or gives another address. An import only records what already exists. The node
-/// of a service can fail its probe until the topology has its new address.
+/// Returns the node that `change` adds or gives another address. An import only records what already exists.
 fn find_new_address<'a>(cluster: &'a Cluster, changes: &'a [Change], change: &Change) -> Option<(Node, Role<'a>)> {
     match change {
         Change::AddNode { node, place: Place::NewShard { .. } } => Some((node.clone(), Role::Primary)),
@@ -103,7 +102,7 @@ fn find_new_address<'a>(cluster: &'a Cluster, changes: &'a [Change], change: &Ch
             let primary = find_remaining_primary(cluster, changes, shard);
             Some((node.clone(), primary.map_or(Role::Replica, Role::NewReplicaOf)))
         }
-        Change::SetNode { node, host, port, .. } if !cluster.driver.capabilities().moves_data => {
+        Change::SetNode { node, host, port, .. } => {
             let old = &cluster.nodes.get(node)?.value;
             let host = host.clone().unwrap_or_else(|| old.host.clone());
             let new = Node { host, port: port.unwrap_or(old.port), ..old.clone() };

@@ -54,14 +54,19 @@ pub async fn import_topology(
     let mut shards: Vec<Shard> = topology.shards.iter().map(convert_shard).collect();
     notes.extend(options.zones.assign(&mut servers, &BTreeMap::new()));
     notes.extend(assign_weights(&options.weights, &servers, &mut shards)?);
-    let predecessor = describe_predecessor(&topology);
+    let mut predecessor = describe_predecessor(&topology);
+    let capabilities = controller.cluster(cluster)?.driver.capabilities();
+    if capabilities.fences_owners {
+        // The published numbers include a multiple of the generation, so a higher generation raises them all.
+        predecessor.highest_number = topology.version.generation.0;
+    }
     let table = topology.table.clone();
     let op = Op::ImportTopology { cluster: cluster.clone(), predecessor, nodes: servers, shards, table };
     let receipt = controller.submit(caller, op).await?;
     let cluster = controller.cluster(cluster)?;
     if can_revive_values {
         notes.push("clients store plain keys: flush the servers if a slot has moved since the export".to_owned());
-    } else if !keys.is_plain() {
+    } else if capabilities.caches_values {
         notes.push("every slot has a new ownership number, so clients start with an empty cache".to_owned());
     }
     Ok(ImportResult { receipt: Some(receipt), cluster, notes })

@@ -52,8 +52,7 @@ pub fn draft(
 ) -> Result<Draft, ControlError> {
     let mut limits = propose.limits.clone().unwrap_or_else(|| cluster.policy.limits.clone());
     limits.validate().map_err(|invalid| Rejection::invalid("limits", &invalid))?;
-    let failover = choose_failover(cluster, changes, propose);
-    let shards = list_shards(cluster, failover.is_some());
+    let shards: Vec<Shard> = cluster.shards.values().map(|shard| shard.value.clone()).collect();
     let lost = lost_shards(cluster);
     // A cache plan that only assigns slots without a live owner needs no throttling, so it uses the maximum
     // `slots_per_move`. Predict whether this is such a plan. If the prediction is wrong, the planner runs again below.
@@ -69,13 +68,11 @@ pub fn draft(
     let propose = &recovery::limit_moves(cluster, propose, &lost);
     let scope = find_scope(cluster, &input, changes, propose)?;
     let goal = propose.goal.or_else(|| scope.keeps_slots.then_some(Goal::Budget { max_moves: 0 }));
-    let switchover = failover.as_ref().map(Switchover::of).or_else(|| propose.switchover.clone());
-    let propose = &Propose { goal, switchover, ..propose.clone() };
+    let propose = &Propose { goal, ..propose.clone() };
     let in_scope = &scope.shards.clone().unwrap_or_default();
-    let mut body = match (failover, &propose.reverts, &propose.switchover) {
-        (Some(promotions), ..) => plan_promotions(&input, &limits, promotions, "no primary is lost")?,
-        (_, Some(reverted), _) => plan_revert(cluster, &input, &limits, revertible_record(cluster, reverted)?)?,
-        (.., Some(switchover)) => plan_switchover(cluster, &input, &limits, switchover, facts)?,
+    let mut body = match (&propose.reverts, &propose.switchover) {
+        (Some(reverted), _) => plan_revert(cluster, &input, &limits, revertible_record(cluster, reverted)?)?,
+        (None, Some(switchover)) => plan_switchover(cluster, &input, &limits, switchover, facts)?,
         _ if !propose.remove.is_empty() => plan_removal(cluster, &input, &limits, changes, propose)?,
         _ if propose.repair => repair(cluster, &input, &limits, observations, propose)?,
         _ => run_blocking(|| plan_goal(cluster, input, propose, in_scope, &limits, observations))?,
@@ -99,7 +96,7 @@ pub fn draft(
     let mut checks = planner::checks(&ReviewInput {
         input,
         nodes: &nodes,
-        moving: if cluster.is_failover(changes) { 0 } else { cluster.moving.len() },
+        moving: cluster.moving.len(),
         notes: scope.note.as_slice(),
         driver: cluster.driver,
         body: &body,
@@ -132,17 +129,6 @@ pub fn draft(
     };
     check_size(&plan, cluster.nodes.len())?;
     Ok(Draft { plan: Some(plan), no_plan_reason: None })
-}
-
-/// A failover can leave a shard with only draining nodes. The planner must then not look for another home for its slots.
-fn list_shards(cluster: &Cluster, is_failover: bool) -> Vec<Shard> {
-    let lost_now = cluster.list_edits().into_iter().filter_map(|edit| match edit {
-        Edit::SetState { node, from: NodeState::Active, .. } if is_failover => cluster.shards.containing(&node),
-        _ => None,
-    });
-    let kept: BTreeSet<&ShardId> = lost_now.collect();
-    let state = |shard: &Shard| if kept.contains(&shard.id) { ShardState::Active } else { shard.state };
-    cluster.shards.values().map(|shard| Shard { state: state(&shard.value), ..shard.value.clone() }).collect()
 }
 
 fn describe_base(cluster: &Cluster, body: &PlanBody) -> Base {
@@ -282,8 +268,7 @@ fn plan_goal(
 
 /// Returns the drained nodes whose removal changes no server, and therefore needs no action.
 fn list_record_removals(cluster: &Cluster, body: &PlanBody, propose: &Propose) -> Result<Vec<NodeId>, Rejection> {
-    // A failover leaves the nodes to which the active rollout may refer.
-    let Some(actions) = propose.node_actions.as_ref().filter(|_| cluster.active.is_none()) else {
+    let Some(actions) = &propose.node_actions else {
         return Ok(Vec::new());
     };
     let mut removals = order_removals(cluster, body, &actions.removals, propose.goal)?;
@@ -417,31 +402,6 @@ fn plan_switchover(
             (promotions, "the node is already the primary")
         }
     };
-    plan_promotions(input, limits, promotions, no_plan_reason)
-}
-
-/// Returns the promotions of a request that asks for nothing but a failover in a `manual` cluster.
-fn choose_failover(cluster: &Cluster, changes: &[Change], propose: &Propose) -> Option<Vec<ActionKind>> {
-    let asks_for_more = propose.goal.is_some()
-        || propose.move_slots.is_some()
-        || propose.switchover.is_some()
-        || propose.reverts.is_some()
-        || propose.node_actions.as_ref().is_some_and(|actions| !actions.replica_moves.is_empty());
-    if asks_for_more || !cluster.is_failover(changes) {
-        return None;
-    }
-    let is_named = |node: &NodeId| changes.contains(&Change::DrainNode { node: node.clone(), lost: true });
-    let mut promotions = promotions(cluster, None, &[]);
-    promotions.retain(|kind| matches!(kind, ActionKind::Promote { from, .. } if is_named(from)));
-    Some(promotions)
-}
-
-fn plan_promotions(
-    input: &Input<'_>,
-    limits: &Limits,
-    promotions: Vec<ActionKind>,
-    no_plan_reason: &str,
-) -> Result<PlanBody, ControlError> {
     let mut body = planner::repair(input, &BTreeMap::new(), limits)?;
     body.no_plan_reason = Some(no_plan_reason.to_owned());
     let body = planner::with_leading_waves(body, vec![promotions]);

@@ -299,10 +299,7 @@ impl Proposal<'_> {
         let ResolvedRequest { changes, options, .. } = &self.request;
         let changes = if options.reverts.is_some() { Vec::new() } else { changes.clone() };
         let is_exact = options.goal.is_none_or(|goal| goal == Goal::EXACT_BALANCE) && options.move_slots.is_none();
-        if !changes.is_empty()
-            && !cluster.is_failover(&changes)
-            && (planned.has_unfinished_drain() || !is_exact && !planned.undo.is_empty())
-        {
+        if !changes.is_empty() && (planned.has_unfinished_drain() || !is_exact && !planned.undo.is_empty()) {
             let reason = no_plan_reason.unwrap_or_default();
             return Err(Rejection::conflict(format!(
                 "nothing was changed, because the goal or a pin lets no slot move: {reason}"

@@ -132,9 +132,6 @@ impl Requests<'_> {
             relate::note_new_node_states(seen, &changed.cluster, &resolved, &mut found);
             self.finish_without_plan(caller, &changed.cluster, &resolved, commit, &mut found).await?;
         }
-        if seen.active.is_some() && seen.is_failover(&resolved.changes) && !request.keep {
-            found.notes.push("a lost node stays listed during the rollout; remove it afterwards".to_owned());
-        }
         if resolved.options.shutdown && changed.plan.as_ref().is_none_or(|record| !record.plan.intent.shutdown) {
             found.notes.push("no server is left to remove, so no further one is stopped".to_owned());
         }
@@ -201,7 +198,7 @@ impl Requests<'_> {
         request: ResolvedRequest,
         commit: Commit,
     ) -> Result<ChangeResult, ControlError> {
-        if !seen.is_interrupted_by(&request.changes) && !seen.is_failover(&request.changes) {
+        if !seen.is_interrupted_by(&request.changes) {
             seen.ensure_no_rollout()?;
         }
         self.propose(caller, seen, request, commit).await

@@ -74,11 +74,10 @@ fn list_due_steps(cluster: &Cluster) -> Vec<(Step, &Arc<PlanRecord>)> {
     let unjudged =
         cluster.plans.values().filter(|record| record.awaits_verdict() && (is_idle || !has_follow_up(record)));
     let mut steps: Vec<_> = unjudged.map(|record| (Step::Conclude(record.plan.id.clone()), record)).collect();
-    // A failover waits neither for a rollout nor for a verdict.
-    let may_start =
-        |open: &PlanRecord| is_idle && steps.is_empty() || cluster.is_failover_plan(&open.request.changes, &open.plan);
-    let mut waiting: Vec<_> = cluster.open_plans().filter(|open| open.is_kept_fresh() && may_start(open)).collect();
-    let verdicts = steps.len();
+    if !is_idle || !steps.is_empty() {
+        return steps;
+    }
+    let mut waiting: Vec<_> = cluster.open_plans().filter(|open| open.is_kept_fresh()).collect();
     // A refresh changes the sequence number, but not the expiry time.
     waiting.sort_by_key(|open| {
         (!is_queued(open), !open.request.options.is_full_repair(), open.plan.expires_at, open.sequence)
@@ -90,7 +89,7 @@ fn list_due_steps(cluster: &Cluster) -> Vec<(Step, &Arc<PlanRecord>)> {
             steps.push((Step::Refresh, open));
         }
     }
-    steps.truncate(verdicts + 1);
+    steps.truncate(1);
     steps
 }
 

@@ -40,9 +40,7 @@ impl Requests<'_> {
         let cluster = self.controller.cluster(name)?;
         caller.precondition.iter().try_for_each(|precondition| precondition.check(&cluster))?;
         let request = restate(&cluster, cluster.plans.get(id).ok_or_else(|| Rejection::not_found("plan", id))?)?;
-        if !cluster.is_failover(&request.changes) {
-            cluster.ensure_no_rollout()?;
-        }
+        cluster.ensure_no_rollout()?;
         // An address in `drain_shards` could name another shard by now, or none.
         let desired = request.options.desired.clone().filter(|desired| desired.drain_shards.is_empty());
         if let Some(desired) = desired.filter(|_| cluster.plans[id].is_open()) {

@@ -13,7 +13,11 @@ struct Fleet {
 
 impl Fleet {
     async fn new(failover: FailoverMode) -> Self {
-        let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
+        Self::with_driver(DriverKind::Cache, failover).await
+    }
+
+    async fn with_driver(driver: DriverKind, failover: FailoverMode) -> Self {
+        let fixture = Fixture::of(driver, &THIRDS).await;
         let health = HealthPolicy { probe: ProbeKind::Tcp, failover, ..HealthPolicy::default() };
         let policy = Some(Policy { health, ..fixture.cluster().policy.clone() });
         fixture.submit(Op::ConfigureCluster { name: main(), if_match: None, driver: None, policy }).await.unwrap();
@@ -80,10 +84,36 @@ async fn partition_with_staggered_start_and_end_ejects_no_node() {
 }
 
 #[tokio::test]
-async fn lost_nodes_count_against_the_ejection_limit() {
+async fn only_simultaneous_failures_count_against_the_ejection_limit() {
+    for driver in [DriverKind::Cache, DriverKind::None] {
+        let mut fleet = Fleet::with_driver(driver, FailoverMode::Automatic).await;
+        fleet.probe(3, &["node-a"]).await;
+        let after = fleet.probe(3, &["node-a", "node-b"]).await;
+        assert_eq!(after.table.counts(), [0, 0, 16384]);
+        assert!(!after.is_failover_suspended());
+
+        let mut fleet = Fleet::with_driver(driver, FailoverMode::Automatic).await;
+        let after = fleet.probe(9, &["node-a", "node-b"]).await;
+        assert_eq!(after.table.counts(), [5461, 5462, 5461]);
+        assert!(after.is_failover_suspended());
+    }
+}
+
+#[tokio::test]
+async fn replicas_that_died_earlier_do_not_suspend_failover() {
     let mut fleet = Fleet::new(FailoverMode::Automatic).await;
+    fleet.fixture.join(vec![replica("r1", 9001), replica("r2", 9002)]).await;
+    fleet.probe(5, &["r1", "r2"]).await;
+    assert_eq!(fleet.probe(3, &["r1", "r2", "node-b"]).await.table.counts(), [8192, 0, 8192]);
+}
+
+#[tokio::test]
+async fn target_that_dies_before_its_first_move_ends_the_rollout() {
+    let mut fleet = Fleet::with_driver(DriverKind::None, FailoverMode::Automatic).await;
     fleet.probe(3, &["node-a"]).await;
-    assert_eq!(fleet.probe(9, &["node-a", "node-b"]).await.table.counts(), [0, 8192, 8192]);
+    assert!(fleet.probe(11, &[]).await.active.is_some());
+    assert!(fleet.probe(3, &["node-a"]).await.is_idle());
+    assert!(fleet.probe(21, &[]).await.active.is_some(), "the node must return again");
 }
 
 #[tokio::test]

@@ -124,11 +124,8 @@ pub async fn report_primary(
     let cluster = app.controller.cluster(&path.cluster)?;
     let shard = shard_id(&cluster, &path.shard)?;
     let (from, to) = (node_id(&cluster, &report.from)?, node_id(&cluster, &report.to)?);
-    let op = Op::ReportElection {
-        cluster: path.cluster.clone(),
-        failover: Failover { shard: shard.clone(), from, to },
-        force: report.force,
-    };
+    let op =
+        Op::ReportElection { cluster: path.cluster.clone(), failover: Failover { shard: shard.clone(), from, to } };
     let receipt = app.controller.submit(&input.caller_for(Resource::Shard(shard.clone()), None), op).await?;
     let view = views::shard_with_status(&*app.controller.cluster(&path.cluster)?, &shard, None);
     view.map(Json).ok_or_else(|| missing_resource(Some(&receipt), "shard", &shard))

@@ -59,7 +59,7 @@ impl ClusterCollector {
         gauges(encoder, "cluster_drift", "Topology drift observed by the leader, by kind", drift)?;
 
         let suspended = self.series(|c| c.is_failover_suspended().into());
-        gauges(encoder, "cluster_failover_suspended", "1 if too many cache nodes are down to eject one", suspended)
+        gauges(encoder, "cluster_failover_suspended", "1 if too many nodes are down to eject one", suspended)
     }
 
     fn encode_nodes(&self, encoder: &mut DescriptorEncoder) -> fmt::Result {

@@ -438,7 +438,7 @@ fn with_merged(cluster: &Cluster, id: &PlanId, ids: &[ActionId]) -> Vec<ActionId
     rollout.map_or_else(|| ids.to_vec(), |rollout| rollout.with_merged(ids))
 }
 
-/// When a cache rollout or a failover starts, completes the actions for slots that no node serves: assignments, and
+/// When a rollout without data starts, completes the actions for slots that no node serves: assignments, and
 /// promotions that replace a lost primary. They ignore limits and time windows, because a delay would only prolong the
 /// outage.
 pub(super) fn restore_service(

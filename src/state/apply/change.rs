@@ -3,7 +3,7 @@
 use slotkeeper_core::domain::{NodeId, NodeState, Permission, Rejection};
 
 use super::edit::apply_changes;
-use super::{ChangeLog, Context, Outcome, rollout, service};
+use super::{ChangeLog, Context, Outcome, rollout};
 use crate::state::{Change, Cluster, PlanRecord, Receipt, UndoLog};
 
 impl Cluster {
@@ -15,8 +15,6 @@ impl Cluster {
     pub fn with_changes(&self, changes: &[Change]) -> Result<Self, Rejection> {
         let mut after = if self.is_interrupted_by(changes) {
             self.preview(|cluster, context| rollout::interrupt(cluster, context).map(drop))?
-        } else if self.is_failover(changes) {
-            Self { undo: UndoLog::default(), ..self.clone() }
         } else {
             self.clone()
         };
@@ -36,8 +34,8 @@ impl Cluster {
         Self { active: None, undo: UndoLog::default(), ..self.clone() }.with_changes(changes)
     }
 
-    /// Whether applying `changes` aborts the active rollout. This happens only in a cache cluster, and only if every
-    /// change marks a node as lost. A cache rollout moves no data, so it can stop at once.
+    /// Whether applying `changes` aborts the active rollout. This happens only if every change marks a node as lost,
+    /// and the rollout can stop at once because it moves no data.
     #[must_use]
     pub fn is_interrupted_by(&self, changes: &[Change]) -> bool {
         let loses_node = |change: &Change| match change {
@@ -68,11 +66,6 @@ pub(super) fn change(cluster: &mut Cluster, context: &Context<'_>, changes: &[Ch
         _ => outcome.subject,
     };
     outcome.audit.extend(log.audit);
-    if cluster.is_failover(changes) {
-        let Outcome { audit, events, .. } = service::continue_without(cluster, context, changes)?;
-        outcome.audit.extend(audit);
-        outcome.events.extend(events);
-    }
     outcome.receipt = Receipt { revision: log.revision, node: log.node, shard: log.shard, ..outcome.receipt };
     Ok(outcome)
 }

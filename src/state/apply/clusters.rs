@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use serde_json::json;
 use slotkeeper_core::domain::{
-    BackoffLimits, ClusterId, ClusterName, DriverKind, Epoch, Generation, Policy, Rejection, SharedMap, SlotTable,
+    BackoffLimits, ClusterId, ClusterName, DriverKind, Epoch, FailoverMode, Generation, Policy, Rejection, SharedMap,
+    SlotTable,
 };
 
 use super::{Context, Outcome, check_revision};
@@ -188,7 +189,14 @@ fn validate_policy(policy: &Policy, driver: DriverKind) -> Result<(), Rejection>
         return Err(Rejection::invalid("policy.health.probe", &"must be off with the redis driver"));
     }
     if !policy.hash_tags && driver.capabilities().moves_data {
-        return Err(Rejection::invalid("policy.hash_tags", &"must be true unless the driver is cache"));
+        return Err(Rejection::invalid("policy.hash_tags", &"must be true unless the driver is cache or none"));
+    }
+    if policy.health.failover != FailoverMode::Report && driver.capabilities().external_movers {
+        let reason = "must be report with the manual driver, because only the servers know which copy is current";
+        return Err(Rejection::invalid("policy.health.failover", &reason));
+    }
+    if policy.plain_keys && driver.capabilities().fences_owners {
+        return Err(Rejection::invalid("policy.plain_keys", &"must be false with the driver none"));
     }
     check_backoff_support(policy, driver)?;
     let limits = policy.limits.validate();

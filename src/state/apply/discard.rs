@@ -3,9 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{
-    Action, ActionKind, NodeId, NodeState, PlanId, PlanState, Shard, ShardId, ShardState, ShortfallCode,
-};
+use slotkeeper_core::domain::{NodeState, PlanId, PlanState, Shard, ShardId, ShardState, ShortfallCode};
 
 use super::{ChangeLog, nodes};
 use crate::state::{AuditEvent, Cluster, Edit, ShardSettings, UndoLog, Verdict};
@@ -19,8 +17,7 @@ pub(super) fn close_undo_log(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEve
         let mut leaving = cluster.plans[id].plan.intent.remove.clone();
         // A failover can have swapped the roles. A node that slots or replicas still depend on stays.
         leaving.sort_by_key(|node| cluster.is_primary(node));
-        leaving
-            .retain(|node| lacks_successor(cluster, id, node) || nodes::remove(cluster, node, None, &mut log).is_err());
+        leaving.retain(|node| nodes::remove(cluster, node, None, &mut log).is_err());
         let staying = leaving.iter().find_map(|node| cluster.nodes.get(node));
         if let Some(node) = staying.filter(|_| cluster.driver.capabilities().external_movers) {
             let message = format!("{} stays, because another node of its shard has failed; drain it again", node.value);
@@ -33,17 +30,6 @@ pub(super) fn close_undo_log(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEve
     let caps = if aborted { slot_caps(cluster, id, &cluster.list_edits()) } else { Vec::new() };
     let changes = discard_edits(cluster, aborted, caps);
     record_discarded(cluster, id, changes)
-}
-
-/// Returns whether `node` has data, and a node that plan `id` joins to its shard was lost during the rollout.
-fn lacks_successor(cluster: &Cluster, id: &PlanId, node: &NodeId) -> bool {
-    let is_lost = |action: &Action| match &action.kind {
-        ActionKind::Join { node: new, replica_of } => {
-            replica_of.as_ref() == cluster.shards.containing(node) && !cluster.may_hold_data(new)
-        }
-        _ => false,
-    };
-    cluster.may_hold_data(node) && cluster.plans[id].plan.body.actions.iter().any(is_lost)
 }
 
 pub(super) fn record_discarded(cluster: &mut Cluster, id: &PlanId, changes: Vec<Edit>) -> Vec<AuditEvent> {

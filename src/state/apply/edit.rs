@@ -16,7 +16,7 @@ pub(super) fn apply_changes(cluster: &mut Cluster, changes: &[Change]) -> Result
     // such a driver checks the id at each address.
     let sets_addresses = changes.iter().all(|change| matches!(change, Change::SetNode { zone: None, .. }));
     let is_verified = sets_addresses && cluster.driver.capabilities().observes_nodes;
-    if !is_verified && !cluster.is_failover(changes) {
+    if !is_verified {
         cluster.ensure_no_rollout()?;
     }
     let mut before = cluster.clone();
@@ -48,13 +48,9 @@ pub(super) fn apply_changes(cluster: &mut Cluster, changes: &[Change]) -> Result
             Change::UndrainShard { shard } => nodes::undrain_shard(cluster, shard, &mut log)?,
         }
     }
-    cluster.detach_lost_replicas();
     cluster.record_undo(&before);
     check_size_limits(cluster)?;
-    // A failover must succeed even if it leaves the slots on a node that is draining.
-    if !cluster.is_failover(changes) {
-        check_weights(cluster, changes)?;
-    }
+    check_weights(cluster, changes)?;
     Ok(log)
 }
 

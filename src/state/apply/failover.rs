@@ -8,9 +8,9 @@ use slotkeeper_core::domain::{
     Rejection, SharedMap,
 };
 
-use super::{Context, Outcome, active, change, propose, review, rollout, service};
+use super::{Context, Outcome, active, change, propose, review, rollout};
 use crate::state::{
-    Approval, AuditEvent, Change, Cluster, Edit, HealthReport, NodeHealth, PlanRecord, Propose, ResolvedRequest,
+    Approval, AuditEvent, Change, Cluster, Edit, HealthReport, NodeHealth, PlanRecord, ResolvedRequest,
 };
 
 /// After a node has been healthy for this many milliseconds, its earlier outages no longer count as flapping.
@@ -23,8 +23,10 @@ impl Cluster {
         self.health.get(node).map_or(HealthStatus::Unknown, |health| health.status)
     }
 
-    /// Whether so many nodes are down that failover must be suspended. A node is down if it is lost or unhealthy, or if
-    /// `is_failing` returns true for it. Fully drained nodes are not counted.
+    /// Whether so many nodes are down at the same time that failover must be suspended. A node is down if it is lost or
+    /// unhealthy, or if `is_failing` returns true for it.
+    ///
+    /// Nodes that are already out of service are not counted, so that failures one after another do not add up.
     #[must_use]
     pub fn exceeds_ejection_limit(&self, is_failing: impl Fn(&NodeId) -> bool) -> bool {
         let mut total = 0_usize;
@@ -32,13 +34,13 @@ impl Cluster {
         for (shard, slots) in self.shards.values().zip(self.table.counts()) {
             for id in shard.value.nodes() {
                 let state = self.nodes[id].value.state;
-                // In a `manual` cluster, a replica outside the topology puts no load on the other shards.
-                let is_detached = self.driver.capabilities().external_movers && !self.has_joined(id);
-                if !is_detached && (state != NodeState::Draining || slots > 0) {
-                    let is_unhealthy = self.health_status(id) == HealthStatus::Unhealthy;
-                    total += 1;
-                    down += usize::from(state == NodeState::Lost || is_unhealthy || is_failing(id));
+                let is_unhealthy = self.health_status(id) == HealthStatus::Unhealthy;
+                let serves_slots = shard.value.primary == *id && slots > 0;
+                if !serves_slots && (state != NodeState::Active || is_unhealthy) {
+                    continue;
                 }
+                total += 1;
+                down += usize::from(state == NodeState::Lost || is_unhealthy || is_failing(id));
             }
         }
         down > 0 && down == total
@@ -48,7 +50,7 @@ impl Cluster {
     /// Whether the leader checks and changes the replication of the nodes, which it does only for Redis caches.
     #[must_use]
     pub fn manages_replication(&self) -> bool {
-        self.policy.health.manages_replication() && !self.driver.capabilities().moves_data
+        self.policy.health.manages_replication() && self.driver.capabilities().caches_values
     }
 
     /// Whether failover is enabled but suspended because too many nodes are down (see `exceeds_ejection_limit`).
@@ -153,15 +155,12 @@ pub(super) fn eject(
     plan: Option<&Arc<Plan>>,
 ) -> Result<Outcome, Rejection> {
     check_status(cluster, nodes, |status| status != HealthStatus::Healthy)?;
-    if cluster.driver.capabilities().external_movers {
-        return eject_from_service(cluster, context, nodes, plan);
-    }
     // Require the primary of each affected shard to still be unhealthy. Its address may have been corrected after the
     // probe, which resets its health to unknown.
     let primaries: Vec<_> = nodes.iter().filter_map(|id| Some(cluster.shard_of(id)?.value.primary.clone())).collect();
     check_status(cluster, &primaries, |status| status == HealthStatus::Unhealthy)?;
     if cluster.is_failover_suspended() {
-        return Err(Rejection::conflict("failover is suspended: too many nodes are unhealthy or lost".to_owned()));
+        return Err(Rejection::conflict("failover is suspended: too many nodes are down at once".to_owned()));
     }
     // `ejected` tells which nodes return to service once they recover. It excludes nodes that a rollout was
     // draining. If this failover cancels a plan that was returning nodes to service, it includes those nodes too.
@@ -197,46 +196,6 @@ pub(super) fn eject(
     for (id, returns) in &ejected {
         if let (Some(node), Some(health)) = (cluster.nodes.get(id), cluster.health.get_mut(id)) {
             health.ejected = *returns && node.value.state == NodeState::Lost;
-        }
-    }
-    Ok(outcome)
-}
-
-/// Like [`eject`], for a `manual` cluster. The rollout continues, and each shard keeps a node with its data.
-fn eject_from_service(
-    cluster: &mut Cluster,
-    context: &Context<'_>,
-    nodes: &[NodeId],
-    plan: Option<&Arc<Plan>>,
-) -> Result<Outcome, Rejection> {
-    check_status(cluster, nodes, |status| status == HealthStatus::Unhealthy)?;
-    let changes: Vec<_> = nodes.iter().map(|node| Change::DrainNode { node: node.clone(), lost: true }).collect();
-    let is_current = match plan {
-        Some(plan) => cluster.is_failover_plan(&changes, plan),
-        None => cluster.is_failover(&changes) && !nodes.iter().any(|node| cluster.is_primary(node)),
-    };
-    if !is_current {
-        return Err(Rejection::conflict("another request changed the cluster".to_owned()));
-    }
-    // If the rollout is undone, a node that it was draining is needed again.
-    let was_active = |id: &&NodeId| !cluster.is_drained(id) || cluster.undo.states.get(*id) == Some(&NodeState::Active);
-    let returning: Vec<&NodeId> = nodes.iter().filter(was_active).collect();
-    let outcome = if let Some(plan) = plan {
-        let mut outcome = withdraw_failover(cluster, context)?;
-        let mut request = ResolvedRequest::of(plan, changes);
-        // A refresh chooses the replica again.
-        request.options = Propose { reason: request.options.reason, ..Propose::default() };
-        outcome.append(propose::propose(cluster, context, &Arc::new(request), plan)?);
-        if cluster.policy.health.failover == FailoverMode::Automatic {
-            outcome.append(approve_and_start(cluster, context, &plan.id)?);
-        }
-        outcome
-    } else {
-        change::change(cluster, context, &changes)?
-    };
-    for id in returning {
-        if let (Some(node), Some(health)) = (cluster.nodes.get(id), cluster.health.get_mut(id)) {
-            health.ejected = node.value.state == NodeState::Lost;
         }
     }
     Ok(outcome)
@@ -289,14 +248,6 @@ fn check_status(cluster: &Cluster, nodes: &[NodeId], is_expected: fn(HealthStatu
 /// Ends the rollout and the open failover. The plans of users stay open.
 fn make_idle(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
     let mut outcome = rollout::interrupt(cluster, context)?;
-    if cluster.open_failover().is_some() {
-        outcome.append(withdraw_failover(cluster, context)?);
-    }
-    Ok(outcome)
-}
-
-fn withdraw_failover(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
-    let mut outcome = Outcome::default();
     if let Some(open) = cluster.open_failover().map(|open| open.plan.id.clone()) {
         outcome.audit.push(AuditEvent::PlanPreempted { plan: open.clone() });
         outcome.append(review::end(cluster, context, &open, review::Decision::Withdrawn)?);
@@ -310,7 +261,7 @@ fn approve_and_start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) 
     review::check_acks(&record.plan, &record.acks)?;
     record.approvals.push(Approval { by: context.by.principal.clone(), at: context.now, digest: record.digest });
     record.state = PlanState::Approved;
-    let mut outcome = service::start(cluster, context, id)?;
+    let mut outcome = rollout::start(cluster, context, id)?;
     outcome.audit.insert(0, AuditEvent::FailoverApproved);
     Ok(outcome)
 }

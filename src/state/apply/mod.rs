@@ -12,6 +12,7 @@ mod clusters;
 mod discard;
 mod edit;
 mod effect;
+mod election;
 mod expire;
 mod failover;
 mod import;
@@ -27,7 +28,6 @@ mod roles;
 mod roll;
 mod rollout;
 mod scope;
-mod service;
 mod sessions;
 mod staleness;
 mod succession;
@@ -191,7 +191,7 @@ impl State {
                 review::end(cluster, context, plan, review::Decision::Withdrawn)
             }),
             Op::Start { cluster, plan } => {
-                self.update_cluster(context, cluster, |cluster| service::start(cluster, context, plan))
+                self.update_cluster(context, cluster, |cluster| rollout::start(cluster, context, plan))
             }
             Op::Steer { cluster, plan, verb, acks } => {
                 self.update_cluster(context, cluster, |cluster| rollout::steer(cluster, context, plan, *verb, acks))
@@ -221,9 +221,9 @@ impl State {
                     actions::report_claim(cluster, context, plan, *action, *fence, *copied, report)
                 })
             }
-            Op::ReportElection { cluster, failover, force } => self.update_cluster(context, cluster, |cluster| {
-                service::record_election(cluster, context, failover, *force)
-            }),
+            Op::ReportElection { cluster, failover } => {
+                self.update_cluster(context, cluster, |cluster| election::record(cluster, context, failover))
+            }
             Op::Block { cluster, plan, cause } => {
                 self.update_cluster(context, cluster, |cluster| rollout::block(cluster, plan, cause))
             }
@@ -309,7 +309,6 @@ impl State {
             outcome.receipt.version = Some(before.version());
             return Ok(outcome);
         }
-        after.detach_lost_replicas();
         after.prune_health(before);
         after.update_ownership(before);
         outcome.audit.extend(after.prune_maintenance());

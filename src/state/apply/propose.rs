@@ -13,7 +13,7 @@ use super::policy::check_policy;
 use super::staleness::invalid_plan_state;
 use super::{Context, Outcome, change};
 use crate::state::{
-    AuditEvent, Change, Cluster, PlanRecord, Previous, ProposedPlan, Receipt, ResolvedRequest, UndoLog, Verdict,
+    AuditEvent, Change, Cluster, PlanRecord, Previous, ProposedPlan, Receipt, ResolvedRequest, Verdict,
 };
 
 /// Maximum number of open plans that one principal has in a cluster.
@@ -28,9 +28,6 @@ pub(super) fn propose(
 ) -> Result<Outcome, Rejection> {
     let mut outcome = change::admit(cluster, context, &request.changes)?;
     let mut planned = cluster.clone();
-    if cluster.is_failover_plan(&request.changes, plan) {
-        (planned.active, planned.undo) = (None, UndoLog::default());
-    }
     let log = apply_changes(&mut planned, &request.changes)?;
     check_plan(&planned, context, plan)?;
     let auto_approved = check_policy(cluster, plan)?;

@@ -171,9 +171,6 @@ pub(super) fn is_overtaken(cluster: &Cluster, kind: &ActionKind, direction: Dire
             (ActionKind::Promote { shard, from, .. }, Direction::Reverse) => {
                 cluster.shards[shard].value.primary == *from || cluster.nodes[from].value.state == NodeState::Lost
             }
-            (ActionKind::Join { node, .. }, Direction::Forward) => {
-                cluster.has_joined(node) || cluster.nodes[node].value.state == NodeState::Lost
-            }
             (ActionKind::Join { node, .. }, Direction::Reverse) => cluster.is_primary(node),
             _ => false,
         }

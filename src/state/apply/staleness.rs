@@ -33,12 +33,6 @@ impl Cluster {
                     .or_else(|| planned.find_other_edit(record)),
             );
         }
-        if self.active.is_some()
-            && !plan.intent.remove.is_empty()
-            && self.is_failover_plan(&record.request.changes, plan)
-        {
-            changes.push("a rollout has started, so the lost node must stay for now".to_owned());
-        }
         // A stricter policy also applies to plans that were proposed earlier.
         changes.extend(check_policy(self, plan).err().map(|reason| format!("the policy is stricter now: {reason}")));
         changes

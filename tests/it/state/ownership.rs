@@ -216,6 +216,7 @@ fn numbers_are_not_reused_after_a_change_of_settings_or_a_new_cluster() {
     for lines in [
         ["configure main plain_keys=true", "configure main plain_keys=false"].as_slice(),
         &["configure main driver=manual", "configure main driver=cache"],
+        &["configure main driver=none", "configure main driver=cache"],
         &["configure main hash_tags=false"],
         &["delete main", "create main", import],
     ] {
@@ -240,4 +241,42 @@ fn rollback_during_the_overlap_keeps_the_values_that_have_not_moved() {
         controller.run(&["finish main p-1 1", "plan main p-2 a>b:0-9", "start main p-2", "begin main p-2 1"]);
         assert!(controller.number() > moved, "shard b still has values from the first move");
     }
+}
+
+#[test]
+fn workers_number_rises_with_each_owner_also_across_restores() {
+    use slotkeeper::state::{Restoration, RestoreSource};
+    use slotkeeper_core::domain::Actor;
+
+    let observe = |controller: &Controller| {
+        let routes = Routes::new(controller.cluster().topology());
+        (routes.node(Slot::FIRST).map(|node| node.client_address()), controller.number())
+    };
+    let mut new_owners = 0;
+    for seed in 0..slotkeeper_test_support::cases(20).into() {
+        let create = "create main driver=none approvals=0 overlap=20000 probe=memcached";
+        let mut controller = Controller::new(&[create, "change main import a=0-99+r1 b=100-199+r2 c=200-16383"]);
+        let backup = controller.state.clone();
+        let mut rng = StdRng::seed_from_u64(seed);
+        for _ in 0..300 {
+            let (owner, number) = observe(&controller);
+            let line = controller.choose_command(&mut rng);
+            _ = controller.try_run(&line);
+            let (new_owner, new_number) = observe(&controller);
+            new_owners += u32::from(new_owner != owner);
+            assert!(new_number > number || new_number == number && new_owner == owner, "seed {seed}: {line}");
+        }
+
+        // With a clock that has not advanced, the restore raises the generation only by one.
+        let number = controller.number();
+        controller.state = backup;
+        let by = Actor::system("test");
+        let source = RestoreSource::Snapshot { group: "old".to_owned(), index: 1 };
+        controller.state.restore(&Restoration { at: Instant(0), by: &by, reason: "", source, members: &[1].into() });
+        let restored = controller.number();
+        assert!(restored > number, "seed {seed}");
+        controller.run(&["delete main", create]);
+        assert!(controller.number() > restored, "seed {seed}");
+    }
+    assert!(new_owners > 0);
 }

@@ -30,7 +30,7 @@ fn line(state: &State, entropy: &Entropy) -> String {
     let node = |choice| pick(choice, &["node-a", "node-b", "node-c", "node-d", "r1", "r2"]);
     let cluster = state.clusters.get(&id::<ClusterName>(&name)).map(AsRef::as_ref);
     let Some(cluster) = cluster else {
-        let driver = pick(1, &["cache overlap=0", "cache overlap=50", "manual per_source=2"]);
+        let driver = pick(1, &["cache overlap=0", "cache overlap=50", "manual per_source=2", "none"]);
         return format!("create {name} driver={driver} approvals={} ttl={}", entropy[2] % 3, 10 + entropy[3] % 60);
     };
     if cluster.shards.is_empty() {
@@ -216,13 +216,6 @@ fn unshared_json(state: &State, other: &State) -> String {
 fn check_preview(before: &State, after: &State, op: &Op) {
     if let Op::Change { cluster, changes } = op {
         let mut preview = before.clusters[cluster].with_changes(changes).unwrap();
-        // The commit of a failover also adapts the rollout, which no plan depends on.
-        if before.clusters[cluster].is_failover(changes) {
-            let actual = &after.clusters[cluster];
-            assert_eq!(preview.table, actual.table);
-            assert!(preview.has_same_members(actual) || preview.active != actual.active);
-            return;
-        }
         // A change without a plan is final.
         preview.undo =
             if preview.active.is_some() { before.clusters[cluster].undo.clone() } else { UndoLog::default() };

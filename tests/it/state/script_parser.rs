@@ -216,6 +216,11 @@ fn health_op(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
             let (address, status) = ((&node).into(), variant(words.word(3).to_owned()));
             Op::ReportHealth { cluster, reports: vec![HealthReport { node: node.id, address, status, error: None }] }
         }
+        "elect" => {
+            let shard = variant(words.word(3).to_owned());
+            let from = variant(words.word(4).to_owned());
+            Op::ReportElection { cluster, failover: Failover { shard, from, to: node.id } }
+        }
         "eject" => Op::Eject { cluster, nodes, plan: Some(plan(Change::DrainNode { node: node.id, lost: true })) },
         "readmit" => Op::Readmit {
             cluster,
@@ -264,6 +269,7 @@ fn driver_kind(name: &str) -> DriverKind {
     match name {
         "cache" => DriverKind::Cache,
         "manual" => DriverKind::Manual,
+        "none" => DriverKind::None,
         "redis" => DriverKind::Redis,
         other => panic!("unknown driver {other:?}"),
     }

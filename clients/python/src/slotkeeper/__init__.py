@@ -7,6 +7,7 @@ from ._cache import AsyncTopologyCache, TopologyCache
 from ._errors import InvalidTopologyError, NoRouteError, SlotkeeperError
 from ._file import read_topology_file
 from ._topology import Location, Node, Placement, ServerKind, Topology, Version, slot_of_key
+from ._worker import SlotChange, Worker
 
 __all__ = [
     "AsyncTopologyCache",
@@ -16,10 +17,12 @@ __all__ = [
     "Node",
     "Placement",
     "ServerKind",
+    "SlotChange",
     "SlotkeeperError",
     "Topology",
     "TopologyCache",
     "Version",
+    "Worker",
     "read_topology_file",
     "slot_of_key",
 ]

@@ -165,6 +165,14 @@ class Topology:
         shard = self._owners[slot]
         return None if shard is None else self.primaries[shard]
 
+    def ownership(self, slot: int) -> int:
+        """Returns the ownership number of a slot, or 0 if the cluster has no such numbers."""
+        return self._ownership[slot]
+
+    def list_owned(self, node: Node) -> dict[int, int]:
+        """Returns the ownership number of each slot whose primary is `node`."""
+        return {slot: number for slot, number in enumerate(self._ownership) if number and self.node(slot) == node}
+
     def previous_node(self, slot: int) -> Node | None:
         """Returns the previous owner of a slot during the overlap that follows its move."""
         previous = self._previous.get(slot)

@@ -95,7 +95,7 @@ impl Health {
         violations.extend_from_slice(health_problems(&view));
         let has_movers = view.driver.capabilities().external_movers;
         if !is_monitored && view.health.is_none() && !topology.shards.is_empty() {
-            let probe = if has_movers { "http" } else { "auto" };
+            let probe = if view.driver.capabilities().caches_values { "auto" } else { "tcp" };
             violations.push(format!(
                 "the nodes are not probed, so they may be down; run `slotkeeper cluster set {} --probe {probe}`",
                 view.name

@@ -60,7 +60,8 @@ pub struct PolicyArgs {
     /// review with the others); none disables this
     #[arg(long, value_name = "N|none", value_parser = number_or_none)]
     pub auto_approve_max_slots: Option<Bound>,
-    /// Whether clients hash only the part of a key between { and } (cache driver); a change moves keys to other slots
+    /// Whether clients hash only the part of a key between { and } (drivers cache and none); a change
+    /// moves keys to other slots
     #[arg(long, value_name = "BOOL")]
     pub hash_tags: Option<bool>,
     /// Whether keys are stored without ownership numbers, for proxies and other clients (cache driver); flush the
@@ -86,12 +87,12 @@ pub struct PolicyArgs {
 }
 
 #[derive(Args, Clone, Debug, Default)]
-#[command(next_help_heading = "Health checks (cache and manual drivers)")]
+#[command(next_help_heading = "Health checks (all drivers except redis)")]
 pub struct HealthArgs {
-    /// Kind of probe: auto (a cache's default), redis, memcached, http, tcp or off
+    /// Kind of probe: auto (a cache's default), redis, memcached, http, https, tcp or off
     #[arg(long, value_name = "KIND", value_parser = variant::<ProbeKind>)]
     pub probe: Option<ProbeKind>,
-    /// Path of the http probe
+    /// Path of the http or https probe
     #[arg(long = "probe-path", value_name = "PATH")]
     pub http_path: Option<String>,
     /// Time between two probes of a node
@@ -106,7 +107,7 @@ pub struct HealthArgs {
     /// Response to an unhealthy primary: report, propose or automatic
     #[arg(long, value_name = "MODE", value_parser = variant::<FailoverMode>)]
     pub failover: Option<FailoverMode>,
-    /// Suspend failover while more than this share of the nodes is failing or lost
+    /// Suspend failover while more than this share of the nodes fail at once
     #[arg(long, value_name = "N")]
     pub max_ejected_percent: Option<u8>,
     /// Delete all values on an ejected node when it recovers
@@ -296,6 +297,8 @@ pub enum Driver {
     Manual,
     /// Migrate slots and their keys between the servers of a Redis or Valkey cluster
     Redis,
+    /// Only change the slot table (for workers, and for clients that poll it)
+    None,
 }
 
 impl Driver {
@@ -306,6 +309,7 @@ impl Driver {
             Self::Cache => DriverKind::Cache,
             Self::Manual => DriverKind::Manual,
             Self::Redis => DriverKind::Redis,
+            Self::None => DriverKind::None,
         }
     }
 }

@@ -76,6 +76,10 @@ struct Shared {
     endpoints: Vec<String>,
     current: CurrentTopology,
     status: parking_lot::Mutex<CacheStatus>,
+    /// See [`CacheOptions::wait`].
+    wait: Duration,
+    /// When a member that was in contact with its leader last confirmed the cached topology.
+    current_at: parking_lot::Mutex<Option<Instant>>,
     /// The most recent request made by `TopologyCache::refresh`. The lock is held during a request, so that concurrent
     /// callers wait for it.
     refresh: Mutex<Option<LastRefresh>>,
@@ -115,6 +119,8 @@ impl TopologyCache {
             endpoints: client.endpoints().to_vec(),
             current: CurrentTopology::new(options.file.as_deref().and_then(disk::load)),
             status: parking_lot::Mutex::default(),
+            wait: options.wait,
+            current_at: parking_lot::Mutex::default(),
             refresh: Mutex::default(),
         });
         let save = disk::save_updates(Arc::clone(&shared), options.file.clone());
@@ -173,6 +179,16 @@ impl TopologyCache {
         CacheStatus { version, ..self.shared.status.lock().clone() }
     }
 
+    /// Returns the interval at which a controller confirms an unchanged topology.
+    pub(crate) fn heartbeat_interval(&self) -> Duration {
+        self.shared.wait
+    }
+
+    /// Returns whether an up-to-date member has confirmed the cached topology within `age_max`.
+    pub(crate) fn is_current(&self, age_max: Duration) -> bool {
+        self.shared.current_at.lock().is_some_and(|at| at.elapsed() < age_max)
+    }
+
     /// Fetches the topology now, for example after a `MOVED` reply.
     ///
     /// Concurrent calls share requests, and at most one request is sent every 200 ms. If the cached version increases
@@ -222,6 +238,10 @@ impl TopologyCache {
 }
 
 impl Shared {
+    fn record_current(&self) {
+        *self.current_at.lock() = Some(Instant::now());
+    }
+
     fn record_poll(&self, endpoint: &str, outcome: Result<(), CacheError>) {
         let mut status = self.status.lock();
         endpoint.clone_into(&mut status.endpoint);

@@ -46,6 +46,9 @@ pub(super) async fn run(shared: Arc<Shared>, options: CacheOptions) {
         // overload. Use an elapsed time of zero in that case to increase the backoff.
         let has_topology = versions.borrow().is_some();
         let (outcome, retry_after) = poll(&shared, endpoint, options.wait, rotation.requires_fresh()).await;
+        if outcome.is_ok() && rotation.requires_fresh() {
+            shared.record_current();
+        }
         let elapsed = if has_topology { started.elapsed() } else { Duration::ZERO };
         let is_idle = matches!(outcome, Ok(false)) && elapsed >= options.wait / 2 && rotation.requires_fresh();
         let mut delay = rotation.next(&outcome, elapsed, retry_after);
@@ -88,6 +91,7 @@ async fn follow_stream(shared: &Shared, rotation: &mut EndpointRotation, heartbe
         let changed = apply_response(shared, endpoint, Some(cached.version()), Ok(response));
         let changed = changed.map_err(|_| StreamEnd::Unusable)?;
         shared.record_poll(&shared.endpoints[endpoint], Ok(()));
+        shared.record_current();
         if !changed && rotation.count_idle_poll() {
             return Ok(());
         }

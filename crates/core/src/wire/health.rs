@@ -1,4 +1,4 @@
-//! Health checks and failover for the nodes of `cache` and `manual` clusters.
+//! Health checks and failover for every driver except `redis`.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +14,7 @@ pub struct HealthPolicyBody {
     /// How the leader checks each node. The `redis` driver has its own checks instead.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::Probe))]
     pub probe: ProbeKind,
-    /// Path of the `http` probe.
+    /// Path of the `http` and `https` probes.
     #[cfg_attr(feature = "openapi", schema(max_length = 256, pattern = "^/[!-~]*$"))]
     pub http_path: String,
     /// Time between two probes of a node, from `100ms` to `10m`.
@@ -36,7 +36,7 @@ pub struct HealthPolicyBody {
     /// What the leader does when a primary is unhealthy.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::Failover))]
     pub failover: FailoverMode,
-    /// Failover is suspended while more than this percentage of the nodes is failing or lost. One such node does not
+    /// Failover is suspended while more than this percentage of the nodes fail at once. One such node does not
     /// suspend failover, unless it is the only node.
     #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 99))]
     pub max_ejected_percent: u8,
@@ -54,7 +54,7 @@ pub struct HealthPolicyPatch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Probe>))]
     pub probe: Option<ProbeKind>,
-    /// Path of the `http` probe.
+    /// Path of the `http` and `https` probes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(max_length = 256, pattern = "^/[!-~]*$"))]
     pub http_path: Option<String>,
@@ -82,7 +82,7 @@ pub struct HealthPolicyPatch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Failover>))]
     pub failover: Option<FailoverMode>,
-    /// Failover is suspended while more than this percentage of the nodes is failing or lost. One such node does not
+    /// Failover is suspended while more than this percentage of the nodes fail at once. One such node does not
     /// suspend failover, unless it is the only node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 99))]
@@ -114,7 +114,7 @@ pub struct ClusterHealthView {
     /// The worst status of any node. From worst to best: `unhealthy`, `unknown`, `healthy`.
     #[cfg_attr(feature = "openapi", schema(schema_with = schema::health_status))]
     pub status: HealthStatus,
-    /// Whether failover is suspended because more than `max_ejected_percent` of the nodes are unhealthy or lost.
+    /// Whether failover is suspended because more than `max_ejected_percent` of the nodes are down at once.
     pub failover_suspended: bool,
     /// Problem descriptions: one if failover is suspended, and one for each of up to ten nodes that are lost or not
     /// healthy.

@@ -184,7 +184,7 @@ pub struct SlotPair(#[expect(dead_code, reason = "only used to generate the sche
 pub struct WeightNumber(#[expect(dead_code, reason = "only used to generate the schema")] u32);
 
 /// The driver that executes slot moves: `redis` migrates the keys between Redis or Valkey servers, `cache` changes the
-/// owner and moves no data, and `manual` leaves each move to an external program.
+/// owner of cached values, `manual` leaves each move to an external program, and `none` only changes the slot table.
 #[derive(ToSchema)]
 #[schema(rename_all = "snake_case")]
 pub enum Driver {
@@ -194,6 +194,8 @@ pub enum Driver {
     Manual,
     /// Migrates slots between Redis or Valkey servers.
     Redis,
+    /// Only changes the slot table.
+    None,
 }
 
 /// The kind of health check that the leader sends to each node. `auto` accepts memcached or Redis without TLS or
@@ -207,10 +209,11 @@ pub enum Probe {
     Redis,
     Memcached,
     Http,
+    Https,
     Auto,
 }
 
-/// What the leader does when a cache primary fails: `report` only records the failure, `propose` also proposes a
+/// What the leader does when a primary fails: `report` only records the failure, `propose` also proposes a
 /// failover plan, and `automatic` also executes that plan.
 #[derive(ToSchema)]
 #[schema(rename_all = "snake_case")]

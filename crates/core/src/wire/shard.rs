@@ -160,10 +160,6 @@ pub struct ElectionReport {
     /// The ID or address of the elected replica.
     #[cfg_attr(feature = "openapi", schema(value_type = String, example = "10.0.0.2:9000"))]
     pub to: super::NodeRef,
-    /// Accepts a replica that has left the topology, and marks the other nodes of the shard as lost. The writes that it
-    /// has missed are lost too. Stop the other nodes first, because nothing fences them. Requires an admin.
-    #[serde(default)]
-    pub force: bool,
 }
 
 impl ShardPatch {

@@ -64,7 +64,7 @@ pub use self::config::{
 pub use self::conn::connection::Connection;
 pub use self::conn::error::{ConnectionError, ErrorReply, Reply};
 pub use self::conn::pool::{ConnectionPool, PooledConnection};
-pub(super) use self::conn::tcp;
+pub(super) use self::conn::{tcp, tls};
 pub use self::failpoints::Failpoints;
 use self::migration_state::MigrationState;
 pub use self::nodes::Servers;

@@ -146,7 +146,7 @@ fn minimal(review: &ReviewInput<'_>) -> Finding {
 
 /// Reports the cache replicas that the plan promotes.
 fn cache_promotion(review: &ReviewInput<'_>) -> Option<Finding> {
-    if review.driver.capabilities().moves_data {
+    if !review.driver.capabilities().caches_values {
         return None;
     }
     let promoted = review.body.actions.iter().filter_map(|action| match &action.kind {
@@ -179,8 +179,10 @@ fn abandoned_keys(review: &ReviewInput<'_>) -> Option<Finding> {
     let shards = lost.into_iter().map(|shard| review.name_shard(shard));
     if review.driver.capabilities().moves_data {
         if_any(shards, |shards| Finding::AbandonedKeys { slots, shards })
-    } else {
+    } else if review.driver.capabilities().caches_values {
         if_any(shards, |shards| Finding::EmptyCache { slots, shards })
+    } else {
+        None
     }
 }
 

@@ -11,7 +11,7 @@ mod pool;
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Address, Node, NodeId, NodeState, PlanState, Rejection, Shard, ShardId, Shortfall, Weight,
+    Address, HealthStatus, Node, NodeId, NodeState, PlanState, Rejection, Shard, ShardId, Shortfall, Weight,
 };
 
 use crate::controller::ids::name_shard;
@@ -200,6 +200,9 @@ impl<'a> Comparison<'a> {
             match node.state {
                 NodeState::Active => {}
                 NodeState::Draining => result.changes.push(Change::UndrainNode { node: node.id.clone() }),
+                NodeState::Lost if self.is_restarted_worker(id) => {
+                    result.changes.push(Change::UndrainNode { node: node.id.clone() });
+                }
                 NodeState::Lost => result.notes.push(format!("{address} is marked as lost, and stays so")),
             }
             if let Some(zone) = self.desired.zones.get(address).filter(|zone| node.zone.as_ref() != Some(zone)) {
@@ -208,6 +211,11 @@ impl<'a> Comparison<'a> {
                 result.changes.push(change);
             }
         }
+    }
+
+    /// Returns whether a lost node runs again, and has no data that could be outdated.
+    fn is_restarted_worker(&self, node: &NodeId) -> bool {
+        self.cluster.driver.capabilities().fences_owners && self.cluster.health_status(node) == HealthStatus::Healthy
     }
 
     /// Adds the new servers of `shard`, moves its replicas from other shards, and sets its weight.

@@ -58,7 +58,7 @@ pub struct CreateArgs {
     #[arg(value_name = "NAME")]
     pub name: ClusterName,
     /// How slots move: redis migrates their keys, cache moves no data, and manual waits for an external mover
-    #[arg(long, value_enum, value_name = "cache|manual|redis")]
+    #[arg(long, value_enum, value_name = "cache|manual|redis|none")]
     pub driver: Driver,
     #[command(flatten)]
     pub reason: ReasonArgs,
@@ -176,7 +176,7 @@ fn empties_cache(before: &ClusterView, patch: &ClusterPatch) -> bool {
     let changes_keys = patch.policy.as_ref().is_some_and(|policy| {
         differs(policy.hash_tags, before.policy.hash_tags) || differs(policy.plain_keys, before.policy.plain_keys)
     });
-    // Only the cache driver has ownership numbers.
+    // Another driver has other ownership numbers, or none.
     let loses_numbers = !before.policy.plain_keys && patch.driver.is_some_and(|driver| driver != DriverKind::Cache);
     before.driver == DriverKind::Cache && before.nodes > 0 && (changes_keys || loses_numbers)
 }
@@ -348,6 +348,7 @@ fn driver_settings(cluster: &ClusterView) -> (&'static str, String) {
     let limit = |value: Option<u64>, unit: &str| value.map_or_else(|| "none".to_owned(), |n| format!("{n}{unit}"));
     match cluster.driver {
         DriverKind::Cache => ("keys", format!("hash tags: {}, plain keys: {}", policy.hash_tags, policy.plain_keys)),
+        DriverKind::None => ("keys", format!("hash tags: {}", policy.hash_tags)),
         DriverKind::Manual => ("claims", format!("time out after {}", format_millis(policy.claim_timeout_ms))),
         DriverKind::Redis => {
             let text = format!(

@@ -17,6 +17,8 @@ pub enum DriverKind {
     Manual,
     /// Migrates slots between Redis or Valkey servers.
     Redis,
+    /// Only changes the slot table. The nodes keep their state in memory or in a database that they share.
+    None,
 }
 
 /// The properties of a driver that other modules depend on. Branch on these instead of on [`DriverKind`].
@@ -26,8 +28,12 @@ pub enum DriverKind {
 #[expect(clippy::struct_excessive_bools, reason = "the capabilities are independent flags")]
 pub struct Capabilities {
     /// If true, actions copy data, and slots change owner when the action finishes. If false, slots change owner when
-    /// the action starts, and the source may keep stale cached values.
+    /// the action starts.
     pub moves_data: bool,
+    /// The nodes are memcached or Redis servers, which keep the values of the slots that they have lost.
+    pub caches_values: bool,
+    /// A slot's ownership number rises whenever another node serves it, so a database can refuse its former owners.
+    pub fences_owners: bool,
     /// External programs start and finish the actions, so the controller cannot enforce [`Limits::slots_per_second`].
     pub external_movers: bool,
     /// The controller can query the nodes. It tracks failovers and drift, and verifies a rollout before ending it.
@@ -46,8 +52,10 @@ impl DriverKind {
     #[must_use]
     pub const fn capabilities(self) -> Capabilities {
         match self {
-            Self::Cache => Capabilities {
+            Self::Cache | Self::None => Capabilities {
                 moves_data: false,
+                caches_values: matches!(self, Self::Cache),
+                fences_owners: matches!(self, Self::None),
                 external_movers: false,
                 observes_nodes: false,
                 counts_bytes: false,
@@ -56,6 +64,8 @@ impl DriverKind {
             },
             Self::Manual => Capabilities {
                 moves_data: true,
+                caches_values: false,
+                fences_owners: false,
                 external_movers: true,
                 observes_nodes: false,
                 counts_bytes: false,
@@ -64,6 +74,8 @@ impl DriverKind {
             },
             Self::Redis => Capabilities {
                 moves_data: true,
+                caches_values: false,
+                fences_owners: false,
                 external_movers: false,
                 observes_nodes: true,
                 counts_bytes: true,
@@ -102,6 +114,16 @@ impl DriverKind {
                 slots_per_second: Some(64),
                 bytes_per_second: None,
                 overlap_ms: 300_000,
+                pace: Pace::Normal,
+                windows: Vec::new(),
+            },
+            Self::None => Limits {
+                moves_per_source: 1024,
+                moves_per_target: 1024,
+                slots_per_move: Limits::SLOTS_PER_MOVE_MAX,
+                slots_per_second: None,
+                bytes_per_second: None,
+                overlap_ms: 0,
                 pace: Pace::Normal,
                 windows: Vec::new(),
             },

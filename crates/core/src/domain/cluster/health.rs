@@ -1,4 +1,4 @@
-//! Health checks and failover for the nodes of `cache` and `manual` clusters.
+//! Health checks and failover for every driver except `redis`.
 
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
@@ -20,6 +20,8 @@ pub enum ProbeKind {
     Memcached,
     /// A `GET` request that must return a 2xx status.
     Http,
+    /// The same request over TLS.
+    Https,
     /// A request without credentials, to which both memcached and Redis reply.
     Auto,
 }
@@ -54,7 +56,7 @@ pub struct HealthPolicy {
     pub recovery_ms: u64,
     /// The response to an unhealthy primary.
     pub failover: FailoverMode,
-    /// Failover is suspended while more than this percentage of the nodes are failing or lost. If only one node is
+    /// Failover is suspended while more than this percentage of the nodes fail at once. If only one node is
     /// affected, failover proceeds regardless of the percentage.
     pub max_ejected_percent: u8,
     /// Whether the leader deletes all cached values on a recovered node before returning it to service after a
@@ -121,8 +123,12 @@ impl HealthPolicy {
     /// servers. A mistyped address would otherwise receive slots.
     #[must_use]
     pub fn default_for(driver: DriverKind) -> Self {
-        let probe = if driver == DriverKind::Cache { ProbeKind::Auto } else { ProbeKind::Off };
-        Self { probe, ..Self::default() }
+        match driver {
+            DriverKind::Cache => Self { probe: ProbeKind::Auto, ..Self::default() },
+            // Each deployment restarts the workers, and their return loses nothing.
+            DriverKind::None => Self { recovery_ms: 1000, ..Self::default() },
+            DriverKind::Manual | DriverKind::Redis => Self::default(),
+        }
     }
 
     /// Whether the leader probes the nodes.
@@ -162,7 +168,9 @@ impl HealthPolicy {
         if !path.starts_with('/') || path.len() > 256 || !path.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(Invalid::new("health.http_path", "expected / followed by up to 255 visible ASCII characters"));
         }
-        if self.flush_on_return && matches!(self.probe, ProbeKind::Tcp | ProbeKind::Http | ProbeKind::Auto) {
+        if self.flush_on_return
+            && matches!(self.probe, ProbeKind::Tcp | ProbeKind::Http | ProbeKind::Https | ProbeKind::Auto)
+        {
             return Err(Invalid::new("health.flush_on_return", "requires the redis or memcached probe"));
         }
         Ok(())

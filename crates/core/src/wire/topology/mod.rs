@@ -58,7 +58,8 @@ pub struct TopologyBody {
     /// Slot ranges being migrated.
     pub moving: Vec<MovingBody>,
     /// The first slot, last slot and ownership number of each range, in ascending order. A slot's number increases when
-    /// it gets a new owner, and clients put it into their stored keys. Omitted if clients store plain keys.
+    /// it gets a new owner. The clients of a cache put it into their stored keys, and workers fence with it. Omitted
+    /// if clients store plain keys.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(example = json!([[0, 16383, 1_772_460_301]])))]
     pub ownership: Vec<[u64; 3]>,
@@ -104,7 +105,7 @@ pub struct TopologyNodeBody {
     pub port: u16,
     /// Failure domain, if known.
     pub zone: Option<String>,
-    /// The node's ownership number in a `cache` cluster. Omitted for a replica that clients must not use.
+    /// The node's ownership number in a `cache` or `none` cluster. Omitted for a replica that clients must not use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub ownership: Option<u64>,

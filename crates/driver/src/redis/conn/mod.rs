@@ -11,4 +11,4 @@ pub(super) mod pool;
 pub(super) mod reply;
 mod stream;
 pub(crate) mod tcp;
-mod tls;
+pub(crate) mod tls;

@@ -27,6 +27,19 @@ pub(crate) async fn connect(
     host: &Host,
     port: u16,
 ) -> Result<(TcpStream, SocketAddr), ConnectionError> {
+    let allowed = resolve(networks, host, port).await?;
+    let connected = connect_to_any(allowed).await;
+    connected.map_err(|error| ConnectionError::Unreachable {
+        address: format_address(host, port),
+        reason: error.to_string(),
+    })
+}
+
+/// Returns the addresses of `host` that `networks` allows.
+///
+/// # Errors
+/// Fails if the name does not resolve, or if `networks` allows none of its addresses.
+pub(crate) async fn resolve(networks: &Networks, host: &Host, port: u16) -> Result<Vec<SocketAddr>, ConnectionError> {
     let address = format_address(host, port);
     let unreachable =
         |error: io::Error| ConnectionError::Unreachable { address: address.clone(), reason: error.to_string() };
@@ -41,7 +54,7 @@ pub(crate) async fn connect(
     if let Some(reason) = rejection.filter(|_| allowed.is_empty()) {
         return Err(ConnectionError::Address { address, reason });
     }
-    connect_to_any(allowed).await.map_err(unreachable)
+    Ok(allowed)
 }
 
 async fn connect_to_any(addresses: Vec<SocketAddr>) -> io::Result<(TcpStream, SocketAddr)> {

@@ -26,7 +26,7 @@ impl Tls {
     }
 }
 
-pub(super) fn config(tls: &Tls, origin: Origin) -> Result<ClientConfig, String> {
+pub(crate) fn config(tls: &Tls, origin: Origin) -> Result<ClientConfig, String> {
     let builder = ClientConfig::builder();
     let algorithms = builder.crypto_provider().signature_verification_algorithms;
     let any_name = |roots| Arc::new(AnyNameVerifier { roots, algorithms });

@@ -1,4 +1,6 @@
-//! Probes, flushes and promotes cache servers. Every call opens a new connection, as a new client would.
+//! Probes nodes, and flushes and promotes cache servers. Every call opens a new connection, as a new client would.
+
+mod http;
 
 use std::fmt;
 use std::net::IpAddr;
@@ -126,7 +128,7 @@ impl ReplicationSource {
 pub struct Prober(ArcSwap<Settings>);
 
 impl Prober {
-    /// Creates a prober. The credentials and TLS settings apply only to Redis servers.
+    /// Creates a prober. The credentials apply only to Redis servers, and the TLS settings also to HTTPS probes.
     #[must_use]
     pub fn new(settings: Settings) -> Self {
         Self(ArcSwap::from_pointee(adapt_to_probes(settings)))
@@ -149,11 +151,7 @@ impl Prober {
                 ProbeKind::Tcp => self.connect(node).await.map(drop),
                 ProbeKind::Redis => self.call_redis(node, &redis::cmd("PING")).await.map(drop),
                 ProbeKind::Memcached => self.exchange(node, "version\r\n", &["VERSION "], "a memcached version").await,
-                ProbeKind::Http => {
-                    let request =
-                        format!("GET {} HTTP/1.1\r\nHost: {node}\r\nConnection: close\r\n\r\n", policy.http_path);
-                    self.exchange(node, &request, &["HTTP/1.1 2", "HTTP/1.0 2"], "an HTTP 2xx status").await
-                }
+                ProbeKind::Http | ProbeKind::Https => Box::pin(http::probe(&self.0.load_full(), policy, node)).await,
             }
         };
         with_timeout(policy, probe).await
@@ -169,7 +167,9 @@ impl Prober {
             ProbeKind::Auto => with_timeout(policy, self.identify(node)).await.map(Some),
             ProbeKind::Redis => with_timeout(policy, self.try_write(node)).await.map(CacheServer::redis).map(Some),
             ProbeKind::Memcached => self.probe(policy, node).await.map(|()| Some(CacheServer::MEMCACHED)),
-            ProbeKind::Off | ProbeKind::Tcp | ProbeKind::Http => self.probe(policy, node).await.map(|()| None),
+            ProbeKind::Off | ProbeKind::Tcp | ProbeKind::Http | ProbeKind::Https => {
+                self.probe(policy, node).await.map(|()| None)
+            }
         }
     }
 

@@ -1,0 +1,44 @@
+//! Records the primary that the servers of a `manual` cluster have elected. See decision 0021.
+
+use slotkeeper_core::domain::{ActionKind, Rejection, Rollout, ShardId};
+
+use super::active::end_when_idle;
+use super::{Context, Outcome, actions, observe, rollout};
+use crate::state::{Cluster, Failover};
+
+/// Makes the elected replica the primary of its shard, also during a rollout.
+pub(super) fn record(cluster: &mut Cluster, context: &Context<'_>, failover: &Failover) -> Result<Outcome, Rejection> {
+    if !cluster.driver.capabilities().external_movers {
+        return Err(Rejection::conflict(format!("cluster {} does not use the manual driver", cluster.name)));
+    }
+    if cluster.shards.get(&failover.shard).is_some_and(|shard| shard.value.primary == failover.to) {
+        return Ok(Outcome::default());
+    }
+    let mut outcome = restart_actions(cluster, context, &failover.shard)?;
+    outcome.append(observe::record_failovers(cluster, context.now, std::slice::from_ref(failover))?);
+    Ok(outcome)
+}
+
+/// Ends the claims that involve `shard`, because their movers work on its former primary. Retries the failed actions.
+fn restart_actions(cluster: &mut Cluster, context: &Context<'_>, shard: &ShardId) -> Result<Outcome, Rejection> {
+    let Some(record) = cluster.active_plan().cloned() else { return Ok(Outcome::default()) };
+    let id = &record.plan.id;
+    let mut outcome = rollout::retry(cluster, context, id)?;
+    let mut audit = Vec::new();
+    let in_flight = record.rollout.iter().flat_map(Rollout::in_flight);
+    for action in in_flight.filter_map(|id| record.plan.body.action(id)) {
+        if involves(cluster, &action.kind, shard) {
+            audit.push(actions::release(cluster, context, id, action)?);
+        }
+    }
+    if !audit.is_empty() {
+        outcome.append(end_when_idle(cluster, context, id, audit));
+    }
+    Ok(outcome)
+}
+
+fn involves(cluster: &Cluster, action: &ActionKind, shard: &ShardId) -> bool {
+    action.source() == Some(shard)
+        || action.target() == Some(shard)
+        || action.nodes().into_iter().any(|node| cluster.shards.containing(node) == Some(shard))
+}
