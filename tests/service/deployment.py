@@ -1,27 +1,32 @@
-"""Runs examples/kv and its controllers on loopback, for the tests, the demo and the benchmark."""
+"""Runs a controller group on loopback and injects faults, for the tests and the demo of the examples."""
 
-import binascii
 import http.client
 import json
 import os
+import re
 import secrets
+import shutil
 import socket
-import sqlite3
+import subprocess
 import sys
 import threading
-from contextlib import closing, suppress
+import time
+from collections import Counter
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
 
 import processes
-from processes import BINARY, Processes, free_port
+from processes import BINARY, TIMEOUT, Processes
 
 ROOT = processes.ROOT
-KV = os.environ.get("KV") or Path(BINARY).with_name("kv")
+free_port = processes.free_port
 CLUSTER = "/v1/clusters/default"
 NETWORK_ERRORS = (OSError, http.client.HTTPException)
-FAST_PROBES = {"interval": "300ms", "timeout": "700ms", "recovery": "300ms"}
+FAULTS = ("kill", "suspend", "cut off")
+BUFFER_BYTES = 65536
+SENDER_HEADER = re.compile(rb"x-slotkeeper-member: *(\d+)")
 
 
 class RefusedError(Exception):
@@ -41,97 +46,110 @@ def send(address, method, path, body=None, headers=None, timeout=20):
         return response.status, response.read()
 
 
-def find_slot(key):
-    return binascii.crc_hqx((key[1 : key.index("}")] if key[0] == "{" else key).encode(), 0) % 16384
-
-
-def list_nodes(shard):
-    """Returns the addresses in a shard of a topology, the primary first."""
-    return [f"{node['host']}:{node['port']}" for node in (shard["primary"], *shard["replicas"])]
-
-
-def owns(shard, key):
-    return any(first <= find_slot(key) <= last for first, last in shard["ranges"])
-
-
 def start_thread(function, *arguments):
     threading.Thread(target=function, args=arguments, daemon=True).start()
 
 
 class Link:
-    """Connects one node to the controllers. While `is_open` is clear, the node's topology is delayed."""
+    """A TCP proxy for each of `targets`, at `addresses`. While the link is cut, data waits as in a partition."""
 
-    def __init__(self, controllers):
-        self.is_open, self.addresses = threading.Event(), []
+    def __init__(self, targets):
+        self.is_open = threading.Event()
         self.is_open.set()
-        for controller in controllers:
+        self.listeners = []
+        self.addresses = []
+        for target in targets:
             listener = socket.create_server(("127.0.0.1", 0))
+            self.listeners.append(listener)
             self.addresses.append(f"127.0.0.1:{listener.getsockname()[1]}")
-            start_thread(self.accept, listener, controller)
+            start_thread(self.accept, listener, target)
 
-    def accept(self, listener, controller):
-        while True:
-            start_thread(self.connect, listener.accept()[0], controller)
+    @contextmanager
+    def cut(self):
+        self.is_open.clear()
+        try:
+            yield
+        finally:
+            self.is_open.set()
 
-    def connect(self, client, controller):
-        with client, suppress(OSError), socket.create_connection(controller.split(":")) as server:
-            start_thread(self.forward, client, server)
-            self.forward(server, client)
+    def close(self):
+        for listener in self.listeners:
+            with listener, suppress(OSError):
+                listener.shutdown(socket.SHUT_RDWR)
 
-    def forward(self, source, target):
+    def accept(self, listener, target):
+        with suppress(OSError):
+            while True:
+                start_thread(self.connect, listener.accept()[0], target)
+
+    def find_links(self, client):
+        """Returns the links that must be open for the data of a connection to pass."""
+        return [self]
+
+    def connect(self, client, target):
+        with client, suppress(OSError), socket.create_connection(target.split(":")) as server:
+            links = self.find_links(client)
+            start_thread(self.forward, client, server, links)
+            self.forward(server, client, links)
+
+    def forward(self, source, target, links):
         with suppress(OSError):
             target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            while data := source.recv(65536):
-                self.is_open.wait()
+            while data := source.recv(BUFFER_BYTES):
+                for link in links:
+                    link.is_open.wait()
                 target.sendall(data)
         with suppress(OSError):
             target.shutdown(socket.SHUT_RDWR)
 
 
+class PeerLink(Link):
+    """The link of one member to its peers. Cutting it also delays the requests that this member sends."""
+
+    def __init__(self, target, peer_links):
+        self.peer_links = peer_links
+        super().__init__([target])
+
+    def find_links(self, client):
+        sender = SENDER_HEADER.search(client.recv(BUFFER_BYTES, socket.MSG_PEEK))
+        return [self, self.peer_links[int(sender[1])]] if sender else [self]
+
+
+def format_urls(addresses):
+    """Returns a value for SLOTKEEPER_ENDPOINT."""
+    return ",".join(f"http://{address}" for address in addresses)
+
+
 class Deployment(Processes):
-    def __init__(self, directory, unfenced="", has_links=True):
-        env = {"PATH": os.environ["PATH"], "HOME": str(directory), "KV_SECRET": secrets.token_hex(16)}
-        super().__init__(directory, {**env, "SLOTKEEPER_UNFENCED": unfenced})
-        self.has_links, self.links, self.nodes, self.movers = has_links, {}, {}, []
+    """A controller group with the cluster `default`. `counts` has the number of each event in events.log."""
 
-    def start(self, controllers=3, shards=2, health=FAST_PROBES, slots_per_move=1024, **policy):
-        """Creates a cluster with one replica per shard, and one mover."""
-        self.controllers = self.spawn_group(BINARY, controllers)
+    def __init__(self, directory):
+        super().__init__(directory, {"PATH": os.environ["PATH"], "HOME": str(directory)})
+        self.peer_links = {}
+        self.counts = Counter()
+
+    def start_cluster(self, driver, controllers=3, **policy):
+        """Starts the controllers, and creates a cluster without nodes whose plans need no approval."""
+        self.controllers = self.spawn_group(BINARY, controllers, proxy=self.link_member)
         self.endpoints = list(self.controllers.values())
-        self.env["SLOTKEEPER_ENDPOINT"] = ",".join(f"http://{address}" for address in self.endpoints)
+        self.env["SLOTKEEPER_ENDPOINT"] = format_urls(self.endpoints)
         eventually(lambda: self.call("GET", "/v1/clusters"), "the controllers", [RefusedError])
-        policy = {"approvals": 0, "limits": {"slots_per_move": slots_per_move}, **policy}
-        policy["health"] = {"probe": "http", "failover": "automatic", **health}
-        self.call("POST", "/v1/clusters", {"name": "default", "driver": "manual", "policy": policy})
-        self.env["KV_TOKEN"] = self.call("POST", "/v1/tokens", {"name": "kv", "role": "mover"})["secret"]
-        self.start_mover()
-        self.finish(self.request(add=[node for _ in range(shards) for node in self.start_shard()]))
+        self.call("POST", "/v1/clusters", {"name": "default", "driver": driver, "policy": {"approvals": 0, **policy}})
 
-    def start_mover(self):
-        self.movers.append(self.spawn(f"mover-{len(self.movers)}", KV, "move"))
+    def link_member(self, member, address):
+        self.peer_links[member] = self.enter_context(closing(PeerLink(address, self.peer_links)))
+        return self.peer_links[member].addresses[0]
 
-    def start_node(self):
-        address = f"127.0.0.1:{free_port()}"
-        if self.has_links:
-            self.links[address] = Link(self.endpoints)
-        endpoints = ",".join(self.links[address].addresses if self.has_links else self.endpoints)
-        node = self.spawn(address, KV, "--endpoint", endpoints, "serve", address, f"{address}.db")
-        self.nodes[address] = node
-        self.wait_for_node(address)
-        return address
+    def create_link(self, targets):
+        return self.enter_context(closing(Link(targets)))
 
-    def wait_for_node(self, address):
-        def poll():
-            # A node exits if the controllers have no leader at its start.
-            if self.nodes[address].child.poll() == 1:
-                self.nodes[address].start()
-            return send(address, "GET", "/")
+    def create_token(self, name, role):
+        return self.call("POST", "/v1/tokens", {"name": name, "role": role})["secret"]
 
-        eventually(poll, f"the node {address}")
-
-    def start_shard(self):
-        primary = self.start_node()
-        return [primary, {"address": self.start_node(), "replica_of": primary}]
+    def note(self, event, detail=""):
+        self.counts[event] += 1
+        with (self.directory / "events.log").open("a") as log:
+            print(time.strftime("%H:%M:%S", time.gmtime()), event, detail, file=log)
 
     def call(self, method, path, body=None):
         """Sends a request to the controllers as the admin, until one of them can answer."""
@@ -154,6 +172,15 @@ class Deployment(Processes):
             raise RefusedError(reply)
         return reply
 
+    def try_post(self, path, body):
+        """Returns the reply to a valid request, or `None` if the state of the cluster does not allow it."""
+        try:
+            return self.call("POST", path, body)
+        except RefusedError as error:
+            assert error.status not in (400, 422), error
+            self.note("refused", error)
+            return None
+
     def request(self, **request):
         """Requests a change. Returns the path of its plan, if it needs one."""
         plan = self.call("POST", f"{CLUSTER}/plans", {**request, "start": True}).get("plan")
@@ -167,32 +194,50 @@ class Deployment(Processes):
         outcome = eventually(poll, f"the end of {plan}")
         assert outcome["status"] == expected, outcome
 
-    def read_shards(self):
-        return self.call("GET", f"{CLUSTER}/topology?consistency=linearizable")["shards"]
+    def read_topology(self):
+        return self.call("GET", f"{CLUSTER}/topology?consistency=linearizable")
 
-    def wait_for_replicas(self):
-        """Waits until every shard with slots has a replica, and no rollout is active."""
+    def find_leader(self):
+        return eventually(lambda: self.call("GET", "/v1/status").get("leader"), "a leader")
 
-        def poll():
-            has_replicas = all(shard["replicas"] for shard in self.read_shards() if shard["ranges"])
-            cluster = self.call("GET", CLUSTER)
-            return has_replicas and not cluster.get("active_plan") and cluster["health"]["status"] == "healthy"
+    @contextmanager
+    def inject(self, fault, process, link):
+        """Applies one of `FAULTS` to a process or its link until the context ends."""
+        self.note("faults", f"{fault} {process.log.stem}")
+        if fault == "kill":
+            process.kill()
+            yield
+            process.start()
+        else:
+            with {"suspend": process.stopped, "cut off": link.cut}[fault]():
+                yield
 
-        eventually(poll, "a replica in each shard")
+    def inject_into_leader(self, fault):
+        """Like `inject`. A leader that is cut off from its peers still gets the requests of clients."""
+        leader = self.find_leader()
+        return self.inject(fault, self.processes[leader], self.peer_links[leader])
 
-    def read_records(self, address):
-        with closing(sqlite3.connect(f"{self.directory / address}.db")) as db:
-            return {key.decode(): value.decode() for key, value in db.execute("SELECT key, value FROM records")}
+    def cli(self, *arguments):
+        env = {**self.env, "SLOTKEEPER_TOKEN_FILE": str(self.token_file)}
+        result = subprocess.run(
+            [BINARY, *arguments], cwd=self.directory, env=env, capture_output=True, text=True, timeout=TIMEOUT
+        )
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result.stdout
 
-    def check_stores(self, values):
-        """Waits until each node of the topology stores exactly the `values` of its shard."""
+    def back_up(self):
+        (self.directory / "backup").unlink(missing_ok=True)
+        self.cli("snapshot", "save", "backup")
 
-        def poll():
-            for shard in self.read_shards():
-                expected = {key: value for key, value in values.items() if value and owns(shard, key)}
-                for address in list_nodes(shard):
-                    difference = self.read_records(address).items() ^ expected.items()
-                    assert not difference, f"{address} differs in {sorted(difference)[:5]}"
-            return True
-
-        eventually(poll, "the expected records", [AssertionError])
+    def restore(self):
+        """Replaces the group with one at the same addresses that has the state of the last `back_up`."""
+        self.note("restores")
+        for member in self.controllers:
+            self.processes[member].kill()
+        peers = ",".join(f"{member}={link.addresses[0]}" for member, link in self.peer_links.items())
+        options = [f"--initial-members={peers}", f"--at={time.time_ns() // 10**6}", "--by=test", "--reason=test"]
+        for member in self.controllers:
+            shutil.rmtree(self.directory / f"member-{member}")
+            self.cli("snapshot", "restore", "backup", f"--data-dir=member-{member}", f"--member-id={member}", *options)
+            self.processes[member].start()
+        self.read_topology()

@@ -111,14 +111,18 @@ class Processes(ExitStack):
         self.callback(process.kill)
         return process
 
-    def spawn_group(self, binary, size, *options, has_public_url=False):
-        """Starts controllers named 1 to `size`, without waiting for them. Returns the API address of each by name."""
+    def spawn_group(self, binary, size, *options, has_public_url=False, proxy=None):
+        """Starts controllers named 1 to `size`, without waiting for them. Returns the API address of each by name.
+
+        `proxy(member, peer_address)` returns the address through which the other members reach a member.
+        """
         secret = self.directory / "peer.secret"
         secret.touch(0o600)
         secret.write_text(secrets.token_hex(32))
         peers = {member: f"127.0.0.1:{free_port()}" for member in range(1, size + 1)}
         addresses = {member: f"127.0.0.1:{free_port()}" for member in peers}
-        options += ("--initial-members", ",".join(f"{member}={peer}" for member, peer in peers.items()))
+        advertised = {member: proxy(member, peer) if proxy else peer for member, peer in peers.items()}
+        options += ("--initial-members", ",".join(f"{member}={peer}" for member, peer in advertised.items()))
         options += ("--peer-secret-file", secret, "--admin-token-file", self.token_file)
         for member, peer in peers.items():
             identity = ["--data-dir", f"member-{member}", "--member-id", member, "--listen", addresses[member]]
