@@ -40,8 +40,8 @@ build-service:
 	$(COMPILE) build $(BUILD_FLAGS) --bin slotkeeper --bin counter
 
 .PHONY: demo-service
-demo-service: build-service ## Add, drain and kill the nodes of a key-value service under writes
-	@demo/service.py
+demo-service: python-client postgres build-service ## Add, stop and kill workers that write to PostgreSQL, under load
+	@$(PYTHON_CLIENT)/python demo/service.py
 
 .PHONY: demo
 demo: build ## Add a server to a real cluster under writes, with a kill -9 halfway; then a review and a long-polling client
@@ -58,8 +58,8 @@ demo-cache: python-client memcached build ## Plot a scale-out, a node failure an
 	@scripts/install-tools $(TOOLS) matplotlib
 	@PYTHONPATH=clients/python/tests $(PYTHON_CLIENT)/python demo/cache.py target/demo-cache.svg
 
-.PHONY: redis-server memcached
-redis-server memcached:
+.PHONY: redis-server memcached postgres
+redis-server memcached postgres:
 	@scripts/provide $@
 
 .PHONY: servers
@@ -103,7 +103,7 @@ test-monitoring: servers build ## Check the metrics, alert rules and dashboard w
 
 .PHONY: test-field test-repair test-service
 test-field test-repair: SEEDS ?= 20
-test-service: SEEDS ?= 50
+test-service: SEEDS ?= 30
 test-field test-repair test-service: FIRST ?= 1
 test-field test-repair test-service: JOBS ?= 5
 test-field test-repair test-service: ONLY ?= $$(seq $(FIRST) $$(($(FIRST) + $(SEEDS) - 1)))
@@ -124,10 +124,11 @@ test-repair: servers build-field $(if $(BINARY),,build) ## Break and repair clus
 	  --repair $(TOOL) --logs target/repair/$(TOOL) $(if $(FAULTS),--faults $(FAULTS)) \
 	  --binary "$(or $(BINARY),$(DEBUG_DIR)/slotkeeper)" $(ONLY)
 
-test-service: build-service ## Test examples/kv under random changes and faults (as test-field)
+test-service: python-client postgres build-service ## Test both examples under random changes and faults (as test-field)
 	@scripts/provide curl jq
-	python3 -m unittest discover --verbose --start-directory tests/service
-	tests/service/seeds.py --jobs $(JOBS) $(ONLY)
+	$(PYTHON_CLIENT)/python -m unittest discover --verbose --start-directory tests/service
+	$(PYTHON_CLIENT)/python tests/service/seeds.py workers --jobs $(JOBS) $(ONLY)
+	$(PYTHON_CLIENT)/python tests/service/seeds.py tables --jobs $(JOBS) $(ONLY)
 
 # .ci/run runs the same targets, except for test-matrix and test-upgrade, and with only a few seeds.
 .PHONY: test-full

@@ -78,3 +78,19 @@ async fn readme_commands_add_and_drain_while_a_client_polls() {
     let counts: Vec<_> = cluster.primaries().iter().map(|(_, line)| line.slots.len()).collect();
     assert!(matches!(counts[..], [0, 5461..=5462, 5461..=5462, 5461..=5462]), "{counts:?}");
 }
+
+#[tokio::test]
+async fn readme_creates_a_plain_slot_table_after_a_review() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = Member::dev_with(dir.path(), &["--driver", "none"]);
+    member.ready().await;
+    let readme = read("README.md");
+    let section = &readme[readme.find("request two nodes").unwrap()..readme.find("## Comparison").unwrap()];
+    let output = run_blocks(section, &member, dir.path());
+
+    let proposal: Value = serde_json::from_slice(&std::fs::read(dir.path().join("table.json")).unwrap()).unwrap();
+    assert_eq!(proposal["plan"]["state"], "proposed");
+    for expected in ["\"done\"", "[[0,8191]]", "[[8192,16383]]"] {
+        assert!(output.contains(expected), "{output}");
+    }
+}

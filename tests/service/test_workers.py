@@ -1,0 +1,97 @@
+"""Tests examples/workers in the situations that a seed does not reach."""
+
+import re
+import subprocess
+import tempfile
+import unittest
+from pathlib import Path
+
+from deployment import BINARY, CLUSTER, ROOT, TIMEOUT, Deployment, RefusedError, eventually, free_port, send
+from workers import Workers, WrongCountError
+
+
+class WorkersTest(unittest.TestCase):
+    def start(self, count, **options):
+        service = self.enterContext(Workers(self.enterContext(tempfile.TemporaryDirectory())))
+        service.start(count, controllers=1, **options)
+        return service
+
+    def test_former_owner_loses_a_write_without_fencing(self):
+        service = self.start(2, is_fenced=False)
+        service.outlive_ownership(next(iter(service.workers)))
+        self.assertRaises(WrongCountError, service.check)
+
+    def test_rolling_restart_hands_over_the_slots_and_fails_no_request(self):
+        service = self.start(3)
+        with service.under_load():
+            for address, process in service.workers.items():
+                service.stop_worker(address)
+                self.assertEqual(service.count_slots()[address], 0)
+                process.start()
+                service.wait_until_healthy(address)
+            eventually(lambda: sorted(service.count_slots().values()) == [5461, 5461, 5462], "equal shares")
+        service.check()
+
+    def test_crashes_one_after_another_never_suspend_failover(self):
+        service = self.start(6)
+        *victims, survivor = service.workers
+        for address in victims:
+            service.workers[address].kill()
+            eventually(lambda dead=address: service.count_slots()[dead] == 0, f"the failover of {address}")
+        self.assertEqual(service.count_slots()[survivor], 16384)
+
+    def test_list_from_dns_replaces_workers_that_died_together(self):
+        service = self.start(3)
+        *victims, survivor = service.workers
+        for address in victims:
+            service.workers[address].kill()
+        eventually(lambda: service.call("GET", CLUSTER)["health"]["failover_suspended"])
+        url = f"http://{service.endpoints[0]}{CLUSTER}"
+        command = [ROOT / "examples/workers/sync-from-dns", "localhost", survivor.split(":")[1], url]
+        env = {**service.env, "OPERATOR_TOKEN": service.create_token("platform", "operator")}
+        subprocess.run(command, env=env, check=True, stdout=subprocess.DEVNULL)
+        eventually(lambda: dict(service.count_slots()) == {survivor: 16384})
+
+    def test_listed_worker_returns_after_it_was_marked_as_lost(self):
+        service = self.start(2)
+        address = next(iter(service.workers))
+        service.call("POST", f"{CLUSTER}/nodes/{address}/drain", {"lost": True, "keep": True, "start": True})
+        eventually(lambda: service.count_slots()[address] == 0)
+        service.settle()
+        self.assertEqual(service.count_slots()[address], 8192)
+
+    def test_worker_under_another_name_is_refused(self):
+        service = self.start(1)
+        address = service.start_worker().replace("127.0.0.1", "localhost")
+        with self.assertRaises(RefusedError) as refusal:
+            service.request(add=[address])
+        self.assertEqual(refusal.exception.code, "node-unreachable")
+
+    def test_only_a_worker_that_chooses_so_lets_go_without_a_controller(self):
+        service = self.start(1)
+        keeping = next(iter(service.workers))
+        releasing = service.start_worker("--release-after=9s")
+        service.settle()
+        path = f"/counters/{service.find_name(releasing)}/1"
+        eventually(lambda: send(releasing, "PUT", path) == (200, b"1\n"))
+        with service.processes[1].stopped():
+            eventually(lambda: send(releasing, "PUT", path)[0] == 421)
+            eventually(lambda: "lost slots" in service.workers[releasing].log.read_text())
+            eventually(lambda: send(keeping, "GET", "/")[0] == 503)
+            service.increment(service.find_name(keeping))
+        service.settle()
+        service.increment(service.find_name(releasing))
+
+    def test_guide(self):
+        script = "".join(re.findall(r"```sh\n(.*?)```", (ROOT / "docs/how-to/workers.md").read_text(), re.DOTALL))
+        ports = {port: str(free_port()) for port in ("5440", "9001", "9002")}
+        script = re.sub("|".join(ports), lambda match: ports[match[0]], script)
+        address = f"127.0.0.1:{free_port()}"
+        script = script.replace("slotkeeper dev", f"slotkeeper dev --listen {address}")
+        script = script.replace("$CHECKOUT/target/debug", str(Path(BINARY).absolute().parent))
+        with tempfile.TemporaryDirectory() as directory, Deployment(directory) as guide:
+            guide.env |= {"CHECKOUT": str(ROOT), "SLOTKEEPER_ENDPOINT": f"http://{address}"}
+            script = f"trap 'kill $(jobs -p); wait' EXIT\n{script}"
+            shell = guide.spawn("guide", "timeout", 2 * TIMEOUT, "bash", "-ec", script)
+            self.assertEqual(shell.child.wait(), 0, shell.log.read_text())
+            self.assertEqual(re.findall(r"^\d+$", shell.log.read_text(), re.MULTILINE), ["1", "2"])
