@@ -56,15 +56,13 @@ class Endpoint:
         `timeout` limits the seconds without any data, so a large body may take longer.
         """
         with self._send(target, self._headers, timeout) as response:
-            stream = gzip.GzipFile(fileobj=response) if response.getheader("Content-Encoding") == "gzip" else response
-            body = stream.read(RESPONSE_MAX_BYTES + 1)
-        if len(body) > RESPONSE_MAX_BYTES:
-            raise SlotkeeperError(f"response too large (limit {RESPONSE_MAX_BYTES} bytes)")
-        if response.status == 204:
-            return None
-        if response.status != 200:
-            raise ResponseError(response.status, body, response.getheader("Retry-After", ""))
-        return _parse(body)
+            return _read_json(response)
+
+    def post(self, target: str, body: dict[str, Any], timeout: float) -> dict[str, Any] | None:
+        """Sends `body` as JSON, and otherwise behaves like `get`."""
+        headers = self._headers | {"Content-Type": "application/json"}
+        with self._send(target, headers, timeout, json.dumps(body).encode()) as response:
+            return _read_json(response)
 
     def stream(self, target: str, timeout: float) -> Generator[dict[str, Any] | None, None, None]:
         """Yields the JSON of each `topology` event, and `None` for each heartbeat. It starts with a heartbeat.
@@ -101,14 +99,14 @@ class Endpoint:
             with suppress(OSError), socket.socket() as unconnected:
                 os.dup2(unconnected.fileno(), self._socket.fileno(), inheritable=False)
 
-    def _send(self, target: str, headers: dict[str, str], timeout: float) -> HTTPResponse:
+    def _send(self, target: str, headers: dict[str, str], timeout: float, body: bytes | None = None) -> HTTPResponse:
         connection = self._connect()
         self._socket = connection.sock
         # `abandon` finds no socket while the connection is being established.
         if self._is_abandoned:
             raise SlotkeeperError("the connection belongs to the parent process")
         connection.sock.settimeout(timeout)
-        connection.request("GET", self._prefix + target, headers=headers)
+        connection.request("GET" if body is None else "POST", self._prefix + target, body, headers)
         return connection.getresponse()
 
     def _connect(self) -> HTTPConnection:
@@ -123,6 +121,18 @@ class Endpoint:
         if self._connection.sock is None:
             self._connection.connect()
         return self._connection
+
+
+def _read_json(response: HTTPResponse) -> dict[str, Any] | None:
+    stream = gzip.GzipFile(fileobj=response) if response.getheader("Content-Encoding") == "gzip" else response
+    body = stream.read(RESPONSE_MAX_BYTES + 1)
+    if len(body) > RESPONSE_MAX_BYTES:
+        raise SlotkeeperError(f"response too large (limit {RESPONSE_MAX_BYTES} bytes)")
+    if response.status == 204:
+        return None
+    if response.status != 200:
+        raise ResponseError(response.status, body, response.getheader("Retry-After", ""))
+    return _parse(body)
 
 
 def _read_line(response: HTTPResponse) -> bytes:
