@@ -105,7 +105,8 @@ test-monitoring: servers build ## Check the metrics, alert rules and dashboard w
 test-field test-repair: SEEDS ?= 20
 test-service: SEEDS ?= 30
 test-field test-repair test-service: FIRST ?= 1
-test-field test-repair test-service: JOBS ?= 5
+test-field test-repair: JOBS ?= 5
+test-service: JOBS ?= 2
 test-field test-repair test-service: ONLY ?= $$(seq $(FIRST) $$(($(FIRST) + $(SEEDS) - 1)))
 test-field: servers build-field $(if $(BINARY),,build) ## Random changes on stock servers (SEEDS=N, FIRST=N, JOBS=N, ONLY='3 7')
 	@scripts/provide curl
@@ -126,9 +127,11 @@ test-repair: servers build-field $(if $(BINARY),,build) ## Break and repair clus
 
 test-service: python-client postgres build-service ## Test both examples under random changes and faults (as test-field)
 	@scripts/provide curl jq
-	$(PYTHON_CLIENT)/python -m unittest discover --verbose --start-directory tests/service
-	$(PYTHON_CLIENT)/python tests/service/seeds.py workers --jobs $(JOBS) $(ONLY)
-	$(PYTHON_CLIENT)/python tests/service/seeds.py tables --jobs $(JOBS) $(ONLY)
+	@# The tests mostly wait, so the two examples run side by side.
+	cd tests/service && printf '%s\n' tables workers | xargs -P 2 -I EXAMPLE \
+	  "$(abspath $(PYTHON_CLIENT))/python" -m unittest test_EXAMPLE
+	printf '%s\n' tables workers | xargs -P 2 -I EXAMPLE \
+	  $(PYTHON_CLIENT)/python tests/service/seeds.py EXAMPLE --jobs $(JOBS) $(ONLY)
 
 # .ci/run runs the same targets, except for test-matrix and test-upgrade, and with only a few seeds.
 .PHONY: test-full

@@ -199,6 +199,9 @@ pub struct PlanRecord {
     /// Why that start was refused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_failure: Option<String>,
+    /// Whether the leader has paused the rollout to plan a failover, and nobody has steered it since.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_paused_for_failover: bool,
     /// The rollout, once started.
     pub rollout: Option<Rollout>,
     /// What the leader has found after the rollout, or when the plan became unnecessary.
@@ -444,6 +447,7 @@ impl PlanRecord {
             superseded_by: None,
             start_by: None,
             start_failure: None,
+            is_paused_for_failover: false,
             rollout: None,
             verdict: None,
         }

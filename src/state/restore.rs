@@ -55,6 +55,7 @@ impl State {
                 }
                 rollout.restored = true;
                 rollout.cause = None;
+                record.is_paused_for_failover = false;
                 record.revision += 1;
                 events
                     .push(AuditEvent::RolloutSuspended { cluster: cluster.name.clone(), plan: record.plan.id.clone() });

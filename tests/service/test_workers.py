@@ -60,6 +60,24 @@ class WorkersTest(unittest.TestCase):
         service.settle()
         self.assertEqual(service.count_slots()[address], 8192)
 
+    def abort_addition(self, service):
+        """Returns a new worker that has got only some of its slots."""
+        address = service.start_worker()
+        plan = service.request(add=[address], limits={"slots_per_second": 16, "slots_per_move": 16})
+        eventually(lambda: service.count_slots()[address])
+        service.call("POST", f"{plan}/rollout/abort", {})
+        service.finish(plan, "failed")
+        return address
+
+    def test_partly_filled_worker_gets_its_share_and_can_take_over(self):
+        service = self.start(1)
+        second = self.abort_addition(service)
+        service.workers.pop(next(iter(service.workers))).kill()
+        eventually(lambda: service.count_slots()[second] == 16384)
+        self.abort_addition(service)
+        service.settle()
+        self.assertEqual(list(service.count_slots().values()), [8192, 8192])
+
     def test_worker_under_another_name_is_refused(self):
         service = self.start(1)
         address = service.start_worker().replace("127.0.0.1", "localhost")

@@ -17,7 +17,7 @@ from slotkeeper import TopologyCache
 COUNTER = Path(BINARY).with_name("counter")
 NAMES = [f"counter-{index}" for index in range(40)]
 CLIENTS = 4
-REQUEST_DELAY_SECONDS = 0.02
+REQUEST_DELAY_SECONDS = 0.05
 REQUEST_TIMEOUT_SECONDS = 1
 FAST_PROBES = {"interval": "300ms", "recovery": "100ms"}
 REMOVE_FENCING = "CREATE OR REPLACE FUNCTION check_fence(held integer, load bigint) RETURNS void LANGUAGE sql AS ''"
@@ -50,7 +50,9 @@ class Workers(Deployment):
         address = f"127.0.0.1:{free_port()}"
         self.links[address] = self.create_link(self.endpoints)
         endpoints = format_urls(self.links[address].addresses)
-        self.workers[address] = self.spawn(address.replace(".", "-"), COUNTER, address, "--endpoint", endpoints, *options)
+        self.workers[address] = self.spawn(
+            address.replace(".", "-"), COUNTER, address, "--endpoint", endpoints, *options
+        )
         self.wait_until_healthy(address)
         return address
 
@@ -72,17 +74,19 @@ class Workers(Deployment):
         return counts
 
     def settle(self):
-        """Posts the list of workers, as a platform does, until exactly those are healthy and have slots."""
+        """Posts the list of workers, as a platform does, until exactly those are healthy and have equal shares."""
+
+        request = {"desired": {"nodes": list(self.workers), "prune": True}, "goal": {"kind": "balance"}, "start": True}
 
         def poll():
-            self.try_post(f"{CLUSTER}/plans", {"desired": {"nodes": list(self.workers), "prune": True}, "start": True})
+            self.try_post(f"{CLUSTER}/plans", request)
             cluster = self.call("GET", CLUSTER)
             if cluster.get("active_plan") or cluster["health"]["status"] != "healthy":
                 return False
             counts = self.count_slots()
-            return counts.keys() == self.workers.keys() and all(counts.values())
+            return counts.keys() == self.workers.keys() and max(counts.values()) - min(counts.values()) <= 1
 
-        eventually(poll, "slots on every listed worker")
+        eventually(poll, "equal shares on the listed workers")
         topology = self.read_topology()
         self.cache.ready()
         eventually(lambda: self.cache.topology.version >= (topology["generation"], topology["epoch"]))

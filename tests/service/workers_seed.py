@@ -78,7 +78,4 @@ def run(directory, seed, is_fenced):
                 play(service, rng)
                 service.settle()
         service.counts["writes"] = service.check()
-        counts = service.count_slots()
-        # One slot has been moved by hand.
-        assert max(counts.values()) - min(counts.values()) <= 3, f"the workers have unequal shares: {counts}"
         return service.counts

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use slotkeeper_core::domain::{
-    Address, ClusterName, FailoverMode, Goal, HealthStatus, Node, NodeId, NodeState, Plan, Shard, ShardId, ShardState,
-    Version,
+    Address, ClusterName, FailoverMode, Goal, HealthStatus, Node, NodeId, NodeState, Plan, PlanId, Shard, ShardId,
+    ShardState, Version,
 };
 use slotkeeper_driver::health::{ProbeError, Prober, contains_server};
 use tokio::time::{Instant, sleep_until};
@@ -18,7 +18,7 @@ use tracing::{info, warn};
 use self::tracker::HealthTracker;
 use super::nodes::fitness::{Role, check_servers};
 use super::planning::draft::draft;
-use super::{Caller, Change, Cluster, ControlError, Controller, Op, Propose};
+use super::{Caller, Change, Cluster, ControlError, Controller, Op, Propose, SteerVerb};
 use crate::state::{Edit, UndoLog};
 
 /// Maximum number of concurrent probes per cluster. Also the maximum number of status changes in one log entry.
@@ -156,6 +156,8 @@ impl HealthChecker {
         let failed = self.tracker.failed_nodes(&cluster);
         if failed.iter().any(|node| self.needs_failover(&cluster, node)) {
             self.eject(&cluster, &failed).await
+        } else if let Some(record) = cluster.active_plan().filter(|record| record.is_paused_for_failover) {
+            self.resume(&record.plan.id).await
         } else if cluster.is_idle() {
             self.readmit(&cluster).await
         } else {
@@ -193,6 +195,18 @@ impl HealthChecker {
         self.submit(&caller, op).await?;
         self.proposed.extend(failed.iter().cloned());
         Ok(())
+    }
+
+    /// Resumes a rollout that was paused for a failover which did not follow, for example because the leader changed.
+    async fn resume(&self, plan: &PlanId) -> Result<(), ControlError> {
+        let caller = Caller { reason: Some("no failover is needed".to_owned()), ..Caller::system("failover") };
+        let op = Op::Steer {
+            cluster: self.cluster.clone(),
+            plan: plan.clone(),
+            verb: SteerVerb::Resume,
+            acks: BTreeSet::new(),
+        };
+        self.controller.submit_in(self.term, &caller, op).await.map(drop)
     }
 
     /// Builds the operation that marks each failed primary as lost. Its replicas that are not healthy are marked too,

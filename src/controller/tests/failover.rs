@@ -1,6 +1,6 @@
 //! Lost cache nodes and failover, with scripted probe results.
 
-use slotkeeper_core::domain::{FailoverMode, HealthPolicy, HealthStatus, PlanState, ProbeKind};
+use slotkeeper_core::domain::{FailoverMode, HealthPolicy, HealthStatus, PlanState, ProbeKind, RolloutState};
 use slotkeeper_driver::health::{ProbeError, Prober};
 use slotkeeper_driver::redis::Settings;
 
@@ -186,4 +186,19 @@ async fn failover_does_not_promote_a_replica_that_was_not_reviewed() {
     assert_eq!(added.cluster.topology().nodes().count(), 3);
     let after = fleet.probe(3, &["node-a"]).await;
     assert_eq!((after.table.counts(), after.nodes.len()), (vec![0, 8192, 8192], 3));
+}
+
+#[tokio::test]
+async fn leader_resumes_only_its_own_pause_if_no_failover_follows() {
+    let state = |cluster: Arc<Cluster>| cluster.active_plan().unwrap().rollout.as_ref().unwrap().state;
+    let mut fleet = Fleet::new(FailoverMode::Automatic).await;
+    fleet.probe(3, &["node-a"]).await;
+    let returning = fleet.probe(11, &[]).await;
+    let rollouts = fleet.fixture.controller.rollouts();
+    assert!(rollouts.stop_moves(&Caller::system("failover"), &returning).await.unwrap());
+    assert_eq!(state(fleet.probe(1, &[]).await), RolloutState::Running);
+
+    let plan = returning.active.clone().unwrap();
+    fleet.fixture.submit(Op::Steer { cluster: main(), plan, verb: SteerVerb::Pause, acks: [].into() }).await.unwrap();
+    assert_eq!(state(fleet.probe(1, &[]).await), RolloutState::Paused);
 }

@@ -54,6 +54,7 @@ fn running(plan: Plan) -> PlanRecord {
         superseded_by: None,
         start_by: None,
         start_failure: None,
+        is_paused_for_failover: false,
         rollout: Some(rollout),
         verdict: None,
     }

@@ -46,6 +46,10 @@ fn slot_caps(cluster: &Cluster, id: &PlanId, changes: &[Edit]) -> Vec<(ShardId, 
     if cluster.table.unassigned_count() > 0 {
         return Vec::new();
     }
+    // A worker must be able to take over the slots of a dead one, and further moves cost it nothing.
+    if cluster.driver.capabilities().fences_owners {
+        return Vec::new();
+    }
     let shards = &cluster.plans[id].plan.body.shards;
     let cap = |change: &Edit| {
         let (shard, old_limit) = match change {

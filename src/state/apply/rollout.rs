@@ -140,6 +140,7 @@ pub(super) fn steer(
         rollout.actions.forget_failed();
     }
     let in_flight = rollout.in_flight().count();
+    cluster.record_mut(id)?.is_paused_for_failover = verb == RolloutVerb::Pause && context.by.principal.is_system();
     let mut events = vec![AuditEvent::RolloutControlled { command, in_flight }];
     for (ack, event) in action_acks {
         cluster.record_mut(id)?.acks.insert(ack);

@@ -16,7 +16,7 @@ async fn cache_driver_is_never_the_default() {
     assert_eq!(problem["field"], "driver");
     let output = member.cli(&["cluster", "create", "eu"]);
     let error = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.code() == Some(2) && error.contains("--driver <cache|manual|redis>"), "{error}");
+    assert!(output.status.code() == Some(2) && error.contains("--driver <cache|manual|redis|none>"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

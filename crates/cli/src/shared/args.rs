@@ -89,7 +89,7 @@ pub struct PolicyArgs {
 #[derive(Args, Clone, Debug, Default)]
 #[command(next_help_heading = "Health checks (all drivers except redis)")]
 pub struct HealthArgs {
-    /// Kind of probe: auto (a cache's default), redis, memcached, http, https, tcp or off
+    /// Kind of probe: auto, redis, memcached, http, https, tcp or off
     #[arg(long, value_name = "KIND", value_parser = variant::<ProbeKind>)]
     pub probe: Option<ProbeKind>,
     /// Path of the http or https probe

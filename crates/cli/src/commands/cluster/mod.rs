@@ -57,7 +57,7 @@ pub struct CreateArgs {
     /// Cluster name
     #[arg(value_name = "NAME")]
     pub name: ClusterName,
-    /// How slots move: redis migrates their keys, cache moves no data, and manual waits for an external mover
+    /// Who moves the data: the Redis servers, the clients of a cache, your own mover, or nobody
     #[arg(long, value_enum, value_name = "cache|manual|redis|none")]
     pub driver: Driver,
     #[command(flatten)]
@@ -71,7 +71,7 @@ pub struct SetArgs {
     /// Cluster name [default: the value of --cluster]
     #[arg(value_name = "NAME")]
     pub name: Option<ClusterName>,
-    /// How slots move: redis migrates their keys, cache moves no data, and manual waits for an external mover
+    /// Who moves the data: the Redis servers, the clients of a cache, your own mover, or nobody
     #[arg(long, value_enum)]
     pub driver: Option<Driver>,
     #[command(flatten)]
