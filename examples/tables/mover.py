@@ -23,6 +23,7 @@ class Servers(ExitStack):
     def __init__(self, topology, add_progress=lambda keys: None):
         super().__init__()
         self.add_progress = add_progress
+        self.primaries = list(topology.primaries.values())
         self.databases = {}
         # `sent_to` can name a former primary.
         self.primary_of = {}
@@ -45,13 +46,31 @@ class Servers(ExitStack):
             elif state in CURRENT_STATES:
                 self.transfer(group, fence, source, target)
             elif sent_to and source not in visited:
-                successor = self.connect(sent_to)
+                try:
+                    successor = self.connect(sent_to)
+                except psycopg.OperationalError:
+                    if self.search_primaries(group, fence, last_fence, target):
+                        continue
+                    raise
                 if state == "sent":
                     # The previous mover may have died between the two halves of its hand-over.
                     successor.accept(group, last_fence)
                 self.bring(group, fence, successor, target, (*visited, source))
             else:
                 raise MoveError(f"cannot find the rows of slot {min(group)}: the search ends at {source.address}")
+
+    def search_primaries(self, slots, fence, last_fence, target):
+        """Like `bring`, for rows that were sent to a server that is gone. Returns whether all slots were found."""
+        missing = set(slots)
+        for node in self.primaries:
+            with skip_on_failure(node):
+                server = self.connect(node)
+                for state, its_fence, _, group in server.group_slots(sorted(missing)):
+                    # A copy with a lower number was given up as lost before the rows were sent.
+                    if state in CURRENT_STATES and its_fence >= last_fence:
+                        self.bring(group, fence, server, target)
+                        missing.difference_update(group)
+        return not missing
 
     def transfer(self, slots, fence, source, target):
         target.check_vacant(slots)
@@ -126,6 +145,20 @@ def reconcile(topology):
             obsolete = {other: slots & owned & served[node] for other, slots in leftovers.items()}
             with skip_on_failure(node):
                 reconcile_owner(topology, node, owned - served[node], obsolete)
+                report_second_copies(topology, node, served)
+
+
+def report_second_copies(topology, node, served):
+    """Reports slots that a lost server and its successor both serve. Only a person can merge their rows."""
+    for other, slots in served.items():
+        if other <= node or not slots & served[node]:
+            continue
+        # A slot that has moved between two of the earlier reads is in both of them.
+        with Servers(topology) as servers:
+            shared = slots & served[node] & servers.connect(node).find_slots(["serving"])
+            shared &= servers.connect(other).find_slots(["serving"])
+        if shared:
+            log.error("%s and %s both serve %d slots, such as slot %d", node, other, len(shared), min(shared))
 
 
 def reconcile_owner(topology, node, unserved, obsolete):
@@ -156,7 +189,7 @@ def skip_on_failure(node):
     try:
         yield
     except (MoveError, psycopg.Error) as error:
-        log.warning("cannot reconcile %s: %s", node, error)
+        log.warning("skipping %s: %s", node, error)
 
 
 def expand(ranges):

@@ -137,6 +137,25 @@ class TablesTest(unittest.TestCase):
         self.write()
         self.tables.check()
 
+    def test_restore_finds_rows_that_passed_through_a_deleted_server(self):
+        _, last, deleted = self.start(servers=3)
+        self.tables.back_up()
+        self.tables.finish(self.request_move(deleted.address, add=[deleted.address]))
+        self.tables.finish(self.request_move(last.address))
+        self.write()
+        deleted.kill()
+        self.tables.restore()
+        self.write()
+        self.tables.check()
+
+    def test_second_current_copy_is_reported_and_kept(self):
+        _, other = self.start()
+        other.query("INSERT INTO counters VALUES (%s, 'newer', 7)", [self.slot])
+        other.query("UPDATE slots SET state = 'serving' WHERE slot = %s", [self.slot])
+        log = self.tables.processes["mover-1"].log
+        eventually(lambda: f"slot {self.slot}" in log.read_text(), "the mover's report")
+        self.assertEqual(other.query("SELECT value FROM counters WHERE key = 'newer'"), [(7,)])
+
     def test_promoted_standby_continues_a_move(self):
         primary, target = self.start()
         primary.kill()

@@ -32,7 +32,7 @@ def serve(fleet, node, respond, tls=None):
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
-            status, text = (200, "") if self.path == "/elsewhere" else respond()
+            status, text = (200, "") if self.path == "/elsewhere" else respond(self.headers["Slotkeeper-Node"])
             self.send_response(status)
             self.send_header("Location", "/elsewhere")
             self.end_headers()
@@ -43,6 +43,14 @@ def serve(fleet, node, respond, tls=None):
         server.socket = tls.wrap_socket(server.socket, server_side=True)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     fleet.callback(server.shutdown)
+
+
+def serve_worker(fleet, worker):
+    def respond(listed_as):
+        reason = worker.check_health(listed_as)
+        return (503, reason) if reason else (200, "")
+
+    serve(fleet, worker.address, respond)
 
 
 def move_key(fleet, cache, node):
@@ -72,6 +80,7 @@ def test_slot_that_left_and_returned_is_lost_and_gained(fleet):
 def test_numbers_rise_across_an_export_and_an_import(fleet):
     start(fleet)
     fleet.assign(A, B)
+    fleet.cli("check")
     exported = fleet.cli("topology", "show")
     recreate_cluster(fleet)
     fleet.cli("cluster", "adopt", "--nodes", "-", stdin=json.dumps(exported))
@@ -89,7 +98,7 @@ def test_worker_lets_go_without_a_current_topology(fleet):
     owned = next(changes).gained
     with fleet.members[0].stopped():
         assert next(changes) == (owned, {})
-        assert worker.check_health() and not worker.find_ownership(KEY)
+        assert worker.check_health(None) and not worker.find_ownership(KEY)
         assert Worker(cache, A).find_ownership(KEY)
     assert next(changes) == ({}, owned)
 
@@ -99,14 +108,27 @@ def test_stopping_worker_waits_until_its_slots_are_gone(fleet):
     cache = fleet.cache()
     first, last = (Worker(cache, ("127.0.0.1", free_port())) for _ in range(2))
     for worker in first, last:
-        serve(fleet, worker.address, lambda own=worker: (503, why) if (why := own.check_health()) else (200, ""))
+        serve_worker(fleet, worker)
     fleet.assign(first.address, last.address)
     fleet.configure("--probe=http", "--probe-interval=100ms", "--failover=automatic")
     fleet.catch_up(cache)
     assert first.stop(TIMEOUT)
     assert len(cache.topology.list_owned(last.address)) == 16384
-    assert first.check_health() in fleet.cli("cluster", "show")["health"]["problems"][0]
+    assert first.check_health(None) in fleet.cli("cluster", "show")["health"]["problems"][0]
     assert not last.stop(0.5)
+
+
+def test_worker_is_added_only_under_its_own_address(fleet):
+    start(fleet)
+    fleet.configure("--probe=http", "--probe-timeout=60s")
+    cache, port = fleet.cache(), free_port()
+    worker = Worker(cache, ("LocalHost", port))
+    serve_worker(fleet, worker)
+    with pytest.raises(CommandError, match="HTTP 503"):
+        fleet.cli("plan", "create", f"--add=127.0.0.1:{port}")
+    fleet.finish("plan", "create", f"--add=LocalHost:{port}")
+    fleet.catch_up(cache)
+    assert worker.find_ownership(KEY)
 
 
 def test_probe_follows_no_redirect_and_quotes_only_status_503(fleet):
@@ -114,7 +136,7 @@ def test_probe_follows_no_redirect_and_quotes_only_status_503(fleet):
     fleet.configure("--probe=http", "--probe-timeout=60s")
     for status, is_quoted in (302, False), (403, False), (500, False), (503, True):
         node = Node("127.0.0.1", free_port())
-        serve(fleet, node, lambda own=status: (own, "disk\nfull" + "!" * 1000))
+        serve(fleet, node, lambda _, own=status: (own, "disk\nfull" + "!" * 1000))
         with pytest.raises(CommandError, match=f"HTTP {status}") as refusal:
             fleet.cli("plan", "create", f"--add={node}")
         assert ("disk full" in str(refusal.value)) == is_quoted
@@ -135,7 +157,7 @@ def test_https_probe_verifies_the_node_and_presents_a_certificate(fleet):
         tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=TLS / "ca.pem")
         tls.load_cert_chain(TLS / "server.pem", TLS / "server.key")
         tls.verify_mode = mode
-        serve(fleet, node, lambda: (200, ""), tls)
+        serve(fleet, node, lambda _: (200, ""), tls)
     fleet.finish("plan", "create", f"--add={trusted}")
     eventually(lambda: fleet.cli("cluster", "show")["health"]["status"] == "healthy")
     with pytest.raises(CommandError, match="certificate"):

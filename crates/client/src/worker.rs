@@ -76,6 +76,9 @@ pub enum Unhealthy {
     /// The worker would not notice new slots. Has the error of the last poll.
     #[error("the worker has no current topology: {0}")]
     NoCurrentTopology(String),
+    /// The controller knows the worker under another address than this one, so the worker would not find its slots.
+    #[error("the address of this worker is {0}")]
+    OtherAddress(Address),
     /// The cluster has the wrong driver.
     #[error("the topology has no ownership numbers: a worker needs a cluster with the driver none")]
     NoOwnershipNumbers,
@@ -102,12 +105,6 @@ impl Worker {
         Ok(Self { release_after: Some(limit), ..self })
     }
 
-    /// Returns the address under which the worker looks for itself in the topology.
-    #[must_use]
-    pub const fn address(&self) -> &Address {
-        &self.address
-    }
-
     /// Returns the slot of `key` and its ownership number, or `None` if the worker does not own that slot.
     #[must_use]
     pub fn find_ownership(&self, key: &[u8]) -> Option<(Slot, u64)> {
@@ -123,11 +120,15 @@ impl Worker {
         SlotChanges { worker: self.clone(), versions: self.cache.watch(), version: None, owned: SlotNumbers::default() }
     }
 
-    /// Checks whether the worker can take slots. Call this in the handler of the controller's probe.
+    /// Checks whether the worker can take slots. Call this in the handler of the controller's probe, and pass the
+    /// request's header `Slotkeeper-Node` as `listed_as`.
     ///
     /// # Errors
     /// Returns the reason, which the handler should send with status 503.
-    pub fn check_health(&self) -> Result<(), Unhealthy> {
+    pub fn check_health(&self, listed_as: Option<&str>) -> Result<(), Unhealthy> {
+        if listed_as.is_some_and(|listed| listed != self.address.to_string()) {
+            return Err(Unhealthy::OtherAddress(self.address.clone()));
+        }
         if self.is_stopping.load(Ordering::Relaxed) {
             return Err(Unhealthy::Stopping);
         }

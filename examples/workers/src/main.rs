@@ -97,12 +97,8 @@ async fn increment(State(app): State<Arc<App>>, Path((name, request)): Path<(Str
 }
 
 async fn check_health(State(app): State<Arc<App>>, headers: HeaderMap) -> Reply {
-    app.worker.check_health().map_err(refuse)?;
-    // Under another name, the worker would not recognize its slots in the topology.
-    let address = app.worker.address().to_string();
-    if headers.get("host").is_some_and(|host| *host != address) {
-        return Err(refuse(format!("the address of this worker is {address}")));
-    }
+    let listed_as = headers.get("slotkeeper-node").and_then(|address| address.to_str().ok());
+    app.worker.check_health(listed_as).map_err(refuse)?;
     app.counters.check_database().await.context("cannot use the database").map_err(refuse)?;
     Ok("ok\n".to_owned())
 }

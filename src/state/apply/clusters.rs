@@ -103,6 +103,14 @@ pub(super) fn configure(
     let mut changes = Vec::new();
     if new_driver != cluster.driver {
         ensure_no_plan(cluster, "the driver")?;
+        // Slots would move without their data, or the numbers with which workers fence would fall.
+        let changes_fencing = new_driver.capabilities().fences_owners != cluster.driver.capabilities().fences_owners;
+        if changes_fencing && !cluster.nodes.is_empty() {
+            let name = &cluster.name;
+            return Err(Rejection::conflict(format!(
+                "cluster {name} has nodes, so its driver cannot change to or from none"
+            )));
+        }
         if let Some(node) = cluster.unjoined.keys().next() {
             let node = &cluster.nodes[node].value;
             let reason = format!("the driver cannot change while node {node} has not joined: remove it first");

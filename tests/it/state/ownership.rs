@@ -216,7 +216,6 @@ fn numbers_are_not_reused_after_a_change_of_settings_or_a_new_cluster() {
     for lines in [
         ["configure main plain_keys=true", "configure main plain_keys=false"].as_slice(),
         &["configure main driver=manual", "configure main driver=cache"],
-        &["configure main driver=none", "configure main driver=cache"],
         &["configure main hash_tags=false"],
         &["delete main", "create main", import],
     ] {
@@ -279,4 +278,14 @@ fn workers_number_rises_with_each_owner_also_across_restores() {
         assert!(controller.number() > restored, "seed {seed}");
     }
     assert!(new_owners > 0);
+}
+
+#[test]
+fn driver_none_is_chosen_before_the_first_node() {
+    for (first, second) in [("manual", "none"), ("none", "cache")] {
+        let change = format!("configure main driver={second}");
+        let create = format!("create main driver={first}");
+        assert!(Controller::new(&[&create]).try_run(&change).is_ok());
+        assert!(Controller::new(&[&create, "change main import a=0-16383"]).try_run(&change).is_err());
+    }
 }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from ipaddress import ip_address
 from typing import NamedTuple
 
 from ._cache import TopologyCache
@@ -49,7 +50,7 @@ class Worker:
         if release_after is not None and not release_after >= self._current_seconds:
             raise ValueError(f"invalid release_after {release_after!r}: expected at least {self._current_seconds} s")
         host, port = address
-        self.address = Node(host, int(port))
+        self.address = Node(_normalize_host(host), int(port))
         self._cache = cache
         self._release_after = release_after
         self._is_stopping = False
@@ -79,8 +80,13 @@ class Worker:
                 yield SlotChange(lost=_subtract(before, owned), gained=_subtract(owned, before))
             before = owned
 
-    def check_health(self) -> str | None:
-        """Returns why the worker cannot take slots, or `None`. Send the reason with status 503 to the probe."""
+    def check_health(self, listed_as: str | None) -> str | None:
+        """Returns why the worker cannot take slots, or `None`. Send the reason with status 503 to the probe.
+
+        `listed_as` is the request's header `Slotkeeper-Node`. Under another address, the worker would find no slots.
+        """
+        if listed_as is not None and listed_as != str(self.address):
+            return f"the address of this worker is {self.address}"
         if self._is_stopping:
             return "the worker is stopping"
         if not self._is_current(self._current_seconds):
@@ -118,6 +124,14 @@ class Worker:
     def _wait_briefly(self) -> None:
         cached = self._cache._topology
         self._cache.wait_for_change(cached.version if cached else Version(0, 0), EXPIRY_CHECK_SECONDS)
+
+
+def _normalize_host(host: str) -> str:
+    """Returns the spelling that the controller publishes."""
+    try:
+        return str(ip_address(host.strip("[]")))
+    except ValueError:
+        return host.lower()
 
 
 def _subtract(numbers: dict[int, int], others: dict[int, int]) -> dict[int, int]:

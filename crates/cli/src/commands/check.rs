@@ -94,7 +94,9 @@ impl Health {
         let mut violations = violations(&topology);
         violations.extend_from_slice(health_problems(&view));
         let has_movers = view.driver.capabilities().external_movers;
-        if !is_monitored && view.health.is_none() && !topology.shards.is_empty() {
+        // The nodes of a plain slot table need not be servers that the controller can reach.
+        let needs_probes = has_movers || view.driver.capabilities().caches_values;
+        if needs_probes && view.health.is_none() && !topology.shards.is_empty() {
             let probe = if view.driver.capabilities().caches_values { "auto" } else { "tcp" };
             violations.push(format!(
                 "the nodes are not probed, so they may be down; run `slotkeeper cluster set {} --probe {probe}`",

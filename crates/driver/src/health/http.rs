@@ -4,13 +4,15 @@ use std::error::Error;
 use std::net::SocketAddr;
 use std::sync::LazyLock;
 
-use reqwest::header::HOST;
 use reqwest::{Client, Response, StatusCode, Url, redirect};
 use slotkeeper_core::domain::{HealthPolicy, Node, ProbeKind};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use super::{ERROR_CHARS_MAX, ProbeError};
 use crate::redis::{Origin, Settings, Tls, Trust, tcp, tls};
+
+/// Tells the node under which address the topology lists it.
+const NODE_HEADER: &str = "slotkeeper-node";
 
 /// Reading the system's certificates takes too long to repeat it for each probe.
 static SYSTEM_TRUST: LazyLock<Result<ClientConfig, String>> =
@@ -36,7 +38,7 @@ pub(super) async fn probe(settings: &Settings, policy: &HealthPolicy, node: &Nod
     let url = Url::parse(&url).map_err(|error| ProbeError::Inconclusive(format!("cannot request {url}: {error}")))?;
     let client = build_client(&url, &addresses, tls_config)?;
 
-    let response = client.get(url).header(HOST, node.to_string()).send().await;
+    let response = client.get(url).header(NODE_HEADER, node.to_string()).send().await;
     let response = response.map_err(|error| ProbeError::Failed(describe_root_cause(&error)))?;
     if response.status().is_success() {
         return Ok(());

@@ -80,6 +80,16 @@ impl Apply<'_> {
             } else {
                 settings.output.note(&format!("Review: {link}"));
             }
+            let acks: Vec<String> = required_acks(&plan).map(|ack| format!("--ack {ack}")).collect();
+            if plan.state == PlanState::Proposed && !acks.is_empty() {
+                settings.output.note(&format!(
+                    "An approver must acknowledge the warnings:\n  slotkeeper{} plan approve {} --digest {} {}",
+                    settings.global_flags(),
+                    plan.id,
+                    plan.digest,
+                    acks.join(" ")
+                ));
+            }
             let outcome = self.wait_for_approval(&handle)?;
             handle = api.cluster.plan(&outcome.plan.id);
             if outcome.plan.id != plan.id {
