@@ -3,6 +3,7 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use rcgen::ExtendedKeyUsagePurpose::{self, ClientAuth, ServerAuth};
 use rcgen::{CertificateParams, DnType, Issuer, KeyPair, date_time_ymd};
@@ -55,11 +56,20 @@ fn client(authorities: &str, identity: Option<[String; 2]>) -> reqwest::Client {
 
 /// Returns whether a request reaches the peer API, which responds to it with 403 because it has no group ID.
 async fn reaches_peer_api(client: &reqwest::Client, address: &str) -> bool {
-    let Ok(response) = client.post(format!("https://{address}/raft/v{BASE_VERSION}/1/identity")).send().await else {
-        return false;
-    };
-    assert_eq!(response.text().await.unwrap(), "missing group ID");
-    true
+    const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+    let url = format!("https://{address}/raft/v{BASE_VERSION}/1/identity");
+    for _ in 0..3 {
+        match client.post(&url).timeout(ATTEMPT_TIMEOUT).send().await {
+            Ok(response) => {
+                assert_eq!(response.text().await.unwrap(), "missing group ID");
+                return true;
+            }
+            // After a refused certificate, the HTTP client sometimes keeps waiting although its socket is closed.
+            Err(error) if error.is_timeout() => {}
+            Err(_) => return false,
+        }
+    }
+    panic!("{address} neither answers nor refuses the request");
 }
 
 async fn start_group(dir: &Path) -> (Group, [String; 3]) {
