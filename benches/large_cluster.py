@@ -87,7 +87,7 @@ def propose(member, name, request):
 def execute(member, name, request):
     plan = propose(member, name, request)
     path = f"{CLUSTER}/plans/{plan['id']}"
-    acks = [check["name"] for check in plan["checks"] if check["needs_ack"]]
+    acks = [check["code"] for check in plan["checks"] if check["needs_ack"]]
     with timed("approve"):
         member.call(f"{path}/approvals", {"digest": plan["digest"], "acks": acks})
     with timed(f"roll out: {name}"):
@@ -108,12 +108,12 @@ def run(members, args):
     imported = SHARDS - args.batch - 1
     body = {"nodes_text": nodes_text(imported)}
     with timed(f"import {imported} shards"):
-        follower.call(f"{CLUSTER}/import", body)
+        follower.call(f"{CLUSTER}/adopt", body)
     execute(follower, f"add {args.batch} shards", {"add": new_nodes(range(imported, SHARDS - 1))})
     execute(follower, "add a shard", {"add": new_nodes([SHARDS - 1])})
     body = {"nodes_text": nodes_text(SHARDS), "replace": True}
     with timed(f"import {SHARDS} shards"):
-        follower.call(f"{CLUSTER}/import", body)
+        follower.call(f"{CLUSTER}/adopt", body)
     for number in range(args.rounds):
         execute(follower, "drain a shard", {"drain_shards": [node_id(2 * number)]})
         execute(follower, "reweight a shard", {"reweight": {node_id(2 * number + 1): 3}})

@@ -7,10 +7,10 @@ use std::hint::black_box;
 use criterion::measurement::WallTime;
 use criterion::{BenchmarkGroup, Criterion, criterion_group, criterion_main};
 use slotkeeper_core::domain::{
-    DriverKind, Goal, Host, LoadMetric, NodeId, Objective, Shard, ShardId, ShardState, Slot, SlotRange, SlotTable,
-    Statistics, Tolerance, Weight, Zone,
+    DriverKind, Goal, Host, LoadMetric, NodeId, Shard, ShardId, ShardState, Slot, SlotRange, SlotTable, Statistics,
+    Tolerance, Weight, Zone,
 };
-use slotkeeper_planner::{Input, PlacementInput, Server, ShardRank, check, place, plan, plan_for};
+use slotkeeper_planner::{Input, PlacementInput, Server, ShardRank, check, place, plan};
 
 const SLOTS: usize = 16384;
 
@@ -117,7 +117,7 @@ fn with_statistics(group: &mut BenchmarkGroup<'_, WallTime>) {
         });
         let goal = Goal::Balance { tolerance: Tolerance(0) };
         group.bench_function(format!("bytes/{shards}"), |bencher| {
-            bencher.iter(|| plan_for(black_box(&input), goal, Objective::Bytes, &limits));
+            bencher.iter(|| plan(black_box(&input), goal, &limits));
         });
     }
 }

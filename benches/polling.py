@@ -100,7 +100,7 @@ async def measure(processes, binary, nodes, seconds):
     controller = processes.spawn("controller", binary, "dev", "--listen", address)
     eventually(lambda: call_api(address, "/clusters")["items"], ignore=OSError)
     await asyncio.to_thread(call_api, address, "/clusters", {"name": "large", "driver": "redis"})
-    await asyncio.to_thread(call_api, address, "/clusters/large/import", {"nodes_text": view(ports, 0).decode()})
+    await asyncio.to_thread(call_api, address, "/clusters/large/adopt", {"nodes_text": view(ports, 0).decode()})
     await asyncio.sleep(20)
     before = cpu_seconds(controller.child.pid)
     await asyncio.sleep(seconds)

@@ -65,7 +65,7 @@ for shards in 3 100; do
   for ((n = 0; n < shards; n++)); do
     printf '%040x 10.0.0.%d:7000@17000 %smaster - 0 0 1 connected %d-%d\n' "$n" $((n + 1)) \
       "$( ((n)) || echo myself,)" $((n * 16384 / shards)) $(((n + 1) * 16384 / shards - 1))
-  done | request -H 'Content-Type: text/plain' --data-binary @- "$slotkeeper$cluster/import" >/dev/null
+  done | request -H 'Content-Type: text/plain' --data-binary @- "$slotkeeper$cluster/adopt" >/dev/null
   path=$cluster/topology
   get --create-dirs -o "www$path" "$slotkeeper$path?consistency=linearizable"
   # The warm-up also outlasts the delay before the import is published.

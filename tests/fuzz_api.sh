@@ -8,7 +8,7 @@ source tests/support/dev_controller.sh
 
 # Create a cluster and a plan for the requests to refer to.
 curl -fsS -o /dev/null -X POST -H 'content-type: text/plain' --data-binary @tests/fixtures/redis/01-3m3r.nodes.txt \
-  "$url/v1/clusters/default/import"
+  "$url/v1/clusters/default/adopt"
 curl -fsS -X POST -H 'content-type: application/json' \
   -d '{"add":[{"name":"new-1","address":"127.0.0.1:21003"}],"reason":"fuzzing"}' \
   "$url/v1/clusters/default/plans" >"$work/plan.json"

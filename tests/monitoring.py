@@ -109,7 +109,7 @@ def check_rollout(prometheus, cluster):
     cli("cluster", "adopt", f"--seed=127.0.0.1:{source}")
     plan = cli("plan", "create", f"--add=127.0.0.1:{target}", "--max-moves=512")["plan"]
     prometheus.expect(f"slotkeeper_plans_awaiting_review{{{label}}} == 1")
-    acks = [f"--ack={check['name']}" for check in plan["checks"] if check.get("needs_ack")]
+    acks = [f"--ack={check['code']}" for check in plan["checks"] if check.get("needs_ack")]
     cli("plan", "approve", plan["id"], "--digest", plan["digest"], *acks)
     run(BINARY, "plan", "start", plan["id"], "--yes", "--watch")
     stats = redis(source, "INFO", "commandstats")

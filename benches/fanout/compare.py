@@ -53,7 +53,7 @@ class Slotkeeper:
         self.call = functools.partial(call, address, token=ADMIN_TOKEN, ca_file=ca_file)
         cluster = json.dumps({"name": "default", "driver": "cache", "policy": {"health": {"probe": "off"}}})
         eventually(lambda: self.call("POST", "/v1/clusters", cluster))
-        self.call("POST", f"{CLUSTER}/import", NODES, {"Content-Type": "text/plain"})
+        self.call("POST", f"{CLUSTER}/adopt", NODES, {"Content-Type": "text/plain"})
         self.body = self.call("GET", f"{CLUSTER}/topology?consistency=linearizable")[1]
         self.epoch = json.loads(self.body)["epoch"]
         token = ca_file and json.loads(self.call("POST", "/v1/tokens", '{"name": "a", "role": "client"}')[1])["secret"]

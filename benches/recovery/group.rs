@@ -64,7 +64,7 @@ impl Group {
         })
         .await;
         eventually("import", async || {
-            let request = group.request(leader, Method::POST, "/v1/clusters/default/import");
+            let request = group.request(leader, Method::POST, "/v1/clusters/default/adopt");
             succeeded(request.header(CONTENT_TYPE, "text/plain").body(nodes_text())).await
         })
         .await;

@@ -56,7 +56,7 @@ pub async fn stall_report_times(data_dir: &Path, rounds: usize) -> Vec<Duration>
         let plan = begin(&client).await;
         let nodes = client.cluster(&name()).nodes().await.expect("three servers");
         // The second server is the source of every action.
-        let mut server = TcpStream::connect(("127.0.0.1", nodes[1].port)).await.expect("connect");
+        let mut server = TcpStream::connect(("127.0.0.1", nodes[1].address.port)).await.expect("connect");
         server.write_all(b"CLIENT PAUSE 60000\r\n").await.expect("send the request");
         let mut response = [0; 5];
         server.read_exact(&mut response).await.expect("read the reply");
@@ -93,7 +93,7 @@ async fn begin(client: &Sdk) -> PlanHandle {
     let request = PlanRequest { reweight, ..PlanRequest::default() };
     let plan = cluster.propose(&request, false).await.expect("feasible goal").plan.expect("slots to move");
     let needed = plan.checks.iter().filter(|check| check.needs_ack);
-    let acks = needed.map(|check| check.name.into()).collect();
+    let acks = needed.map(|check| check.code.into()).collect();
     let handle = cluster.plan(&plan.id);
     let approval = ApprovalRequest { digest: plan.digest, acks, reason: None };
     handle.approve(&approval).await.expect("approve the plan");

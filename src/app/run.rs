@@ -392,7 +392,7 @@ async fn import_dev_cluster(controller: &Controller, seed: &Address) {
         let Err(error) = imported else { return };
         tries += 1;
         if tries == IMPORT_ATTEMPTS {
-            return error!(%error, "failed to import the Redis cluster");
+            return error!(%error, "failed to adopt the Redis cluster");
         }
         tokio::time::sleep(IMPORT_RETRY_DELAY).await;
     }

@@ -31,7 +31,7 @@ pub async fn create(address: SocketAddr) -> anyhow::Result<()> {
         zones[primary] = "zone-a".into();
         zones[replica] = "zone-b".into();
     }
-    cluster.import(&from_value(json!({"nodes_text": nodes, "zones": zones}))?).await?;
+    cluster.adopt(&from_value(json!({"nodes_text": nodes, "zones": zones}))?).await?;
     let slots: Vec<_> = (0..SLOT_COUNT).map(|slot| json!({"slot": slot, "keys": 750, "bytes": 900_000})).collect();
     let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
     let plan = json!({

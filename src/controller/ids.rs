@@ -49,9 +49,9 @@ pub fn secret(bits: &Bits) -> String {
     hex(bits)
 }
 
-/// Returns a pair of `node-N` and `shard-N` for each address, with the lowest numbers that the cluster, its open plans
-/// and `taken` do not use. An address keeps the pair that an open plan gives it, so that a request can be repeated.
-pub fn names(cluster: &Cluster, addresses: &[Address], taken: &[&str]) -> Vec<(NodeId, ShardId)> {
+/// Returns `node-N` for each address, with the lowest numbers that no node or shard of the cluster, its open plans and
+/// `taken` uses. An address keeps the ID that an open plan gives it, so that a request can be repeated.
+pub fn names(cluster: &Cluster, addresses: &[Address], taken: &[&str]) -> Vec<NodeId> {
     let nodes = cluster.nodes.keys().map(NodeId::as_str);
     let shards = cluster.shards.keys().map(ShardId::as_str);
     // A repeated drain of a removed node must not hit a new one.
@@ -63,7 +63,7 @@ pub fn names(cluster: &Cluster, addresses: &[Address], taken: &[&str]) -> Vec<(N
         .map(|n| NodeId::new(&format!("node-{n}")).expect("a generated id has only valid characters"))
         .filter(|node| !used.contains(node.as_str()) && !used.contains(name_shard(node).as_str()));
     let nodes = addresses.iter().filter_map(|address| planned.remove(address).or_else(|| unused.next()));
-    nodes.map(|node| (node.clone(), name_shard(&node))).collect()
+    nodes.collect()
 }
 
 /// Returns the id of a shard that `node` starts: `shard-N` for `node-N`, and otherwise the node's own id.

@@ -17,8 +17,9 @@ use tokio::time::{Instant, timeout_at};
 
 use super::nodes::hold::{prolong_hold, take_hold};
 use super::planning::draft::{Observations, draft};
-use super::request::change::is_concurrent_change;
-use super::{Caller, Change, Cluster, ControlError, Controller, Op, PlanRecord, Propose, Switchover};
+use super::planning::task::{Strategy, Task};
+use super::request::proposal::is_concurrent_change;
+use super::{Caller, Change, Cluster, ControlError, Controller, Op, PlanRecord, Switchover};
 use crate::state::MaintenanceStep;
 
 /// How long a request waits for its switchovers before it answers that they are pending.
@@ -51,7 +52,7 @@ pub struct EndOptions {
 }
 
 /// One request.
-struct Request<'a> {
+struct MaintenanceCall<'a> {
     controller: &'a Controller,
     caller: Caller,
     name: &'a ClusterName,
@@ -75,7 +76,7 @@ pub async fn begin_maintenance(
     duration_ms: Option<u64>,
     roll: Option<&str>,
 ) -> Result<Grant, ControlError> {
-    let request = Request::new(controller, caller, cluster, target, roll);
+    let request = MaintenanceCall::new(controller, caller, cluster, target, roll);
     for _ in 0..STEPS_MAX {
         match request.step_to_begin(duration_ms).await {
             Ok(Some(grant)) => return Ok(grant),
@@ -99,7 +100,7 @@ pub async fn end_maintenance(
     target: &MaintenanceTarget,
     options: &EndOptions,
 ) -> Result<bool, ControlError> {
-    let mut request = Request::new(controller, caller, cluster, target, options.roll.as_deref());
+    let mut request = MaintenanceCall::new(controller, caller, cluster, target, options.roll.as_deref());
     let current = request.read_cluster().await?;
     // A roll begins its next maintenance right after this one.
     let _hold = prolong_hold(controller, &current);
@@ -126,7 +127,7 @@ pub async fn end_maintenance(
     Err(keeps_changing())
 }
 
-impl<'a> Request<'a> {
+impl<'a> MaintenanceCall<'a> {
     /// Drops the idempotency key: a request commits several commands, and is safe to repeat without one.
     fn new(
         controller: &'a Controller,
@@ -168,7 +169,7 @@ impl<'a> Request<'a> {
         let reserved = &cluster.reserved_nodes() | &nodes;
         let roles = Roles { topology: &cluster.topology(), facts: Some(&observations.facts), reserved: &reserved };
         let promotions = roles.evacuate(&nodes).map_err(refuse)?;
-        let plan = self.plan(&cluster, &[], switch_over(Switchover::of(&promotions)), "begin", &observations)?;
+        let plan = self.plan(&cluster, switch_over(Switchover::of(&promotions)), "begin", &observations)?;
         let is_granted = plan.is_none();
         self.submit(MaintenanceStep::Begin { base: cluster.version(), duration_ms, plan }).await?;
         if !is_granted {
@@ -212,7 +213,7 @@ impl<'a> Request<'a> {
         let former = maintenance.former_primaries.difference(&reserved).filter(|_| options.restore);
         let shards = former.filter_map(|node| Some((cluster.shard_of(node)?.value.id.clone(), Some(node.clone()))));
         let shards = shards.filter(|(shard, _)| cluster.table.count_of(shard) > 0).collect();
-        let plan = self.plan(&released, &[], switch_over(Switchover::Shards(shards)), "end", &observations)?;
+        let plan = self.plan(&released, switch_over(Switchover::Shards(shards)), "end", &observations)?;
         self.submit(MaintenanceStep::End { plan, forced: false }).await
     }
 
@@ -240,13 +241,12 @@ impl<'a> Request<'a> {
             return Ok(None);
         }
         let after = cluster.with_changes(&changes)?;
-        let propose = Propose { remove, ..Propose::default() };
-        let Some(observations) =
-            self.controller.nodes().observe_for_plan(&self.caller, cluster, &changes, &propose).await
-        else {
+        let mut task = Task::new(Strategy::ReplaceReplicas, changes.clone());
+        task.difference.node_actions.removals = remove;
+        let Some(observations) = self.controller.nodes().observe_for_plan(&self.caller, cluster, &task).await else {
             return Ok(None);
         };
-        let plan = self.plan(&after, &changes, propose, "end", &observations)?;
+        let plan = self.plan(&after, task, "end", &observations)?;
         Ok(plan.map(|plan| MaintenanceStep::Rejoin { changes, plan }))
     }
 
@@ -257,17 +257,17 @@ impl<'a> Request<'a> {
         (record.rollout.is_some() || is_fresh()).then_some(record)
     }
 
-    /// Returns the plan for `propose`, or `None` if it needs none. `cluster` has the `changes`. `verb` is `begin` or `end`.
+    /// Returns the plan for `task`, or `None` if it needs none. `cluster` has its changes. `verb` is `begin` or `end`.
     fn plan(
         &self,
         cluster: &Cluster,
-        changes: &[Change],
-        propose: Propose,
+        mut task: Task,
         verb: &str,
         observations: &Observations,
     ) -> Result<Option<Arc<Plan>>, ControlError> {
         let Self { controller, caller, key, .. } = self;
         let nodes = controller.cluster(self.name)?.select_maintenance_nodes(key)?;
+        let changes = &task.difference.changes;
         let mut nodes = changes
             .iter()
             .flat_map(Change::new_nodes)
@@ -277,12 +277,9 @@ impl<'a> Request<'a> {
             (target, _) => target.to_string(),
         };
         let reason = caller.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
-        let reason = format!("{verb} maintenance of {subject}{reason}");
-        let propose = Propose { reason, ..propose };
+        task.reason = format!("{verb} maintenance of {subject}{reason}");
         let random = &|| controller.random().bits();
-        let Some(mut plan) =
-            draft(cluster, changes, &propose, caller, controller.now(), random, Some(observations))?.plan
-        else {
+        let Some(mut plan) = draft(cluster, &task, caller, controller.now(), random, Some(observations))?.plan else {
             return Ok(None);
         };
         cluster.ensure_no_rollout()?;
@@ -303,7 +300,7 @@ impl<'a> Request<'a> {
         if rollout.restored || !matches!(rollout.state, RolloutState::Blocked | RolloutState::RollingBack) {
             return Ok(());
         }
-        let joining: Vec<_> = record.request.changes.iter().flat_map(Change::new_nodes).collect();
+        let joining: Vec<_> = record.derivation.changes.iter().flat_map(Change::new_nodes).collect();
         for node in joining {
             if self.controller.nodes().find_other_id(cluster, node).await.is_none() {
                 continue;
@@ -357,8 +354,8 @@ fn describe_roll(plan: &Plan) -> Check {
     Finding::CoversRoll { author: Box::new(plan.author.clone()), nodes }.into()
 }
 
-fn switch_over(switchover: Switchover) -> Propose {
-    Propose { switchover: Some(switchover), ..Propose::default() }
+fn switch_over(switchover: Switchover) -> Task {
+    Task::new(Strategy::Switchover(switchover), Vec::new())
 }
 
 fn is_restoring(maintenance: &Maintenance) -> bool {

@@ -141,8 +141,8 @@ impl MemberAdmin<'_> {
         if let [only] = members.as_slice()
             && only.address.ends_with(":0")
         {
-            let reason = "the only member has no peer listener: restart it with --peer-listen HOST:PORT and either mutual TLS \
-                 or --peer-secret-file";
+            let reason = "the only member has no peer listener: restart it with the setting peer_listen and \
+                 either mutual TLS or peer_secret_file";
             return Err(Rejection::conflict(reason).into());
         }
         let above = members.iter().map(|member| member.id).max().unwrap_or_default();

@@ -38,7 +38,7 @@ mod tokens;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use slotkeeper_core::domain::{Actor, ClusterName, ClusterScope, Instant, PlanId, Rejection, ShardId, Slot, Version};
+use slotkeeper_core::domain::{Actor, ClusterName, ClusterScope, Instant, PlanId, Rejection, ShardId, Slot};
 use tokio::sync::watch;
 
 pub use self::background::BootstrapConfig;
@@ -57,9 +57,8 @@ pub use self::nodes::status::ClusterStatus;
 pub use self::nodes::succession::import_topology;
 pub use self::nodes::survey::{DriftReport, Drivers};
 pub use self::nodes::{Nodes, Observer};
-pub use self::planning::desired::Reconciliation;
 pub use self::planning::explain::{Subject, explain_plan, explain_slot};
-pub use self::request::{Request, Requests, Target};
+pub use self::request::{ChangeResult, Requests, StartMode, Submission};
 pub use self::rollouts::Rollouts;
 pub use self::storage::Storage;
 pub use self::telemetry::Counters;
@@ -70,10 +69,10 @@ use crate::publish::Publisher;
 use crate::raft::RaftError;
 pub use crate::raft::{BOUNDS_US, Backup, CommitLatency, Freshness, LEADER_SILENCE_MAX_MS, LeaderStatus, Status};
 pub use crate::state::{
-    Approval, AuditRecord, Change, Choice, ClaimReport, Cluster, Credential, Desired, DesiredNodes, DesiredShard, Edit,
-    Expectation, Failover, FollowUp, Idempotency, NodeActions, Op, Place, PlanRecord, Precondition, Previous, Propose,
-    Receipt, RepairOptions, RequestedMove, ResolvedRequest, Resource, Source, StateChange, SteerVerb, Switchover,
-    Token, Transition, Verdict, Versioned,
+    Addition, Approval, AuditRecord, BoundsChange, Change, ClaimReport, Cluster, Credential, Departure, Derivation,
+    DesiredNodes, DesiredShard, Edit, Expectation, Failover, FollowUp, Idempotency, Layout, Op, Patch, Place,
+    PlanRecord, Precondition, Previous, Receipt, Repair, Request, RequestKind, Resource, Source, StateChange,
+    SteerVerb, Switchover, Token, Transition, UnresolvedRequest, Verdict, Versioned,
 };
 use crate::state::{Command, State};
 
@@ -109,21 +108,6 @@ pub struct Caller {
     pub idempotency: Option<Idempotency>,
     /// The condition from `If-Match`.
     pub precondition: Option<Precondition>,
-}
-
-/// The result of changing the desired state.
-#[derive(Clone, Debug)]
-pub struct ChangeResult {
-    /// The result of the commit. `None` for a dry run, or if there was neither a change nor a plan to commit.
-    pub receipt: Option<Receipt>,
-    /// The cluster after the request. It has the changes only if they need no plan.
-    pub cluster: Arc<Cluster>,
-    /// The topology version after the commit, or the current version if nothing was committed.
-    pub version: Version,
-    /// The plan, unless none was requested or needed.
-    pub plan: Option<Arc<PlanRecord>>,
-    /// Why no plan was needed, if one was requested.
-    pub no_plan_reason: Option<String>,
 }
 
 /// An explanation of a slot's ownership and of any planned move.
@@ -257,7 +241,7 @@ impl Controller {
         self.inner.group.leading()
     }
 
-    /// Commits an operation. To change the desired state or create a token, use [`Requests::plan`] or
+    /// Commits an operation. To change the desired state or create a token, use [`Requests::submit`] or
     /// [`Tokens::create`] instead.
     ///
     /// # Errors

@@ -4,24 +4,26 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    Address, Condition, Exposure, FindingCode, HealthStatus, Instant, Maintenance, MaintenanceKey, MaintenanceState,
-    Moving, Node, NodeId, NodeState, NodeStatus, Plan, Remedy, Rollout, RolloutState, Shard, ShardId, ShardState, Slot,
-    SlotRange, Version, Weight, is_redis_id, opens_at,
+    Address, ClusterName, Condition, Exposure, FindingCode, HealthStatus, Instant, Maintenance, MaintenanceKey,
+    MaintenanceState, Moving, Node, NodeId, NodeState, NodeStatus, Plan, PlanId, Remedy, Rollout, RolloutState, Shard,
+    ShardId, Slot, SlotRange, Version, is_redis_id, opens_at,
 };
 use slotkeeper_core::wire::plan::{ActionView, ApprovalView, EndedView, FreshnessView, PlanStatus};
 use slotkeeper_core::wire::{
     AuditView, CauseView, ClusterHealthView, ClusterView, DataLossView, DriftSummary, MaintenanceView, MemberRole,
-    MemberView, MovingBody, NodeAddress, NodeHealthView, NodeRole, NodeView, PlanItem, PlanSummary, PlanView,
-    ProgressBody, Revision, RolloutAction, RolloutBrief, RolloutView, ShardStatusView, ShardView, ShortfallView,
-    SlotView, TokenView, UnhealthyNode,
+    MemberView, MovingBody, NodeAddress, NodeHealthView, NodeRole, NodeView, PlanItem, PlanView, ProgressBody,
+    Revision, RolloutAction, RolloutBrief, RolloutView, ShardStatusView, ShardView, ShortfallView, SlotView, TokenView,
+    UnhealthyNode,
 };
-use slotkeeper_render::html::plan_title;
+use slotkeeper_render::html::{plan_title, review_path};
 use slotkeeper_render::short_ids::ShortIds;
 
 use crate::controller::{
     AuditRecord, Cluster, ClusterStatus, Edit, Member, Membership, PlanRecord, Receipt, Status, Token, Verdict,
     Versioned,
 };
+use crate::server::findings::Findings;
+use crate::server::{ServerConfig, requests};
 
 pub fn cluster(cluster: &Cluster) -> ClusterView {
     let rollout = cluster.active_plan().and_then(|record| record.rollout.as_ref());
@@ -120,8 +122,7 @@ pub fn node(cluster: &Cluster, id: &NodeId) -> Option<NodeView> {
         unjoined: !cluster.has_joined(&id),
         maintenance: cluster.is_reserved(&id),
         id,
-        host,
-        port,
+        address: Address { host, port },
         announced,
         zone,
         state,
@@ -131,33 +132,6 @@ pub fn node(cluster: &Cluster, id: &NodeId) -> Option<NodeView> {
         health,
         status: None,
     })
-}
-
-/// Describes a node that a plan has removed, as far as that plan has recorded it.
-pub fn departed_node(cluster: &Cluster, id: &NodeId) -> Option<NodeView> {
-    let (shard, node) = cluster.list_departed().find(|(_, node)| node.id == *id)?;
-    Some(NodeView {
-        id: id.clone(),
-        host: node.address.host.clone(),
-        port: node.address.port,
-        announced: None,
-        zone: None,
-        state: NodeState::Draining,
-        unjoined: false,
-        maintenance: false,
-        shard: shard.clone(),
-        role: if cluster.shards.contains_key(shard) { NodeRole::Replica } else { NodeRole::Primary },
-        revision: Revision(0),
-        health: None,
-        status: None,
-    })
-}
-
-/// Describes a shard that a plan has removed.
-pub fn departed_shard(cluster: &Cluster, id: &ShardId) -> Option<ShardView> {
-    let (_, node) = cluster.list_departed().find(|(shard, _)| *shard == id)?;
-    let shard = Shard { state: ShardState::Draining, ..Shard::new(id.clone(), node.id.clone(), Weight::ONE) };
-    Some(ShardView::new(&shard, 0, &cluster.table))
 }
 
 /// Like [`node`], with what the leader's polls have found.
@@ -217,7 +191,7 @@ fn shortfalls(record: &PlanRecord) -> Vec<ShortfallView> {
 }
 
 /// Builds the plan document with its current review status.
-pub fn plan(cluster: &Cluster, record: &PlanRecord) -> PlanView {
+pub fn plan(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord) -> PlanView {
     // Staleness matters only before the plan starts.
     let changes = if record.is_open() { cluster.stale_reasons(record) } else { Vec::new() };
     let status = PlanStatus {
@@ -234,11 +208,17 @@ pub fn plan(cluster: &Cluster, record: &PlanRecord) -> PlanView {
         revision: Some(record.revision),
     };
     let continued_by = if let Some(Verdict::Continued(next)) = &record.verdict { Some(next.clone()) } else { None };
+    let PlanItem { href, review_url, title, .. } = plan_item(config, &cluster.name, record);
     PlanView {
+        href,
+        review_url,
+        title,
+        request: requests::show(&record.request).map(Box::new),
         starts_on_approval: record.starts_on_approval(),
         start_failure: record.start_failure.clone().filter(|_| record.is_open()),
         continued_by,
         shortfalls: shortfalls(record),
+        checks: Findings::new(cluster).view_plan(&record.plan),
         ..PlanView::new(&record.plan, status)
     }
 }
@@ -255,8 +235,20 @@ fn describe_changes(plan: &Plan, changes: &[Edit]) -> Vec<String> {
     changes.iter().map(|change| change.describe(name_node, name_shard)).collect()
 }
 
+/// Describes the edits of a request without a plan. Names nodes and shards by their addresses in `cluster`.
+pub fn describe_edits(cluster: &Cluster, edits: &[Edit]) -> Vec<String> {
+    let name_node = |id: &NodeId| cluster.nodes.get(id).map_or_else(|| id.to_string(), |node| node.value.to_string());
+    let name_shard =
+        |id: &ShardId| cluster.shards.get(id).map_or_else(|| id.to_string(), |shard| name_node(&shard.value.primary));
+    edits.iter().map(|edit| edit.describe(name_node, name_shard)).collect()
+}
+
+pub fn plan_path(cluster: &ClusterName, plan: &PlanId) -> String {
+    format!("/v1/clusters/{cluster}/plans/{plan}")
+}
+
 /// Builds a plan's list entry. Its title names shards by the address that their primary had at planning time.
-pub fn plan_item(record: &PlanRecord) -> PlanItem {
+pub fn plan_item(config: &ServerConfig, cluster: &ClusterName, record: &PlanRecord) -> PlanItem {
     let plan = &record.plan;
     let address = |id: &ShardId| Some(plan.nodes.get(id)?.first()?.address.to_string());
     let name = |id: &ShardId| address(id).unwrap_or_else(|| ShortIds::of([id.as_str()]).show(id.as_str()).to_owned());
@@ -267,16 +259,18 @@ pub fn plan_item(record: &PlanRecord) -> PlanItem {
     let others = plan.body.actions.iter().filter(|action| action.kind.ranges().is_empty());
     let others: Vec<ActionView> = others.map(Into::into).collect();
     PlanItem {
+        href: plan_path(cluster, &plan.id),
+        review_url: config.public_url.clone().unwrap_or_default() + &review_path(cluster, &plan.id),
+        summary: (&plan.body).into(),
+        required_acks: plan.required_acks().collect(),
+        starts_on_approval: record.starts_on_approval(),
         shortfalls: shortfalls(record),
         title: plan_title(&(&plan.intent).into(), plan.reverts.as_ref(), &others, name, node_name),
         id: plan.id.clone(),
         state: record.state,
         digest: record.digest,
-        goal: plan.intent.goal.into(),
         reason: plan.intent.reason.clone(),
         slots: plan.body.summary.slots,
-        minimal: plan.body.is_minimal(),
-        base_epoch: plan.base.version.epoch.0,
         approvals: record.approvals.iter().map(approval).collect(),
         approvals_required: plan.approvals_required,
         author: plan.author.clone(),
@@ -284,32 +278,6 @@ pub fn plan_item(record: &PlanRecord) -> PlanItem {
         expires_at: plan.expires_at.into(),
         rollout_state: record.rollout.as_ref().map(|rollout| rollout.state),
         revision: Revision(record.revision),
-    }
-}
-
-pub fn plan_summary(config: &super::ServerConfig, cluster: &Cluster, record: &PlanRecord) -> PlanSummary {
-    let plan = &record.plan;
-    let review_path = slotkeeper_render::html::review_path(&cluster.name, &record.plan.id);
-    PlanSummary {
-        review_url: config.public_url.clone().unwrap_or_default() + &review_path,
-        id: plan.id.clone(),
-        digest: record.digest,
-        href: format!("/v1/clusters/{}/plans/{}", cluster.name, plan.id),
-        slots: plan.body.summary.slots,
-        driver: plan.driver,
-        migrates_keys: plan.migrates_keys(),
-        state: record.state,
-        starts_on_approval: record.starts_on_approval(),
-        supersedes: plan.supersedes.clone(),
-        summary: (&plan.body).into(),
-        checks: plan.checks.iter().map(Into::into).collect(),
-        required_acks: plan.required_acks().collect(),
-        rollback: plan.rollback(),
-        limits: (&plan.limits).into(),
-        approvals: record.approvals.iter().map(approval).collect(),
-        approvals_required: plan.approvals_required,
-        expires_at: plan.expires_at.into(),
-        ended: ended(record),
     }
 }
 

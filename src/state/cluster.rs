@@ -13,7 +13,7 @@ use slotkeeper_core::domain::{
 
 use super::sessions::{Account, AccountId};
 use super::{
-    AuditHead, Change, Edit, IdempotencyCache, Members, Nodes, Ownership, Previous, Propose, ResolvedRequest, Shards,
+    AuditHead, Change, Derivation, Edit, IdempotencyCache, Members, Nodes, Ownership, Previous, Request, Shards,
     StateVersion, Transitions, UndoLog, Versioned,
 };
 
@@ -176,8 +176,10 @@ pub struct PlanRecord {
     /// Starts at 1 and increases with each change to the record.
     pub revision: u64,
     /// What the plan was asked to do.
-    pub request: Arc<ResolvedRequest>,
-    /// The effect of the request's changes at the time of the proposal.
+    pub request: Arc<Request>,
+    /// What the controller has derived from the request for this plan.
+    pub derivation: Arc<Derivation>,
+    /// The effect of the derived changes at the time of the proposal.
     pub edits: Arc<Vec<Edit>>,
     /// The earlier plans of the same request, oldest first.
     pub earlier: Vec<PlanId>,
@@ -291,10 +293,10 @@ impl Cluster {
         self.plans.values().filter(|record| record.is_open())
     }
 
-    /// Returns the plan whose request a plan with these options carries on, and whose author it therefore keeps.
+    /// Returns the plan whose request a new plan carries on, and whose author it therefore keeps.
     #[must_use]
-    pub fn find_predecessor(&self, options: &Propose) -> Option<&Arc<PlanRecord>> {
-        match options.previous.as_ref()? {
+    pub fn find_predecessor(&self, previous: Option<&Previous>) -> Option<&Arc<PlanRecord>> {
+        match previous? {
             Previous::Refreshed(id) => self.plans.get(id).filter(|record| record.is_open()),
             Previous::Finished(id) => self.plans.get(id).filter(|record| record.awaits_verdict()),
             Previous::Amended(_) => None,
@@ -317,8 +319,9 @@ impl Cluster {
 
     /// Returns the nodes that the open plans add, each with its plan.
     pub fn list_planned_nodes(&self) -> impl Iterator<Item = (&PlanId, &Node)> {
-        self.open_plans()
-            .flat_map(|open| open.request.changes.iter().flat_map(Change::new_nodes).map(|node| (&open.plan.id, node)))
+        self.open_plans().flat_map(|open| {
+            open.derivation.changes.iter().flat_map(Change::new_nodes).map(|node| (&open.plan.id, node))
+        })
     }
 
     /// The shard a node belongs to.
@@ -428,16 +431,23 @@ impl Cluster {
 }
 
 impl PlanRecord {
-    /// Creates the record of a new plan. The changes of `request` must be applied to `planned`.
+    /// Creates the record of a new plan. `planned` is `before` with the changes of `derivation`.
     #[must_use]
-    pub fn new(planned: &Cluster, plan: Arc<Plan>, request: Arc<ResolvedRequest>) -> Self {
+    pub fn new(
+        before: &Cluster,
+        planned: &Cluster,
+        plan: Arc<Plan>,
+        request: Arc<Request>,
+        derivation: Arc<Derivation>,
+    ) -> Self {
         Self {
             digest: Digest::of_plan(&plan),
             plan,
             sequence: planned.plans_proposed,
             revision: 1,
             request,
-            edits: Arc::new(planned.list_edits()),
+            derivation,
+            edits: Arc::new(planned.list_edits_since(before)),
             earlier: Vec::new(),
             discarded: Arc::default(),
             state: PlanState::Proposed,
@@ -462,7 +472,7 @@ impl PlanRecord {
     /// Whether the rollout has succeeded, and the leader has yet to verify the result.
     #[must_use]
     pub fn awaits_verdict(&self) -> bool {
-        self.state == PlanState::Succeeded && self.request.expectation.is_some() && self.verdict.is_none()
+        self.state == PlanState::Succeeded && self.derivation.expectation.is_some() && self.verdict.is_none()
     }
 
     /// Whether the plan is open, and the leader starts it once it is approved.

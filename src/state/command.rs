@@ -11,11 +11,11 @@ use slotkeeper_core::domain::{
     TokenId, Version, Weight, Zone, double_option,
 };
 
-use super::{Credential, Precondition, ResolvedRequest, Source};
+use super::{Credential, Derivation, Precondition, Request, Source};
 
 /// The lowest command version that this build supports. It also numbers the format of stores and backups, and the peer
 /// protocol. Raise it for an incompatible change to any of them: the data and members of other builds are then refused.
-pub const BASE_VERSION: u16 = 9;
+pub const BASE_VERSION: u16 = 10;
 
 /// The highest command version that this build supports. The behavior of a released version must never change.
 pub const COMMAND_VERSION: u16 = BASE_VERSION;
@@ -117,8 +117,10 @@ pub enum Op {
         /// The cluster name.
         cluster: ClusterName,
         /// What the plan was asked to do.
-        request: Arc<ResolvedRequest>,
-        /// The plan, computed from the state after the changes of `request`.
+        request: Arc<Request>,
+        /// What the controller has derived from the request.
+        derivation: Arc<Derivation>,
+        /// The plan, computed from the state after the changes of `derivation`.
         plan: Arc<Plan>,
     },
     /// End the request of a plan that has succeeded, or of an open plan that is no longer needed.
@@ -814,7 +816,7 @@ impl Op {
             Self::CreateCluster { .. } => "cluster.create",
             Self::ConfigureCluster { .. } => "cluster.configure",
             Self::DeleteCluster { .. } => "cluster.delete",
-            Self::ImportTopology { .. } => "cluster.import",
+            Self::ImportTopology { .. } => "cluster.adopt",
             Self::Authenticate { .. } => "server.authenticate",
             Self::Propose { .. } => "plan.propose",
             Self::Conclude { .. } => "plan.conclude",
@@ -943,7 +945,9 @@ impl Op {
     #[cfg(feature = "test-util")]
     #[must_use]
     pub fn propose(cluster: ClusterName, changes: Vec<Change>, plan: Arc<Plan>) -> Self {
-        Self::Propose { cluster, request: Arc::new(ResolvedRequest::of(&plan, changes)), plan }
+        let request = Arc::new(Request::of(&plan, &changes));
+        let derivation = Arc::new(Derivation { changes, ..Derivation::default() });
+        Self::Propose { cluster, request, derivation, plan }
     }
 
     /// Returns the changes that the operation applies or proposes for a user.
@@ -951,7 +955,7 @@ impl Op {
     pub fn changes(&self) -> &[Change] {
         match self {
             Self::Change { changes, .. } => changes,
-            Self::Propose { request, .. } => &request.changes,
+            Self::Propose { derivation, .. } => &derivation.changes,
             _ => &[],
         }
     }
@@ -1031,7 +1035,7 @@ impl Change {
     #[must_use]
     pub const fn name(&self) -> &'static str {
         match self {
-            Self::Import { .. } => "cluster.import",
+            Self::Import { .. } => "cluster.adopt",
             Self::AddNode { .. } => "node.add",
             Self::SetNode { .. } => "node.set",
             Self::DrainNode { .. } => "node.drain",

@@ -38,8 +38,8 @@ pub use members::{Invited, Members};
 pub use ownership::{Overlap, Ownership};
 pub use precondition::{Precondition, Resource};
 pub use request::{
-    Choice, Desired, DesiredNodes, DesiredShard, Expectation, FollowUp, NodeActions, Previous, Propose, RepairOptions,
-    RequestedMove, ResolvedRequest, Switchover,
+    Addition, BoundsChange, Departure, Derivation, DesiredNodes, DesiredShard, Expectation, FollowUp, Layout, Patch,
+    Previous, Repair, Request, RequestKind, Switchover, UnresolvedRequest,
 };
 pub use restore::Restoration;
 pub use sessions::{Account, AccountId, Credential, Source};

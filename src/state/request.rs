@@ -1,230 +1,95 @@
-//! What a plan was asked to do. Each plan keeps its request, so that the controller can plan it again and judge its
+//! What a user asks of a cluster. Each plan keeps its request, so that the controller can plan it again and judge its
 //! result. See decision 0006.
+//!
+//! The type parameters `N` and `S` say how a request names existing nodes and shards. It arrives with IDs or addresses,
+//! and the controller resolves them to IDs once. A server that the cluster *should have* keeps its address, because it
+//! gets a new ID whenever it is reset.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    ActionKind, Address, FindingCode, Goal, Limits, NodeId, Objective, Plan, PlanId, Resize, ShardId, SlotMove,
-    SlotRange, Statistics, Weight, Zone,
+    ActionKind, Address, FindingCode, Goal, Limits, NodeId, NodeRef, Plan, PlanId, ShardId, ShardRef, SlotRange,
+    Weight, Zone, double_option,
 };
 
-use super::Change;
+use super::{Change, Place};
 
-/// A request whose addresses are resolved to IDs, so that it keeps its meaning after a failover.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ResolvedRequest {
-    /// The changes that the start of the rollout applies, in order.
-    pub changes: Vec<Change>,
-    /// The options of the plan, without statistics.
-    pub options: Propose,
-    /// What the leader verifies after the rollout. If `None`, the result of the rollout is the verdict.
-    pub expectation: Option<Expectation>,
-}
-
-impl ResolvedRequest {
-    /// Returns the request of a plan that no user has asked for, such as that of a failover or a maintenance.
-    #[must_use]
-    pub fn of(plan: &Plan, changes: Vec<Change>) -> Self {
-        let kinds = plan.body.actions.iter().map(|action| &action.kind);
-        let options = Propose {
-            goal: plan.requested_goal(),
-            reason: plan.intent.reason.clone(),
-            switchover: plan.intent.switchover.then(|| Switchover::of(kinds)),
-            ..Propose::default()
-        };
-        Self { changes, options, expectation: None }
-    }
-
-    /// Returns whether both requests ask for the same, whatever their reasons are.
-    #[must_use]
-    pub fn repeats(&self, other: &Self) -> bool {
-        let essence = |options: &Propose| Propose { reason: String::new(), previous: None, ..options.clone() };
-        self.changes == other.changes && essence(&self.options) == essence(&other.options)
-    }
-}
-
-/// What must hold before a request is done, besides a cluster that serves all slots.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Expectation {
-    /// The nodes that must be running in their shards.
-    pub nodes: BTreeSet<NodeId>,
-    /// The drift from before the plan. Only a repair must end it.
-    pub known_drift: BTreeSet<(FindingCode, Option<NodeId>)>,
-    /// Whether the plan removes nodes. One that returns has a new ID, so no unknown node may then appear.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub removes_nodes: bool,
-    /// The part of the request that can be planned only after the rollout.
-    pub follow_up: Option<FollowUp>,
-    /// Whether the plan for that part starts once it is approved.
-    pub starts_follow_up: bool,
-}
-
-/// A further plan that a request can need.
+/// What a user asks of a cluster. Equal values are the same request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum FollowUp {
-    /// Repair what the rollout has brought to light, such as the stray keys of a promoted replica.
-    Repair,
-    /// Compare the cluster with the desired state again. That adds the servers that had to leave before they could take
-    /// their places, and makes the changes of role that had to wait.
-    Rejoin,
-}
-
-/// The plan from which a new one follows.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Previous {
-    /// An open or aborted plan whose request is planned again.
-    Refreshed(PlanId),
-    /// An open plan that its author replaces with another request.
-    Amended(PlanId),
-    /// A plan that has succeeded, and whose request needs a follow-up.
-    Finished(PlanId),
-}
-
-impl Propose {
-    /// Returns the plan that the new one supersedes.
-    #[must_use]
-    pub const fn superseded(&self) -> Option<&PlanId> {
-        match &self.previous {
-            Some(Previous::Refreshed(id) | Previous::Amended(id)) => Some(id),
-            _ => None,
-        }
-    }
-
-    /// Returns whether the request is to end all drift.
-    #[must_use]
-    pub const fn is_full_repair(&self) -> bool {
-        self.repair && !self.clean_up || self.repair_options.changes_topology
-    }
-}
-
-/// The parameters of a new plan.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(clippy::struct_excessive_bools, reason = "one field per option of a request")]
-pub struct Propose {
-    /// The goal of a rebalance. If `None`, the plan moves only the slots that the changes need.
-    pub goal: Option<Goal>,
-    /// The slots to move, if the request names them. No other slot moves then.
-    pub move_slots: Option<RequestedMove>,
-    /// The operator's reason for the plan.
-    pub reason: String,
-    /// Rollout limits for this plan. If `None`, the limits in the cluster's policy apply.
+pub struct Request<N = NodeId, S = ShardId> {
+    /// What to do.
+    pub kind: RequestKind<N, S>,
+    /// The limits of the rollout. If `None`, those of the cluster's policy apply.
     pub limits: Option<Limits>,
-    /// How to select the slots to move.
-    pub choice: Choice,
-    /// The state from which the changes were derived, if the request has one. A refresh derives them again.
-    pub desired: Option<Desired>,
-    /// Whether the drained nodes stay in the cluster.
-    pub keep: bool,
-    /// Whether to stop each server after its removal.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub shutdown: bool,
-    /// The plan from which the new one follows.
-    pub previous: Option<Previous>,
-    /// A finished plan to revert. If set, the goal is ignored.
-    pub reverts: Option<PlanId>,
-    /// Whether to only repair drift between the nodes and the slot table. If set, the goal is ignored.
-    pub repair: bool,
-    /// Whether to limit the repair to what an interrupted rollout leaves behind.
-    pub clean_up: bool,
-    /// The choices of a repair.
-    pub repair_options: RepairOptions,
-    /// Nodes to remove. If there are any, the plan does nothing else, and the goal is ignored.
-    pub remove: Vec<NodeId>,
-    /// What the plan does besides reaching its goal.
-    pub node_actions: Option<NodeActions>,
-    /// The primaries to change. If set, the plan does nothing else, and the goal is ignored.
-    pub switchover: Option<Switchover>,
 }
 
-/// What a repair does besides making the servers match the topology.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RepairOptions {
-    /// Whether to delete stray keys instead of collecting them.
-    pub discards_stray_keys: bool,
-    /// The servers to take in with their keys, each with its shard if the request names one.
-    pub servers: Vec<(Address, Option<ShardId>)>,
-    /// The IDs of those servers, and of the ones that the controller has found.
-    pub returning: BTreeSet<NodeId>,
-    /// Whether the repair also changes the topology. It is then planned like any other change, without
-    /// [`Propose::repair`], and moves only the slots of lost shards.
-    pub changes_topology: bool,
-}
+/// A request as it arrives, which can name nodes and shards by address.
+pub type UnresolvedRequest = Request<NodeRef, ShardRef>;
 
-/// The primaries that a plan changes.
+/// The things that a user can ask for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Switchover {
-    /// Those of these shards, each with its new primary if the request names one.
-    Shards(Vec<(ShardId, Option<NodeId>)>),
-    /// The fewest that spread the primaries evenly over zones and hosts.
-    Balance,
+pub enum RequestKind<N = NodeId, S = ShardId> {
+    /// Apply a patch, and move only the slots that it needs.
+    Change(Patch<N, S>),
+    /// Apply a patch, and even out all shards.
+    Rebalance {
+        /// The patch, which may be empty.
+        patch: Patch<N, S>,
+        /// What to even out, and how far.
+        goal: Goal,
+        /// The SHA-256 of the uploaded statistics on which the moves depend. They are too large to store.
+        statistics_sha256: Option<String>,
+    },
+    /// Apply a patch, and move the named slots and no others.
+    MoveSlots {
+        /// The patch, which may be empty.
+        patch: Patch<N, S>,
+        /// The slots.
+        ranges: Vec<SlotRange>,
+        /// Their new owner. Once resolved, an address is that of a server which the patch lists.
+        to: ShardRef,
+    },
+    /// Make the servers match the topology.
+    Repair(Repair<N, S>),
+    /// Change primaries.
+    Switchover(Switchover<N, S>),
+    /// Undo what a finished plan has done.
+    Revert(PlanId),
 }
 
-impl Switchover {
-    /// Returns the request that repeats the promotions among `actions`.
-    pub fn of<'a>(actions: impl IntoIterator<Item = &'a ActionKind>) -> Self {
-        let promotions = actions.into_iter().filter_map(|action| match action {
-            ActionKind::Promote { shard, to, .. } => Some((shard.clone(), Some(to.clone()))),
-            _ => None,
-        });
-        Self::Shards(promotions.collect())
-    }
-}
-
-/// The actions on nodes that follow from a desired state, but not from its changes.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeActions {
-    /// The shards that an unrecorded attempt was resizing. The plan continues with those that are unfinished.
-    pub resumed: BTreeMap<ShardId, Resize>,
-    /// The nodes that the request is about. Empty if it is about the whole cluster.
-    pub named: BTreeSet<NodeId>,
-    /// Replicas to move before any slot does, each with its new shard.
-    pub replica_moves: Vec<(NodeId, ShardId)>,
-    /// The nodes that become primaries after those moves, each with its shard.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub primaries: Vec<(NodeId, ShardId)>,
-    /// Drained nodes to remove last.
-    pub removals: Vec<NodeId>,
-}
-
-/// How a plan selects slots, after the goal has determined how many move.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Choice {
-    /// The cost that slot selection minimizes. The default is the number of slot ranges. If set, slot sizes are read
-    /// from the nodes so that the plan can show what each objective would cost.
-    pub objective: Option<Objective>,
-    /// Per-slot statistics. They are too large to store.
-    #[serde(skip)]
-    pub statistics: Option<Arc<Statistics>>,
-}
-
-/// Slots to move to one shard.
+/// A patch of the desired state. It says what should hold, so a part that already holds changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum RequestedMove {
-    /// To a shard whose ID is known.
-    ToShard(SlotMove),
-    /// To the shard of a server that the same request adds.
-    ToNewServer(Vec<SlotRange>, Address),
+pub struct Patch<N = NodeId, S = ShardId> {
+    /// The servers of a cluster file.
+    pub layout: Option<Layout>,
+    /// Single servers that the cluster should have.
+    pub add: Vec<Addition>,
+    /// Draining or lost nodes that return to service.
+    pub undrain: Vec<N>,
+    /// Nodes to drain.
+    pub drain: Vec<N>,
+    /// Shards to drain with all their nodes.
+    pub drain_shards: Vec<S>,
+    /// Whether the drained nodes are dead.
+    pub lost: bool,
+    /// What becomes of the drained nodes.
+    pub departure: Departure,
+    /// New weights.
+    pub weights: Vec<(S, Weight)>,
+    /// New slot limits and pins.
+    pub bounds: Vec<(S, BoundsChange)>,
 }
 
-/// The servers that a cluster should and should not have.
+/// The servers of a cluster file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Desired {
-    /// The servers that it should have.
+pub struct Layout {
+    /// The servers that the cluster should have.
     pub members: DesiredNodes,
     /// The zones of some of the members.
     pub zones: BTreeMap<Address, Zone>,
     /// Whether to drain every node that is not among the members, and the members that must rejoin.
     pub prune: bool,
-    /// Nodes to drain. One that is also in a [`DesiredShard`] only names the shard that the other servers join.
-    pub drain: Vec<Address>,
-    /// Shards to drain, by the address of one of their nodes.
-    pub drain_shards: Vec<Address>,
-    /// Whether to mark the drained nodes as lost.
-    pub lost: bool,
-    /// Whether the controller would know of an earlier attempt. One that runs inside a command may have no state.
-    pub has_history: bool,
 }
 
 /// The servers that a cluster should have.
@@ -248,4 +113,252 @@ pub struct DesiredShard {
     pub nodes: Vec<Address>,
     /// The weight, or `None` to keep it.
     pub weight: Option<Weight>,
+}
+
+/// A server that the cluster should have. If it is a member already, a field that is `None` keeps its value.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Addition {
+    /// The server.
+    pub address: Address,
+    /// Its node ID. By default, the server reports one or the controller generates one.
+    pub name: Option<NodeId>,
+    /// Its zone.
+    pub zone: Option<Zone>,
+    /// The shard that it joins, or `None` if it starts one. Once resolved, an address is that of another addition.
+    pub replica_of: Option<ShardRef>,
+    /// The ID of the shard that it starts.
+    pub shard: Option<ShardId>,
+    /// The weight of the shard that it starts.
+    pub weight: Option<Weight>,
+}
+
+/// What becomes of a node once it is drained.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Departure {
+    /// It leaves the cluster.
+    Remove,
+    /// It leaves the cluster, and its server stops.
+    Shutdown,
+    /// It stays in the cluster.
+    Keep,
+}
+
+/// New slot limits and pins of a shard. `None` keeps a value, and `Some(None)` removes a limit.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BoundsChange {
+    /// The minimum slot count.
+    #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
+    pub min_slots: Option<Option<u16>>,
+    /// The maximum slot count.
+    #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
+    pub max_slots: Option<Option<u16>>,
+    /// The slots that must stay on the shard.
+    pub pinned: Option<Vec<SlotRange>>,
+}
+
+/// The choices of a repair.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Repair<N = NodeId, S = ShardId> {
+    /// The servers to take in with their keys, each with its shard if the request names one.
+    pub servers: Vec<(Address, Option<S>)>,
+    /// The dead nodes to give up.
+    pub lost: Vec<N>,
+    /// What becomes of those nodes.
+    pub departure: Departure,
+    /// Whether to delete stray keys instead of collecting them.
+    pub discards_stray_keys: bool,
+}
+
+/// The primaries to change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Switchover<N = NodeId, S = ShardId> {
+    /// Those of these shards, each with its new primary if the request names one.
+    Shards(Vec<(S, Option<N>)>),
+    /// The fewest that spread the primaries evenly over zones and hosts.
+    Balance,
+}
+
+/// What the controller has derived from a request for one plan.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Derivation {
+    /// The plan from which this one follows.
+    pub previous: Option<Previous>,
+    /// The changes that the start of the rollout applies, in order.
+    pub changes: Vec<Change>,
+    /// What the leader verifies after the rollout. If `None`, the result of the rollout is the verdict.
+    pub expectation: Option<Expectation>,
+}
+
+/// The plan from which a new one follows.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Previous {
+    /// An open or aborted plan whose request is planned again.
+    Refreshed(PlanId),
+    /// An open plan that its author replaces with another request.
+    Amended(PlanId),
+    /// A plan that has succeeded, and whose request needs a follow-up.
+    Finished(PlanId),
+}
+
+/// What must hold before a request is done, besides a cluster that serves all slots.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Expectation {
+    /// The nodes that must be running in their shards.
+    pub nodes: BTreeSet<NodeId>,
+    /// The drift from before the plan. Only a repair must end it.
+    pub known_drift: BTreeSet<(FindingCode, Option<NodeId>)>,
+    /// Whether the plan removes nodes. One that returns has a new ID, so no unknown node may then appear.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub removes_nodes: bool,
+    /// The part of the request that can be planned only after the rollout.
+    pub follow_up: Option<FollowUp>,
+    /// Whether the plan for that part starts once it is approved.
+    pub starts_follow_up: bool,
+}
+
+/// When a request is planned again after a rollout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FollowUp {
+    /// If drift remains. A repair can bring more to light, such as the stray keys of a promoted replica.
+    Repair,
+    /// At once, because the plan does only a part. For example, a server must leave before it takes another place.
+    Remainder,
+}
+
+impl<N, S> Request<N, S> {
+    /// Returns the patch of the desired state, if this kind of request has one.
+    #[must_use]
+    pub const fn patch(&self) -> Option<&Patch<N, S>> {
+        match &self.kind {
+            RequestKind::Change(patch)
+            | RequestKind::Rebalance { patch, .. }
+            | RequestKind::MoveSlots { patch, .. } => Some(patch),
+            RequestKind::Repair(_) | RequestKind::Switchover(_) | RequestKind::Revert(_) => None,
+        }
+    }
+
+    /// Returns whether the request is to end all drift.
+    #[must_use]
+    pub const fn is_repair(&self) -> bool {
+        matches!(self.kind, RequestKind::Repair(_))
+    }
+}
+
+impl Request {
+    /// Returns the request of a plan that no user has asked for, such as that of a failover or a maintenance.
+    #[must_use]
+    pub fn of(plan: &Plan, changes: &[Change]) -> Self {
+        let departure = if plan.list_removals().next().is_some() { Departure::Remove } else { Departure::Keep };
+        let patch = Patch { departure, ..Patch::of(changes) };
+        let kind = if plan.intent.switchover {
+            RequestKind::Switchover(Switchover::of(plan.body.actions.iter().map(|action| &action.kind)))
+        } else if let Some(goal) = plan.requested_goal() {
+            RequestKind::Rebalance { patch, goal, statistics_sha256: None }
+        } else {
+            RequestKind::Change(patch)
+        };
+        Self { kind, limits: None }
+    }
+}
+
+impl<N, S> Default for Patch<N, S> {
+    fn default() -> Self {
+        Self {
+            layout: None,
+            add: Vec::new(),
+            undrain: Vec::new(),
+            drain: Vec::new(),
+            drain_shards: Vec::new(),
+            lost: false,
+            departure: Departure::Remove,
+            weights: Vec::new(),
+            bounds: Vec::new(),
+        }
+    }
+}
+
+impl<N, S> Patch<N, S> {
+    /// Returns the servers that the cluster should have.
+    #[must_use]
+    pub fn list_servers(&self) -> Vec<Address> {
+        let mut servers = match self.layout.as_ref().map(|layout| &layout.members) {
+            Some(DesiredNodes::Shards(shards)) => shards.iter().flat_map(|shard| &shard.nodes).cloned().collect(),
+            Some(DesiredNodes::Pool { nodes, .. }) => nodes.clone(),
+            None => Vec::new(),
+        };
+        servers.extend(self.add.iter().map(|addition| addition.address.clone()));
+        servers
+    }
+
+    /// Returns whether the patch drains every node that it does not list.
+    #[must_use]
+    pub fn prunes(&self) -> bool {
+        self.layout.as_ref().is_some_and(|layout| layout.prune)
+    }
+}
+
+impl Patch {
+    /// Returns the patch that asks for the additions, drains, returns and shard settings among `changes`.
+    #[must_use]
+    pub fn of(changes: &[Change]) -> Self {
+        let mut patch = Self::default();
+        for change in changes.iter().cloned() {
+            match change {
+                Change::AddNode { node, place } => {
+                    let (replica_of, shard, weight) = match place {
+                        Place::NewShard { shard, weight } => (None, Some(shard), Some(weight)),
+                        Place::ReplicaOf { shard } => (Some(shard.into()), None, None),
+                    };
+                    let address = Address::from(&node);
+                    patch.add.push(Addition {
+                        address,
+                        name: Some(node.id),
+                        zone: node.zone,
+                        replica_of,
+                        shard,
+                        weight,
+                    });
+                }
+                Change::DrainNode { node, lost } => {
+                    patch.drain.push(node);
+                    patch.lost |= lost;
+                }
+                Change::DrainShard { shard } => patch.drain_shards.push(shard),
+                Change::UndrainNode { node } => patch.undrain.push(node),
+                Change::SetShard { shard, weight, min_slots, max_slots, pinned, .. } => {
+                    patch.weights.extend(weight.map(|weight| (shard.clone(), weight)));
+                    patch.bounds.push((shard, BoundsChange { min_slots, max_slots, pinned }));
+                }
+                Change::Import { .. }
+                | Change::SetNode { .. }
+                | Change::RemoveNode { .. }
+                | Change::UndrainShard { .. } => {}
+            }
+        }
+        patch
+    }
+}
+
+impl Switchover {
+    /// Returns the request that repeats the promotions among `actions`.
+    pub fn of<'a>(actions: impl IntoIterator<Item = &'a ActionKind>) -> Self {
+        let mut shards = Vec::new();
+        for action in actions {
+            if let ActionKind::Promote { shard, to, .. } = action {
+                shards.push((shard.clone(), Some(to.clone())));
+            }
+        }
+        Self::Shards(shards)
+    }
+}
+
+impl Previous {
+    /// Returns the plan that the new one supersedes.
+    #[must_use]
+    pub const fn superseded(&self) -> Option<&PlanId> {
+        match self {
+            Self::Refreshed(id) | Self::Amended(id) => Some(id),
+            Self::Finished(_) => None,
+        }
+    }
 }

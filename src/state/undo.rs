@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    Address, NodeId, NodeState, Shard, ShardId, ShardState, SharedMap, SlotRange, SlotSet, Weight,
+    Address, NodeId, NodeState, Shard, ShardId, ShardState, SharedMap, SlotRange, SlotSet, Weight, Zone,
 };
 
-use super::{Change, Cluster, PlanRecord};
+use super::{Cluster, PlanRecord};
 
 /// The values that the changes of a plan replaced. Every entry refers to an existing node or shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +44,12 @@ pub enum Edit {
     SetState { node: NodeId, from: NodeState, to: NodeState },
     /// A shard's weight, minimum or maximum slot count, or pinned slots were changed.
     SetShard { shard: ShardId, from: ShardSettings, to: ShardSettings },
+    /// A node got another zone.
+    SetZone { node: NodeId, to: Option<Zone> },
+    /// A node got another address.
+    SetAddress { node: NodeId, to: Address },
+    /// A node was removed without an action.
+    RemoveNode { node: NodeId, address: Address },
 }
 
 impl From<&Shard> for ShardSettings {
@@ -67,7 +73,7 @@ impl PlanRecord {
     pub fn changes_node(&self, id: &NodeId) -> bool {
         self.edits.iter().any(|edit| match edit {
             Edit::AddNode { node, .. } | Edit::SetState { node, .. } => node == id,
-            Edit::SetShard { .. } => false,
+            _ => false,
         })
     }
 }
@@ -94,6 +100,30 @@ impl Cluster {
         added.chain(states).chain(settings).collect()
     }
 
+    /// Lists all differences from `before`, to which [`Self::with_changes`] has applied changes. Besides the edits in the
+    /// undo log, these are the ones that a rollback leaves in place.
+    #[must_use]
+    pub fn list_edits_since(&self, before: &Self) -> Vec<Edit> {
+        let mut edits = self.list_edits();
+        for (id, old, new) in before.nodes.differences(&self.nodes, Arc::ptr_eq) {
+            let Some(old) = old else { continue };
+            let old_address = Address::from(&old.value);
+            let Some(new) = new else {
+                edits.push(Edit::RemoveNode { node: id.clone(), address: old_address });
+                continue;
+            };
+            if new.value.zone != old.value.zone {
+                edits.push(Edit::SetZone { node: id.clone(), to: new.value.zone.clone() });
+            }
+            // A placeholder only frees the address for the node that replaces this one.
+            let new_address = Address::from(&new.value);
+            if new_address != old_address && !new_address.is_placeholder() {
+                edits.push(Edit::SetAddress { node: id.clone(), to: new_address });
+            }
+        }
+        edits
+    }
+
     /// Lists the lost nodes that the changes return to service.
     #[must_use]
     pub fn returning_nodes(&self) -> Vec<NodeId> {
@@ -106,36 +136,6 @@ impl Cluster {
     pub fn has_unfinished_drain(&self) -> bool {
         let mut shards = self.undo.states.keys().filter_map(|node| self.shards.containing(node));
         shards.any(|id| self.shards[id].value.state == ShardState::Draining && self.table.count_of(id) > 0)
-    }
-
-    /// Returns the changes that were discarded when a plan was aborted, so that they can be applied again. Skips the
-    /// nodes and settings that were changed or removed since.
-    #[must_use]
-    pub fn remaining_changes(&self, aborted: &PlanRecord) -> Vec<Change> {
-        let restore = |change: &Edit| match change {
-            Edit::AddNode { node, address, .. } => {
-                let current = &self.nodes.get(node)?.value;
-                (current.state == NodeState::Draining && Address::from(current) == *address)
-                    .then(|| Change::UndrainNode { node: node.clone() })
-            }
-            Edit::SetState { node, from, to } => (self.nodes.get(node)?.value.state == *from).then(|| match to {
-                NodeState::Active => Change::UndrainNode { node: node.clone() },
-                _ => Change::DrainNode { node: node.clone(), lost: *to == NodeState::Lost },
-            }),
-            Edit::SetShard { shard, from, to } => {
-                let current = &self.shards.get(shard)?.value;
-                Some(Change::SetShard {
-                    shard: shard.clone(),
-                    if_match: None,
-                    weight: (current.weight == from.weight && from.weight != to.weight).then_some(to.weight),
-                    min_slots: (current.min_slots == from.min_slots).then_some(to.min_slots),
-                    max_slots: (current.max_slots == from.max_slots).then_some(to.max_slots),
-                    pinned: (current.pinned == self.owned_slots(shard, &from.pinned))
-                        .then(|| self.owned_slots(shard, &to.pinned).ranges()),
-                })
-            }
-        };
-        aborted.discarded.iter().filter_map(restore).collect()
     }
 
     /// Returns the slots in `ranges` that `shard` owns. Used when restoring pinned slots, because a shard can pin only

@@ -38,7 +38,7 @@ def propose_redis_plan(servers):
         run_cli(host, "--pipe", stdin=writes)
 
     servers.api("/clusters", {"name": "sessions", "driver": "redis"})
-    servers.api("/clusters/sessions/import", {"seed": addresses[0]})
+    servers.api("/clusters/sessions/adopt", {"seed": addresses[0]})
     nodes = [{"host": hosts[6], "port": PORT}, {"host": hosts[7], "port": PORT, "replica_of": addresses[6]}]
     request = {"add": nodes, "reason": "Add a fourth shard before the spring sale."}
     change = servers.api("/clusters/sessions/plans", request, token=servers.token("olga", "operator"))

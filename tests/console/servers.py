@@ -115,7 +115,7 @@ class Servers(Processes):
         for port in first, second:
             eventually(lambda: "cluster_state:ok" in redis_cli(port, "cluster", "info"), "the Redis cluster")
         self.api("/clusters", {"name": name, "driver": "redis"})
-        self.api(f"/clusters/{name}/import", {"seed": f"127.0.0.1:{first}"})
+        self.api(f"/clusters/{name}/adopt", {"seed": f"127.0.0.1:{first}"})
         return first, second
 
     def api(self, path, body=None, method=None, token=None):
@@ -154,7 +154,7 @@ class Servers(Processes):
         policy["plain_keys"] = driver == "cache"
         policy["health"] = {"probe": "off"}
         self.api("/clusters", {"name": cluster, "driver": driver, "policy": policy})
-        self.api(f"/clusters/{cluster}/import", {"nodes_text": "".join(lines), "zones": zones})
+        self.api(f"/clusters/{cluster}/adopt", {"nodes_text": "".join(lines), "zones": zones})
         body = {"add": [{"host": host, "port": 6379} for host in hosts[shards:]], "reason": reason, **fields}
         return self.api(f"/clusters/{cluster}/plans", body)["plan"]["href"].removeprefix("/v1")
 

@@ -75,7 +75,7 @@ class ThreeMembers(Case):
         redis_cli(old[0], stdin="".join(f"set key:{n} {n}\n" for n in range(1000)))
         # A large key in a slot that will move causes a warning that needs an acknowledgement.
         add = {"add": [{"host": "127.0.0.1", "port": new, "weight": 2}]}
-        moved = moved_slots(self.api("/clusters/shop/plans?dry_run=true", add, token=alice)["document"])
+        moved = moved_slots(self.api("/clusters/shop/plans?dry_run=true", add, token=alice)["plan"])
         slots = redis_cli(old[0], stdin="".join(f"cluster keyslot key:{n}\n" for n in range(1000))).split()
         big = next(f"key:{n}" for n, slot in enumerate(slots) if int(slot) in moved)
         redis_cli(old[0], "setrange", big, 2_000_000, "x")
@@ -380,21 +380,17 @@ class OneMember(Case):
             browser.expect("main", MARKUP)
             self.assertEqual(browser.count("#injected, main script"), 0, page)
 
-    def test_load_plan_compares_objectives_and_keeps_its_choice(self):
+    def test_load_plan_keeps_its_measure(self):
         ports = self.servers.redis_cluster("sessions")
         redis_cli(ports[0], stdin="".join(f"set key:{n} {n}\n" for n in range(3000)))
         browser.sign_in(self.url("/clusters/sessions/new-plan"), self.admin)
         browser.find("summary").click()
-        browser.find("#field-metric").send_keys("keys")
+        browser.find("#field-rebalance").send_keys("keys")
         browser.submit("#preview", reweight=f"127.0.0.1:{ports[0]}=3")
-        browser.expect("#objectives tr:has(.badge)", "Ranges")
         self.assertNotIn("Minimal", browser.text("#summary"))
-        browser.find("#field-objective").send_keys("moves")
         browser.submit("#propose")
-        browser.expect("#objectives tr:has(.badge)", "Moves")
-        self.assertIn("Minimal", browser.text("#summary"))
         refreshed = self.api(f"{browser.current_url.removeprefix(self.url())}/refresh", {})["plan"]["id"]
-        self.assertEqual(self.api(f"/clusters/sessions/plans/{refreshed}")["load"]["costs"]["objective"], "moves")
+        self.assertEqual(self.api(f"/clusters/sessions/plans/{refreshed}")["load"]["metric"], "keys")
 
     def test_console_repairs_drift_and_removes_a_drained_node(self):
         first, second = self.servers.redis_cluster("real")
@@ -566,7 +562,9 @@ class OneMember(Case):
         self.assertIn(self.plan.split("/")[-1], browser.text(".note"))
         self.api(f"{self.plan}/withdrawal", {})
         # Only the replica of a cache shard without slots needs no plan.
-        self.api("/clusters/shop", {"driver": "cache", "policy": {"health": {"probe": "off"}}}, method="PATCH")
+        cli("cluster", "delete", "shop", "--yes", *self.flags())
+        plan = self.servers.plan("shop", driver="cache")
+        self.api(f"{plan}/withdrawal", {})
         self.api("/clusters/shop/nodes", {"host": "10.0.0.8", "port": 6379, "weight": 0})
         browser.get(self.url("/clusters/shop/new-plan?replica_of=10.0.0.8:6379"))
         for button, text, nodes in ("#preview", "saves these changes at once", 4), ("#propose", "were saved", 5):
@@ -583,7 +581,7 @@ class OneMember(Case):
         self.assertTrue(browser.text("#group-replicas .error"))
         browser.submit("#propose", add=primaries, replicas="10.0.1.2:6379 10.0.1.3:6379 10.0.2.2:6379 10.0.2.3:6379")
         self.servers.start_rollout(browser.current_url.removeprefix(self.url()))
-        shards = {node["host"]: node["shard"] for node in self.api("/clusters/shop/nodes")["items"]}
+        shards = {node["address"].split(":")[0]: node["shard"] for node in self.api("/clusters/shop/nodes")["items"]}
         for net in 1, 2:
             hosts = sorted(host for host, shard in shards.items() if shard == shards[f"10.0.{net}.1"])
             self.assertEqual(hosts, [f"10.0.{net}.{number}" for number in (1, 2, 3)])
@@ -771,9 +769,6 @@ class OtherSetups(Case):
         self.check_export(cli(*create, "-o", "html").stdout)
         self.assertIn(MARKUP, browser.text())
         self.assertEqual(browser.accessibility_findings(), [])
-        file = self.servers.directory / "plan.json"
-        file.write_text(cli(*create, "-o", "json").stdout)
-        self.assertIn(json.loads(file.read_text())["digest"], cli("plan", "show", file, "-o", "html").stdout)
 
     def check_export(self, page):
         file = self.servers.directory / "plan.html"

@@ -263,7 +263,7 @@ class Valkey(unittest.TestCase):
 
     def approve(self, plan_id):
         plan = json.loads(self.sh(f"slotkeeper plan show {plan_id} -o json"))
-        acks = " ".join(f"--ack={check['name']}" for check in plan["checks"] if check.get("needs_ack"))
+        acks = " ".join(f"--ack={check['code']}" for check in plan["checks"] if check.get("needs_ack"))
         self.sh(f"slotkeeper --token-file reviewer.token plan approve {plan_id} --digest {plan['digest']} {acks}")
 
     def apply(self, pods, options=""):

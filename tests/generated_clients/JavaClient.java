@@ -38,7 +38,7 @@ public class JavaClient {
         expect(List.of(action.getKind(), action.getTo()), List.of(ActionView.KindEnum.MOVE_SLOTS, "new-1"));
         var approval = new ApprovalRequest().digest(plan.getDigest()).acks(plan.getRequiredAcks());
         new ReviewApi(client).approvePlan(cluster, plan.getId(), approval, null, null);
-        rollouts.startRollout(cluster, plan.getId(), null, null, null);
+        rollouts.startRollout(cluster, plan.getId(), null, null, null, null);
         var status = "in_progress";
         while (status.equals("in_progress")) {
             status = plans.showOutcome(cluster, plan.getId(), "30s", null).getStatus();

@@ -376,3 +376,52 @@ fn every_file_has_a_module_comment() {
     }
     assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
+
+/// The code whose sentences reach the users of the API and the console.
+const API_TEXT_DIRS: &[&str] = &[
+    "crates/cluster-nodes/src",
+    "crates/core/src",
+    "crates/driver/src",
+    "crates/planner/src",
+    "crates/render/src/html",
+    "src/controller",
+    "src/executor",
+    "src/monitor",
+    "src/server",
+    "src/state",
+];
+
+/// Marks the lines whose text only the CLI shows. The last two are refusals of `apply --seed` without its state.
+const CLI_TEXT_MARKS: &[&str] =
+    &["origin.select(", "and_for_shell(", "`--drain {address}`", "`--drain-shard {primary}`"];
+
+fn advises_cli(line: &str) -> bool {
+    let has_flag = [" --", "`--", "\"--", " (--", ">--"]
+        .iter()
+        .any(|start| line.split(start).skip(1).any(|rest| rest.starts_with(|first: char| first.is_ascii_lowercase())));
+    let commands = ["slotkeeper", "apply", "cluster", "member", "node", "plan", "rollout", "shard", "token"];
+    has_flag
+        || commands.iter().any(|name| line.contains(&format!("`{name} ")) || line.contains(&format!("<code>{name} ")))
+}
+
+#[test]
+fn api_and_console_advise_no_flags_or_commands() {
+    assert!(advises_cli("repair it first (--repair)") && advises_cli("run `plan refresh`"));
+    let mut sources: Vec<_> = API_TEXT_DIRS.iter().copied().flat_map(read_sources).collect();
+    // `step.rs` has the arguments of the CLI. A test of `slotkeeper_render::remedy` covers its other sentences.
+    sources.retain(|(path, _)| !is_test(path) && !path.ends_with("remedy/step.rs"));
+    for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("crates/render/src/html/templates")).unwrap() {
+        let path = entry.unwrap().path();
+        let text = fs::read_to_string(&path).unwrap();
+        sources.push((path, text));
+    }
+    let mut found = Vec::new();
+    for (path, text) in &sources {
+        for (number, line) in code(text) {
+            if advises_cli(line) && !CLI_TEXT_MARKS.iter().any(|mark| line.contains(mark)) {
+                found.push(format!("{}:{number}: {}", path.display(), line.trim()));
+            }
+        }
+    }
+    assert!(found.is_empty(), "{found:#?}");
+}

@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use slotkeeper::controller::{
-    Bearer, BootstrapConfig, Caller, Change, Cluster, ControlError, Controller, Op, Place, PlanRecord, Propose,
+    Bearer, BootstrapConfig, Caller, Change, Cluster, ControlError, Controller, Op, Patch, Place, PlanRecord, Request,
+    RequestKind, Submission,
 };
 use slotkeeper::executor;
 use slotkeeper::raft::{Config, FatalHook, Raft, Tuning};
@@ -176,14 +177,11 @@ async fn rollout_continues_after_the_leader_stops() {
     let leader = members.iter().position(is_leader).expect("a leader");
     let follower = members[(leader + 1) % 3].controller.clone();
     let (root, name) = (admin(), default_cluster());
-    retry_until_leader(|| follower.requests().change(&root, &name, vec![import_three_shards()], None, false)).await;
+    retry_until_leader(|| follower.requests().change(&root, &name, vec![import_three_shards()], false)).await;
     let place = Place::NewShard { shard: id("d"), weight: Weight::ONE };
     let add = Change::AddNode { node: node("d", 7004), place };
-    let propose = Propose::default();
-    let changed = retry_until_leader(|| {
-        follower.requests().change(&root, &name, vec![add.clone()], Some(propose.clone()), false)
-    })
-    .await;
+    let submission = Submission::new(Request { kind: RequestKind::Change(Patch::of(&[add])), limits: None });
+    let changed = retry_until_leader(|| follower.requests().plan(&root, &name, &submission, false)).await;
     let record = changed.plan.expect("a plan");
     assert_eq!(record.plan.body.summary.slots, 4096);
     let start = Op::Start { cluster: default_cluster(), plan: record.plan.id.clone() };

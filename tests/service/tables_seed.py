@@ -36,6 +36,13 @@ def draw_request(tables, rng):
     """Returns a request that moves some slots with rows."""
     owners = tables.list_owners()
     spares = [server for server in tables.servers if server not in owners]
+    for server in list(owners):
+        if tables.call("GET", f"{CLUSTER}/shards/{server.address}")["state"] == "active":
+            continue
+        # After an aborted drain, the shard accepts no slots, and the same request plans the rest.
+        remaining = owners.pop(server)
+        if len(remaining) >= SLOTS_PER_MOVE:
+            return {"drain_shards": [server.address]}
     if spares and (len(owners) == 1 or rng.random() < 0.5):
         return {"add": [rng.choice(spares).address]}
     source = rng.choice([server for server in owners if len(owners[server]) >= SLOTS_PER_MOVE])
@@ -46,18 +53,8 @@ def draw_request(tables, rng):
     return {"move_slots": {"ranges": ranges, "to": rng.choice(targets).address}}
 
 
-def remove_limited_shards(tables):
-    """An aborted change leaves its shard draining or with a limit, beyond which a move is invalid."""
-    for server in tables.list_owners():
-        shard = tables.call("GET", f"{CLUSTER}/shards/{server.address}")
-        if shard["state"] != "active" or shard.get("max_slots") is not None:
-            tables.request(drain_shards=[server.address])
-            tables.wait_until_idle()
-
-
 def start_move(tables, rng, step):
     """Returns a plan, and the mover that is suspended before `step` of one of its moves."""
-    remove_limited_shards(tables)
     # Otherwise the rows could be at their target already, and the move would have no steps.
     eventually(tables.is_reconciled, "the servers to match the topology")
     request = draw_request(tables, rng)

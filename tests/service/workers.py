@@ -76,7 +76,7 @@ class Workers(Deployment):
     def settle(self):
         """Posts the list of workers, as a platform does, until exactly those are healthy and have equal shares."""
 
-        request = {"desired": {"nodes": list(self.workers), "prune": True}, "goal": {"kind": "balance"}, "start": True}
+        request = {"desired": {"nodes": list(self.workers), "prune": True}, "rebalance": {"by": "slots"}, "start": True}
 
         def poll():
             self.try_post(f"{CLUSTER}/plans", request)

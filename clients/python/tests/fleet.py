@@ -81,7 +81,7 @@ class Fleet(Processes):
     def roll_out(self, *change):
         """Runs a command that proposes a plan, then approves and starts the plan. Returns its ID."""
         plan = self.cli("plan", "show", self.cli(*change)["plan"]["id"])
-        acks = [f"--ack={check['name']}" for check in plan["checks"] if check["needs_ack"]]
+        acks = [f"--ack={check['code']}" for check in plan["checks"] if check["needs_ack"]]
         self.cli("plan", "approve", plan["id"], "--digest", plan["digest"], *acks)
         self.cli("plan", "start", plan["id"])
         return plan["id"]

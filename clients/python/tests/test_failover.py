@@ -204,7 +204,7 @@ def test_drain_revives_no_deleted_value_unless_its_plan_warns(fleet, plain_keys)
     client.delete_many(moved)
     plan = fleet.cli("plan", "show", fleet.finish("plan", "create", "--drain", added))
     fleet.catch_up(cache)
-    warns = any(check["name"] == "stale-cache" and check["level"] == "warn" for check in plan["checks"])
+    warns = any(check["code"] == "stale-cache" and check["level"] == "warn" for check in plan["checks"])
     assert moved and bool(client.get_many(moved)) == warns == plain_keys
 
 

@@ -194,9 +194,7 @@ impl Api {
     pub fn node(&self, text: &str) -> Result<NodeId, CliError> {
         let nodes = self.call(self.cluster.nodes())?;
         let address = text.parse::<Address>().ok();
-        if let Some(node) =
-            nodes.iter().find(|node| address.as_ref().is_some_and(|at| at.host == node.host && at.port == node.port))
-        {
+        if let Some(node) = nodes.iter().find(|node| address.as_ref() == Some(&node.address)) {
             return Ok(node.id.clone());
         }
         resolve_prefix("node", text, nodes.iter().map(|node| node.id.as_str()), Exit::NotFound)?

@@ -18,7 +18,7 @@ pub const GROUPS: [(&str, &[&str]); 5] = [
 ];
 
 /// The options that `-h` shows, for each command that has too many. The empty path is the top level.
-const COMMON_OPTIONS: [(&str, &[&str]); 15] = [
+const COMMON_OPTIONS: [(&str, &[&str]); 14] = [
     ("", &["endpoint", "cluster", "output", "yes"]),
     ("apply", &["seed", "add", "drain", "drain-shard", "repair", "file", "prune", "dry-run", "pass", "tls"]),
     ("check", &["seed", "user", "pass", "tls"]),
@@ -32,7 +32,6 @@ const COMMON_OPTIONS: [(&str, &[&str]); 15] = [
     ("cluster create", &["driver", "approvals", "reason"]),
     ("cluster set", &["driver", "approvals", "author-may-approve", "slots-per-second", "window", "probe", "reason"]),
     ("plan create", &["add", "drain", "weight", "replicas", "repair", "revert", "dry-run", "offline", "reason"]),
-    ("plan verify", &["nodes", "stats", "slot"]),
     ("compare", &["nodes", "current", "to", "add", "drain", "family", "svg", "keys"]),
 ];
 
@@ -52,8 +51,7 @@ const EXAMPLES: &[&str] = &[
     "plan create --offline nodes.txt --add 1",
     "plan list --state proposed",
     "plan show p-7q2m4xkz",
-    "plan diff p-7q2m4xkz plan.json",
-    "plan verify plan.json --nodes nodes.txt",
+    "plan diff p-7q2m4xkz p-3fd6w2ha",
     "plan approve p-7q2m4xkz --digest sha256:22d6be59…",
     "plan reject p-7q2m4xkz --reason \"not during the sale\"",
     "plan withdraw p-7q2m4xkz",
@@ -89,7 +87,7 @@ const EXAMPLES: &[&str] = &[
     "slot of-key user:42",
     "slot show 4000",
     "audit list --action plan.approve",
-    "audit list --watch",
+    "audit list --cluster prod --watch",
     "compare --nodes 10 --to 11",
     "dev --with-redis 3",
     "init --dir group --host 10.0.0.1,10.0.0.2,10.0.0.3",

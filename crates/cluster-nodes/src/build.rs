@@ -54,14 +54,14 @@ pub(super) fn adopt(
         let is_reporter = |view: &&View| view.myself().is_some_and(|me| me.id == *id);
         if line.ranges.is_empty() && !line.myself && running.is_some_and(|others| !others.iter().any(is_reporter)) {
             notes.push(format!(
-                "primary {id} is unreachable and owns no slots: imported with max_slots 0; if it is a new shard, run \
-                 `shard set {id} --max-slots none` when it recovers"
+                "primary {id} is unreachable and owns no slots: adopted with max_slots 0; if it is a new shard, \
+                 remove that limit when it recovers"
             ));
             shard.max_slots = Some(0);
         }
     }
     if shards.is_empty() {
-        return Err(malformed(0, "there is no primary to import"));
+        return Err(malformed(0, "there is no primary to adopt"));
     }
     let table = table(&shards, &members).map_err(|reason| malformed(0, reason))?;
     let uncovered = table.unassigned_count();
@@ -304,7 +304,7 @@ fn members(lines: &Lines, is_live: bool) -> Result<(BTreeMap<&NodeId, Member<'_>
             }
             (Role::Master, _) => {
                 notes.push(format!(
-                    "primary {id} is marked {flag} and owns {}: imported with max_slots {owned}; its \
+                    "primary {id} is marked {flag} and owns {}: adopted with max_slots {owned}; its \
                      slots cannot move until it recovers or fails over; remove the limit afterwards",
                     plural(owned, "slot")
                 ));
@@ -324,13 +324,12 @@ fn members(lines: &Lines, is_live: bool) -> Result<(BTreeMap<&NodeId, Member<'_>
                 continue;
             }
             (Role::ReplicaOf(primary), Health::Suspected | Health::Failed) if is_live => {
-                notes
-                    .push(format!("replica {id} of {primary} is marked {flag}: imported as active; check the cluster"));
+                notes.push(format!("replica {id} of {primary} is marked {flag}: adopted as active; check the cluster"));
                 NodeState::Active
             }
             (Role::ReplicaOf(primary), Health::Suspected | Health::Failed) => {
                 notes.push(format!(
-                    "replica {id} of {primary} is marked {flag}: imported as lost; undrain it when it recovers"
+                    "replica {id} of {primary} is marked {flag}: adopted as lost; undrain it when it recovers"
                 ));
                 NodeState::Lost
             }

@@ -65,7 +65,7 @@ pub enum ParseError {
 /// - A node in handshake is skipped.
 /// - A `fail`, `fail?` or `noaddr` primary without slots is skipped, along with its replicas.
 /// - A failing primary with slots is imported with `max_slots` set to its slot count.
-/// - A failing replica is imported as lost, so that no plan promotes it.
+/// - A failing replica is adopted as lost, so that no plan promotes it.
 /// - A `noaddr` replica is skipped.
 ///
 /// # Errors
@@ -77,7 +77,7 @@ pub fn adopt(text: &[u8], default_host: Option<&Host>) -> Result<ImportedCluster
 
 /// Like [`adopt`], for a live cluster. `others` holds the other nodes' `CLUSTER NODES` output, which is used to correct
 /// the roles, the slot owners and the `myself` host in `text`. Migrating and importing slots are accepted. Failing
-/// replicas are imported as active, and so are failing primaries that may hold keys; drift detection reports
+/// replicas are adopted as active, and so are failing primaries that may hold keys; drift detection reports
 /// these nodes later.
 ///
 /// # Errors

@@ -7,10 +7,10 @@
 use std::collections::BTreeSet;
 
 use slotkeeper_core::domain::{
-    DriverKind, Goal, LoadMetric, NodeId, Objective, PlanBody, Shard, ShardId, ShardLoad, ShardState, Slot, SlotRange,
-    SlotTable, Statistics, Tolerance, Weight,
+    DriverKind, Goal, LoadMetric, NodeId, PlanBody, Shard, ShardId, ShardLoad, ShardState, Slot, SlotRange, SlotTable,
+    Statistics, Tolerance, Weight,
 };
-use slotkeeper_planner::{Input, check, plan_for};
+use slotkeeper_planner::{Input, check, plan};
 
 const SLOTS: usize = 16384;
 const SEEDS: u64 = 4;
@@ -167,8 +167,6 @@ struct Row {
     event: &'static str,
     seed: u64,
     moves: u32,
-    /// The moves under the default objective.
-    default_moves: u32,
     bound: u32,
     cpu_ms: f64,
     unreached: Option<Unreached>,
@@ -238,24 +236,13 @@ fn plans(skew: usize, seed: u64) -> Vec<Row> {
             let Cluster { table, shards: all } = &Cluster::new(shards, kind);
             let input = Input { table, shards: all, lost: &lost, statistics: Some(&statistics) };
             let started = cpu_ms();
-            let body = plan_for(&input, goal, Objective::Moves, &limits).expect("feasible");
+            let body = plan(&input, goal, &limits).expect("feasible");
             let cpu_ms = cpu_ms() - started;
             if let Err(violations) = check(&input, goal, &limits, &body) {
                 panic!("{}, {shards} shards, {event}, seed {seed}: {violations:#?}", SKEWS[skew]);
             }
             let (moves, bound) = (body.summary.slots, body.summary.lower_bound);
-            let default_moves = body.figures.load.as_ref().expect("a plan for load").costs.ranges.slots;
-            rows.push(Row {
-                skew,
-                shards,
-                event,
-                seed,
-                moves,
-                default_moves,
-                bound,
-                cpu_ms,
-                unreached: unreached(&body, &loads),
-            });
+            rows.push(Row { skew, shards, event, seed, moves, bound, cpu_ms, unreached: unreached(&body, &loads) });
         }
     }
     rows
@@ -280,8 +267,8 @@ fn main() {
     for (name, filter) in PLANS {
         print_row(name, &rows, filter, |rows| rows.len().to_string());
     }
-    let default_moves = |rows: &[&Row]| rows.iter().map(|row| row.default_moves).sum::<u32>().to_string();
-    print_row("slots that default plans within their bands move", &rows, Row::is_within, default_moves);
+    let moves = |rows: &[&Row]| rows.iter().map(|row| row.moves).sum::<u32>().to_string();
+    print_row("slots that plans within their bands move", &rows, Row::is_within, moves);
     print_row("CPU ms: p50, p99, max", &rows, |_| true, times);
     println!();
     for row in rows.iter().filter(|row| row.is_above() || row.is(Unreached::NotFound) || row.is(Unreached::Missed)) {

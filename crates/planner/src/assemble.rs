@@ -1,6 +1,6 @@
 //! Combines slot moves and role changes into one verified plan, for the controller and for offline plans alike.
 
-use slotkeeper_core::domain::{ActionKind, Goal, Limits, Objective, PlanBody, Resizes, SlotMove};
+use slotkeeper_core::domain::{ActionKind, Goal, Limits, PlanBody, Resizes, SlotMove};
 
 use crate::{
     Input, OwnerHistory, PlanError, check, check_scoped, check_slot_move, plan_scoped, plan_with_history, slot_move,
@@ -18,8 +18,6 @@ pub struct AssemblyInput<'a> {
     pub scope: &'a Resizes,
     /// The slots to move, if the request names them. `goal` and `scope` are then ignored.
     pub move_slots: Option<&'a SlotMove>,
-    /// Decides which slots move.
-    pub objective: Objective,
     /// The rate and concurrency limits.
     pub limits: &'a Limits,
     /// The previous owners of the slots.
@@ -44,11 +42,11 @@ pub enum AssemblyError {
 /// # Errors
 /// Returns the errors of [`plan_with_history`], and the violations that the verifier finds.
 pub fn assemble(assembly: &AssemblyInput<'_>) -> Result<PlanBody, AssemblyError> {
-    let AssemblyInput { input, goal, scope, move_slots, objective, limits, history, promotions } = *assembly;
+    let AssemblyInput { input, goal, scope, move_slots, limits, history, promotions } = *assembly;
     let body = match (move_slots, goal) {
         (Some(named), _) => slot_move::plan(&input, named, limits)?,
-        (None, Some(goal)) => plan_with_history(&input, goal, objective, limits, history)?,
-        (None, None) => plan_scoped(&input, scope, objective, limits, history)?,
+        (None, Some(goal)) => plan_with_history(&input, goal, limits, history)?,
+        (None, None) => plan_scoped(&input, scope, limits, history)?,
     };
     let body = with_leading_waves(body, vec![promotions.to_vec()]);
     let verdict = match (move_slots, goal) {

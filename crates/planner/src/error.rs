@@ -7,27 +7,23 @@ use slotkeeper_core::domain::{Invalid, LoadMetric, ShardId, Slot};
 /// The reason that a plan could not be created.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
-    /// The goal or objective requires slot statistics, but none were provided.
+    /// The goal requires slot statistics, but none were provided.
     #[error(
-        "{needed_by} requires per-slot {}; provide statistics with the columns slot and {}",
-        .metric.as_str(), .metric.as_str()
+        "a rebalance by {} requires a value for each slot; provide statistics with the columns slot and {}",
+        .metric.as_str(), .metric.unit()
     )]
     StatisticsMissing {
         /// The required metric.
         metric: LoadMetric,
-        /// The goal or objective that requires it.
-        needed_by: &'static str,
     },
     /// The statistics lack the required metric.
     #[error(
-        "{needed_by} requires per-slot {}, but the statistics have no column {}",
-        .metric.as_str(), .metric.as_str()
+        "a rebalance by {} requires a value for each slot, but the statistics have no column {}",
+        .metric.as_str(), .metric.unit()
     )]
     ColumnMissing {
         /// The required metric.
         metric: LoadMetric,
-        /// The goal or objective that requires it.
-        needed_by: &'static str,
     },
     /// The per-slot statistics have no entry for some slots that have an owner.
     #[error(
@@ -42,10 +38,7 @@ pub enum PlanError {
         /// The first omitted slot.
         first: Slot,
     },
-    /// The `bytes` objective was combined with the `balance_load` goal. Both decide which slots move, so they conflict.
-    #[error("the objective `bytes` cannot be combined with the goal balance_load, which selects slots by load")]
-    ObjectiveMismatch,
-    /// The `balance_load` goal gives no slots to a shard of weight 0, but the shard's `min_slots` requires some.
+    /// A rebalance by load gives no slots to a shard of weight 0, but the shard's `min_slots` requires some.
     #[error(
         "cannot balance load: {shard} has weight 0 but min_slots {min}; lower min_slots to {pins}, or raise its weight"
     )]
@@ -220,7 +213,7 @@ impl PlanError {
     pub const fn field(&self) -> &'static str {
         match self {
             Self::CannotMove { .. } => "move_slots",
-            _ => "goal",
+            _ => "rebalance",
         }
     }
 }

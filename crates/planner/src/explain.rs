@@ -2,8 +2,8 @@
 //! bound on moves. A shard's *band* is the range of slot counts, or of load, that the goal allows it.
 
 use slotkeeper_core::domain::{
-    Action, ActionKind, Band, Goal, HotSlot, LoadReport, Objective, Plan, ShardChange, ShardId, ShardLoad, ShardState,
-    Slot, SlotSet, Tolerance, inflect, plural,
+    Action, ActionKind, Band, Goal, HotSlot, LoadReport, Plan, ShardChange, ShardId, ShardLoad, ShardState, Slot,
+    SlotSet, Tolerance, inflect, plural,
 };
 
 /// A slot's ownership at the time the plan was created.
@@ -23,11 +23,8 @@ pub fn explain_slot(plan: &Plan, history: &SlotHistory<'_>, slot: Slot) -> Vec<S
         return explainer.moves(history, slot, action);
     }
     let Some(owner) = history.owner else {
-        let reason = if explainer.plan.intent.goal == Goal::DrainOnly {
-            ": the goal drain_only does not assign slots"
-        } else {
-            ""
-        };
+        let reason =
+            if explainer.plan.intent.goal == Goal::DrainOnly { ": a failover does not assign slots" } else { "" };
         return vec![format!("slot {slot} remains unassigned{reason}")];
     };
     explainer.stays(slot, owner)
@@ -91,17 +88,9 @@ impl<'a> Explainer<'a> {
     fn choice(&self) -> String {
         let figures = &self.plan.body.figures;
         let summary = &self.plan.body.summary;
-        let bytes = figures.costs.as_ref().filter(|costs| costs.objective == Objective::Bytes);
-        match (&figures.load, bytes) {
-            (Some(load), _) if summary.slots > load.costs.moves.slots => format!(
-                "selected by {} to keep ranges contiguous ({} after; {} with the fewest moves)",
-                load.metric.as_str(),
-                summary.ranges_after,
-                load.costs.moves.ranges
-            ),
-            (Some(load), _) => format!("selected by {}", load.metric.as_str()),
-            (None, Some(costs)) => format!("selected to minimize bytes moved ({} in total)", costs.chosen.bytes),
-            (None, None) => {
+        match &figures.load {
+            Some(load) => format!("selected by {}", load.metric.as_str()),
+            None => {
                 format!(
                     "selected to minimize ranges ({} before, {} after)",
                     summary.ranges_before, summary.ranges_after
@@ -213,7 +202,7 @@ impl<'a> Explainer<'a> {
     /// load.
     fn hot_slots(&self) -> impl Iterator<Item = (&'a HotSlot, String)> {
         self.plan.body.figures.load.iter().flat_map(|load| {
-            let metric = load.metric.as_str();
+            let metric = load.metric.unit();
             let tolerance = load.requested.percent();
             let description = move |hot: &HotSlot| {
                 format!("{} {metric}, which exceeds every shard's band at {tolerance} % tolerance", hot.load)
@@ -286,7 +275,7 @@ impl<'a> Explainer<'a> {
         let id = &change.id;
         let quota = change.quota;
         if let Some((figures, load)) = self.load(id) {
-            let metric = figures.metric.as_str();
+            let metric = figures.metric.unit();
             let total = figures.total;
             let lo = load.lo;
             let hi = load.hi;
@@ -323,7 +312,7 @@ impl<'a> Explainer<'a> {
             return format!("{id} is lost: all of its {before} slots are reassigned without their keys");
         }
         if let Some((figures, load)) = self.load(id) {
-            let metric = figures.metric.as_str();
+            let metric = figures.metric.unit();
             let before = load.before;
             let lo = load.lo;
             let hi = load.hi;
@@ -505,7 +494,7 @@ fn hot_slot_qualifier(load: Option<&LoadReport>) -> &'static str {
 }
 
 pub(super) fn no_load_message(load: &LoadReport) -> String {
-    format!("the statistics report 0 {} for every slot", load.metric.as_str())
+    format!("the statistics report 0 {} for every slot", load.metric.unit())
 }
 
 fn constraints(change: &ShardChange) -> String {
@@ -524,8 +513,7 @@ fn goal(goal: Goal) -> String {
     match goal {
         Goal::Balance { tolerance: Tolerance(0) } => "exact balance".to_owned(),
         Goal::Balance { tolerance } => format!("balance within {} %", tolerance.percent()),
-        Goal::BalanceAbove { trigger } => format!("balance above {} %", trigger.percent()),
-        Goal::DrainOnly => "drain_only".to_owned(),
+        Goal::DrainOnly => "a failover".to_owned(),
         Goal::Budget { max_moves } => format!("these counts (the best reachable in {})", plural(max_moves, "move")),
         Goal::BalanceLoad { metric, tolerance } => {
             format!("balance of {} within {} %", metric.as_str(), tolerance.percent())

@@ -14,14 +14,13 @@
 
 use std::collections::BTreeSet;
 
-use model::goal::{self, TargetCounts};
+use model::goal::TargetCounts;
 use model::index::IndexedInput;
 use model::scope;
 use model::targets::Bands;
-use select::{affinity, objective};
+use select::affinity;
 use slotkeeper_core::domain::{
-    Goal, Limits, LoadMetric, Objective, PlanBody, Resize, Resizes, Shard, ShardId, Slot, SlotTable, Statistics,
-    Tolerance, plural,
+    Goal, Limits, PlanBody, Resize, Resizes, Shard, ShardId, Slot, SlotTable, Statistics, Tolerance, plural,
 };
 
 mod assemble;
@@ -40,7 +39,6 @@ mod schedule;
 mod select;
 mod slot_move;
 mod switchover;
-mod tolerance_curve;
 mod verify;
 
 pub use assemble::{AssemblyError, AssemblyInput, assemble};
@@ -83,45 +81,27 @@ pub struct Input<'a> {
 /// Returns [`PlanError`] if the input or limits are invalid, required statistics are missing, or the goal is
 /// infeasible.
 pub fn plan(input: &Input<'_>, goal: Goal, limits: &Limits) -> Result<PlanBody, PlanError> {
-    plan_for(input, goal, Objective::Ranges, limits)
+    plan_with_history(input, goal, limits, &OwnerHistory::default())
 }
 
-/// Like [`plan`], but `objective` decides which slots move. The objective changes the number of moves only if `goal`
-/// balances load.
+/// Like [`plan`], but prefers to move slots back to their previous owners in `history`, as long as that needs no
+/// extra move. It does so even if the table ends with more slot ranges. Load goals ignore `history`.
 ///
 /// # Errors
-/// As for [`plan`]. [`Objective::Bytes`] also requires byte statistics and cannot be combined with a load goal.
-pub fn plan_for(input: &Input<'_>, goal: Goal, objective: Objective, limits: &Limits) -> Result<PlanBody, PlanError> {
-    plan_with_history(input, goal, objective, limits, &OwnerHistory::default())
-}
-
-/// Like [`plan_for`], but prefers to move slots back to their previous owners in `history`, as long as that needs no
-/// extra move. It does so even if the table ends with more slot ranges. [`Objective::Bytes`] and load goals ignore
-/// `history`.
-///
-/// # Errors
-/// As for [`plan_for`].
+/// As for [`plan`].
 pub fn plan_with_history(
     input: &Input<'_>,
     goal: Goal,
-    objective: Objective,
     limits: &Limits,
     history: &OwnerHistory,
 ) -> Result<PlanBody, PlanError> {
     limits.validate().map_err(PlanError::Limits)?;
     let indexed = IndexedInput::new(input)?;
     if let Goal::BalanceLoad { metric, tolerance } = goal {
-        return match objective {
-            Objective::Ranges | Objective::Moves => load::plan(&indexed, metric, tolerance, objective, limits),
-            Objective::Bytes => Err(PlanError::ObjectiveMismatch),
-        };
-    }
-    if objective == Objective::Bytes {
-        indexed.slot_metric(LoadMetric::Bytes, "the objective bytes")?;
+        return load::plan(&indexed, metric, tolerance, limits);
     }
     let preferred = TargetCounts::of(goal, &indexed)?;
-    let mut body = select_moves(&indexed, &preferred, objective, limits, history);
-    body.figures.curve = tolerance_curve::of(goal, &indexed);
+    let mut body = select_moves(&indexed, &preferred, limits, history);
     if body.actions.is_empty() {
         let reason = empty_reason(goal, &indexed);
         let owner = |slot: Slot| usize::from(indexed.owners[slot.index()]);
@@ -139,23 +119,22 @@ pub fn plan_with_history(
 /// bounds. Unassigned slots get an owner. Among such plans, the result is the most even. See [`find_resizes`].
 ///
 /// # Errors
-/// As for [`plan_for`].
+/// As for [`plan`].
 pub fn plan_scoped(
     input: &Input<'_>,
     scope: &Resizes,
-    objective: Objective,
     limits: &Limits,
     history: &OwnerHistory,
 ) -> Result<PlanBody, PlanError> {
-    // Prefer the plan for exact balance, which can also round the shares in favor of the objective.
-    let exact = plan_with_history(input, Goal::EXACT_BALANCE, objective, limits, history)?;
+    // Prefer the plan for exact balance, which can also round the shares in favor of previous owners.
+    let exact = plan_with_history(input, Goal::EXACT_BALANCE, limits, history)?;
     let indexed = IndexedInput::new(input)?;
     if scope::permits(&indexed, scope, &exact) {
         return Ok(exact);
     }
     let targets = scope::choose_counts(&indexed, scope);
     let preferred = TargetCounts { bands: Bands::fixed(&targets), targets, left_unassigned: 0 };
-    let mut body = select_moves(&indexed, &preferred, objective, limits, history);
+    let mut body = select_moves(&indexed, &preferred, limits, history);
     if body.actions.is_empty() {
         let imbalance = review::find_imbalance(&body).map(|finding| format!("; {finding}"));
         body.no_plan_reason = Some(format!("no slot has to move{}", imbalance.unwrap_or_default()));
@@ -186,19 +165,15 @@ pub fn find_unfinished(input: &Input<'_>, mut resizes: Resizes) -> Result<Resize
 fn select_moves(
     indexed: &IndexedInput<'_>,
     preferred: &TargetCounts,
-    objective: Objective,
     limits: &Limits,
     history: &OwnerHistory,
 ) -> PlanBody {
-    let objective = if objective == Objective::Moves { Objective::Ranges } else { objective };
     let mut adjusted = preferred.clone();
-    let restored =
-        if objective == Objective::Ranges { affinity::owners(indexed, &mut adjusted, history) } else { None };
-    let restored = restored.map(|after| (adjusted, after));
-    let (desired, after, costs) = objective::choose(indexed, preferred, objective, restored);
-    let mut body = schedule::build_body(indexed, &desired, &after, limits);
-    body.figures.costs = costs;
-    body
+    if let Some(after) = affinity::owners(indexed, &mut adjusted, history) {
+        return schedule::build_body(indexed, &adjusted, &after, limits);
+    }
+    let after = select::choose_owners(indexed, preferred);
+    schedule::build_body(indexed, preferred, &after, limits)
 }
 
 fn empty_reason(goal: Goal, indexed: &IndexedInput<'_>) -> String {
@@ -225,12 +200,7 @@ fn empty_reason(goal: Goal, indexed: &IndexedInput<'_>) -> String {
         Goal::Balance { tolerance } if tolerance > Tolerance(0) => {
             format!("every shard is already within {} % of its share", tolerance.percent())
         }
-        Goal::BalanceAbove { trigger } if !goal::is_triggered(indexed, trigger) => {
-            format!("no shard deviates from its share by more than {} % of its slots", trigger.percent())
-        }
-        Goal::Balance { .. } | Goal::BalanceAbove { .. } | Goal::BalanceLoad { .. } => {
-            "every shard already owns its exact share".to_owned()
-        }
+        Goal::Balance { .. } | Goal::BalanceLoad { .. } => "every shard already owns its exact share".to_owned(),
     }
 }
 

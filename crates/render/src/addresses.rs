@@ -44,7 +44,7 @@ impl Addresses {
         let mut addresses = Self::default();
         for node in nodes {
             let shard = (node.role == NodeRole::Primary).then(|| node.shard.as_str());
-            addresses.insert(node.id.as_str(), shard, node.address().to_string());
+            addresses.insert(node.id.as_str(), shard, node.address.to_string());
         }
         addresses
     }

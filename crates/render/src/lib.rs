@@ -3,7 +3,6 @@
 #![expect(missing_docs, reason = "most public items are page models whose fields repeat the documented API types")]
 
 pub mod addresses;
-pub mod curve;
 pub mod format;
 pub mod html;
 pub mod remedy;

@@ -26,6 +26,7 @@ impl Shell<'_> {
         let parts = remedy.phrases().into_iter().map(|phrase| match (phrase, self) {
             (Phrase::GroupText(_), Self::Seed(..)) => String::new(),
             (Phrase::Text(text) | Phrase::GroupText(text), _) => text,
+            (Phrase::ShellText(text), _) => text.to_owned(),
             (Phrase::Step(step), Self::Seed(flags, request)) => render_for_seed(&step, flags, request),
             (Phrase::Step(step), Self::Group(flags)) => format!("run `slotkeeper{flags} {}`", step.arguments()),
         });
@@ -37,9 +38,12 @@ fn render_for_seed(step: &RemedyStep, flags: &str, request: &str) -> String {
     let apply = |options: &str| format!("run `slotkeeper apply{flags}{options}`");
     match step {
         RemedyStep::Check => format!("run `slotkeeper check{flags}`"),
-        RemedyStep::Repair | RemedyStep::DiscardStrayKeys | RemedyStep::GiveUp { .. } | RemedyStep::TakeBack { .. } => {
-            apply(&step.flags())
-        }
+        RemedyStep::Rebalance
+        | RemedyStep::BalancePrimaries
+        | RemedyStep::Repair
+        | RemedyStep::DiscardStrayKeys
+        | RemedyStep::GiveUp { .. }
+        | RemedyStep::TakeBack { .. } => apply(&step.flags()),
         RemedyStep::Resume { .. } => apply(&format!("{request}{}", step.flags())),
         // Every run reads the servers anew.
         RemedyStep::Import { .. } => apply(" --repair"),
@@ -52,10 +56,11 @@ fn render_for_seed(step: &RemedyStep, flags: &str, request: &str) -> String {
     }
 }
 
-/// Renders `remedy` for the console. A step that has no button or page is shown as a command.
+/// Renders `remedy` for the console. A step that has no button or page is described in words.
 pub(crate) fn hint(remedy: &Remedy) -> Markup {
     let parts = remedy.phrases().into_iter().map(|phrase| match phrase {
         Phrase::Text(text) | Phrase::GroupText(text) => code_spans(&text).0,
+        Phrase::ShellText(_) => String::new(),
         Phrase::Step(step) => render_for_console(&step),
     });
     Markup(parts.collect())
@@ -77,11 +82,11 @@ fn render_for_console(step: &RemedyStep) -> String {
         RemedyStep::Abort => choose("Abort"),
         RemedyStep::ProposeRest { .. } => format!("{} on the plan's page", choose("Propose the rest")),
         RemedyStep::TakeBack { .. }
+        | RemedyStep::Rebalance
+        | RemedyStep::BalancePrimaries
         | RemedyStep::Import { .. }
         | RemedyStep::Undrain { .. }
-        | RemedyStep::SetAddress { .. } => {
-            format!("run <code>{}</code>", escape(step.arguments()))
-        }
+        | RemedyStep::SetAddress { .. } => code_spans(&step.to_string()).0,
     }
 }
 
@@ -105,6 +110,28 @@ mod tests {
         let html = hint(&remedy).0;
         assert!(html.starts_with("change allow_networks"), "{html}");
         assert!(html.ends_with("; or choose <b>Abort</b>, then choose <b>Propose repair</b>"), "{html}");
+    }
+
+    #[test]
+    fn api_and_console_name_no_command() {
+        let node: slotkeeper_core::domain::Address = "h:1".parse().unwrap();
+        let remedy = Remedy::All(vec![
+            Remedy::GiveUp { nodes: vec![node.clone()], may_have_moved: true, may_have_successor: true },
+            Remedy::FollowMove { from: node.clone(), to: node.clone() },
+            Remedy::AbortAndRemove(node.clone()),
+            Remedy::Import(node),
+            Remedy::Undrain("n".parse().unwrap()),
+            Remedy::AwaitRecoveryBriefly { wait_max_secs: 1 },
+            Remedy::CollectKeys,
+            Remedy::Rebalance,
+            Remedy::BalancePrimaries,
+            Remedy::AcceptBigKey,
+            Remedy::ReviewRestore,
+            Remedy::AbortAndProposeRest,
+        ]);
+        for text in [remedy.to_string(), hint(&remedy).0] {
+            assert!(!text.contains("--") && !text.contains("run ") && !text.contains("slotkeeper"), "{text}");
+        }
     }
 
     #[test]

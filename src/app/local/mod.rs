@@ -96,6 +96,7 @@ fn start(options: &LocalOptions) -> Result<Box<dyn LocalController>, LocalError>
     let (controller, token) = runtimes.serving.block_on(async {
         let controller = Controller::new(raft);
         controller.nodes().set_drivers(drivers.clone());
+        controller.nodes().set_local();
         supervise(&Handle::current(), controller.spawn_background(stopping.clone()), stopping);
         tokio::spawn(state_dir::record_nodes(controller.clone(), state_dir.path().to_owned()));
         let token = sign_in(&controller).await;

@@ -18,7 +18,8 @@ use tracing::{info, warn};
 use self::tracker::HealthTracker;
 use super::nodes::fitness::{Role, check_servers};
 use super::planning::draft::draft;
-use super::{Caller, Change, Cluster, ControlError, Controller, Op, Propose, SteerVerb};
+use super::planning::task::{Strategy, Task};
+use super::{Caller, Change, Cluster, ControlError, Controller, Op, SteerVerb};
 use crate::state::{Edit, UndoLog};
 
 /// Maximum number of concurrent probes per cluster. Also the maximum number of status changes in one log entry.
@@ -366,10 +367,11 @@ impl HealthChecker {
         changes: &[Change],
         goal: Option<Goal>,
     ) -> Result<Option<Arc<Plan>>, ControlError> {
-        let propose = Propose { goal, reason: caller.reason.clone().unwrap_or_default(), ..Propose::default() };
+        let mut task = Task::new(goal.map_or(Strategy::Resize, Strategy::Rebalance), changes.to_vec());
+        task.reason = caller.reason.clone().unwrap_or_default();
         let now = self.controller.now();
         let random = &|| self.controller.random().bits();
-        Ok(draft(after, changes, &propose, caller, now, random, None)?.plan.map(Arc::new))
+        Ok(draft(after, &task, caller, now, random, None)?.plan.map(Arc::new))
     }
 
     async fn submit(&self, caller: &Caller, op: Op) -> Result<(), ControlError> {

@@ -81,8 +81,8 @@ async fn check_server(
         }
         (Role::Replica | Role::NewReplicaOf(_) | Role::SuccessorOf(_), _) => {
             return Err(ProbeError::Inconclusive(format!(
-                "the controller may not promote this Redis replica; run `slotkeeper cluster set {} --probe redis` with \
-                 `--failover propose` or `--failover automatic`",
+                "the controller may not promote this Redis replica; cluster {} needs the probe `redis` and the \
+                 failover mode `propose` or `automatic`",
                 cluster.name
             )));
         }

@@ -1,15 +1,16 @@
-//! Finds out which servers the addresses of a desired state name, and derives the changes.
+//! Finds out which servers the addresses of a request name.
 
 use std::collections::BTreeMap;
 
 use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use slotkeeper_core::domain::{Address, ClusterName, NodeId, Rejection, ShardId};
+use slotkeeper_core::domain::{Address, NodeId, Rejection, ShardId, ShardRef};
 use slotkeeper_driver::NodeAdmin;
 
 use super::address::authorize_connection;
-use crate::controller::planning::desired::{self, Reconciliation};
-use crate::controller::{Caller, Cluster, ControlError, Controller, Desired, Nodes, ids};
+use crate::controller::planning::desired;
+use crate::controller::planning::task::Difference;
+use crate::controller::{Caller, Cluster, ControlError, Controller, Nodes, Patch, ids};
 
 const CONCURRENT_QUERIES: usize = 32;
 /// The number of recently removed servers that are asked for their ID.
@@ -18,50 +19,58 @@ const FORMER_ADDRESSES_MAX: usize = 8;
 const PAUSED_SERVER_RETRIES: usize = 3;
 
 impl Nodes<'_> {
-    /// Returns the changes that bring `cluster` to the `desired` state. Changes nothing.
+    /// Identifies the servers that `patch` lists, and returns how `cluster` differs from it. Changes nothing.
     ///
     /// # Errors
     /// Fails if a name does not resolve, an address that no node has is unreachable, a new server cannot join, or no
     /// plan can form the shards.
-    pub(in crate::controller) async fn reconcile(
+    pub(in crate::controller) async fn compare(
         self,
         caller: &Caller,
         cluster: &Cluster,
-        desired: &Desired,
-    ) -> Result<Reconciliation, ControlError> {
+        patch: &Patch,
+    ) -> Result<Difference, ControlError> {
         let Some(inspector) = self.inspector(cluster.driver) else {
-            return Ok(desired::reconcile(cluster, desired, &self.identify_by_address(cluster, desired)?)?);
+            return Ok(desired::compare(cluster, patch, &identify_by_address(cluster, patch)?)?);
         };
         let identifier = Identifier { controller: self.controller, caller, cluster, nodes: inspector.nodes() };
-        let mut listed = desired.listed();
-        listed.retain(|address| !desired.drain.contains(address));
+        let listed = patch.list_servers();
         let queries: Vec<_> = listed.iter().map(|address| identifier.identify(address)).collect();
         let found: Vec<NodeId> = stream::iter(queries).buffered(CONCURRENT_QUERIES).try_collect().await?;
-        let mut ids: BTreeMap<Address, NodeId> = listed.iter().cloned().zip(found).collect();
-        for address in desired.drain.iter().chain(&desired.drain_shards) {
-            ids.insert(address.clone(), identifier.identify_drained(address).await?);
-        }
-        for address in &listed {
-            let id = &ids[address];
-            if cluster.is_reserved(id) || desired.drain.iter().any(|drained| ids[drained] == *id) {
+        let ids: BTreeMap<Address, NodeId> = listed.iter().cloned().zip(found).collect();
+        for (address, id) in &ids {
+            if cluster.is_reserved(id) || patch.drain.contains(id) {
                 Box::pin(identifier.check_announced(address, id)).await?;
             }
         }
-        let mut reconciled = desired::reconcile(cluster, desired, &ids)?;
+        for (index, addition) in patch.add.iter().enumerate() {
+            let id = &ids[&addition.address];
+            if let Some(name) = &addition.name
+                && name != id
+            {
+                let reason = format!("the server reports ID {id}, not {name}; omit the name");
+                return Err(Rejection::invalid(&format!("add[{index}].name"), &reason).into());
+            }
+        }
+        let mut difference = desired::compare(cluster, patch, &ids)?;
+
         let new: Vec<Address> = listed.into_iter().filter(|at| !cluster.nodes.contains_key(&ids[at])).collect();
         let topology = cluster.planned_topology();
         let inspections: Vec<_> = new.iter().map(|at| inspector.nodes().inspect(&topology, at, &new)).collect();
         let candidates: Vec<_> = stream::iter(inspections).buffered(CONCURRENT_QUERIES).try_collect().await?;
-        reconciled.notes.extend(candidates.into_iter().flat_map(|candidate| candidate.notes));
-        match inspector.nodes().read_resizes(&cluster.topology(), &reconciled.resumable).await {
-            Ok(resumed) => reconciled.node_actions.resumed = resumed,
+        difference.notes.extend(candidates.into_iter().flat_map(|candidate| candidate.notes));
+        if !self.is_local() {
+            return Ok(difference);
+        }
+        match inspector.nodes().read_resizes(&cluster.topology(), &difference.resumable).await {
+            Ok(resumed) => difference.resumed = resumed,
             Err(_) if has_equal_shards(cluster) => {}
-            Err(error) => reconciled.notes.push(format!(
+            Err(error) => difference.notes.push(format!(
                 "cannot tell whether an interrupted run has left the shards uneven, which a rebalance would correct: \
                  {error}"
             )),
         }
-        Ok(reconciled)
+        Ok(difference)
     }
 
     /// Returns the node that `address` leads to, also through a host name or a published port.
@@ -72,6 +81,23 @@ impl Nodes<'_> {
             return Some(id.clone());
         }
         identifier.identify(address).await.ok().filter(|id| cluster.nodes.contains_key(id))
+    }
+
+    /// Returns the existing shard that `named` names, with the same addresses as [`Self::find_node`].
+    pub(in crate::controller) async fn find_shard(
+        self,
+        caller: &Caller,
+        cluster: &Cluster,
+        named: &ShardRef,
+    ) -> Result<ShardId, Rejection> {
+        let shard = match named {
+            ShardRef::Id(id) => cluster.shards.get(id).map(|shard| &shard.value.id),
+            ShardRef::Address(address) => {
+                let node = self.find_node(caller, cluster, address).await;
+                node.and_then(|node| cluster.shards.containing(&node))
+            }
+        };
+        shard.cloned().ok_or_else(|| Rejection::not_found("shard", named))
     }
 
     /// Returns the former shard and ID of the removed node that `address` leads to.
@@ -104,39 +130,38 @@ impl Nodes<'_> {
         let identifier = Identifier { controller: self.controller, caller, cluster, nodes: inspector.nodes() };
         identifier.identify_drained(address).await
     }
+}
 
-    /// Returns a pair of unused default ids for each address, avoiding the names in `taken`.
-    ///
-    /// # Errors
-    /// Returns [`Rejection::NotFound`] if the cluster does not exist.
-    pub fn fresh_names_for(
-        self,
-        cluster: &ClusterName,
-        addresses: &[Address],
-        taken: &[&str],
-    ) -> Result<Vec<(NodeId, ShardId)>, ControlError> {
-        Ok(ids::names(&*self.controller.cluster(cluster)?, addresses, taken))
-    }
-
-    /// Identifies servers that cannot be asked, and generates IDs for the new ones.
-    fn identify_by_address(
-        self,
-        cluster: &Cluster,
-        desired: &Desired,
-    ) -> Result<BTreeMap<Address, NodeId>, ControlError> {
-        let mut ids = BTreeMap::new();
-        for address in desired.drain.iter().chain(&desired.drain_shards) {
-            ids.insert(address.clone(), find_recorded(cluster, address)?);
+/// Identifies the listed servers if they cannot be asked, and generates IDs for the new ones that have no name.
+fn identify_by_address(cluster: &Cluster, patch: &Patch) -> Result<BTreeMap<Address, NodeId>, Rejection> {
+    let mut ids = BTreeMap::new();
+    let mut taken = Vec::new();
+    for addition in &patch.add {
+        taken.extend(addition.shard.as_ref().map(ShardId::as_str));
+        let Some(name) = &addition.name else { continue };
+        match cluster.find_at(&addition.address) {
+            Some(id) if id != name => {
+                return Err(Rejection::Exists { what: "address".to_owned(), id: addition.address.to_string() });
+            }
+            None if cluster.nodes.contains_key(name) => {
+                return Err(Rejection::Exists { what: "node".to_owned(), id: name.to_string() });
+            }
+            _ => {}
         }
-        let listed = desired.listed();
-        let new: Vec<_> = listed.iter().filter(|address| cluster.find_at(address).is_none()).cloned().collect();
-        let mut generated = self.fresh_names_for(&cluster.name, &new, &[])?.into_iter().map(|(id, _)| id);
-        for address in listed {
-            let id = cluster.find_at(&address).cloned().or_else(|| generated.next());
-            ids.insert(address, id.expect("one ID was generated per address"));
-        }
-        Ok(ids)
+        taken.push(name.as_str());
+        ids.insert(addition.address.clone(), name.clone());
     }
+    let mut unnamed = Vec::new();
+    for address in patch.list_servers() {
+        if let Some(id) = cluster.find_at(&address) {
+            ids.insert(address, id.clone());
+        } else if !ids.contains_key(&address) {
+            unnamed.push(address);
+        }
+    }
+    let generated = ids::names(cluster, &unnamed, &taken);
+    ids.extend(unnamed.into_iter().zip(generated));
+    Ok(ids)
 }
 
 struct Identifier<'a> {

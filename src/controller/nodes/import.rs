@@ -24,8 +24,6 @@ pub struct ImportOptions {
     pub replace: bool,
     /// Whether an import from a seed only computes its result.
     pub dry_run: bool,
-    /// Nodes to leave out if they are primaries without slots and replicas.
-    pub omit_empty: Vec<NodeId>,
     /// Servers to ask for the nodes and slots that a seed does not lead to.
     pub other_seeds: Vec<Address>,
     /// Failed primaries without slots to record, so that a plan can remove them.
@@ -70,7 +68,7 @@ pub async fn import_nodes_text(
     }
     let imported = cluster_nodes::adopt(text, default_host).map_err(|error| match error {
         ParseError::Malformed { .. } => Rejection::invalid("nodes_text", &error),
-        ParseError::OpenSlot { .. } => Rejection::conflict(format!("{error}; import from a seed instead")),
+        ParseError::OpenSlot { .. } => Rejection::conflict(format!("{error}; adopt from a seed instead")),
     })?;
     adopt(controller, caller, cluster, imported, options, replaced).await
 }
@@ -95,7 +93,7 @@ pub async fn import_seed(
     // error could first reveal details of servers outside the token's scope.
     let scope = controller.tokens().scope(&caller.actor, Permission::Administer);
     if !scope.is_all() {
-        let action = format!("import Redis servers: the role is limited to clusters {scope}");
+        let action = format!("adopt Redis servers: the role is limited to clusters {scope}");
         return Err(Rejection::Forbidden { role: caller.actor.role.to_string(), action }.into());
     }
     let before = controller.cluster(cluster)?;
@@ -104,7 +102,7 @@ pub async fn import_seed(
     let driver = before.driver;
     if shards > 0 && !options.replace {
         let reason = format!(
-            "cluster {name} already has {}: import into an empty cluster or set the option `replace` (--replace)",
+            "cluster {name} already has {}: adopt into an empty cluster or set the option `replace`",
             plural(shards, "shard")
         );
         return Err(Rejection::conflict(reason).into());
@@ -114,7 +112,7 @@ pub async fn import_seed(
         return Err(Rejection::conflict(reason).into());
     }
     let Some(inspector) = controller.nodes().inspector(DriverKind::Redis) else {
-        return Err(Rejection::conflict("cannot import from a seed: the redis driver is not available").into());
+        return Err(Rejection::conflict("cannot adopt from a seed: the redis driver is not available").into());
     };
     for address in options.other_seeds.iter().filter(|other| *other != seed).chain([seed]) {
         super::address::authorize_connection(controller, caller, inspector.nodes(), cluster, address).await?;
@@ -205,13 +203,6 @@ async fn adopt(
         check_same_cluster(&others, before, &nodes, &shards, &table)?;
         keep_reserved_replicas(before, &mut nodes, &mut shards, &mut table);
     }
-    for id in &options.omit_empty {
-        let is_empty = |shard: &Shard| shard.replicas.is_empty() && table.count_of(&shard.id) == 0;
-        if let Some(index) = shards.iter().position(|shard| shard.primary == *id && is_empty(shard)) {
-            table.remove_shard(&shards.remove(index).id).expect("the shard has no slots");
-            nodes.retain(|node| node.id != *id);
-        }
-    }
     notes.extend(options.zones.assign(&mut nodes, &names));
     notes.extend(overlap_warnings(&others, cluster, &nodes));
     if before.is_some() {
@@ -222,7 +213,7 @@ async fn adopt(
     notes.extend(assign_weights(&options.weights, &nodes, &mut shards)?);
     let replaces = before.map(|before| before.version());
     let change = Change::Import { nodes, shards, table, replaces };
-    let changed = controller.requests().change(caller, cluster, vec![change], None, options.dry_run).await?;
+    let changed = controller.requests().change(caller, cluster, vec![change], options.dry_run).await?;
     Ok(ImportResult { receipt: changed.receipt, cluster: changed.cluster, notes })
 }
 
@@ -271,7 +262,7 @@ fn check_same_cluster(
     let current = before.shards.values().map(|shard| &before.nodes[&shard.value.primary].value);
     Err(Rejection::conflict(format!(
         "these nodes belong to {origin}, with primaries such as {}; cluster {} has {}: use a node of the same \
-         cluster, or, if most primaries were replaced, run `cluster delete` and `cluster adopt`",
+         cluster, or, if most primaries were replaced, delete the cluster and adopt it again",
         sample_addresses(imported),
         before.name,
         sample_addresses(current)

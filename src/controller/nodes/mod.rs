@@ -18,6 +18,7 @@ pub(super) mod succession;
 pub(super) mod survey;
 pub(super) mod takeover;
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use slotkeeper_core::domain::{DriverKind, Rejection};
@@ -41,6 +42,7 @@ pub struct Nodes<'a> {
 pub(super) struct NodeAccess {
     drivers: OnceLock<Drivers>,
     prober: OnceLock<Arc<Prober>>,
+    is_local: AtomicBool,
 }
 
 /// Polls the nodes on the leader, and shows the leader's observations on every member.
@@ -62,6 +64,16 @@ impl Nodes<'_> {
     /// Sets the prober with which requests check new cache servers. Only the first call has an effect.
     pub fn set_prober(self, prober: Arc<Prober>) {
         _ = self.access.prober.set(prober);
+    }
+
+    /// Declares that this controller runs inside a command. Its topology is then only a reading of the servers, and it
+    /// may have no record of an earlier attempt at a request.
+    pub fn set_local(self) {
+        self.access.is_local.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_local(self) -> bool {
+        self.access.is_local.load(Ordering::Relaxed)
     }
 
     /// Returns the driver of this kind, if it can query nodes.

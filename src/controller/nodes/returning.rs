@@ -10,7 +10,8 @@ use slotkeeper_driver::nodes::{Depth, NodeSurvey, Survey};
 use slotkeeper_driver::reading::Reading;
 
 use super::address::authorize_connection;
-use crate::controller::{Caller, Change, Cluster, ControlError, Nodes, Place, Propose, Request, Target};
+use crate::controller::planning::task::Difference;
+use crate::controller::{Caller, Change, Cluster, ControlError, Nodes, Place, Repair};
 
 impl Nodes<'_> {
     /// Returns the ID of the server at the address of `node`, if it replies and has another one.
@@ -37,37 +38,32 @@ impl Nodes<'_> {
         Ok((found.into_keys().collect(), changes))
     }
 
-    /// Restates a repair as a change of the topology, or returns `None` if it needs none. Changes nothing.
+    /// Returns the changes of the topology that a repair needs, or `None` if it only acts on servers. Changes nothing.
     ///
     /// # Errors
     /// Fails if a server that the request names is unreachable or belongs to another cluster.
-    pub(in crate::controller) async fn expand_repair(
+    pub(in crate::controller) async fn find_recovery(
         self,
         caller: &Caller,
         cluster: &Cluster,
-        request: &Request,
-    ) -> Result<Option<Request>, ControlError> {
-        let Some(propose) = Some(&request.propose).filter(|propose| propose.repair && !propose.clean_up) else {
-            return Ok(None);
-        };
-        let (Some(inspector), Target::Edits { changes: drains, done }) =
-            (self.inspector(cluster.driver), &request.target)
-        else {
-            return Ok(None);
-        };
+        repair: &Repair,
+    ) -> Result<Option<Difference>, ControlError> {
+        let Some(inspector) = self.inspector(cluster.driver) else { return Ok(None) };
+        let drains: Vec<Change> =
+            repair.lost.iter().filter(|id| cluster.nodes.contains_key(*id)).map(give_up).collect();
         let topology = cluster.topology();
         let survey = inspector.nodes().survey(&topology, Depth::Keys).await;
-        let mut options = propose.repair_options.clone();
+        let mut returning = BTreeSet::new();
         let mut changes = Vec::new();
         let mut lost: Vec<NodeId> = Vec::new();
         for (old, new) in drift::find_new_identities(&topology, &survey) {
             if !drains.contains(&give_up(&old)) {
                 changes.extend(replace(cluster, &old, new.clone())?);
-                options.returning.insert(new);
+                returning.insert(new);
                 lost.push(old);
             }
         }
-        for (address, shard) in &propose.repair_options.servers {
+        for (address, shard) in &repair.servers {
             authorize_connection(self.controller, caller, inspector.nodes(), &cluster.name, address).await?;
             let id = inspector.nodes().identify(&topology, address).await?;
             let is_silent =
@@ -75,7 +71,7 @@ impl Nodes<'_> {
             if survey.nodes.get(&id).is_some_and(is_silent) {
                 changes.push(set_address(&id, address.clone(), false));
             }
-            if cluster.nodes.contains_key(&id) || !options.returning.insert(id.clone()) {
+            if cluster.nodes.contains_key(&id) || !returning.insert(id.clone()) {
                 continue;
             }
             let reading = inspector.nodes().read_view(address).await?;
@@ -102,19 +98,32 @@ impl Nodes<'_> {
         let waiting = cluster.plans.values().flat_map(|record| record.plan.list_returning_servers());
         for node in waiting.filter(|node| cluster.unjoined.contains_key(*node)) {
             changes.push(Change::UndrainNode { node: node.clone() });
-            options.returning.insert(node.clone());
+            returning.insert(node.clone());
         }
         if changes.is_empty() && drains.is_empty() && !needs_new_owners(&topology, &survey) {
             return Ok(None);
         }
         lost.extend(topology.nodes().filter(|node| node.state == NodeState::Lost).map(|node| node.id.clone()));
         changes.extend(lost.iter().map(give_up).filter(|change| !drains.contains(change)));
-        changes.extend_from_slice(drains);
-        let changes = make_room(cluster, changes);
-        options.changes_topology = true;
-        let propose = Propose { repair: false, repair_options: options, ..propose.clone() };
-        Ok(Some(Request { target: Target::Edits { changes, done: done.clone() }, propose, ..request.clone() }))
+        changes.extend(drains);
+        Ok(Some(describe_recovery(make_room(cluster, changes), returning)))
     }
+}
+
+/// Returns the difference that applies `changes`, and removes the nodes that they give up.
+fn describe_recovery(changes: Vec<Change>, returning: BTreeSet<NodeId>) -> Difference {
+    let mut difference = Difference::default();
+    for change in &changes {
+        match change {
+            Change::AddNode { node, .. } => _ = difference.listed.insert(node.id.clone()),
+            Change::DrainNode { node, .. } => difference.node_actions.removals.push(node.clone()),
+            _ => {}
+        }
+    }
+    difference.named.extend(difference.listed.iter().chain(&difference.node_actions.removals).cloned());
+    difference.node_actions.returning = returning;
+    difference.changes = changes;
+    difference
 }
 
 /// Returns whether a primary with slots is lost, a replica must be promoted to reach its stray keys, or too many slots
@@ -130,8 +139,8 @@ fn needs_new_owners(topology: &Topology, survey: &Survey) -> bool {
         || table.unassigned_count() > COVERED_MAX && is_recorded()
 }
 
-/// Extends `changes` so that the surviving shards can hold all slots. An abort leaves a new shard limited to the slots
-/// that it has, or draining if it has none, and that shard can be the only survivor.
+/// Extends `changes` so that the surviving shards can hold all slots. Their `max_slots` can be too low, and the only
+/// survivor can be an empty shard that an abort has left draining.
 fn make_room(cluster: &Cluster, mut changes: Vec<Change>) -> Vec<Change> {
     let after = cluster.with_changes(&changes).or_else(|_| {
         let primaries = cluster.shards.values().map(|shard| &shard.value.primary);

@@ -24,7 +24,7 @@ pub async fn import_topology(
     options: &ImportOptions,
 ) -> Result<ImportResult, ControlError> {
     if options.replace {
-        return Err(Rejection::invalid("replace", &"a topology can be imported only into an empty cluster").into());
+        return Err(Rejection::invalid("replace", &"a topology can be adopted only into an empty cluster").into());
     }
     if let Some(moving) = topology.moving.iter().find(|moving| moving.serving == Serving::From) {
         let range = moving.range;
@@ -79,8 +79,8 @@ fn remove_replicas(topology: &mut Topology) -> Vec<String> {
     for shard in &mut topology.shards {
         for replica in std::mem::take(&mut shard.replicas) {
             notes.push(format!(
-                "replica {replica} is left out, because it may have missed writes: flush or resynchronize it, then run \
-                 `plan create --add {replica},replica-of={}`",
+                "replica {replica} is left out, because it may have missed writes: flush or resynchronize it, then add \
+                 it as a replica of {}",
                 shard.id
             ));
         }

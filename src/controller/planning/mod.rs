@@ -6,4 +6,6 @@ pub(super) mod explain;
 mod history;
 mod scope;
 pub(super) mod recovery;
-pub(super) mod slot_move;
+pub(super) mod revert;
+pub(super) mod roles;
+pub(super) mod task;

@@ -5,10 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{ActionKind, FindingCode, Goal, NodeId, NodeRepair, NodeState, PlanBody, ShardId, Slot};
+use slotkeeper_core::domain::{ActionKind, FindingCode, NodeId, NodeRepair, NodeState, PlanBody, ShardId, Slot};
 use slotkeeper_planner::{self as planner, Facts};
 
-use crate::controller::{Cluster, Propose};
+use super::task::Strategy;
+use crate::controller::Cluster;
 
 /// The nodes that need a repair.
 #[derive(Debug, Default)]
@@ -29,11 +30,17 @@ pub fn has_lost_primary(cluster: &Cluster) -> bool {
 pub fn add_node_repairs(
     body: PlanBody,
     cluster: &Cluster,
-    propose: &Propose,
+    strategy: &Strategy,
     found: &NodeFindings,
     facts: &Facts,
 ) -> PlanBody {
-    let is_full = propose.is_full_repair();
+    let (is_full, discards_stray_keys) = match *strategy {
+        Strategy::Repair { discards_stray_keys } | Strategy::Recovery { discards_stray_keys } => {
+            (true, discards_stray_keys)
+        }
+        _ => (false, false),
+    };
+    let is_clean_up = *strategy == Strategy::CleanUp;
     let promoted: BTreeSet<&NodeId> = body
         .actions
         .iter()
@@ -42,8 +49,7 @@ pub fn add_node_repairs(
             _ => None,
         })
         .collect();
-    let clear =
-        if propose.repair_options.discards_stray_keys { NodeRepair::DiscardKeys } else { NodeRepair::CollectKeys };
+    let clear = if discards_stray_keys { NodeRepair::DiscardKeys } else { NodeRepair::CollectKeys };
     let holders = facts.nodes.iter().filter(|(_, node)| node.stray_keys.found() > 0 && !node.lost);
     // A replica can give up keys only once it is promoted. Any other promoted node has the keys of its new slots.
     let holders = holders.filter(|(id, node)| node.is_replica() == promoted.contains(id));
@@ -62,7 +68,7 @@ pub fn add_node_repairs(
             NodeRepair::Meet => is_recorded,
             NodeRepair::CollectKeys | NodeRepair::DiscardKeys => is_recorded && (is_full || exposes_keys(&node)),
             NodeRepair::Reattach => is_recorded && is_full && !cluster.is_primary(&node) && !promoted.contains(&node),
-            NodeRepair::Forget => !is_recorded && (is_full || propose.clean_up && found.replaced.contains(&node)),
+            NodeRepair::Forget => !is_recorded && (is_full || is_clean_up && found.replaced.contains(&node)),
         };
         if is_needed {
             waves.entry(repair).or_default().push(ActionKind::RepairNode { node, repair });
@@ -101,13 +107,6 @@ fn is_unserved(slot: Slot, facts: &Facts) -> bool {
         facts.drift.iter().filter(|drift| drift.slots.contains(slot)).map(slotkeeper_core::domain::Drift::code);
     let may_have_dead_owner = facts.entering_lost_shards.contains(slot);
     kinds.any(|kind| kind == FindingCode::Uncovered || kind == FindingCode::ForeignClaim && may_have_dead_owner)
-}
-
-/// Gives a repair the goal that moves the slots of the `lost` shards and no others.
-pub fn limit_moves(cluster: &Cluster, propose: &Propose, lost: &BTreeSet<ShardId>) -> Propose {
-    let max_moves = lost.iter().map(|shard| cluster.table.count_of(shard)).sum();
-    let goal = propose.repair_options.changes_topology.then_some(Goal::Budget { max_moves });
-    Propose { goal: goal.or(propose.goal), ..propose.clone() }
 }
 
 /// Adds a switchover to each replica that has stray keys, because only a primary can migrate or delete them.

@@ -2,15 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{NodeId, NodeState, Plan, PlanState, Resize, Resizes, Shard, ShardId, ShardState};
+use slotkeeper_core::domain::{Goal, NodeId, NodeState, Plan, PlanState, Resize, Resizes, Shard, ShardId, ShardState};
 use slotkeeper_planner::{self as planner, Input, PlanError};
 
-use crate::controller::{Change, Cluster, Propose};
+use super::task::{Strategy, Task};
+use crate::controller::{Change, Cluster};
 use crate::state::{Edit, ShardSettings};
 
 /// The limit on the moves of a plan.
 #[derive(Default)]
 pub struct Scope {
+    /// The goal for all shards, if there is one.
+    pub goal: Option<Goal>,
     /// The resized shards, or `None` if the request has a goal for all shards.
     pub shards: Option<Resizes>,
     /// Whether no slot may move, because the only shards that would need it are no part of the request.
@@ -19,32 +22,37 @@ pub struct Scope {
     pub note: Option<String>,
 }
 
-/// Returns the scope of `propose`. `changes` must already be applied to `cluster`.
-pub fn find_scope(
-    cluster: &Cluster,
-    input: &Input<'_>,
-    changes: &[Change],
-    propose: &Propose,
-) -> Result<Scope, PlanError> {
-    if propose.goal.is_some() {
-        return Ok(Scope::default());
+/// Returns the scope of `task`, whose changes must already be applied to `cluster`.
+pub fn find_scope(cluster: &Cluster, input: &Input<'_>, task: &Task) -> Result<Scope, PlanError> {
+    match task.strategy {
+        Strategy::Rebalance(goal) => Ok(Scope { goal: Some(goal), ..Scope::default() }),
+        Strategy::Recovery { .. } => {
+            // This budget covers the slots of the lost shards and no others.
+            let max_moves = input.lost.iter().map(|shard| cluster.table.count_of(shard)).sum();
+            Ok(Scope { goal: Some(Goal::Budget { max_moves }), ..Scope::default() })
+        }
+        Strategy::MoveSlots(_) => Ok(Scope { shards: Some(Resizes::new()), ..Scope::default() }),
+        _ => find_resized_shards(cluster, input, task),
     }
-    if propose.move_slots.is_some() {
-        return Ok(Scope { shards: Some(Resizes::new()), ..Scope::default() });
-    }
-    let former = list_former_shards(cluster, changes);
+}
+
+fn find_resized_shards(cluster: &Cluster, input: &Input<'_>, task: &Task) -> Result<Scope, PlanError> {
+    let former = list_former_shards(cluster, &task.difference.changes);
     let mut resizes = planner::find_resizes(input, &former);
-    let mut marks = propose.node_actions.as_ref().map(|actions| actions.resumed.clone()).unwrap_or_default();
+    let mut marks = task.difference.resumed.clone();
     if !marks.is_empty() {
         marks = planner::find_unfinished(input, marks)?;
     }
     let is_active = |id: &ShardId| cluster.shards[id].value.state == ShardState::Active;
     let is_resumed = marks.keys().any(|id| is_active(id) && !resizes.contains_key(id));
     let note = is_resumed.then(|| "the plan continues the moves of an interrupted run".to_owned());
-    let mut continued = find_continued(cluster, propose, &resizes);
+    let mut continued = find_stopped_growth(cluster);
+    continued.retain(|id, _| task.difference.listed_shards.contains(id));
+    continued.extend(find_continued(cluster, task, &resizes));
     continued.extend(marks);
-    if former.is_empty() && continued.is_empty() && is_beside_unfinished_shards(cluster, input, propose) {
-        return Ok(Scope { shards: Some(Resizes::new()), keeps_slots: true, note });
+    if former.is_empty() && continued.is_empty() && is_beside_unfinished_shards(cluster, input, task) {
+        let goal = Some(Goal::Budget { max_moves: 0 });
+        return Ok(Scope { goal, shards: Some(Resizes::new()), keeps_slots: true, note });
     }
     // The weights no longer tell what a half-done request has asked for, not even of a shard that is still empty.
     let is_empty = |id: &ShardId| cluster.table.count_of(id) == 0;
@@ -53,15 +61,15 @@ pub fn find_scope(
         resizes.iter_mut().filter(|(id, _)| is_empty(id)).for_each(|(_, resize)| *resize = earlier);
     }
     resizes.extend(continued);
-    Ok(Scope { shards: Some(resizes), keeps_slots: false, note })
+    Ok(Scope { goal: None, shards: Some(resizes), keeps_slots: false, note })
 }
 
 /// Returns the resizes of the plan that the request refreshes, or repeats after an abort. An abort makes the addition
 /// of a partly filled shard permanent, so only the plan remembers it.
-fn find_continued(cluster: &Cluster, propose: &Propose, requested: &Resizes) -> Resizes {
-    let aborted = propose.superseded().and_then(|id| cluster.plans.get(id)).filter(|record| !record.is_open());
-    let refreshed =
-        aborted.or_else(|| cluster.find_predecessor(propose).filter(|old| old.is_open())).map(|record| &*record.plan);
+fn find_continued(cluster: &Cluster, task: &Task, requested: &Resizes) -> Resizes {
+    let aborted = task.superseded().and_then(|id| cluster.plans.get(id)).filter(|record| !record.is_open());
+    let open = cluster.find_predecessor(task.previous.as_ref()).filter(|old| old.is_open());
+    let refreshed = aborted.or(open).map(|record| &*record.plan);
     let is_leaving = |id| cluster.shards.get(id).is_none_or(|shard| shard.value.state == ShardState::Draining);
     let repeated = find_last_abort(cluster).filter(|plan| plan.intent.drain.iter().all(is_leaving));
     let Some(plan) = refreshed.or(repeated) else { return Resizes::new() };
@@ -74,6 +82,49 @@ fn find_continued(cluster: &Cluster, propose: &Propose, requested: &Resizes) -> 
     resizes.collect()
 }
 
+/// Returns the shards whose growth an abort has stopped, and that no later plan has brought to their size.
+fn find_stopped_growth(cluster: &Cluster) -> Resizes {
+    let mut records: Vec<_> = cluster.plans.values().collect();
+    records.sort_by_key(|record| record.sequence);
+    let mut stopped = Resizes::new();
+    for record in records {
+        let intent = &record.plan.intent;
+        match (record.state, &intent.scope) {
+            (PlanState::Aborted, _) => stopped.extend(list_growing_shards(cluster, &record.plan)),
+            (PlanState::Succeeded | PlanState::CompletedWithDataLoss, Some(resized)) => {
+                stopped.retain(|id, _| !resized.contains_key(id));
+            }
+            (PlanState::Succeeded, None) if matches!(intent.goal, Goal::Balance { .. } | Goal::BalanceLoad { .. }) => {
+                stopped.clear();
+            }
+            _ => {}
+        }
+    }
+    stopped
+}
+
+/// Returns the shards that `plan` was to fill, and that still have the weight for which it did so.
+fn list_growing_shards(cluster: &Cluster, plan: &Plan) -> Resizes {
+    let mut drained = plan.intent.drain.iter().filter_map(|id| cluster.shards.get(id));
+    let repeats_drains = drained.all(|shard| shard.value.state == ShardState::Draining);
+    let mut growing = Resizes::new();
+    for planned in &plan.body.shards {
+        let Some(shard) = cluster.shards.get(&planned.id) else { continue };
+        if shard.value.weight != planned.weight || planned.after <= planned.before {
+            continue;
+        }
+        let resize = match plan.intent.scope.as_ref().and_then(|scope| scope.get(&planned.id)) {
+            Some(resize) if repeats_drains => *resize,
+            // Without those drains, the shard has no slots to inherit.
+            Some(_) => Resize::Growing,
+            None if planned.before == 0 => Resize::Growing,
+            None => continue,
+        };
+        growing.insert(planned.id.clone(), resize);
+    }
+    growing
+}
+
 /// Returns the plan of the last rollout, if that was aborted.
 fn find_last_abort(cluster: &Cluster) -> Option<&Plan> {
     let started = cluster.plans.values().filter(|record| record.rollout.is_some());
@@ -83,12 +134,14 @@ fn find_last_abort(cluster: &Cluster) -> Option<&Plan> {
 
 /// Returns whether a shard is empty or half drained, as after a revert or a move budget, and the request is about none
 /// of these. Slots that nobody serves concern every request.
-fn is_beside_unfinished_shards(cluster: &Cluster, input: &Input<'_>, propose: &Propose) -> bool {
-    let Some(actions) = propose.node_actions.as_ref().filter(|actions| !actions.named.is_empty()) else { return false };
-    let mut named = actions.named.clone();
+fn is_beside_unfinished_shards(cluster: &Cluster, input: &Input<'_>, task: &Task) -> bool {
+    let mut named = task.difference.named.clone();
+    if named.is_empty() {
+        return false;
+    }
     named.extend(cluster.list_edits().into_iter().filter_map(|change| match change {
         Edit::AddNode { node, .. } | Edit::SetState { node, .. } => Some(node),
-        Edit::SetShard { .. } => None,
+        _ => None,
     }));
     let wants_slots = |shard: &Shard| shard.state == ShardState::Active && shard.weight.get() > 0;
     let counted = input.shards.iter().zip(cluster.table.counts());
@@ -116,6 +169,7 @@ fn list_former_shards(cluster: &Cluster, changes: &[Change]) -> Vec<Shard> {
             Edit::SetState { node, .. } | Edit::AddNode { node, .. } => {
                 formerly_inactive.insert(node);
             }
+            Edit::SetZone { .. } | Edit::SetAddress { .. } | Edit::RemoveNode { .. } => {}
         }
     }
     let was_active = |node: &NodeId| {

@@ -1,72 +1,95 @@
-//! The one way in which users change a cluster. Every route that adds, drains or plans builds a [`Request`].
+//! The one way in which users change a cluster. Every route that adds, drains or plans submits a [`Request`].
 //!
-//! `relate` compares a request with the other plans, `change` commits its plan, `refresh` plans it again, and `verdict`
-//! judges its result. On the leader, `queue` takes these steps for the requests that wait. See decision 0006.
+//! | Step | Module |
+//! |---|---|
+//! | Replace the request's addresses with IDs, once | `resolve` |
+//! | Find what remains to be done in the present cluster, and how to plan it | `derive` |
+//! | Commit the plan, or the changes if they need none | `proposal`, `immediate` |
+//! | Judge the result | `verdict` |
+//!
+//! A refresh and a follow-up repeat the steps from the second one, with the same request. On the leader, `queue` takes
+//! them for the requests that wait. See decision 0006.
 
-pub(super) mod change;
+mod derive;
+mod immediate;
+pub(super) mod local;
+pub(super) mod proposal;
 pub(super) mod queue;
-mod refresh;
 mod relate;
+mod resolve;
 mod verdict;
 
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{ClusterName, NodeId, Rejection};
+use slotkeeper_core::domain::{Address, ClusterName, PlanId, PlanState, Rejection, Shortfall, Statistics, Version};
 
-use self::change::Commit;
-use self::relate::Progress;
 use super::{
-    Caller, Change, ChangeResult, Cluster, ControlError, Controller, Desired, Expectation, FollowUp, Op, Previous,
-    Propose, Reconciliation, ResolvedRequest,
+    Caller, Cluster, ControlError, Controller, Edit, PlanRecord, Previous, Receipt, Request, UnresolvedRequest,
 };
 
-/// How often a request starts over because a rollout has started or ended meanwhile.
-const ATTEMPTS_MAX: u32 = 4;
+/// How often a request starts over because another one has changed the cluster or taken a generated ID.
+const ATTEMPTS_MAX: u32 = 16;
 
-/// What a user asks of a cluster.
+/// A request, with the details that do not make it another request. Its author is the [`Caller`].
 #[derive(Clone, Debug)]
-pub struct Request {
-    /// The nodes and shards to change.
-    pub target: Target,
-    /// The options of the plan.
-    pub propose: Propose,
-    /// Whether the drained nodes stay in the cluster.
-    pub keep: bool,
-    /// Whether the plan starts once it is approved.
-    pub start: bool,
-    /// Whether to compute the result without committing it.
-    pub dry_run: bool,
-    /// What remains to be planned after the rollout, as far as the caller knows.
-    pub follow_up: Option<FollowUp>,
+pub struct Submission<R = Request> {
+    /// The request.
+    pub request: R,
+    /// The author's reason. May be empty.
+    pub reason: String,
+    /// When its plans start.
+    pub start: StartMode,
+    /// The plan from which the new one follows.
+    pub previous: Option<Previous>,
+    /// The uploaded statistics of the slots.
+    pub statistics: Option<Arc<Statistics>>,
 }
 
-/// The two ways to state a change.
-#[derive(Clone, Debug)]
-pub enum Target {
-    /// Changes to the present state.
-    Edits {
-        /// The edits.
-        changes: Vec<Change>,
-        /// The nodes that the request would add or drain, but that an earlier one has added or removed.
-        done: Vec<NodeId>,
-    },
-    /// A whole goal.
-    Desired(Desired),
+/// When an approved plan starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StartMode {
+    /// When an operator starts it.
+    Manual,
+    /// As soon as it is approved.
+    OnApproval,
 }
 
-impl Request {
-    /// Creates a request for `changes` with the default options.
-    #[must_use]
-    pub const fn new(changes: Vec<Change>, propose: Propose) -> Self {
-        Self {
-            target: Target::Edits { changes, done: Vec::new() },
-            propose,
-            keep: false,
-            start: false,
-            dry_run: false,
-            follow_up: None,
-        }
-    }
+/// What a request has led to, or would lead to without a dry run.
+#[derive(Clone, Debug)]
+pub struct ChangeResult {
+    /// The result of the commit. `None` for a dry run, or if there was neither a change nor a plan to commit.
+    pub receipt: Option<Receipt>,
+    /// The cluster after the request. It has the changes only if they need no plan.
+    pub cluster: Arc<Cluster>,
+    /// The topology version after the commit, or the current version if nothing was committed.
+    pub version: Version,
+    /// The plan, unless none is needed.
+    pub plan: Option<Arc<PlanRecord>>,
+    /// Why no plan is needed.
+    pub no_plan_reason: Option<String>,
+    /// What a request without a plan has changed.
+    pub edits: Vec<Edit>,
+    /// The open plan that a request without a plan has closed.
+    pub withdrawn: Option<PlanId>,
+    /// Why a request without a plan is not fulfilled.
+    pub shortfalls: Vec<Shortfall>,
+    /// Warnings for the user.
+    pub notes: Vec<String>,
+    /// The nodes that a cluster file neither lists nor drains.
+    pub unlisted: Vec<Address>,
+    /// The listed nodes that the plan removes, so that the next plan can add them in another place.
+    pub rejoining: Vec<Address>,
+}
+
+/// Which results of planning are committed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Commit {
+    /// None: this is a dry run.
+    Nothing,
+    /// No plan that fails a check. The leader tries again instead.
+    Passing,
+    /// Every result.
+    Always,
 }
 
 /// Turns the requests of users into plans.
@@ -75,196 +98,254 @@ pub struct Requests<'a> {
     pub(super) controller: &'a Controller,
 }
 
+/// One attempt to plan a submission.
+#[derive(Clone, Copy)]
+struct Attempt<'a> {
+    controller: &'a Controller,
+    caller: &'a Caller,
+    submission: &'a Submission,
+    commit: Commit,
+}
+
 impl Requests<'_> {
-    /// Proposes the plan for `request`. A request that is repeated gets the same plan, or none once that has run.
-    ///
-    /// Also returns the [`Reconciliation`], which says how the request differs from the present cluster and has the
-    /// notes for the user.
+    /// Resolves the addresses of a new request, and then calls [`Self::plan`].
     ///
     /// # Errors
-    /// Returns the errors of [`Self::change`]. If only the start fails, the plan stays open.
+    /// Fails if the request names an unknown node or shard, and with the errors of [`Self::plan`].
+    pub async fn submit(
+        self,
+        caller: &Caller,
+        name: &ClusterName,
+        submission: Submission<UnresolvedRequest>,
+        dry_run: bool,
+    ) -> Result<ChangeResult, ControlError> {
+        let Submission { request, reason, start, previous, statistics } = submission;
+        if let Some(earlier) = self.find_earlier_result(caller, name).await? {
+            return self.start_if_asked(caller, earlier, start, dry_run).await;
+        }
+        let cluster = self.controller.cluster(name)?;
+        let (request, notes) = Box::pin(resolve::resolve(self.controller.nodes(), caller, &cluster, request)).await?;
+        let submission = Submission { request, reason, start, previous, statistics };
+        let mut result = self.plan(caller, name, &submission, dry_run).await?;
+        result.notes.extend(notes);
+        Ok(result)
+    }
+
+    /// Proposes the plan for a request. An equal request gets the same plan, or none once that has run. A dry run
+    /// computes the result without committing it.
+    ///
+    /// # Errors
+    /// Fails if the request is invalid or infeasible, or if the group is unavailable. If only the start fails, the plan
+    /// stays open.
     pub async fn plan(
         self,
         caller: &Caller,
         name: &ClusterName,
-        request: &Request,
-    ) -> Result<(ChangeResult, Reconciliation), ControlError> {
-        let mut attempts = 0;
-        let (mut changed, found) = loop {
-            attempts += 1;
-            self.controller.tokens().linearize_for(&caller.actor).await?;
+        submission: &Submission,
+        dry_run: bool,
+    ) -> Result<ChangeResult, ControlError> {
+        let attempt = Attempt { controller: self.controller, caller, submission, commit: Commit::unless(dry_run) };
+        let mut attempts = 1;
+        let result = loop {
+            if let Some(earlier) = self.find_earlier_result(caller, name).await? {
+                break earlier;
+            }
             let seen = self.controller.cluster(name)?;
-            let is_overtaken = || self.controller.cluster(name).is_ok_and(|now| now.active != seen.active);
-            match Box::pin(self.attempt(caller, &seen, request, Commit::unless(request.dry_run))).await {
-                Err(ControlError::Rejected(_)) if attempts < ATTEMPTS_MAX && is_overtaken() => {}
+            match Box::pin(attempt.run(&seen)).await {
+                Err(ControlError::Rejected(_)) if attempts < ATTEMPTS_MAX && self.is_outdated(&seen) => attempts += 1,
                 result => break result?,
             }
         };
-        if let Some(record) = changed.plan.as_mut().filter(|_| request.start && !request.dry_run) {
-            let caller = caller.for_later_command();
-            *record = Box::pin(self.controller.rollouts().start_once_approved(&caller, name, record)).await?;
-        }
-        Ok((changed, found))
+        self.start_if_asked(caller, result, submission.start, dry_run).await
     }
 
-    /// Plans the request once, for the state `seen`.
-    async fn attempt(
+    /// Proposes a plan for what remains of the request of plan `id`. If nothing remains, withdraws that plan.
+    ///
+    /// # Errors
+    /// Fails if the plan is neither open nor aborted, and with the errors of [`Self::plan`].
+    pub async fn refresh(
         self,
         caller: &Caller,
-        seen: &Arc<Cluster>,
-        request: &Request,
-        commit: Commit,
-    ) -> Result<(ChangeResult, Reconciliation), ControlError> {
-        if let Some(receipt) = self.controller.previous_receipt(caller, &seen.name)? {
-            return Ok((self.change_result(&seen.name, receipt, None, None)?, Reconciliation::default()));
-        }
-        caller.precondition.iter().try_for_each(|precondition| precondition.check(seen))?;
-        let (resolved, mut found) = self.resolve(caller, seen, request).await?;
-        let changed = match relate::find_progress(seen, &resolved, &found) {
-            Some(Progress::Running) => ChangeResult::uncommitted(Arc::clone(seen), seen.active_plan().cloned()),
-            Some(Progress::Done) => {
-                let no_plan_reason = Some("the cluster is already as requested".to_owned());
-                ChangeResult { no_plan_reason, ..ChangeResult::uncommitted(Arc::clone(seen), None) }
-            }
-            None => Box::pin(self.propose_if_idle(caller, seen, resolved.clone(), commit)).await?,
-        };
-        if changed.plan.is_none() {
-            relate::note_new_node_states(seen, &changed.cluster, &resolved, &mut found);
-            self.finish_without_plan(caller, &changed.cluster, &resolved, commit, &mut found).await?;
-        }
-        if resolved.options.shutdown && changed.plan.as_ref().is_none_or(|record| !record.plan.intent.shutdown) {
-            found.notes.push("no server is left to remove, so no further one is stopped".to_owned());
-        }
-        found.notes.extend(relate::describe_other_plans(seen, caller, &resolved, &changed, &found.named));
-        Ok((changed, found))
+        name: &ClusterName,
+        id: &PlanId,
+        dry_run: bool,
+    ) -> Result<ChangeResult, ControlError> {
+        self.plan_again(caller, name, id, Commit::unless(dry_run)).await
     }
 
-    /// Turns what the user has asked for into what a plan stores: the changes to the present state, the options, and
-    /// the [`Expectation`] by which the leader judges the result.
-    async fn resolve(
+    async fn plan_again(
         self,
         caller: &Caller,
-        seen: &Cluster,
-        request: &Request,
-    ) -> Result<(ResolvedRequest, Reconciliation), ControlError> {
-        // A repair becomes ordinary changes, such as the drain of a dead node.
-        let expanded = Box::pin(self.controller.nodes().expand_repair(caller, seen, request)).await?;
-        let Request { target, propose: mut options, keep, start, mut follow_up, .. } =
-            expanded.unwrap_or_else(|| request.clone());
-        let found = match &target {
-            Target::Edits { changes, done } => relate::describe_edits(seen, changes, done)?,
-            Target::Desired(desired) => self.controller.nodes().reconcile(caller, seen, desired).await?,
-        };
-        if options.shutdown {
-            check_shutdown(seen, keep, &found)?;
-        }
-        options.keep = keep;
-        options.desired = if let Target::Desired(desired) = target { Some(desired) } else { None };
-        // A node that must rejoin leaves in this plan, and a follow-up plan adds it in its new place.
-        if keep && !found.rejoining.is_empty() {
-            return Err(Rejection::invalid("keep", &"cannot be set, because a listed node must rejoin").into());
-        }
-        if !found.rejoining.is_empty() || found.defers_roles && !keep {
-            follow_up = Some(FollowUp::Rejoin);
-        }
-        let actions = options.node_actions.insert(found.node_actions.clone());
-        actions.removals.retain(|_| !keep);
-        actions.named.clone_from(&found.named);
-        let removes_nodes = !actions.removals.is_empty() || !options.remove.is_empty();
-        let mut changes = found.changes.clone();
-        self.complete_changes(caller, seen, &mut changes, Some(&options)).await?;
-        // Only observed nodes can be judged. A clean-up after an interrupted rollout is not judged either, because it
-        // leaves all other drift in place.
-        let is_observed = seen.driver.capabilities().observes_nodes || seen.policy.health.is_enabled();
-        let expectation = (is_observed && !options.clean_up).then(|| Expectation {
-            nodes: found.listed.clone(),
-            follow_up,
-            removes_nodes,
-            starts_follow_up: start,
-            ..Expectation::default()
-        });
-        let mut resolved = ResolvedRequest { changes, options, expectation };
-        // An amendment names the open plan that it replaces. That plan may have been refreshed or replaced since.
-        if let Some(Previous::Amended(id)) = &resolved.options.previous {
-            resolved.options.previous = relate::find_amended(seen, caller, id, &resolved)?.map(Previous::Amended);
-        }
-        Ok((resolved, found))
-    }
-
-    async fn propose_if_idle(
-        self,
-        caller: &Caller,
-        seen: &Cluster,
-        request: ResolvedRequest,
+        name: &ClusterName,
+        id: &PlanId,
         commit: Commit,
     ) -> Result<ChangeResult, ControlError> {
-        if !seen.is_interrupted_by(&request.changes) {
-            seen.ensure_no_rollout()?;
+        if let Some(earlier) = self.find_earlier_result(caller, name).await? {
+            return Ok(earlier);
         }
-        self.propose(caller, seen, request, commit).await
+        let cluster = self.controller.cluster(name)?;
+        caller.check_precondition(&cluster)?;
+        let record = cluster.plans.get(id).ok_or_else(|| Rejection::not_found("plan", id))?;
+        if !record.is_open() && record.state != PlanState::Aborted {
+            let state = record.state.as_str().to_owned();
+            return Err(Rejection::PlanState { plan: id.to_string(), state, verb: "refresh".to_owned() }.into());
+        }
+        cluster.ensure_no_rollout()?;
+        let submission = &Submission::repeat(record, Previous::Refreshed(id.clone()));
+        let attempt = Attempt { controller: self.controller, caller, submission, commit };
+        Box::pin(attempt.run(&cluster)).await
     }
 
-    /// Ends a request that needs no plan: removes the nodes that it drains, such as a cache's replica, judges the result,
-    /// and closes the plan that the request supersedes.
-    async fn finish_without_plan(
+    /// Catches up with the leader, and returns the result of an earlier call with the same idempotency key.
+    async fn find_earlier_result(
         self,
         caller: &Caller,
-        cluster: &Cluster,
-        request: &ResolvedRequest,
-        commit: Commit,
-        found: &mut Reconciliation,
-    ) -> Result<(), ControlError> {
-        let name = || cluster.name.clone();
-        let submit = async |op| match commit {
-            Commit::Nothing => Ok(()),
-            _ => self.controller.submit(&caller.for_later_command(), op).await.map(drop),
-        };
-        found.notes.extend(relate::describe_aborted_growth(cluster, &found.named));
-        // Replicas come first, because a primary can be removed only after them.
-        let mut nodes: Vec<NodeId> =
-            request.options.node_actions.iter().flat_map(|actions| actions.removals.clone()).collect();
-        nodes
-            .retain(|node| cluster.active.is_none() && cluster.is_drained(node) && !cluster.needs_plan_to_remove(node));
-        nodes.sort_by_cached_key(|node| (cluster.is_primary(node), node.clone()));
-        nodes.dedup();
-        for node in &nodes {
-            found.notes.push(format!("this request removes {}, which needs no plan", cluster.nodes[node].value));
-            found.acts_at_once = true;
+        name: &ClusterName,
+    ) -> Result<Option<ChangeResult>, ControlError> {
+        self.controller.tokens().linearize_for(&caller.actor).await?;
+        let Some(receipt) = self.controller.previous_receipt(caller, name)? else { return Ok(None) };
+        Ok(Some(ChangeResult::committed(self.controller.cluster(name)?, receipt)))
+    }
+
+    /// Returns whether another request has changed the nodes or the plans of `seen`.
+    fn is_outdated(self, seen: &Cluster) -> bool {
+        let Ok(now) = self.controller.cluster(&seen.name) else { return false };
+        now.active != seen.active || now.plans_proposed != seen.plans_proposed || now.nodes != seen.nodes
+    }
+
+    async fn start_if_asked(
+        self,
+        caller: &Caller,
+        mut result: ChangeResult,
+        start: StartMode,
+        dry_run: bool,
+    ) -> Result<ChangeResult, ControlError> {
+        if let Some(record) = &mut result.plan
+            && start == StartMode::OnApproval
+            && !dry_run
+        {
+            let caller = caller.for_later_command();
+            let rollouts = self.controller.rollouts();
+            *record = Box::pin(rollouts.start_once_approved(&caller, &result.cluster.name, record)).await?;
         }
-        if !nodes.is_empty() {
-            submit(Op::RemoveDrained { cluster: name(), nodes }).await?;
-        }
-        found.shortfalls = Box::pin(self.find_shortfalls(&cluster.name, request.expectation.as_ref(), false)).await?;
-        let superseded = request.options.superseded().and_then(|id| cluster.plans.get(id));
-        let Some(plan) = superseded.filter(|old| old.is_open()).map(|old| old.plan.id.clone()) else { return Ok(()) };
-        found.notes.push(format!("this request withdraws plan {plan}"));
-        found.acts_at_once = true;
-        // The user has changed an amended request, so its plan is void. A refreshed request is the same one, and ends
-        // here with a verdict.
-        submit(match request.options.previous {
-            Some(Previous::Amended(_)) => Op::Withdraw { cluster: name(), plan },
-            _ => Op::Conclude { cluster: name(), plan, shortfalls: found.shortfalls.clone() },
-        })
-        .await
+        Ok(result)
     }
 }
 
-fn check_shutdown(cluster: &Cluster, keep: bool, found: &Reconciliation) -> Result<(), Rejection> {
-    let obstacle = if !cluster.driver.capabilities().changes_membership {
-        "needs the redis driver"
-    } else if keep {
-        "cannot be combined with keep"
-    } else if !found.rejoining.is_empty() {
-        "cannot be set, because a listed node must rejoin"
-    } else {
-        return Ok(());
-    };
-    Err(Rejection::invalid("shutdown", &obstacle))
+impl Attempt<'_> {
+    /// Plans the request for the state `seen`.
+    async fn run(self, seen: &Arc<Cluster>) -> Result<ChangeResult, ControlError> {
+        let request = &self.submission.request;
+        let mut cluster = Arc::clone(seen);
+        self.caller.check_precondition(&cluster)?;
+        if let Some(running) = seen.active_plan() {
+            if *running.request == *request {
+                return Ok(ChangeResult::uncommitted(cluster, Some(Arc::clone(running))));
+            }
+            // Only a patch can already hold during a rollout, or interrupt it.
+            if request.patch().is_none() {
+                cluster.ensure_no_rollout()?;
+            }
+        } else if let Some(patch) = request.patch()
+            && self.controller.nodes().is_local()
+        {
+            if let Some(clean_up) = Box::pin(self.clean_up(&cluster, patch)).await? {
+                return Ok(clean_up);
+            }
+            cluster = Box::pin(self.forget_half_joined(cluster, patch)).await?;
+        }
+
+        let task = Box::pin(self.derive_task(&cluster)).await?;
+        let mut result = if relate::holds_during_rollout(&cluster, &task) {
+            let mut result =
+                ChangeResult::without_plan(Arc::clone(&cluster), "the cluster is already as requested".to_owned());
+            self.end_without_plan(&task, &mut result).await?;
+            result
+        } else {
+            let mut result = Box::pin(self.propose(&cluster, task.clone())).await?;
+            if result.plan.is_none() && result.receipt.is_none() {
+                result = Box::pin(self.apply_at_once(&task, result)).await?;
+                self.end_without_plan(&task, &mut result).await?;
+            }
+            result
+        };
+
+        let stops_servers = result.plan.as_ref().is_some_and(|record| record.plan.intent.shutdown);
+        if task.difference.node_actions.shutdown && !stops_servers {
+            result.notes.push("no server is left to remove, so no further one is stopped".to_owned());
+        }
+        let other_plans = relate::describe_other_plans(&cluster, self.caller, &task, result.plan.as_deref());
+        result.notes.extend(task.difference.notes);
+        result.notes.extend(other_plans);
+        result.unlisted = task.difference.unlisted;
+        result.rejoining = task.difference.rejoining;
+        Ok(result)
+    }
+}
+
+impl Submission {
+    /// Creates a submission without a reason, whose plan waits for an operator to start it.
+    #[must_use]
+    pub const fn new(request: Request) -> Self {
+        Self { request, reason: String::new(), start: StartMode::Manual, previous: None, statistics: None }
+    }
+
+    /// Returns the submission that plans the request of `record` again.
+    fn repeat(record: &PlanRecord, previous: Previous) -> Self {
+        let expectation = record.derivation.expectation.as_ref();
+        let starts = expectation.is_some_and(|expected| expected.starts_follow_up);
+        Self {
+            request: Request::clone(&record.request),
+            reason: record.plan.intent.reason.clone(),
+            start: if starts { StartMode::OnApproval } else { StartMode::Manual },
+            previous: Some(previous),
+            statistics: None,
+        }
+    }
+}
+
+impl ChangeResult {
+    fn uncommitted(cluster: Arc<Cluster>, plan: Option<Arc<PlanRecord>>) -> Self {
+        Self {
+            receipt: None,
+            version: cluster.version(),
+            cluster,
+            plan,
+            no_plan_reason: None,
+            edits: Vec::new(),
+            withdrawn: None,
+            shortfalls: Vec::new(),
+            notes: Vec::new(),
+            unlisted: Vec::new(),
+            rejoining: Vec::new(),
+        }
+    }
+
+    fn without_plan(cluster: Arc<Cluster>, reason: String) -> Self {
+        Self { no_plan_reason: Some(reason), ..Self::uncommitted(cluster, None) }
+    }
+
+    fn committed(cluster: Arc<Cluster>, receipt: Receipt) -> Self {
+        let version = receipt.version.unwrap_or_else(|| cluster.version());
+        let plan = receipt.plan.as_ref().and_then(|id| cluster.plans.get(id).cloned());
+        Self { receipt: Some(receipt), version, ..Self::uncommitted(cluster, plan) }
+    }
+}
+
+impl Commit {
+    const fn unless(dry_run: bool) -> Self {
+        if dry_run { Self::Nothing } else { Self::Always }
+    }
 }
 
 impl Caller {
     /// Returns the caller of a further command. The idempotency key and the precondition belong to the first.
     fn for_later_command(&self) -> Self {
         Self { idempotency: None, precondition: None, ..self.clone() }
+    }
+
+    /// Checks `If-Match`. A request that commits nothing never reaches the state machine, which would do that.
+    fn check_precondition(&self, cluster: &Cluster) -> Result<(), Rejection> {
+        self.precondition.as_ref().map_or(Ok(()), |precondition| precondition.check(cluster))
     }
 }

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use super::change::Commit;
+use super::Commit;
 use crate::controller::{Caller, Cluster, ControlError, Controller, Op, PlanRecord};
 
 /// The minimum time between two looks at the plans.
@@ -69,8 +69,9 @@ pub(in crate::controller) async fn queue_loop(controller: &Controller) {
 /// Returns the steps that are due, the most urgent first.
 fn list_due_steps(cluster: &Cluster) -> Vec<(Step, &Arc<PlanRecord>)> {
     let is_idle = cluster.active.is_none();
-    let has_follow_up =
-        |record: &PlanRecord| record.request.expectation.as_ref().is_some_and(|expected| expected.follow_up.is_some());
+    let has_follow_up = |record: &PlanRecord| {
+        record.derivation.expectation.as_ref().is_some_and(|expected| expected.follow_up.is_some())
+    };
     let unjudged =
         cluster.plans.values().filter(|record| record.awaits_verdict() && (is_idle || !has_follow_up(record)));
     let mut steps: Vec<_> = unjudged.map(|record| (Step::Conclude(record.plan.id.clone()), record)).collect();
@@ -79,9 +80,7 @@ fn list_due_steps(cluster: &Cluster) -> Vec<(Step, &Arc<PlanRecord>)> {
     }
     let mut waiting: Vec<_> = cluster.open_plans().filter(|open| open.is_kept_fresh()).collect();
     // A refresh changes the sequence number, but not the expiry time.
-    waiting.sort_by_key(|open| {
-        (!is_queued(open), !open.request.options.is_full_repair(), open.plan.expires_at, open.sequence)
-    });
+    waiting.sort_by_key(|open| (!is_queued(open), !open.request.is_repair(), open.plan.expires_at, open.sequence));
     for open in waiting {
         if cluster.stale_reasons(open).is_empty() {
             steps.extend(is_queued(open).then_some((Step::Start, open)));

@@ -8,12 +8,11 @@ use slotkeeper_core::domain::{
 };
 use slotkeeper_driver::nodes::Depth;
 use tokio::time::{Instant, sleep};
+use tracing::warn;
 
-use super::change::Commit;
-use super::{Request, Target};
+use super::{Attempt, ChangeResult, Commit, Submission};
 use crate::controller::{
-    Caller, Cluster, ControlError, Expectation, FollowUp, Op, PlanRecord, Previous, Propose, RepairOptions, Requests,
-    Verdict,
+    Caller, Cluster, ControlError, Expectation, FollowUp, Op, PlanRecord, Previous, Requests, Verdict,
 };
 
 /// How long a difference may last, because gossip or a failover can still resolve it.
@@ -21,7 +20,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the first probes of a new cache node may take.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-const FOLLOW_UPS_MAX: usize = 2;
+const FOLLOW_UPS_MAX: usize = 3;
 const SHORTFALLS_MAX: usize = 16;
 
 impl Requests<'_> {
@@ -32,17 +31,29 @@ impl Requests<'_> {
         name: &ClusterName,
         record: &PlanRecord,
     ) -> Result<(), ControlError> {
-        let expectation = record.request.expectation.as_ref();
+        let expectation = record.derivation.expectation.as_ref();
+        if record.request.is_repair()
+            && self.controller.nodes().is_local()
+            && let Err(error) = Box::pin(self.read_servers_again(caller, name)).await
+        {
+            warn!(cluster = %name, %error, "could not read the servers again after the repair");
+        }
         let started = Instant::now();
         loop {
             let mut shortfalls = self.find_shortfalls(name, expectation, true).await?;
             let is_unprobed = shortfalls.iter().any(|shortfall| shortfall.code == ShortfallCode::Unverified);
             let is_late = started.elapsed() >= if is_unprobed { PROBE_TIMEOUT } else { SETTLE_TIMEOUT };
-            let is_due = |follow_up: &&FollowUp| **follow_up != FollowUp::Repair || is_late && !shortfalls.is_empty();
-            if let Some(follow_up) = expectation.and_then(|expected| expected.follow_up.as_ref()).filter(is_due) {
-                match Box::pin(self.follow_up(caller, name, record, follow_up)).await {
-                    Ok(true) => return Ok(()),
-                    Ok(false) => {}
+            let needs_follow_up = match expectation.and_then(|expected| expected.follow_up) {
+                Some(FollowUp::Remainder) => true,
+                Some(FollowUp::Repair) => is_late && !shortfalls.is_empty(),
+                None => false,
+            };
+            if needs_follow_up {
+                match Box::pin(self.follow_up(caller, name, record)).await {
+                    Ok(result) if result.plan.is_some() => return Ok(()),
+                    // The plan that has run may have expected less than the whole request does.
+                    Ok(result) if shortfalls.is_empty() => shortfalls = result.shortfalls,
+                    Ok(_) => {}
                     Err(error) if error.is_transient() => return Err(error),
                     Err(error) => {
                         shortfalls.push(ShortfallCode::NoFollowUp.with(format!("the rest cannot be planned: {error}")));
@@ -57,36 +68,24 @@ impl Requests<'_> {
         }
     }
 
-    /// Proposes the next plan of a request. Returns whether it needs one.
+    /// Proposes the next plan of a request, if it needs one.
     async fn follow_up(
         self,
         caller: &Caller,
         name: &ClusterName,
         record: &PlanRecord,
-        follow_up: &FollowUp,
-    ) -> Result<bool, ControlError> {
+    ) -> Result<ChangeResult, ControlError> {
         let cluster = self.controller.cluster(name)?;
         cluster.ensure_no_rollout()?;
         let rollouts = record.earlier.iter().filter_map(|id| cluster.plans.get(id)?.rollout.as_ref()).count();
         if rollouts >= FOLLOW_UPS_MAX {
             return Err(Rejection::conflict(format!("the request has already had {FOLLOW_UPS_MAX} follow-ups")).into());
         }
-        let asked = &record.request.options;
-        let options = Propose {
-            previous: Some(Previous::Finished(record.plan.id.clone())),
-            repair: *follow_up == FollowUp::Repair,
-            repair_options: RepairOptions {
-                discards_stray_keys: asked.repair_options.discards_stray_keys,
-                ..RepairOptions::default()
-            },
-            ..asked.clone()
-        };
-        let mut request = Request { start: record.start_by.is_some(), ..Request::new(Vec::new(), options) };
-        match &asked.desired {
-            Some(desired) => request.target = Target::Desired(desired.clone()),
-            None => request.follow_up = Some(FollowUp::Repair),
-        }
-        Ok(self.attempt(caller, &cluster, &request, Commit::Passing).await?.0.plan.is_some())
+        // The user of `apply` is waiting, and learns more from a plan with failed checks than from the verdict.
+        let shows_failures = self.controller.nodes().is_local() && !record.request.is_repair();
+        let commit = if shows_failures { Commit::Always } else { Commit::Passing };
+        let submission = &Submission::repeat(record, Previous::Finished(record.plan.id.clone()));
+        Attempt { controller: self.controller, caller, submission, commit }.run(&cluster).await
     }
 
     /// Observes the cluster once, and returns how it falls short. New drift counts only if a plan `has_run`.
@@ -189,7 +188,7 @@ impl Cluster {
     pub(super) fn awaits_former_primary(&self, record: &PlanRecord) -> bool {
         let mut primaries = record.plan.nodes.values().filter_map(|nodes| nodes.first());
         let is_replaced = |id| self.maintenance.iter().any(|maintenance| maintenance.former_primaries.contains(id));
-        !record.request.options.is_full_repair() && primaries.any(|node| is_replaced(&node.id))
+        !record.request.is_repair() && primaries.any(|node| is_replaced(&node.id))
     }
 
     /// Returns the status of the request whose newest plan is `record`, and why it is blocked or has failed.
@@ -211,7 +210,7 @@ impl Cluster {
             return (Failed, vec![PlanClosed.with(format!("plan {id} was {}{by}{reason}", record.state.as_str()))]);
         };
         let (status, code) = match rollout.state {
-            RolloutState::Succeeded if record.request.expectation.is_none() => return (Done, Vec::new()),
+            RolloutState::Succeeded if record.derivation.expectation.is_none() => return (Done, Vec::new()),
             RolloutState::CompletedWithDataLoss => (Failed, DataLoss),
             RolloutState::Aborted | RolloutState::RolledBack => (Failed, RolloutStopped),
             RolloutState::Pausing | RolloutState::Paused | RolloutState::Blocked => (Blocked, RolloutStopped),

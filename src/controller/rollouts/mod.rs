@@ -40,7 +40,7 @@ impl Rollouts<'_> {
             && self.controller.previous_receipt(caller, cluster)?.is_none()
             && self.controller.dry_run_op(caller, op.clone()).is_ok()
         {
-            nodes.probe_new_addresses(&current, &record.request.changes).await?;
+            nodes.probe_new_addresses(&current, &record.derivation.changes).await?;
             if nodes.inspector(current.driver).is_some() {
                 let _hold = nodes.repeat_preflight(&current, record).await?;
                 return self.controller.submit(caller, op).await;

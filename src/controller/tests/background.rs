@@ -23,7 +23,7 @@ async fn changes_are_published_and_deleted_clusters_unpublished() {
         let (publisher, known) = (publisher.clone(), first.topology.version);
         async move { publisher.wait_newer(&main(), known, DEADLINE).await }
     });
-    fixture.controller.requests().change(&admin(), &main(), vec![add("d", 7300)], None, false).await.unwrap();
+    fixture.controller.requests().change(&admin(), &main(), vec![add("d", 7300)], false).await.unwrap();
     let second = poll.await.unwrap().unwrap();
     assert_eq!(second.topology.version, fixture.cluster().version());
     assert!(second.topology.shards.iter().any(|shard| shard.id == id("d")));
@@ -70,7 +70,7 @@ async fn publications_are_at_least_50_ms_apart() {
         async move {
             for port in 7300..7340 {
                 let changes = vec![add(&format!("s{port}"), port)];
-                controller.requests().change(&admin(), &main(), changes, None, false).await.unwrap();
+                controller.requests().change(&admin(), &main(), changes, false).await.unwrap();
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
             controller.cluster(&main()).unwrap().version()

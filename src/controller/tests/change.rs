@@ -8,8 +8,13 @@ use slotkeeper_planner::Facts;
 
 use super::*;
 use crate::controller::planning::draft::{self, Observations};
+use crate::controller::planning::task::{Strategy, Task};
 use crate::state::SteerVerb;
 use crate::state::fixture::command;
+
+fn limited(limits: Limits) -> Submission {
+    Submission::new(Request { limits: Some(limits), ..balance().request })
+}
 
 #[tokio::test]
 async fn proposal_is_one_entry_that_only_adds_a_plan() {
@@ -42,8 +47,7 @@ async fn dry_run_returns_the_same_plan_and_stores_nothing() {
     let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let (log, before) = (fixture.group.log().len(), fixture.cluster());
     let changes = vec![add("d", 7300)];
-    let dry =
-        fixture.controller.requests().change(&admin(), &main(), changes.clone(), Some(balance()), true).await.unwrap();
+    let dry = fixture.controller.requests().plan(&admin(), &main(), &ask_for(&changes), true).await.unwrap();
     assert!(dry.receipt.is_none());
     assert_eq!((fixture.group.log().len(), fixture.cluster()), (log, before));
     assert_eq!(dry.cluster, fixture.cluster());
@@ -83,7 +87,7 @@ async fn retry_with_the_same_idempotency_key_changes_nothing() {
     let send = |caller: Caller| {
         let controller = fixture.controller.clone();
         let changes = vec![add("d", 7300)];
-        async move { controller.requests().change(&caller, &main(), changes, Some(balance()), false).await }
+        async move { controller.requests().plan(&caller, &main(), &ask_for(&changes), false).await }
     };
     let first = send(caller.clone()).await.unwrap();
     let again = send(caller).await.unwrap();
@@ -101,7 +105,7 @@ async fn balanced_cluster_returns_a_reason_instead_of_a_plan() {
     let changed = fixture.change(Vec::new(), balance()).await.unwrap();
     assert!(changed.plan.is_none() && changed.receipt.is_none());
     assert_eq!(changed.no_plan_reason.as_deref(), Some("no slot has to move, and no server needs an action"));
-    let rebalance = fixture.change(Vec::new(), Propose { goal: Some(Goal::EXACT_BALANCE), ..balance() }).await.unwrap();
+    let rebalance = fixture.change(Vec::new(), rebalance(Goal::EXACT_BALANCE)).await.unwrap();
     assert_eq!(rebalance.no_plan_reason.as_deref(), Some("every shard already owns its exact share"));
     assert_eq!(fixture.group.log().len(), log);
     let replica = Change::AddNode { node: node("node-r", 7400), place: Place::ReplicaOf { shard: id("a") } };
@@ -143,8 +147,14 @@ async fn most_up_to_date_replica_is_promoted() {
             facts: Facts { nodes: nodes.iter().map(facts).collect(), ..Facts::default() },
             ..Observations::default()
         };
-        let drafted =
-            draft::draft(&after, &changes, &balance(), &admin(), Instant(START_MS), &|| [7; 32], Some(&observations));
+        let drafted = draft::draft(
+            &after,
+            &Task::new(Strategy::Resize, changes.to_vec()),
+            &admin(),
+            Instant(START_MS),
+            &|| [7; 32],
+            Some(&observations),
+        );
         let body = drafted.unwrap().plan.unwrap().body;
         let ActionKind::Promote { to, .. } = &body.actions[0].kind else { panic!("{:?}", body.actions) };
         to.to_string()
@@ -171,7 +181,7 @@ async fn repeated_drain_reuses_the_open_plan() {
 
     // Repeating the drain request creates a new plan if its limits differ or the earlier plan was withdrawn.
     let slower = Limits { slots_per_second: Some(9), ..DriverKind::Cache.default_limits() };
-    let slower = Propose { limits: Some(slower), ..balance() };
+    let slower = limited(slower);
     let other = fixture.change(vec![leaving("node-b")], slower).await.unwrap().plan.unwrap();
     let first = fixture.change(vec![leaving("node-b")], balance()).await.unwrap().plan.unwrap();
     assert_ne!(first.plan.id, other.plan.id);
@@ -189,15 +199,21 @@ async fn concurrent_identical_drains_create_one_plan() {
     for drained_before in [false, true] {
         let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
         if drained_before {
-            fixture.controller.requests().change(&admin(), &main(), changes.clone(), None, false).await.unwrap();
+            fixture.controller.requests().change(&admin(), &main(), changes.clone(), false).await.unwrap();
         }
         let after = fixture.cluster().with_changes(&changes).unwrap();
-        let duplicate =
-            draft::draft(&after, &changes, &balance(), &admin(), Instant(START_MS), &|| [7; 32], None).unwrap();
+        let duplicate = draft::draft(
+            &after,
+            &Task::new(Strategy::Resize, changes.clone()),
+            &admin(),
+            Instant(START_MS),
+            &|| [7; 32],
+            None,
+        )
+        .unwrap();
         let (duplicate, changes) = (Arc::new(duplicate.plan.unwrap()), changes.clone());
         let first = duplicate.id.clone();
-        let request = Arc::new(ResolvedRequest { changes: changes.clone(), options: balance(), expectation: None });
-        fixture.group.inject_before_next(command(0, Op::Propose { cluster: main(), request, plan: duplicate }));
+        fixture.group.inject_before_next(command(0, Op::propose(main(), changes.clone(), duplicate)));
         let result = fixture.change(changes, balance()).await.unwrap();
         assert_eq!(result.plan.unwrap().plan.id, first);
         assert_eq!(fixture.cluster().plans.keys().collect::<Vec<_>>(), [&first], "drained before: {drained_before}");
@@ -210,11 +226,10 @@ async fn repeated_undrain_reuses_the_open_plan() {
     let drain = Change::DrainShard { shard: id("a") };
     let drained = fixture.change(vec![drain], balance()).await.unwrap().plan.unwrap();
     fixture.execute(&drained).await;
-    for undrain in [Change::UndrainShard { shard: id("a") }, Change::UndrainNode { node: id("node-a") }] {
-        let first = fixture.change(vec![undrain.clone()], balance()).await.unwrap().plan.unwrap();
-        let again = fixture.change(vec![undrain], balance()).await.unwrap();
-        assert_eq!((again.plan, fixture.cluster().plans.len()), (Some(first), 2));
-    }
+    let undrain = Change::UndrainNode { node: id("node-a") };
+    let first = fixture.change(vec![undrain.clone()], balance()).await.unwrap().plan.unwrap();
+    let again = fixture.change(vec![undrain], balance()).await.unwrap();
+    assert_eq!((again.plan, fixture.cluster().plans.len()), (Some(first), 2));
 }
 
 #[tokio::test]
@@ -226,7 +241,7 @@ async fn rejected_plan_is_not_written_to_the_log() {
     fixture.submit(approve).await.unwrap();
     fixture.submit(Op::Start { cluster: main(), plan }).await.unwrap();
     let log = fixture.group.log().len();
-    let error = fixture.change(Vec::new(), balance()).await.unwrap_err();
+    let error = fixture.change(Vec::new(), rebalance(Goal::EXACT_BALANCE)).await.unwrap_err();
     assert!(matches!(error, ControlError::Rejected(Rejection::RolloutActive { .. })), "{error}");
     assert_eq!(fixture.group.log().len(), log);
 }
@@ -234,7 +249,14 @@ async fn rejected_plan_is_not_written_to_the_log() {
 #[tokio::test]
 async fn concurrent_proposal_stays_open() {
     let fixture = Fixture::of(DriverKind::Cache, &[("a", "0-16383"), ("b", "")]).await;
-    let other = draft::draft(&fixture.cluster(), &[], &balance(), &admin(), Instant(START_MS), &|| [7; 32], None);
+    let other = draft::draft(
+        &fixture.cluster(),
+        &Task::new(Strategy::Resize, Vec::new()),
+        &admin(),
+        Instant(START_MS),
+        &|| [7; 32],
+        None,
+    );
     let other = Arc::new(other.unwrap().plan.unwrap());
     let propose = Op::propose(main(), Vec::new(), Arc::clone(&other));
     fixture.group.inject_before_next(command(0, propose));
@@ -259,7 +281,7 @@ async fn revert_plan_restores_the_slot_table() {
     fixture.submit(Op::ConfigureCluster { name: main(), if_match: None, driver: None, policy }).await.unwrap();
     let before = fixture.cluster().table.clone();
     let record = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
-    let revert = Propose { reverts: Some(record.plan.id.clone()), ..balance() };
+    let revert = submit(RequestKind::Revert(record.plan.id.clone()));
     let early = fixture.change(Vec::new(), revert.clone()).await.unwrap_err();
     assert!(matches!(early, ControlError::Rejected(Rejection::PlanState { .. })), "{early}");
     fixture.execute(&record).await;
@@ -282,7 +304,7 @@ async fn revert_of_an_aborted_plan_moves_only_its_own_slots() {
     fixture.submit(Op::Steer { cluster, plan, verb: SteerVerb::Abort, acks: [].into() }).await.unwrap();
     let second = fixture.refresh(&first.plan.id).await;
     fixture.execute(&second).await;
-    let revert = Propose { reverts: Some(first.plan.id.clone()), ..balance() };
+    let revert = submit(RequestKind::Revert(first.plan.id.clone()));
     let undo = fixture.change(Vec::new(), revert).await.unwrap().plan.unwrap();
     assert_eq!(undo.plan.body.moved_slots().ranges(), first.plan.body.actions[0].kind.ranges());
 }
@@ -311,11 +333,10 @@ async fn revert_undrains_the_drained_shard() {
     let record = fixture.change(changes, balance()).await.unwrap().plan.unwrap();
     fixture.execute(&record).await;
     assert_eq!(fixture.cluster().table.count_of(&id("a")), 0);
-    let revert = Propose { reverts: Some(record.plan.id.clone()), ..balance() };
+    let revert = submit(RequestKind::Revert(record.plan.id.clone()));
 
     let (log, drained) = (fixture.group.log().len(), fixture.cluster());
-    let dry =
-        fixture.controller.requests().change(&admin(), &main(), Vec::new(), Some(revert.clone()), true).await.unwrap();
+    let dry = fixture.controller.requests().plan(&admin(), &main(), &revert, true).await.unwrap();
     assert_eq!((dry.version, fixture.group.log().len()), (drained.version(), log));
 
     let undo = fixture.change(Vec::new(), revert).await.unwrap().plan.unwrap();
@@ -335,8 +356,8 @@ async fn revert_undrains_the_drained_shard() {
 
     // A revert that needs no actions does not undrain the node.
     let drain = Change::DrainNode { node: id("node-a"), lost: false };
-    fixture.controller.requests().change(&admin(), &main(), vec![drain], None, false).await.unwrap();
-    let (log, again) = (fixture.group.log().len(), Propose { reverts: Some(record.plan.id.clone()), ..balance() });
+    fixture.controller.requests().change(&admin(), &main(), vec![drain], false).await.unwrap();
+    let (log, again) = (fixture.group.log().len(), submit(RequestKind::Revert(record.plan.id.clone())));
     let nothing = fixture.change(Vec::new(), again).await.unwrap();
     assert!(nothing.plan.is_none() && nothing.no_plan_reason.is_some());
     assert_eq!(fixture.group.log().len(), log);
@@ -353,7 +374,7 @@ async fn revert_promotes_the_drained_primary_again() {
     fixture.execute(&record).await;
     let primary = || fixture.cluster().shards[&id("a")].value.primary.to_string();
     assert_eq!(primary(), "replica");
-    let revert = Propose { reverts: Some(record.plan.id.clone()), ..balance() };
+    let revert = submit(RequestKind::Revert(record.plan.id.clone()));
     let undo = fixture.change(Vec::new(), revert).await.unwrap().plan.unwrap();
     let back = ActionKind::Promote { shard: id("a"), from: id("replica"), to: id("node-a") };
     let actions: Vec<_> = undo.plan.body.actions.iter().map(|action| action.kind.clone()).collect();
@@ -368,10 +389,10 @@ async fn revert_to_a_draining_or_lost_shard_is_rejected() {
     let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let record = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
     fixture.execute(&record).await;
-    let revert = Propose { reverts: Some(record.plan.id.clone()), ..balance() };
+    let revert = submit(RequestKind::Revert(record.plan.id.clone()));
     let drain = |lost| Change::DrainNode { node: id("node-b"), lost };
     for (lost, reason) in [(false, "shard b, which is draining: undrain it first"), (true, "b, which is lost")] {
-        fixture.controller.requests().change(&admin(), &main(), vec![drain(lost)], None, false).await.unwrap();
+        fixture.controller.requests().change(&admin(), &main(), vec![drain(lost)], false).await.unwrap();
         let error = fixture.change(Vec::new(), revert.clone()).await.unwrap_err();
         assert!(matches!(error, ControlError::Rejected(Rejection::Conflict { .. })), "{error:?}");
         let text = error.to_string();
@@ -387,7 +408,7 @@ async fn plan_does_not_expire_early_after_the_clock_goes_back() {
     let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let day_ms = 24 * 3_600_000;
     fixture.advance_ms(10 * day_ms);
-    fixture.controller.requests().change(&admin(), &main(), vec![add("d", 7300)], None, false).await.unwrap();
+    fixture.controller.requests().change(&admin(), &main(), vec![add("d", 7300)], false).await.unwrap();
     let ahead = fixture.controller.now();
     fixture.clock_ms.store(START_MS, Ordering::Relaxed);
     assert_eq!(fixture.controller.now(), ahead, "time does not go back");
@@ -413,7 +434,7 @@ async fn oversized_plan_is_rejected_with_a_hint() {
     let fixture = Fixture::of(DriverKind::Cache, &[("a", "0-8191"), ("b", "8192-16383")]).await;
     let limits = Limits { slots_per_move: 1, ..DriverKind::Cache.default_limits() };
     let drain = Change::DrainShard { shard: id("b") };
-    let error = fixture.change(vec![drain], Propose { limits: Some(limits), ..balance() }).await.unwrap_err();
+    let error = fixture.change(vec![drain], limited(limits)).await.unwrap_err();
     assert!(matches!(error, ControlError::Rejected(Rejection::LimitExceeded { .. })), "{error}");
     assert!(error.to_string().contains("slots_per_move"), "{error}");
     assert_eq!(fixture.cluster().shards[&id("b")].value.state, ShardState::Active, "nothing changed");
@@ -423,10 +444,9 @@ async fn oversized_plan_is_rejected_with_a_hint() {
 async fn invalid_limits_unknown_cluster_and_no_leader_fail() {
     let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let limits = Limits { slots_per_move: 0, ..DriverKind::Cache.default_limits() };
-    let error = fixture.change(Vec::new(), Propose { limits: Some(limits), ..balance() }).await.unwrap_err();
+    let error = fixture.change(Vec::new(), limited(limits)).await.unwrap_err();
     assert!(error.to_string().contains("slots_per_move"), "{error}");
-    let nowhere =
-        fixture.controller.requests().change(&admin(), &id("nowhere"), Vec::new(), None, true).await.unwrap_err();
+    let nowhere = fixture.controller.requests().change(&admin(), &id("nowhere"), Vec::new(), true).await.unwrap_err();
     assert_eq!(nowhere.to_string(), "cluster \"nowhere\" does not exist");
     fixture.group.set_leading(None);
     let no_leader = fixture.change(Vec::new(), balance()).await.unwrap_err();
@@ -436,11 +456,7 @@ async fn invalid_limits_unknown_cluster_and_no_leader_fail() {
 #[tokio::test]
 async fn default_names_skip_used_names() {
     let fixture = Fixture::of(DriverKind::Cache, &[("shard-1", "0-16383"), ("b", "")]).await;
-    assert_eq!(
-        fixture.controller.nodes().fresh_names_for(&main(), &[id("h:1")], &[]).unwrap(),
-        [(id("node-2"), id("shard-2"))]
-    );
-    let names =
-        fixture.controller.nodes().fresh_names_for(&main(), &[id("h:1"), id("h:2")], &["node-2", "shard-4"]).unwrap();
-    assert_eq!(names, [(id("node-3"), id("shard-3")), (id("node-5"), id("shard-5"))]);
+    assert_eq!(ids::names(&fixture.cluster(), &[id("h:1")], &[]), [id("node-2")]);
+    let names = ids::names(&fixture.cluster(), &[id("h:1"), id("h:2")], &["node-2", "shard-4"]);
+    assert_eq!(names, [id("node-3"), id("node-5")]);
 }

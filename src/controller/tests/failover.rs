@@ -170,7 +170,7 @@ async fn return_is_proposed_once_beside_other_plans() {
 #[tokio::test]
 async fn failover_does_not_continue_a_partial_drain() {
     let mut fleet = Fleet::new(FailoverMode::Automatic).await;
-    let budget = Propose { goal: Some(Goal::Budget { max_moves: 62 }), ..balance() };
+    let budget = rebalance(Goal::Budget { max_moves: 62 });
     let drain = fleet.fixture.change(vec![Change::DrainShard { shard: id("b") }], budget).await.unwrap();
     fleet.fixture.execute(&drain.plan.unwrap()).await;
     let after = fleet.probe(3, &["node-a"]).await;

@@ -43,6 +43,11 @@ impl Effect {
                         effect.joined.extend(listed.map(|new| (node.clone(), shard.clone(), new.address.clone())));
                     }
                 }
+                ActionKind::SetReplicaOf { node, shard } => {
+                    let moved = plan.nodes.values().flatten().find(|listed| listed.id == *node).unwrap();
+                    effect.removed.insert(node.clone());
+                    effect.joined.insert((node.clone(), shard.clone(), moved.address.clone()));
+                }
                 ActionKind::Remove { node } => _ = effect.removed.insert(node.clone()),
                 ActionKind::Promote { to, .. } => _ = effect.promoted.insert(to.clone()),
                 other => panic!("no request asks for {other:?}"),
@@ -153,8 +158,8 @@ impl Oracle {
 
     fn record_review(&mut self, command: &Command, basis: Topology) {
         match &command.op {
-            Op::Propose { request, plan, .. } => {
-                let previous = &request.options.previous;
+            Op::Propose { derivation, plan, .. } => {
+                let previous = &derivation.previous;
                 let mut new =
                     Proposal { plan: Arc::clone(plan), basis, author: command.by.principal.id(), approved: Vec::new() };
                 if let Some(Previous::Refreshed(id)) = previous {
@@ -188,7 +193,7 @@ impl Oracle {
 }
 
 /// Chooses among few requests, so that they often repeat or contradict each other.
-fn choose_request(cluster: &Cluster, rng: &mut StdRng) -> Request {
+fn choose_request(cluster: &Cluster, rng: &mut StdRng) -> Submission {
     let shard = SHARDS.choose(rng).unwrap();
     let port: u16 = rng.random_range(7300..7306);
     let nodes: Vec<NodeId> = cluster.nodes.keys().cloned().collect();
@@ -198,7 +203,8 @@ fn choose_request(cluster: &Cluster, rng: &mut StdRng) -> Request {
         4 | 5 => Change::DrainNode { node: nodes.choose(rng).unwrap().clone(), lost: false },
         _ => Change::DrainShard { shard: id(shard) },
     };
-    Request { start: rng.random(), ..Request::new(vec![change], balance()) }
+    let start = if rng.random() { StartMode::OnApproval } else { StartMode::Manual };
+    Submission { start, ..ask_for(&[change]) }
 }
 
 /// Takes a random step, which the controller may refuse.
@@ -208,8 +214,9 @@ async fn take_step(fixture: &Fixture, rng: &mut StdRng) -> Result<(), ControlErr
     let mut request = choose_request(&cluster, rng);
     let mut open: Vec<_> = cluster.open_plans().collect();
     open.sort_by_key(|record| record.sequence);
-    // Without servers, nothing can resolve a failover to a node that the running plan removes.
-    let may_fail_over = cluster.active_plan().is_none_or(|record| record.plan.list_removals().next().is_none());
+    // Without servers, nothing can resolve a failover to a node that the running plan takes out of its shard.
+    let may_fail_over =
+        cluster.active_plan().is_none_or(|record| Effect::announced_by(&record.plan).removed.is_empty());
     match (rng.random_range(0..24), open.choose(rng).map(|record| (record, record.plan.id.clone()))) {
         _ if cluster.active.is_some() && rng.random_ratio(1, 3) => fixture.finish_rollout().await,
         (0..3, _) if may_fail_over => fixture.fail_over(SHARDS.choose(rng).unwrap()).await,
@@ -219,10 +226,10 @@ async fn take_step(fixture: &Fixture, rng: &mut StdRng) -> Result<(), ControlErr
         (14..17, Some((_, plan))) => _ = controller.requests().refresh(&caller, &name, &plan, false).await?,
         (17, Some((_, plan))) => _ = controller.submit(&caller, Op::Reject { cluster: name, plan }).await?,
         (18..20, Some((_, plan))) => {
-            request.propose.previous = Some(Previous::Amended(plan));
-            controller.requests().plan(&caller, &name, &request).await?;
+            request.previous = Some(Previous::Amended(plan));
+            controller.requests().plan(&caller, &name, &request, false).await?;
         }
-        _ => _ = controller.requests().plan(&caller, &name, &request).await?,
+        _ => _ = controller.requests().plan(&caller, &name, &request, false).await?,
     }
     Ok(())
 }

@@ -58,12 +58,21 @@ impl Fixture {
         self.controller.submit(&admin(), op).await
     }
 
-    async fn change(&self, changes: Vec<Change>, propose: Propose) -> Result<ChangeResult, ControlError> {
-        self.controller.requests().change(&admin(), &main(), changes, Some(propose), false).await
+    /// Plans `submission` with the patch that asks for `changes`. Drained nodes stay in the cluster.
+    async fn change(&self, changes: Vec<Change>, mut submission: Submission) -> Result<ChangeResult, ControlError> {
+        if let RequestKind::Change(patch) | RequestKind::Rebalance { patch, .. } = &mut submission.request.kind {
+            *patch = Patch { departure: Departure::Keep, ..Patch::of(&changes) };
+            for change in &changes {
+                if let Change::UndrainShard { shard } = change {
+                    patch.undrain.extend(self.cluster().shards[shard].value.nodes().cloned());
+                }
+            }
+        }
+        self.controller.requests().plan(&admin(), &main(), &submission, false).await
     }
 
     async fn refresh(&self, plan: &PlanId) -> Arc<PlanRecord> {
-        self.controller.requests().refresh(&admin(), &main(), plan, false).await.unwrap().0.plan.unwrap()
+        self.controller.requests().refresh(&admin(), &main(), plan, false).await.unwrap().plan.unwrap()
     }
 
     /// Returns a caller that uses the first role of a valid token.
@@ -125,8 +134,26 @@ fn add(shard: &str, port: u16) -> Change {
     Change::AddNode { node: node(&format!("node-{shard}"), port), place }
 }
 
-fn balance() -> Propose {
-    Propose { reason: "capacity".to_owned(), ..Propose::default() }
+fn submit(kind: RequestKind) -> Submission {
+    Submission { reason: "capacity".to_owned(), ..Submission::new(Request { kind, limits: None }) }
+}
+
+fn ask_for(changes: &[Change]) -> Submission {
+    submit(RequestKind::Change(Patch::of(changes)))
+}
+
+fn balance() -> Submission {
+    ask_for(&[])
+}
+
+fn rebalance(goal: Goal) -> Submission {
+    submit(RequestKind::Rebalance { patch: Patch::default(), goal, statistics_sha256: None })
+}
+
+fn repair() -> Submission {
+    let repair =
+        Repair { servers: Vec::new(), lost: Vec::new(), departure: Departure::Remove, discards_stray_keys: false };
+    submit(RequestKind::Repair(repair))
 }
 
 /// Three shards with the slot ranges that redis-cli assigns.

@@ -7,17 +7,9 @@ use super::*;
 /// Plans for the list of all nodes, with one replica per shard.
 async fn list_all(fixture: &Fixture) -> Option<Arc<PlanRecord>> {
     let nodes = fixture.cluster().nodes.values().map(|node| Address::from(&node.value)).collect();
-    let desired = Desired {
-        members: DesiredNodes::Pool { nodes, replicas: 1 },
-        zones: [].into(),
-        prune: false,
-        drain: Vec::new(),
-        drain_shards: Vec::new(),
-        lost: false,
-        has_history: true,
-    };
-    let request = Request { target: Target::Desired(desired), ..Request::new(Vec::new(), balance()) };
-    fixture.controller.requests().plan(&admin(), &main(), &request).await.unwrap().0.plan
+    let layout = Some(Layout { members: DesiredNodes::Pool { nodes, replicas: 1 }, zones: [].into(), prune: false });
+    let request = submit(RequestKind::Change(Patch { layout, ..Patch::default() }));
+    fixture.controller.requests().plan(&admin(), &main(), &request, false).await.unwrap().plan
 }
 
 /// Three shards, each with its primary and its replica in one zone.
@@ -26,14 +18,15 @@ async fn single_zone_shards() -> Fixture {
     let mut changes = Vec::new();
     for (number, name) in (1..).zip(["a", "b", "c"]) {
         let zone: slotkeeper_core::domain::Zone = id(&format!("zone-{name}"));
-        changes.push(Change::SetNode {
+        let relocation = Change::SetNode {
             node: id(&format!("node-{name}")),
             if_match: None,
             host: Some(Host::new(&format!("10.0.0.{number}")).unwrap()),
             port: None,
             zone: Some(Some(zone.clone())),
             verified: false,
-        });
+        };
+        fixture.submit(Op::Change { cluster: main(), changes: vec![relocation] }).await.unwrap();
         let host = Host::new(&format!("10.0.1.{number}")).unwrap();
         let node = Node { host, zone: Some(zone), ..node(&format!("replica-{name}"), 7100) };
         changes.push(Change::AddNode { node, place: Place::ReplicaOf { shard: id(name) } });
@@ -62,7 +55,7 @@ async fn placement_spreads_replicas_minimally_and_reverts() {
         assert_ne!(after.shards[&id(shard)].value.replicas, before.shards[&id(shard)].value.replicas);
     }
     assert!(list_all(&fixture).await.is_none());
-    let revert = Propose { reverts: Some(record.plan.id.clone()), ..balance() };
+    let revert = submit(RequestKind::Revert(record.plan.id.clone()));
     let undo = fixture.change(Vec::new(), revert).await.unwrap().plan.unwrap();
     fixture.execute(&undo).await;
     for shard in ["a", "b", "c"] {
@@ -79,8 +72,8 @@ async fn placement_reverts_while_a_primary_is_draining() {
         let record = list_all(&fixture).await.unwrap();
         fixture.execute(&record).await;
         let drain = Change::DrainNode { node: id(&format!("node-{drained}")), lost: false };
-        fixture.controller.requests().change(&admin(), &main(), vec![drain], None, false).await.unwrap();
-        let revert = Propose { reverts: Some(record.plan.id.clone()), ..balance() };
+        fixture.controller.requests().change(&admin(), &main(), vec![drain], false).await.unwrap();
+        let revert = submit(RequestKind::Revert(record.plan.id.clone()));
         let undo = fixture.change(Vec::new(), revert).await.unwrap().plan.unwrap();
         fixture.execute(&undo).await;
         for shard in ["a", "b", "c"] {
@@ -103,12 +96,12 @@ async fn revert_does_not_move_the_last_active_node_of_a_shard() {
     fixture.execute(&record).await;
     let moved = fixture.cluster().shards[&id::<ShardId>("a")].value.replicas[0].clone();
     let drain = Change::DrainNode { node: id("node-a"), lost: false };
-    fixture.controller.requests().change(&admin(), &main(), vec![drain], None, false).await.unwrap();
-    let revert = Propose { reverts: Some(record.plan.id.clone()), ..balance() };
+    fixture.controller.requests().change(&admin(), &main(), vec![drain], false).await.unwrap();
+    let revert = submit(RequestKind::Revert(record.plan.id.clone()));
     let error = fixture.change(Vec::new(), revert.clone()).await.unwrap_err().to_string();
     assert!(error.contains(&format!("cannot be reverted: node {moved} is the last active node of shard a")), "{error}");
     let undrain = Change::UndrainNode { node: id("node-a") };
-    fixture.controller.requests().change(&admin(), &main(), vec![undrain], None, false).await.unwrap();
+    fixture.controller.requests().change(&admin(), &main(), vec![undrain], false).await.unwrap();
     assert!(fixture.change(Vec::new(), revert).await.unwrap().plan.is_some(), "the hint works");
 }
 

@@ -120,7 +120,7 @@ async fn drift_is_cleared_when_the_driver_changes() {
     }
     let observed = fixture.controller.observer().observed().status(&main()).drift;
     assert!(observed.contains_key(&FindingCode::Unreachable), "{observed:?}");
-    let driver = Some(DriverKind::Cache);
+    let driver = Some(DriverKind::Manual);
     fixture.submit(Op::ConfigureCluster { name: main(), if_match: None, driver, policy: None }).await.unwrap();
     fixture.controller.observer().observe(1, &main()).await.unwrap();
     assert_eq!(fixture.controller.observer().observed().status(&main()).drift, BTreeMap::new());
@@ -192,7 +192,7 @@ async fn revert_samples_the_slots_returning_to_a_drained_shard() {
     fixture.execute(&drained).await;
     let nodes = Arc::new(DisagreeingNodes::default());
     fixture.controller.nodes().set_drivers([(DriverKind::Cache, Arc::clone(&nodes) as Arc<dyn Driver>)].into());
-    let revert = Propose { reverts: Some(drained.plan.id.clone()), ..balance() };
+    let revert = submit(RequestKind::Revert(drained.plan.id.clone()));
     assert!(fixture.change(Vec::new(), revert).await.unwrap().plan.is_some());
     assert_eq!(*nodes.sampled.lock().unwrap(), [[id::<SlotRange>("5461-10922")]]);
 }

@@ -16,12 +16,12 @@ pub(super) fn add_replica(name: &str, port: u16, shard: &str) -> Change {
     Change::AddNode { node: node(name, port), place: Place::ReplicaOf { shard: id(shard) } }
 }
 
-fn unscheduled(change: Change) -> Request {
-    Request::new(vec![change], balance())
+fn unscheduled(change: Change) -> Submission {
+    ask_for(&[change])
 }
 
-fn scheduled(change: Change) -> Request {
-    Request { start: true, ..unscheduled(change) }
+fn scheduled(change: Change) -> Submission {
+    Submission { start: StartMode::OnApproval, ..unscheduled(change) }
 }
 
 impl Fixture {
@@ -43,13 +43,13 @@ impl Fixture {
         fixture
     }
 
-    async fn ask(&self, name: &str, request: Request) -> PlanId {
+    async fn ask(&self, name: &str, request: Submission) -> PlanId {
         self.advance_ms(1000);
-        let (changed, _) = self.controller.requests().plan(&user(name), &main(), &request).await.unwrap();
+        let changed = self.controller.requests().plan(&user(name), &main(), &request, false).await.unwrap();
         changed.plan.unwrap().plan.id.clone()
     }
 
-    async fn ask_and_approve(&self, name: &str, request: Request) -> PlanId {
+    async fn ask_and_approve(&self, name: &str, request: Submission) -> PlanId {
         let plan = self.ask(name, request).await;
         self.approve(&admin(), &self.latest(&plan)).await.unwrap();
         plan
@@ -144,9 +144,15 @@ async fn leader_starts_repairs_first_and_then_the_oldest_request() {
     let older = fixture.ask("ann", scheduled(add_replica("r1", 7401, "a"))).await;
     let newer = fixture.ask_and_approve("bob", scheduled(add_replica("r2", 7402, "b"))).await;
     fixture.approve(&admin(), &fixture.latest(&older)).await.unwrap();
-    let mut repair = scheduled(add_replica("r3", 7403, "c"));
-    repair.propose.repair_options.changes_topology = true;
-    let repair = fixture.ask_and_approve("cy", repair).await;
+    // No repair can be planned without servers, so this one borrows the plan of another request.
+    let other = unscheduled(add_replica("r3", 7403, "c"));
+    fixture.advance_ms(1000);
+    let record = fixture.controller.requests().plan(&user("cy"), &main(), &other, true).await.unwrap().plan.unwrap();
+    let PlanRecord { plan, derivation, .. } = PlanRecord::clone(&record);
+    let propose = Op::Propose { cluster: main(), request: Arc::new(repair().request), derivation, plan };
+    let repair = fixture.controller.submit(&user("cy"), propose).await.unwrap().plan.unwrap();
+    fixture.controller.rollouts().start_once_approved(&user("cy"), &main(), &record).await.unwrap();
+    fixture.approve(&admin(), &record).await.unwrap();
     fixture.run_queue().await;
     for (plan, author) in [(repair, "cy"), (older, "ann"), (newer, "bob")] {
         let record = fixture.latest(&plan);
@@ -238,7 +244,7 @@ async fn revocation_cancels_the_start_of_a_refreshed_plan() {
     fixture.submit(create).await.unwrap();
     let mut ann = user("ann");
     ann.actor.token = Some(token.clone());
-    let (changed, _) = fixture.controller.requests().plan(&ann, &main(), &scheduled(add("d", 7300))).await.unwrap();
+    let changed = fixture.controller.requests().plan(&ann, &main(), &scheduled(add("d", 7300)), false).await.unwrap();
     let plan = changed.plan.unwrap().plan.id.clone();
     fixture.fail_over("a").await;
     fixture.run_queue().await;
@@ -257,17 +263,8 @@ async fn revocation_cancels_the_start_of_a_refreshed_plan() {
 async fn refresh_compares_the_desired_state_with_the_cluster_again() {
     let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let nodes = fixture.cluster().nodes.values().take(2).map(|node| (&node.value).into()).collect();
-    let desired = Desired {
-        members: DesiredNodes::Pool { nodes, replicas: 0 },
-        zones: [].into(),
-        prune: true,
-        drain: Vec::new(),
-        drain_shards: Vec::new(),
-        lost: false,
-        has_history: true,
-    };
-    let plan =
-        fixture.ask("ann", Request { target: Target::Desired(desired), ..Request::new(Vec::new(), balance()) }).await;
+    let layout = Some(Layout { members: DesiredNodes::Pool { nodes, replicas: 0 }, zones: [].into(), prune: true });
+    let plan = fixture.ask("ann", submit(RequestKind::Change(Patch { layout, ..Patch::default() }))).await;
     fixture.execute(&fixture.latest(&fixture.ask("bob", unscheduled(add("d", 7300))).await)).await;
     fixture.controller.requests().refresh(&user("bob"), &main(), &plan, false).await.unwrap();
     let refreshed = &fixture.latest(&plan).plan;
@@ -279,7 +276,9 @@ async fn leader_does_not_apply_the_rest_of_a_plan_without_its_review() {
     let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let drain = || Change::DrainNode { node: id("node-a"), lost: false };
     let removal = fixture.ask("ann", scheduled(drain())).await;
-    let kept = fixture.ask("bob", Request { keep: true, ..unscheduled(drain()) }).await;
+    let kept = fixture
+        .ask("bob", submit(RequestKind::Change(Patch { departure: Departure::Keep, ..Patch::of(&[drain()]) })))
+        .await;
     fixture.execute(&fixture.latest(&kept)).await;
     fixture.run_queue().await;
     assert_eq!((fixture.outcome(&removal).0, fixture.cluster().nodes.len()), (RequestStatus::Blocked, 3));

@@ -28,16 +28,15 @@ impl Fixture {
 #[tokio::test]
 async fn promotion_reverts_unless_the_old_primary_is_gone() {
     let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
-    let apply = async |change| {
-        fixture.controller.requests().change(&admin(), &main(), vec![change], None, false).await.unwrap()
-    };
+    let apply =
+        async |change| fixture.controller.requests().change(&admin(), &main(), vec![change], false).await.unwrap();
     apply(Change::AddNode { node: node("replica", 7400), place: Place::ReplicaOf { shard: id("a") } }).await;
     let lost = Change::DrainNode { node: id("node-a"), lost: true };
     let record = fixture.change(vec![lost], balance()).await.unwrap().plan.unwrap();
     fixture.execute(&record).await;
     assert_eq!(fixture.cluster().shards[&id("a")].value.primary, id("replica"));
 
-    let revert = || fixture.change(Vec::new(), Propose { reverts: Some(record.plan.id.clone()), ..balance() });
+    let revert = || fixture.change(Vec::new(), submit(RequestKind::Revert(record.plan.id.clone())));
     let rejection = |reason: &str| {
         let plan = &record.plan.id;
         format!("plan {plan} cannot be reverted: node node-a, which was the primary of shard a, {reason}")
@@ -57,12 +56,12 @@ async fn promotion_reverts_unless_the_old_primary_is_gone() {
 async fn revert_of_moves_and_a_promotion_needs_the_old_primary() {
     let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let replica = Change::AddNode { node: node("replica", 7400), place: Place::ReplicaOf { shard: id("a") } };
-    fixture.controller.requests().change(&admin(), &main(), vec![replica], None, false).await.unwrap();
+    fixture.controller.requests().change(&admin(), &main(), vec![replica], false).await.unwrap();
     let changes = vec![add("d", 7300), Change::DrainNode { node: id("node-a"), lost: true }];
     let record = fixture.change(changes, balance()).await.unwrap().plan.unwrap();
     assert!(!record.plan.body.moved_slots().is_empty());
     fixture.execute(&record).await;
-    let revert = fixture.change(Vec::new(), Propose { reverts: Some(record.plan.id.clone()), ..balance() }).await;
+    let revert = fixture.change(Vec::new(), submit(RequestKind::Revert(record.plan.id.clone()))).await;
     assert!(matches!(revert, Err(ControlError::Rejected(Rejection::Conflict { .. }))));
 }
 
@@ -75,7 +74,7 @@ async fn rollback_discards_the_changes() {
     assert_eq!(fixture.cluster().topology().shards, before.shards);
     assert!(fixture.change(Vec::new(), balance()).await.unwrap().plan.is_none());
 
-    let revert = fixture.change(Vec::new(), Propose { reverts: Some(plan.clone()), ..balance() }).await.unwrap_err();
+    let revert = fixture.change(Vec::new(), submit(RequestKind::Revert(plan.clone()))).await.unwrap_err();
     assert!(matches!(revert, ControlError::Rejected(Rejection::PlanState { .. })), "{revert}");
     // Withdrawing the finished plan must fail, and must not undo a drain that was requested later.
     fixture.begin(&fixture.change(vec![drain("node-a")], balance()).await.unwrap().plan.unwrap(), 0).await;

@@ -7,6 +7,7 @@ use slotkeeper_planner::Facts;
 
 use super::*;
 use crate::controller::planning::draft::{Observations, draft};
+use crate::controller::planning::task::{Strategy, Task};
 
 fn find_check<'a>(record: &'a PlanRecord, name: &str) -> Option<&'a Check> {
     record.plan.checks.iter().find(|check| check.name.as_str() == name)
@@ -49,12 +50,11 @@ async fn empty_repair_reports_the_remaining_drift() {
         remedy: slotkeeper_core::domain::Remedy::Repair,
     }];
     let observations = Observations { facts: Facts { drift, ..Facts::default() }, ..Observations::default() };
-    let propose = Propose { repair: true, ..balance() };
+    let task = Task::new(Strategy::Repair { discards_stray_keys: false }, Vec::new());
     let cluster = fixture.cluster();
-    let drafted =
-        draft(&cluster, &[], &propose, &admin(), Instant(START_MS), &|| [0; 32], Some(&observations)).unwrap();
+    let drafted = draft(&cluster, &task, &admin(), Instant(START_MS), &|| [0; 32], Some(&observations)).unwrap();
     let reason = drafted.no_plan_reason.unwrap();
-    assert!(reason.ends_with("slot 5: another node owns it; the check command shows what to do"), "{reason}");
+    assert!(reason.ends_with("slot 5: another node owns it; a check of the cluster shows what to do"), "{reason}");
 }
 
 #[tokio::test]
@@ -66,23 +66,18 @@ async fn checks_are_sorted_by_level_and_name_the_shards() {
     };
     // Shard a spans two zones. Shards b and c have never had a replica, which is not this plan's doing.
     let zone = Some(Zone::new("z1").unwrap());
-    let mut changes = Vec::new();
-    for (change, zoned) in [
-        (replica("node-r", 7400, "a", "z2"), "node-a"),
-        (add("d", 7300), "node-a"),
-        (add("e", 7301), "node-e"),
-        (replica("node-s", 7401, "e", "z1"), "node-e"),
-    ] {
-        let set = Change::SetNode {
-            node: id(zoned),
-            if_match: None,
-            host: None,
-            port: None,
-            zone: Some(zone.clone()),
-            verified: false,
-        };
-        changes.extend([change, set]);
-    }
+    let set = Change::SetNode {
+        node: id("node-a"),
+        if_match: None,
+        host: None,
+        port: None,
+        zone: Some(zone.clone()),
+        verified: false,
+    };
+    fixture.submit(Op::Change { cluster: main(), changes: vec![set] }).await.unwrap();
+    let place = Place::NewShard { shard: id("e"), weight: Weight::ONE };
+    let zoned = Change::AddNode { node: Node { zone, ..node("node-e", 7301) }, place };
+    let changes = vec![replica("node-r", 7400, "a", "z2"), add("d", 7300), zoned, replica("node-s", 7401, "e", "z1")];
     let record = fixture.change(changes, balance()).await.unwrap().plan.unwrap();
     let names: Vec<_> = record.plan.checks.iter().map(|check| (check.level, check.name.as_str())).collect();
     let expected = [
@@ -161,7 +156,7 @@ async fn finished_plan_is_explained_as_of_its_creation() {
     let fixture = Fixture::of(DriverKind::Cache, &quarters).await;
     let drain = |shard: &str| Change::DrainShard { shard: id(shard) };
     let mut plans = Vec::new();
-    for change in [drain("b"), Change::UndrainShard { shard: id("b") }, drain("a")] {
+    for change in [drain("b"), Change::UndrainNode { node: id("node-b") }, drain("a")] {
         let record = fixture.change(vec![change], balance()).await.unwrap().plan.unwrap();
         fixture.execute(&record).await;
         plans.push(record.plan.id.clone());

@@ -34,8 +34,7 @@ async fn set_policy(fixture: &Fixture, approvals: u8, tokens_may_approve: bool) 
 }
 
 async fn propose(fixture: &Fixture, author: &Caller) -> Arc<PlanRecord> {
-    let changed =
-        fixture.controller.requests().change(author, &main(), vec![add("b", 7100)], Some(balance()), false).await;
+    let changed = fixture.controller.requests().plan(author, &main(), &ask_for(&[add("b", 7100)]), false).await;
     changed.unwrap().plan.unwrap()
 }
 

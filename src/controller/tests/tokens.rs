@@ -103,7 +103,7 @@ async fn revoked_token_cannot_change_membership() {
 #[tokio::test]
 async fn revoked_token_cannot_request_a_plan() {
     let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
-    for propose in [Some(balance()), None] {
+    for submission in [Some(balance()), None] {
         let (_, bearer) = fixture
             .controller
             .tokens()
@@ -111,8 +111,11 @@ async fn revoked_token_cannot_request_a_plan() {
             .await
             .unwrap();
         let caller = revoked_caller(&fixture, &bearer);
-        let error =
-            fixture.controller.requests().change(&caller, &main(), Vec::new(), propose, false).await.unwrap_err();
+        let requests = fixture.controller.requests();
+        let error = match submission {
+            Some(submission) => requests.plan(&caller, &main(), &submission, false).await.unwrap_err(),
+            None => requests.change(&caller, &main(), Vec::new(), false).await.unwrap_err(),
+        };
         assert!(matches!(error, ControlError::Rejected(Rejection::Forbidden { .. })), "{error}");
     }
 }

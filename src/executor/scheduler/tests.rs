@@ -7,6 +7,7 @@ use slotkeeper_core::domain::{ActionProgress, ClusterName, Digest, Plan, PlanSta
 use slotkeeper_driver::StopMode;
 
 use super::*;
+use crate::controller::{Patch, Request, RequestKind};
 use crate::state::State;
 use crate::state::fixture::{actor, command, create, id, import, plan};
 
@@ -43,7 +44,8 @@ fn running(plan: Plan) -> PlanRecord {
         plan: Arc::new(plan),
         sequence: 0,
         revision: 1,
-        request: Arc::default(),
+        request: Arc::new(Request { kind: RequestKind::Change(Patch::default()), limits: None }),
+        derivation: Arc::default(),
         edits: Arc::default(),
         earlier: Vec::new(),
         discarded: Arc::default(),

@@ -203,7 +203,7 @@ async fn open_slot_holds_up_a_rollback_and_is_reported_by_an_abort() {
         fixture.until("cause reported", |_| fixture.rollout().cause.as_ref().is_some_and(names_slots)).await;
         let rollout = fixture.rollout();
         assert!(!rollout.state.is_final() && rollout.in_flight().next().is_none(), "{rollout:?}");
-        assert!(rollout.cause.unwrap().remedy.unwrap().to_string().starts_with("run `rollout abort`"));
+        assert!(rollout.cause.unwrap().remedy.unwrap().to_string().starts_with("abort the rollout"));
         if end == RolloutState::Aborted {
             fixture.steer(SteerVerb::Abort, &[]).await;
         } else {

@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::extract::State;
 use serde::Deserialize;
-use slotkeeper_core::domain::is_plain_number;
+use slotkeeper_core::domain::{ClusterName, ClusterScope, is_plain_number};
 use slotkeeper_core::wire::{AuditView, Page};
 use utoipa::IntoParams;
 
@@ -18,6 +18,9 @@ use crate::server::{Shared, views};
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct AuditQuery {
+    /// Return only the records of this cluster, which may have been deleted.
+    #[param(value_type = Option<String>)]
+    pub cluster: Option<ClusterName>,
     /// Return records after this sequence number. By default, the list starts at the oldest retained record.
     #[serde(default, deserialize_with = "number")]
     pub after: Option<u64>,
@@ -50,7 +53,12 @@ pub async fn list_audit(
     CallerScope(scope): CallerScope,
     Read(query): Read<AuditQuery>,
 ) -> Result<Json<Page<AuditView>>, ApiError> {
-    let AuditQuery { after, limit, cursor, consistency } = query;
+    let AuditQuery { cluster, after, limit, cursor, consistency } = query;
+    let scope = match cluster {
+        Some(cluster) if scope.allows(&cluster) => ClusterScope::only([cluster]),
+        Some(_) => ClusterScope::only([]),
+        None => scope,
+    };
     let list = super::ListQuery { limit, cursor, consistency };
     let limit = pagination::limit(&list)?;
     let after = match (pagination::after(&list)?, after) {

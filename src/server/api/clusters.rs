@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use serde::Deserialize;
 use slotkeeper_core::domain::{Policy, Rejection};
-use slotkeeper_core::wire::{ClusterCreate, ClusterPatch, ClusterResponse, ClusterView, Page, Receipt, Text};
+use slotkeeper_core::wire::{ClusterCreate, ClusterPatch, ClusterView, Page, Receipt, Text};
 use utoipa::IntoParams;
 
 use super::{ClusterPath, ConditionalHeaders, ListQuery, ReadQuery, WriteHeaders, missing_resource, with_etag};
@@ -43,7 +43,7 @@ pub async fn list_clusters(
 
 /// Create a cluster.
 #[utoipa::path(post, path = "/v1/clusters", tag = "clusters", params(WriteHeaders), request_body = ClusterCreate,
-    responses((status = 201, description = "Created, without shards.", body = ClusterResponse)))]
+    responses((status = 201, description = "Created, without shards.", body = ClusterView)))]
 pub async fn create_cluster(
     State(app): State<Shared>,
     input: WriteRequest<Body<ClusterCreate>>,
@@ -62,7 +62,7 @@ pub async fn create_cluster(
     let cluster = app.controller.cluster(&name).map_err(|_| missing_resource(Some(&receipt), "cluster", &name))?;
     let version = views::version_after(Some(&receipt), &cluster);
     let view = views::cluster(&cluster);
-    let body = ClusterResponse { generation: version.generation.0, epoch: version.epoch.0, cluster: view };
+    let body = ClusterView { generation: version.generation.0, epoch: version.epoch.0, ..view };
     Ok(with_etag(StatusCode::CREATED, cluster.revision, body))
 }
 
@@ -82,7 +82,7 @@ pub async fn show_cluster(
 #[utoipa::path(patch, path = "/v1/clusters/{cluster}", tag = "clusters", params(ClusterPath, ConditionalHeaders),
     request_body = ClusterPatch,
     responses(
-        (status = 200, description = "Changed.", body = ClusterResponse, headers(("ETag" = String))),
+        (status = 200, description = "Changed.", body = ClusterView, headers(("ETag" = String))),
     ))]
 pub async fn configure_cluster(
     State(app): State<Shared>,
@@ -115,7 +115,7 @@ pub async fn configure_cluster(
     let cluster = app.controller.cluster(&name)?;
     let version = views::version_after(Some(&receipt), &cluster);
     let view = views::cluster(&cluster);
-    let body = ClusterResponse { generation: version.generation.0, epoch: version.epoch.0, cluster: view };
+    let body = ClusterView { generation: version.generation.0, epoch: version.epoch.0, ..view };
     Ok(with_etag(StatusCode::OK, cluster.revision, body))
 }
 

@@ -3,12 +3,13 @@
 use axum::Json;
 use axum::extract::State;
 use slotkeeper_core::domain::{Condition, FindingCode};
-use slotkeeper_core::wire::{DriftItem, DriftView, Problem, RemedyView};
+use slotkeeper_core::wire::{DriftView, Problem};
 
 use super::{ClusterPath, ReadQuery};
 use crate::server::Shared;
 use crate::server::error::ApiError;
 use crate::server::extract::query::{PathParams, Read};
+use crate::server::findings::Findings;
 
 /// Check for topology drift.
 ///
@@ -31,30 +32,22 @@ pub async fn show_drift(
     let name = cluster.clone();
     let report = app.query_nodes(&cluster, async move { controller.observer().view_drift(&name).await }).await?;
     let current = app.controller.cluster(&cluster)?;
-    let rollout = current.active_plan().and_then(|record| record.rollout.as_ref());
-    let rollout = rollout.map(|rollout| (&rollout.plan, rollout.state));
-    let drift = report.drift.into_iter().map(|drift| DriftItem {
-        kind: drift.code(),
-        condition: match drift.code() {
-            FindingCode::Unreachable | FindingCode::OtherNode | FindingCode::UnhealthyNode => {
-                let condition = drift.node.as_ref().and_then(|node| report.conditions.get(node).copied());
-                condition.filter(|condition| *condition != Condition::Healthy)
-            }
-            _ => None,
-        },
-        node: drift.node,
-        shard: drift.shard,
-        ranges: drift.slots.ranges(),
-        message: drift.finding.to_string(),
-        hint: drift.remedy.clone().during(rollout).to_string(),
-        remedy: RemedyView::new(&drift.remedy, &cluster, rollout),
-    });
+    let findings = Findings::new(&current);
+    let mut drift = Vec::new();
+    for found in &report.drift {
+        let mut view = findings.view_drift(found);
+        if matches!(view.code, FindingCode::Unreachable | FindingCode::OtherNode | FindingCode::UnhealthyNode) {
+            let condition = found.node.as_ref().and_then(|node| report.conditions.get(node).copied());
+            view.condition = condition.filter(|condition| *condition != Condition::Healthy);
+        }
+        drift.push(view);
+    }
     Ok(Json(DriftView {
         generation: report.version.generation.0,
         epoch: report.version.epoch.0,
         nodes_queried: report.nodes.0 as u64,
         nodes_reachable: report.nodes.1 as u64,
-        drift: drift.collect(),
-        warnings: report.warnings.iter().map(Into::into).collect(),
+        drift,
+        warnings: report.warnings.iter().map(|check| findings.view_check(check)).collect(),
     }))
 }

@@ -200,7 +200,7 @@ pub async fn stream_events(
 fn encode(app: &App, Event { cluster, kind }: Event) -> Option<Bytes> {
     let (name, field, value) = match kind {
         EventKind::Cluster(version) => ("cluster", "version", json!(version.map(|version| version.to_string()))),
-        EventKind::Plan(record) => ("plan", "plan", json!(views::plan_item(&record))),
+        EventKind::Plan(record) => ("plan", "plan", json!(views::plan_item(&app.config, &cluster, &record))),
         EventKind::Rollout(record) => {
             let eta_seconds = app.controller.rollouts().estimate_remaining_seconds(&record);
             let view = views::rollout(&record, record.rollout.as_ref()?, app.controller.now(), eta_seconds, |_| false);

@@ -7,7 +7,7 @@ use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Deserializer};
 use slotkeeper_core::domain::{ClusterName, MemberId, Rejection, is_peer_address, is_plain_number};
 use slotkeeper_core::wire::{
-    JoinResponse, MemberAdd, MemberAdded, MemberPatch, MemberView, Page, PeerView, ReasonRequest, StatusView, Text,
+    JoinResponse, MemberAdded, MemberRequest, MemberView, Page, PeerView, ReasonRequest, StatusView, Text,
 };
 use utoipa::IntoParams;
 
@@ -105,9 +105,12 @@ pub async fn list_members(State(app): State<Shared>, _: Query) -> Members {
 ///
 /// Allocates a member ID and a join token. The new member becomes part of the Raft group only when it calls
 /// `POST /v1/join` with that token.
-#[utoipa::path(post, path = "/v1/members", tag = "members", params(WriteHeaders), request_body = MemberAdd,
+#[utoipa::path(post, path = "/v1/members", tag = "members", params(WriteHeaders), request_body = MemberRequest,
     responses((status = 201, description = "The member's ID and join token.", body = MemberAdded)))]
-pub async fn add_member(State(app): State<Shared>, input: WriteRequest<Body<MemberAdd>>) -> Result<Response, ApiError> {
+pub async fn add_member(
+    State(app): State<Shared>,
+    input: WriteRequest<Body<MemberRequest>>,
+) -> Result<Response, ApiError> {
     let Body(add) = &input.body;
     check_address(&add.peer_address)?;
     let caller = input.caller(add.reason.as_ref());
@@ -129,12 +132,12 @@ fn check_address(peer_address: &str) -> Result<(), Rejection> {
 ///
 /// The member must already be reachable at the new address.
 #[utoipa::path(patch, path = "/v1/members/{member}", tag = "members", params(MemberPath, WriteHeaders),
-    request_body = MemberPatch,
+    request_body = MemberRequest,
     responses((status = 200, description = "The members.", body = Page<MemberView>)))]
 pub async fn change_member(
     State(app): State<Shared>,
     PathParams(path): PathParams<MemberPath>,
-    input: WriteRequest<Body<MemberPatch>>,
+    input: WriteRequest<Body<MemberRequest>>,
 ) -> Members {
     let Body(change) = &input.body;
     check_address(&change.peer_address)?;

@@ -4,14 +4,13 @@ mod actions;
 mod audit;
 mod clusters;
 mod drift;
-mod edits;
 mod events;
+mod explain;
 mod health;
-mod import;
+mod adopt;
 mod maintenance;
 mod members;
 mod nodes;
-mod node_spec;
 mod outcome;
 mod plans;
 mod review;
@@ -76,29 +75,26 @@ pub fn routes() -> OpenApiRouter<Shared> {
         .routes(routes!(snapshots::download_snapshot))
         .routes(routes!(clusters::list_clusters, clusters::create_cluster))
         .routes(routes!(clusters::show_cluster, clusters::configure_cluster, clusters::delete_cluster))
-        .routes(routes!(import::import_cluster))
+        .routes(routes!(adopt::adopt_cluster))
         .routes(routes!(drift::show_drift))
         .routes(routes!(statistics::show_statistics))
         .routes(routes!(statistics::show_cluster_load))
         .routes(routes!(statistics::show_node_load))
         .routes(routes!(nodes::list_nodes, nodes::add_node))
-        .routes(routes!(nodes::show_node, nodes::change_node, nodes::remove_node))
-        .routes(routes!(nodes::drain_node, nodes::undrain_node))
+        .routes(routes!(nodes::show_node, nodes::change_node))
+        .routes(routes!(nodes::drain_node))
         .routes(routes!(shards::list_shards))
-        .routes(routes!(shards::show_shard, shards::change_shard))
+        .routes(routes!(shards::show_shard))
         .routes(routes!(shards::report_primary))
-        .routes(routes!(shards::drain_shard, shards::undrain_shard))
         .routes(routes!(maintenance::begin_maintenance))
         .routes(routes!(maintenance::end_maintenance))
         .routes(routes!(plans::list_plans, plans::propose_plan))
         .routes(routes!(plans::show_plan))
         .routes(routes!(outcome::show_outcome))
         .routes(routes!(plans::compare_plans))
-        .routes(routes!(plans::explain_plan))
         .routes(routes!(review::approve_plan))
         .routes(routes!(review::reject_plan))
         .routes(routes!(review::withdraw_plan))
-        .routes(routes!(review::schedule_plan))
         .routes(routes!(review::refresh_plan))
         .routes(routes!(rollouts::show_rollout, rollouts::start_rollout))
         .routes(routes!(rollouts::pause_rollout))
@@ -114,7 +110,7 @@ pub fn routes() -> OpenApiRouter<Shared> {
         .routes(routes!(topology::topology))
         .routes(routes!(events::stream_topology))
         .routes(routes!(slots::show_slot))
-        .routes(routes!(slots::explain_slot))
+        .routes(routes!(explain::explain))
         .routes(routes!(slots::key_slot))
 }
 
@@ -210,7 +206,7 @@ fn missing_resource(receipt: Option<&Receipt>, resource: &str, id: &dyn Display)
     Rejection::not_found(resource, id).into()
 }
 
-/// Resolves a node ID or address to an ID. An unknown ID is not an error, because the same request may add that node.
+/// Resolves a node ID or address to an ID. It does not check that an ID exists.
 fn node_id(cluster: &Cluster, node: &NodeRef) -> Result<NodeId, Rejection> {
     match node {
         NodeRef::Id(id) => Ok(id.clone()),

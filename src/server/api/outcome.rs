@@ -97,5 +97,5 @@ pub async fn show_outcome(
     };
     let shortfalls = shortfalls.iter().map(describe).collect();
     let warnings = record.rollout.iter().flat_map(|rollout| &rollout.warnings).map(Into::into).collect();
-    Ok(Json(OutcomeView { status, shortfalls, warnings, plan: views::plan_summary(&app.config, &cluster, &record) }))
+    Ok(Json(OutcomeView { status, shortfalls, warnings, plan: views::plan_item(&app.config, &cluster.name, &record) }))
 }

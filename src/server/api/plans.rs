@@ -1,6 +1,4 @@
-//! Handlers that propose, list, explain and compare plans.
-
-use std::sync::Arc;
+//! Handlers that propose, list and compare plans.
 
 use axum::Json;
 use axum::extract::State;
@@ -8,26 +6,19 @@ use axum::http::header::{CONTENT_TYPE, LOCATION, VARY, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
-use slotkeeper_core::domain::{ClusterName, Goal, Invalid, PlanId, PlanState, Rejection, Slot, SlotMove, Statistics};
-use slotkeeper_core::wire::{
-    DesiredState, FieldError, NodeRef, Page, PlanDiff, PlanExplainView, PlanItem, PlanRequest, PlanResponse, PlanView,
-    ShardRef, SlotMoveRequest, SwitchoverRequest, schema,
-};
+use slotkeeper_core::domain::{ClusterName, PlanId, PlanState, Rejection};
+use slotkeeper_core::wire::{Page, PlanDiff, PlanItem, PlanRequest, PlanResponse, PlanView, schema};
 use slotkeeper_render::screen::Screen;
 use utoipa::IntoParams;
 
-use super::edits::Edits;
-use super::{ClusterPath, ConditionalHeaders, ListQuery, PlanPath, ReadQuery, node_id, shard_id, with_etag};
-use crate::controller::{
-    self, Caller, Change, ChangeResult, Choice, Cluster, ControlError, Desired, DesiredNodes, DesiredShard, FollowUp,
-    PlanRecord, Previous, Propose, Reconciliation, Request, RequestedMove, Resource, Subject, Switchover, Target,
-};
+use super::{ClusterPath, ConditionalHeaders, ListQuery, PlanPath, ReadQuery, with_etag};
+use crate::controller::{Caller, ChangeResult, ControlError, PlanRecord, Resource};
 use crate::server::error::ApiError;
 use crate::server::extract::accept::{JSON, MARKDOWN, TEXT, negotiate};
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{Consistency, HasConsistency, PathParams, Read, flag, number};
 use crate::server::extract::write::{ConditionalWrite, Json as Body};
-use crate::server::{App, Shared, views};
+use crate::server::{App, Shared, requests, views};
 
 /// Query parameters for proposing a plan.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -55,125 +46,6 @@ pub struct PairPath {
     pub other: PlanId,
 }
 
-/// Query parameters that select the slot or shard to explain. Exactly one of `slot` and `shard` is required.
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub struct ExplainQuery {
-    /// Slot to explain. Exactly one of `slot` and `shard` is required.
-    #[serde(default, deserialize_with = "number")]
-    #[param(maximum = 16383)]
-    pub slot: Option<u16>,
-    /// Shard to explain, by ID or by the `HOST:PORT` of one of its nodes.
-    #[param(value_type = Option<String>)]
-    pub shard: Option<ShardRef>,
-    /// Read consistency. Defaults to `linearizable`.
-    #[serde(default)]
-    #[param(inline)]
-    pub consistency: Consistency,
-}
-
-impl HasConsistency for ExplainQuery {
-    fn consistency(&self) -> Consistency {
-        self.consistency
-    }
-}
-
-/// Collects the request's additions, then its drains, then its new weights.
-async fn collect_edits(edits: &mut Edits<'_>, caller: &Caller, request: &PlanRequest) -> Result<(), ApiError> {
-    let requested = request.add.iter().enumerate().map(|(index, spec)| (spec, format!("add[{index}]."))).collect();
-    if !request.repair {
-        edits.add(caller, requested).await?;
-    }
-    for (index, node) in request.drain.iter().enumerate() {
-        edits.drain(caller, node, request.lost).await.map_err(|error| error.field(format!("drain[{index}]")))?;
-    }
-    for (index, shard) in request.drain_shards.iter().enumerate() {
-        edits.drain_shard(caller, shard).await.map_err(|error| error.field(format!("drain_shards[{index}]")))?;
-    }
-    for (named, weight) in &request.reweight {
-        let shard = edits.resolve_shard(caller, named).await;
-        edits.changes.push(Change::SetShard {
-            shard: shard.map_err(|error| ApiError::from(error).field(format!("reweight.{named}")))?,
-            if_match: None,
-            weight: Some(*weight),
-            min_slots: None,
-            max_slots: None,
-            pinned: None,
-        });
-    }
-    Ok(())
-}
-
-async fn convert_move(edits: &Edits<'_>, caller: &Caller, named: &SlotMoveRequest) -> Result<RequestedMove, ApiError> {
-    let ranges = named.slots()?.ranges();
-    match (edits.resolve_shard(caller, &named.to).await, named.to.clone()) {
-        (Ok(to), _) | (Err(_), ShardRef::Id(to)) => Ok(RequestedMove::ToShard(SlotMove { ranges, to })),
-        (Err(_), ShardRef::Address(address)) => Ok(RequestedMove::ToNewServer(ranges, address)),
-    }
-}
-
-fn convert_desired(desired: &DesiredState, has_history: bool) -> Desired {
-    let members = if desired.nodes.is_empty() {
-        let shards =
-            desired.shards.iter().map(|shard| DesiredShard { nodes: shard.nodes.clone(), weight: shard.weight });
-        DesiredNodes::Shards(shards.collect())
-    } else {
-        DesiredNodes::Pool { nodes: desired.nodes.clone(), replicas: desired.replicas.unwrap_or(0) }
-    };
-    let zones = desired.zones.iter().flat_map(|(zone, nodes)| nodes.iter().map(|node| (node.clone(), zone.clone())));
-    Desired {
-        members,
-        zones: zones.collect(),
-        prune: desired.prune,
-        drain: desired.drain.clone(),
-        drain_shards: desired.drain_shards.clone(),
-        lost: desired.lost,
-        has_history,
-    }
-}
-
-/// Validates the request's planning options, such as its goal and limits, and converts them to a `Propose`.
-fn build_proposal(request: &PlanRequest, cluster: &Cluster) -> Result<Propose, ApiError> {
-    let goal = match request.goal {
-        // With nothing else to plan, the request can only mean a rebalance.
-        // A script with empty lists must not start one.
-        None => (request.has_only_options() && !request.start).then_some(Goal::EXACT_BALANCE),
-        Some(goal) => Goal::try_from(goal)
-            .map(Some)
-            .map_err(|invalid: Invalid| FieldError::in_field(format!("goal.{}", invalid.what), &invalid))?,
-    };
-    let limits = match &request.limits {
-        None => None,
-        Some(patch) => Some(patch.apply("limits", &cluster.policy.limits)?),
-    };
-    let reason = request.reason.as_ref().map_or_else(String::new, |text| text.as_str().to_owned());
-    let statistics = request.statistics.as_ref().map(|view| {
-        Statistics::try_from(view)
-            .map_err(|invalid| FieldError::in_field(format!("statistics.{}", invalid.what), &invalid))
-    });
-    let statistics = statistics.transpose()?.map(Arc::new);
-    let choice = Choice { objective: request.objective, statistics };
-    let reverts = request.revert.clone();
-    let clean_up = request.clean_up;
-    let repair = request.repair || clean_up;
-    let switchover = match &request.switchover {
-        Some(requested) => Some(convert_switchover(requested, cluster)?),
-        None => request.balance_primaries.then_some(Switchover::Balance),
-    };
-    let previous = request.replaces.clone().map(Previous::Amended);
-    Ok(Propose { goal, reason, limits, choice, previous, reverts, repair, clean_up, switchover, ..Propose::default() })
-}
-
-fn convert_switchover(request: &SwitchoverRequest, cluster: &Cluster) -> Result<Switchover, ApiError> {
-    let shard = shard_id(cluster, &request.shard).ok().filter(|id| cluster.shards.contains_key(id));
-    let unknown = || ApiError::from(Rejection::not_found("shard", &request.shard));
-    let shard = shard.ok_or_else(|| unknown().field("switchover.shard"))?;
-    let to = request.to.as_ref().map(|node| node_id(cluster, node)).transpose();
-    let to = to.map_err(|error| ApiError::from(error).field("switchover.to"))?;
-    Ok(Switchover::Shards(vec![(shard, to)]))
-}
-
 /// Attributes an error about the resulting weights to the field of `request` that caused it.
 fn map_field_name(error: ControlError, request: &PlanRequest) -> ControlError {
     match error {
@@ -191,57 +63,57 @@ fn map_field_name(error: ControlError, request: &PlanRequest) -> ControlError {
     }
 }
 
-/// Returns the field of `request` that names the missing node or shard, if `error` reports one.
-fn find_missing_reference(error: &ControlError, request: &PlanRequest) -> Option<String> {
-    let ControlError::Rejected(Rejection::NotFound { what, id }) = error else { return None };
-    match what.as_str() {
-        "node" => request
-            .drain
-            .iter()
-            .position(|node| matches!(node, NodeRef::Id(node) if node.as_str() == id))
-            .map(|index| format!("drain[{index}]")),
-        "shard" if request.move_slots.as_ref().is_some_and(|named| named.to.to_string() == *id) => {
-            Some("move_slots.to".to_owned())
+impl App {
+    /// Submits a request. Every route that proposes a plan calls this.
+    pub(super) async fn propose(
+        &self,
+        caller: &Caller,
+        name: &ClusterName,
+        body: &PlanRequest,
+        dry_run: bool,
+    ) -> Result<Response, ApiError> {
+        // The limits of the request are based on the latest policy.
+        self.controller.linearize().await?;
+        let submission = requests::read(body, &self.controller.cluster(name)?.policy.limits)?;
+        match Box::pin(self.controller.requests().submit(caller, name, submission, dry_run)).await {
+            Ok(result) => Ok(self.respond(result)),
+            Err(error) => {
+                if let ControlError::Rejected(Rejection::NotFound { id, .. }) = &error
+                    && let Some(field) = requests::find_field(body, id)
+                {
+                    let mut detail = error.to_string();
+                    if field.ends_with(".replica_of") {
+                        detail += ": expected a shard ID, or the HOST:PORT of a node that exists or is added with it";
+                    }
+                    return Err(ApiError::new(StatusCode::NOT_FOUND, "not-found", detail).field(field));
+                }
+                Err(self.cluster_error(name, map_field_name(error, body)))
+            }
         }
-        "shard" => match request.drain_shards.iter().position(|shard| shard.to_string() == *id) {
-            Some(index) => Some(format!("drain_shards[{index}]")),
-            None => request.reweight.keys().any(|shard| shard.to_string() == *id).then(|| format!("reweight.{id}")),
-        },
-        _ => None,
     }
-}
 
-/// Builds the response body for a proposal.
-fn plan_response(app: &App, changed: &ChangeResult, dry_run: bool) -> PlanResponse {
-    let cluster = &changed.cluster;
-    let version = changed.version;
-    let document = changed.plan.as_ref().filter(|_| dry_run).map(|record| views::plan(cluster, record));
-    PlanResponse {
-        generation: version.generation.0,
-        epoch: version.epoch.0,
-        plan: changed.plan.as_ref().map(|record| views::plan_summary(&app.config, cluster, record)),
-        document,
-        no_plan_reason: changed.no_plan_reason.clone(),
-        acts_at_once: false,
-        shortfalls: Vec::new(),
-        notes: Vec::new(),
-        unlisted: Vec::new(),
-        rejoining: Vec::new(),
-    }
-}
-
-/// Responds with 201 if a new plan was stored, and with 200 otherwise.
-pub fn respond(app: &App, changed: &ChangeResult, dry_run: bool, reconciled: Reconciliation) -> Response {
-    let shortfalls = reconciled.shortfalls.iter().map(Into::into).collect();
-    let Reconciliation { acts_at_once, notes, unlisted, rejoining, .. } = reconciled;
-    let body =
-        PlanResponse { acts_at_once, shortfalls, notes, unlisted, rejoining, ..plan_response(app, changed, dry_run) };
-    match changed.plan.as_deref() {
-        Some(record) if changed.receipt.is_some() => {
-            let location = format!("/v1/clusters/{}/plans/{}", changed.cluster.name, record.plan.id);
-            ([(LOCATION, location)], with_etag(StatusCode::CREATED, record.revision, body)).into_response()
+    /// Responds with 201 if a new plan was stored, and with 200 otherwise.
+    pub(super) fn respond(&self, result: ChangeResult) -> Response {
+        let mut changes = views::describe_edits(&result.cluster, &result.edits);
+        changes.extend(result.withdrawn.map(|id| format!("withdraw plan {id}")));
+        let body = PlanResponse {
+            generation: result.version.generation.0,
+            epoch: result.version.epoch.0,
+            plan: result.plan.as_ref().map(|record| views::plan(&self.config, &result.cluster, record)),
+            no_plan_reason: result.no_plan_reason,
+            changes,
+            shortfalls: result.shortfalls.iter().map(Into::into).collect(),
+            notes: result.notes,
+            unlisted: result.unlisted,
+            rejoining: result.rejoining,
+        };
+        match result.plan {
+            Some(record) if result.receipt.is_some() => {
+                let location = views::plan_path(&result.cluster.name, &record.plan.id);
+                ([(LOCATION, location)], with_etag(StatusCode::CREATED, record.revision, body)).into_response()
+            }
+            _ => (StatusCode::OK, Json(body)).into_response(),
         }
-        _ => (StatusCode::OK, Json(body)).into_response(),
     }
 }
 
@@ -262,46 +134,9 @@ pub async fn propose_plan(
     PathParams(ClusterPath { cluster: name }): PathParams<ClusterPath>,
     input: ConditionalWrite<Body<PlanRequest>, ProposeQuery>,
 ) -> Result<Response, ApiError> {
-    app.retry_if_overtaken(&name, || Box::pin(try_proposal(&app, &name, &input))).await
-}
-
-async fn try_proposal(
-    app: &App,
-    name: &ClusterName,
-    input: &ConditionalWrite<Body<PlanRequest>, ProposeQuery>,
-) -> Result<Response, ApiError> {
-    let Body(request) = &input.body;
-    request.validate()?;
-    let mut edits = app.edit(name).await?;
-    let mut propose = build_proposal(request, &edits.cluster)?;
-    let caller = input.caller_for(Resource::Cluster, request.reason.as_ref());
-    collect_edits(&mut edits, &caller, request).await?;
-    if let Some(named) = &request.move_slots {
-        propose.move_slots = Some(convert_move(&edits, &caller, named).await?);
-    }
-    propose.shutdown = request.shutdown;
-    propose.repair_options.discards_stray_keys = request.discard_stray_keys;
-    for (index, spec) in request.add.iter().enumerate().filter(|_| request.repair) {
-        let shard = match &spec.replica_of {
-            Some(named) => Some(edits.resolve_shard(&caller, named).await?),
-            None => None,
-        };
-        propose.repair_options.servers.push((spec.address(&format!("add[{index}]."))?, shard));
-    }
-    let PlanRequest { keep, start, .. } = *request;
-    let mut typed = Request { keep, start, dry_run: input.query.dry_run, ..edits.to_request(propose) };
-    // The topology of a local controller is only a reading of the servers, which `apply` repeats between repairs.
-    typed.follow_up = (request.repair && !app.config.is_local).then_some(FollowUp::Repair);
-    if let Some(desired) = &request.desired {
-        typed.target = Target::Desired(convert_desired(desired, !app.config.is_local));
-    }
-    let result = app.controller.requests().plan(&caller, name, &typed).await;
-    let (changed, mut reconciled) = result.map_err(|error| match find_missing_reference(&error, request) {
-        Some(field) => ApiError::from(error).field(field),
-        None => app.cluster_error(name, map_field_name(error, request)),
-    })?;
-    reconciled.notes.extend(edits.notes);
-    Ok(respond(app, &changed, input.query.dry_run, reconciled))
+    let Body(body) = &input.body;
+    let caller = input.caller_for(Resource::Cluster, body.reason.as_ref());
+    app.propose(&caller, &name, body, input.query.dry_run).await
 }
 
 /// Query parameters for listing plans.
@@ -346,7 +181,7 @@ pub async fn list_plans(
     records.retain(|(_, record)| state.is_none_or(|state| record.state == state));
     records.sort_unstable_by(|a, b| a.0.cmp(&b.0));
     let query = ListQuery { limit, cursor, consistency };
-    page(&query, records, |(key, _)| key, |(_, record)| views::plan_item(record)).map(Json)
+    page(&query, records, |(key, _)| key, |(_, record)| views::plan_item(&app.config, &cluster.name, record)).map(Json)
 }
 
 /// Query parameters for reading a plan.
@@ -371,7 +206,7 @@ impl HasConsistency for ShowQuery {
 
 /// Show a plan.
 ///
-/// `Accept` selects the format: JSON by default, `text/plain` for the output of `slotkeeper plan show`, or
+/// `Accept` selects the format: JSON by default, `text/plain` for a terminal, or
 /// `text/markdown` for a ticket or pull request.
 #[utoipa::path(get, path = "/v1/clusters/{cluster}/plans/{plan}", tag = "plans", params(PlanPath, ShowQuery),
     responses((status = 200, description = "The plan.", headers(("ETag" = String)),
@@ -383,18 +218,16 @@ pub async fn show_plan(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let (cluster, record) = app.plan(&path)?;
-    let plan = views::plan(&cluster, &record);
+    let plan = views::plan(&app.config, &cluster, &record);
     let name = cluster.name.as_str();
-    let global_flags = if name == "default" { String::new() } else { format!(" --cluster {name}") };
     let screen = Screen {
         plan: &plan,
         cluster: name,
-        global_flags: &global_flags,
+        global_flags: None,
         now: app.controller.now(),
         full: query.full,
         wide: false,
         stored: true,
-        file: None,
         color: false,
     };
     let response = match negotiate(&headers, &[JSON, TEXT, MARKDOWN]) {
@@ -403,29 +236,6 @@ pub async fn show_plan(
         _ => with_etag(StatusCode::OK, record.revision, &plan),
     };
     Ok(([(VARY, "accept"), (X_CONTENT_TYPE_OPTIONS, "nosniff")], response).into_response())
-}
-
-/// Explain a plan's decision for a slot or shard.
-#[utoipa::path(get, path = "/v1/clusters/{cluster}/plans/{plan}/explain", tag = "plans",
-    params(PlanPath, ExplainQuery),
-    responses((status = 200, description = "The explanation.", body = PlanExplainView)))]
-pub async fn explain_plan(
-    State(app): State<Shared>,
-    PathParams(path): PathParams<PlanPath>,
-    Read(query): Read<ExplainQuery>,
-) -> Result<Json<PlanExplainView>, ApiError> {
-    let cluster = app.controller.cluster(&path.cluster)?;
-    let shard = query.shard.as_ref().map(|shard| shard_id(&cluster, shard)).transpose()?;
-    let subject = match (query.slot, &shard) {
-        (Some(number), None) => {
-            Subject::Slot(Slot::new(number).map_err(|invalid| ApiError::invalid("slot", &invalid.to_string()))?)
-        }
-        (None, Some(shard)) => Subject::Shard(shard.clone()),
-        _ => return Err(ApiError::malformed("exactly one of slot and shard is required").field("slot")),
-    };
-    let explanation = controller::explain_plan(&*app.controller.cluster(&path.cluster)?, &path.plan, &subject)?;
-    let slot = query.slot.and_then(|number| Slot::new(number).ok());
-    Ok(Json(PlanExplainView { plan: path.plan, slot, shard, explanation }))
 }
 
 /// Compare two plans.

@@ -1,4 +1,4 @@
-//! Handlers that approve, reject, withdraw, schedule and refresh plans.
+//! Handlers that approve, reject, withdraw and refresh plans.
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -6,7 +6,7 @@ use axum::response::Response;
 use slotkeeper_core::domain::{ClusterName, PlanId, PlanState, Rejection};
 use slotkeeper_core::wire::{ApprovalRequest, PlanResponse, ReasonRequest};
 
-use super::plans::{ProposeQuery, respond};
+use super::plans::ProposeQuery;
 use super::{ConditionalHeaders, PlanPath, with_etag};
 use crate::controller::{Caller, ControlError, Op, PlanRecord, Receipt, Resource};
 use crate::server::error::ApiError;
@@ -44,12 +44,11 @@ impl App {
         let (cluster, record) = self.plan(path)?;
         let version = views::version_after(receipt, &cluster);
         let response = PlanResponse {
-            acts_at_once: false,
+            changes: Vec::new(),
             shortfalls: Vec::new(),
             generation: version.generation.0,
             epoch: version.epoch.0,
-            plan: Some(views::plan_summary(&self.config, &cluster, &record)),
-            document: None,
+            plan: Some(views::plan(&self.config, &cluster, &record)),
             no_plan_reason: None,
             notes: Vec::new(),
             unlisted: Vec::new(),
@@ -136,28 +135,6 @@ pub async fn withdraw_plan(
     app.end(&path, &input, |cluster, plan| Op::Withdraw { cluster, plan }).await
 }
 
-/// Start a plan as soon as it is approved.
-///
-/// This has the effect of `start` in the request that proposed the plan. An approved plan starts before the response,
-/// unless it must wait for its turn.
-#[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/schedule", tag = "review",
-    params(PlanPath, ConditionalHeaders), request_body = Option<ReasonRequest>,
-    responses((status = 200, description = "The plan has started, or will.", body = PlanResponse,
-        headers(("ETag" = String)))))]
-pub async fn schedule_plan(
-    State(app): State<Shared>,
-    PathParams(path): PathParams<PlanPath>,
-    input: ConditionalWrite<MaybeJson<ReasonRequest>>,
-) -> Result<Response, ApiError> {
-    let MaybeJson(request) = &input.body;
-    app.controller.linearize().await?;
-    let (_, record) = app.plan(&path)?;
-    let caller = input.caller_for(Resource::Plan(path.plan.clone()), request.reason.as_ref());
-    let result = Box::pin(app.controller.rollouts().start_once_approved(&caller, &path.cluster, &record)).await;
-    result.map_err(|error| app.cluster_error(&path.cluster, error))?;
-    app.respond_with_plan(&path, None)
-}
-
 /// Refresh a plan.
 ///
 /// Plans the request again from the cluster's current state. An open plan keeps its author and its scheduled start. It
@@ -178,6 +155,6 @@ pub async fn refresh_plan(
     let MaybeJson(request) = &input.body;
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), request.reason.as_ref());
     let result = app.controller.requests().refresh(&caller, &path.cluster, &path.plan, input.query.dry_run).await;
-    let (changed, found) = result.map_err(|error| app.cluster_error(&path.cluster, error))?;
-    Ok(respond(&app, &changed, input.query.dry_run, found))
+    let result = result.map_err(|error| app.cluster_error(&path.cluster, error))?;
+    Ok(app.respond(result))
 }

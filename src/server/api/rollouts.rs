@@ -110,6 +110,19 @@ impl App {
         self.respond_with_rollout(path, Some(&receipt), filter)
     }
 
+    async fn start_on_approval(&self, caller: &Caller, path: &PlanPath) -> Result<Response, ApiError> {
+        self.controller.linearize().await?;
+        let (_, before) = self.plan(path)?;
+        let result = self.controller.rollouts().start_once_approved(caller, &path.cluster, &before).await;
+        let after = result.map_err(|error| self.cluster_error(&path.cluster, error))?;
+        if after.rollout.is_none() {
+            return Ok(StatusCode::ACCEPTED.into_response());
+        }
+        let status = if before.rollout.is_none() { StatusCode::CREATED } else { StatusCode::OK };
+        let response = self.respond_with_rollout(path, None, |action| ActionFilter::Open.matches(action))?;
+        Ok((status, Json(response)).into_response())
+    }
+
     fn respond_with_rollout(
         &self,
         path: &PlanPath,
@@ -187,21 +200,38 @@ pub async fn show_rollout(
     Ok(Json(rollout))
 }
 
-/// Start an approved plan.
+/// Query parameters for starting a plan.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct StartQuery {
+    /// Let a plan that cannot start yet wait for its approval and its turn, as `start` in its request would have.
+    #[serde(default)]
+    #[param(required = false)]
+    pub on_approval: bool,
+}
+
+/// Start a plan.
+///
+/// The plan must be approved, unless `on_approval` is set.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout", tag = "rollouts",
-    params(PlanPath, ConditionalHeaders), request_body = Option<ReasonRequest>,
+    params(PlanPath, StartQuery, ConditionalHeaders), request_body = Option<ReasonRequest>,
     responses(
         (status = 201, description = "Started.", body = RolloutResponse),
         (status = 200, description = "The plan is already running, or has succeeded.", body = RolloutResponse),
+        (status = 202, description = "The plan starts later. Wait for its outcome."),
     ))]
 pub async fn start_rollout(
     State(app): State<Shared>,
     PathParams(path): PathParams<PlanPath>,
-    input: ConditionalWrite<MaybeJson<ReasonRequest>>,
+    input: ConditionalWrite<MaybeJson<ReasonRequest>, StartQuery>,
 ) -> Result<Response, ApiError> {
     let MaybeJson(request) = &input.body;
     let op = Op::Start { cluster: path.cluster.clone(), plan: path.plan.clone() };
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), request.reason.as_ref());
+    if input.query.on_approval {
+        return Box::pin(app.start_on_approval(&caller, &path)).await;
+    }
     let result = app.controller.rollouts().start(&caller, &path.cluster, &path.plan).await;
     let receipt = app.accept_repetition(&caller, &path, &op, result)?;
     let response = app.respond_with_rollout(&path, receipt.as_ref(), |action| ActionFilter::Open.matches(action))?;

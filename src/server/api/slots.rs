@@ -1,14 +1,13 @@
-//! Slot lookups, key lookups and ownership explanations.
+//! Slot and key lookups.
 
 use axum::extract::{RawQuery, State};
 use axum::{Extension, Json};
 use serde::{Deserialize, Deserializer};
 use slotkeeper_core::domain::{ClusterName, Slot, hash_tag, is_plain_number};
-use slotkeeper_core::wire::{ExplainView, KeySlotView, SlotView, schema};
+use slotkeeper_core::wire::{KeySlotView, SlotView, schema};
 use utoipa::IntoParams;
 
 use super::{ClusterPath, ReadQuery};
-use crate::controller;
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
 use crate::server::extract::query::{Consistency, PathParams, Read};
@@ -56,26 +55,6 @@ pub async fn show_slot(
 ) -> Result<Json<SlotView>, ApiError> {
     let cluster = app.controller.cluster(&path.cluster)?;
     Ok(Json(views::slot(&cluster, path.slot)))
-}
-
-/// Explain a slot's owner.
-///
-/// Also describes how the open plan affects the slot.
-#[utoipa::path(get, path = "/v1/clusters/{cluster}/slots/{slot}/explain", tag = "slots",
-    params(SlotPath, ReadQuery),
-    responses((status = 200, description = "The explanation.", body = ExplainView)))]
-pub async fn explain_slot(
-    State(app): State<Shared>,
-    PathParams(path): PathParams<SlotPath>,
-    _: Read,
-) -> Result<Json<ExplainView>, ApiError> {
-    let explanation = controller::explain_slot(&*app.controller.cluster(&path.cluster)?, path.slot);
-    Ok(Json(ExplainView {
-        slot: explanation.slot,
-        owner: explanation.owner,
-        plan: explanation.plan,
-        explanation: explanation.because,
-    }))
 }
 
 /// Show the slot of a key.

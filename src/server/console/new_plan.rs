@@ -19,9 +19,10 @@ pub async fn show(request: &mut PageRequest<'_>, cluster: &str) -> Result<Reply>
     if let Some(plan) = response.and_then(|response| response.plan.as_ref()).filter(|_| !dry_run) {
         return Ok(Reply::Redirect(format!("/ui/clusters/{cluster}/plans/{}", plan.id)));
     }
-    let document = response.and_then(|response| response.document.as_ref());
+    let document = response.and_then(|response| response.plan.as_ref());
     let page = NewPlan {
         notes: response.map_or(&[], |response| &response.notes),
+        changes: response.map_or(&[], |response| &response.changes),
         shortfalls: response.map_or(&[], |response| &response.shortfalls),
         dry_run,
         user: &request.user,
@@ -91,17 +92,6 @@ fn body(request: &PageRequest<'_>) -> Result<Value> {
         let (shard, weight) = pair.ok_or_else(|| invalid("reweight", text, "shard=weight"))?;
         reweight.insert(shard.to_owned(), weight.into());
     }
-    let measure = form.text("metric").filter(|measure| *measure != "no");
-    let metric = measure.filter(|measure| *measure != "slots");
-    let metric = metric.map(|metric| if metric == "memory" { "bytes" } else { metric });
-    let default_percent = if metric.is_some() { "5" } else { "0" };
-    let percent = form.text("tolerance").unwrap_or(default_percent);
-    let tolerance = Tolerance::from_percent(percent).map_err(|_| invalid("tolerance", percent, "a percentage"))?;
-    let goal = match metric {
-        Some(metric) => json!({"kind": "balance_load", "metric": metric, "tolerance_ppm": tolerance.0}),
-        None if measure.is_none() && form.text("tolerance").is_none() => Value::Null,
-        None => json!({"kind": "balance", "tolerance_ppm": tolerance.0}),
-    };
     let rate: Option<u32> = request.parse("slots_per_second", "a positive integer")?;
     Ok(json!({
         "add": add,
@@ -111,11 +101,19 @@ fn body(request: &PageRequest<'_>) -> Result<Value> {
         "shutdown": form.get("drained") == "shutdown",
         "reweight": reweight,
         "move_slots": read_slot_move(request)?,
-        "goal": goal,
-        "objective": form.text("objective").filter(|_| metric.is_some()),
+        "rebalance": read_rebalance(request)?,
         "limits": rate.map(|rate| json!({"slots_per_second": rate})),
         "reason": form.text("reason"),
     }))
+}
+
+fn read_rebalance(request: &PageRequest<'_>) -> Result<Value> {
+    let by = request.form.text("rebalance").filter(|by| *by != "no");
+    let Some(percent) = request.form.text("tolerance") else {
+        return Ok(by.map_or(Value::Null, |by| json!({"by": by})));
+    };
+    let tolerance = Tolerance::from_percent(percent).map_err(|_| invalid("tolerance", percent, "a percentage"))?;
+    Ok(json!({"by": by.unwrap_or("slots"), "tolerance_ppm": tolerance.0}))
 }
 
 fn read_slot_move(request: &PageRequest<'_>) -> Result<Value> {

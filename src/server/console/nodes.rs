@@ -1,9 +1,10 @@
 //! The page of a node, and its removal.
 
-use slotkeeper_core::wire::{ClusterView, NodeRemoval, NodeView};
+use serde_json::json;
+use slotkeeper_core::wire::{ClusterView, NodeView, PlanResponse};
 use slotkeeper_render::html::{Confirm, NodePage, Page};
 
-use super::{PageRequest, Reply, Result, encode};
+use super::{PageRequest, Reply, Result};
 
 pub async fn show(request: &PageRequest<'_>, name: &str, node: &str) -> Result<Reply> {
     let PageRequest { rest, user, .. } = request;
@@ -12,7 +13,7 @@ pub async fn show(request: &PageRequest<'_>, name: &str, node: &str) -> Result<R
     let node: NodeView = rest.read(&format!("{path}/nodes/{node}")).await?;
     let shard = rest.read(&format!("{path}/shards/{}", node.shard)).await?;
     let history = rest.read(&format!("{path}/nodes/{}/load", node.id)).await?;
-    let title = node.address().to_string();
+    let title = node.address.to_string();
     let page = NodePage { cluster, node, shard, history, now: request.console.app.controller.now(), user };
     Ok(Reply::Page(Page::new(&title, &page).under(&[name]).live()))
 }
@@ -21,8 +22,8 @@ pub async fn remove(request: &mut PageRequest<'_>, name: &str, node: &str) -> Re
     let cluster: ClusterView = request.rest.read(&format!("/v1/clusters/{name}")).await?;
     let path = format!("/clusters/{name}/nodes/{node}");
     if request.is_post {
-        let query = request.form.text("reason").map(|reason| encode("reason", reason)).unwrap_or_default();
-        let result = request.rest.delete::<NodeRemoval>(&format!("/v1{path}?{query}")).await;
+        let body = json!({"reason": request.form.text("reason")});
+        let result = request.rest.post::<PlanResponse>(&format!("/v1{path}/drain"), body).await;
         if let Some(removal) = request.keep_error(result) {
             request.console.health.forget(&cluster.id);
             let page = removal.plan.map(|plan| format!("/plans/{}", plan.id)).unwrap_or_default();
@@ -34,12 +35,12 @@ pub async fn remove(request: &mut PageRequest<'_>, name: &str, node: &str) -> Re
     let page = Confirm {
         form: &request.form,
         action,
-        subject: format!("{} (cluster {name})", node.address()),
+        subject: format!("{} (cluster {name})", node.address),
         effect: if cluster.driver.capabilities().changes_membership && !node.unjoined {
             "This proposes a plan. When it runs, the server is reset, and the other nodes forget it. A replica loses \
              its copy of the data."
         } else {
-            "The node leaves the topology."
+            "The node leaves the topology. If it serves slots, this proposes a plan that hands them over first."
         },
         destructive: true,
         acks: Vec::new(),

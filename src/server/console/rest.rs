@@ -60,10 +60,6 @@ impl Rest {
         parse(self.send(Method::POST, path, None).await?).await
     }
 
-    pub async fn delete<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        parse(self.send(Method::DELETE, path, None).await?).await
-    }
-
     /// Sends a `GET` with `consistency=local`, which reads this member's state without contacting the leader.
     pub async fn read<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         self.get(&format!("{path}{}consistency=local", if path.contains('?') { '&' } else { '?' })).await

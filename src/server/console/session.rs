@@ -49,8 +49,7 @@ pub fn check_origin(headers: &HeaderMap, config: &ServerConfig) -> Result<()> {
     if (matches_host || Some(origin) == public_url) && !is_foreign {
         return Ok(());
     }
-    let detail =
-        format!("the form came from origin {origin:?}, not from the console; behind a proxy, set --public-url");
+    let detail = format!("the form came from origin {origin:?}, not from the console; behind a proxy, set public_url");
     Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", detail).into())
 }
 

@@ -91,7 +91,7 @@ fn check_depth(text: &str) -> Result<(), ApiError> {
 
 #[cfg(test)]
 mod tests {
-    use slotkeeper_core::wire::{ClusterCreate, NodeAdd, NodeSpec, PlanRequest, ShardPatch};
+    use slotkeeper_core::wire::{BoundsPatch, ClusterCreate, NodeAdd, NodeSpec, PlanRequest};
 
     use super::*;
 
@@ -146,8 +146,8 @@ mod tests {
         let plan = |body: &str| parse_error::<PlanRequest>(body.as_bytes());
         assert_eq!(named("add[1].port"), plan(r#"{"add":[{"host":"a","port":1},{"host":"b","port":-1}]}"#));
         assert_eq!(named("add[0].hots"), plan(r#"{"add":[{"hots":"a","port":1}]}"#));
-        assert_eq!(named("goal.max_moves"), plan(r#"{"goal":{"kind":"budget"}}"#));
-        let shard = |body: &str| parse_error::<ShardPatch>(body.as_bytes());
+        assert_eq!(named("rebalance.max_moves"), plan(r#"{"rebalance":{"max_moves":-1}}"#));
+        let shard = |body: &str| parse_error::<BoundsPatch>(body.as_bytes());
         for bad in [
             "[[1,2,3]]",
             "[[1,2,[]]]",

@@ -110,8 +110,6 @@ fn remove(object: &mut Value, key: &str) -> Option<Value> {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::*;
-
     #[test]
     fn enum_value_names_are_unique_in_the_document() {
         let document = crate::server::openapi();
@@ -125,6 +123,6 @@ mod tests {
                 assert!(declared.insert(constant.as_str().unwrap()), "{constant} is declared twice");
             }
         }
-        assert_eq!(schemas["NodeRole"]["x-enum-varnames"], json!(["NODE_ROLE_PRIMARY", "NODE_ROLE_REPLICA"]));
+        assert_eq!(schemas["Driver"]["x-enum-varnames"][0], "DRIVER_CACHE");
     }
 }

@@ -23,7 +23,6 @@ async fn malformed_bodies_return_400() {
 async fn invalid_values_return_422_with_the_field() {
     let server = Server::start().await;
     server.import_two().await;
-    let shard = format!("/v1/clusters/default/shards/{}", "a".repeat(40));
     let zero_weights = format!(r#"{{"reweight":{{"{}":0,"{}":0}}}}"#, "a".repeat(40), "b".repeat(40));
     let oversized_move = r#"{"add":[{"host":"h","port":1}],"limits":{"slots_per_move":16384}}"#;
     for (method, path, body, field) in [
@@ -36,23 +35,12 @@ async fn invalid_values_return_422_with_the_field() {
         ("POST", "/v1/clusters/default/nodes", "{\"host\":\"h\",\"port\":1,\"reason\":\"a\u{202e}b\"}", "reason"),
         ("POST", "/v1/clusters/default/plans", r#"{"reweight":{"x":1,"x":2}}"#, "reweight.x"),
         ("POST", "/v1/clusters/default/plans", r#"{"drain":["x","x"]}"#, "drain"),
-        (
-            "POST",
-            "/v1/clusters/default/plans",
-            r#"{"goal":{"kind":"balance","tolerance_ppm":1000001}}"#,
-            "goal.tolerance_ppm",
-        ),
+        ("POST", "/v1/clusters/default/plans", r#"{"rebalance":{"tolerance_ppm":1000001}}"#, "rebalance.tolerance_ppm"),
         ("POST", "/v1/clusters/default/plans", r#"{"limits":{"slots_per_move":0}}"#, "limits.slots_per_move"),
         ("POST", "/v1/clusters/default/plans", &zero_weights, "reweight"),
         ("POST", "/v1/clusters/default/plans", oversized_move, "limits.slots_per_move"),
-        ("PATCH", &shard, r#"{"pinned":[[0,5],[5,9]]}"#, "pinned"),
-        ("PATCH", &shard, r#"{"pinned":[[9,5]]}"#, "pinned[0]"),
-        ("PATCH", &shard, r#"{"pinned":[[1,2,3]]}"#, "pinned[0]"),
-        ("PATCH", &shard, r#"{"weight":1e999}"#, "weight"),
-        ("PATCH", &shard, r#"{"pinned":[[0,16384]]}"#, "pinned[0][1]"),
-        ("PATCH", &shard, r#"{"weight":-1}"#, "weight"),
-        ("PATCH", &shard, r#"{"max_slots":1.0}"#, "max_slots"),
-        ("PATCH", &shard, r#"{"min_slots":9,"max_slots":3}"#, "min_slots"),
+        ("POST", "/v1/clusters/default/plans", r#"{"reweight":{"x":1e999}}"#, "reweight.x"),
+        ("POST", "/v1/clusters/default/plans", r#"{"reweight":{"x":-1}}"#, "reweight.x"),
         ("GET", "/v1/clusters/default/slots/16384", "", "slot"),
         ("GET", "/v1/clusters/default/slots/-1", "", "slot"),
         ("GET", "/v1/clusters/default/slots/+1", "", "slot"),
@@ -61,11 +49,30 @@ async fn invalid_values_return_422_with_the_field() {
         ("GET", "/v1/clusters/a%20b", "", "cluster"),
         ("GET", "/v1/clusters/default/plans/%F0%9F%98%80", "", "plan"),
     ] {
-        let headers = if method == "PATCH" { &[JSON, "if-match: \"r1\""][..] } else { &[JSON] };
-        let response = server.send(Role::Admin, method, path, headers, body.as_bytes()).await;
+        let response = server.send(Role::Admin, method, path, &[JSON], body.as_bytes()).await;
         assert_eq!("invalid-argument", response.problem(422), "{path} {body}");
         let actual_field = response.json()["field"].as_str().unwrap().to_owned();
         assert_eq!(field, actual_field, "{path} {body}: {}", response.json());
+    }
+}
+
+#[tokio::test]
+async fn invalid_bounds_return_422_with_the_field() {
+    let server = Server::start().await;
+    server.import_two().await;
+    let shard = "a".repeat(40);
+    for (bounds, field) in [
+        (r#"{"pinned":[[0,5],[5,9]]}"#, "pinned"),
+        (r#"{"pinned":[[9,5]]}"#, "pinned[0]"),
+        (r#"{"pinned":[[1,2,3]]}"#, "pinned[0]"),
+        (r#"{"pinned":[[0,16384]]}"#, "pinned[0][1]"),
+        (r#"{"max_slots":1.0}"#, "max_slots"),
+        (r#"{"min_slots":9,"max_slots":3}"#, "min_slots"),
+    ] {
+        let body = format!(r#"{{"bounds":{{"{shard}":{bounds}}}}}"#);
+        let response = server.post("/v1/clusters/default/plans", &body).await;
+        assert_eq!("invalid-argument", response.problem(422), "{bounds}");
+        assert_eq!(response.json()["field"], format!("bounds.{shard}.{field}"), "{bounds}");
     }
 }
 
@@ -123,25 +130,26 @@ async fn unmet_if_match_is_never_ignored() {
     let response = server.send(Role::Admin, "POST", "/v1/clusters", &headers, body).await;
     assert_eq!("malformed", response.problem(400));
     assert_eq!("If-Match", response.json()["field"]);
-    for method in ["POST", "DELETE"] {
-        assert_eq!(412, server.send(Role::Admin, method, &drain, &headers, b"").await.status, "{method}");
-    }
+    assert_eq!(412, server.send(Role::Admin, "POST", &drain, &headers, b"").await.status);
+    let undrain = br#"{"undrain":["10.0.0.1:7000"]}"#;
+    assert_eq!(412, server.send(Role::Admin, "POST", "/v1/clusters/default/plans", &headers, undrain).await.status);
     assert_eq!("active", server.get(&node).await.json()["state"]);
 }
 
 #[tokio::test]
-async fn replay_after_resource_deletion_returns_409() {
+async fn replay_does_not_restore_a_deleted_resource() {
     let server = Server::start().await;
     server.import_two().await;
     let key = [JSON, "idempotency-key: k1"];
     let body = br#"{"host":"h","port":1,"weight":0}"#;
     let add = || server.send(Role::Admin, "POST", "/v1/clusters/default/nodes", &key, body);
     let added = add().await;
-    let (node, revision) = (added.header("location").unwrap(), added.header("etag").unwrap());
-    let removed = server.send(Role::Admin, "DELETE", node, &[&format!("if-match: {revision}")], b"").await;
+    let node = "/v1/clusters/default/nodes/h:1";
+    let removed = server.post(&format!("{node}/drain"), "{}").await;
     assert_eq!(200, removed.status, "{}", removed.json());
     let replay = add().await;
-    assert_eq!(("conflict", "Idempotency-Key"), (&*replay.problem(409), replay.json()["field"].as_str().unwrap()));
+    assert_eq!((200, &added.json()["epoch"]), (replay.status, &replay.json()["epoch"]));
+    server.get(node).await.problem(404);
 
     let key = [JSON, "idempotency-key: k2"];
     let create = || server.send(Role::Admin, "POST", "/v1/clusters", &key, br#"{"name":"x","driver":"cache"}"#);
@@ -175,7 +183,7 @@ async fn revisions_are_compared_if_present() {
     assert_eq!(Some("\"r1\""), server.get(path).await.header("etag"));
     let patched = change(&[JSON, "if-match: \"r1\""]).await;
     assert_eq!((200, Some("\"r2\"")), (patched.status, patched.header("etag")));
-    assert_eq!(0, patched.json()["cluster"]["policy"]["approvals"]);
+    assert_eq!(0, patched.json()["policy"]["approvals"]);
     let deleted = server.send(Role::Admin, "DELETE", path, &["if-match: \"r1\""], b"").await;
     assert_eq!("revision-mismatch", deleted.problem(412));
     let deleted = server.send(Role::Admin, "DELETE", path, &["if-match: \"r2\""], b"").await;

@@ -181,7 +181,7 @@ impl Server {
     /// Imports two shards that own half of the slots each.
     pub async fn import_two(&self) {
         let text = include_str!("two.nodes.txt");
-        let path = "/v1/clusters/default/import";
+        let path = "/v1/clusters/default/adopt";
         let response = self.send(Role::Admin, "POST", path, &["content-type: text/plain"], text.as_bytes()).await;
         assert_eq!(200, response.status, "{}", response.json());
     }

@@ -100,9 +100,9 @@ async fn nodes_are_added_drained_and_removed_with_their_plans() {
     let added = server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/nodes"), r#"{"host":"h","port":1}"#).await;
     assert_eq!((201, Some("\"r1\"")), (added.status, added.header("etag")));
     let body = added.json();
-    let (node, shard) = (body["node"]["id"].as_str().unwrap(), body["shard"].as_str().unwrap());
+    let path = format!("{CLUSTER}/nodes/h:1");
     assert_eq!(body["plan"]["href"], added.header("location").unwrap());
-    server.get(&format!("{CLUSTER}/nodes/{node}")).await.problem(404);
+    server.get(&path).await.problem(404);
     assert_eq!(5461, body["plan"]["slots"]);
     let plan = server.get(body["plan"]["href"].as_str().unwrap()).await.json();
     assert_eq!(body["plan"]["digest"], plan["digest"]);
@@ -112,32 +112,33 @@ async fn nodes_are_added_drained_and_removed_with_their_plans() {
     // A node without weight needs no plan.
     let spare = r#"{"host":"h","port":1,"weight":0}"#;
     let spare = server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/nodes"), spare).await;
-    assert_eq!(format!("{CLUSTER}/nodes/{node}"), spare.header("location").unwrap());
+    assert_eq!((200, &Value::Null), (spare.status, &spare.json()["plan"]));
+    let shard = server.get(&path).await.json()["shard"].as_str().unwrap().to_owned();
     let heavier = r#"{"host":"h","port":1,"weight":2}"#;
-    let conflicting = server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/nodes"), heavier).await;
-    assert_eq!("already-exists", conflicting.problem(409));
-    let drained =
-        server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/nodes/{node}/drain"), r#"{"keep":true}"#).await;
-    assert_eq!(
-        ("draining", &Value::Null),
-        (drained.json()["node"]["state"].as_str().unwrap(), &drained.json()["plan"])
-    );
-    let undrained = server.send(Role::Operator, "DELETE", &format!("{CLUSTER}/nodes/{node}/drain"), &[], b"").await;
-    assert_eq!("active", undrained.json()["node"]["state"]);
-    let path = format!("{CLUSTER}/nodes/{node}");
+    let heavier = server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/nodes?dry_run=true"), heavier).await;
+    assert_eq!(8192, heavier.json()["plan"]["slots"]);
+    let renamed = r#"{"host":"h","port":1,"name":"other"}"#;
+    server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/nodes"), renamed).await.problem(409);
+    let drain = format!("{path}/drain");
+    let drained = server.as_role(Role::Operator, "POST", &drain, r#"{"keep":true}"#).await;
+    assert_eq!((200, &Value::Null), (drained.status, &drained.json()["plan"]));
+    assert_eq!("draining", server.get(&path).await.json()["state"]);
+    let undrained = server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/plans"), r#"{"undrain":["h:1"]}"#).await;
+    assert_eq!("active", server.get(&path).await.json()["state"], "{}", undrained.json());
     let revision = server.get(&path).await.header("etag").unwrap().to_owned();
     let headers = [format!("if-match: {revision}"), "content-type: application/json".to_owned()];
     let headers: Vec<&str> = headers.iter().map(String::as_str).collect();
     let patched = server.send(Role::Operator, "PATCH", &path, &headers, br#"{"zone":"z1"}"#).await;
-    assert_eq!("z1", patched.json()["node"]["zone"], "{}", patched.json());
+    assert_eq!("z1", patched.json()["zone"], "{}", patched.json());
     let stale = server.send(Role::Operator, "PATCH", &path, &headers, br#"{"zone":null}"#).await;
     assert_eq!("revision-mismatch", stale.problem(412));
     let revision = format!("if-match: {}", patched.header("etag").unwrap());
     let busy = format!("{CLUSTER}/nodes/{}", "a".repeat(40));
-    let rejected = server.send(Role::Operator, "DELETE", &busy, &["if-match: \"r1\""], b"").await;
-    assert_eq!("in-use", rejected.problem(409));
-    let removed = server.send(Role::Operator, "DELETE", &path, &[&revision], b"").await;
-    assert_eq!(node, removed.json()["node"], "{}", removed.json());
+    let planned = server.send(Role::Operator, "POST", &format!("{busy}/drain"), &["if-match: \"r1\""], b"").await;
+    assert_eq!((201, &json!(8192)), (planned.status, &planned.json()["plan"]["slots"]));
+    assert_eq!("active", server.get(&busy).await.json()["state"]);
+    let removed = server.send(Role::Operator, "POST", &drain, &[&revision], b"").await;
+    assert_eq!((200, &Value::Null), (removed.status, &removed.json()["plan"]));
     assert_eq!("not-found", server.get(&format!("{CLUSTER}/shards/{shard}")).await.problem(404));
 }
 
@@ -161,7 +162,7 @@ async fn dry_run_reports_the_current_version() {
     let path = format!("{CLUSTER}/plans?dry_run=true");
     let dry = server.as_role(Role::Operator, "POST", &path, r#"{"add":[{"host":"h","port":1}]}"#).await;
     assert_eq!(5461, dry.json()["plan"]["summary"]["slots"], "{}", dry.json());
-    assert_eq!(json!(epoch), dry.json()["document"]["freshness"]["epoch"]);
+    assert_eq!(json!(epoch), dry.json()["plan"]["freshness"]["epoch"]);
     assert_eq!((json!(generation), json!(epoch)), (dry.json()["generation"].clone(), dry.json()["epoch"].clone()));
 }
 
@@ -177,7 +178,7 @@ async fn insecure_dev_allows_self_approval_by_default() {
         let server = Server::start_with(config, DriverKind::Cache).await;
         let created = server.post("/v1/clusters", body).await;
         assert_eq!(201, created.status, "{}", created.json());
-        assert_eq!(json!(expected), created.json()["cluster"]["policy"]["author_may_approve"], "{body}");
+        assert_eq!(json!(expected), created.json()["policy"]["author_may_approve"], "{body}");
     }
 }
 
@@ -202,7 +203,6 @@ async fn idempotent_replay_returns_the_original_result() {
     let first = add(br#"{"host":"h","port":1}"#).await;
     let second = add(br#"{"host":"h","port":1}"#).await;
     assert_eq!((201, 201), (first.status, second.status), "{}", second.json());
-    assert_eq!(first.json()["node"], second.json()["node"]);
     assert_eq!(first.json()["plan"], second.json()["plan"]);
     let other = add(br#"{"host":"h","port":2}"#).await;
     assert_eq!("idempotency-mismatch", other.problem(422));
@@ -279,8 +279,8 @@ async fn slots_and_keys_are_looked_up() {
     server.import_two().await;
     let slot = server.send(Role::Client, "GET", &format!("{CLUSTER}/slots/8192"), &[], b"").await.json();
     assert_eq!(
-        ("b".repeat(40), "10.0.0.2"),
-        (slot["shard"].as_str().unwrap().to_owned(), slot["primary"]["host"].as_str().unwrap(),)
+        ("b".repeat(40), "10.0.0.2:7000"),
+        (slot["shard"].as_str().unwrap().to_owned(), slot["primary"]["address"].as_str().unwrap(),)
     );
     // The expected slots follow the Redis Cluster specification, as computed by `redis-cli cluster keyslot`.
     for (key, expected) in [("123456789", 12739), ("foo", 12182), ("%7Bfoo%7Dbar", 12182), ("a%00b", u64::MAX)] {
@@ -289,7 +289,7 @@ async fn slots_and_keys_are_looked_up() {
             assert_eq!(expected, response["slot"]["slot"].as_u64().unwrap(), "{key}");
         }
     }
-    let explanation = server.get(&format!("{CLUSTER}/slots/1/explain")).await.json();
+    let explanation = server.get(&format!("{CLUSTER}/explain?slot=1")).await.json();
     assert!(!explanation["explanation"].as_array().unwrap().is_empty());
 }
 
@@ -298,14 +298,15 @@ async fn a_plan_is_explained_per_slot_and_per_shard() {
     let server = Server::start().await;
     server.import_two().await;
     let (href, _) = propose_plan(&server).await;
-    let slot = server.get(&format!("{href}/explain?slot=1")).await.json();
+    let path = format!("{CLUSTER}/explain?plan={}", href.rsplit('/').next().unwrap());
+    let slot = server.get(&format!("{path}&slot=1")).await.json();
     assert_eq!(1, slot["slot"]);
     assert!(slot["explanation"][0].as_str().unwrap().starts_with("slot 1 "), "{slot}");
-    let shard = server.get(&format!("{href}/explain?shard={}", "a".repeat(40))).await.json();
+    let shard = server.get(&format!("{path}&shard={}", "a".repeat(40))).await.json();
     assert!(shard["explanation"][0].as_str().unwrap().contains(" of 16384 slots, its band "), "{shard}");
-    assert_eq!("not-found", server.get(&format!("{href}/explain?shard=unknown")).await.problem(404));
-    for query in ["", "?slot=1&shard=a", "?slot=01", "?slot=16384", "?plan=1"] {
-        let response = server.get(&format!("{href}/explain{query}")).await;
+    assert_eq!("not-found", server.get(&format!("{path}&shard=unknown")).await.problem(404));
+    for query in ["", "&slot=1&shard=a", "&slot=01", "&slot=16384", "&plan=1"] {
+        let response = server.get(&format!("{path}{query}")).await;
         assert!(matches!(response.status, 400 | 422), "{query}: {}", response.status);
     }
 }
@@ -351,7 +352,7 @@ async fn driver_change_updates_only_a_default_rate_limit() {
     let configure = async |revision: &str, patch: Value| {
         let head = ["content-type: application/json", revision];
         let response = server.send(Role::Admin, "PATCH", CLUSTER, &head, patch.to_string().as_bytes()).await;
-        let cluster = response.json()["cluster"].clone();
+        let cluster = response.json();
         (cluster["policy"]["approvals"].clone(), cluster["policy"]["limits"]["slots_per_second"].clone())
     };
     assert_eq!((json!(1), json!(64)), configure("if-match: \"r1\"", json!({"driver": "cache"})).await);
@@ -379,7 +380,7 @@ async fn rollout_waits_for_the_next_time_window() {
     assert_eq!("invalid-argument", bad.problem(422));
     assert_eq!("policy.limits.windows[0]", bad.json()["field"]);
     let set = configure("if-match: \"r2\"", json!([closed])).await.json();
-    assert_eq!(json!([closed]), set["cluster"]["policy"]["limits"]["windows"]);
+    assert_eq!(json!([closed]), set["policy"]["limits"]["windows"]);
     // A plan cannot run outside the time windows of the cluster's policy. An empty list would allow any time.
     let wider = json!({"add": [{"host": "10.0.0.4", "port": 7000}], "limits": {"windows": []}}).to_string();
     let rejected = server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/plans"), &wider).await;
@@ -468,4 +469,16 @@ async fn stricter_policy_requires_refreshing_the_plan() {
     assert_eq!(201, refreshed.status, "{}", refreshed.json());
     let plan = refreshed.json()["plan"].clone();
     assert_eq!((json!(2), json!(7)), (plan["approvals_required"].clone(), plan["limits"]["slots_per_second"].clone()));
+}
+
+#[tokio::test]
+async fn audit_log_is_filtered_by_cluster() {
+    let server = Server::start().await;
+    for name in ["one", "two"] {
+        let body = format!(r#"{{"name":"{name}","driver":"none"}}"#);
+        assert_eq!(201, server.as_role(Role::Admin, "POST", "/v1/clusters", &body).await.status);
+    }
+    let page = server.get("/v1/audit?cluster=one&limit=1").await.json();
+    assert_eq!("one", page["items"][0]["cluster"]);
+    assert!(page["next"].is_null(), "{page}");
 }

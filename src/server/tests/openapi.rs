@@ -97,11 +97,10 @@ fn describe_type(document: &serde_json::Value, schema: &serde_json::Value) -> St
 fn views_of_one_resource_give_a_field_one_type() {
     let document = openapi();
     for views in [
-        &["PlanItem", "PlanSummary", "PlanView"][..],
+        &["PlanItem", "PlanView"][..],
         &["RolloutBrief", "RolloutView"],
         &["NodeView", "NodeAddress", "TopologyNodeBody", "NodeSpec", "NodeAdd", "NodePatch"],
-        &["ShardView", "ShardChangeView", "ShardPatch"],
-        &["OutcomeView", "PlanResponse", "NodeResponse"],
+        &["ShardView", "ShardChangeView", "BoundsPatch"],
     ] {
         let mut types = BTreeMap::new();
         for view in views {

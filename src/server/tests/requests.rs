@@ -21,7 +21,7 @@ impl Team {
             let (first, last) = (4096 * (n - 1), 4096 * n - 1);
             format!("{n:040} 10.0.0.{n}:7000@17000 {flags} - 0 0 {n} connected {first}-{last}\n")
         };
-        let (path, text) = (format!("{CLUSTER}/import"), [1, 2, 3, 4].map(line).concat());
+        let (path, text) = (format!("{CLUSTER}/adopt"), [1, 2, 3, 4].map(line).concat());
         assert_eq!(server.send(Admin, "POST", &path, &["content-type: text/plain"], text.as_bytes()).await.status, 200);
         Self(server)
     }
@@ -88,8 +88,8 @@ async fn open_plans_affect_neither_each_other_nor_the_cluster() {
         (Admin, "nodes", json!({"address": "10.0.0.5:7000"}), &[][..]),
         (Admin, "nodes/10.0.0.1:7000/drain", json!({"start": true}), &[1]),
         (Admin, "plans", json!({"reweight": {"10.0.0.2:7000": 2}}), &[]),
-        (Operator, "shards/10.0.0.2:7000/drain", json!({}), &[2]),
-        (Operator, "plans", json!({"desired": {"drain": ["10.0.0.3:7000"]}}), &[3]),
+        (Operator, "plans", json!({"drain_shards": ["10.0.0.2:7000"]}), &[2]),
+        (Operator, "plans", json!({"desired": {"nodes": ["10.0.0.4:7000"]}, "drain": ["10.0.0.3:7000"]}), &[3]),
     ] {
         let other = team.ask(role, path, body).await;
         assert_eq!((&other["state"], &other["intent"]["drain"]), (&json!("proposed"), &list_ids(drained)), "{path}");
@@ -144,19 +144,15 @@ async fn amendment_keeps_nothing_of_the_replaced_plan() {
 async fn undrain_does_not_pretend_to_cancel_an_open_plan() {
     let team = Team::start().await;
     team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({})).await;
-    for kind in ["nodes", "shards"] {
-        let path = format!("{CLUSTER}/{kind}/10.0.0.1:7000/drain");
-        assert_eq!(team.0.as_role(Operator, "DELETE", &path, "").await.problem(409), "conflict");
-    }
+    assert_eq!(team.post(Operator, "plans", json!({"undrain": ["10.0.0.1:7000"]})).await.problem(409), "conflict");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn concurrent_additions_get_one_plan_and_one_id_for_each_address() {
     let team = Team::start().await;
     let add = async |address: &str| {
-        let response = team.post(Operator, "nodes", json!({"address": address})).await;
-        assert!(response.status < 300, "{}", response.json());
-        ["plan", "node"].map(|field| response.json()[field]["id"].clone())
+        let plan = team.ask(Operator, "nodes", json!({"address": address})).await;
+        [plan["id"].clone(), plan["intent"]["add"][0]["shard"].clone()]
     };
     let added = futures::future::join_all(["h:1", "h:2", "h:1", "h:2"].map(&add)).await;
     assert_eq!(added[..2], added[2..]);
@@ -197,6 +193,13 @@ async fn all_forms_of_an_address_name_the_same_node() {
         ("nodes", json!({"address": "h:1", "port": 1}), "address"),
         ("nodes", json!({"port": 1}), "host"),
         ("plans", json!({"add": ["h:1", "h"]}), "add[1]"),
+        ("plans", json!({"add": ["h:1"], "drain": ["h:1"]}), "add[0]"),
+        ("plans", json!({"repair": true, "add": [{"address": "h:1", "zone": "a"}]}), "add[0]"),
+        (
+            "plans",
+            json!({"add": [{"address": "10.0.0.1:7000", "weight": 2}], "reweight": {"10.0.0.1:7000": 3}}),
+            "reweight",
+        ),
         ("plans", json!({"add": ["h:1", {"host": "h"}]}), "add[1].port"),
     ] {
         let refused = team.post(Operator, path, body.clone()).await;
@@ -206,7 +209,7 @@ async fn all_forms_of_an_address_name_the_same_node() {
     let path = format!("{CLUSTER}/nodes/10.0.0.1:7000");
     team.0.as_role(Admin, "PATCH", &path, r#"{"address": "h:1", "host": "h"}"#).await.problem(422);
     let moved = team.0.as_role(Admin, "PATCH", &path, r#"{"address": "h:1"}"#).await.json();
-    assert_eq!((&moved["node"]["host"], &moved["node"]["port"]), (&json!("h"), &json!(1)));
+    assert_eq!(moved["address"], "h:1");
 }
 
 #[tokio::test]
@@ -279,29 +282,31 @@ async fn dry_run_changes_nothing_on_any_route() {
     team.execute(&drain).await;
     let plan = team.ask(Operator, "plans", json!({"add": ["10.0.0.5:7000"]})).await;
     let audit = team.0.get("/v1/audit").await.json();
-    for (method, path, body, has_plan) in [
-        ("POST", "nodes", r#"{"host": "10.0.0.6", "port": 7000, "start": true}"#, true),
-        ("POST", "nodes/10.0.0.2:7000/drain", "", true),
-        ("POST", "shards/10.0.0.2:7000/drain", "", true),
-        ("PATCH", "shards/10.0.0.2:7000", r#"{"weight": 3}"#, true),
-        ("DELETE", "nodes/10.0.0.1:7000/drain", "", true),
-        ("DELETE", "shards/10.0.0.1:7000/drain", "", true),
-        ("DELETE", "nodes/10.0.0.1:7000", "", false),
-        ("POST", &path_of(&plan, "/refresh"), "", true),
+    for (path, body, has_plan) in [
+        ("nodes", json!({"host": "10.0.0.6", "port": 7000, "start": true}), true),
+        ("nodes/10.0.0.2:7000/drain", json!({}), true),
+        ("plans", json!({"drain_shards": ["10.0.0.2:7000"]}), true),
+        ("plans", json!({"reweight": {"10.0.0.2:7000": 3}}), true),
+        ("plans", json!({"bounds": {"10.0.0.2:7000": {"max_slots": 9000}}}), false),
+        ("plans", json!({"undrain": ["10.0.0.1:7000"]}), true),
+        ("nodes/10.0.0.1:7000/drain", json!({}), false),
+        (&path_of(&plan, "/refresh"), json!({}), true),
     ] {
-        let response = team.0.as_role(Operator, method, &format!("{CLUSTER}/{path}?dry_run=true"), body).await;
-        assert_eq!((response.status, response.json()["plan"].is_object()), (200, has_plan), "{method} {path}");
+        let response = team.post(Operator, &format!("{path}?dry_run=true"), body.clone()).await;
+        assert_eq!((response.status, response.json()["plan"].is_object()), (200, has_plan), "{path} {body}");
     }
     assert_eq!((team.show(&plan).await, team.0.get("/v1/audit").await.json()), (plan, audit));
 }
 
 #[tokio::test]
-async fn open_plan_can_be_scheduled() {
+async fn start_can_wait_for_the_approval_of_an_open_plan() {
     let team = Team::start().await;
     let plan = team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({})).await;
-    assert_eq!(team.ask(Operator, &path_of(&plan, "/schedule"), json!({})).await["starts_on_approval"], true);
+    let start = path_of(&plan, "/rollout?on_approval=true");
+    assert_eq!(team.post(Operator, &start, json!({})).await.status, 202);
+    assert_eq!(team.show(&plan).await["starts_on_approval"], true);
     team.ask(Operator, &path_of(&plan, "/withdrawal"), json!({})).await;
-    team.post(Operator, &path_of(&plan, "/schedule"), json!({})).await.problem(409);
+    team.post(Operator, &start, json!({})).await.problem(409);
 }
 
 #[tokio::test]
@@ -342,12 +347,11 @@ async fn reviewer_can_approve_the_plan_that_they_have_refreshed() {
 async fn drain_without_a_plan_can_be_repeated() {
     let team = Team::start().await;
     assert!(team.ask(Operator, "nodes", json!({"address": "10.0.0.5:7000", "weight": 0})).await.is_null());
-    for path in ["nodes/10.0.0.5:7000/drain", "nodes/10.0.0.5:7000/drain", "shards/10.0.0.5:7000/drain"] {
-        assert_eq!(team.ask(Operator, path, json!({})).await, Value::Null);
+    for _ in 0..2 {
+        assert_eq!(team.ask(Operator, "nodes/10.0.0.5:7000/drain", json!({})).await, Value::Null);
+        assert_eq!(team.0.get(&format!("{CLUSTER}/nodes/10.0.0.5:7000")).await.status, 404);
     }
-    let node = format!("{CLUSTER}/nodes/10.0.0.5:7000");
-    assert_eq!(team.0.get(&node).await.status, 404);
-    assert_eq!(team.0.as_role(Operator, "DELETE", &node, "").await.status, 200);
+    assert_eq!(team.ask(Operator, "plans", json!({"drain_shards": ["10.0.0.5:7000"]})).await, Value::Null);
 }
 
 #[tokio::test]
@@ -388,4 +392,102 @@ async fn request_can_be_stopped_by_the_id_of_its_first_plan() {
     let second = team.ask(Admin, &path_of(&first, "/refresh"), json!({})).await;
     team.ask(Approver, &path_of(&first, "/rejection"), json!({})).await;
     assert_eq!(team.show(&second).await["state"], "rejected");
+}
+
+#[tokio::test]
+async fn list_item_is_a_strict_subset_of_the_plan() {
+    let team = Team::start().await;
+    let plan = team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({"reason": "old hardware"})).await;
+    team.approve(&plan).await;
+    let document = team.show(&plan).await;
+    let list = team.0.get(&format!("{CLUSTER}/plans")).await.json();
+    let item = list["items"][0].as_object().unwrap();
+    for (field, value) in item {
+        assert_eq!(document.get(field), Some(value), "{field}");
+    }
+    assert!(item.contains_key("title") && item.contains_key("href"), "{list}");
+    assert!(document["actions"].is_array() && !item.contains_key("actions"), "{list}");
+    let outcome = team.0.get(&format!("{CLUSTER}/{}", path_of(&plan, "/outcome"))).await.json();
+    assert_eq!(outcome["plan"], list["items"][0]);
+}
+
+#[tokio::test]
+async fn proposing_routes_answer_in_one_form() {
+    let mut forms = std::collections::BTreeSet::new();
+    for (path, body) in [
+        ("nodes", json!({"address": "10.0.0.5:7000"})),
+        ("nodes/10.0.0.1:7000/drain", json!({})),
+        ("plans", json!({"reweight": {"10.0.0.2:7000": 2}})),
+    ] {
+        let team = Team::start().await;
+        let created = team.post(Operator, path, body.clone()).await;
+        let response = created.json();
+        assert_eq!(created.status, 201, "{path}: {response}");
+        let stored = team.0.get(created.header("location").unwrap()).await;
+        assert_eq!(response["plan"], stored.json(), "{path}");
+        assert_eq!(created.header("etag").unwrap(), stored.header("etag").unwrap(), "{path}");
+        forms.insert(response.as_object().unwrap().keys().cloned().collect::<Vec<_>>());
+
+        let repeated = team.post(Operator, path, body).await;
+        assert_eq!((repeated.status, &repeated.json()["plan"]), (200, &response["plan"]), "{path}");
+    }
+    assert_eq!(forms.len(), 1, "{forms:?}");
+}
+
+#[tokio::test]
+async fn request_of_a_plan_returns_that_plan() {
+    let team = Team::start().await;
+    for (path, body) in [
+        ("nodes", json!({"address": "10.0.0.5:7000", "weight": 2, "zone": "z1"})),
+        ("nodes", json!({"address": "10.0.0.6:7000", "replica_of": "10.0.0.2:7000"})),
+        ("nodes/10.0.0.1:7000/drain", json!({"keep": true})),
+        ("nodes/10.0.0.1:7000/drain", json!({"lost": true})),
+        ("plans", json!({"drain_shards": ["10.0.0.2:7000"], "limits": {"slots_per_move": 8}})),
+        ("plans", json!({"reweight": {"10.0.0.3:7000": 2}, "rebalance": {"max_moves": 100}})),
+        ("plans", json!({"bounds": {"10.0.0.3:7000": {"max_slots": 4000}}})),
+        ("plans", json!({"desired": {"nodes": ["10.0.0.1:7000", "10.0.0.7:7000"], "prune": true}})),
+        ("plans", json!({"move_slots": {"ranges": [[1, 1]], "to": "10.0.0.2:7000"}})),
+    ] {
+        let plan = team.ask(Operator, path, body.clone()).await;
+        let request = &plan["request"];
+        assert!(request.is_object(), "{path} {body}");
+        let repeated = team.post(Operator, "plans", request.clone()).await;
+        assert_eq!((repeated.status, &repeated.json()["plan"]["id"]), (200, &plan["id"]), "{request}");
+    }
+}
+
+#[tokio::test]
+async fn plan_from_uploaded_statistics_cannot_be_refreshed() {
+    let team = Team::start().await;
+    // Only the first shard has keys.
+    let slots: Vec<_> =
+        (0..16384).map(|slot| json!({"slot": slot, "bytes": if slot < 4096 { 1000 } else { 0 }})).collect();
+    let now = humantime::format_rfc3339_seconds(std::time::SystemTime::now()).to_string();
+    let request = json!({"rebalance": {"by": "memory"}, "statistics": {"taken_at": now, "slots": slots}});
+    let plan = team.ask(Operator, "plans", request).await;
+    assert!(plan["slots"].as_u64().unwrap() > 0);
+    team.post(Operator, &path_of(&plan, "/refresh"), json!({})).await.problem(409);
+    assert_eq!(team.show(&plan).await, plan);
+    assert_eq!(team.outcome(&plan, "").await, "awaiting_approval");
+}
+
+#[tokio::test]
+async fn dry_run_reports_a_zone_change() {
+    let team = Team::start().await;
+    let node = format!("{CLUSTER}/nodes/10.0.0.1:7000");
+    for (zone, request) in [
+        ("z1", json!({"desired": {"nodes": ["10.0.0.1:7000"], "zones": {"z1": ["10.0.0.1:7000"]}}})),
+        ("z2", json!({"add": [{"address": "10.0.0.1:7000", "zone": "z2"}]})),
+    ] {
+        let preview = team.post(Operator, "plans?dry_run=true", request.clone()).await.json();
+        assert!(preview["plan"].is_null() && preview["changes"].to_string().contains(zone), "{preview}");
+        assert_ne!(team.0.get(&node).await.json()["zone"], zone);
+
+        let applied = team.post(Operator, "plans", request.clone()).await.json();
+        assert_eq!(applied["changes"], preview["changes"]);
+        assert_eq!(team.0.get(&node).await.json()["zone"], zone);
+
+        let repeated = team.post(Operator, "plans?dry_run=true", request).await;
+        assert_eq!((repeated.status, &repeated.json()["changes"][0]), (200, &Value::Null));
+    }
 }

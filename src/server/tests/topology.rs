@@ -80,7 +80,7 @@ async fn long_poll_returns_the_next_epoch() {
     let changing = async {
         server.wait_for_long_poll().await;
         let added = server.post("/v1/clusters/default/nodes", r#"{"host":"10.0.0.3","port":7000,"weight":0}"#).await;
-        assert_eq!(201, added.status, "{}", added.json());
+        assert_eq!(200, added.status, "{}", added.json());
     };
     let (received, ()) = tokio::join!(waiting, changing);
     let response = TestResponse::parse(&received);

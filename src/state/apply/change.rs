@@ -27,7 +27,7 @@ impl Cluster {
     /// # Errors
     /// Fails if the changes of the plan no longer apply.
     pub fn with_plan(&self, record: &PlanRecord) -> Result<Self, Rejection> {
-        let changes = &record.request.changes;
+        let changes = &record.derivation.changes;
         if self.is_interrupted_by(changes) {
             return self.with_changes(changes);
         }

@@ -116,6 +116,15 @@ pub(super) fn configure(
             let reason = format!("the driver cannot change while node {node} has not joined: remove it first");
             return Err(Rejection::conflict(reason));
         }
+        // Later plans would reassign slots, leave their data behind, and report success.
+        let stops_moving_data = cluster.driver.capabilities().moves_data && !new_driver.capabilities().moves_data;
+        if stops_moving_data && cluster.table.range_count() > 0 {
+            return Err(Rejection::conflict(format!(
+                "cluster {} has assigned slots, so its driver cannot change to {}, which moves no data",
+                cluster.name,
+                new_driver.as_str()
+            )));
+        }
         changes.push(SettingChange::new("driver", cluster.driver.as_str(), new_driver.as_str()));
     }
     if new_policy.hash_tags != cluster.policy.hash_tags {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use slotkeeper_core::domain::{NodeState, PlanId, PlanState, Shard, ShardId, ShardState, ShortfallCode};
 
 use super::{ChangeLog, nodes};
-use crate::state::{AuditEvent, Cluster, Edit, ShardSettings, UndoLog, Verdict};
+use crate::state::{AuditEvent, Cluster, Edit, UndoLog, Verdict};
 
 /// Keeps the changes of plan `id` if it has completed, and discards them otherwise. Its rollout must have just ended.
 pub(super) fn close_undo_log(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEvent> {
@@ -26,80 +26,26 @@ pub(super) fn close_undo_log(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEve
         }
         return log.audit;
     }
-    let aborted = state == PlanState::Aborted;
-    let caps = if aborted { slot_caps(cluster, id, &cluster.list_edits()) } else { Vec::new() };
-    let changes = discard_edits(cluster, aborted, caps);
-    record_discarded(cluster, id, changes)
-}
-
-pub(super) fn record_discarded(cluster: &mut Cluster, id: &PlanId, changes: Vec<Edit>) -> Vec<AuditEvent> {
+    let changes = discard_edits(cluster, state == PlanState::Aborted);
     let audit = changes.iter().map(|change| AuditEvent::ChangeDiscarded { change: change.clone() }).collect();
     cluster.record_mut(id).expect("the plan exists").discarded = Arc::new(changes);
     audit
 }
 
-/// Returns a `max_slots` cap for each shard to which the aborted plan `id` had begun to move slots. The cap holds a
-/// partly filled shard at its current slot count. Without it, any later plan would include the remaining moves of the
-/// aborted plan.
-fn slot_caps(cluster: &Cluster, id: &PlanId, changes: &[Edit]) -> Vec<(ShardId, Option<u16>)> {
-    // Set no caps while slots are unassigned, because a later plan must be able to assign them.
-    if cluster.table.unassigned_count() > 0 {
-        return Vec::new();
-    }
-    // A worker must be able to take over the slots of a dead one, and further moves cost it nothing.
-    if cluster.driver.capabilities().fences_owners {
-        return Vec::new();
-    }
-    let shards = &cluster.plans[id].plan.body.shards;
-    let cap = |change: &Edit| {
-        let (shard, old_limit) = match change {
-            Edit::AddNode { shard, .. } => (shard, 0),
-            Edit::SetState { node, .. } => (cluster.shards.containing(node)?, 0),
-            Edit::SetShard { shard, from, .. } => (shard, u32::from(from.max_slots?)),
-        };
-        let planned = shards.iter().find(|planned| planned.id == *shard && planned.before <= old_limit)?;
-        let count = cluster.table.count_of(shard);
-        let cap = if count < planned.after { u16::try_from(count).ok() } else { planned.bounds.max_slots };
-        (count > old_limit).then(|| (shard.clone(), cap))
-    };
-    changes.iter().filter_map(cap).collect()
-}
-
-/// Edits `changes` so that undoing them sets the shard's `max_slots` to `cap`. If an operator later runs `plan refresh`
-/// on the aborted plan, the changes are applied again, which removes the cap.
-fn discard_growth(cluster: &Cluster, changes: &mut Vec<Edit>, shard: ShardId, cap: Option<u16>) {
-    let to = ShardSettings::from(&cluster.shards[&shard].value);
-    let mut from = to.clone();
-    changes.retain(|change| match change {
-        Edit::SetShard { shard: id, from: original, .. } if *id == shard => {
-            from.clone_from(original);
-            false
-        }
-        _ => true,
-    });
-    from.max_slots = cap.map(|cap| cap.max(from.min_slots.unwrap_or(0)));
-    if from != to {
-        changes.push(Edit::SetShard { shard, from, to });
-    }
-}
-
 /// Undoes the edits that have not taken effect yet and returns them. Changes that have taken effect are kept
-/// permanently. Also sets `max_slots` for each shard in `caps`. `aborted` is true if an abort ended the plan's rollout.
-pub(super) fn discard_edits(cluster: &mut Cluster, aborted: bool, caps: Vec<(ShardId, Option<u16>)>) -> Vec<Edit> {
+/// permanently. `aborted` is true if an abort ended the plan's rollout.
+fn discard_edits(cluster: &mut Cluster, aborted: bool) -> Vec<Edit> {
     let mut changes = cluster.list_edits();
     cluster.undo = UndoLog::default();
     let counts = cluster.table.shards().iter().zip(cluster.table.counts());
     let owners: BTreeSet<&ShardId> = counts.filter(|(_, count)| *count > 0).map(|(shard, _)| shard).collect();
     changes.retain(|change| !has_taken_effect(cluster, change, &owners, aborted));
-    for (shard, cap) in caps {
-        discard_growth(cluster, &mut changes, shard, cap);
-    }
     // Undo in reverse order. Undoing a node's addition marks the node as draining, and must come last so that undoing
     // another change does not overwrite that state.
     for change in changes.iter().rev() {
         undo(cluster, change);
     }
-    // After an abort, keep the added nodes in the cluster, so that `plan refresh` can plan the remaining moves.
+    // After an abort, keep the added nodes in the cluster, so that a later plan need not join them again.
     if !aborted {
         remove_added_nodes(cluster, &changes);
     }
@@ -125,6 +71,7 @@ fn has_taken_effect(cluster: &Cluster, change: &Edit, owners: &BTreeSet<&ShardId
             }
         }
         Edit::SetState { .. } | Edit::SetShard { .. } => false,
+        Edit::SetZone { .. } | Edit::SetAddress { .. } | Edit::RemoveNode { .. } => true,
     }
 }
 
@@ -143,6 +90,7 @@ fn undo(cluster: &mut Cluster, change: &Edit) {
             };
             cluster.shards.set(value);
         }
+        Edit::SetZone { .. } | Edit::SetAddress { .. } | Edit::RemoveNode { .. } => {}
     }
 }
 

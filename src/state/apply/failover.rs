@@ -9,9 +9,7 @@ use slotkeeper_core::domain::{
 };
 
 use super::{Context, Outcome, active, change, propose, review, rollout};
-use crate::state::{
-    Approval, AuditEvent, Change, Cluster, Edit, HealthReport, NodeHealth, PlanRecord, ResolvedRequest,
-};
+use crate::state::{Approval, AuditEvent, Change, Cluster, Edit, HealthReport, NodeHealth, PlanRecord};
 
 /// After a node has been healthy for this many milliseconds, its earlier outages no longer count as flapping.
 const STABLE_MS: u64 = 600_000;
@@ -178,7 +176,7 @@ pub(super) fn eject(
     if !nodes.is_empty() {
         let changes: Vec<_> = nodes.iter().map(|node| Change::DrainNode { node: node.clone(), lost: true }).collect();
         outcome.append(match plan {
-            Some(plan) => propose::propose(cluster, context, &Arc::new(ResolvedRequest::of(plan, changes)), plan)?,
+            Some(plan) => propose::propose_own(cluster, context, changes, plan)?,
             None => change::change(cluster, context, &changes)?,
         });
     }
@@ -219,7 +217,7 @@ pub(super) fn readmit(
         outcome.audit.extend(nodes.iter().map(|node| AuditEvent::NodeFlushed { node: node.clone() }));
     }
     let changes: Vec<_> = nodes.iter().map(|node| Change::UndrainNode { node: node.clone() }).collect();
-    outcome.append(propose::propose(cluster, context, &Arc::new(ResolvedRequest::of(plan, changes)), plan)?);
+    outcome.append(propose::propose_own(cluster, context, changes, plan)?);
     // A return that is rejected must not be proposed again.
     for node in nodes {
         cluster.health.get_mut(node).expect("the node is healthy").ejected = false;

@@ -78,11 +78,11 @@ fn clear(cluster: &mut Cluster, replaces: Option<Version>) -> Result<(Nodes, Sha
     let current = cluster.version();
     if replaces.is_none() && shards > 0 {
         let reason =
-            format!("cluster {name} already has {}; import requires an empty cluster", plural(shards, "shard"));
+            format!("cluster {name} already has {}; adoption requires an empty cluster", plural(shards, "shard"));
         return Err(Rejection::conflict(reason));
     }
     if let Some(version) = replaces.filter(|version| *version != current) {
-        let reason = format!("cluster {name} is at version {current}, expected {version}; retry the import");
+        let reason = format!("cluster {name} is at version {current}, expected {version}; retry the adoption");
         return Err(Rejection::conflict(reason));
     }
     if let Some(open) = cluster.plans.values().find(|record| !record.state.is_final()).filter(|_| shards > 0) {

@@ -12,7 +12,7 @@ use slotkeeper_core::domain::{
 };
 
 use super::{Context, Outcome, propose, review, roll, rollout};
-use crate::state::{AuditEvent, Change, Cluster, MaintenanceStep, PlanRecord, ResolvedRequest, SteerVerb};
+use crate::state::{AuditEvent, Change, Cluster, MaintenanceStep, PlanRecord, SteerVerb};
 
 /// The longest expected duration of a maintenance.
 const DURATION_MAX_MS: u64 = 365 * 24 * 3_600_000;
@@ -125,7 +125,7 @@ impl Cluster {
     fn reserve_rejoining_nodes(&mut self) {
         let is_own = self.maintenance.iter().any(|maintenance| maintenance.plan == self.active);
         let Some(record) = self.active_plan().filter(|_| is_own).cloned() else { return };
-        for new in record.request.changes.iter().flat_map(Change::new_nodes) {
+        for new in record.derivation.changes.iter().flat_map(Change::new_nodes) {
             let Some(old) = Address::from(new).to_former().and_then(|at| self.nodes.at(&at.host, at.port)) else {
                 continue;
             };
@@ -343,9 +343,7 @@ fn run_plan(
     plan: &Arc<Plan>,
     changes: Vec<Change>,
 ) -> Result<Outcome, Rejection> {
-    let mut request = ResolvedRequest::of(plan, changes);
-    request.options.remove = plan.body.removed_nodes().cloned().collect();
-    let mut outcome = propose::propose(cluster, context, &Arc::new(request), plan)?;
+    let mut outcome = propose::propose_own(cluster, context, changes, plan)?;
     outcome.audit.extend(roll::approve_if_covered(cluster, plan, context.now)?);
     if cluster.plans[&plan.id].state == PlanState::Approved {
         outcome.append(rollout::start(cluster, context, &plan.id)?);

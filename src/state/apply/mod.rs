@@ -156,9 +156,9 @@ impl State {
             Op::Change { cluster, changes } => {
                 self.update_cluster(context, cluster, |cluster| change::change(cluster, context, changes))
             }
-            Op::Propose { cluster, request, plan } => {
-                self.update_cluster(context, cluster, |cluster| propose::propose(cluster, context, request, plan))
-            }
+            Op::Propose { cluster, request, derivation, plan } => self.update_cluster(context, cluster, |cluster| {
+                propose::propose(cluster, context, request, derivation, plan)
+            }),
             Op::RemoveDrained { cluster, nodes } => {
                 self.update_cluster(context, cluster, |cluster| change::remove_drained(cluster, context, nodes))
             }

@@ -13,7 +13,7 @@ use super::policy::check_policy;
 use super::staleness::invalid_plan_state;
 use super::{Context, Outcome, change};
 use crate::state::{
-    AuditEvent, Change, Cluster, PlanRecord, Previous, ProposedPlan, Receipt, ResolvedRequest, Verdict,
+    AuditEvent, Change, Cluster, Derivation, PlanRecord, Previous, ProposedPlan, Receipt, Request, Verdict,
 };
 
 /// Maximum number of open plans that one principal has in a cluster.
@@ -23,16 +23,18 @@ const OPEN_PLANS_MAX: usize = 16;
 pub(super) fn propose(
     cluster: &mut Cluster,
     context: &Context<'_>,
-    request: &Arc<ResolvedRequest>,
+    request: &Arc<Request>,
+    derivation: &Arc<Derivation>,
     plan: &Arc<Plan>,
 ) -> Result<Outcome, Rejection> {
-    let mut outcome = change::admit(cluster, context, &request.changes)?;
+    let mut outcome = change::admit(cluster, context, &derivation.changes)?;
     let mut planned = cluster.clone();
-    let log = apply_changes(&mut planned, &request.changes)?;
+    let log = apply_changes(&mut planned, &derivation.changes)?;
     check_plan(&planned, context, plan)?;
     let auto_approved = check_policy(cluster, plan)?;
     let state = if auto_approved { PlanState::Approved } else { PlanState::Proposed };
-    let mut record = PlanRecord { state, ..PlanRecord::new(&planned, Arc::clone(plan), Arc::clone(request)) };
+    let mut record = PlanRecord::new(cluster, &planned, Arc::clone(plan), Arc::clone(request), Arc::clone(derivation));
+    record.state = state;
     check_author(cluster, context, &record)?;
     outcome.audit.push(AuditEvent::PlanProposed(ProposedPlan {
         plan: plan.id.clone(),
@@ -44,7 +46,7 @@ pub(super) fn propose(
         digest: record.digest,
     }));
     outcome.audit.extend(record.edits.iter().map(|edit| AuditEvent::ChangeRequested { change: edit.clone() }));
-    if let Some(predecessor) = cluster.find_predecessor(&request.options) {
+    if let Some(predecessor) = cluster.find_predecessor(derivation.previous.as_ref()) {
         outcome.audit.extend(inherit(&mut record, predecessor, context.now));
     }
     let closed = close_previous(cluster, &record)?;
@@ -56,6 +58,18 @@ pub(super) fn propose(
     outcome.subject = Some(plan.id.to_string());
     outcome.receipt = Receipt { plan: Some(plan.id.clone()), node: log.node, shard: log.shard, ..Receipt::default() };
     Ok(outcome)
+}
+
+/// Like [`propose`], for the plan of a failover or a maintenance.
+pub(super) fn propose_own(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    changes: Vec<Change>,
+    plan: &Arc<Plan>,
+) -> Result<Outcome, Rejection> {
+    let request = Arc::new(Request::of(plan, &changes));
+    let derivation = Arc::new(Derivation { changes, ..Derivation::default() });
+    propose(cluster, context, &request, &derivation, plan)
 }
 
 /// Checks that `plan` can run on `cluster`, which has its changes.
@@ -94,6 +108,7 @@ fn check_other_plans(cluster: &Cluster, new: &PlanRecord) -> Result<(), Rejectio
     }
     let is_twin = |open: &&Arc<PlanRecord>| {
         open.request == new.request
+            && open.derivation.previous == new.derivation.previous
             && open.plan.base == new.plan.base
             && open.plan.body.actions == new.plan.body.actions
     };
@@ -106,7 +121,7 @@ fn check_other_plans(cluster: &Cluster, new: &PlanRecord) -> Result<(), Rejectio
         return Ok(());
     }
     let planned: BTreeMap<_, _> = cluster.list_planned_nodes().map(|(plan, node)| (&node.id, (plan, node))).collect();
-    for node in new.request.changes.iter().flat_map(Change::new_nodes) {
+    for node in new.derivation.changes.iter().flat_map(Change::new_nodes) {
         if let Some((plan, other)) = planned.get(&node.id).filter(|(_, other)| Address::from(*other) != node.into()) {
             return Err(Rejection::conflict(format!(
                 "cannot add {node} as {}: plan {plan} gives that ID to {other}",
@@ -119,7 +134,7 @@ fn check_other_plans(cluster: &Cluster, new: &PlanRecord) -> Result<(), Rejectio
 
 /// Ends the plan from which `new` follows, and returns its ID. An aborted plan stays as it is.
 fn close_previous(cluster: &mut Cluster, new: &PlanRecord) -> Result<Option<PlanId>, Rejection> {
-    let Some(previous) = &new.request.options.previous else { return Ok(None) };
+    let Some(previous) = &new.derivation.previous else { return Ok(None) };
     let (Previous::Refreshed(id) | Previous::Amended(id) | Previous::Finished(id)) = previous;
     let old = cluster.record(id)?;
     match previous {
@@ -198,18 +213,12 @@ fn check_actions(plan: &Plan) -> Result<(), Rejection> {
 /// Checks that the author has asked for the changes of the plan. A submitter who named someone else could approve
 /// their own plan.
 fn check_author(cluster: &Cluster, context: &Context<'_>, new: &PlanRecord) -> Result<(), Rejection> {
-    let ResolvedRequest { changes, options, .. } = &*new.request;
-    if new.plan.supersedes.as_ref() != options.superseded() {
+    let previous = new.derivation.previous.as_ref();
+    if new.plan.supersedes.as_ref() != previous.and_then(Previous::superseded) {
         return Err(Rejection::invalid("plan.supersedes", &"differs from the request"));
     }
-    let is_authorized = |old: &&Arc<PlanRecord>| {
-        let mut asked = old.request.changes.iter();
-        let has_same_goal = options.desired.is_some() && options.desired == old.request.options.desired;
-        context.by.principal.is_system()
-            || has_same_goal
-            || changes.iter().all(|change| asked.any(|other| other == change))
-    };
-    let author = match (&options.previous, cluster.find_predecessor(options).filter(is_authorized)) {
+    let predecessor = cluster.find_predecessor(previous).filter(|old| old.request == new.request);
+    let author = match (previous, predecessor) {
         (_, Some(old)) => &old.plan.author,
         (Some(Previous::Refreshed(id) | Previous::Amended(id) | Previous::Finished(id)), None) => {
             if cluster.record(id)?.state != PlanState::Aborted {

@@ -12,7 +12,6 @@ use super::active::{
     active_rollout, active_rollout_mut, end_when_idle, final_transition, finish_rollout, invalid_rollout_state,
     rollout_outcome,
 };
-use super::discard::{discard_edits, record_discarded};
 use super::edit::apply_changes;
 use super::policy::check_policy;
 use super::staleness::{check_startable, invalid_plan_state};
@@ -34,12 +33,12 @@ pub(super) fn start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
         let reason = "it was approved automatically, but the policy now requires an approval";
         return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes: vec![reason.to_owned()] });
     }
-    let request = Arc::clone(&record.request);
-    let mut audit = apply_changes(cluster, &request.changes)?.audit;
+    let derivation = Arc::clone(&record.derivation);
+    let mut audit = apply_changes(cluster, &derivation.changes)?.audit;
     cluster.mark_ejected(id);
     let record = cluster.record_mut(id)?;
     record.state = state;
-    let starts_follow_up = request.expectation.as_ref().is_some_and(|expected| expected.starts_follow_up);
+    let starts_follow_up = derivation.expectation.as_ref().is_some_and(|expected| expected.starts_follow_up);
     record.start_by = starts_follow_up.then(|| context.by.clone());
     record.rollout = Some(Rollout::new(id.clone(), context.by.principal.clone(), context.now));
     let body = &record.plan.body;
@@ -61,17 +60,11 @@ pub(super) fn interrupt(cluster: &mut Cluster, context: &Context<'_>) -> Result<
     rollout.state = RolloutState::Aborting;
     rollout.reason = context.reason.map(str::to_owned);
     let in_flight: Vec<_> = rollout.in_flight().collect();
-    // Temporarily take the undo log, so that the abort sees no edits. Otherwise, the abort would set
-    // `max_slots` on partly filled shards, and they could not take over the slots of the lost node.
-    let undo = std::mem::take(&mut cluster.undo);
     let mut outcome = if in_flight.is_empty() {
         end_when_idle(cluster, context, &id, Vec::new())
     } else {
         actions::finish(cluster, context, &id, &in_flight, None, &[])?
     };
-    cluster.undo = undo;
-    let discarded = discard_edits(cluster, true, Vec::new());
-    outcome.audit.extend(record_discarded(cluster, &id, discarded));
     outcome.audit.insert(0, AuditEvent::PlanPreempted { plan: id });
     Ok(outcome)
 }

@@ -62,14 +62,14 @@ impl State {
         }
         let cluster = cluster.filter(|cluster| cluster.driver.capabilities().observes_nodes);
         match (op, cluster) {
-            (Op::ImportTopology { .. }, _) => Some("import the topology of another group"),
+            (Op::ImportTopology { .. }, _) => Some("adopt the topology of another group"),
             // Drivers other than `redis` accept nodes without verifying them. After a switch to `redis`, the controller
             // would connect to those unverified servers.
             (Op::CreateCluster { driver, .. } | Op::ConfigureCluster { driver: Some(driver), .. }, None) => {
                 driver.capabilities().observes_nodes.then_some("select the redis driver")
             }
             (_, Some(cluster)) => op.changes().iter().find_map(|change| match change {
-                Change::Import { .. } => Some("import Redis servers"),
+                Change::Import { .. } => Some("adopt Redis servers"),
                 _ => unverified_move(cluster, change).map(|_| "set an address that the driver could not verify"),
             }),
             _ => None,

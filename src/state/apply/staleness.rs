@@ -30,7 +30,7 @@ impl Cluster {
                 planned
                     .find_other_members(plan)
                     .or_else(|| planned.find_other_count(plan))
-                    .or_else(|| planned.find_other_edit(record)),
+                    .or_else(|| planned.find_other_edit(self, record)),
             );
         }
         // A stricter policy also applies to plans that were proposed earlier.
@@ -56,8 +56,8 @@ impl Cluster {
     }
 
     /// Describes a node or shard on which the changes of a plan no longer have the effect that its reviewers saw.
-    fn find_other_edit(&self, record: &PlanRecord) -> Option<String> {
-        let edits = Some(self.list_edits()).filter(|edits| *edits != *record.edits)?;
+    fn find_other_edit(&self, before: &Self, record: &PlanRecord) -> Option<String> {
+        let edits = Some(self.list_edits_since(before)).filter(|edits| *edits != *record.edits)?;
         let new = edits.iter().find(|edit| !record.edits.contains(edit));
         let done = || record.edits.iter().find(|edit| !edits.contains(edit));
         new.map(|edit| format!("the request would now {edit}"))

@@ -54,8 +54,8 @@ fn check_successor(cluster: &Cluster, predecessor: &Predecessor) -> Result<(), R
     let name = &cluster.name;
     if cluster.driver.capabilities().observes_nodes {
         let reason = format!(
-            "cluster {name} reads its slot table from Redis: import a Redis cluster from a seed, or else select the \
-             exported cluster's driver with `cluster set {name} --driver`"
+            "cluster {name} reads its slot table from Redis: adopt a Redis cluster from a seed, or else select the \
+             exported cluster's driver for it"
         );
         return Err(Rejection::conflict(reason));
     }

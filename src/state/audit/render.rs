@@ -21,7 +21,7 @@ impl Display for AuditEvent {
                 let shards = plural(*shards, "shard");
                 let nodes = plural(*nodes, "node");
                 let owned = SLOT_COUNT.saturating_sub(*unassigned);
-                write!(f, "imported {shards} with {nodes}, {owned} slots owned, {unassigned} unassigned")?;
+                write!(f, "adopted {shards} with {nodes}, {owned} slots owned, {unassigned} unassigned")?;
                 replaces.map_or(Ok(()), |version| write!(f, ", replacing version {version}"))
             }
             Self::ClusterDeleted { shards, epoch } => {
@@ -223,6 +223,10 @@ impl Edit {
             Self::SetState { node, to: NodeState::Active, .. } => format!("undrain node {}", name_node(node)),
             Self::SetState { node, to: NodeState::Draining, .. } => format!("drain node {}", name_node(node)),
             Self::SetState { node, to: NodeState::Lost, .. } => format!("mark node {} as lost", name_node(node)),
+            Self::SetZone { node, to: Some(zone) } => format!("set the zone of node {} to {zone}", name_node(node)),
+            Self::SetZone { node, to: None } => format!("clear the zone of node {}", name_node(node)),
+            Self::SetAddress { node, to } => format!("set the address of node {node} to {to}"),
+            Self::RemoveNode { address, .. } => format!("remove node {address}"),
             Self::SetShard { shard, from, to } => {
                 format!("set shard {}: {}", name_shard(shard), join(SettingChange::between(from, to), ", "))
             }

@@ -45,8 +45,6 @@ fn invalid_arguments_exit_with_2() {
     let cases: Vec<Vec<&str>> = vec![
         vec!["plan", "create", "--offline", "/nonexistent/nodes.txt"],
         vec!["plan", "create", "--offline", "/dev/zero"],
-        vec!["plan", "verify", "/dev/zero", "--nodes", "/dev/zero"],
-        vec!["plan", "verify", "-", "--nodes", "-"],
         create(&["--add", "0"]),
         create(&["--add", "-1"]),
         create(&["--add", "4097"]),
@@ -122,64 +120,11 @@ fn errors_suggest_a_correction() {
     }
 }
 
-/// A crafted plan adds a shard to a cluster that already has one shard per slot.
-#[test]
-fn plan_with_more_shards_than_slots_is_rejected() {
-    let primary = |n: usize, slots: &str| {
-        let host = format!("10.{}.{}.1", n / 256, n % 256);
-        format!("{n:040} {host}:6379@16379 master - 0 0 {n} connected {slots}\n")
-    };
-    let all: Vec<String> = (1..=16384).map(|n| primary(n, &(n - 1).to_string())).collect();
-    let fewer = all[1..16383].concat() + &primary(1, "0 16383");
-    let ((dir, complete), (_other, fewer)) = (file(all.concat()), file(fewer));
-    let mut plan = json(&run(&["plan", "create", "--offline", &fewer, "--add", "1", "-o", "json"]));
-    let shards = plan["shards"].as_array_mut().unwrap();
-    let mut more = shards[1].clone();
-    more["id"] = format!("{:040}", 16384).into();
-    more["nodes"] = serde_json::json!([]);
-    more["addresses"] = serde_json::json!([]);
-    let at = shards.partition_point(|shard| shard["id"].as_str() < more["id"].as_str());
-    shards.insert(at, more);
-    let path = dir.path().join("plan.json");
-    std::fs::write(&path, plan.to_string()).unwrap();
-    let rejected = run(&["plan", "verify", path.to_str().unwrap(), "--nodes", &complete]);
-    assert_eq!(rejected.code, 2, "{}", rejected.stderr);
-    assert!(rejected.stderr.contains("too many shards: 16385 (limit 16384)"), "{}", rejected.stderr);
-}
-
 #[test]
 fn zones_without_a_file_suggest_the_controller_command() {
     let rejected = run(&["plan", "create", "--zone-pattern", "{zone}.test"]);
     assert_eq!(rejected.code, 2);
     assert!(rejected.stderr.contains("slotkeeper node set NODE --zone"), "{}", rejected.stderr);
-}
-
-/// A plan file with one value replaced.
-fn tampered(plan: &Value, pointer: &str, value: Value) -> String {
-    let mut plan = plan.clone();
-    *plan.pointer_mut(pointer).unwrap_or_else(|| panic!("{pointer}")) = value;
-    plan.to_string()
-}
-
-/// Offline plans have no lost shards, so assigning slots instead of moving them is invalid even with a correct digest.
-#[test]
-fn offline_plan_that_discards_keys_fails_verification() {
-    let (_nodes_folder, nodes) =
-        file("a 10.0.0.1:1@2 master - 0 0 1 connected 0-8191\nb 10.0.0.1:2@3 master - 0 0 2 connected 8192-16383\n");
-    let mut plan = json(&run(&["plan", "create", "--offline", &nodes, "--add", "c=1", "-o", "json"]));
-    for action in plan["actions"].as_array_mut().unwrap() {
-        action["kind"] = "assign_slots".into();
-    }
-    plan["migrates_keys"] = false.into();
-    let check = |plan: &Value| {
-        let (_dir, path) = file(plan.to_string());
-        run(&["plan", "verify", &path, "--nodes", &nodes])
-    };
-    let stderr = check(&plan).stderr;
-    plan["digest"] = stderr.rsplit(' ').next().unwrap().trim().into();
-    let checked = check(&plan);
-    assert_eq!(checked.code, 1, "{}{}", checked.stdout, checked.stderr);
-    assert!(checked.stdout.contains("slots of a are reassigned without their keys"), "{}", checked.stdout);
 }
 
 #[test]
@@ -193,46 +138,4 @@ fn new_shard_name_cannot_equal_an_abbreviated_id() {
         "{}",
         rejected.stderr
     );
-}
-
-#[test]
-fn plan_check_detects_tampering() {
-    let (_nodes_folder, nodes) = file(example());
-    let plan = json(&run(&["plan", "create", "--offline", &nodes, "--add", "shard-e=1", "-o", "json"]));
-    let digest = "sha256:".to_owned() + &"0".repeat(64);
-    let cases = [
-        ("/format_version", Value::from("2.0"), 2),
-        ("/format_version", Value::from("1.1"), 2),
-        ("/actions/0/to", plan["actions"][0]["from"].clone(), 2),
-        ("/actions/1/ranges", plan["actions"][0]["ranges"].clone(), 2),
-        ("/moves/0/from", Value::from("shard-e"), 2),
-        ("/actions/0/ranges/0/0", Value::from(16384), 2),
-        ("/actions", Value::from("none"), 2),
-        ("/digest", Value::from(digest.clone()), 3),
-        ("/intent/reason", Value::from("another"), 3),
-        ("/limits/slots_per_move", Value::from(1), 3),
-        ("/base/generation", Value::from(7), 3),
-        ("/base/fingerprint", Value::from(digest), 3),
-        ("/summary/ranges_after", Value::from(5), 1),
-        ("/summary/waves_lower_bound", Value::from(1), 1),
-        ("/certificate/surplus", Value::from(1), 1),
-        ("/certificate/bands/0/max", Value::from(4000), 1),
-        ("/shards/0/quota", Value::from("4000"), 1),
-        ("/moves/0/to", Value::from("shard-a"), 1),
-    ];
-    for (pointer, value, code) in cases {
-        let (_dir, path) = file(tampered(&plan, pointer, value.clone()));
-        let run = run(&["plan", "verify", &path, "--nodes", &nodes]);
-        assert_eq!(run.code, code, "{pointer} = {value}: {}{}", run.stdout, run.stderr);
-    }
-    let (_dir, path) = file(plan.to_string());
-    assert_eq!(run(&["plan", "verify", &path, "--nodes", &nodes]).code, 0);
-    let elsewhere = fixtures()[0].to_str().unwrap().to_owned();
-    assert_eq!(run(&["plan", "verify", &path, "--nodes", &elsewhere]).code, 3, "another cluster");
-    let (_other_folder, other) = file(example().replace("[[0,3999]]", "[[0,3990]]").replace("[[4000,", "[[3991,"));
-    assert_eq!(run(&["plan", "verify", &path, "--nodes", &other]).code, 3, "other owners");
-    let (_next_folder, next) = file(example().replace("\"epoch\":41", "\"epoch\":42"));
-    assert_eq!(run(&["plan", "verify", &path, "--nodes", &next]).code, 0, "another epoch, the same fingerprint");
-    let report = run(&["plan", "verify", &path, "--nodes", &nodes, "-o", "json"]);
-    assert_eq!(json(&report)["ok"], true);
 }

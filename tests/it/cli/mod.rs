@@ -1,10 +1,8 @@
 //! Tests that run the real binary without a controller.
 
-mod plan_files;
 mod compare;
 mod help;
 mod offline;
-mod explain;
 mod invalid_input;
 mod serve_options;
 mod settings;

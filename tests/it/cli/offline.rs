@@ -81,29 +81,11 @@ fn every_fixture_produces_a_valid_plan() {
         assert_eq!(plan["summary"]["minimal"], true, "{path}");
         let after: u64 = plan["shards"].as_array().unwrap().iter().map(|shard| shard["after"].as_u64().unwrap()).sum();
         assert_eq!(after, 16384, "{path}");
-
-        let (_dir, file) = file(&created.stdout);
-        let checked = run(&["plan", "verify", &file, "--nodes", path]);
-        assert_eq!(checked.code, 0, "{path}: {}{}", checked.stdout, checked.stderr);
-        assert!(checked.stdout.contains("MINIMAL"), "{}", checked.stdout);
     }
 }
 
-/// The controller adds estimates from live nodes to plans created without statistics.
 #[test]
-fn estimates_do_not_fail_verification() {
-    let (_nodes_folder, nodes) = file(example());
-    let mut plan = json(&run(&["plan", "create", "--offline", &nodes, "--add", "shard-e=1", "-o", "json"]));
-    plan["summary"]["keys_est"] = Value::from(7);
-    plan["summary"]["bytes_est"] = Value::from(900);
-    let (_dir, path) = file(plan.to_string());
-    let checked = run(&["plan", "verify", &path, "--nodes", &nodes]);
-    assert_eq!(checked.code, 0, "{}{}", checked.stdout, checked.stderr);
-    assert!(checked.stdout.contains("note  7 keys and 900 bytes move: estimates, not checked"), "{}", checked.stdout);
-}
-
-#[test]
-fn check_requires_statistics_but_accepts_old_ones() {
+fn stale_statistics_are_rejected() {
     let (_nodes_folder, nodes) = file(example());
     let row = |slot: u32| format!("{slot},{}\n", slot % 7);
     let rows = "slot,bytes\n".to_owned() + &(0..16384).map(row).collect::<String>();
@@ -113,12 +95,7 @@ fn check_requires_statistics_but_accepts_old_ones() {
         run(&["plan", "create", "--offline", &nodes, "--add", "shard-e=1", "--stats", stats, "-o", "json"])
     };
     assert_eq!(create(&old).code, 2, "stale statistics must be rejected for planning");
-    let (_dir, path) = file(create(&new).stdout);
-    let checked = run(&["plan", "verify", &path, "--nodes", &nodes, "--stats", &old]);
-    assert_eq!(checked.code, 0, "{}{}", checked.stdout, checked.stderr);
-    let without = run(&["plan", "verify", &path, "--nodes", &nodes]);
-    assert_eq!(without.code, 2, "{}", without.stdout);
-    assert!(without.stderr.contains("--stats FILE") && without.stderr.contains("cluster stats"), "{}", without.stderr);
+    assert!(json(&create(&new))["summary"]["bytes_est"].is_u64());
 }
 
 #[test]
@@ -134,8 +111,6 @@ fn draining_one_node_of_a_shard_is_a_promotion() {
         (&action["kind"], &action["to"]),
         (&Value::from("promote"), &Value::from("58f6a492148a6f0d4cd4f1d33908e7e44750ffd6"))
     );
-    let (_dir, file) = file(&created.stdout);
-    assert_eq!(run(&["plan", "verify", &file, "--nodes", path]).code, 0);
 
     let both_nodes =
         json(&run(&["plan", "create", "--offline", path, "--drain", "256f", "--drain", "58f6", "-o", "json"]));
@@ -165,7 +140,7 @@ fn goals_and_weights_reach_the_planner() {
 }
 
 #[test]
-fn plan_that_leaves_an_imbalance_is_verified_and_explained() {
+fn plan_that_leaves_an_imbalance_reports_it() {
     let line = |name: &str, port, slots| {
         format!("{} 10.0.0.1:{port}@1{port} master - 0 0 {port} connected {slots}\n", name.repeat(40))
     };
@@ -174,9 +149,6 @@ fn plan_that_leaves_an_imbalance_is_verified_and_explained() {
     let created = run(&["plan", "create", "--offline", &nodes, "--add", "d=1", "-o", "json"]);
     assert_eq!(json(&created)["summary"]["slots"], 4096);
     assert!(created.stdout.contains("3808 slots above its share"));
-    let (_dir, path) = file(&created.stdout);
-    let checked = run(&["plan", "verify", &path, "--nodes", &nodes, "--shard", "d"]);
-    assert!(checked.code == 0 && checked.stdout.contains("the most even"), "{}{}", checked.stdout, checked.stderr);
 }
 
 #[test]
@@ -199,28 +171,33 @@ fn detailed_exitcode_is_10_for_a_non_empty_plan() {
 }
 
 #[test]
-fn diff_compares_plan_files() {
-    let (dir, nodes) = file(example());
-    let make = |name: &str, add: &str| {
-        let path = dir.path().join(name).to_str().unwrap().to_owned();
-        let plan = run(&["plan", "create", "--offline", &nodes, "--add", add, "-o", "json"]);
-        std::fs::write(&path, &plan.stdout).unwrap();
-        path
-    };
-    let (one, two) = (make("one.json", "shard-e=1"), make("two.json", "shard-e=2"));
-    let diff = run(&["plan", "diff", &one, &two]);
-    assert_eq!(diff.code, 0, "{}", diff.stderr);
+fn replica_drain_is_named_in_the_title() {
+    let fixtures = fixtures();
+    let nodes = fixtures[0].to_str().unwrap();
+    // 58f6a492 is the replica at 127.0.0.1:21010.
+    let drained = run(&["plan", "create", "--offline", nodes, "--drain", "58f6"]);
+    assert_eq!(drained.code, 0, "{}", drained.stderr);
+    assert!(drained.stdout.starts_with("Plan p-offline  \"drain replica 127.0.0.1:21010\""), "{}", drained.stdout);
     assert!(
-        diff.stdout.starts_with(&format!("first p-offline ({one}), second p-offline ({two})\n")),
+        drained.stdout.contains("nothing to do: replica 127.0.0.1:21010 can be removed without moving slots;"),
         "{}",
-        diff.stdout
+        drained.stdout
     );
-    // 16384 · 1/5 and 16384 · 2/6, rounded.
-    let ends =
-        diff.stdout.lines().find(|line| line.starts_with("shard-e ")).unwrap_or_else(|| panic!("{}", diff.stdout));
-    assert_eq!(ends.split_whitespace().collect::<Vec<_>>(), ["shard-e", "3276", "5461"]);
-    assert!(run(&["plan", "diff", &one, &one]).stdout.contains("identical properties and moves"));
-    let damaged = std::fs::read_to_string(&two).unwrap().replace("shard-e", "shard-f");
-    std::fs::write(&two, damaged).unwrap();
-    assert_eq!(run(&["plan", "diff", &one, &two]).code, 3, "a digest mismatch must be rejected");
+    assert_eq!(None, drained.stdout.lines().find(|line| line.chars().count() > 94));
+    let output = run(&["plan", "create", "--offline", nodes, "--drain", "58f6", "--reason", "old disk"]);
+    assert!(output.stdout.contains("reason: old disk"), "{}", output.stdout);
+}
+
+/// `CLUSTER NODES` has no zones, so the checks of a plan need `--zones`.
+#[test]
+fn zones_file_reaches_the_checks_of_an_offline_plan() {
+    let replicas = "near 10.0.0.2:1@9 slave a 0 0 1 connected\nfar 10.0.0.3:1@9 slave a 0 0 1 connected\n";
+    let (dir, nodes) = file(format!("a 10.0.0.1:1@9 master - 0 0 1 connected 0-16383\n{replicas}"));
+    let zones = dir.path().join("zones.csv");
+    std::fs::write(&zones, "host,zone\n10.0.0.1,west\n10.0.0.2,east\n10.0.0.3,east\n").unwrap();
+    let create = ["plan", "create", "--offline", &nodes, "--drain", "a"];
+    assert!(!run(&create).stdout.contains("zone-single"));
+    let output = run(&[&create[..], &["--zones", zones.to_str().unwrap()]].concat());
+    assert!(output.stdout.contains("zone-single"), "{}{}", output.stdout, output.stderr);
+    assert_eq!(run(&["plan", "create", "--offline", "-", "--zones", "-"]).code, 2);
 }

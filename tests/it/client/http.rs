@@ -4,10 +4,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use slotkeeper_client::{Client, ClientError};
-use slotkeeper_core::domain::{ClusterName, NodeId, PlanId, ShardId};
-use slotkeeper_core::wire::{
-    DrainRequest, ImportRequest, PlanRequest, ReasonRequest, Revision, ShardDrainRequest, ShardPatch, Text,
-};
+use slotkeeper_core::domain::{ClusterName, NodeId, PlanId};
+use slotkeeper_core::wire::{AdoptRequest, DrainRequest, PlanRequest, ReasonRequest, Revision, Text};
 use slotkeeper_test_support::use_idle_clock;
 use tokio::time::Instant;
 
@@ -181,7 +179,7 @@ async fn node_queries_default_to_a_60_second_timeout() {
     let address = silent.local_addr().unwrap().to_string();
     let cluster = Client::new([&*address]).unwrap().cluster(&default());
     let plan = cluster.plan(&PlanId::new("p-1").unwrap());
-    let (node, shard) = (NodeId::new("n").unwrap(), ShardId::new("s").unwrap());
+    let node = NodeId::new("n").unwrap();
     assert_eq!(
         [
             seconds_until_timeout(cluster.show()).await,
@@ -192,18 +190,13 @@ async fn node_queries_default_to_a_60_second_timeout() {
     let timeouts = [
         seconds_until_timeout(cluster.drift()).await,
         seconds_until_timeout(cluster.statistics()).await,
-        seconds_until_timeout(cluster.import(&ImportRequest::default())).await,
+        seconds_until_timeout(cluster.adopt(&AdoptRequest::default())).await,
         seconds_until_timeout(cluster.propose(&PlanRequest::default(), false)).await,
         seconds_until_timeout(plan.refresh(&ReasonRequest::default())).await,
         seconds_until_timeout(plan.start(&ReasonRequest::default())).await,
-        seconds_until_timeout(cluster.remove_node(&node, Revision(1))).await,
         seconds_until_timeout(cluster.drain_node(&node, &DrainRequest::default())).await,
-        seconds_until_timeout(cluster.undrain_node(&node)).await,
-        seconds_until_timeout(cluster.set_shard(&shard, Revision(1), &ShardPatch::default())).await,
-        seconds_until_timeout(cluster.drain_shard(&shard, &ShardDrainRequest::default())).await,
-        seconds_until_timeout(cluster.undrain_shard(&shard)).await,
     ];
-    assert_eq!(timeouts, [60; 12]);
+    assert_eq!(timeouts, [60; 7]);
     let configured = Client::builder([&*address]).timeout(Duration::from_secs(5)).build().unwrap();
     assert_eq!(seconds_until_timeout(configured.cluster(&default()).drift()).await, 5);
 }

@@ -64,7 +64,7 @@ async fn backup_is_verified_restored_and_accepted_by_clients() {
     // The restore loses this change. A client that has cached it must still accept the restored topology.
     old.post(&format!("{CLUSTER}/nodes"), json!({"name": "late", "address": "127.0.0.1:21009", "weight": 0}))
         .await
-        .expect(201);
+        .expect(200);
     let after = version(&old).await;
     assert!(after > before);
     let port = free_port();
@@ -146,7 +146,7 @@ async fn restored_rollout_is_paused_with_its_actions_in_flight() {
     let paused = rollout(&new, &plan).await;
     assert_eq!(paused["state"], "paused");
     assert_eq!(paused["cause"]["code"], "restored", "{paused}");
-    assert!(paused["cause"]["hint"].as_str().unwrap().contains("rollout resume"), "{paused}");
+    assert!(paused["cause"]["hint"].as_str().unwrap().contains("resume the rollout"), "{paused}");
     assert_ne!(paused["progress"]["slots_in_flight"], 0);
     let paused_topology = topology(&new).await;
     // Twice the overlap period, after which a running move would have finished.
@@ -204,7 +204,7 @@ async fn snapshot_requested_during_another_snapshot_completes() {
     let nodes: String = (0..1024).map(line).collect();
     for number in 0..8 {
         member.post("/v1/clusters", super::unprobed_cache(&format!("c{number}"))).await.expect(201);
-        member.post(&format!("/v1/clusters/c{number}/import"), Value::String(nodes.clone())).await.expect(200);
+        member.post(&format!("/v1/clusters/c{number}/adopt"), Value::String(nodes.clone())).await.expect(200);
     }
     let take_snapshot = || async { member.request(Method::POST, "/v1/snapshots", None).await.unwrap().expect(200) };
     for number in 0..3 {

@@ -213,7 +213,7 @@ async fn new_group_has_no_cluster_and_commands_use_the_only_one() {
 
     member.cli_ok(&["cluster", "create", "east", "--driver", "cache", "--probe", "off"]);
     let nodes = format!("{} a:1@2 myself,master - 0 0 1 connected 0-16383\n", "a".repeat(40));
-    member.post("/v1/clusters/east/import", nodes.into()).await.expect(200);
+    member.post("/v1/clusters/east/adopt", nodes.into()).await.expect(200);
     assert!(member.cli_ok(&["plan", "create", "--add", "b:1"]).contains("--cluster east plan approve"));
     for args in [["node", "list"], ["shard", "list"], ["plan", "list"], ["topology", "show"], ["cluster", "export"]] {
         member.cli_ok(&args);

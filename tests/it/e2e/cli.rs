@@ -56,7 +56,7 @@ fn text<'a>(value: &'a Value, field: &str) -> &'a str {
 fn approve(member: &Member, plan: &Value) {
     let mut args = vec!["plan", "approve", text(plan, "id"), "--digest", text(plan, "digest")];
     for check in plan["checks"].as_array().unwrap().iter().filter(|check| check["needs_ack"] == true) {
-        args.extend(["--ack", text(check, "name")]);
+        args.extend(["--ack", text(check, "code")]);
     }
     assert_prints(member, &args, &["is approved (1 of 1 approvals)", "plan start"]);
 }
@@ -222,12 +222,12 @@ async fn plan_add_resolves_replica_of_by_node_address() {
     let m = &member;
     let nodes = cli_json(m, &["node", "list"]);
     let replica = nodes.as_array().unwrap().iter().find(|node| node["role"] == "replica").unwrap();
-    let add = format!("127.0.0.1:21033,name=copy,replica-of={}:{}", text(replica, "host"), replica["port"]);
+    let add = format!("127.0.0.1:21033,name=copy,replica-of={}", text(replica, "address"));
     approve_and_execute(m, &create_plan(m, &["--add", &add, "--reason", "one more"]));
     let copy = cli_json(m, &["node", "show", "copy"]);
     assert_eq!((&copy["shard"], &copy["role"]), (&replica["shard"], &json!("replica")));
     let stderr = assert_exit(m, &["plan", "create", "--add", "127.0.0.1:21034,replica-of=127.0.0.1:1"], 5);
-    assert!(stderr.contains("--add") && stderr.contains("127.0.0.1:1"), "{stderr}");
+    assert!(stderr.contains("add[0].replica_of") && stderr.contains("127.0.0.1:1"), "{stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -247,7 +247,7 @@ async fn node_and_shard_commands_change_desired_state() {
     assert!(assert_exit(m, &["plan", "create", "--add", "127.0.0.1:21003,name=other"], 3).contains("21003"));
     assert_eq!(cli_json(m, &["node", "list"]).as_array().unwrap().len(), 8);
     assert_prints(m, &["node", "list"], &["NODE", "new-1", &FIRST[..8]]);
-    assert_prints(m, &["node", "set", "new-1", "--zone", "b"], &[" updated; epoch"]);
+    assert_prints(m, &["node", "set", "new-1", "--zone", "b"], &[" updated."]);
     // Nodes can be selected by name, address or ID prefix.
     assert_eq!(cli_json(m, &["node", "show", "new-1"])["zone"], "b");
     assert_eq!(cli_json(m, &["node", "show", "127.0.0.1:21000"])["id"], FIRST);
@@ -310,8 +310,6 @@ async fn plans_are_proposed_compared_and_reviewed() {
     let temp_dir = tempfile::tempdir().unwrap();
     let member = start_with_cluster(temp_dir.path()).await;
     let m = &member;
-    let nodes = temp_dir.path().join("nodes.json");
-    std::fs::write(&nodes, cli_json(m, &["topology", "show"]).to_string()).unwrap();
     let add = ["--add", "127.0.0.1:21003,name=new-1"];
     assert_exit(m, &[&["plan", "create", "--dry-run", "--detailed-exitcode"][..], &add].concat(), 10);
     assert_exit(m, &["plan", "create", "--dry-run", "--detailed-exitcode"], 0);
@@ -321,11 +319,6 @@ async fn plans_are_proposed_compared_and_reviewed() {
     assert_prints(m, &["plan", "show", id], &["PROPOSED", digest, "4096", "the fewest possible", "plan approve"]);
     assert_prints(m, &["plan", "show", id, "--slot", "16383"], &["16383"]);
     assert_exit(m, &["plan", "show", "p-missing"], 5);
-
-    let file = temp_dir.path().join("plan.json");
-    std::fs::write(&file, cli_json(m, &["plan", "show", id]).to_string()).unwrap();
-    let check = ["plan", "verify", file.to_str().unwrap(), "--nodes", nodes.to_str().unwrap()];
-    assert_prints(m, &check, &["passed verification"]);
 
     // Compare with an identical plan, then with plans that differ.
     let same = create_plan(m, &[&add[..], &["--reason", "more", "--replaces", id]].concat());
@@ -427,10 +420,10 @@ async fn rollouts_are_watched_and_controlled() {
     assert_eq!(cli_json(m, &["rollout", "show", id])["state"], "aborted");
 
     // Plan the remaining moves, roll them back, then plan again and run to completion.
-    let lift_limit = ["shard", "set", "new-1", "--max-slots", "none"];
+    let add_again = ["plan", "create", "--add", "127.0.0.1:21003,name=new-1"];
     m.cli_ok(&["cluster", "set", "--plain-keys", "true", "--yes"]);
     m.cli_ok(&[&["cluster", "set"][..], &SLOW].concat());
-    let plan = cli_json(m, &lift_limit)["plan"].take();
+    let plan = cli_json(m, &add_again)["plan"].take();
     approve(m, &plan);
     m.cli_ok(&["plan", "start", text(&plan, "id"), "--yes"]);
     wait_for_slots_done(m, &plan, 1).await;
@@ -439,7 +432,7 @@ async fn rollouts_are_watched_and_controlled() {
     assert_exit(m, &["rollout", "watch", text(&plan, "id")], 7);
     assert_eq!(cli_json(m, &["rollout", "show", text(&plan, "id")])["state"], "rolled_back");
     assert_prints(m, &[&["cluster", "set"][..], &FAST].concat(), &["slots/s 4000"]);
-    let plan = cli_json(m, &lift_limit)["plan"].take();
+    let plan = cli_json(m, &add_again)["plan"].take();
     approve(m, &plan);
     let lines = m.cli_ok(&["plan", "start", text(&plan, "id"), "--yes", "--watch", "-o", "jsonl"]);
     let last: Value = serde_json::from_str(lines.lines().last().unwrap()).unwrap();

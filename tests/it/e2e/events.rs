@@ -25,7 +25,7 @@ async fn topology_stream_sends_deltas_and_resumes_on_another_member() {
 
     // A shard without slots needs no plan.
     let node = json!({"name": "n", "address": "h:1", "weight": 0});
-    let added = first.post(&format!("{CLUSTER}/nodes"), node).await.expect(201);
+    let added = first.post(&format!("{CLUSTER}/nodes"), node).await.expect(200);
     let delta = stream.expect("topology").await;
     assert_eq!(delta.id, format!("{}.{}", added["generation"], added["epoch"]));
     assert_eq!((&delta.data["kind"], &delta.data["from"]), (&json!("delta"), &full.data["epoch"]));
@@ -129,7 +129,7 @@ async fn client_that_stops_reading_is_disconnected() {
     let member = Member::dev(dir.path());
     member.ready().await;
     super::turn_off_probe(&member).await;
-    member.post(&format!("{CLUSTER}/import"), crate::support::nodes_text::generate(100).into()).await.expect(200);
+    member.post(&format!("{CLUSTER}/adopt"), crate::support::nodes_text::generate(100).into()).await.expect(200);
     topology(&member).await;
     let mut reader = EventStream::open(&member, TOPOLOGY).await;
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
@@ -143,6 +143,6 @@ async fn client_that_stops_reading_is_disconnected() {
         }
     };
     tokio::time::timeout(crate::support::harness::TIMEOUT, disconnected).await.expect("the server disconnects");
-    let added = member.post(&format!("{CLUSTER}/nodes"), json!({"address": "h:1", "weight": 0})).await.expect(201);
+    let added = member.post(&format!("{CLUSTER}/nodes"), json!({"address": "h:1", "weight": 0})).await.expect(200);
     while reader.expect("topology").await.id != format!("{}.{}", added["generation"], added["epoch"]) {}
 }

@@ -1,4 +1,4 @@
-//! Explanations of load and byte plans over HTTP and the CLI.
+//! Explanations of load and slot plans over HTTP and the CLI.
 
 use super::*;
 
@@ -13,7 +13,7 @@ fn statistics() -> String {
 
 /// Returns the explanation from the HTTP API after asserting that the CLI prints the same text.
 async fn explain(member: &Member, plan: &str, kind: &str, subject: &str) -> Vec<String> {
-    let path = format!("{CLUSTER}/plans/{plan}/explain?{kind}={subject}");
+    let path = format!("{CLUSTER}/explain?plan={plan}&{kind}={subject}");
     let response = member.get(&path).await.expect(200);
     assert_eq!((response["plan"].as_str(), response[kind].to_string().trim_matches('"')), (Some(plan), subject));
     let cli_output = cli_json(member, &["plan", "show", plan, &format!("--{kind}"), subject]);
@@ -30,7 +30,7 @@ async fn explain(member: &Member, plan: &str, kind: &str, subject: &str) -> Vec<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn http_and_cli_explain_load_and_byte_plans_identically() {
+async fn http_and_cli_explain_load_and_slot_plans_identically() {
     let temp_dir = tempfile::tempdir().unwrap();
     let member = Member::dev(temp_dir.path());
     member.ready().await;
@@ -57,38 +57,29 @@ async fn http_and_cli_explain_load_and_byte_plans_identically() {
     assert_eq!(lines[0], format!("{LAST} has weight 1: its band is 57335..=58492 of 173740 ops"));
     let lines = explain(m, id, "slot", "16383").await;
     assert_eq!(lines[0], format!("slot 16383 stays with {LAST}"));
-    let curve = m.cli_ok(&["plan", "show", id, "--curve"]);
-    assert!(curve.starts_with("CURVE   lower bound on moves to balance ops within each tolerance\n"), "{curve}");
-    let target_line = curve.lines().find(|line| line.ends_with("<- target")).unwrap();
-    assert!(
-        target_line.trim_start().starts_with("1 %  ") && curve.contains(&format!("Plan {id} moves {slots} slots and")),
-        "{curve}"
-    );
     // `slot show` includes the latest plan.
     let stdout = m.cli_ok(&["slot", "show", &moved, "-o", "wide"]);
     assert!(stdout.contains(&format!("plan {id} is proposed:")) && stdout.contains(&load_line), "{stdout}");
 
     m.cli_ok(&["plan", "withdraw", plan["id"].as_str().unwrap()]);
-    let args = ["plan", "create", "--add", "127.0.0.1:21003,name=new-1", "--objective", "bytes", "--stats", stats];
+    let args = ["plan", "create", "--add", "127.0.0.1:21003,name=new-1", "--stats", stats];
     let plan = cli_json(m, &args)["plan"].clone();
     let id = plan["id"].as_str().unwrap();
-    let lines = explain(m, id, "slot", "3").await;
-    assert!(lines[0].starts_with(&format!("slot 3 moves from {FIRST} to new-1 in action a-")), "{lines:#?}");
-    // 4096 slots, ten of them with one byte.
-    let reason = format!("this slot of {FIRST} was selected to minimize bytes moved (408610 in total)");
-    assert!(lines.contains(&reason), "{lines:#?}");
+    let moved = plan["moves"][0]["ranges"][0][0].to_string();
+    let lines = explain(m, id, "slot", &moved).await;
+    assert!(lines[0].contains(" to new-1 in action a-"), "{lines:#?}");
+    assert!(lines.concat().contains("selected to minimize ranges"), "{lines:#?}");
     let lines = explain(m, id, "shard", "new-1").await;
     assert_eq!(lines[0], "new-1 has weight 1: its share is 4096 of 16384 slots, its band 4096..=4096");
     assert!(lines[1].ends_with("and receives 4096"), "{lines:#?}");
 
-    for query in ["", "?slot=16384", "?slot=3&shard=new-1", "?slot=03", "?slot=-1", "?slot=3&slot=4", "?shard="] {
-        let response = m.get(&format!("{CLUSTER}/plans/{id}/explain{query}")).await;
+    for query in ["", "&slot=16384", "&slot=3&shard=new-1", "&slot=03", "&slot=-1", "&slot=3&slot=4", "&shard="] {
+        let response = m.get(&format!("{CLUSTER}/explain?plan={id}{query}")).await;
         assert!(matches!(response.status.as_u16(), 400 | 422), "{query}: {} {}", response.status, response.body);
         assert!(response.body["detail"].is_string(), "{query}: {}", response.body);
     }
-    for (path, missing) in [(format!("{id}/explain?shard=missing"), "shard"), ("p-0/explain?slot=1".to_owned(), "plan")]
-    {
-        let response = m.get(&format!("{CLUSTER}/plans/{path}")).await.expect(404);
+    for (path, missing) in [(format!("{id}&shard=missing"), "shard"), ("p-0&slot=1".to_owned(), "plan")] {
+        let response = m.get(&format!("{CLUSTER}/explain?plan={path}")).await.expect(404);
         assert!(response["detail"].as_str().unwrap().contains(missing), "{response}");
     }
     let both = m.cli(&["plan", "show", id, "--slot", "1", "--shard", "new-1"]);
@@ -99,7 +90,7 @@ async fn http_and_cli_explain_load_and_byte_plans_identically() {
 
 /// Slots have 560 to 640 keys, and the largest ones are spread over the table.
 #[tokio::test(flavor = "multi_thread")]
-async fn load_plans_show_the_costs_of_both_objectives() {
+async fn load_plan_with_few_ranges_is_not_called_minimal() {
     let temp_dir = tempfile::tempdir().unwrap();
     let member = Member::dev(temp_dir.path());
     member.ready().await;
@@ -109,26 +100,15 @@ async fn load_plans_show_the_costs_of_both_objectives() {
     std::fs::write(&stats, format!("slot,keys\n{}", rows.concat())).unwrap();
     let create = ["plan", "create", "--rebalance=keys", "--tolerance", "2", "--stats", stats.to_str().unwrap()];
 
-    for (flags, objective, ranges) in [(&[][..], "ranges", 5..=30), (&["--objective", "moves"], "moves", 5000..=16384)]
-    {
-        let plan = cli_json(&member, &[&create[..], &["--add", "127.0.0.1:21003"], flags].concat())["plan"].clone();
-        let (id, summary, costs) = (plan["id"].as_str().unwrap(), &plan["summary"], &plan["load"]["costs"]);
-        let is_minimal = objective == "moves";
-        assert!(ranges.contains(&summary["ranges_after"].as_u64().unwrap()), "{summary}");
-        assert_eq!((costs["objective"].as_str(), summary["minimal"].as_bool()), (Some(objective), Some(is_minimal)));
-        let path = format!("{CLUSTER}/plans/{id}");
-        let markdown = member.request_with(Method::GET, &path, None, &[("accept", "text/markdown")]).await.unwrap();
-        for text in [member.cli_ok(&["plan", "show", id]), markdown.expect(200).as_str().unwrap().to_owned()] {
-            assert_eq!(text.contains("the fewest possible"), is_minimal, "{text}");
-            for name in ["ranges", "moves"] {
-                let cost = format!("leaves {} ranges; moves {} slots", costs[name]["ranges"], costs[name]["slots"]);
-                let line = text.lines().find(|line| line.contains(&cost)).expect(&text);
-                assert_eq!(line.ends_with("(chosen)"), name == objective, "{text}");
-            }
-        }
-        let html = member.cli_ok(&["plan", "show", id, "-o", "html"]);
-        assert_eq!((html.contains("Ranges after"), html.contains("Minimal.")), (true, is_minimal));
-        let lines = explain(&member, id, "slot", &plan["moves"][0]["ranges"][0][0].to_string()).await;
-        assert_eq!(lines.concat().contains("to keep ranges contiguous"), !is_minimal, "{lines:#?}");
+    let plan = cli_json(&member, &[&create[..], &["--add", "127.0.0.1:21003"]].concat())["plan"].clone();
+    let (id, summary) = (plan["id"].as_str().unwrap(), &plan["summary"]);
+    assert_eq!(plan["intent"]["rebalance"], json!({"by": "keys", "tolerance_ppm": 20_000}));
+    assert!((5..=30).contains(&summary["ranges_after"].as_u64().unwrap()), "{summary}");
+    assert_eq!(summary["minimal"], false);
+    let path = format!("{CLUSTER}/plans/{id}");
+    let markdown = member.request_with(Method::GET, &path, None, &[("accept", "text/markdown")]).await.unwrap();
+    for text in [member.cli_ok(&["plan", "show", id]), markdown.expect(200).as_str().unwrap().to_owned()] {
+        assert!(!text.contains("the fewest possible"), "{text}");
     }
+    assert!(!member.cli_ok(&["plan", "show", id, "-o", "html"]).contains("Minimal."));
 }

@@ -63,11 +63,11 @@ async fn output_of_topology_show_is_imported_by_another_group() {
         member.get("/v1/clusters/main/topology?consistency=linearizable").await.expect(200);
         cli_json(member, &["topology", "show", "--cluster=main"])
     };
-    old.post("/v1/clusters/main/import", fixture("01-3m3r.nodes.txt").into()).await.expect(200);
+    old.post("/v1/clusters/main/adopt", fixture("01-3m3r.nodes.txt").into()).await.expect(200);
     let exported = show(&old).await;
     let text = exported.to_string();
     for damaged in [&text[..text.len() / 2], &text.replace("16383]", "16382]")] {
-        new.post("/v1/clusters/main/import", damaged.into()).await.expect(422);
+        new.post("/v1/clusters/main/adopt", damaged.into()).await.expect(422);
     }
     let file = dirs[0].path().join("topology.json");
     fs::write(&file, text).unwrap();

@@ -208,5 +208,5 @@ pub(super) async fn token(member: &Member, name: &str, role: &str) -> String {
 }
 
 pub(super) fn acks(plan: &Value) -> Vec<&Value> {
-    plan["checks"].as_array().unwrap().iter().filter(|c| c["needs_ack"] == true).map(|c| &c["name"]).collect()
+    plan["checks"].as_array().unwrap().iter().filter(|c| c["needs_ack"] == true).map(|c| &c["code"]).collect()
 }

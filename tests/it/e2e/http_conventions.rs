@@ -15,7 +15,7 @@ use crate::support::harness::{Member, fixture};
 /// A primary in `01-3m3r.nodes.txt`.
 const FIRST: &str = "256f8fad71da49fc9bd8d75955ece32c6c0cd817";
 
-/// Starts a controller with the manual driver and proposes a fourth shard. Returns the plan's summary.
+/// Starts a controller with the manual driver and proposes a fourth shard. Returns the plan.
 async fn proposed_plan(dir: &Path) -> (Member, Value) {
     let member = Member::dev(dir);
     member.ready().await;
@@ -38,7 +38,7 @@ async fn concurrent_unconditional_patches_lose_no_update() {
     }
     let patch = json!({"policy": {"limits": {"overlap": "1m30s"}}});
     let patched = member.request_with(Method::PATCH, CLUSTER, Some(patch), &[("if-match", "*")]).await.unwrap();
-    let policy = &patched.expect(200)["cluster"]["policy"];
+    let policy = &patched.expect(200)["policy"];
     assert!(fields.iter().all(|(key, value)| policy[key] == *value), "{policy}");
     assert_eq!(policy["limits"]["overlap"], "90s");
 }
@@ -51,9 +51,8 @@ async fn every_write_to_a_cluster_checks_if_match() {
     let names = [("cluster", "default"), ("node", FIRST), ("shard", FIRST), ("plan", id), ("action", "a-1")];
     for route in ROUTES.iter().filter(|route| route.method != "GET" && route.path.contains("{cluster}")) {
         let body = (route.method != "DELETE").then(|| match route.path.rsplit('/').next().unwrap() {
-            "import" => json!(fixture("01-3m3r.nodes.txt")),
+            "adopt" => json!(fixture("01-3m3r.nodes.txt")),
             "nodes" | "{node}" => json!({"host": "h", "port": 1}),
-            "{shard}" => json!({"weight": 2}),
             "approvals" => json!({"digest": plan["digest"]}),
             "throttle" => json!({"slots_per_second": 1}),
             "renew" => json!({"fence": "1.1"}),
@@ -96,7 +95,7 @@ async fn cluster_defaults_match_the_command_line() {
     let rest = member.post("/v1/clusters", json!({"name": "a", "driver": "cache"})).await.expect(201);
     let cli = cli_json(&member, &["cluster", "create", "b", "--driver=cache"]);
     for field in ["driver", "policy"] {
-        assert_eq!(rest["cluster"].get(field).unwrap(), &cli["cluster"][field]);
+        assert_eq!(rest.get(field).unwrap(), &cli[field]);
     }
 }
 
@@ -107,14 +106,14 @@ async fn nodes_are_addressed_by_host_and_port() {
     let path = format!("{CLUSTER}/nodes/%5B::1%5D:7004");
     member.get(&path).await.expect(404);
     let spare = json!({"name": "new-1", "address": "[::1]:7004", "weight": 0});
-    member.post(&format!("{CLUSTER}/nodes"), spare).await.expect(201);
+    member.post(&format!("{CLUSTER}/nodes"), spare).await.expect(200);
     assert_eq!(member.get(&path).await.expect(200)["id"], "new-1");
     let patched = member.request(Method::PATCH, &path, Some(json!({"zone": "z"}))).await.unwrap().expect(200);
-    assert_eq!((&patched["node"]["id"], &patched["node"]["zone"]), (&json!("new-1"), &json!("z")));
+    assert_eq!((&patched["id"], &patched["zone"]), (&json!("new-1"), &json!("z")));
     member.post(&format!("{CLUSTER}/plans"), json!({"drain": ["[::1]:7004"], "keep": true})).await.expect(200);
     assert_eq!(member.get(&path).await.expect(200)["state"], "draining");
-    let undrained = member.request(Method::DELETE, &format!("{path}/drain"), None).await.unwrap();
-    assert_eq!(undrained.expect(200)["node"]["id"], "new-1");
+    member.post(&format!("{CLUSTER}/plans"), json!({"undrain": ["[::1]:7004"]})).await.expect(200);
+    assert_eq!(member.get(&path).await.expect(200)["state"], "active");
 }
 
 #[tokio::test]
@@ -126,7 +125,7 @@ async fn spellings_of_an_address_name_the_same_node() {
     let line = |id: &str, host| format!("{} {host}:1@2 master - 0 0 1 connected\n", id.repeat(40));
     let text = line("a", "Cache.z1") + &line("b", "fd00::a").replace("master", "myself,master");
     let body = json!({"nodes_text": text, "zones": {"FD00:0::A": "z2"}, "zone_pattern": "CACHE.{zone}"});
-    member.post(&format!("{CLUSTER}/import"), body).await.expect(200);
+    member.post(&format!("{CLUSTER}/adopt"), body).await.expect(200);
     for (host, address, zone) in [("cACHE.z1", "CACHE.Z1:1", "z1"), ("FD00:0::a", "[fd00::000A]:1", "z2")] {
         member.post(&format!("{CLUSTER}/nodes"), json!({"host": host, "port": 1, "name": "other"})).await.expect(409);
         assert_eq!(cli_json(&member, &["node", "show", address])["zone"], zone);
@@ -186,7 +185,9 @@ async fn accept_selects_the_plan_format() {
         |text: &str| text.split_inclusive('\n').filter(|line| !line.contains("expires in")).collect();
     let text: String = without_countdown(get("text/plain").await.body.as_str().unwrap());
     let screen = member.cli_ok(&["plan", "show", plan["id"].as_str().unwrap()]);
-    assert_eq!(text, without_countdown(&screen.replace(&format!(" --endpoint {}", member.url), "")));
+    let (content, next) = text.split_once("Next: ").unwrap();
+    assert_eq!(content, without_countdown(screen.split_once("Next: ").unwrap().0));
+    assert!(next.starts_with("POST /v1/") && !text.contains("slotkeeper ") && !text.contains(" --"), "{text}");
 
     let markdown = get("text/markdown").await.expect(200);
     let digest = plan["digest"].as_str().unwrap();
@@ -202,13 +203,14 @@ async fn accept_selects_the_plan_format() {
 }
 
 #[tokio::test]
-async fn writes_return_summaries_and_actions_are_paginated() {
+async fn writes_return_the_plan_and_actions_are_paginated() {
     let dir = tempfile::tempdir().unwrap();
     let (member, plan) = proposed_plan(dir.path()).await;
     let href = plan["href"].as_str().unwrap();
     let approval = json!({"digest": plan["digest"], "acks": plan["required_acks"]});
     let approved = member.post(&format!("{href}/approvals"), approval).await.expect(200);
-    assert!(approved["plan"]["state"] == "approved" && approved.to_string().len() < 4096, "{approved}");
+    assert_eq!(approved["plan"]["state"], "approved");
+    assert_eq!(approved["plan"], member.get(href).await.expect(200));
 
     let mut expected = member.get(href).await.expect(200)["actions"].as_array().unwrap().clone();
     for action in &mut expected {

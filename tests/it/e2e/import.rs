@@ -25,7 +25,7 @@ async fn captured_cluster_nodes_are_imported_or_rejected_with_a_reason() {
     for (index, (name, min_moves)) in PLANNED.iter().enumerate() {
         let cluster = format!("/v1/clusters/f{index}");
         member.post("/v1/clusters", super::unprobed_cache(&format!("f{index}"))).await.expect(201);
-        let imported = member.post(&format!("{cluster}/import"), Value::String(fixture(name))).await;
+        let imported = member.post(&format!("{cluster}/adopt"), Value::String(fixture(name))).await;
         assert_eq!(imported.status, 200, "{name}: {}", imported.body);
         assert_eq!(imported.body["cluster"]["unassigned"], 0, "{name}");
         let request = json!({"add": [{"name": "new-1", "host": "127.0.0.9", "port": 7000}]});
@@ -36,15 +36,15 @@ async fn captured_cluster_nodes_are_imported_or_rejected_with_a_reason() {
 
     member.post("/v1/clusters", super::unprobed_cache("open")).await.expect(201);
     let text = Value::String(fixture("02-midmigration-source.nodes.txt"));
-    let rejected = member.post("/v1/clusters/open/import", text).await;
+    let rejected = member.post("/v1/clusters/open/adopt", text).await;
     assert_eq!(rejected.status, 409, "slot 5 is open: {}", rejected.body);
     assert!(rejected.body["detail"].as_str().unwrap().contains("slot 5"), "{}", rejected.body);
 
     let text = Value::String(fixture("05-fresh-single-node-empty-ip.nodes.txt"));
-    let rejected = member.post("/v1/clusters/open/import", text).await;
+    let rejected = member.post("/v1/clusters/open/adopt", text).await;
     assert_eq!(rejected.status, 422, "the node has no host: {}", rejected.body);
     let body = json!({"nodes_text": fixture("06-handshake.nodes.txt"), "default_host": "127.0.0.1"});
-    let imported = member.post("/v1/clusters/open/import", body).await.expect(200);
+    let imported = member.post("/v1/clusters/open/adopt", body).await.expect(200);
     assert_eq!((&imported["cluster"]["nodes"], &imported["cluster"]["unassigned"]), (&json!(1), &json!(16383)));
     // The only primary owns just slot 100. The plan assigns the other slots so that both shards own half.
     let request = json!({"add": [{"name": "new-1", "host": "127.0.0.9", "port": 7000}]});

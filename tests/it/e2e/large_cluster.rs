@@ -40,7 +40,7 @@ async fn import_add_drain_reweight_and_restart_at_4096_shards() {
         json!({"driver": "cache", "policy": {"health": {"probe": "off"}, "limits": {"overlap": "0s"}}}),
     )
     .await;
-    operator.post(&format!("{CLUSTER}/import"), generate(4095).into()).await.expect(200);
+    operator.post(&format!("{CLUSTER}/adopt"), generate(4095).into()).await.expect(200);
     let (primary, replica) = (node_id(8190), node_id(8191));
     let add = json!({"add": [
         {"name": primary, "host": "10.2.0.1", "port": 6379},

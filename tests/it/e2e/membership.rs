@@ -39,7 +39,7 @@ impl Load {
                             Err(error) => errors.push(format!("create: {error}")),
                             Ok(created) => {
                                 let delete = Request::delete(format!("/v1/clusters/{name}"));
-                                let delete = delete.if_match(created.cluster.revision);
+                                let delete = delete.if_match(created.revision);
                                 if let Err(error) = client.send(delete).await {
                                     errors.push(format!("delete: {error}"));
                                 }
@@ -138,7 +138,7 @@ async fn group_grows_and_shrinks_without_failed_writes() {
     first.ready().await;
     let rejected = first.post("/v1/members", json!({"peer_address": "127.0.0.1:9"})).await;
     assert!(
-        rejected.status == 409 && rejected.body["detail"].as_str().unwrap().contains("--peer-listen"),
+        rejected.status == 409 && rejected.body["detail"].as_str().unwrap().contains("peer_listen"),
         "{rejected:?}"
     );
 

@@ -33,6 +33,7 @@ mod scoped_tokens;
 mod smoke;
 mod requests;
 mod store_identity;
+mod surfaces;
 mod tls;
 
 use std::collections::BTreeMap;
@@ -54,7 +55,7 @@ async fn import(member: &Member, name: &str) -> Value {
     if member.get(CLUSTER).await.body["policy"]["limits"]["overlap"] == "5m" {
         configure(member, json!({"policy": {"health": {"probe": "off"}, "limits": {"overlap": "0s"}}})).await;
     }
-    member.post(&format!("{CLUSTER}/import"), Value::String(fixture(name))).await.expect(200)
+    member.post(&format!("{CLUSTER}/adopt"), Value::String(fixture(name))).await.expect(200)
 }
 
 /// Returns the request that creates a cache cluster for servers that do not exist.
@@ -86,7 +87,7 @@ async fn propose(member: &Member, request: Value) -> Value {
 async fn approve_and_start(approver: &Member, operator: &Member, plan: &Value) {
     let path = format!("{CLUSTER}/plans/{}", plan["id"].as_str().unwrap());
     let acks: Vec<&Value> =
-        plan["checks"].as_array().unwrap().iter().filter(|c| c["needs_ack"] == true).map(|c| &c["name"]).collect();
+        plan["checks"].as_array().unwrap().iter().filter(|c| c["needs_ack"] == true).map(|c| &c["code"]).collect();
     let body = json!({"digest": plan["digest"], "acks": acks});
     approver.post(&format!("{path}/approvals"), body).await.expect(200);
     operator.post(&format!("{path}/rollout"), json!({})).await.expect(201);
@@ -110,7 +111,7 @@ pub fn approve_and_execute(member: &Member, plan: &Value) {
     let (id, digest) = (plan["id"].as_str().unwrap(), plan["digest"].as_str().unwrap());
     let mut args = vec!["plan", "approve", id, "--digest", digest];
     let needed = plan["checks"].as_array().unwrap().iter().filter(|check| check["needs_ack"] == true);
-    needed.for_each(|check| args.extend(["--ack", check["name"].as_str().unwrap()]));
+    needed.for_each(|check| args.extend(["--ack", check["code"].as_str().unwrap()]));
     let approved = member.cli_ok(&args);
     assert!(approved.contains("is approved"), "{approved}");
     member.cli_ok(&["plan", "start", id, "--yes", "--watch"]);

@@ -110,7 +110,7 @@ async fn obsolete_plan_hints_lead_to_refresh_and_withdrawal() {
     assert_eq!(code, Some(3), "{err}");
     assert!(err.contains(&format!("plan refresh {id}")), "{err}");
     let refreshed = member.cli_ok(&["plan", "refresh", id]);
-    assert!(refreshed.starts_with("No plan is needed: "), "{refreshed}");
+    assert!(refreshed.contains(&format!("withdraw plan {id}")), "{refreshed}");
     assert_eq!(cli_json(&member, &["plan", "show", id])["state"], "withdrawn");
 }
 

@@ -27,7 +27,7 @@ async fn add(member: &Member, port: u16) -> Value {
 }
 
 async fn drain(member: &Member) -> Value {
-    member.post(&format!("{CLUSTER}/shards/{FIRST}/drain"), json!({})).await.expect(200)["plan"].clone()
+    propose(member, json!({"drain_shards": [FIRST]})).await
 }
 
 async fn reject(member: &Member, plan: &Value) {
@@ -66,15 +66,18 @@ async fn rejected_drain_is_not_in_the_next_plan() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn shard_patch_keeps_the_approval_of_another_plan() {
+async fn shard_setting_keeps_the_approval_of_another_plan() {
     let dir = tempfile::tempdir().unwrap();
     let member = start(dir.path()).await;
     let plan = add(&member, 1).await;
     let approval = json!({"digest": plan["digest"], "acks": plan["required_acks"]});
     member.post(&format!("{}/approvals", href(&plan)), approval).await.expect(200);
-    let path = format!("{CLUSTER}/shards/{FIRST}");
-    for patch in [json!({}), json!({"weight": 1}), json!({"weight": 2})] {
-        member.request(Method::PATCH, &path, Some(patch)).await.unwrap().expect(200);
+    for (request, status) in [
+        (json!({"bounds": {FIRST: {}}}), 200),
+        (json!({"reweight": {FIRST: 1}}), 200),
+        (json!({"reweight": {FIRST: 2}}), 201),
+    ] {
+        member.post(&format!("{CLUSTER}/plans"), request).await.expect(status);
         let plan = show(&member, &plan).await;
         assert_eq!((&plan["state"], &plan["freshness"]["fresh"]), (&json!("approved"), &json!(true)));
     }
@@ -96,11 +99,11 @@ async fn only_changes_that_need_no_plan_are_final_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let member = start(dir.path()).await;
     let waiting = drain(&member).await;
-    member.request(Method::DELETE, &format!("{CLUSTER}/shards/{FIRST}/drain"), None).await.unwrap().expect(409);
+    member.post(&format!("{CLUSTER}/plans"), json!({"undrain": [FIRST]})).await.expect(409);
     assert_eq!(show(&member, &waiting).await["state"], "proposed");
     member.cli_ok(&["shard", "set", FIRST, "--max-slots", "9000"]);
-    // A goal that ignores weights must not make a weight final.
-    let lenient = json!({"reweight": {FIRST: 2}, "goal": {"kind": "drain_only"}});
+    // A rebalance that may move no slot must not make a weight final.
+    let lenient = json!({"reweight": {FIRST: 2}, "rebalance": {"max_moves": 0}});
     member.post(&format!("{CLUSTER}/plans"), lenient).await.expect(409);
     reject(&member, &add(&member, 1).await).await;
     let shard = find_shard(&member, FIRST);
@@ -158,23 +161,6 @@ async fn amendment_replaces_the_whole_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn plans_are_verified_against_a_topology_without_their_changes() {
-    let dir = tempfile::tempdir().unwrap();
-    let member = start_cache(dir.path()).await;
-    let verify = async |plan: &Value| {
-        let (file, nodes) = (dir.path().join("plan.json"), dir.path().join("topology.json"));
-        std::fs::write(&file, show(&member, plan).await.to_string()).unwrap();
-        std::fs::write(&nodes, topology(&member).await.to_string()).unwrap();
-        member.cli_ok(&["plan", "verify", file.to_str().unwrap(), "--nodes", nodes.to_str().unwrap()]);
-    };
-    verify(&propose_new_primary(&member).await).await;
-    let replacement = propose(&member, json!({"add": ["cache:2"], "drain": ["a"], "keep": true})).await;
-    verify(&replacement).await;
-    approve_and_execute(&member, &replacement);
-    verify(&cli_json(&member, &["node", "undrain", "a"])["plan"]).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn operator_cannot_redirect_a_serving_node() {
     let dir = tempfile::tempdir().unwrap();
     let mut member = start(dir.path()).await;
@@ -186,7 +172,7 @@ async fn operator_cannot_redirect_a_serving_node() {
     assert_eq!(refused.status.code(), Some(4), "{refused:?}");
     assert_eq!(topology(&member).await, before);
     member.token.clear();
-    assert_eq!(cli_json(&member, &set)["node"]["host"], "elsewhere");
+    assert!(cli_json(&member, &set)["address"].as_str().unwrap().starts_with("elsewhere:"));
 }
 
 /// Starts a `cache` cluster whose only node is `a`.

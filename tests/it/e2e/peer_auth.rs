@@ -100,7 +100,7 @@ async fn single_member_has_no_peer_routes_and_explains_member_add() {
         member.post(&format!("/raft/v{BASE_VERSION}/1/{route}"), json!({})).await.expect(404);
     }
     let problem = member.post("/v1/members", json!({"peer_address": "127.0.0.1:9"})).await.expect(409).to_string();
-    assert!(problem.contains("--peer-listen") && problem.contains("--peer-secret-file"), "{problem}");
+    assert!(problem.contains("peer_listen") && problem.contains("peer_secret_file"), "{problem}");
 }
 
 /// The attacker knows the group ID, as every viewer does. The forged incarnation would produce a 409, which carries

@@ -51,7 +51,7 @@ async fn list_spreads_replicas_over_the_recorded_zones() {
 
     // The HTTP API and the CLI give the same explanation.
     let shard = id("a1");
-    let path = format!("{CLUSTER}/plans/{plan_id}/explain?shard={shard}");
+    let path = format!("{CLUSTER}/explain?plan={plan_id}&shard={shard}");
     let explanation = m.get(&path).await.expect(200)["explanation"].clone();
     let explanation: Vec<&str> = explanation.as_array().unwrap().iter().map(|line| line.as_str().unwrap()).collect();
     assert!(

@@ -52,16 +52,23 @@ impl Fleet {
     }
 
     fn assert_export_changes_nothing(&self) {
+        self.preview_export(0);
+    }
+
+    fn preview_export(&self, exit: i32) -> Value {
         let file = self.dir.path().join("cluster.toml");
         std::fs::write(&file, self.run("cluster export", 0)).unwrap();
-        self.run(&format!("apply -f {} --dry-run --detailed-exitcode", file.display()), 0);
+        let command = format!("apply -f {} --dry-run --detailed-exitcode -o json", file.display());
+        serde_json::from_str(&self.run(&command, exit)).unwrap()
     }
 }
 
 #[tokio::test]
 async fn unrelated_request_leaves_a_half_drained_shard() {
     let fleet = Fleet::start().await;
-    fleet.roll_out("--drain 127.0.0.1:1 --max-moves 192");
+    // Without --keep, the request would be done although the node could not leave.
+    fleet.run("plan create --drain 127.0.0.1:1 --max-moves 192", 3);
+    fleet.roll_out("--drain 127.0.0.1:1 --max-moves 192 --keep");
     fleet.run("apply --add 127.0.0.1:2 --yes --detailed-exitcode", 0);
     fleet.roll_out("--add 127.0.0.1:3,replica-of=127.0.0.1:2");
     assert_eq!(fleet.count_slots("127.0.0.1:1"), 8000);
@@ -84,7 +91,9 @@ async fn unrelated_request_leaves_a_reverted_shard_empty() {
     let added = fleet.roll_out("--add 127.0.0.1:3");
     fleet.roll_out(&format!("--revert {added}"));
     fleet.run("apply --add 127.0.0.1:2 --yes --detailed-exitcode", 0);
-    fleet.assert_export_changes_nothing();
+    // The file keeps the shard empty by giving it the weight 0.
+    let preview = fleet.preview_export(10);
+    assert_eq!((&preview["plan"], preview["changes"].as_array().unwrap().len()), (&Value::Null, 1));
     fleet.run("apply --add 127.0.0.1:3 --yes --detailed-exitcode", 10);
 }
 
@@ -123,7 +132,7 @@ async fn concurrent_additions_all_succeed() {
     for (ports, start) in [([3, 4, 5, 6], false), ([7; 4], true)] {
         let calls = ports.map(|port| member.post(NODES, json!({"host": "127.0.0.1", "port": port, "start": start})));
         for response in join_all(calls).await {
-            assert!(response.body["node"].is_object(), "{}", response.body);
+            assert!(response.status.is_success(), "{}", response.body);
         }
     }
     assert_eq!(member.get(NODES).await.expect(200)["items"].as_array().unwrap().len(), 3);
@@ -132,7 +141,7 @@ async fn concurrent_additions_all_succeed() {
 }
 
 #[tokio::test]
-async fn repeating_an_aborted_addition_is_no_success() {
+async fn repeating_an_aborted_addition_plans_the_rest() {
     let fleet = Fleet::start().await;
     let id = fleet.propose("--add 127.0.0.1:3 --slots-per-second 16 --slots-per-move 16");
     fleet.run(&format!("plan start {id} --yes"), 0);
@@ -142,8 +151,8 @@ async fn repeating_an_aborted_addition_is_no_success() {
     .await;
     fleet.run("rollout abort --yes", 0);
     fleet.run(&format!("rollout watch {id}"), 7);
-    let refusal = fleet.member.post(NODES, json!({"host": "127.0.0.1", "port": 3})).await.expect(409);
-    assert!(refusal["detail"].as_str().unwrap().contains(&format!("abort of plan {id}")), "{refusal}");
+    fleet.roll_out("--add 127.0.0.1:3");
+    assert_eq!(fleet.count_slots("127.0.0.1:3"), 5461);
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use slotkeeper_test_support::redis::cluster::Cluster;
 use slotkeeper_test_support::redis::server::Options;
 
-use crate::support::harness::Member;
+use crate::support::harness::{Member, eventually};
 
 /// Runs all `sh` blocks in one shell. A `text` block must equal the output of the `sh` block before it.
 /// Returns the output.
@@ -40,13 +40,21 @@ fn read(path: &str) -> String {
 }
 
 #[tokio::test]
-async fn guide_commands_add_drain_and_remove_nodes() {
+async fn guide_commands_add_drain_and_repair_nodes() {
+    slotkeeper_test_support::redis::server::require_redis();
     let dir = tempfile::tempdir().unwrap();
-    let member = Member::dev(dir.path());
+    let member = Member::dev_with(dir.path(), &["--with-redis", "3", "--redis-port", "7501"]);
     member.ready().await;
+    eventually("the Redis servers are adopted", || async {
+        (member.get("/v1/clusters/default").await.expect(200)["nodes"] == 3).then_some(())
+    })
+    .await;
     run_blocks(&read("docs/how-to/rest-api.md"), &member, dir.path());
     let cluster = member.get("/v1/clusters/cache").await.expect(200);
     assert_eq!((&cluster["nodes"], &cluster["unassigned"]), (&json!(3), &json!(0)));
+    assert_eq!(member.get("/v1/clusters/cache/nodes/10.0.0.6:6379").await.expect(200)["role"], "primary");
+    assert_eq!(member.get("/v1/clusters/default/plans").await.expect(200)["items"][0]["state"], "succeeded");
+    member.cli_ok(&["check"]);
 }
 
 /// The README's first block starts servers on fixed ports, so the test starts its own.

@@ -47,7 +47,7 @@ impl Fixture {
         for name in [HIDDEN, OWN] {
             let (body, key) = (super::unprobed_cache(name), [("idempotency-key", name)]);
             member.request_with(Method::POST, "/v1/clusters", Some(body), &key).await.unwrap().expect(201);
-            member.post(&format!("/v1/clusters/{name}/import"), nodes_text::generate(2).into()).await.expect(200);
+            member.post(&format!("/v1/clusters/{name}/adopt"), nodes_text::generate(2).into()).await.expect(200);
             let drain = json!({"drain_shards": [nodes_text::node_id(0)]});
             member.post(&format!("/v1/clusters/{name}/plans"), drain).await.expect(201);
             // The fast path serves only published topologies.
@@ -123,7 +123,10 @@ async fn shared_routes_show_only_the_clusters_in_scope() {
     let records: Vec<_> = [&first, &last].iter().flat_map(|page| page["items"].as_array().unwrap()).collect();
     assert!(records.iter().all(|record| record["cluster"] == OWN), "{records:?}");
     let actions: Vec<_> = records.iter().map(|record| record["action"].as_str().unwrap()).collect();
-    assert_eq!(actions, ["cluster.create", "cluster.import", "plan.propose"]);
+    assert_eq!(actions, ["cluster.create", "cluster.adopt", "plan.propose"]);
+    assert_eq!(member.get("/v1/audit?cluster=default").await.expect(200)["items"], json!([]));
+    assert!(member.cli_ok(&["audit", "list", "--cluster", OWN]).contains("cluster.create"));
+    assert!(!member.cli_ok(&["audit", "list", "--cluster", "default"]).contains("cluster.create"));
     let listed = member.cli(&["audit", "list"]);
     assert!(
         listed.status.success() && super::has_only_progress(&String::from_utf8_lossy(&listed.stderr)),
@@ -146,7 +149,7 @@ async fn scoped_admin_creates_only_its_own_clusters() {
         let response = member.request_with(Method::POST, "/v1/clusters", Some(body), &key).await.unwrap();
         assert_eq!(response.expect(status)["epoch"].is_null(), status == 403, "{name}");
     }
-    let imported = member.post("/v1/clusters/future/import", nodes_text::generate(2).into()).await.expect(200);
+    let imported = member.post("/v1/clusters/future/adopt", nodes_text::generate(2).into()).await.expect(200);
     let notes = imported["notes"].to_string();
     assert!(notes.contains("cluster team has the same nodes") && !notes.contains(HIDDEN), "{notes}");
 }
@@ -164,7 +167,7 @@ async fn only_an_unscoped_token_chooses_servers_that_may_be_flushed() {
     let (nodes, host) = ("/v1/clusters/future/nodes", "127.0.0.1");
     let id = "a".repeat(40);
     let text = format!("{id} {host}:1@2 myself,master - 0 0 1 connected\n");
-    fixture.member.post("/v1/clusters/future/import", text.into()).await.expect(200);
+    fixture.member.post("/v1/clusters/future/adopt", text.into()).await.expect(200);
     for status in [403, 409] {
         fixture.swap_tokens();
         let member = &fixture.member;

@@ -121,7 +121,7 @@ async fn external_mover_executes_a_manual_plan() {
     let fresh = member.get(&format!("{cluster}/topology")).await;
     assert_eq!(fresh.status, 200, "the read must wait for a new cluster to be published: {}", fresh.body);
     member
-        .post(&format!("{cluster}/import"), Value::String(fixture("04a-hostname-set-pref-ip.nodes.txt")))
+        .post(&format!("{cluster}/adopt"), Value::String(fixture("04a-hostname-set-pref-ip.nodes.txt")))
         .await
         .expect(200);
     let request = json!({"add": [{"name": "new-1", "host": "127.0.0.1", "port": 21003}]});
@@ -132,7 +132,7 @@ async fn external_mover_executes_a_manual_plan() {
     assert_eq!((dry.status.as_u16(), &dry.body["code"]), (422, &real.body["code"]), "{}", dry.body);
     let path = format!("{cluster}/plans/{}", plan["id"].as_str().unwrap());
     let acks: Vec<&Value> =
-        plan["checks"].as_array().unwrap().iter().filter(|c| c["needs_ack"] == true).map(|c| &c["name"]).collect();
+        plan["checks"].as_array().unwrap().iter().filter(|c| c["needs_ack"] == true).map(|c| &c["code"]).collect();
     let approval = json!({"digest": plan["digest"], "acks": acks});
     member.post(&format!("{path}/approvals"), approval).await.expect(200);
     member.post(&format!("{path}/rollout"), json!({})).await.expect(201);

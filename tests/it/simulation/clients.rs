@@ -186,9 +186,9 @@ impl Client {
         let create = json!({"name": "reg", "driver": "manual"}).to_string();
         for (path, headers, body) in [
             // The first leader creates `default` only if no other cluster exists, so this comes first.
-            ("/v1/clusters/default/import", &text[..], NODES),
+            ("/v1/clusters/default/adopt", &text[..], NODES),
             ("/v1/clusters", &[], create.as_str()),
-            ("/v1/clusters/reg/import", &text, NODES),
+            ("/v1/clusters/reg/adopt", &text, NODES),
         ] {
             loop {
                 match self
@@ -225,9 +225,9 @@ impl Client {
         match response.map(|response| (response.status.as_u16(), response)) {
             Some((200, response)) => {
                 // A retry returns the current register value. Only the epoch belongs to the original write.
-                let current = response.json["node"]["zone"].as_str().unwrap_or_default().to_owned();
+                let current = response.json["zone"].as_str().unwrap_or_default().to_owned();
                 let revision = revision_of(response.header("etag")).expect("a revision");
-                let epoch = response.number("epoch");
+                let epoch: u64 = response.header("slotkeeper-epoch").parse().expect("an epoch");
                 self.shared.with_oracle(|oracle| {
                     if current == value {
                         oracle.record_write(register, floor, revision, epoch, &value);

@@ -215,7 +215,7 @@ fn numbers_are_not_reused_after_a_change_of_settings_or_a_new_cluster() {
     let mut controller = Controller::new(&["create main", import]);
     for lines in [
         ["configure main plain_keys=true", "configure main plain_keys=false"].as_slice(),
-        &["configure main driver=manual", "configure main driver=cache"],
+        &["configure main driver=manual", "delete main", "create main", import],
         &["configure main hash_tags=false"],
         &["delete main", "create main", import],
     ] {
@@ -287,5 +287,19 @@ fn driver_none_is_chosen_before_the_first_node() {
         let create = format!("create main driver={first}");
         assert!(Controller::new(&[&create]).try_run(&change).is_ok());
         assert!(Controller::new(&[&create, "change main import a=0-16383"]).try_run(&change).is_err());
+    }
+}
+
+#[test]
+fn cluster_with_slots_keeps_a_driver_that_moves_data() {
+    for (driver, other) in [("manual", "redis"), ("redis", "manual")] {
+        let create = format!("create main driver={driver}");
+        let to_cache = "configure main driver=cache";
+        Controller::new(&[&create]).run(&[to_cache]);
+
+        let mut controller = Controller::new(&[&create, "change main import a=0-16383"]);
+        assert!(controller.try_run(to_cache).is_err(), "{driver}");
+        assert_eq!(controller.cluster().driver.as_str(), driver);
+        controller.run(&[&format!("configure main driver={other}")]);
     }
 }

@@ -359,8 +359,8 @@ fn random_commands_reach_every_operation() {
         let records = run.state.clusters.values().flat_map(|cluster| cluster.plans.values());
         ended.extend(records.map(|record| record.state.as_str()));
     }
-    let expected = "action.begin action.fail action.finish cluster.change cluster.configure cluster.create \
-                    cluster.delete cluster.import expire node.add node.drain node.remove node.set node.undrain \
+    let expected = "action.begin action.fail action.finish cluster.adopt cluster.change cluster.configure cluster.create \
+                    cluster.delete expire node.add node.drain node.remove node.set node.undrain \
                     plan.approve plan.propose plan.reject plan.withdraw rollout.abort rollout.block rollout.complete \
                     rollout.pause rollout.resume rollout.roll_back rollout.start rollout.throttle shard.drain \
                     shard.set token.create token.revoke";

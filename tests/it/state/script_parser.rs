@@ -7,8 +7,8 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use slotkeeper::state::{
-    Change, ClaimReport, Cluster, Command, Failover, HealthReport, Idempotency, MaintenanceStep, ObservedAddress, Op,
-    Place, Previous, ResolvedRequest, State, SteerVerb,
+    Change, ClaimReport, Cluster, Command, Derivation, Failover, HealthReport, Idempotency, MaintenanceStep,
+    ObservedAddress, Op, Place, Previous, Request, State, SteerVerb,
 };
 use slotkeeper_core::domain::{
     Ack, Action, ActionId, ActionKind, Actor, Base, Cause, CauseCode, Certificate, Check, CheckLevel, ClusterName,
@@ -330,10 +330,10 @@ fn change(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
         Some(Arc::new(parse_plan(&after, &Words::of(line), by, at)))
     });
     let Some(plan) = plan else { return Op::Change { cluster, changes } };
-    let mut request = ResolvedRequest::of(&plan, changes);
+    let request = Arc::new(Request::of(&plan, &changes));
     let amended = words.get("amends").map(Previous::Amended);
-    request.options.previous = words.get("refreshes").map(Previous::Refreshed).or(amended);
-    Op::Propose { cluster, request: Arc::new(request), plan }
+    let previous = words.get("refreshes").map(Previous::Refreshed).or(amended);
+    Op::Propose { cluster, request, derivation: Arc::new(Derivation { previous, changes, expectation: None }), plan }
 }
 
 fn parse_change(words: &Words<'_>) -> Change {
@@ -424,7 +424,15 @@ fn parse_plan(cluster: &Cluster, words: &Words<'_>, by: &Actor, at: Instant) -> 
     for (key, level) in [("ack_needed", CheckLevel::Warn), ("failing", CheckLevel::Fail)] {
         for name in words.list(key) {
             let (text, needs_ack) = (format!("{name} was found"), level == CheckLevel::Warn);
-            plan.checks.push(Check { name: id(&name), level, text, needs_ack, risks: [].into() });
+            plan.checks.push(Check {
+                name: id(&name),
+                level,
+                text,
+                needs_ack,
+                risks: [].into(),
+                nodes: Vec::new(),
+                remedy: None,
+            });
         }
     }
     plan

@@ -114,7 +114,8 @@ class Claim:
     def find_node(self, node_id: str) -> Node:
         """Asks the controllers for the address of a node that the action names. Raises `SlotkeeperError`."""
         node = self._controllers.call(f"/nodes/{quote(node_id, safe='')}")
-        return Node(node["host"], node["port"])
+        host, _, port = node["address"].rpartition(":")
+        return Node(host.strip("[]"), int(port))
 
     def _report(self, event: str, **fields: object) -> None:
         try:

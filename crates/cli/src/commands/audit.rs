@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use slotkeeper_core::domain::Permission;
+use slotkeeper_core::domain::{ClusterName, Permission};
 use slotkeeper_core::wire::AuditView;
 use slotkeeper_render::short_ids::ShortIds;
 
@@ -54,8 +54,11 @@ impl ListArgs {
 pub fn run(command: &AuditCommand, settings: &Settings) -> Result<(), CliError> {
     let api = Api::open(settings)?;
     let AuditCommand::List(args) = command;
+    // The cluster of the configuration file does not count, or its users could never list the group's own records.
+    let cluster = settings.cluster_flag.clone().or_else(|| std::env::var("SLOTKEEPER_CLUSTER").ok());
+    let cluster = cluster.as_deref().map(str::parse::<ClusterName>).transpose()?;
     let mut reader =
-        Reader { last_seq: 0, first: None, hidden: 0, is_human_readable: settings.output.is_human_readable() };
+        Reader { cluster, last_seq: 0, first: None, hidden: 0, is_human_readable: settings.output.is_human_readable() };
     let mut latest = VecDeque::new();
     reader.read(&api, args, |record| {
         latest.push_back(record);
@@ -68,6 +71,7 @@ pub fn run(command: &AuditCommand, settings: &Settings) -> Result<(), CliError> 
         return settings.output.json_list(&latest);
     }
     if settings.output.is_human_readable()
+        && reader.cluster.is_none()
         && let Some(first @ 2..) = reader.first
         && api.call(api.client.whoami())?.grants.scope(Permission::Read).is_all()
     {
@@ -91,6 +95,7 @@ pub fn run(command: &AuditCommand, settings: &Settings) -> Result<(), CliError> 
 
 /// A cursor into the audit log.
 struct Reader {
+    cluster: Option<ClusterName>,
     last_seq: u64,
     /// Sequence number of the oldest retained record.
     first: Option<u64>,
@@ -102,7 +107,7 @@ impl Reader {
     /// Reads all new records and passes those that match the filter to `take`.
     fn read(&mut self, api: &Api, args: &ListArgs, mut take: impl FnMut(AuditView)) -> Result<(), CliError> {
         loop {
-            let page = api.call(api.client.audit(self.last_seq, PAGE_SIZE))?;
+            let page = api.call(api.client.audit(self.cluster.as_ref(), self.last_seq, PAGE_SIZE))?;
             let before = self.last_seq;
             let is_last = page.next.is_none();
             for record in page.items {

@@ -9,7 +9,7 @@ use serde_json::json;
 use slotkeeper_core::domain::{
     CauseCode, Condition, FindingCode, NodeId, Remedy, RolloutState, Serving, Topology, Zone,
 };
-use slotkeeper_core::wire::{CauseView, DriftItem, DriftView, NodeRole, NodeStatusView, NodeView, RolloutView};
+use slotkeeper_core::wire::{CauseView, DriftView, FindingView, NodeRole, NodeStatusView, NodeView, RolloutView};
 use slotkeeper_render::addresses::Addresses;
 
 use super::cluster::health_problems;
@@ -68,8 +68,8 @@ fn read_nodes(api: &Api) -> Result<Vec<NodeView>, CliError> {
         }
     })?;
     let primaries = nodes.iter().filter(|node| node.role == NodeRole::Primary);
-    let primaries: BTreeMap<_, _> = primaries.map(|node| (node.shard.clone(), node.address())).collect();
-    nodes.sort_by_cached_key(|node| (primaries.get(&node.shard), node.role != NodeRole::Primary, node.address()));
+    let primaries: BTreeMap<_, _> = primaries.map(|node| (node.shard.clone(), node.address.clone())).collect();
+    nodes.sort_by_cached_key(|node| (primaries.get(&node.shard), node.role != NodeRole::Primary, node.address.clone()));
     Ok(nodes)
 }
 
@@ -117,7 +117,7 @@ impl Health {
         let mut warnings = self.drift.iter().flat_map(|drift| &drift.warnings);
         let owners = self.topology.shards.iter().filter(|shard| self.topology.table.count_of(&shard.id) > 0);
         let replica_counts: BTreeSet<usize> = owners.map(|shard| shard.replicas.len()).collect();
-        replica_counts.len() > 1 && warnings.any(|warning| warning.name == FindingCode::UnknownReplica)
+        replica_counts.len() > 1 && warnings.any(|warning| warning.code == FindingCode::UnknownReplica)
     }
 
     /// Returns what blocks the rollout. Its open slots are no drift, so nothing else would report them.
@@ -143,7 +143,7 @@ impl Health {
     pub fn problems(&self, settings: &Settings) -> String {
         let mut report = Report::default();
         // The unassigned slots come first. The remedy of a drift item takes precedence, because it knows their cause.
-        let lacks_hint = self.drift.is_some() && self.items().iter().all(|item| item.hint.is_empty());
+        let lacks_hint = self.drift.is_some() && self.items().iter().all(|item| item.remedy.is_none());
         let needs_cover = lacks_hint && self.topology.table.unassigned_count() > 0;
         let rollout = self.rollout.as_ref().map(|rollout| (&rollout.plan, rollout.state));
         let mut remedy = needs_cover.then(|| Remedy::Cover.during(rollout));
@@ -165,7 +165,7 @@ impl Health {
         report.render(settings)
     }
 
-    pub fn items(&self) -> &[DriftItem] {
+    pub fn items(&self) -> &[FindingView] {
         self.drift.as_ref().map_or(&[], |drift| &drift.drift)
     }
 
@@ -198,7 +198,7 @@ impl Health {
         text += &self.problems(settings);
         for warning in warnings {
             let message = settings.describe(&escape(&warning.message));
-            let _ = writeln!(text, "warn  {}: {message}", warning.name);
+            let _ = writeln!(text, "warn  {}: {message}", warning.code);
         }
         settings.output.text(text.trim_end())
     }
@@ -209,7 +209,7 @@ fn format_nodes(nodes: &[NodeView], topology: &Topology) -> String {
         let status = node.status.as_ref();
         let is_primary = node.role == NodeRole::Primary;
         let mut cells = vec![
-            format!("{}{}", if is_primary { "" } else { "  " }, node.address()),
+            format!("{}{}", if is_primary { "" } else { "  " }, node.address),
             node.role.as_str().to_owned(),
             if is_primary { topology.table.count_of(&node.shard).to_string() } else { String::new() },
             status.map_or("-", |status| status.condition.as_str()).to_owned(),
@@ -239,7 +239,7 @@ fn heading(topology: &Topology, drift: Option<&DriftView>, settings: &Settings) 
     if let Some(drift) = drift {
         let _ = write!(text, "; {} of {} reachable", drift.nodes_reachable, plural(drift.nodes_queried, "node"));
         let down =
-            drift.drift.iter().filter(|item| matches!(item.kind, FindingCode::Unreachable | FindingCode::OtherNode));
+            drift.drift.iter().filter(|item| matches!(item.code, FindingCode::Unreachable | FindingCode::OtherNode));
         let unserved: usize = down.flat_map(|item| &item.ranges).map(|range| range.count()).sum();
         if unserved > 0 {
             let _ = write!(text, "; {} unavailable", plural(unserved as u64, "slot"));
@@ -251,10 +251,10 @@ fn heading(topology: &Topology, drift: Option<&DriftView>, settings: &Settings) 
 
 /// Formats drift items, and each distinct hint once. If more than `MAX_ITEMS` items have the same kind, lists
 /// only the first `MAX_ITEMS`, or one summary per zone for unreachable nodes without slots. `-o wide` lists every item.
-pub fn format_drift(topology: &Topology, items: &[DriftItem], settings: &Settings) -> Report {
+pub fn format_drift(topology: &Topology, items: &[FindingView], settings: &Settings) -> Report {
     let mut printed = BTreeSet::new();
-    let mut format_item = |message: &str, item: &DriftItem| {
-        let remedy = if printed.insert(item.hint.clone()) { item.remedy() } else { None };
+    let mut format_item = |message: &str, item: &FindingView| {
+        let remedy = item.remedy().filter(|remedy| printed.insert(remedy.to_string()));
         Report::entry(&format!("FAIL  {}: {}", item.label(), escape(message)), remedy, settings)
     };
     let mut text = Report::default();
@@ -282,11 +282,15 @@ pub fn format_drift(topology: &Topology, items: &[DriftItem], settings: &Setting
 
 /// Returns a summary line for each zone that has a node in `candidates`, paired with that node's drift item. The line
 /// counts the zone's unreachable nodes in `items` and quotes the paired item as an example.
-fn by_zone<'a>(topology: &Topology, items: &[DriftItem], candidates: &'a [DriftItem]) -> Vec<(String, &'a DriftItem)> {
+fn by_zone<'a>(
+    topology: &Topology,
+    items: &[FindingView],
+    candidates: &'a [FindingView],
+) -> Vec<(String, &'a FindingView)> {
     let unreachable: BTreeSet<&NodeId> = items
         .iter()
         .filter(|item| item.condition == Some(Condition::Unreachable))
-        .filter_map(|item| item.node.as_ref())
+        .filter_map(|item| item.nodes.first())
         .collect();
     let nodes = topology.shards.iter().flat_map(|shard| std::iter::once(&shard.primary).chain(&shard.replicas));
     let mut zones: BTreeMap<Option<&Zone>, BTreeSet<&NodeId>> = BTreeMap::new();
@@ -294,7 +298,7 @@ fn by_zone<'a>(topology: &Topology, items: &[DriftItem], candidates: &'a [DriftI
         zones.entry(node.zone.as_ref()).or_default().insert(&node.id);
     }
     let summaries = zones.into_iter().filter_map(|(zone, nodes)| {
-        let first = candidates.iter().find(|item| item.node.as_ref().is_some_and(|node| nodes.contains(node)))?;
+        let first = candidates.iter().find(|item| item.nodes.first().is_some_and(|node| nodes.contains(node)))?;
         let unreachable = nodes.iter().filter(|node| unreachable.contains(*node)).count();
         let place = zone.map_or_else(|| "without a zone".to_owned(), |zone| format!("in zone {zone}"));
         Some((
@@ -320,7 +324,7 @@ fn violations(topology: &Topology) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use slotkeeper_core::domain::{
-        ClusterId, Host, Node, NodeState, ShardId, ShardState, SlotTable, TopologyShard, Weight,
+        CheckLevel, ClusterId, Host, Node, NodeState, ShardId, ShardState, SlotTable, TopologyShard, Weight,
     };
     use slotkeeper_core::wire::RemedyView;
 
@@ -356,16 +360,13 @@ mod tests {
         }
     }
 
-    fn item(kind: FindingCode, node: &str, ranges: &[&str]) -> DriftItem {
-        DriftItem {
-            kind,
+    fn item(kind: FindingCode, node: &str, ranges: &[&str]) -> FindingView {
+        FindingView {
             condition: (kind == FindingCode::Unreachable).then_some(Condition::Unreachable),
-            node: Some(node.parse().unwrap()),
-            shard: None,
+            nodes: vec![node.parse().unwrap()],
             ranges: ranges.iter().map(|range| range.parse().unwrap()).collect(),
-            message: format!("{node} is down"),
-            hint: "run `plan create --repair`".to_owned(),
-            remedy: RemedyView::new(&Remedy::Repair, &"prod-07".parse().unwrap(), None),
+            remedy: Some(RemedyView::new(&Remedy::Repair, &"prod-07".parse().unwrap(), None)),
+            ..FindingView::new(kind, CheckLevel::Fail, format!("{node} is down"))
         }
     }
 

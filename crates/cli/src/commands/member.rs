@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use slotkeeper_core::domain::MemberId;
-use slotkeeper_core::wire::{MemberAdd, MemberAdded, MemberPatch, MemberRole, MemberView};
+use slotkeeper_core::wire::{MemberAdded, MemberRequest, MemberRole, MemberView};
 
 use crate::api::Api;
 use crate::error::{CliError, Exit};
@@ -102,7 +102,7 @@ pub fn run(command: MemberCommand, settings: &Settings) -> Result<(), CliError> 
             print_result(&format!("Member {} is now a voter.", args.member), &members, settings)
         }
         MemberCommand::Set(args) => {
-            let body = MemberPatch { peer_address: args.peer_address, reason: args.reason.text()? };
+            let body = MemberRequest { peer_address: args.peer_address, reason: args.reason.text()? };
             let members = api.call_while("changing the membership", api.client.change_member(args.member, &body))?;
             print_result(
                 &format!("Member {} now has peer address {}.", args.member, body.peer_address),
@@ -184,7 +184,7 @@ fn show(members: &[MemberView], settings: &Settings) -> Result<(), CliError> {
 }
 
 fn add(args: &AddArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
-    let body = MemberAdd { peer_address: args.peer_address.clone(), reason: args.reason.text()? };
+    let body = MemberRequest { peer_address: args.peer_address.clone(), reason: args.reason.text()? };
     // Open the token file before adding the member. The API returns the join token only once, so the token would be
     // lost if the file could not be opened afterwards.
     let file = args.join_token_file.as_deref();

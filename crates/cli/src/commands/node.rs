@@ -5,7 +5,7 @@ use std::num::NonZeroU16;
 use clap::{Args, Subcommand};
 use slotkeeper_core::domain::is_redis_id;
 use slotkeeper_core::domain::{Host, NodeState};
-use slotkeeper_core::wire::{NodePatch, NodeResponse, NodeStatusView, NodeView, PlanSummary, ServerView};
+use slotkeeper_core::wire::{DrainRequest, NodePatch, NodeRole, NodeStatusView, NodeView, PlanRequest, ServerView};
 use slotkeeper_render::format::{duration, iec};
 use slotkeeper_render::short_ids::ShortIds;
 
@@ -17,7 +17,7 @@ use crate::shared::node_spec::parse_optional;
 use crate::shared::prompt::{confirm, require_interactive};
 use crate::shared::{hints, load, proposal};
 use crate::term::output::{Format, escape};
-use crate::term::table::{left, notes, render};
+use crate::term::table::{left, render};
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum NodeCommand {
@@ -73,8 +73,11 @@ pub fn run(command: NodeCommand, settings: &Settings) -> Result<(), CliError> {
     let cluster = &api.cluster;
     match command {
         NodeCommand::Undrain(args) => {
-            let node = api.node(&args.node)?;
-            print_response(&api, &api.call(cluster.undrain_node(&node))?, "is active again", settings)
+            let node = api.call(cluster.node(&api.node(&args.node)?))?;
+            let request = PlanRequest { undrain: vec![node.id.clone().into()], ..PlanRequest::default() };
+            let response = api.call_while(PLANNING, cluster.propose(&request, false))?;
+            let settings = &api.name_servers(settings);
+            proposal::print(&response, &format!("{} is active again", describe_node(&node, settings)), settings)
         }
         NodeCommand::List => list(&api.call(cluster.nodes())?, settings),
         NodeCommand::Show(args) => {
@@ -83,31 +86,29 @@ pub fn run(command: NodeCommand, settings: &Settings) -> Result<(), CliError> {
             if settings.output.is_human_readable() { show(&node, settings) } else { settings.output.json(&node) }
         }
         NodeCommand::Set(args) => set(&args, &api, settings),
-        NodeCommand::Remove(args) => {
-            require_interactive(settings)?;
-            let node = api.call(cluster.node(&api.node(&args.node)?))?;
-            confirm(settings, &format!("Remove node {} from cluster {}?", prompt_label(&node), settings.cluster))?;
-            let because = args.reason.text()?.map(|reason| cluster.with_reason(reason));
-            let handle = because.as_ref().unwrap_or(cluster);
-            let settings = &api.name_servers(settings);
-            let removed = api.call_while(PLANNING, handle.remove_node(&node.id, node.revision))?;
-            if settings.output.is_human_readable() {
-                let text = match &removed.plan {
-                    None => format!("Node {} removed; epoch {}.\n", removed.node, removed.epoch),
-                    Some(plan) => describe_removal(&node, plan, settings),
-                };
-                settings.prose(&(text + &notes(&removed.notes)))?;
-            } else {
-                settings.output.json(&removed)?;
-            }
-            proposal::require_approvable_summary(removed.plan.as_ref())
-        }
+        NodeCommand::Remove(args) => remove(&args, &api, settings),
     }
 }
 
-fn describe_removal(node: &NodeView, plan: &PlanSummary, settings: &Settings) -> String {
-    let summary = proposal::summary(Some(plan), None, settings);
-    format!("Node {} is removed when its plan runs.\n{summary}", prompt_label(node))
+fn remove(args: &RemoveArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
+    require_interactive(settings)?;
+    let node = api.call(api.cluster.node(&api.node(&args.node)?))?;
+    // The request is a drain, but a user who only wants to remove a node does not expect slots to move.
+    if node.role == NodeRole::Primary && api.call(api.cluster.shard(&node.shard))?.slots > 0 {
+        return Err(CliError::conflict(format!(
+            "node \"{}\" is in use: it serves slots; drain it instead",
+            node.address
+        )));
+    }
+    confirm(settings, &format!("Remove node {} from cluster {}?", prompt_label(&node), settings.cluster))?;
+    let settings = &api.name_servers(settings);
+    let request = DrainRequest { reason: args.reason.text()?, ..DrainRequest::default() };
+    let response = api.call_while(PLANNING, api.cluster.drain_node(&node.id, &request))?;
+    let effect = match response.plan {
+        Some(_) => format!("Node {} is removed", prompt_label(&node)),
+        None => format!("Node {} removed", node.id),
+    };
+    proposal::print(&response, &effect, settings)
 }
 
 fn set(args: &SetArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
@@ -121,28 +122,23 @@ fn set(args: &SetArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
         return Err(CliError::invalid("nothing to change: pass --host, --port or --zone"));
     }
     let node = api.call(api.cluster.node(&api.node(&args.node)?))?;
-    print_response(api, &api.call(api.cluster.set_node(&node.id, node.revision, &body))?, "updated", settings)
+    let node = api.call(api.cluster.set_node(&node.id, node.revision, &body))?;
+    if !settings.output.is_human_readable() {
+        return settings.output.json(&node);
+    }
+    let settings = &api.name_servers(settings);
+    settings.prose(&format!("{} updated.\n", describe_node(&node, settings)))
 }
 
-fn print_response(api: &Api, response: &NodeResponse, outcome: &str, settings: &Settings) -> Result<(), CliError> {
-    if settings.output.is_human_readable() {
-        let settings = &api.name_servers(settings);
-        let node = settings.addresses.name_node(response.node.id.as_str());
-        let shard = settings.addresses.name_shard(response.shard.as_str());
-        let shard = if shard == node { String::new() } else { format!(" of shard {shard}") };
-        let head =
-            proposal::describe_effect(&format!("Node {node}{shard} {outcome}"), response.plan.as_ref(), response.epoch);
-        let plan = proposal::summary(response.plan.as_ref(), response.no_plan_reason.as_deref(), settings);
-        settings.prose(&(head + &notes(&response.notes) + &plan))?;
-    } else {
-        settings.output.json(response)?;
-    }
-    proposal::require_approvable_summary(response.plan.as_ref())
+fn describe_node(node: &NodeView, settings: &Settings) -> String {
+    let name = settings.addresses.name_node(node.id.as_str());
+    let shard = settings.addresses.name_shard(node.shard.as_str());
+    if shard == name { format!("Node {name}") } else { format!("Node {name} of shard {shard}") }
 }
 
 /// Formats a node for a prompt. Includes the address, and the id if it is a name.
 fn prompt_label(node: &NodeView) -> String {
-    if is_redis_id(node.id.as_str()) { node.address().to_string() } else { format!("{} ({})", node.id, node.address()) }
+    if is_redis_id(node.id.as_str()) { node.address.to_string() } else { format!("{} ({})", node.id, node.address) }
 }
 
 const fn state_name(node: &NodeView) -> &'static str {
@@ -171,7 +167,7 @@ fn list(nodes: &[NodeView], settings: &Settings) -> Result<(), CliError> {
     let row = |node: &NodeView| {
         let mut cells = vec![
             names.show(node.id.as_str()).to_owned(),
-            node.address().to_string(),
+            node.address.to_string(),
             names.show(node.shard.as_str()).to_owned(),
             node.role.as_str().to_owned(),
             state_name(node).to_owned(),
@@ -205,7 +201,7 @@ fn describe_server(server: &ServerView) -> String {
 fn show(node: &NodeView, settings: &Settings) -> Result<(), CliError> {
     let mut rows = vec![
         ("node", node.id.to_string()),
-        ("address", node.address().to_string()),
+        ("address", node.address.to_string()),
         ("shard", node.shard.to_string()),
         ("role", node.role.as_str().to_owned()),
         ("state", state_name(node).to_owned()),
@@ -234,12 +230,12 @@ mod tests {
 
     #[test]
     fn prompt_label_includes_id_and_address() {
-        let node = |host: &str| {
-            let node = serde_json::json!({"id": "n-1", "host": host, "port": 21102, "zone": null, "state": "active",
+        let node = |address: &str| {
+            let node = serde_json::json!({"id": "n-1", "address": address, "zone": null, "state": "active",
                                           "shard": "s-1", "role": "primary", "revision": "r1"});
             serde_json::from_value::<NodeView>(node).unwrap()
         };
-        assert_eq!(prompt_label(&node("127.0.0.1")), "n-1 (127.0.0.1:21102)");
-        assert_eq!(prompt_label(&node("::1")), "n-1 ([::1]:21102)");
+        assert_eq!(prompt_label(&node("127.0.0.1:21102")), "n-1 (127.0.0.1:21102)");
+        assert_eq!(prompt_label(&node("[::1]:21102")), "n-1 ([::1]:21102)");
     }
 }

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use slotkeeper_core::domain::{Condition, Exposure, ShardState, SlotRange};
-use slotkeeper_core::wire::{PlanRequest, ShardPatch, ShardResponse, ShardView, SwitchoverRequest};
+use slotkeeper_core::wire::{BoundsPatch, PlanRequest, ShardView, SwitchoverRequest};
 use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::short_ids::ShortIds;
 
@@ -14,7 +14,7 @@ use crate::shared::args::{Bound, ReasonArgs, number_or_none};
 use crate::shared::node_spec::parse_weight;
 use crate::shared::{load, proposal};
 use crate::term::output::Format;
-use crate::term::table::{left, notes, render, right};
+use crate::term::table::{left, render, right};
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum ShardCommand {
@@ -78,15 +78,7 @@ pub fn run(command: ShardCommand, settings: &Settings) -> Result<(), CliError> {
                 settings.output.json_list(&shards)
             }
         }
-        ShardCommand::Set(args) => {
-            let body = patch(&args)?;
-            let shard = api.call(cluster.shard(&api.shard(&args.shard)?))?;
-            print_response(
-                &api,
-                &api.call_while(PLANNING, cluster.set_shard(&shard.id, shard.revision, &body))?,
-                settings,
-            )
-        }
+        ShardCommand::Set(args) => set(&args, &api, settings),
         ShardCommand::Switchover(args) => {
             let shard = api.shard(&args.shard.shard)?.into();
             let to = args.to.as_deref().map(|node| api.node(node)).transpose()?.map(Into::into);
@@ -97,7 +89,7 @@ pub fn run(command: ShardCommand, settings: &Settings) -> Result<(), CliError> {
     }
 }
 
-fn patch(args: &SetArgs) -> Result<ShardPatch, CliError> {
+fn set(args: &SetArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
     let bound = |name: &str, bound: Option<Bound>| {
         bound
             .map(|Bound(number)| {
@@ -114,35 +106,27 @@ fn patch(args: &SetArgs) -> Result<ShardPatch, CliError> {
         Some("none") => Some(Vec::new()),
         Some(list) => Some(list.split(',').map(str::parse::<SlotRange>).collect::<Result<_, _>>()?),
     };
-    let body = ShardPatch {
-        weight: args.weight.as_deref().map(parse_weight).transpose()?,
+    let weight = args.weight.as_deref().map(parse_weight).transpose()?;
+    let bounds = BoundsPatch {
         min_slots: bound("--min-slots", args.min_slots)?,
         max_slots: bound("--max-slots", args.max_slots)?,
         pinned,
-        start: false,
-        reason: args.reason.text()?,
     };
-    body.validate().map_err(|error| CliError::invalid(error.to_string()))?;
-    if body.weight.is_none() && body.min_slots.is_none() && body.max_slots.is_none() && body.pinned.is_none() {
+    bounds.validate().map_err(|error| CliError::invalid(error.to_string()))?;
+    let has_bounds = bounds != BoundsPatch::default();
+    if weight.is_none() && !has_bounds {
         return Err(CliError::invalid("nothing to change: pass --weight, --min-slots, --max-slots or --pin"));
     }
-    Ok(body)
-}
-
-fn print_response(api: &Api, response: &ShardResponse, settings: &Settings) -> Result<(), CliError> {
-    if settings.output.is_human_readable() {
-        let settings = &api.name_servers(settings);
-        let head = proposal::describe_effect(
-            &format!("Shard {} is updated", response.shard.id),
-            response.plan.as_ref(),
-            response.epoch,
-        );
-        let plan = proposal::summary(response.plan.as_ref(), response.no_plan_reason.as_deref(), settings);
-        settings.prose(&(head + &notes(&response.notes) + &plan))?;
-    } else {
-        settings.output.json(response)?;
+    let shard = api.shard(&args.shard)?;
+    let mut request = PlanRequest { reason: args.reason.text()?, ..PlanRequest::default() };
+    if let Some(weight) = weight {
+        request.reweight.insert(shard.clone().into(), weight);
     }
-    proposal::require_approvable_summary(response.plan.as_ref())
+    if has_bounds {
+        request.bounds.insert(shard.clone().into(), bounds);
+    }
+    let response = api.call_while(PLANNING, api.cluster.propose(&request, false))?;
+    proposal::print(&response, &format!("Shard {shard} is updated"), &api.name_servers(settings))
 }
 
 fn list(shards: &[ShardView], addresses: &Addresses, wide: bool) -> String {

@@ -68,7 +68,7 @@ fn show(slot: Slot, settings: &Settings) -> Result<(), CliError> {
     let owner = slot.shard.as_ref().map_or("unassigned", |shard| shard.as_str());
     let moving = slot.moving.as_ref().map(|moving| format!(", moving {} -> {}", moving.from, moving.to));
     let mut lines = vec![format!("slot {}: {owner}{} (epoch {})", slot.slot, moving.unwrap_or_default(), slot.epoch)];
-    lines.extend(slot.primary.map(|node| format!("its primary is at {}:{}", node.host, node.port)));
+    lines.extend(slot.primary.map(|node| format!("its primary is at {}", node.address)));
     lines.extend(explained.explanation);
     // Only the plan knows the servers that it will add.
     let plan = explained.plan.and_then(|id| api.call(api.cluster.plan(&id).show()).ok());

@@ -91,7 +91,7 @@ mod tests {
     use clap::{Args as _, Subcommand as _};
     use serde_json::{from_value, json};
     use slotkeeper_core::domain::{Ack, Address, Condition, RolloutState, Slot};
-    use slotkeeper_core::wire::{DriftItem, ImportRequest, NodePatch, PlanRequest, RemedyView, SteerRequest};
+    use slotkeeper_core::wire::{AdoptRequest, FindingView, NodePatch, PlanRequest, RemedyView, SteerRequest};
 
     use super::*;
     use crate::settings::GlobalArgs;
@@ -109,6 +109,8 @@ mod tests {
         vec![
             (Remedy::Repair, 1),
             (Remedy::Cover, 1),
+            (Remedy::Rebalance, 1),
+            (Remedy::BalancePrimaries, 1),
             (Remedy::CollectKeys, 2),
             (Remedy::Forget, 1),
             (
@@ -166,10 +168,10 @@ mod tests {
                     let body = json!(request.body);
                     match (request.method.as_str(), request.path.strip_prefix("/v1/clusters/b/").unwrap()) {
                         ("POST", "plans") => from_value::<PlanRequest>(body).unwrap().validate().unwrap(),
-                        ("POST", "import") => from_value::<ImportRequest>(body).unwrap().validate().unwrap(),
+                        ("POST", "adopt") => from_value::<AdoptRequest>(body).unwrap().validate().unwrap(),
                         ("POST", "plans/p-1/rollout/abort") => drop(from_value::<SteerRequest>(body).unwrap()),
                         ("PATCH", "nodes/h:2") => drop(from_value::<NodePatch>(body).unwrap()),
-                        ("DELETE", "nodes/h:2" | "nodes/h:3") => assert!(body.is_null()),
+                        ("POST", "nodes/h:2/drain" | "nodes/h:3/drain") => assert_eq!(body, json!({})),
                         other => panic!("unexpected request {other:?}"),
                     }
                 }
@@ -179,9 +181,8 @@ mod tests {
 
     #[test]
     fn remedy_of_a_newer_release_is_shown_by_its_hint() {
-        let remedy = json!({"kind": "new", "choices": [], "data": {"new": 1}});
-        let item =
-            json!({"kind": "unreachable", "ranges": [], "message": "down", "hint": "start it", "remedy": remedy});
-        assert_eq!(from_value::<DriftItem>(item).unwrap().remedy(), Some(Remedy::Newer("start it".to_owned())));
+        let remedy = json!({"kind": "new", "hint": "start it", "choices": [], "data": {"new": 1}});
+        let item = json!({"code": "unreachable", "level": "fail", "message": "down", "remedy": remedy});
+        assert_eq!(from_value::<FindingView>(item).unwrap().remedy(), Some(Remedy::Newer("start it".to_owned())));
     }
 }

@@ -43,7 +43,7 @@ pub fn parse_spec(text: &str) -> Result<NodeSpec, CliError> {
             }
         }
     }
-    spec.placement("").map_err(|error| CliError::invalid(error.to_string()))?;
+    spec.validate("").map_err(|error| CliError::invalid(error.to_string()))?;
     Ok(spec)
 }
 

@@ -3,17 +3,42 @@
 use std::fmt::Write as _;
 
 use slotkeeper_core::domain::CheckLevel;
-use slotkeeper_core::wire::PlanSummary;
-use slotkeeper_core::wire::plan::CheckView;
+use slotkeeper_core::wire::{FindingView, PlanResponse, PlanView};
 use slotkeeper_render::format::describe_keys;
 
 use crate::error::CliError;
 use crate::settings::Settings;
 use crate::term::output::{Format, WIDTH, escape, plural, wrap};
+use crate::term::table::notes;
+
+/// Prints what a request has led to. `effect` says what holds once it is done. Fails if its plan cannot be approved.
+pub fn print(response: &PlanResponse, effect: &str, settings: &Settings) -> Result<(), CliError> {
+    let plan = response.plan.as_ref();
+    if settings.output.is_human_readable() {
+        let head = match plan {
+            Some(_) => format!("{effect} when its plan runs.\n"),
+            None => format!("{effect}; epoch {}.\n", response.epoch),
+        };
+        let summary = summary(plan, response.no_plan_reason.as_deref(), settings);
+        settings.prose(&(head + &notes(&response.notes) + &summary))?;
+    } else {
+        settings.output.json(response)?;
+    }
+    plan.map_or(Ok(()), |plan| require_approvable(&plan.checks))
+}
+
+/// Lists what a request without a plan changes. Empty if it changes nothing.
+pub fn describe_changes(changes: &[String]) -> String {
+    if changes.is_empty() {
+        return String::new();
+    }
+    let lines: Vec<String> = changes.iter().map(|change| escape(change)).collect();
+    format!("These changes need no plan, and take effect without a review:\n  {}\n", lines.join("\n  "))
+}
 
 /// Describes the proposed plan and its failing checks, or why no plan is needed. Empty if no plan was requested.
 #[must_use]
-pub fn summary(plan: Option<&PlanSummary>, no_plan_reason: Option<&str>, settings: &Settings) -> String {
+fn summary(plan: Option<&PlanView>, no_plan_reason: Option<&str>, settings: &Settings) -> String {
     match (plan, no_plan_reason) {
         (Some(plan), _) => format!(
             "Plan {} is {}: {}.\n{}{}Review: {}\nNext: slotkeeper{} plan show {}\n",
@@ -31,15 +56,10 @@ pub fn summary(plan: Option<&PlanSummary>, no_plan_reason: Option<&str>, setting
     }
 }
 
-/// Completes the sentence `effect` with the time at which it holds.
-pub fn describe_effect(effect: &str, plan: Option<&PlanSummary>, epoch: u64) -> String {
-    if plan.is_some() { format!("{effect} when its plan runs.\n") } else { format!("{effect}; epoch {epoch}.\n") }
-}
-
 /// Fails with exit code 3 if any of a plan's checks has failed.
-pub fn require_approvable(checks: &[CheckView]) -> Result<(), CliError> {
+pub fn require_approvable(checks: &[FindingView]) -> Result<(), CliError> {
     let mut failed: Vec<&str> =
-        checks.iter().filter(|check| check.level == CheckLevel::Fail).map(|check| check.name.as_str()).collect();
+        checks.iter().filter(|check| check.level == CheckLevel::Fail).map(|check| check.code.as_str()).collect();
     failed.dedup();
     if failed.is_empty() {
         return Ok(());
@@ -47,25 +67,20 @@ pub fn require_approvable(checks: &[CheckView]) -> Result<(), CliError> {
     Err(CliError::conflict(format!("the plan cannot be approved; failed checks: {}", failed.join(", "))))
 }
 
-/// Like [`require_approvable`], for the plan that a command may have proposed.
-pub fn require_approvable_summary(plan: Option<&PlanSummary>) -> Result<(), CliError> {
-    plan.map_or(Ok(()), |plan| require_approvable(&plan.checks))
-}
-
 /// Returns the absolute URL of the plan's review page.
-pub fn review_url(plan: &PlanSummary, settings: &Settings) -> String {
+pub fn review_url(plan: &PlanView, settings: &Settings) -> String {
     let endpoint = settings.endpoints.first().filter(|_| plan.review_url.starts_with('/'));
     escape(&format!("{}{}", endpoint.map_or("", |url| url.trim_end_matches('/')), plan.review_url))
 }
 
-fn moves(plan: &PlanSummary) -> String {
+fn moves(plan: &PlanView) -> String {
     let slots = plan.slots;
     let keys = if slots > 0 { format!("; {}", describe_keys(plan.driver, plan.migrates_keys)) } else { String::new() };
     format!("{} {}{keys}", plural(slots, "slot"), if slots == 1 { "moves" } else { "move" })
 }
 
-fn failing(checks: &[CheckView], settings: &Settings) -> String {
-    let failing: Vec<&CheckView> = checks.iter().filter(|check| check.level == CheckLevel::Fail).collect();
+fn failing(checks: &[FindingView], settings: &Settings) -> String {
+    let failing: Vec<&FindingView> = checks.iter().filter(|check| check.level == CheckLevel::Fail).collect();
     let mut text = match failing.len() {
         0 => return String::new(),
         1 => "1 check FAILS; the plan cannot be approved:\n".to_owned(),
@@ -73,7 +88,7 @@ fn failing(checks: &[CheckView], settings: &Settings) -> String {
     };
     let max_width = if settings.output.format == Format::Wide { usize::MAX } else { WIDTH - 4 };
     for check in failing {
-        let message = escape(&format!("{}: {}", check.name, settings.describe(&check.message)));
+        let message = escape(&format!("{}: {}", check.code, settings.describe(&check.message)));
         let _ = writeln!(text, "  {}", wrap(&message, max_width).join("\n    "));
     }
     text
@@ -86,13 +101,7 @@ mod tests {
     #[test]
     fn summary_lists_only_failing_checks() {
         let mut settings = Settings::resolve_offline(&crate::settings::GlobalArgs::default()).unwrap();
-        let check = |name: &str, level, text: &str| CheckView {
-            name: name.parse().unwrap(),
-            level,
-            message: text.to_owned(),
-            risks: Vec::new(),
-            needs_ack: false,
-        };
+        let check = |name: &str, level, text: &str| FindingView::new(name.parse().unwrap(), level, text.to_owned());
         let passing = [check("reachable", CheckLevel::Ok, "all"), check("durability", CheckLevel::Warn, "lossy")];
         assert_eq!(failing(&passing, &settings), "");
         let [ok, warning] = passing;

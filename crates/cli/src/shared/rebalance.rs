@@ -3,10 +3,6 @@
 use clap::ValueEnum;
 use slotkeeper_core::domain::{Goal, LoadMetric, Tolerance};
 
-/// By default, a shard's load may differ from its share by 5%. An exact balance is rarely possible, because a slot
-/// cannot be split.
-const LOAD_TOLERANCE: Tolerance = Tolerance(50_000);
-
 /// What a rebalance evens out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Measure {
@@ -26,6 +22,6 @@ impl Measure {
             Self::Memory => LoadMetric::Bytes,
             Self::Ops => LoadMetric::Ops,
         };
-        Goal::BalanceLoad { metric, tolerance: tolerance.unwrap_or(LOAD_TOLERANCE) }
+        Goal::BalanceLoad { metric, tolerance: tolerance.unwrap_or(Tolerance::LOAD_DEFAULT) }
     }
 }

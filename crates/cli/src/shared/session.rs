@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use secrecy::SecretString;
 use slotkeeper_core::domain::{Address, DriverKind, Pace, PlanState};
-use slotkeeper_core::wire::{ClusterCreate, ImportRequest, PolicyPatch, ReasonRequest};
+use slotkeeper_core::wire::{AdoptRequest, ClusterCreate, PolicyPatch, ReasonRequest};
 
 use crate::api::{Api, select_cluster};
 use crate::error::{CliError, Exit};
@@ -184,19 +184,19 @@ impl Session {
     pub fn import(&self, seed: &Address) -> Result<(), CliError> {
         let Self { api, .. } = self;
         self.withdraw_open_plan()?;
-        api.call_while(READING, api.cluster.import(&self.import_request(seed))).map(drop)
+        api.call_while(READING, api.cluster.adopt(&self.import_request(seed))).map(drop)
     }
 
-    pub fn import_request(&self, seed: &Address) -> ImportRequest {
+    pub fn import_request(&self, seed: &Address) -> AdoptRequest {
         let other_seeds = self.named.clone();
         let keep_failed = self.lost.clone();
-        ImportRequest {
+        AdoptRequest {
             seed: Some(seed.clone()),
             other_seeds,
             keep_failed,
             infer_replicas: self.infers_replicas,
             replace: true,
-            ..ImportRequest::default()
+            ..AdoptRequest::default()
         }
     }
 

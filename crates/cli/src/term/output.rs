@@ -8,7 +8,7 @@ use std::sync::Arc;
 use serde::Serialize;
 use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::short_ids::ShortIds;
-pub use slotkeeper_render::text::{Style, WIDTH, escape, escape_lines, plural, wrap};
+pub use slotkeeper_render::text::{WIDTH, escape, escape_lines, plural, wrap};
 
 use crate::error::{CliError, Exit};
 
@@ -104,11 +104,6 @@ impl Output {
         if !self.quiet {
             warn_line(text);
         }
-    }
-
-    #[must_use]
-    pub fn paint(self, style: Style, text: &str) -> String {
-        style.paint(self.color, text)
     }
 }
 

@@ -5,10 +5,10 @@ use std::time::Duration;
 use serde::Deserialize;
 use slotkeeper_core::domain::{ClusterName, Invalid, NodeId, ShardId, Slot, Topology, Version};
 use slotkeeper_core::wire::{
-    ClusterPatch, ClusterResponse, ClusterView, DrainRequest, DriftView, ExplainView, ImportRequest, ImportResponse,
-    KeySlotView, LiveStatisticsView, MaintenanceBegin, MaintenanceEnd, MaintenanceEnded, MaintenanceGrant, NodeAdd,
-    NodePatch, NodeRemoval, NodeResponse, NodeView, PlanItem, PlanRequest, PlanResponse, Receipt, Revision,
-    ShardDrainRequest, ShardPatch, ShardResponse, ShardView, SlotView, Text, TopologyBody, TopologyDelta,
+    AdoptRequest, AdoptResponse, ClusterPatch, ClusterView, DrainRequest, DriftView, ExplainView, KeySlotView,
+    LiveStatisticsView, MaintenanceBegin, MaintenanceEnd, MaintenanceEnded, MaintenanceGrant, NodeAdd, NodePatch,
+    NodeView, PlanItem, PlanRequest, PlanResponse, Receipt, Revision, ShardView, SlotView, Text, TopologyBody,
+    TopologyDelta,
 };
 use tokio::time::Instant;
 
@@ -51,8 +51,8 @@ impl Cluster {
         Self { client, name, reason: None }
     }
 
-    /// Returns a handle that records `reason` in the audit log when it deletes the cluster, removes a node or cancels a
-    /// drain. Other methods take the reason in their request body.
+    /// Returns a handle that records `reason` in the audit log when it deletes the cluster. Other methods take
+    /// the reason in their request body.
     #[must_use]
     pub fn with_reason(&self, reason: Text) -> Self {
         Self { reason: Some(reason), ..self.clone() }
@@ -88,7 +88,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn configure(&self, revision: Revision, body: &ClusterPatch) -> Result<ClusterResponse, ClientError> {
+    pub async fn configure(&self, revision: Revision, body: &ClusterPatch) -> Result<ClusterView, ClientError> {
         self.client.call(Request::patch(self.path(""), revision, body)).await
     }
 
@@ -100,12 +100,12 @@ impl Cluster {
         self.client.call(self.delete_request("").if_match(revision)).await
     }
 
-    /// Imports a running cluster from `CLUSTER NODES` output or a seed node.
+    /// Adopts a running cluster from `CLUSTER NODES` output or a seed node.
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn import(&self, body: &ImportRequest) -> Result<ImportResponse, ClientError> {
-        self.client.call(Request::post(self.path("/import"), body).with_nodes_timeout()).await
+    pub async fn adopt(&self, body: &AdoptRequest) -> Result<AdoptResponse, ClientError> {
+        self.client.call(Request::post(self.path("/adopt"), body).with_nodes_timeout()).await
     }
 
     /// Queries the nodes and compares them with the slot table.
@@ -140,11 +140,11 @@ impl Cluster {
         self.client.call(Request::get(self.path(&format!("/nodes/{id}")))).await
     }
 
-    /// Adds a node and, by default, proposes a plan.
+    /// Proposes a plan that adds a node.
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn add_node(&self, body: &NodeAdd) -> Result<NodeResponse, ClientError> {
+    pub async fn add_node(&self, body: &NodeAdd) -> Result<PlanResponse, ClientError> {
         self.client.call(Request::post(self.path("/nodes"), body).with_nodes_timeout()).await
     }
 
@@ -152,37 +152,16 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn set_node(
-        &self,
-        id: &NodeId,
-        revision: Revision,
-        body: &NodePatch,
-    ) -> Result<NodeResponse, ClientError> {
+    pub async fn set_node(&self, id: &NodeId, revision: Revision, body: &NodePatch) -> Result<NodeView, ClientError> {
         self.client.call(Request::patch(self.path(&format!("/nodes/{id}")), revision, body)).await
     }
 
-    /// Removes a node that serves no slots.
+    /// Proposes a plan that drains and removes a node.
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn remove_node(&self, id: &NodeId, revision: Revision) -> Result<NodeRemoval, ClientError> {
-        self.client.call(self.delete_request(&format!("/nodes/{id}")).if_match(revision).with_nodes_timeout()).await
-    }
-
-    /// Drains a node and, by default, proposes a plan.
-    ///
-    /// # Errors
-    /// Returns [`ClientError`] if the request fails.
-    pub async fn drain_node(&self, id: &NodeId, body: &DrainRequest) -> Result<NodeResponse, ClientError> {
+    pub async fn drain_node(&self, id: &NodeId, body: &DrainRequest) -> Result<PlanResponse, ClientError> {
         self.client.call(Request::post(self.path(&format!("/nodes/{id}/drain")), body).with_nodes_timeout()).await
-    }
-
-    /// Cancels a node's drain.
-    ///
-    /// # Errors
-    /// Returns [`ClientError`] if the request fails.
-    pub async fn undrain_node(&self, id: &NodeId) -> Result<NodeResponse, ClientError> {
-        self.client.call(self.delete_request(&format!("/nodes/{id}/drain")).with_nodes_timeout()).await
     }
 
     /// Lists all shards, sorted by ID.
@@ -199,35 +178,6 @@ impl Cluster {
     /// Returns [`ClientError`] if the request fails.
     pub async fn shard(&self, id: &ShardId) -> Result<ShardView, ClientError> {
         self.client.call(Request::get(self.path(&format!("/shards/{id}")))).await
-    }
-
-    /// Changes a shard's weight, its minimum and maximum slot counts, or its pinned slots.
-    ///
-    /// # Errors
-    /// Returns [`ClientError`] if the request fails.
-    pub async fn set_shard(
-        &self,
-        id: &ShardId,
-        revision: Revision,
-        body: &ShardPatch,
-    ) -> Result<ShardResponse, ClientError> {
-        self.client.call(Request::patch(self.path(&format!("/shards/{id}")), revision, body).with_nodes_timeout()).await
-    }
-
-    /// Drains a shard and, by default, proposes a plan.
-    ///
-    /// # Errors
-    /// Returns [`ClientError`] if the request fails.
-    pub async fn drain_shard(&self, id: &ShardId, body: &ShardDrainRequest) -> Result<ShardResponse, ClientError> {
-        self.client.call(Request::post(self.path(&format!("/shards/{id}/drain")), body).with_nodes_timeout()).await
-    }
-
-    /// Cancels a shard's drain.
-    ///
-    /// # Errors
-    /// Returns [`ClientError`] if the request fails.
-    pub async fn undrain_shard(&self, id: &ShardId) -> Result<ShardResponse, ClientError> {
-        self.client.call(self.delete_request(&format!("/shards/{id}/drain")).with_nodes_timeout()).await
     }
 
     /// Moves the primaries away from some nodes, and returns the permission to stop them. Safe to repeat.
@@ -407,7 +357,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn explain(&self, slot: Slot) -> Result<ExplainView, ClientError> {
-        self.client.call(Request::get(self.path(&format!("/slots/{slot}/explain")))).await
+        self.client.call(Request::get(self.path("/explain")).query("slot", slot.to_string())).await
     }
 
     /// Asks the controller for the hash slot of `key`, which may contain any bytes.

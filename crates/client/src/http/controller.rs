@@ -1,10 +1,10 @@
 //! Requests that are not specific to one cluster: members, clusters, tokens and the audit log.
 
 use serde::de::DeserializeOwned;
-use slotkeeper_core::domain::{MemberId, TokenId};
+use slotkeeper_core::domain::{ClusterName, MemberId, TokenId};
 use slotkeeper_core::wire::{
-    AuditView, ClusterCreate, ClusterResponse, ClusterView, JoinResponse, MemberAdd, MemberAdded, MemberPatch,
-    MemberView, Page, ReasonRequest, StatusView, Text, TokenCreate, TokenCreated, TokenResponse, TokenView, WhoAmI,
+    AuditView, ClusterCreate, ClusterView, JoinResponse, MemberAdded, MemberRequest, MemberView, Page, ReasonRequest,
+    StatusView, Text, TokenCreate, TokenCreated, TokenResponse, TokenView, WhoAmI,
 };
 
 use super::{Client, Request};
@@ -43,7 +43,7 @@ impl Client {
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn add_member(&self, body: &MemberAdd) -> Result<MemberAdded, ClientError> {
+    pub async fn add_member(&self, body: &MemberRequest) -> Result<MemberAdded, ClientError> {
         self.call(Request::post("/v1/members", body)).await
     }
 
@@ -68,7 +68,7 @@ impl Client {
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn change_member(&self, id: MemberId, body: &MemberPatch) -> Result<Vec<MemberView>, ClientError> {
+    pub async fn change_member(&self, id: MemberId, body: &MemberRequest) -> Result<Vec<MemberView>, ClientError> {
         Ok(self.call::<Page<MemberView>>(Request::patch_unconditional(format!("/v1/members/{id}"), body)).await?.items)
     }
 
@@ -125,7 +125,7 @@ impl Client {
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn create_cluster(&self, body: &ClusterCreate) -> Result<ClusterResponse, ClientError> {
+    pub async fn create_cluster(&self, body: &ClusterCreate) -> Result<ClusterView, ClientError> {
         self.call(Request::post("/v1/clusters", body)).await
     }
 
@@ -153,12 +153,21 @@ impl Client {
         self.call(Request::delete(format!("/v1/tokens/{id}"))).await
     }
 
-    /// Fetches up to `limit` audit records with sequence numbers above `after`, oldest first.
+    /// Fetches up to `limit` audit records with sequence numbers above `after`, oldest first. With `cluster`,
+    /// fetches only the records of that cluster.
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn audit(&self, after: u64, limit: u16) -> Result<Page<AuditView>, ClientError> {
-        let request = Request::get("/v1/audit").query("after", after.to_string());
+    pub async fn audit(
+        &self,
+        cluster: Option<&ClusterName>,
+        after: u64,
+        limit: u16,
+    ) -> Result<Page<AuditView>, ClientError> {
+        let mut request = Request::get("/v1/audit").query("after", after.to_string());
+        if let Some(cluster) = cluster {
+            request = request.query("cluster", cluster.as_str());
+        }
         self.call(request.query("limit", limit.to_string())).await
     }
 

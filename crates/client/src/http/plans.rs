@@ -2,7 +2,7 @@
 
 use slotkeeper_core::domain::{ActionId, PlanId, ShardId, Slot};
 use slotkeeper_core::wire::{
-    ApprovalRequest, DoneRequest, FailedRequest, OutcomeView, PlanDiff, PlanExplainView, PlanResponse, PlanView,
+    ApprovalRequest, DoneRequest, ExplainView, FailedRequest, OutcomeView, PlanDiff, PlanResponse, PlanView,
     ReasonRequest, RenewRequest, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest,
 };
 
@@ -68,8 +68,8 @@ impl PlanHandle {
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn explain(&self, slot: Option<Slot>, shard: Option<&ShardId>) -> Result<PlanExplainView, ClientError> {
-        let mut request = Request::get(self.path("/explain"));
+    pub async fn explain(&self, slot: Option<Slot>, shard: Option<&ShardId>) -> Result<ExplainView, ClientError> {
+        let mut request = Request::get(self.cluster.path("/explain")).query("plan", self.id.as_str());
         if let Some(slot) = slot {
             request = request.query("slot", slot.to_string());
         }
@@ -115,8 +115,9 @@ impl PlanHandle {
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn schedule(&self, body: &ReasonRequest) -> Result<PlanResponse, ClientError> {
-        self.cluster.client.call(Request::post(self.path("/schedule"), body).with_nodes_timeout()).await
+    pub async fn start_on_approval(&self, body: &ReasonRequest) -> Result<(), ClientError> {
+        let request = Request::post(self.path("/rollout"), body).query("on_approval", "true").with_nodes_timeout();
+        self.cluster.client.send(request).await.map(drop)
     }
 
     /// Fetches the outcome of the plan's request, which includes its refreshes and follow-ups.

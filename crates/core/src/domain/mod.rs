@@ -13,6 +13,7 @@ mod digest;
 pub mod double_option;
 mod duration;
 mod ids;
+mod node_ref;
 mod instant;
 mod invalid;
 mod newer_name;
@@ -37,6 +38,7 @@ pub use ids::{
 pub use instant::Instant;
 pub use invalid::Invalid;
 pub use newer_name::NewerName;
+pub use node_ref::{NodeRef, ShardRef};
 pub use plan::*;
 pub use rejection::Rejection;
 pub use remedy::{Continuation, LimitKind, Phrase, Remedy, RemedyStep, Until};

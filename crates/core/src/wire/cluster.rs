@@ -23,7 +23,7 @@ pub struct ClusterView {
     pub generation: u64,
     /// Increases with every change that is visible to clients.
     pub epoch: u64,
-    /// Increases when the driver or policy changes, and on import.
+    /// Increases when the driver or policy changes, and on adoption.
     pub revision: Revision,
     /// Creation time.
     pub created_at: Timestamp,
@@ -101,18 +101,6 @@ pub struct ClusterPatch {
     /// Reason to record in the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
-}
-
-/// The result of creating or updating a cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct ClusterResponse {
-    /// Cluster generation after the request.
-    pub generation: u64,
-    /// Cluster epoch after the request.
-    pub epoch: u64,
-    /// The cluster.
-    pub cluster: ClusterView,
 }
 
 /// The response to deleting a cluster. It holds the cluster's last topology version.

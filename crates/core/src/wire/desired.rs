@@ -12,8 +12,8 @@ use crate::domain::{Address, Weight, Zone};
 /// Maximum number of addresses in each list of a desired state.
 pub const DESIRED_NODES_MAX: usize = 4096;
 
-/// The servers that a cluster should and should not have, by address. The controller derives the changes, so repeating
-/// the request changes nothing more. The plan ends by removing the drained nodes.
+/// The servers that a cluster should have, by address. The controller derives the changes, so repeating
+/// the request changes nothing more.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -43,18 +43,6 @@ pub struct DesiredState {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub prune: bool,
-    /// Nodes to drain, as `HOST:PORT`. If an entry of `shards` lists one, its other servers join that node's shard.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>, max_items = 4096))]
-    pub drain: Vec<Address>,
-    /// Shards to drain, each as the `HOST:PORT` of one of its nodes.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>, max_items = 4096))]
-    pub drain_shards: Vec<Address>,
-    /// Whether the drained nodes are permanently lost. The plan then migrates no keys from them.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[cfg_attr(feature = "openapi", schema(required = false))]
-    pub lost: bool,
 }
 
 /// Servers that should form one shard.
@@ -91,11 +79,8 @@ impl DesiredState {
             return fail("shards", "a shard needs at least one node".to_owned());
         }
         let count = self.listed().count();
-        for (field, count) in [(listing, count), ("drain", self.drain.len()), ("drain_shards", self.drain_shards.len())]
-        {
-            if count > DESIRED_NODES_MAX {
-                return fail(field, format!("has {count} addresses, but the limit is {DESIRED_NODES_MAX}"));
-            }
+        if count > DESIRED_NODES_MAX {
+            return fail(listing, format!("has {count} addresses, but the limit is {DESIRED_NODES_MAX}"));
         }
         let size = usize::from(self.replicas.unwrap_or(0)) + 1;
         if !self.nodes.len().is_multiple_of(size) {

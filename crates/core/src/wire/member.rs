@@ -19,6 +19,7 @@ pub struct MemberView {
     /// Whether the responding member considers this member the leader.
     pub leader: bool,
     /// Membership role.
+    #[cfg_attr(feature = "openapi", schema(schema_with = schema::member_role))]
     pub role: MemberRole,
     /// Highest log index known to be replicated to this member, or `null` if no leader reported it.
     pub matched: Option<u64>,
@@ -30,7 +31,6 @@ pub struct MemberView {
 
 /// A member's role in the Raft configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, IntoStaticStr)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
 pub enum MemberRole {
@@ -50,26 +50,13 @@ impl MemberRole {
     }
 }
 
-/// Allocates an ID and a join token for a new member.
+/// Invites a new member, or changes a member's peer address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-pub struct MemberAdd {
-    /// `HOST:PORT` for Raft traffic to the new member.
+pub struct MemberRequest {
+    /// `HOST:PORT` for Raft traffic to the member.
     #[cfg_attr(feature = "openapi", schema(max_length = 261, example = "10.0.0.4:7474"))]
-    pub peer_address: String,
-    /// Reason to record in the audit log.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reason: Option<Text>,
-}
-
-/// Changes a member's peer address.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(deny_unknown_fields)]
-pub struct MemberPatch {
-    /// New `HOST:PORT`. The member must already be reachable there.
-    #[cfg_attr(feature = "openapi", schema(max_length = 261, example = "10.0.0.14:7474"))]
     pub peer_address: String,
     /// Reason to record in the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -84,7 +71,7 @@ pub struct MemberAdded {
     pub member_id: u64,
     /// Raft group ID.
     pub group_id: String,
-    /// Join token, to be stored in the file passed to `--join-token-file`.
+    /// Join token, to be stored in the new member's `join_token_file`.
     pub token: String,
     /// Expiry time of the token.
     pub expires_at: Timestamp,

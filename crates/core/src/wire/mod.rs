@@ -10,19 +10,18 @@ mod cluster;
 mod desired;
 mod drift;
 mod duration;
+mod finding;
 mod health;
-mod import;
+mod adopt;
 mod known_acks;
 mod list;
 mod live_statistics;
 mod maintenance;
 mod member;
 mod node;
-mod node_ref;
 mod node_status;
 mod distinct_keys;
 pub mod plan;
-mod plan_summary;
 mod policy;
 mod problem;
 mod propose;
@@ -43,27 +42,27 @@ pub mod timestamp;
 mod token;
 mod topology;
 
+pub use crate::domain::{NodeRef, ShardRef};
+pub use adopt::{AdoptRequest, AdoptResponse};
 pub use audit::AuditView;
 pub use cause::{CauseView, DataLossView};
-pub use cluster::{ClusterCreate, ClusterPatch, ClusterResponse, ClusterView, Receipt, RolloutBrief};
+pub use cluster::{ClusterCreate, ClusterPatch, ClusterView, Receipt, RolloutBrief};
 pub use desired::{DESIRED_NODES_MAX, DesiredShard, DesiredState};
-pub use drift::{DriftItem, DriftView};
+pub use drift::DriftView;
+pub use finding::{FindingView, NodeNames};
 pub use health::{ClusterHealthView, HealthPolicyBody, HealthPolicyPatch, NodeHealthView};
-pub use import::{ImportRequest, ImportResponse};
 pub use list::Page;
 pub use live_statistics::{LiveSlotView, LiveStatisticsView};
 pub use maintenance::{
     MaintenanceBegin, MaintenanceEnd, MaintenanceEnded, MaintenanceGrant, MaintenanceSelector, MaintenanceView,
 };
 pub use member::{
-    DriftSummary, JoinResponse, MemberAdd, MemberAdded, MemberPatch, MemberRole, MemberView, PeerView, StatusView,
+    DriftSummary, JoinResponse, MemberAdded, MemberRequest, MemberRole, MemberView, PeerView, StatusView,
 };
-pub use node::{DrainRequest, NodeAdd, NodePatch, NodeRemoval, NodeResponse, NodeRole, NodeSpec, NodeView, Placement};
-pub use node_ref::{NodeRef, ShardRef};
+pub use node::{DrainRequest, NodeAdd, NodePatch, NodeRole, NodeSpec, NodeView};
 pub use node_status::{LoadHistoryView, LoadSample, NodeStatusView, ServerView, ShardStatusView};
 pub use outcome::{OutcomeView, ShortfallView};
 pub use plan::{FieldDiff, PlanDiff, PlanView, ShardCount};
-pub use plan_summary::PlanSummary;
 pub use policy::{LimitsPatch, PolicyBody, PolicyPatch};
 pub use problem::{FieldError, PROBLEM_TYPE_PREFIX, Problem};
 pub use propose::{PlanItem, PlanRequest, PlanResponse, SlotMoveRequest, SwitchoverRequest};
@@ -74,14 +73,14 @@ pub use rollout::{
     ActionStatus, DoneRequest, FailedRequest, Fence, ProgressBody, ReasonRequest, RenewRequest, RolloutAction,
     RolloutResponse, RolloutView, SteerRequest, ThrottleRequest, UnhealthyNode,
 };
-pub use shard::{ElectionReport, ShardDrainRequest, ShardPatch, ShardResponse, ShardView};
-pub use slot::{ExplainView, KeySlotView, NodeAddress, PlanExplainView, SlotView};
+pub use shard::{BoundsPatch, ElectionReport, ShardView};
+pub use slot::{ExplainView, KeySlotView, NodeAddress, SlotView};
 pub use snapshot::{SnapshotSummary, SnapshotTaken};
 pub use statistics::{SlotStatistics, StatisticsFile, StatisticsView};
 pub use text::Text;
 pub use timestamp::Timestamp;
 pub use token::{SignInBegin, SignInBegun, SignInFinish, TokenCreate, TokenCreated, TokenResponse, TokenView, WhoAmI};
 pub use topology::{
-    DeltaKind, HASH_TAG, KEY_HASH, MovingBody, OwnedRange, ServingBody, ShardChangeBody, ShardStateBody, TopologyBody,
-    TopologyDelta, TopologyKind, TopologyNodeBody, TopologyResponse, TopologyShardBody,
+    DeltaKind, HASH_TAG, KEY_HASH, MovingBody, OwnedRange, ShardChangeBody, TopologyBody, TopologyDelta, TopologyKind,
+    TopologyNodeBody, TopologyResponse, TopologyShardBody,
 };

@@ -7,12 +7,11 @@ use strum::IntoStaticStr;
 
 #[cfg(feature = "openapi")]
 use super::schema;
-use super::{FieldError, NodeHealthView, NodeStatusView, PlanSummary, Revision, ShardRef, Text};
-use crate::domain::{Address, Host, Node, NodeId, NodeState, ShardId, Weight, Zone, double_option};
+use super::{FieldError, NodeHealthView, NodeStatusView, Revision, ShardRef, Text};
+use crate::domain::{Address, Host, NodeId, NodeState, ShardId, Weight, Zone, double_option};
 
 /// A node's role in its shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, IntoStaticStr)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
 pub enum NodeRole {
@@ -37,13 +36,11 @@ pub struct NodeView {
     /// Node ID.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
     pub id: NodeId,
-    /// Host name or IP address that the controller connects to. Clients also use it, unless `announced` is present.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::HostText))]
-    pub host: Host,
-    /// Client port.
-    pub port: u16,
-    /// The `HOST:PORT` that the server announces to clients, if it differs from `host` and `port`. The published
-    /// topology then uses this address.
+    /// The `HOST:PORT` that the controller connects to. Clients also use it, unless `announced` is present.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::AddressText))]
+    pub address: Address,
+    /// The `HOST:PORT` that the server announces to clients, if it differs from `address`. The published topology then
+    /// uses this address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub announced: Option<Address>,
@@ -65,6 +62,7 @@ pub struct NodeView {
     #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
     pub shard: ShardId,
     /// Role in the shard.
+    #[cfg_attr(feature = "openapi", schema(schema_with = schema::node_role))]
     pub role: NodeRole,
     /// Revision of the node.
     pub revision: Revision,
@@ -74,14 +72,6 @@ pub struct NodeView {
     /// What the server is doing. Only in responses to `GET`, and only with the `redis` driver.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub status: Option<NodeStatusView>,
-}
-
-impl NodeView {
-    /// Returns the address that the controller connects to.
-    #[must_use]
-    pub fn address(&self) -> Address {
-        Address { host: self.host.clone(), port: self.port }
-    }
 }
 
 /// Defines a request that has the fields of a new node, followed by `$fields`. `#[serde(flatten)]` is unsuitable: it
@@ -201,59 +191,6 @@ pub struct DrainRequest {
     pub reason: Option<Text>,
 }
 
-/// The result of a node operation.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct NodeResponse {
-    /// Cluster generation after the request.
-    pub generation: u64,
-    /// Cluster epoch after the request.
-    pub epoch: u64,
-    /// The node as it is now. A new node appears as its plan would add it.
-    pub node: NodeView,
-    /// Shard that the node belongs to.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
-    pub shard: ShardId,
-    /// The proposed plan, or `null` if no action is needed.
-    pub plan: Option<PlanSummary>,
-    /// Explains why a requested plan was not created.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub no_plan_reason: Option<String>,
-    /// Why a request that gets no plan is not fulfilled.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub shortfalls: Vec<super::ShortfallView>,
-    /// Warnings about the server and the request.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub notes: Vec<String>,
-}
-
-/// The result of a request to remove a node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct NodeRemoval {
-    /// Cluster generation after the request.
-    pub generation: u64,
-    /// Cluster epoch after the request.
-    pub epoch: u64,
-    /// ID of the node.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
-    pub node: NodeId,
-    /// The plan that removes the node, or `null` if the node was removed at once.
-    pub plan: Option<PlanSummary>,
-    /// Warnings about the request.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub notes: Vec<String>,
-}
-
-/// The shard assignment of a new node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Placement {
-    /// The primary of a new shard with this optional ID and weight.
-    NewShard(Option<ShardId>, Weight),
-    /// A replica of this shard.
-    ReplicaOf(ShardRef),
-}
-
 impl NodeSpec {
     /// Returns the node's address. `prefix` is prepended to field names in errors, for example `add[0].`.
     ///
@@ -271,14 +208,13 @@ impl NodeSpec {
         Err(FieldError::new(format!("{prefix}{field}"), reason))
     }
 
-    /// Returns the shard assignment. `prefix` is prepended to field names in errors, for example `add[0].`.
+    /// Checks the shard assignment. `prefix` is prepended to field names in errors, for example `add[0].`.
     ///
     /// # Errors
     /// Returns [`FieldError`] if `replica_of` is combined with `shard` or `weight`.
-    pub fn placement(&self, prefix: &str) -> Result<Placement, FieldError> {
+    pub fn validate(&self, prefix: &str) -> Result<(), FieldError> {
         match (&self.replica_of, &self.shard, self.weight) {
-            (None, shard, weight) => Ok(Placement::NewShard(shard.clone(), weight.unwrap_or(Weight::ONE))),
-            (Some(shard), None, None) => Ok(Placement::ReplicaOf(shard.clone())),
+            (None, ..) | (Some(_), None, None) => Ok(()),
             (Some(_), Some(_), _) => {
                 Err(FieldError::new(format!("{prefix}replica_of"), "cannot be combined with shard"))
             }
@@ -287,13 +223,6 @@ impl NodeSpec {
                 "cannot be combined with replica_of: only shards have a weight",
             )),
         }
-    }
-
-    /// Creates an active node with the given ID and address.
-    #[must_use]
-    pub fn node(&self, id: NodeId, Address { host, port }: Address) -> Node {
-        let zone = self.zone.clone();
-        Node { id, host, port, zone, state: NodeState::Active, announced: None }
     }
 }
 

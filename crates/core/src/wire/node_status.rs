@@ -36,6 +36,7 @@ pub struct ServerView {
     /// Server version.
     pub version: String,
     /// The role that the server reports.
+    #[cfg_attr(feature = "openapi", schema(schema_with = schema::node_role))]
     pub role: NodeRole,
     /// Memory, keys, operations and lag.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::LoadFigures))]

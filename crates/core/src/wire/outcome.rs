@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{CauseView, PlanSummary};
+use super::{CauseView, PlanItem};
 use crate::domain::{RequestStatus, Shortfall};
 
 /// How far a request has come.
@@ -18,7 +18,7 @@ pub struct OutcomeView {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<CauseView>,
     /// The newest plan of the request. After a refresh or a follow-up, it is not the plan in the URL.
-    pub plan: PlanSummary,
+    pub plan: PlanItem,
 }
 
 /// One reason why a request is not fulfilled.

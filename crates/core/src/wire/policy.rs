@@ -99,7 +99,7 @@ pub struct LimitsPatch {
     pub pace: Option<Pace>,
     /// Replaces the weekly UTC time windows in which actions may start. An empty list allows any time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<schema::WindowText>>, max_items = 32))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<schema::WindowText>>, inline, max_items = 32))]
     pub windows: Option<Vec<Window>>,
 }
 
@@ -171,6 +171,21 @@ pub struct PolicyPatch {
     #[serde(rename = "claim_timeout", with = "crate::wire::duration::option")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::DurationText>))]
     pub claim_timeout_ms: Option<u64>,
+}
+
+impl From<Limits> for LimitsPatch {
+    fn from(limits: Limits) -> Self {
+        Self {
+            moves_per_source: Some(limits.moves_per_source),
+            moves_per_target: Some(limits.moves_per_target),
+            slots_per_move: Some(limits.slots_per_move),
+            slots_per_second: Some(limits.slots_per_second),
+            bytes_per_second: Some(limits.bytes_per_second),
+            overlap_ms: Some(limits.overlap_ms),
+            pace: Some(limits.pace),
+            windows: Some(limits.windows),
+        }
+    }
 }
 
 impl LimitsPatch {

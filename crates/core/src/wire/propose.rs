@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::plan::{GoalView, PlanView};
+use super::plan::{PlanView, RebalanceView, SummaryView};
 #[cfg(feature = "openapi")]
 use super::schema;
 use super::{
-    DesiredState, FieldError, LimitsPatch, NodeRef, NodeSpec, PlanSummary, Revision, ShardRef, StatisticsView, Text,
+    BoundsPatch, DesiredState, FieldError, LimitsPatch, NodeRef, NodeSpec, Revision, ShardRef, StatisticsView, Text,
     Timestamp,
 };
 use crate::domain::{
-    Address, Digest, NodeId, Objective, PlanId, PlanState, Principal, RolloutState, SlotRange, SlotSet, Weight,
+    Ack, Address, Digest, NodeId, PlanId, PlanState, Principal, RolloutState, SlotRange, SlotSet, Weight,
 };
 
 /// A request for one plan. Its changes have no effect until the plan starts.
@@ -21,18 +21,23 @@ use crate::domain::{
 #[serde(deny_unknown_fields)]
 #[expect(clippy::struct_excessive_bools, reason = "one field per JSON field")]
 pub struct PlanRequest {
-    /// The state that the cluster should reach. Cannot be combined with `add`, `drain`, `drain_shards` or `reweight`.
+    /// The state that the cluster should reach. Cannot be combined with `add`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub desired: Option<DesiredState>,
-    /// Nodes to add. `"HOST:PORT"` is short for an entry that has only `address`.
+    /// Nodes to add. `"HOST:PORT"` is short for an entry that has only `address`. A server that is already a node keeps
+    /// what its entry does not set, and a drained one returns to service.
     #[serde(default, deserialize_with = "super::node::deserialize_specs", skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(max_items = 4096))]
     pub add: Vec<NodeSpec>,
+    /// Draining or lost nodes to return to service, by ID or `HOST:PORT`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>, max_items = 4096))]
+    pub undrain: Vec<NodeRef>,
     /// Nodes to drain, by ID or `HOST:PORT`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>, max_items = 4096))]
     pub drain: Vec<NodeRef>,
-    /// Whether the nodes in `drain` are dead. The plan then gives up the keys that only they have.
+    /// Whether the drained nodes are dead. The plan then gives up the keys that only they have.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub lost: bool,
@@ -64,22 +69,24 @@ pub struct PlanRequest {
     )]
     #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, schema::WeightNumber>))]
     pub reweight: BTreeMap<ShardRef, Weight>,
+    /// New slot limits and pins, by the shard's ID or the `HOST:PORT` of one of its nodes.
+    #[serde(
+        default,
+        deserialize_with = "super::distinct_keys::deserialize",
+        skip_serializing_if = "BTreeMap::is_empty"
+    )]
+    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, BoundsPatch>))]
+    pub bounds: BTreeMap<ShardRef, BoundsPatch>,
     /// Moves these slots and no others. Their shard can be one that `add` or `desired` adds. Cannot be combined with
-    /// a drain, `reweight`, `goal` or `objective`.
+    /// a drain, `reweight`, `bounds` or `rebalance`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub move_slots: Option<SlotMoveRequest>,
     /// Asks for a rebalance of all shards. Without it, slots move only onto new or empty shards, off draining ones, and
-    /// to or from those whose settings change. If no change is requested, it defaults to `balance`,
+    /// to or from those whose settings change. A request without any change is a rebalance by slots,
     /// except with `start`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub goal: Option<GoalView>,
-    /// What to minimize when choosing which slots to move: the number of slot `ranges` (default), the `bytes` moved or
-    /// the number of slot `moves`. Minimizing `bytes` requires `statistics`. Minimizing `moves` makes a difference only
-    /// for the `balance_load` goal, where the default may move up to 10% more data to keep slots contiguous.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(schema_with = schema::objective, required = false))]
-    pub objective: Option<Objective>,
-    /// Per-slot statistics. They are used for this plan only and are not stored.
+    pub rebalance: Option<RebalanceView>,
+    /// Per-slot statistics. They are not stored, so a rebalance that depends on them cannot be refreshed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub statistics: Option<StatisticsView>,
     /// Overrides for the rollout limits in the cluster policy.
@@ -100,11 +107,6 @@ pub struct PlanRequest {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub discard_stray_keys: bool,
-    /// Like `repair`, but only for what stands in the way of a change: it reconnects nodes, closes open slots, and makes
-    /// the nodes forget servers that were reset. Failed nodes and unassigned slots stay as they are.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[cfg_attr(feature = "openapi", schema(required = false))]
-    pub clean_up: bool,
     /// Makes a replica the primary of its shard. Can only be combined with `reason` and `limits`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub switchover: Option<SwitchoverRequest>,
@@ -167,26 +169,21 @@ pub struct PlanResponse {
     pub generation: u64,
     /// Cluster epoch after the request.
     pub epoch: u64,
-    /// The plan, or `null` if no action is needed.
-    pub plan: Option<PlanSummary>,
-    /// The complete plan. Present only for a dry run, whose plan is not stored and cannot be read from `plan.href`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub document: Option<PlanView>,
+    /// The plan, or `null` if no action is needed. That of a dry run is not stored.
+    pub plan: Option<PlanView>,
     /// Explains why no plan was created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_plan_reason: Option<String>,
-    /// Whether the request changes a node's state, removes a node or withdraws a plan, although it gets no plan.
-    /// `notes` says which.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[cfg_attr(feature = "openapi", schema(required = false))]
-    pub acts_at_once: bool,
+    /// What a request that gets no plan changes at once, such as a zone. A dry run lists the same.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub changes: Vec<String>,
     /// Why a request that gets no plan is not fulfilled, such as a listed node that is down.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shortfalls: Vec<super::ShortfallView>,
     /// Warnings about the servers and the request.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
-    /// The `HOST:PORT` of each node that `desired` neither lists nor drains.
+    /// The `HOST:PORT` of each node that `desired` does not list, and that the request does not drain.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub unlisted: Vec<Address>,
@@ -197,7 +194,7 @@ pub struct PlanResponse {
     pub rejoining: Vec<Address>,
 }
 
-/// A brief description of a plan, used in plan lists and event streams.
+/// The fields of `PlanView` that lists, outcomes and event streams show.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PlanItem {
@@ -212,16 +209,25 @@ pub struct PlanItem {
     pub digest: Digest,
     /// What the plan does, such as `Add 10.0.0.4:6379`. The wording may change between versions.
     pub title: String,
-    /// Planning goal.
-    pub goal: GoalView,
+    /// URL path of the plan.
+    #[cfg_attr(feature = "openapi", schema(example = "/v1/clusters/default/plans/p-7q2m"))]
+    pub href: String,
+    /// URL of the plan's review page in the web console. It has no scheme or host unless the controller has a public URL.
+    #[cfg_attr(feature = "openapi", schema(example = "https://slots.example.org/ui/clusters/default/plans/p-7q2m"))]
+    pub review_url: String,
+    /// Size, duration and minimality of the plan.
+    pub summary: SummaryView,
+    /// Codes of the warnings that an approval must list in `acks`.
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    pub required_acks: Vec<Ack>,
+    /// Whether the plan starts as soon as it is approved.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    pub starts_on_approval: bool,
     /// Reason given by the author. May be empty.
     pub reason: String,
     /// Number of slots that change owner.
     pub slots: u32,
-    /// Whether the plan reaches its goal and the number of moved slots equals the lower bound.
-    pub minimal: bool,
-    /// Epoch that the plan was computed from.
-    pub base_epoch: u64,
     /// Approvals received.
     pub approvals: Vec<super::plan::ApprovalView>,
     /// Number of approvals required.
@@ -245,31 +251,11 @@ pub struct PlanItem {
 }
 
 impl PlanRequest {
-    /// Returns whether the request names no change and no special kind of plan. It may have a goal and other options.
+    /// Returns whether the request drains nodes.
     #[must_use]
-    pub fn has_only_options(&self) -> bool {
-        let is_special = self.revert.is_some()
-            || self.repair
-            || self.clean_up
-            || self.switchover.is_some()
-            || self.balance_primaries;
-        !is_special && self.desired.is_none() && self.move_slots.is_none() && !self.changes_nodes()
-    }
-
-    fn changes_nodes(&self) -> bool {
-        !(self.add.is_empty() && self.drain.is_empty() && self.drain_shards.is_empty() && self.reweight.is_empty())
-    }
-
-    fn validate_move(&self) -> Result<(), FieldError> {
-        let Some(named) = &self.move_slots else { return Ok(()) };
-        let drains =
-            |desired: &DesiredState| desired.prune || !desired.drain.is_empty() || !desired.drain_shards.is_empty();
-        let has_drain =
-            !self.drain.is_empty() || !self.drain_shards.is_empty() || self.desired.as_ref().is_some_and(drains);
-        if has_drain || !self.reweight.is_empty() || self.goal.is_some() || self.objective.is_some() {
-            return Err(FieldError::new("move_slots", "cannot be combined with a drain, reweight, goal or objective"));
-        }
-        named.slots().map(drop)
+    pub fn drains(&self) -> bool {
+        let prunes = self.desired.as_ref().is_some_and(|desired| desired.prune);
+        prunes || !self.drain.is_empty() || !self.drain_shards.is_empty()
     }
 
     /// Validates constraints that deserialization does not enforce.
@@ -277,24 +263,26 @@ impl PlanRequest {
     /// # Errors
     /// Returns [`FieldError`] if a list has duplicates, or if it has fields that cannot be combined.
     pub fn validate(&self) -> Result<(), FieldError> {
-        let check_unique = |field: &str, mut ids: Vec<&str>| {
-            ids.sort_unstable();
-            match ids.windows(2).find(|pair| pair[0] == pair[1]) {
-                Some(pair) => Err(FieldError::new(field, format!("{:?} is listed twice", pair[0]))),
-                None => Ok(()),
+        check_unique("drain", self.drain.iter().cloned().map(String::from).collect())?;
+        check_unique("drain_shards", self.drain_shards.iter().map(ToString::to_string).collect())?;
+        check_unique("add", self.add.iter().filter_map(|node| node.name.as_ref()).map(NodeId::to_string).collect())?;
+        for (shard, bounds) in &self.bounds {
+            bounds
+                .validate()
+                .map_err(|error| FieldError::new(format!("bounds.{shard}.{}", error.field), error.reason))?;
+        }
+        if let Some(named) = &self.move_slots {
+            if self.drains() || !self.reweight.is_empty() || !self.bounds.is_empty() || self.rebalance.is_some() {
+                return Err(FieldError::new(
+                    "move_slots",
+                    "cannot be combined with a drain, reweight, bounds or rebalance",
+                ));
             }
-        };
-        let drain: Vec<String> = self.drain.iter().cloned().map(String::from).collect();
-        check_unique("drain", drain.iter().map(String::as_str).collect())?;
-        let shards: Vec<String> = self.drain_shards.iter().map(ToString::to_string).collect();
-        check_unique("drain_shards", shards.iter().map(String::as_str).collect())?;
-        check_unique("add", self.add.iter().filter_map(|node| node.name.as_ref()).map(NodeId::as_str).collect())?;
-        self.validate_move()?;
-        let changes_nodes = self.changes_nodes();
+            named.slots()?;
+        }
         if let Some(desired) = &self.desired {
-            if changes_nodes {
-                let reason = "cannot be combined with add, drain, drain_shards or reweight";
-                return Err(FieldError::new("desired", reason));
+            if !self.add.is_empty() {
+                return Err(FieldError::new("desired", "cannot be combined with add"));
             }
             desired.validate()?;
         }
@@ -304,31 +292,48 @@ impl PlanRequest {
         if self.repair && !self.drain.is_empty() && !self.lost {
             return Err(FieldError::new("repair", "can drain only lost nodes"));
         }
-        let resizes = !self.drain_shards.is_empty() || !self.reweight.is_empty();
-        let has_changes = changes_nodes && (resizes || !self.repair)
+        if self.lost && !self.drains() {
+            return Err(FieldError::new("lost", "needs drain, drain_shards or desired.prune"));
+        }
+        if self.shutdown && self.keep {
+            return Err(FieldError::new("shutdown", "cannot be combined with keep"));
+        }
+        self.validate_kind()
+    }
+
+    /// Checks that the request is of only one kind.
+    fn validate_kind(&self) -> Result<(), FieldError> {
+        // A repair gives `add` and `drain` a meaning of its own.
+        let names_nodes = !self.add.is_empty() || !self.drain.is_empty();
+        let mut has_other = names_nodes && !self.repair
+            || !self.undrain.is_empty()
+            || !self.drain_shards.is_empty()
+            || !self.reweight.is_empty()
+            || !self.bounds.is_empty()
             || self.desired.is_some()
             || self.move_slots.is_some()
-            || self.goal.is_some()
-            || self.objective.is_some()
+            || self.rebalance.is_some()
             || self.statistics.is_some();
-        if self.lost && self.drain.is_empty() {
-            return Err(FieldError::new("lost", "needs drain"));
-        }
-        let mut has_other = has_changes;
-        for (field, is_set) in [
-            ("revert", self.revert.is_some()),
-            ("repair", self.repair),
-            ("clean_up", self.clean_up),
-            ("switchover", self.switchover.is_some()),
-            ("balance_primaries", self.balance_primaries),
+        for (field, is_set, allowed) in [
+            ("revert", self.revert.is_some(), "reason and limits"),
+            ("repair", self.repair, "add, drain, lost, reason and limits"),
+            ("switchover", self.switchover.is_some(), "reason and limits"),
+            ("balance_primaries", self.balance_primaries, "reason and limits"),
         ] {
             if is_set && has_other {
-                let nodes = if field == "repair" { "add, drain, lost, " } else { "" };
-                return Err(FieldError::new(field, format!("can only be combined with {nodes}reason and limits")));
+                return Err(FieldError::new(field, format!("can only be combined with {allowed}")));
             }
             has_other |= is_set;
         }
         Ok(())
+    }
+}
+
+fn check_unique(field: &str, mut names: Vec<String>) -> Result<(), FieldError> {
+    names.sort_unstable();
+    match names.windows(2).find(|pair| pair[0] == pair[1]) {
+        Some(pair) => Err(FieldError::new(field, format!("{:?} is listed twice", pair[0]))),
+        None => Ok(()),
     }
 }
 
@@ -337,15 +342,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn goal_rejects_unknown_and_duplicate_fields() {
-        let read = |goal: &str| serde_json::from_str::<PlanRequest>(&format!(r#"{{"goal":{goal}}}"#));
-        assert!(read(r#"{"kind":"budget","max_moves":3}"#).is_ok());
-        assert!(read(r#"{"kind":"budget"}"#).unwrap_err().to_string().contains("missing field `max_moves`"));
-        assert!(read(r#"{"kind":"drain_only","max_moves":3}"#).unwrap_err().to_string().contains("unknown field"));
-        let error = read(r#"{"kind":"budget","max_moves":3,"max_moves":3}"#).unwrap_err();
-        assert!(error.to_string().contains("duplicate field `max_moves`"), "{error}");
-        let error = read(r#"{"kind":"drain_only","kind":"drain_only"}"#).unwrap_err();
-        assert!(error.to_string().contains("duplicate field `kind`"), "{error}");
+    fn rebalance_rejects_unknown_and_duplicate_fields() {
+        let read = |fields: &str| serde_json::from_str::<PlanRequest>(&format!(r#"{{"rebalance":{fields}}}"#));
+        assert!(read(r#"{"max_moves":3}"#).is_ok());
+        assert!(read(r#"{"kind":"budget"}"#).is_err());
+        assert!(read(r#"{"max_moves":3,"max_moves":3}"#).is_err());
     }
 
     #[test]

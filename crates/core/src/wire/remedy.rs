@@ -9,9 +9,11 @@ use crate::domain::{Address, ClusterName, PlanId, Remedy, RemedyStep, RolloutSta
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RemedyView {
-    /// `wait`, `repair`, `cover`, `collect-keys`, `forget`, `give-up`, `import`, `remove` or `outside`. Later releases
-    /// may add kinds.
+    /// `wait`, `repair`, `cover`, `collect-keys`, `forget`, `give-up`, `adopt`, `remove`, `rebalance`,
+    /// `balance-primaries` or `outside`. Later releases may add kinds.
     pub kind: String,
+    /// What the operator can do, in words. The wording may change between versions.
+    pub hint: String,
     /// The alternatives that the API offers. `hint` says when each applies, and what a person can do instead.
     pub choices: Vec<RemedyChoice>,
     /// The data from which the CLI and the console word the `hint` with their own commands and buttons. Its form may
@@ -25,7 +27,8 @@ pub struct RemedyView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RemedyChoice {
-    /// `repair`, `discard-stray-keys`, `give-up`, `import`, `remove` or `set-address`. Later releases may add kinds.
+    /// `repair`, `discard-stray-keys`, `give-up`, `adopt`, `remove`, `set-address`, `rebalance` or
+    /// `balance-primaries`. Later releases may add kinds.
     pub kind: String,
     /// The requests to send, in order. After an abort, wait until the rollout has ended. A plan that a request proposes
     /// must be approved and run before the next request.
@@ -68,7 +71,13 @@ impl RemedyView {
                 choices.push(RemedyChoice { kind: kind.to_owned(), requests });
             }
         }
-        Self { kind: classify(remedy).to_owned(), choices, data: Some(data) }
+        Self { kind: classify(remedy).to_owned(), hint: data.to_string(), choices, data: Some(data) }
+    }
+
+    /// Converts a remedy for a cluster that has no controller.
+    pub(super) fn without_choices(remedy: &Remedy) -> Self {
+        let kind = classify(remedy).to_owned();
+        Self { kind, hint: remedy.to_string(), choices: Vec::new(), data: Some(remedy.clone()) }
     }
 }
 
@@ -81,8 +90,10 @@ const fn classify(remedy: &Remedy) -> &'static str {
         Remedy::CollectKeys => "collect-keys",
         Remedy::Forget => "forget",
         Remedy::GiveUp { .. } => "give-up",
-        Remedy::Import(_) => "import",
+        Remedy::Import(_) => "adopt",
         Remedy::Remove(_) => "remove",
+        Remedy::Rebalance => "rebalance",
+        Remedy::BalancePrimaries => "balance-primaries",
         _ => "outside",
     }
 }
@@ -94,17 +105,17 @@ fn build_request(step: &RemedyStep, base: &str) -> Option<(&'static str, RemedyR
     let node_path = |node: &Address| format!("{base}/nodes/{node}").replace('[', "%5B").replace(']', "%5D");
     let (kind, method, path, body) = match step {
         RemedyStep::Repair => propose("repair", json!({"repair": true})),
+        RemedyStep::Rebalance => propose("rebalance", json!({"rebalance": {}})),
+        RemedyStep::BalancePrimaries => propose("balance-primaries", json!({"balance_primaries": true})),
         RemedyStep::DiscardStrayKeys => {
             propose("discard-stray-keys", json!({"repair": true, "discard_stray_keys": true}))
         }
         RemedyStep::GiveUp { lost } => propose("give-up", json!({"repair": true, "lost": true, "drain": lost})),
         RemedyStep::Import { seed } => {
-            ("import", "POST", format!("{base}/import"), Some(json!({"seed": seed, "replace": true})))
+            ("adopt", "POST", format!("{base}/adopt"), Some(json!({"seed": seed, "replace": true})))
         }
-        RemedyStep::Remove { node } => ("remove", "DELETE", node_path(node), None),
-        RemedyStep::SetAddress { node, to } => {
-            ("set-address", "PATCH", node_path(node), Some(json!({"host": to.host, "port": to.port})))
-        }
+        RemedyStep::Remove { node } => ("remove", "POST", format!("{}/drain", node_path(node)), Some(json!({}))),
+        RemedyStep::SetAddress { node, to } => ("set-address", "PATCH", node_path(node), Some(json!({"address": to}))),
         RemedyStep::TakeBack { .. }
         | RemedyStep::Check
         | RemedyStep::Undrain { .. }

@@ -4,7 +4,7 @@ use strum::VariantArray;
 use utoipa::ToSchema;
 use utoipa::openapi::schema::{Object, ObjectBuilder, Type};
 
-use crate::domain::{Condition, Exposure, FindingCode, NodeRepair, Pace, PlanState, Role, RolloutState};
+use crate::domain::{Condition, Exposure, NodeRepair, Pace, PlanState, Role, RolloutState};
 
 fn one_of(names: impl IntoIterator<Item = &'static str>) -> Object {
     ObjectBuilder::new().schema_type(Type::String).enum_values(Some(names)).build()
@@ -32,12 +32,6 @@ pub fn pace() -> Object {
     one_of(Pace::ALL.map(Pace::as_str))
 }
 
-/// The schema that lists the codes of drift.
-#[must_use]
-pub fn drift_kind() -> Object {
-    one_of(FindingCode::DRIFT.iter().map(FindingCode::as_str))
-}
-
 /// The schema that lists the serialized values of [`Condition`].
 #[must_use]
 pub fn condition() -> Object {
@@ -60,6 +54,24 @@ pub fn rollout_state() -> Object {
 #[must_use]
 pub fn role() -> Object {
     one_of(Role::OF_TOKENS.into_iter().chain([Role::System, Role::Joiner]).map(Role::as_str))
+}
+
+/// The schema that lists the serialized values of [`super::NodeRole`].
+#[must_use]
+pub fn node_role() -> Object {
+    one_of(["primary", "replica"])
+}
+
+/// The schema that lists the serialized values of [`super::MemberRole`].
+#[must_use]
+pub fn member_role() -> Object {
+    one_of(["voter", "learner", "invited"])
+}
+
+/// The schema that lists the serialized values of [`crate::domain::Serving`].
+#[must_use]
+pub fn serving() -> Object {
+    one_of(["from", "to"])
 }
 
 fn principal_kind() -> Object {
@@ -134,13 +146,13 @@ pub fn rollback() -> Object {
 /// The schema that lists the serialized values of [`crate::domain::LoadMetric`].
 #[must_use]
 pub fn load_metric() -> Object {
-    one_of(["keys", "bytes", "ops"])
+    one_of(["keys", "memory", "ops"])
 }
 
-/// The schema that lists the serialized values of [`crate::domain::Objective`].
+/// The schema that lists the serialized values of [`crate::wire::plan::RebalanceBy`].
 #[must_use]
-pub fn objective() -> Object {
-    one_of(["ranges", "bytes", "moves"])
+pub fn rebalance_by() -> Object {
+    one_of(["slots", "keys", "memory", "ops"])
 }
 
 /// A name or id: a letter or digit first, then letters, digits, `.`, `_` and `-`.
@@ -157,11 +169,6 @@ pub struct HostText(#[expect(dead_code, reason = "only used to generate the sche
 #[derive(ToSchema)]
 #[schema(min_length = 3, max_length = 261, example = "10.0.4.12:6379")]
 pub struct AddressText(#[expect(dead_code, reason = "only used to generate the schema")] String);
-
-/// A host name pattern with one `{zone}` placeholder. `*` matches any characters.
-#[derive(ToSchema)]
-#[schema(min_length = 6, max_length = 253, example = "*.{zone}.example.com")]
-pub struct ZonePatternText(#[expect(dead_code, reason = "only used to generate the schema")] String);
 
 /// A duration such as `500ms`, `5s`, `1h30m` or `30d`.
 #[derive(ToSchema)]

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(feature = "openapi")]
 use super::schema;
-use super::{FieldError, PlanSummary, Revision, ShardStatusView, Text};
+use super::{FieldError, Revision, ShardStatusView};
 use crate::domain::{
     Exposure, NodeId, Shard, ShardId, ShardState, SlotRange, SlotSet, SlotTable, Weight, double_option,
 };
@@ -52,15 +52,11 @@ pub struct ShardView {
     pub status: Option<ShardStatusView>,
 }
 
-/// Updates a shard. Omitted fields are unchanged.
+/// New slot limits and pins of a shard. Omitted fields are unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-pub struct ShardPatch {
-    /// New weight.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::WeightNumber>))]
-    pub weight: Option<Weight>,
+pub struct BoundsPatch {
     /// New minimum slot count. `null` removes the bound.
     #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u16>, maximum = 16384))]
@@ -73,58 +69,6 @@ pub struct ShardPatch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<schema::SlotPair>>))]
     pub pinned: Option<Vec<SlotRange>>,
-    /// Whether to start the plan as soon as it is approved.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[cfg_attr(feature = "openapi", schema(required = false))]
-    pub start: bool,
-    /// Reason to record in the plan and the audit log.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reason: Option<Text>,
-}
-
-/// Drains a shard.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(deny_unknown_fields)]
-pub struct ShardDrainRequest {
-    /// Whether the drained nodes stay in the cluster. By default, the plan ends with their removal.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[cfg_attr(feature = "openapi", schema(required = false))]
-    pub keep: bool,
-    /// Whether to stop each server after its removal. Needs the `redis` driver.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[cfg_attr(feature = "openapi", schema(required = false))]
-    pub shutdown: bool,
-    /// Whether to start the plan as soon as it is approved.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[cfg_attr(feature = "openapi", schema(required = false))]
-    pub start: bool,
-    /// Reason to record in the plan and the audit log.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reason: Option<Text>,
-}
-
-/// The result of a shard operation.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct ShardResponse {
-    /// Cluster generation after the request.
-    pub generation: u64,
-    /// Cluster epoch after the request.
-    pub epoch: u64,
-    /// The updated shard.
-    pub shard: ShardView,
-    /// The proposed plan, or `null` if none was requested or no action is needed.
-    pub plan: Option<PlanSummary>,
-    /// Explains why a requested plan was not created.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub no_plan_reason: Option<String>,
-    /// Why a request that gets no plan is not fulfilled.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub shortfalls: Vec<super::ShortfallView>,
-    /// Warnings about the request.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub notes: Vec<String>,
 }
 
 impl ShardView {
@@ -162,7 +106,7 @@ pub struct ElectionReport {
     pub to: super::NodeRef,
 }
 
-impl ShardPatch {
+impl BoundsPatch {
     /// Validates constraints that deserialization does not enforce.
     ///
     /// # Errors

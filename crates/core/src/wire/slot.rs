@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::MovingBody;
 #[cfg(feature = "openapi")]
 use super::schema;
-use crate::domain::{Host, Node, NodeId, PlanId, ShardId, Slot, Zone};
+use crate::domain::{Address, Node, NodeId, PlanId, ShardId, Slot, Zone};
 
 /// The address of a data node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -14,11 +14,9 @@ pub struct NodeAddress {
     /// Node ID.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
     pub id: NodeId,
-    /// Host name or IP address.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::HostText))]
-    pub host: Host,
-    /// Client port.
-    pub port: u16,
+    /// The `HOST:PORT` that clients connect to.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::AddressText))]
+    pub address: Address,
     /// Failure domain.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
     pub zone: Option<Zone>,
@@ -56,14 +54,17 @@ pub struct KeySlotView {
     pub slot: SlotView,
 }
 
-/// Explains a slot's current owner and how the open plan affects the slot.
+/// Explains a slot's owner, or a plan's decision for a slot or shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ExplainView {
-    /// Slot number.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::SlotNumber))]
-    pub slot: Slot,
-    /// Owning shard, or `null` if the slot is unassigned.
+    /// Requested slot, if any.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::SlotNumber>))]
+    pub slot: Option<Slot>,
+    /// Requested shard, if any.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    pub shard: Option<ShardId>,
+    /// The shard that owns the requested slot now, if any.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
     pub owner: Option<ShardId>,
     /// Plan that the explanation refers to, if any.
@@ -73,28 +74,8 @@ pub struct ExplainView {
     pub explanation: Vec<String>,
 }
 
-/// Explains a plan's decision for one slot or shard.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct PlanExplainView {
-    /// Plan ID.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
-    pub plan: PlanId,
-    /// Requested slot, if any.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::SlotNumber>))]
-    pub slot: Option<Slot>,
-    /// Requested shard, if any.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
-    pub shard: Option<ShardId>,
-    /// The explanation, one sentence per entry.
-    pub explanation: Vec<String>,
-}
-
 impl From<&Node> for NodeAddress {
     fn from(node: &Node) -> Self {
-        let address = node.client_address();
-        Self { id: node.id.clone(), host: address.host, port: address.port, zone: node.zone.clone() }
+        Self { id: node.id.clone(), address: node.client_address(), zone: node.zone.clone() }
     }
 }

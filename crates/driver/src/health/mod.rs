@@ -21,7 +21,7 @@ const LINE_BYTES_MAX: u64 = 1024;
 const ERROR_CHARS_MAX: usize = 200;
 /// Keys that nothing stores. They are in different slots, so every node of a Redis Cluster refuses to delete both.
 const UNUSED_KEYS: [&str; 2] = ["slotkeeper:probe:1", "slotkeeper:probe:2"];
-const OTHER_PROBES: &str = "a cache with a password or TLS needs `--probe redis`, or `--probe tcp` for memcached";
+const OTHER_PROBES: &str = "a cache with a password or TLS needs the probe `redis`, or `tcp` for memcached";
 
 /// The protocol in which a cache server replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -47,8 +47,8 @@ const SCRIPT: &str = concat!(deadline_check!("1"), "return redis.pcall(unpack(AR
 const UNREPLICATED_SCRIPT: &str =
     concat!(deadline_check!("1"), "redis.set_repl(redis.REPL_NONE)\n", "return redis.pcall(unpack(ARGV, 2))");
 
-/// Returns the deadline for a command sent now, in Unix milliseconds on the server's clock. Servers before Redis 6.0 do
-/// not report their clock and get no deadline.
+/// Returns the deadline for a command sent now, in Unix milliseconds on the server's clock. A server that does not
+/// report its clock gets no deadline.
 pub(crate) fn deadline_ms(server: &NodeProbe) -> u64 {
     deadline_after_ms(server, MAX_START_DELAY)
 }

@@ -37,7 +37,7 @@ pub(super) async fn find_ip(
     Ok(found.filter(|ip| networks.check(SocketAddr::new(*ip, port)).is_ok()).unwrap_or(connected))
 }
 
-/// Returns the address at which `conn` arrived, if a port was forwarded there. Servers before Redis 6.2 do not say.
+/// Returns the address at which `conn` arrived, if a port was forwarded there.
 async fn find_forwarded_ip(conn: &Connection, port: u16) -> Result<Option<IpAddr>, ConnectionError> {
     let id = conn.request(&command(&["CLIENT", "ID"]), conn.timeout()).await?;
     let Some(id) = id.as_ref().ok().and_then(number) else { return Ok(None) };

@@ -211,12 +211,6 @@ impl NodeProbe {
         self.facts.memory.as_ref().is_none_or(MemoryFacts::may_evict)
     }
 
-    /// Returns whether the server notifies all nodes immediately when it takes ownership of a slot, as Redis 6.2 and
-    /// later do.
-    pub(crate) fn broadcasts_claims(&self) -> bool {
-        self.facts.release().is_some_and(|release| release.number >= (6, 2, 0))
-    }
-
     /// Returns whether the server reports zero keys for slots that it neither owns nor imports, as Redis 8.4 and later
     /// do.
     pub(crate) fn hides_unowned_keys(&self) -> bool {

@@ -64,12 +64,10 @@ impl SyncWait {
         self.full_syncs_before = self.full_syncs_before.or(full_syncs);
         let further = full_syncs.zip(self.full_syncs_before).map(|(now, before)| now.saturating_sub(before));
         let repeats = further.filter(|count| *count > primary.number("connected_slaves").unwrap_or(0).max(1));
-        // Servers before Redis 6.2 have only the second field of each pair. The rest of a diskless transfer is negative.
-        let bytes_left = || replica.get("master_sync_left_bytes")?.trim_start_matches('-').parse().ok();
         let position = [
             replica.number("loading_loaded_bytes"),
-            replica.number("master_sync_read_bytes").or_else(bytes_left),
-            primary.number("current_save_keys_processed").or_else(|| primary.number("rdb_current_bgsave_time_sec")),
+            replica.number("master_sync_read_bytes"),
+            primary.number("current_save_keys_processed"),
         ];
         // A repeated sync makes progress only when it gets further than those before it.
         if position > self.position || position < self.position && repeats.is_none() {

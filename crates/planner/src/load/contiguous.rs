@@ -4,7 +4,7 @@
 
 use std::cmp::Reverse;
 
-use slotkeeper_core::domain::{LoadCost, LoadMetric, Slot};
+use slotkeeper_core::domain::{LoadMetric, Slot};
 
 use super::assignment::Assignment;
 use super::bands::LoadBands;
@@ -19,6 +19,15 @@ const EXTRA_DATA_PERCENT: u64 = 10;
 /// Discard a candidate assignment if more than this many shards are outside their allowed load ranges. Fixing them by
 /// swapping slots would be too slow, because each swap scans the entire slot table.
 const UNBALANCED_MAX: usize = 128;
+
+/// What an assignment moves, and how many slot ranges it leaves.
+#[derive(Clone, Copy)]
+pub(super) struct LoadCost {
+    pub slots: u32,
+    ranges: u32,
+    keys: Option<u64>,
+    bytes: Option<u64>,
+}
 
 /// Returns how many slots, keys and bytes move if the slot owners change to `after`, and how many slot ranges result.
 pub(super) fn cost(indexed: &IndexedInput<'_>, after: &[u16]) -> LoadCost {

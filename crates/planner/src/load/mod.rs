@@ -6,22 +6,20 @@
 //! 2. [`bound`] computes the lower bound on slot moves.
 //! 3. [`search`] finds an assignment of slots to shards.
 //! 4. [`compact`] reduces the number of slot ranges without adding moves.
-//! 5. [`contiguous`] finds an alternative with more moves and fewer ranges. The objective selects one of the two.
+//! 5. [`contiguous`] accepts a few more moves for fewer ranges.
 //! 6. [`order`] orders the moves.
 
 use assignment::Assignment;
 use bands::LoadBands;
 use bound::Bound;
 use ranking::Ranking;
-use slotkeeper_core::domain::{
-    HotSlot, Limits, LoadCosts, LoadMetric, LoadReport, Objective, PlanBody, ShardLoad, Slot, Tolerance,
-};
+use slotkeeper_core::domain::{HotSlot, Limits, LoadMetric, LoadReport, PlanBody, ShardLoad, Slot, Tolerance};
 
 use super::explain::no_load_message;
 use super::model::goal::TargetCounts;
 use super::model::index::IndexedInput;
 use super::model::targets::Bands;
-use super::{PlanError, schedule, tolerance_curve};
+use super::{PlanError, schedule};
 
 mod assignment;
 mod bands;
@@ -38,23 +36,41 @@ pub(super) fn plan(
     indexed: &IndexedInput<'_>,
     metric: LoadMetric,
     tolerance: Tolerance,
-    objective: Objective,
     limits: &Limits,
 ) -> Result<PlanBody, PlanError> {
-    let loads = indexed.slot_metric(metric, "the goal balance_load")?;
+    plan_with(indexed, metric, tolerance, limits, contiguous::owners)
+}
+
+/// Plans without accepting more moves for fewer ranges, so that tests can compare the search with its lower bound.
+#[cfg(test)]
+pub(super) fn plan_fewest_moves(
+    indexed: &IndexedInput<'_>,
+    metric: LoadMetric,
+    tolerance: Tolerance,
+    limits: &Limits,
+) -> Result<PlanBody, PlanError> {
+    plan_with(indexed, metric, tolerance, limits, |indexed, loads, bands, baseline| {
+        let owners = contiguous::owners(indexed, loads, bands, baseline);
+        let adds_moves = contiguous::cost(indexed, &owners).slots > contiguous::cost(indexed, baseline).slots;
+        if adds_moves { baseline.to_vec() } else { owners }
+    })
+}
+
+fn plan_with(
+    indexed: &IndexedInput<'_>,
+    metric: LoadMetric,
+    tolerance: Tolerance,
+    limits: &Limits,
+    reduce_ranges: impl Fn(&IndexedInput<'_>, &[u64], &LoadBands, &[u16]) -> Vec<u16>,
+) -> Result<PlanBody, PlanError> {
+    let loads = indexed.slot_metric(metric)?;
     check_unweighted_shards(indexed)?;
     let ranking = Ranking::new(indexed, loads);
     let bands = LoadBands::new(indexed, loads, &ranking, tolerance);
     let bound = Bound::of(indexed, loads, &ranking, &bands);
     let after = search::owners(indexed, loads, &ranking, &bands, bound.moves);
-    let mut few_moves = compact::owners(indexed, loads, &bands, after);
-    let few_ranges = contiguous::owners(indexed, loads, &bands, &few_moves);
-    let cost = |owners: &[u16]| contiguous::cost(indexed, owners);
-    if cost(&few_ranges).slots <= cost(&few_moves).slots {
-        few_moves.clone_from(&few_ranges);
-    }
-    let costs = LoadCosts { objective, ranges: cost(&few_ranges), moves: cost(&few_moves) };
-    let after = if objective == Objective::Moves { few_moves } else { few_ranges };
+    let baseline = compact::owners(indexed, loads, &bands, after);
+    let after = reduce_ranges(indexed, loads, &bands, &baseline);
     let mut targets = vec![0_u32; indexed.shards.len()];
     after.iter().filter(|&&owner| owner != indexed.no_owner).for_each(|&owner| targets[usize::from(owner)] += 1);
     let within = indexed.bounds.iter().map(|b| (b.lb, b.ub)).unzip();
@@ -65,18 +81,13 @@ pub(super) fn plan(
     let before = Assignment::loads(indexed, loads, &indexed.owners);
     let after = Assignment::loads(indexed, loads, &after);
     let floor = bands.floor(indexed, loads, &ranking);
-    let mut figures = figures(indexed, metric, [tolerance, floor], loads, &bands, &bound, [&before, &after]);
-    figures.costs = costs;
-    body.figures.curve = tolerance_curve::sample(|tolerance| {
-        let bands = LoadBands::new(indexed, loads, &ranking, tolerance);
-        Bound::of(indexed, loads, &ranking, &bands).moves
-    });
+    let figures = figures(indexed, metric, [tolerance, floor], loads, &bands, &bound, [&before, &after]);
     if body.actions.is_empty() {
         body.no_plan_reason = Some(match &figures.unreached {
             _ if figures.total == 0 => format!("{}: there is nothing to balance", no_load_message(&figures)),
             Some(reason) => format!("no move improves the balance of {}: {reason}", metric.as_str()),
             None => {
-                format!("every shard's {} are already within {} % of its share", metric.as_str(), tolerance.percent())
+                format!("every shard's {} are already within {} % of its share", metric.unit(), tolerance.percent())
             }
         });
     }
@@ -131,7 +142,6 @@ fn figures(
         floor,
         unreached: None,
         hot: hot.collect(),
-        costs: LoadCosts::default(),
         shards: (0..indexed.shards.len()).map(shard).collect(),
     };
     // `reached` is the largest deviation of any shard from its fair share by weight. It can exceed the tolerance even
@@ -143,7 +153,7 @@ fn figures(
 }
 
 fn unreached_reason(indexed: &IndexedInput<'_>, figures: &LoadReport, farthest: usize) -> String {
-    let metric = figures.metric.as_str();
+    let metric = figures.metric.unit();
     let tolerance = figures.requested.percent();
     let floor = figures.floor.percent();
     if let Some(hot) = figures.hot.first() {

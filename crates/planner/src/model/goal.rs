@@ -26,10 +26,6 @@ impl TargetCounts {
             Goal::Balance { tolerance } => Ok(Self::balance(indexed, tolerance)),
             Goal::Budget { max_moves } => Ok(Self::budget(indexed, max_moves)),
             Goal::DrainOnly => Self::drain(indexed),
-            Goal::BalanceAbove { trigger } if is_triggered(indexed, trigger) => {
-                Ok(Self::balance(indexed, Tolerance(0)))
-            }
-            Goal::BalanceAbove { .. } => Ok(Self::unchanged(indexed)),
             Goal::BalanceLoad { .. } => unreachable!("load goals are handled by the load planner"),
         }
     }
@@ -42,11 +38,6 @@ impl TargetCounts {
         let targets =
             choose(&indexed.counts, &bands, &indexed.shares, indexed.unassigned, indexed.total, |i| indexed.first[i]);
         Self { bands, targets, left_unassigned: 0 }
-    }
-
-    fn unchanged(indexed: &IndexedInput<'_>) -> Self {
-        let targets = indexed.counts.clone();
-        Self { bands: Bands::fixed(&targets), targets, left_unassigned: indexed.unassigned }
     }
 
     /// Moves slots off draining shards only; unassigned slots remain unassigned. The slots go to the shards with the
@@ -101,27 +92,4 @@ impl TargetCounts {
         let targets = budget::counts(indexed, max_moves);
         Self { bands: Bands::fixed(&targets), targets, left_unassigned: 0 }
     }
-}
-
-/// Whether the cluster needs rebalancing by the threshold rule of `redis-cli --cluster rebalance`. It does if a shard's
-/// slot count differs from its ideal count by more than the fraction `trigger` of its current count, or if a shard is
-/// empty although its ideal count exceeds one. Unassigned slots and shards outside their slot count limits always
-/// trigger a rebalance.
-pub(crate) fn is_triggered(indexed: &IndexedInput<'_>, trigger: Tolerance) -> bool {
-    const MILLION: i128 = 1_000_000;
-    let far = |shard: usize| {
-        let count = indexed.counts[shard];
-        let shares = &indexed.shares;
-        let deviation = i128::from(shares.deviation(shard, count).abs());
-        match count {
-            0 => deviation > i128::from(shares.unit),
-            count => deviation * MILLION > i128::from(trigger.0) * i128::from(count) * i128::from(shares.unit),
-        }
-    };
-    let out_of_bounds = |shard: usize| {
-        let count = indexed.counts[shard];
-        let bounds = indexed.bounds[shard];
-        count < bounds.lb || bounds.ub < count
-    };
-    indexed.unassigned > 0 || (0..indexed.counts.len()).any(|shard| out_of_bounds(shard) || far(shard))
 }

@@ -81,12 +81,12 @@ impl<'a> IndexedInput<'a> {
     }
 
     /// Returns `metric` for every slot. Fails unless the statistics cover all assigned slots.
-    pub fn slot_metric(&self, metric: LoadMetric, needed_by: &'static str) -> Result<&'a [u64], PlanError> {
+    pub fn slot_metric(&self, metric: LoadMetric) -> Result<&'a [u64], PlanError> {
         let Some(statistics) = self.statistics else {
-            return Err(PlanError::StatisticsMissing { metric, needed_by });
+            return Err(PlanError::StatisticsMissing { metric });
         };
         let Some(figures) = statistics.of(metric) else {
-            return Err(PlanError::ColumnMissing { metric, needed_by });
+            return Err(PlanError::ColumnMissing { metric });
         };
         if statistics.listed().len() == SLOT_COUNT {
             return Ok(figures);

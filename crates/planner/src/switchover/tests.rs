@@ -79,7 +79,7 @@ fn concentration_is_reported_only_if_another_layout_avoids_it() {
         roles.check_concentration().map(|finding| finding.to_string()).unwrap_or_default()
     };
     assert!(report("a1 b1, a2 c1, a3 b1").starts_with("zone a has 3 of 3 primaries"));
-    assert!(report("a1 b1, a2 c1, c1 b1").ends_with("--balance-primaries"));
+    assert!(report("a1 b1, a2 c1, c1 b1").ends_with("to spread them"));
     assert!(report("a1 a2, a1 a3, a2 a3").starts_with("host a1 has 2 of 3 primaries"));
     assert!(report("a1, a2, a3, b1, c1").ends_with("to elect their replicas"));
     assert_eq!(report("a1, a2, b1, c1"), "", "one of three zones must have two of four primaries");

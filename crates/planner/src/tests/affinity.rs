@@ -1,6 +1,6 @@
 //! Tests that slots return to their previous owners without extra moves.
 
-use slotkeeper_core::domain::{ActionKind, Goal, Objective, PlanBody, ShardState, Slot, SlotTable, Tolerance};
+use slotkeeper_core::domain::{ActionKind, Goal, PlanBody, ShardState, Slot, SlotTable, Tolerance};
 use slotkeeper_test_support::cases;
 
 use super::{BALANCE, Cluster, limits};
@@ -17,7 +17,7 @@ fn record(history: &mut OwnerHistory, body: &PlanBody) {
 impl Cluster {
     /// Returns a verified plan and asserts that it moves no more slots than a plan made without `history`.
     fn plan_with_history(&self, goal: Goal, history: &OwnerHistory) -> PlanBody {
-        let body = plan_with_history(&self.input(), goal, Objective::Ranges, &limits(), history).unwrap();
+        let body = plan_with_history(&self.input(), goal, &limits(), history).unwrap();
         check(&self.input(), goal, &limits(), &body).unwrap_or_else(|violations| panic!("{violations:#?}"));
         let without = plan(&self.input(), goal, &limits()).unwrap();
         assert_eq!(without.summary.slots, body.summary.slots);

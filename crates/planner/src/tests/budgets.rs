@@ -2,14 +2,14 @@
 //! compute the imbalance independently of the planner.
 
 use proptest::prelude::*;
-use slotkeeper_core::domain::{ActionKind, Goal, ShardState, SlotSet};
+use slotkeeper_core::domain::{ActionKind, Goal, SlotSet};
 use slotkeeper_test_support::cases;
 
-use super::objectives::{counts, indexed, shards};
+use super::selection::{counts, indexed, shards};
 use super::{BALANCE, Cluster, id, limits, range};
+use crate::check;
 use crate::model::goal::TargetCounts;
 use crate::model::quota::{Bounds, water_fill};
-use crate::{check, plan};
 
 /// Builds a cluster in which shard `i` owns one range of `owned[i]` slots. Remaining slots are unassigned.
 fn cluster(weights: &[u32], owned: &[i64]) -> Cluster {
@@ -197,42 +197,4 @@ fn budget_fills_low_weight_shard_first() {
     assert!(rejected(2, 2).contains("a different receiver would improve"));
     assert!(rejected(1, 1).contains("budget usage: 1 of 2 moves used, but another would improve the balance"));
     assert!(rejected(1, 3).contains("budget usage: 3 moves exceed the limit of 2"));
-}
-
-#[test]
-fn drains_and_bound_violations_ignore_the_trigger() {
-    let above = |cluster: &Cluster| {
-        let goal = Goal::BalanceAbove { trigger: slotkeeper_core::domain::Tolerance::from_percent("100").unwrap() };
-        let body = cluster.plan(goal);
-        (body.summary.slots, body.no_plan_reason)
-    };
-    let with = |change: fn(&mut Cluster)| {
-        let mut cluster = Cluster::equal(4);
-        change(&mut cluster);
-        above(&cluster).0
-    };
-    assert_eq!(
-        above(&Cluster::equal(4)).1.unwrap(),
-        "no shard deviates from its share by more than 100 % of its slots"
-    );
-    assert_eq!(with(|c| c.drain(1)), 4096);
-    assert_eq!(with(|c| c.shards[1].weight = super::weight(0)), 4096);
-    assert_eq!(with(|c| c.shards[1].max_slots = Some(4000)), 96);
-    assert_eq!(with(|c| c.shards[1].min_slots = Some(4200)), 104);
-    assert_eq!(with(|c| _ = (c.drain(1), c.lost.insert(id(1)))), 4096);
-    // A draining shard that owns only pinned slots keeps them and does not trigger a rebalance.
-    let pinned = |last: usize| {
-        let mut cluster = Cluster::equal(4);
-        cluster.drain(1);
-        cluster.shards[1].pinned.insert_range(range(4096, last));
-        assert_eq!(cluster.shards[1].state, ShardState::Draining);
-        above(&cluster).0
-    };
-    assert_eq!((pinned(4195), pinned(8191)), (3996, 0));
-    let goal = Goal::BalanceAbove { trigger: slotkeeper_core::domain::Tolerance(1_000_000) };
-    let mut drained = Cluster::equal(4);
-    let nothing = plan(&drained.input(), goal, &limits()).unwrap();
-    drained.drain(1);
-    // The verifier also treats a drain as a trigger, so it rejects the empty plan.
-    assert!(check(&drained.input(), goal, &limits(), &nothing).unwrap_err().join("\n").contains("outside its band"));
 }

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use slotkeeper_core::domain::{
-    Action, ActionId, ActionKind, Base, ClusterId, Fingerprint, Goal, Instant, Intent, LoadMetric, NodeId, Objective,
-    Plan, PlanBody, PlanId, Principal, Slot, SlotSet, Statistics, Tolerance, Version,
+    Action, ActionId, ActionKind, Base, ClusterId, Fingerprint, Goal, Instant, Intent, LoadMetric, NodeId, Plan,
+    PlanBody, PlanId, Principal, Slot, SlotSet, Statistics, Tolerance, Version,
 };
 
 use super::{BALANCE, Cluster, id, limits, range};
-use crate::{OwnerHistory, SlotHistory, explain_shard, explain_slot, plan_for, repair, with_leading_waves};
+use crate::{OwnerHistory, SlotHistory, explain_shard, explain_slot, repair, with_leading_waves};
 
 fn example() -> Cluster {
     let mut cluster = Cluster::new();
@@ -150,14 +150,7 @@ fn explains_returned_and_unassigned_slots() {
     cluster.add(1);
     let mut history = OwnerHistory::default();
     history.record_move(&id(4), &id(2), &[range(4100, 4199)]);
-    let body = crate::plan_with_history(
-        &cluster.input(),
-        BALANCE,
-        slotkeeper_core::domain::Objective::Ranges,
-        &limits(),
-        &history,
-    )
-    .unwrap();
+    let body = crate::plan_with_history(&cluster.input(), BALANCE, &limits(), &history).unwrap();
     let plan = plan_of(&cluster, body);
     let moved = Slot::at(4150);
     let known = SlotHistory { owner: cluster.table.owner(moved), previous_owner: history.previous_owner(moved) };
@@ -354,25 +347,6 @@ fn explains_hot_slots_and_bounds_in_load_plan() {
     let lines = explain_shard(&plan, donor).unwrap();
     let reason = "it is within its band, but compensates for the min_slots or max_slots of s-0000";
     assert!(lines.iter().any(|sentence| sentence == reason), "{lines:#?}");
-}
-
-#[test]
-fn explains_bytes_objective() {
-    let mut cluster = Cluster::equal(2);
-    cluster.add(1);
-    let mut statistics = Statistics::new(&[LoadMetric::Bytes], None).unwrap();
-    (0..16384).for_each(|slot| statistics.add(Slot::at(slot), &[u64::from(slot % 2 == 0)]).unwrap());
-    cluster.statistics = Some(statistics);
-    let body = plan_for(&cluster.input(), BALANCE, Objective::Bytes, &limits()).unwrap();
-    let plan = plan_of(&cluster, body);
-    // 5461 slots move, and each source shard has 4096 empty slots to choose from, so no bytes need to move.
-    let lines = slot(&cluster, &plan, 1);
-    assert_eq!("this slot of s-0000 was selected to minimize bytes moved (0 in total)", lines[3]);
-    let lines = slot(&cluster, &plan, 0);
-    assert_eq!(
-        "s-0000 keeps 5461 of its 8192 slots; the slots to move are selected to minimize bytes moved (0 in total)",
-        lines[2]
-    );
 }
 
 #[test]

@@ -2,12 +2,12 @@
 
 use proptest::prelude::*;
 use slotkeeper_core::domain::{
-    ActionKind, Goal, Limits, LoadMetric, NodeId, Objective, PlanBody, Slot, SlotRange, SlotSet, Statistics, Tolerance,
+    ActionKind, Goal, Limits, LoadMetric, NodeId, PlanBody, Slot, SlotRange, SlotSet, Statistics, Tolerance,
 };
 use slotkeeper_test_support::cases;
 
 use super::{BALANCE, Cluster, id, limits, range, weight};
-use crate::{PlanError, check, check_revert, plan, plan_for, revert, with_leading_waves};
+use crate::{PlanError, check, check_revert, plan, revert, with_leading_waves};
 
 fn plan_error(cluster: &Cluster, goal: Goal) -> String {
     plan(&cluster.input(), goal, &limits()).unwrap_err().to_string()
@@ -304,19 +304,17 @@ fn clusters() -> impl Strategy<Value = Cluster> {
     })
 }
 
-fn goals() -> impl Strategy<Value = (Goal, Objective)> {
+fn goals() -> impl Strategy<Value = Goal> {
     let tolerance = || prop_oneof![Just(0), Just(50_000), 1_u32..1_000_000].prop_map(Tolerance);
     let goal = prop_oneof![
         Just(BALANCE),
         (1_u32..200_000).prop_map(|ppm| Goal::Balance { tolerance: Tolerance(ppm) }),
         Just(Goal::DrainOnly),
         (0_u32..6000).prop_map(|max_moves| Goal::Budget { max_moves }),
-        (0_u32..500_000).prop_map(|ppm| Goal::BalanceAbove { trigger: Tolerance(ppm) }),
     ];
     let by_load = (prop::sample::select(LoadMetric::ALL.to_vec()), tolerance())
-        .prop_map(|(metric, tolerance)| (Goal::BalanceLoad { metric, tolerance }, Objective::Ranges));
-    let objective = prop::sample::select(vec![Objective::Ranges, Objective::Bytes, Objective::Moves]);
-    prop_oneof![4 => (goal, objective), 1 => by_load]
+        .prop_map(|(metric, tolerance)| Goal::BalanceLoad { metric, tolerance });
+    prop_oneof![4 => goal, 1 => by_load]
 }
 
 /// Generates either sparse loads or dense loads with outliers.
@@ -357,13 +355,13 @@ proptest! {
     #[test]
     fn verifier_accepts_every_generated_plan(
         cluster in clusters(),
-        (goal, objective) in goals(),
+        goal in goals(),
         statistics in prop::option::weighted(0.8, statistics()),
         limits in limit_sets(),
     ) {
         let cluster = Cluster { statistics, ..cluster };
         // Rejected inputs do not count as cases, and proptest fails if there are too many of them.
-        let body = match plan_for(&cluster.input(), goal, objective, &limits) {
+        let body = match plan(&cluster.input(), goal, &limits) {
             Ok(body) => body,
             Err(PlanError::StatisticsMissing { .. }) if cluster.statistics.is_none() => {
                 return Err(TestCaseError::reject("no statistics"));

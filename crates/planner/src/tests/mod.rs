@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Check, DriverKind, Goal, Limits, NodeId, Objective, PlanBody, Shard, ShardId, ShardState, Slot, SlotRange,
-    SlotTable, Statistics, Tolerance, Weight,
+    Check, DriverKind, Goal, Limits, NodeId, PlanBody, Shard, ShardId, ShardState, Slot, SlotRange, SlotTable,
+    Statistics, Tolerance, Weight,
 };
 
-use super::{Input, ReviewInput, check, checks, plan_for};
+use super::{Input, ReviewInput, check, checks};
 
 mod budgets;
-mod objectives;
+mod selection;
 mod verify;
 mod explain;
 mod reference;
@@ -123,15 +123,18 @@ impl Cluster {
     }
 
     pub fn plan_within(&self, goal: Goal, limits: &Limits) -> PlanBody {
-        self.plan_for(goal, Objective::Ranges, limits)
+        self.verify(goal, limits, crate::plan(&self.input(), goal, limits).unwrap())
     }
 
+    /// Returns a verified load plan that accepts no extra move for fewer ranges.
     pub fn plan_fewest_moves(&self, goal: Goal) -> PlanBody {
-        self.plan_for(goal, Objective::Moves, &limits())
+        let Goal::BalanceLoad { metric, tolerance } = goal else { panic!("{goal:?} is not a load goal") };
+        let input = self.input();
+        let indexed = crate::IndexedInput::new(&input).unwrap();
+        self.verify(goal, &limits(), crate::load::plan_fewest_moves(&indexed, metric, tolerance, &limits()).unwrap())
     }
 
-    fn plan_for(&self, goal: Goal, objective: Objective, limits: &Limits) -> PlanBody {
-        let body = plan_for(&self.input(), goal, objective, limits).unwrap();
+    fn verify(&self, goal: Goal, limits: &Limits, body: PlanBody) -> PlanBody {
         if let Err(violations) = check(&self.input(), goal, limits, &body) {
             panic!("the verifier rejected the plan: {violations:#?}\n{:#?}", body.summary);
         }

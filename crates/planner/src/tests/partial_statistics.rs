@@ -1,9 +1,9 @@
 //! Incomplete statistics must never produce understated totals.
 
-use slotkeeper_core::domain::{CheckLevel, LoadMetric, Objective, PlanBody, Slot, Statistics};
+use slotkeeper_core::domain::{CheckLevel, LoadMetric, PlanBody, Slot, Statistics};
 
 use super::{BALANCE, Cluster, limits};
-use crate::{PlanError, check, plan_for};
+use crate::check;
 
 /// Builds a cluster that grows from one shard to two. Its statistics cover only the slots that `listed` accepts, each
 /// with 3 keys and 5 bytes.
@@ -28,26 +28,21 @@ fn incomplete_statistics_omit_totals() {
     let complete = halves(|_| true);
     let body = complete.plan(BALANCE);
     assert_eq!((body.summary.keys_est, body.summary.bytes_est), (Some(8192 * 3), Some(8192 * 5)));
-    assert_eq!(body.figures.costs.unwrap().chosen.bytes, 8192 * 5);
     assert_eq!(warning(&complete, &body), None);
 
     let every_other = halves(|slot| slot.index() % 2 == 0);
     let partial = every_other.plan(BALANCE);
-    assert_eq!((partial.summary.keys_est, partial.summary.bytes_est, partial.figures.costs), (None, None, None));
+    assert_eq!((partial.summary.keys_est, partial.summary.bytes_est), (None, None));
     assert_eq!(partial.summary.slots, 8192);
-    let text = "the statistics omit 8192 assigned slots, including 4096 of the 8192 slots that move: key, byte \
-                and cost totals are omitted";
+    let text = "the statistics omit 8192 assigned slots, including 4096 of the 8192 slots that move: key and \
+                byte totals are omitted";
     assert_eq!(warning(&every_other, &partial).as_deref(), Some(text));
-    let rejected = plan_for(&every_other.input(), BALANCE, Objective::Bytes, &limits()).unwrap_err();
-    assert!(matches!(rejected, PlanError::SlotsMissing { missing: 8192, .. }), "{rejected}");
 
     let violations = check(&every_other.input(), BALANCE, &limits(), &body).unwrap_err().join("; ");
     assert!(violations.contains("summary: bytes_est: the plan has 40960, expected no value"), "{violations}");
-    assert!(violations.contains("costs: present although the statistics omit 8192 assigned slots"), "{violations}");
 }
 
-/// If the statistics cover only the moved slots, the plan reports the keys and bytes moved, but cannot compare its cost
-/// with that of the other objective.
+/// If the statistics cover only the moved slots, the plan reports the keys and bytes moved.
 #[test]
 fn totals_are_reported_if_moved_slots_are_listed() {
     let mut without_statistics = halves(|_| true);
@@ -56,10 +51,9 @@ fn totals_are_reported_if_moved_slots_are_listed() {
     let cluster = halves(|slot| moved.contains(slot));
     let body = cluster.plan(BALANCE);
     assert_eq!((body.summary.keys_est, body.summary.bytes_est), (Some(8192 * 3), Some(8192 * 5)));
-    assert_eq!(body.figures.costs, None);
     assert!(
         warning(&cluster, &body)
             .unwrap()
-            .ends_with(", including 0 of the 8192 slots that move: costs are not compared")
+            .ends_with(", including 0 of the 8192 slots that move: the totals are complete")
     );
 }

@@ -28,7 +28,7 @@ fn plan(cluster: &Cluster, former: &[Shard]) -> PlanBody {
 }
 
 fn plan_in(cluster: &Cluster, scope: &Resizes) -> PlanBody {
-    let body = plan_scoped(&cluster.input(), scope, Objective::Ranges, &limits(), &OwnerHistory::default()).unwrap();
+    let body = plan_scoped(&cluster.input(), scope, &limits(), &OwnerHistory::default()).unwrap();
     check_scoped(&cluster.input(), scope, &limits(), &body).unwrap();
     body
 }

@@ -1,12 +1,11 @@
 //! The verifier must reject corrupted plans and identify the violation.
 
 use slotkeeper_core::domain::{
-    Action, ActionId, ActionKind, Goal, Limits, LoadMetric, Objective, PlanBody, Quota, ShardState, Slot, SlotRange,
-    Statistics,
+    Action, ActionId, ActionKind, Goal, Limits, LoadMetric, PlanBody, Quota, ShardState, Slot, SlotRange, Statistics,
 };
 
 use super::{BALANCE, Cluster, id, limits, range, weight};
-use crate::{Input, check, plan, plan_for};
+use crate::{Input, check, plan};
 
 /// Ten shards plus a new one, with a drain, pinned slots and a `max_slots` limit.
 fn cluster() -> Cluster {
@@ -94,22 +93,17 @@ fn verifier_reports_each_corruption() {
 }
 
 #[test]
-fn verifier_rejects_corrupted_costs() {
+fn verifier_rejects_corrupted_estimates() {
     type Corruption = (&'static str, fn(&mut PlanBody));
     let mut cluster = cluster();
     let mut statistics = Statistics::new(&[LoadMetric::Bytes, LoadMetric::Keys], None).unwrap();
     (0..16384).for_each(|slot| statistics.add(Slot::at(slot), &[slot as u64 * 7919 % 1000, 3]).unwrap());
     cluster.statistics = Some(statistics);
-    let valid = plan_for(&cluster.input(), BALANCE, Objective::Bytes, &limits()).unwrap();
+    let valid = plan(&cluster.input(), BALANCE, &limits()).unwrap();
     check(&cluster.input(), BALANCE, &limits(), &valid).unwrap();
-    let corruptions: [Corruption; 7] = [
+    let corruptions: [Corruption; 2] = [
         ("summary: keys_est", |b| b.summary.keys_est = Some(1)),
         ("summary: bytes_est", |b| b.summary.bytes_est = None),
-        ("costs: bytes", |b| b.figures.costs.as_mut().unwrap().chosen.bytes -= 1),
-        ("costs: ranges", |b| b.figures.costs.as_mut().unwrap().chosen.ranges -= 1),
-        ("costs: the other objective costs less", |b| b.figures.costs.as_mut().unwrap().other.bytes = 1),
-        ("curve: moves at 0 %", |b| b.figures.curve[0].moves -= 1),
-        ("curve: missing", |b| b.figures.curve.clear()),
     ];
     for (expected, corrupt) in corruptions {
         let mut body = valid.clone();
@@ -117,28 +111,8 @@ fn verifier_rejects_corrupted_costs() {
         let found = violations(&cluster, BALANCE, &limits(), &body);
         assert!(found.contains(expected), "expected {expected:?} in:\n{found}");
     }
-    let mut few_ranges = plan(&cluster.input(), BALANCE, &limits()).unwrap();
-    few_ranges.figures.costs.as_mut().unwrap().other.bytes += 1;
-    assert!(violations(&cluster, BALANCE, &limits(), &few_ranges).contains("costs: bytes of the other objective"));
-}
-
-/// The plan reports its costs correctly but does not minimize bytes: within the tolerance, another shard could give
-/// slots that hold less data.
-#[test]
-fn verifier_rejects_donor_with_larger_slots() {
-    let mut cluster = Cluster::equal(3);
-    cluster.add(1);
-    let mut statistics = Statistics::new(&[LoadMetric::Bytes], None).unwrap();
-    (0..16384).for_each(|slot| statistics.add(Slot::at(slot), &[if slot < 5462 { 1 } else { 9 }]).unwrap());
-    cluster.statistics = Some(statistics);
-    let goal = Goal::Balance { tolerance: slotkeeper_core::domain::Tolerance(100_000) };
-    let mut body = plan(&cluster.input(), goal, &limits()).unwrap();
-    body.figures.costs.as_mut().unwrap().objective = Objective::Bytes;
-    let found = violations(&cluster, goal, &limits(), &body);
-    assert!(found.contains("more bytes than one that another could give instead"), "{found}");
-    let best = plan_for(&cluster.input(), goal, Objective::Bytes, &limits()).unwrap();
-    check(&cluster.input(), goal, &limits(), &best).unwrap();
-    assert!(best.summary.bytes_est < body.summary.bytes_est);
+    cluster.statistics = None;
+    assert!(violations(&cluster, BALANCE, &limits(), &valid).contains("without the statistics"));
 }
 
 fn moving(

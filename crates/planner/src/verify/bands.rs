@@ -32,10 +32,6 @@ impl Expected {
                 Self { bands: shares.iter().map(|share| within(share, 0)).collect(), assigns: true, fixed_slots: false }
             }
             Goal::DrainOnly => Self::drain(input, replay, violations),
-            Goal::BalanceAbove { trigger } if is_triggered(trigger.0, input, replay, shares) => {
-                Self { bands: shares.iter().map(|share| within(share, 0)).collect(), assigns: true, fixed_slots: false }
-            }
-            Goal::BalanceAbove { .. } => Self::unchanged(replay),
             // For a load goal, check only each shard's slot count limits here. The `load` module checks the loads.
             Goal::BalanceLoad { .. } => Self {
                 bands: shares.iter().map(|share| share.bounds.clone()).collect(),
@@ -50,14 +46,6 @@ impl Expected {
     pub fn counts(replay: &Replay) -> Self {
         Self {
             bands: replay.count_after.iter().map(|&count| count..=count).collect(),
-            assigns: false,
-            fixed_slots: false,
-        }
-    }
-
-    fn unchanged(replay: &Replay) -> Self {
-        Self {
-            bands: replay.count_before.iter().map(|&count| count..=count).collect(),
             assigns: false,
             fixed_slots: false,
         }
@@ -99,27 +87,6 @@ impl Expected {
         };
         Self { bands, assigns: false, fixed_slots: false }
     }
-}
-
-/// Whether the cluster needs rebalancing by the threshold rule of `redis-cli`. It does if a shard's slot count differs
-/// from its ideal count by more than `ppm` millionths of its current count, or if a shard is empty although its ideal
-/// count exceeds 1. Unassigned slots and shards outside their slot count limits always trigger a rebalance.
-fn is_triggered(ppm: u32, input: &Input<'_>, replay: &Replay, shares: &[Share]) -> bool {
-    let owned: u32 = replay.count_before.iter().sum();
-    let mut all = input.shards.iter().zip(shares).zip(&replay.count_before);
-    owned < 16384
-        || all.any(|((owner, share), &count)| {
-            let allowed = i128::from(*share.bounds.start())..=i128::from(*share.bounds.end());
-            let lost = input.lost.contains(&owner.id) && count > 0;
-            let count = i128::from(count);
-            let scaled = count * share.den;
-            lost || !allowed.contains(&count)
-                || if count == 0 {
-                    share.num > share.den
-                } else {
-                    (scaled - share.num).abs() * 1_000_000 > i128::from(ppm) * scaled
-                }
-        })
 }
 
 /// Returns the minimum number of moves for exact balance.

@@ -16,7 +16,7 @@ use super::Input;
 
 mod bands;
 mod budget;
-mod costs;
+mod estimates;
 mod load;
 mod replay;
 mod scope;
@@ -47,11 +47,6 @@ pub fn check(input: &Input<'_>, goal: Goal, limits: &Limits, body: &PlanBody) ->
         if let Goal::BalanceLoad { metric, tolerance } = goal {
             load::check(metric, tolerance, input, &replay, body, &mut violations);
         }
-        if let Some(costs) = &body.figures.costs {
-            costs::cheapest(input, &replay, &expected.bands, costs, &mut violations);
-            costs::other(input, &replay, &expected.bands, costs, &mut violations);
-        }
-        costs::curve(goal, &replay, &shares, &body.figures.curve, &mut violations);
         certificate(input, &replay, &expected, body, &mut violations);
     }
     violations.into_result()
@@ -72,13 +67,6 @@ pub fn check_scoped(input: &Input<'_>, scope: &Resizes, limits: &Limits, body: &
         } else {
             Expected::of(Goal::EXACT_BALANCE, input, &replay, &shares, &mut violations)
         };
-        if let Some(costs) = &body.figures.costs {
-            costs::cheapest(input, &replay, &expected.bands, costs, &mut violations);
-            costs::other(input, &replay, &expected.bands, costs, &mut violations);
-        }
-        if !body.figures.curve.is_empty() {
-            costs::curve(Goal::EXACT_BALANCE, &replay, &shares, &body.figures.curve, &mut violations);
-        }
         certificate(input, &replay, &expected, body, &mut violations);
     }
     violations.into_result()
@@ -219,7 +207,7 @@ fn check_common(
     };
     shards(input, &replay, &shares, body, violations);
     summary(input, &replay, &shares, body, violations);
-    costs::check(input, &replay, body, violations);
+    estimates::check(input, &replay, body, violations);
     waves::check(limits, body, violations);
     if body.no_plan_reason.is_some() != body.actions.is_empty() {
         violations.add("the plan has both actions and a `no_plan_reason`, or has neither");

@@ -9,9 +9,8 @@ use slotkeeper_core::domain::{
     Address, Exposure, Instant, LoadFigures, Node, NodeId, NodeState, Permission, PlanId, PlanState, Remedy,
     RemedyStep, RequestStatus, RolloutState, ShardId, ShardState, Slot, SlotRange, Topology, TopologyShard,
 };
-use slotkeeper_core::wire::plan::CheckView;
 use slotkeeper_core::wire::{
-    ClusterHealthView, ClusterView, DriftItem, DriftView, KeySlotView, LoadHistoryView, MemberRole, MemberView,
+    ClusterHealthView, ClusterView, DriftView, FindingView, KeySlotView, LoadHistoryView, MemberRole, MemberView,
     NodeView, OutcomeView, PlanItem, RolloutAction, ShardView, Timestamp, WhoAmI,
 };
 
@@ -41,11 +40,11 @@ pub enum Health {
 }
 
 impl Health {
-    fn drift(&self) -> &[DriftItem] {
+    fn drift(&self) -> &[FindingView] {
         if let Self::Checked(view) = self { &view.drift } else { &[] }
     }
 
-    fn warnings(&self) -> &[CheckView] {
+    fn warnings(&self) -> &[FindingView] {
         if let Self::Checked(view) = self { &view.warnings } else { &[] }
     }
 
@@ -261,13 +260,13 @@ impl<'a> ClusterPage<'a> {
         LoadCharts::new(loads.and_then(LoadFigures::total), &self.history, self.now)
     }
 
-    fn problems(&self) -> &[DriftItem] {
+    fn problems(&self) -> &[FindingView] {
         let all = self.summary.health.drift();
         if self.form.text("all").is_some() { all } else { &all[..all.len().min(PROBLEMS_SHOWN)] }
     }
 
     fn remedy_steps(&self) -> impl Iterator<Item = RemedyStep> {
-        let remedies = self.summary.health.drift().iter().filter_map(|item| item.remedy.data.as_ref());
+        let remedies = self.summary.health.drift().iter().filter_map(|item| item.remedy.as_ref()?.data.as_ref());
         remedies.flat_map(Remedy::steps)
     }
 
@@ -301,7 +300,7 @@ impl<'a> ClusterPage<'a> {
             // The row already says that the shard is draining.
             badges.retain(|badge| *badge != "draining" || shard.state == ShardState::Active);
             let mut items = self.summary.health.drift().iter();
-            if items.any(|item| item.condition.is_none() && item.node.as_ref() == Some(&node.id)) {
+            if items.any(|item| item.condition.is_none() && item.nodes.contains(&node.id)) {
                 badges.retain(|badge| *badge != "healthy");
                 badges.push("drift");
             }

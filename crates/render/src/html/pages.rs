@@ -3,8 +3,7 @@
 use std::cmp::Reverse;
 
 use askama::Template;
-use slotkeeper_core::domain::ShardId;
-use slotkeeper_core::domain::{Ack, Permission};
+use slotkeeper_core::domain::{Ack, Permission, ShardId};
 use slotkeeper_core::wire::{
     AuditView, CauseView, MemberRole, MemberView, PlanDiff, Problem, ShardCount, ShortfallView, Timestamp,
     TokenCreated, TokenView, WhoAmI,
@@ -88,6 +87,8 @@ pub struct NewPlan<'a> {
     pub form: &'a Form,
     /// The warnings about the request.
     pub notes: &'a [String],
+    /// What a request that gets no plan changes.
+    pub changes: &'a [String],
     /// Why a request that gets no plan is not fulfilled.
     pub shortfalls: &'a [ShortfallView],
     pub dry_run: bool,
@@ -96,15 +97,11 @@ pub struct NewPlan<'a> {
 }
 
 impl NewPlan<'_> {
-    fn has_changes(&self) -> bool {
-        ["add", "drain", "drain_shards", "reweight", "move_slots"].iter().any(|name| self.form.text(name).is_some())
-    }
-
     fn has_options(&self) -> bool {
         ["replica_zone", "replica_of", "drain", "tolerance", "slots_per_second"]
             .iter()
             .any(|name| self.form.text(name).is_some())
-            || self.form.text("metric").is_some_and(|metric| metric != "no")
+            || self.form.text("rebalance").is_some_and(|by| by != "no")
             || matches!(self.form.text("drained"), Some("keep" | "shutdown"))
     }
 

@@ -7,8 +7,8 @@ use askama::Template;
 use slotkeeper_core::domain::{
     CheckLevel, Ineligibility, Permission, PlanId, PlanState, Rollback, ShardState, Slot, SlotTable,
 };
-use slotkeeper_core::wire::plan::{ActionKindView, CheckView, GoalView, MoveView, ShardChangeView};
-use slotkeeper_core::wire::{ClusterView, PlanView, WhoAmI};
+use slotkeeper_core::wire::plan::{ActionKindView, MoveView, RebalanceView, ShardChangeView};
+use slotkeeper_core::wire::{ClusterView, FindingView, PlanView, WhoAmI};
 
 use super::flows::Flows;
 use super::form::{Button, Buttons, ROWS_SHOWN};
@@ -152,7 +152,7 @@ impl<'a> Review<'a> {
     }
 
     /// Renders the message of a check.
-    fn message(&self, check: &CheckView) -> Markup {
+    fn message(&self, check: &FindingView) -> Markup {
         let text = self.shards.describe(&check.message);
         if self.reviewer().is_some() { code_spans(&text) } else { Markup(escape(text).to_string()) }
     }
@@ -165,17 +165,17 @@ impl<'a> Review<'a> {
     }
 
     /// Returns the plan checks that did not pass: first the failures, then the warnings.
-    fn findings(&self) -> Vec<&CheckView> {
+    fn findings(&self) -> Vec<&FindingView> {
         let mut checks: Vec<_> = self.plan.checks.iter().filter(|check| check.level != CheckLevel::Ok).collect();
         checks.sort_by_key(|check| (check.level != CheckLevel::Fail, !check.needs_ack));
         checks
     }
 
-    fn passed(&self) -> Vec<&CheckView> {
+    fn passed(&self) -> Vec<&FindingView> {
         self.plan.checks.iter().filter(|check| check.level == CheckLevel::Ok).collect()
     }
 
-    fn required_acks(&self) -> Vec<&CheckView> {
+    fn required_acks(&self) -> Vec<&FindingView> {
         self.plan.checks.iter().filter(|check| self.plan.awaits_ack(check)).collect()
     }
 
@@ -215,18 +215,15 @@ impl<'a> Review<'a> {
 
     fn goal(&self) -> String {
         let percent = |ppm: u32| format!("{}.{:02}%", ppm / 10_000, ppm / 100 % 100);
-        let goal = match self.plan.intent.goal {
+        let goal = match self.plan.intent.rebalance {
             _ if self.plan.intent.move_slots.is_some() => "Move only the named slots".to_owned(),
-            _ if self.plan.intent.scope.is_some() => "Move only what the changes need".to_owned(),
-            GoalView::Balance { tolerance_ppm: 0 } => "Balance slots exactly".to_owned(),
-            GoalView::Balance { tolerance_ppm } => format!("Balance slots within {}", percent(tolerance_ppm)),
-            GoalView::BalanceAbove { trigger_ppm } => {
-                format!("Balance slots if a shard deviates by more than {}", percent(trigger_ppm))
+            None => "Move only what the changes need".to_owned(),
+            Some(RebalanceView { max_moves: Some(moves), .. }) => {
+                format!("Best balance with {}", moves.counted("move"))
             }
-            GoalView::DrainOnly {} => "Only empty the draining shards".to_owned(),
-            GoalView::Budget { max_moves } => format!("Best balance with {}", max_moves.counted("move")),
-            GoalView::BalanceLoad { metric, tolerance_ppm } => {
-                format!("Balance {} within {}", metric.as_str(), percent(tolerance_ppm))
+            Some(RebalanceView { tolerance_ppm: None, .. }) => "Balance slots exactly".to_owned(),
+            Some(RebalanceView { by, tolerance_ppm: Some(ppm), .. }) => {
+                format!("Balance {} within {}", by.metric().map_or("slots", Into::into), percent(ppm))
             }
         };
         let Some(load) = &self.plan.load else { return goal };

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use slotkeeper_core::domain::{NodeId, PlanId, ShardId};
-use slotkeeper_core::wire::plan::{ActionKindView, ActionView, GoalView, IntentView};
+use slotkeeper_core::wire::plan::{ActionKindView, ActionView, IntentView};
 
 use super::text::{Number, Words};
 use crate::format::membership_changes;
@@ -52,7 +52,7 @@ pub fn plan_title(
         *others.entry(words).or_default() += 1;
     }
     parts.extend(others.into_iter().map(|((verb, noun), count)| format!("{verb} {}", count.counted(noun))));
-    if let GoalView::BalanceLoad { metric, .. } = intent.goal {
+    if let Some(metric) = intent.rebalance.and_then(|rebalance| rebalance.by.metric()) {
         parts.push(format!("balance {}", metric.as_str()));
     }
     match parts.as_slice() {

@@ -1,44 +1,24 @@
-//! The cost and load sections of the plan screen.
+//! The load sections of the plan screen.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use slotkeeper_core::domain::{LoadMetric, ShardId, ShardState, Tolerance};
-use slotkeeper_core::wire::plan::{CostView, LoadView, PlanView, ShardChangeView};
+use slotkeeper_core::wire::plan::{LoadView, PlanView, ShardChangeView};
 
 use super::labels::fit_name;
 use super::{ShortIds, WIDTH};
-use crate::format::{iec, si};
+use crate::format::iec;
 use crate::text::{escape, plural, wrap};
 
 /// Maximum number of shards listed without `--full`.
 const SHARDS_SHOWN: usize = 20;
 const NOTE_WIDTH: usize = 11;
 
-/// Formats the cost and load lines of the summary.
+/// Formats the load lines of the summary.
 pub(super) fn lines(plan: &PlanView, names: &ShortIds) -> String {
     let mut text = String::new();
-    if let Some(costs) = &plan.costs {
-        let cost = |cost: &CostView| format!("{} ranges, {} moved", cost.ranges, iec(cost.bytes));
-        let (chosen, other) = match costs.objective.as_str() {
-            "bytes" => ("bytes", "ranges"),
-            _ => ("ranges", "bytes"),
-        };
-        let _ =
-            writeln!(text, "  minimizing {chosen} (chosen): {} | {other}: {}", cost(&costs.chosen), cost(&costs.other));
-    }
     if let Some(load) = &plan.load {
-        if load.costs.ranges != load.costs.moves {
-            for (objective, cost) in load.costs.by_objective() {
-                let mark = if objective == load.costs.objective { " (chosen)" } else { "" };
-                let mut moved = vec![plural(cost.slots, "slot")];
-                moved.extend(cost.keys.map(|keys| format!("{} keys", si(keys))));
-                moved.extend(cost.bytes.map(iec));
-                let name = objective.as_str();
-                let ranges = plural(cost.ranges, "range");
-                let _ = writeln!(text, "  --objective {name:6}  leaves {ranges}; moves {}{mark}", moved.join(", "));
-            }
-        }
         let percent = |ppm| Tolerance(ppm).percent();
         let _ = writeln!(
             text,
@@ -98,7 +78,13 @@ fn deviation(shard: &ShardChangeView, slots: u32) -> Option<i64> {
 
 /// Formats a table of each shard's load before and after the plan, the deviation from its weighted share, and the
 /// minimum and maximum load allowed.
-pub(super) fn loads(load: &LoadView, changes: &[ShardChangeView], names: &ShortIds, everything: bool) -> String {
+pub(super) fn loads(
+    load: &LoadView,
+    changes: &[ShardChangeView],
+    names: &ShortIds,
+    everything: bool,
+    full_option: &str,
+) -> String {
     let shown = if everything { load.shards.len() } else { load.shards.len().min(SHARDS_SHOWN) };
     let amount = |amount: u64| match load.metric {
         LoadMetric::Bytes => iec(amount),
@@ -147,7 +133,7 @@ pub(super) fn loads(load: &LoadView, changes: &[ShardChangeView], names: &ShortI
         let _ = writeln!(text, "{}{note}", line(std::array::from_fn(|column| row[column].as_str())));
     }
     if shown < load.shards.len() {
-        let _ = writeln!(text, "… and {} more (--full lists all)", load.shards.len() - shown);
+        let _ = writeln!(text, "… and {} more ({full_option} lists all)", load.shards.len() - shown);
     }
     text
 }

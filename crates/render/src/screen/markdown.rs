@@ -34,7 +34,7 @@ impl Screen<'_> {
         let mut text = self.shard_table(names);
         if let Some(load) = &plan.load {
             text += "\n## Load\n\n";
-            text += &code_block(&super::load::loads(load, &plan.shards, names, self.full));
+            text += &code_block(&super::load::loads(load, &plan.shards, names, self.full, self.full_option()));
         }
         if !self.shown_checks().is_empty() {
             text += &self.check_table(names);
@@ -77,7 +77,7 @@ impl Screen<'_> {
                 CheckLevel::Warn => "**WARN**",
                 CheckLevel::Fail => "**FAIL**",
             };
-            let name = check.name;
+            let name = check.code;
             let _ = writeln!(text, "| {result} | {name} | {} |", inline(&names.shorten(&check.message)));
         }
         text

@@ -12,7 +12,8 @@ use std::fmt::Write as _;
 pub use markdown::inline;
 pub use sections::{fails_node_check, next};
 use slotkeeper_core::domain::{CheckLevel, Instant, PlanState, Rollback};
-use slotkeeper_core::wire::plan::{CheckView, PlanView};
+use slotkeeper_core::wire::FindingView;
+use slotkeeper_core::wire::plan::PlanView;
 
 use crate::short_ids::ShortIds;
 use crate::text::{Style, WIDTH, escape, wrap};
@@ -26,8 +27,9 @@ const DRY_RUN: &str = "Dry run: nothing was changed or stored.";
 pub struct Screen<'a> {
     pub plan: &'a PlanView,
     pub cluster: &'a str,
-    /// Flags to include in suggested commands, such as ` --cluster prod`. May be empty.
-    pub global_flags: &'a str,
+    /// Flags to include in suggested commands, such as ` --cluster prod`. `None` for a reader of the API, to
+    /// whom no command or flag is suggested.
+    pub global_flags: Option<&'a str>,
     pub now: Instant,
     /// List every shard, range and check, and show the epochs, waves and lower bounds.
     pub full: bool,
@@ -35,8 +37,6 @@ pub struct Screen<'a> {
     pub wide: bool,
     /// Whether the plan is stored. False for a dry run.
     pub stored: bool,
-    /// The file that the plan was read from, if any.
-    pub file: Option<&'a str>,
     /// Use ANSI colors.
     pub color: bool,
 }
@@ -85,7 +85,7 @@ impl Screen<'_> {
         }
         if let Some(load) = &self.plan.load {
             text.push('\n');
-            text += &load::loads(load, &self.plan.shards, names, self.full || self.wide);
+            text += &load::loads(load, &self.plan.shards, names, self.is_detailed(), self.full_option());
         }
         if !self.shown_checks().is_empty() {
             text.push('\n');
@@ -102,6 +102,26 @@ impl Screen<'_> {
     /// Returns whether to show the planner's own terms, such as epochs, waves and lower bounds.
     const fn is_detailed(&self) -> bool {
         self.full || self.wide
+    }
+
+    /// Returns how the reader asks for the complete lists.
+    const fn full_option(&self) -> &'static str {
+        if self.global_flags.is_some() { "--full" } else { "?full=true" }
+    }
+
+    /// Suggests the next request to a reader of the API.
+    fn next_request(&self) -> String {
+        let plan = self.plan;
+        let (method, resource) = match plan.state {
+            PlanState::Proposed | PlanState::Approved if !plan.freshness.fresh || plan.has_failures() => {
+                ("POST", "refresh")
+            }
+            PlanState::Proposed => ("POST", "approvals"),
+            PlanState::Approved => ("POST", "rollout"),
+            PlanState::Running => ("GET", "outcome"),
+            _ => return String::new(),
+        };
+        format!("Next: {method} /v1/clusters/{}/plans/{}/{resource}\n", self.cluster, plan.id)
     }
 
     fn paint(&self, style: Style, text: &str) -> String {
@@ -129,7 +149,7 @@ impl Screen<'_> {
         }
         let _ = writeln!(text, "\ndigest {}", plan.digest);
         let freshness = &plan.freshness;
-        let fresh = if plan.state.is_final() || self.file.is_some() {
+        let fresh = if plan.state.is_final() {
             String::new()
         } else if freshness.fresh {
             format!(", now {}: {}", freshness.epoch, self.paint(Style::Good, "FRESH"))
@@ -160,8 +180,10 @@ impl Screen<'_> {
                 let _ = writeln!(text, "{label} {id}");
             }
         }
-        if let Some(old) = plan.supersedes.as_ref().filter(|_| self.stored && self.file.is_none()) {
-            let _ = writeln!(text, "  to compare: slotkeeper{} plan diff {old} {}", self.global_flags, plan.id);
+        if let Some(old) = plan.supersedes.as_ref().filter(|_| self.stored)
+            && let Some(flags) = self.global_flags
+        {
+            let _ = writeln!(text, "  to compare: slotkeeper{flags} plan diff {old} {}", plan.id);
         }
         for change in freshness.changes.iter().filter(|_| !freshness.fresh) {
             let message = format!("changed since: {}", names.shorten(&escape(change)));
@@ -181,13 +203,13 @@ impl Screen<'_> {
                 let _ = writeln!(text, "{}", wrap(&line, WIDTH - 2).join("\n  "));
             }
             if changes.len() > shown {
-                let _ = writeln!(text, "{label}: {} more (--full lists them)", changes.len() - shown);
+                let _ = writeln!(text, "{label}: {} more ({} lists them)", changes.len() - shown, self.full_option());
             }
         }
         text
     }
 
-    fn shown_checks(&self) -> Vec<&CheckView> {
+    fn shown_checks(&self) -> Vec<&FindingView> {
         self.plan.checks.iter().filter(|check| self.is_detailed() || check.level != CheckLevel::Ok).collect()
     }
 
@@ -212,7 +234,7 @@ impl Screen<'_> {
             self.paint(fail_style, &format!("FAIL {fail}"))
         );
         let shown = self.shown_checks();
-        let width = shown.iter().map(|check| check.name.as_str().len()).max().unwrap_or(0);
+        let width = shown.iter().map(|check| check.code.as_str().len()).max().unwrap_or(0);
         let messages = self.plan.checks.iter().map(|check| check.message.as_str());
         let names = names.for_texts(messages);
         for check in shown {
@@ -222,7 +244,7 @@ impl Screen<'_> {
                 CheckLevel::Fail => ("FAIL", Style::Bad),
             };
             let needs = if self.plan.awaits_ack(check) { "  [needs ack]" } else { "" };
-            let start = format!(" {:width$}  ", check.name);
+            let start = format!(" {:width$}  ", check.code);
             let indent = 6 + start.chars().count();
             let body = format!("{}{needs}", names.shorten(&escape(&check.message)));
             let lines = if self.wide { vec![body] } else { wrap(&body, WIDTH - indent) };
@@ -254,18 +276,13 @@ impl Screen<'_> {
         if !self.stored {
             return format!("{text}{DRY_RUN}\n");
         }
-        if let Some(file) = self.file {
-            let file = if file == "-" { "FILE" } else { file };
-            let _ =
-                writeln!(text, "Read from a file; not verified.\nNext: {}", sections::check(self.plan, &escape(file)));
-            return text;
-        }
-        for line in sections::next(self.plan, self.global_flags) {
+        let Some(flags) = self.global_flags else { return text + &self.next_request() };
+        for line in sections::next(self.plan, flags) {
             let _ = writeln!(text, "{line}");
         }
         if self.is_detailed() && self.plan.state == PlanState::Proposed && !self.plan.is_offline() {
             text += "To reject the plan (operators: use withdraw):\n";
-            let _ = writeln!(text, "      slotkeeper{} plan reject {}", self.global_flags, self.plan.id);
+            let _ = writeln!(text, "      slotkeeper{flags} plan reject {}", self.plan.id);
         }
         text
     }

@@ -39,8 +39,9 @@ impl Screen<'_> {
         }
         let mut text = String::new();
         if only_replaces_primaries(self.plan) {
-            text += "  A replica takes over from each former primary, so its shard stays and no slot moves.\n  \
-                     To remove a whole shard, use --drain-shard.\n";
+            text += "  A replica takes over from each former primary, so its shard stays and no slot moves.\n";
+            let option = if self.global_flags.is_some() { "--drain-shard" } else { "drain_shards" };
+            let _ = writeln!(text, "  To remove a whole shard, use {option}.");
         }
         if summary.slots > 0 || summary.assigned == 0 || self.is_detailed() {
             let (slots, share) = (summary.slots, percent(summary.slots));
@@ -93,7 +94,8 @@ impl Screen<'_> {
             self.paint(Style::Warn, "tolerance not reached")
         } else if summary.minimal {
             self.paint(Style::Good, if is_detailed { "MINIMAL" } else { "the fewest possible" })
-        } else if load.is_some_and(|load| summary.slots > load.costs.moves.slots) {
+        } else if load.is_some() {
+            // A rebalance by load accepts more moves to keep the slots of a shard together.
             "fewer ranges preferred".to_owned()
         } else if is_detailed {
             self.paint(Style::Warn, &format!("gap {gap}"))
@@ -174,7 +176,12 @@ impl Screen<'_> {
             let _ = writeln!(text, "{}", row.trim_end());
         }
         if shown.len() < self.plan.shards.len() {
-            let _ = writeln!(text, "… and {} more (--full lists all)", self.plan.shards.len() - shown.len());
+            let _ = writeln!(
+                text,
+                "… and {} more ({} lists all)",
+                self.plan.shards.len() - shown.len(),
+                self.full_option()
+            );
         }
         text
     }
@@ -254,7 +261,8 @@ impl Screen<'_> {
             }
         }
         if shown < plan.moves.len() {
-            let _ = writeln!(text, "  … and {} more pairs (--full lists all)", plan.moves.len() - shown);
+            let _ =
+                writeln!(text, "  … and {} more pairs ({} lists all)", plan.moves.len() - shown, self.full_option());
         }
         if !lossy_pairs.is_empty() {
             text += "  => slots are reassigned without their keys\n";
@@ -272,7 +280,7 @@ impl Screen<'_> {
             let _ = writeln!(text, "  {}", lines.join("\n    "));
         }
         if shown < steps.len() {
-            let _ = writeln!(text, "  … and {} more steps (--full lists all)", steps.len() - shown);
+            let _ = writeln!(text, "  … and {} more steps ({} lists all)", steps.len() - shown, self.full_option());
         }
         text
     }
@@ -425,20 +433,12 @@ pub(super) const fn describe_undo(rollback: Rollback) -> &'static str {
     }
 }
 
-/// Returns the command that verifies the plan in `file`.
-pub(super) fn check(plan: &PlanView, file: &str) -> String {
-    let stats = if plan.load.is_some() || plan.costs.is_some() { " --stats FILE" } else { "" };
-    format!("slotkeeper plan verify {file} --nodes FILE{stats}")
-}
-
 /// Returns the suggested next commands, ready to paste.
 #[must_use]
 pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
     let id = &plan.id;
     match plan.state {
-        PlanState::Proposed if plan.is_offline() => {
-            vec![format!("Next: add -o json > plan.json, then {}", check(plan, "plan.json"))]
-        }
+        PlanState::Proposed if plan.is_offline() => Vec::new(),
         PlanState::Proposed | PlanState::Approved if fails(plan, FindingCode::LostNodeRunning) => {
             vec![format!("Next: slotkeeper{global_flags} node undrain NODE    # for each lost node that is running")]
         }
@@ -458,7 +458,7 @@ pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
         PlanState::Proposed => {
             let mut acks = String::new();
             for check in plan.checks.iter().filter(|check| plan.awaits_ack(check)) {
-                acks.extend([" --ack ", check.name.as_str()]);
+                acks.extend([" --ack ", check.code.as_str()]);
             }
             vec![
                 format!("Next: slotkeeper{global_flags} plan approve {id}{acks} \\"),
@@ -483,7 +483,7 @@ pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
 }
 
 fn fails(plan: &PlanView, name: FindingCode) -> bool {
-    plan.checks.iter().any(|check| check.level == CheckLevel::Fail && check.name == name)
+    plan.checks.iter().any(|check| check.level == CheckLevel::Fail && check.code == name)
 }
 
 /// Returns whether the plan fails because of a finding, for which `check` has the remedy.

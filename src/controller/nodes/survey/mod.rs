@@ -8,8 +8,8 @@ use futures::future::join3;
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
     Action, ActionKind, Check, ClusterName, Condition, Drift, DriverKind, Finding, FindingCode, Goal, Instant,
-    LoadMetric, NodeFacts, NodeId, NodeState, Objective, PlanBody, Rejection, Rollout, Sample, ShardId, Slot, SlotSet,
-    Statistics, Topology, Version,
+    LoadMetric, NodeFacts, NodeId, NodeState, PlanBody, Rejection, Rollout, Sample, ShardId, Slot, SlotSet, Statistics,
+    Topology, Version,
 };
 use slotkeeper_driver::drift::{self, ExpectedChanges};
 use slotkeeper_driver::nodes::{Depth, NodeSurvey, Survey, missed_s};
@@ -21,7 +21,9 @@ use super::hold::{Lingering, take_hold};
 use super::{migration, slot_stats};
 use crate::controller::planning::draft::{self, Observations};
 use crate::controller::planning::recovery::{NodeFindings, has_lost_primary};
-use crate::controller::{Caller, Change, Choice, Cluster, ControlError, Nodes, PlanRecord, Propose};
+use crate::controller::planning::roles::will_join;
+use crate::controller::planning::task::{Strategy, Task};
+use crate::controller::{Caller, Change, Cluster, ControlError, Nodes, PlanRecord};
 use crate::raft::off_thread;
 
 /// How long to keep querying the nodes while the drift found could be caused by gossip delay. This is a time limit
@@ -176,27 +178,20 @@ impl Nodes<'_> {
             .into())
     }
 
-    /// Adds statistics from the nodes to a request that needs them and has none. Fails if the plan depends on them
-    /// and they cannot be read.
-    pub(in crate::controller) async fn with_live_statistics(
+    /// Reads the statistics for a rebalance by `metric`. Returns `None` if the driver does not query nodes.
+    pub(in crate::controller) async fn read_statistics(
         self,
         cluster: &Cluster,
-        propose: Propose,
-    ) -> Result<Propose, ControlError> {
-        let is_required = matches!(propose.goal, Some(Goal::BalanceLoad { .. }))
-            || propose.choice.objective == Some(Objective::Bytes);
-        let needed = (is_required || propose.choice.objective.is_some()) && propose.choice.statistics.is_none();
-        let Some(inspector) = self.inspector(cluster.driver).filter(|_| needed) else { return Ok(propose) };
-        let needs_ops = matches!(propose.goal, Some(Goal::BalanceLoad { metric: LoadMetric::Ops, .. }));
+        metric: LoadMetric,
+    ) -> Result<Option<Arc<Statistics>>, ControlError> {
+        let Some(inspector) = self.inspector(cluster.driver) else { return Ok(None) };
+        let needs_ops = metric == LoadMetric::Ops;
         let sample = slot_stats::sample_all(inspector.nodes(), cluster, needs_ops).await;
-        if is_required {
-            slot_stats::require_sizes(&sample)?;
-        }
+        slot_stats::require_sizes(&sample)?;
         if needs_ops {
             slot_stats::require_busy_times(&sample)?;
         }
-        let statistics = statistics(&sample, needs_ops, self.controller.now()).map(Arc::new);
-        Ok(Propose { choice: Choice { statistics, ..propose.choice }, ..propose })
+        Ok(statistics(&sample, needs_ops, self.controller.now()).map(Arc::new))
     }
 
     /// Collects the node data for a new plan. Returns `None` if the driver does not query nodes.
@@ -204,29 +199,28 @@ impl Nodes<'_> {
         self,
         caller: &Caller,
         before: &Cluster,
-        changes: &[Change],
-        propose: &Propose,
+        task: &Task,
     ) -> Option<Observations> {
         let inspector = self.inspector(before.driver)?;
         // Make a trial plan to learn which slots to sample. Ignore planning errors: the caller plans again with the
         // collected data and reports them then.
-        let after = before.with_changes(changes).ok()?;
+        let after = before.with_changes(&task.difference.changes).ok()?;
         let random = || self.controller.random().bits();
         let try_plan = |observations: Option<&Observations>| {
-            draft::draft(&after, changes, propose, caller, self.controller.now(), &random, observations).ok()?.plan
+            draft::draft(&after, task, caller, self.controller.now(), &random, observations).ok()?.plan
         };
         let first = try_plan(None);
-        let repairs = propose.repair || propose.repair_options.changes_topology || has_lost_primary(&after);
+        let repairs = task.strategy.repairs() || has_lost_primary(&after);
         let scope = Scope::of(first.as_ref().map(|plan| &plan.body), repairs);
         let (mut observations, survey) = collect_observations(&inspector, &after, scope).await;
-        if matches!(propose.goal, Some(Goal::BalanceLoad { metric: LoadMetric::Bytes, .. })) {
+        if matches!(task.strategy, Strategy::Rebalance(Goal::BalanceLoad { metric: LoadMetric::Bytes, .. })) {
             // Such a plan also depends on the sizes of the slots that stay.
             for (address, mut memory) in slot_stats::sample_all(inspector.nodes(), &after, false).await.unexplained {
                 memory.shares.clear();
                 observations.facts.sample.unexplained.entry(address).or_insert(memory);
             }
         }
-        add_returning(&after, &propose.repair_options.returning, &mut observations.facts);
+        add_returning(&after, &task.difference.node_actions.returning, &mut observations.facts);
         // Only the observations show which repairs the plan has.
         let trial = if repairs { try_plan(Some(&observations)) } else { first };
         if let Some(plan) = &trial {
@@ -329,7 +323,7 @@ async fn survey_unjoined(inspector: &NodeInspector, cluster: &Cluster) -> BTreeM
     let primaries = cluster.unjoined.keys().filter_map(|node| cluster.shard_of(node)).map(|shard| &shard.value.primary);
     let queried = cluster.unjoined.keys().chain(primaries).cloned().collect();
     let mut nodes = inspector.nodes().survey_some(&cluster.planned_topology(), &queried).await.nodes;
-    nodes.retain(|node, _| !cluster.has_joined(node) && draft::will_join(cluster, node));
+    nodes.retain(|node, _| !cluster.has_joined(node) && will_join(cluster, node));
     nodes
 }
 

@@ -1,7 +1,7 @@
-//! Derives the changes that bring a cluster to a desired state. Performs no I/O.
+//! Derives the changes that make a patch of the desired state hold. Performs no I/O.
 //!
 //! The result does not depend on which node of a shard is its primary, so a failover makes no difference. The
-//! exceptions are a shard to drain, which a replica cannot always name, and a plain list of servers (see `pool`).
+//! exception is a plain list of servers (see `pool`).
 //!
 //! No action moves a primary to another shard, or lets a replica start one. Such a node *rejoins*: this plan drains and
 //! removes it, and the next comparison finds it as a new server. See decision 0013.
@@ -11,102 +11,81 @@ mod pool;
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Address, HealthStatus, Node, NodeId, NodeState, PlanState, Rejection, Shard, ShardId, Shortfall, Weight,
+    Address, HealthStatus, Node, NodeId, NodeState, Rejection, Shard, ShardId, ShardRef, ShardState, Weight, Zone,
 };
 
+use super::task::Difference;
 use crate::controller::ids::name_shard;
-use crate::controller::{Change, Cluster, Desired, DesiredNodes, DesiredShard, NodeActions, Place};
+use crate::controller::{
+    Addition, BoundsChange, Change, Cluster, Departure, DesiredNodes, DesiredShard, FollowUp, Patch, Place,
+};
 
-/// The difference between a cluster and its desired state.
-#[derive(Clone, Debug, Default)]
-pub struct Reconciliation {
-    /// The changes to commit with the plan.
-    pub changes: Vec<Change>,
-    /// The actions that the plan needs besides those for the changes.
-    pub node_actions: NodeActions,
-    /// The listed and the drained shards that an unrecorded attempt at this request may have been resizing.
-    pub resumable: Vec<ShardId>,
-    /// The servers that the request names.
-    pub named: BTreeSet<NodeId>,
-    /// The servers that the cluster should have.
-    pub listed: BTreeSet<NodeId>,
-    /// Why a request that gets no plan is not fulfilled.
-    pub shortfalls: Vec<Shortfall>,
-    /// Whether the request changes a node's state, removes a node or withdraws a plan, although it gets no plan.
-    pub acts_at_once: bool,
-    /// Warnings for the operator.
-    pub notes: Vec<String>,
-    /// The nodes that the desired state neither lists nor drains.
-    pub unlisted: Vec<Address>,
-    /// The listed nodes that the plan removes, so that the next plan can add them in another place.
-    pub rejoining: Vec<Address>,
-    /// Whether changes of role may remain that only the next plan can make.
-    pub defers_roles: bool,
-}
-
-impl Desired {
-    /// Returns the addresses of the members.
-    pub(in crate::controller) fn listed(&self) -> Vec<Address> {
-        match &self.members {
-            DesiredNodes::Shards(shards) => shards.iter().flat_map(|shard| &shard.nodes).cloned().collect(),
-            DesiredNodes::Pool { nodes, .. } => nodes.clone(),
-        }
-    }
-}
-
-/// Compares `cluster` with `desired`. `ids` has the server ID for each address in `desired`.
+/// Compares `cluster` with `patch`. `ids` has the ID of each server that the patch lists.
 ///
 /// # Errors
-/// Fails if two addresses name one server, or if no plan can form the shards.
-pub(in crate::controller) fn reconcile(
+/// Fails if the patch contradicts itself, or if no plan can form its shards.
+pub(in crate::controller) fn compare(
     cluster: &Cluster,
-    desired: &Desired,
+    patch: &Patch,
     ids: &BTreeMap<Address, NodeId>,
-) -> Result<Reconciliation, Rejection> {
-    let mut listed = BTreeMap::new();
-    for address in desired.listed() {
-        if let Some(other) = listed.insert(&ids[&address], address.clone()) {
-            return Err(Rejection::conflict(format!("{other} and {address} report the same node ID")));
-        }
-    }
-    let mut comparison = Comparison { cluster, desired, ids, listed };
-    let mut groups = match &desired.members {
-        DesiredNodes::Shards(shards) => {
-            for address in &desired.drain {
-                comparison.listed.remove(&ids[address]);
-            }
-            comparison.match_shards(shards)?
-        }
-        DesiredNodes::Pool { nodes, replicas } => comparison.group(nodes, usize::from(*replicas) + 1)?,
+) -> Result<Difference, Rejection> {
+    let comparison = Comparison::new(cluster, patch, ids)?;
+    let mut result = Difference { listed: ids.values().cloned().collect(), ..Difference::default() };
+    let members = patch.layout.as_ref().map(|layout| &layout.members);
+    let mut groups = match members {
+        Some(DesiredNodes::Shards(shards)) => comparison.match_shards(shards),
+        Some(DesiredNodes::Pool { nodes, replicas }) => comparison.group(nodes, usize::from(*replicas) + 1)?,
+        None => comparison.group_new_primaries(&mut result)?,
     };
-    let mut result = Reconciliation { named: ids.values().cloned().collect(), ..Reconciliation::default() };
-    result.listed = comparison.listed.keys().copied().cloned().collect();
+    // A request for a replica must move no slots, so its shard does not count as listed.
+    result.listed_shards = groups.iter().filter_map(|group| Some(group.existing?.id.clone())).collect();
+    comparison.group_new_replicas(&mut groups, &mut result)?;
+
     let kept: BTreeSet<&ShardId> = groups.iter().filter_map(|group| Some(&group.existing?.id)).collect();
-    let mut incomplete = Vec::new();
     let primaries: Vec<Address> = groups.iter().filter_map(|group| group.shard.nodes.first().cloned()).collect();
+    let mut incomplete = Vec::new();
     for group in &mut groups {
         let rejoining = comparison.find_rejoining(group, &kept)?;
-        group.shard.nodes.retain(|address| !rejoining.contains(address));
-        incomplete.extend(group.existing.filter(|_| !rejoining.is_empty()));
-        result.rejoining.extend(rejoining);
+        if !rejoining.is_empty() {
+            group.shard.nodes.retain(|address| !rejoining.contains(address));
+            incomplete.extend(group.existing);
+            result.rejoining.extend(rejoining);
+            result.follow_up = Some(FollowUp::Remainder);
+        }
     }
-    if matches!(desired.members, DesiredNodes::Pool { .. }) {
+    if let Some(DesiredNodes::Pool { .. }) = members {
         comparison.defer_replica_moves(&mut groups, &mut incomplete);
         comparison.request_primaries(&groups, &primaries, &mut result);
     }
+
+    // A draining shard accepts no replica, so the undrains come first and the drains come after the additions.
+    comparison.undrain_nodes(&mut result)?;
     comparison.update_nodes(&mut result);
     for group in &groups {
         comparison.form_shard(&group.shard, group.existing, &mut result);
     }
     comparison.drain_nodes(&incomplete, &mut result)?;
-    // Every server joins before the first slot moves. A primary proves nothing: while it is empty, it joins again.
-    let adds_replica = |change: &Change| matches!(change, Change::AddNode { place: Place::ReplicaOf { .. }, .. });
-    if !desired.has_history && !kept.is_empty() && !result.changes.iter().any(adds_replica) {
-        let leaves = |shard: &&Shard| shard.nodes().all(|node| result.node_actions.removals.contains(node));
-        let drained = cluster.shards.values().map(|shard| &shard.value).filter(leaves).map(|shard| &shard.id);
-        result.resumable = kept.into_iter().chain(drained).cloned().collect();
-    }
+    comparison.configure_shards(&mut result);
+    result.named.extend(result.listed.iter().cloned());
+    result.resumable = list_resumable(cluster, &kept, &result);
     Ok(result)
+}
+
+/// Returns the listed and the drained shards, unless an earlier attempt cannot have begun to move their slots.
+fn list_resumable(cluster: &Cluster, kept: &BTreeSet<&ShardId>, difference: &Difference) -> Vec<ShardId> {
+    // Every server joins before the first slot moves. A primary proves nothing: while it is empty, it joins again.
+    let mut changes = difference.changes.iter();
+    let adds_replica = changes.any(|change| matches!(change, Change::AddNode { place: Place::ReplicaOf { .. }, .. }));
+    if kept.is_empty() || adds_replica {
+        return Vec::new();
+    }
+    let mut resumable: Vec<ShardId> = kept.iter().copied().cloned().collect();
+    for shard in cluster.shards.values() {
+        if shard.value.nodes().all(|node| difference.node_actions.removals.contains(node)) {
+            resumable.push(shard.value.id.clone());
+        }
+    }
+    resumable
 }
 
 /// A desired shard, and the existing shard that it describes.
@@ -117,13 +96,66 @@ struct Group<'a> {
 
 struct Comparison<'a> {
     cluster: &'a Cluster,
-    desired: &'a Desired,
+    patch: &'a Patch,
     ids: &'a BTreeMap<Address, NodeId>,
     /// The desired members, with the addresses under which they are listed.
     listed: BTreeMap<&'a NodeId, Address>,
+    additions: BTreeMap<&'a Address, &'a Addition>,
 }
 
 impl<'a> Comparison<'a> {
+    fn new(cluster: &'a Cluster, patch: &'a Patch, ids: &'a BTreeMap<Address, NodeId>) -> Result<Self, Rejection> {
+        let mut listed = BTreeMap::new();
+        for address in patch.list_servers() {
+            match listed.insert(&ids[&address], address.clone()) {
+                Some(other) if other == address => {
+                    return Err(Rejection::Exists { what: "address".to_owned(), id: address.to_string() });
+                }
+                Some(other) => {
+                    return Err(Rejection::conflict(format!("{other} and {address} report the same node ID")));
+                }
+                None => {}
+            }
+        }
+        let additions = patch.add.iter().map(|addition| (&addition.address, addition)).collect();
+        let comparison = Self { cluster, patch, ids, listed, additions };
+        for addition in &patch.add {
+            comparison.check_not_lost(&addition.address)?;
+        }
+        Ok(comparison)
+    }
+
+    /// Refuses the addition of a lost node. Its data may be outdated, so only an undrain returns it to service.
+    fn check_not_lost(&self, address: &Address) -> Result<(), Rejection> {
+        let id = &self.ids[address];
+        let is_lost = self.cluster.nodes.get(id).is_some_and(|node| node.value.state == NodeState::Lost);
+        if !is_lost || self.is_restarted_worker(id) || self.patch.undrain.contains(id) {
+            return Ok(());
+        }
+        Err(Rejection::conflict(format!(
+            "cannot add {address}: it is a node that is marked as lost; undrain it if it has recovered, or else drain \
+             it first"
+        )))
+    }
+
+    fn zone_at(&self, address: &Address) -> Option<&'a Zone> {
+        match &self.patch.layout {
+            Some(layout) => layout.zones.get(address),
+            None => self.additions.get(address)?.zone.as_ref(),
+        }
+    }
+
+    /// Returns the ID of the shard that the new server at `address` starts.
+    fn name_new_shard(&self, address: &Address) -> ShardId {
+        match self.additions.get(address) {
+            Some(Addition { shard: Some(shard), .. }) => shard.clone(),
+            Some(Addition { name: Some(name), .. }) => {
+                ShardId::new(name.as_str()).expect("a valid node ID is also a valid shard ID")
+            }
+            _ => name_shard(&self.ids[address]),
+        }
+    }
+
     /// Returns the shard of the server at `address`, unless the server is new.
     fn shard_at(&self, address: &Address) -> Option<&'a Shard> {
         self.cluster.shard_of(&self.ids[address]).map(|shard| &shard.value)
@@ -137,38 +169,108 @@ impl<'a> Comparison<'a> {
     fn require_rejoin(&self, obstacle: &str) -> Result<(), Rejection> {
         let remedy = if !self.cluster.driver.capabilities().changes_membership {
             "drain and remove the nodes that change their shard first"
-        } else if self.desired.prune {
+        } else if self.patch.prunes() {
             return Ok(());
         } else {
-            "drain the nodes that change their shard first, or list the whole cluster with the option `prune`"
+            "drain and remove the nodes that change their shard first, or list the whole cluster with `prune`"
         };
         Err(Rejection::conflict(format!("{obstacle}: {remedy}")))
     }
 
-    /// Finds the existing shard that each of `shards` describes: that of a drained node that it lists, or else that of
-    /// its first primary, or else that of a replica, if no other entry has taken it.
-    fn match_shards(&self, shards: &[DesiredShard]) -> Result<Vec<Group<'a>>, Rejection> {
+    /// Finds the existing shard that each of `shards` describes: that of its first primary, or else that of a replica,
+    /// if no other entry has taken it.
+    fn match_shards(&self, shards: &[DesiredShard]) -> Vec<Group<'a>> {
         let mut groups = Vec::new();
         for shard in shards {
-            let (nodes, drained): (Vec<Address>, Vec<Address>) =
-                shard.nodes.iter().cloned().partition(|address| self.listed.contains_key(&self.ids[address]));
-            let existing = match drained.first() {
-                None => nodes.iter().find(|address| self.is_primary(address)).and_then(|at| self.shard_at(at)),
-                Some(address) if nodes.is_empty() => return Err(reject_kept_and_drained(address)),
-                // When the request is repeated, the drained node has left and its replacement names the shard.
-                Some(address) => {
-                    let existing = drained.iter().chain(&nodes).find_map(|at| self.shard_at(at));
-                    let reason = || format!("{} cannot replace {address}, which is not in the cluster", nodes[0]);
-                    Some(existing.ok_or_else(|| Rejection::conflict(reason()))?)
-                }
-            };
-            groups.push(Group { shard: DesiredShard { nodes, ..*shard }, existing });
+            let primary = shard.nodes.iter().find(|address| self.is_primary(address));
+            groups.push(Group { shard: shard.clone(), existing: primary.and_then(|address| self.shard_at(address)) });
         }
         let mut taken: BTreeSet<&ShardId> = groups.iter().filter_map(|group| Some(&group.existing?.id)).collect();
         for Group { shard, existing } in groups.iter_mut().filter(|group| group.existing.is_none()) {
             *existing = shard.nodes.iter().filter_map(|at| self.shard_at(at)).find(|shard| taken.insert(&shard.id));
         }
+        groups
+    }
+
+    /// Returns a group for each addition that starts a shard. A member stands for its shard in any role, because a
+    /// failover may have followed the same request.
+    fn group_new_primaries(&self, result: &mut Difference) -> Result<Vec<Group<'a>>, Rejection> {
+        let mut groups = Vec::new();
+        for addition in self.patch.add.iter().filter(|addition| addition.replica_of.is_none()) {
+            let address = &addition.address;
+            let existing = self.shard_at(address);
+            if let Some(existing) = existing {
+                if addition.shard.as_ref().is_some_and(|named| *named != existing.id) {
+                    return Err(Rejection::Exists { what: "address".to_owned(), id: address.to_string() });
+                }
+                if addition.weight.is_some() && self.patch.weights.iter().any(|(shard, _)| *shard == existing.id) {
+                    return Err(Rejection::invalid(
+                        "reweight",
+                        &format!("the addition of {address} also sets that weight"),
+                    ));
+                }
+                if !self.is_primary(address) {
+                    let primary = &self.cluster.nodes[&existing.primary].value;
+                    result.notes.push(format!("{address} is already a node, and stays in the shard of {primary}"));
+                }
+            }
+            let shard = DesiredShard { nodes: vec![address.clone()], weight: addition.weight };
+            groups.push(Group { shard, existing });
+        }
         Ok(groups)
+    }
+
+    /// Puts each addition with `replica_of` into the group of that shard.
+    fn group_new_replicas(&self, groups: &mut Vec<Group<'a>>, result: &mut Difference) -> Result<(), Rejection> {
+        for addition in &self.patch.add {
+            let Some(named) = &addition.replica_of else { continue };
+            if self.is_primary(&addition.address) {
+                let address = &addition.address;
+                result
+                    .notes
+                    .push(format!("{address} is the primary of that shard; only a switchover changes its role"));
+            }
+            if let Some(group) = groups.iter_mut().find(|group| self.is_named(group, named)) {
+                group.shard.nodes.push(addition.address.clone());
+                continue;
+            }
+            let existing = match named {
+                ShardRef::Id(id) => self.cluster.shards.get(id),
+                ShardRef::Address(_) => None,
+            };
+            let existing = existing.ok_or_else(|| Rejection::not_found("shard", named))?;
+            let shard = DesiredShard { nodes: vec![addition.address.clone()], weight: None };
+            groups.push(Group { shard, existing: Some(&existing.value) });
+        }
+        Ok(())
+    }
+
+    fn is_named(&self, group: &Group<'_>, named: &ShardRef) -> bool {
+        match (named, group.existing) {
+            (ShardRef::Address(address), _) => group.shard.nodes.contains(address),
+            (ShardRef::Id(id), Some(existing)) => existing.id == *id,
+            (ShardRef::Id(id), None) => self.name_new_shard(&group.shard.nodes[0]) == *id,
+        }
+    }
+
+    /// Returns the nodes in `undrain` to service.
+    fn undrain_nodes(&self, result: &mut Difference) -> Result<(), Rejection> {
+        for id in &self.patch.undrain {
+            let node = self.cluster.nodes.get(id).ok_or_else(|| Rejection::not_found("node", id))?;
+            // The request would seem to succeed, and the open plan would still drain the node.
+            if !self.cluster.is_drained(id)
+                && let Some(open) = self.cluster.open_plans().find(|open| open.changes_node(id))
+            {
+                return Err(Rejection::conflict(format!(
+                    "{} is not draining: to cancel plan {}, which has not started, withdraw it",
+                    node.value, open.plan.id
+                )));
+            }
+            result.changes.push(Change::UndrainNode { node: id.clone() });
+            result.named.insert(id.clone());
+            result.listed_shards.extend(self.cluster.shards.containing(id).cloned());
+        }
+        Ok(())
     }
 
     /// Returns the nodes that cannot move to `group` as replicas. `kept` has the shards that any group describes.
@@ -182,7 +284,7 @@ impl<'a> Comparison<'a> {
                 "cannot change its shard, because it is a primary"
             } else if !has_primary {
                 "cannot start a shard, because it is a replica"
-            } else if self.desired.prune && !kept.contains(&current.id) {
+            } else if self.patch.prunes() && !kept.contains(&current.id) {
                 "cannot leave its shard, because no other node stays in it"
             } else {
                 continue;
@@ -194,7 +296,7 @@ impl<'a> Comparison<'a> {
     }
 
     /// Undrains the listed nodes and sets their zones.
-    fn update_nodes(&self, result: &mut Reconciliation) {
+    fn update_nodes(&self, result: &mut Difference) {
         for (id, address) in self.listed.iter().filter(|(_, address)| !result.rejoining.contains(address)) {
             let Some(node) = self.cluster.nodes.get(*id).map(|node| &node.value) else { continue };
             match node.state {
@@ -203,9 +305,10 @@ impl<'a> Comparison<'a> {
                 NodeState::Lost if self.is_restarted_worker(id) => {
                     result.changes.push(Change::UndrainNode { node: node.id.clone() });
                 }
+                NodeState::Lost if self.patch.undrain.contains(id) => {}
                 NodeState::Lost => result.notes.push(format!("{address} is marked as lost, and stays so")),
             }
-            if let Some(zone) = self.desired.zones.get(address).filter(|zone| node.zone.as_ref() != Some(zone)) {
+            if let Some(zone) = self.zone_at(address).filter(|zone| node.zone.as_ref() != Some(zone)) {
                 let (node, zone) = (node.id.clone(), Some(Some(zone.clone())));
                 let change = Change::SetNode { node, if_match: None, host: None, port: None, zone, verified: false };
                 result.changes.push(change);
@@ -219,15 +322,17 @@ impl<'a> Comparison<'a> {
     }
 
     /// Adds the new servers of `shard`, moves its replicas from other shards, and sets its weight.
-    fn form_shard(&self, shard: &DesiredShard, existing: Option<&Shard>, result: &mut Reconciliation) {
+    fn form_shard(&self, shard: &DesiredShard, existing: Option<&Shard>, result: &mut Difference) {
         let mut new = shard.nodes.iter().filter(|address| self.shard_at(address).is_none());
         let id = if let Some(existing) = existing {
-            result.changes.extend(self.update_shard(existing, shard.weight));
+            if shard.weight.is_some_and(|weight| weight != existing.weight) {
+                result.changes.push(set_shard(&existing.id, shard.weight, BoundsChange::default()));
+            }
             existing.id.clone()
         } else {
             // If all of its servers rejoin, the next plan creates the shard.
             let Some(primary) = new.next() else { return };
-            let id = name_shard(&self.ids[primary]);
+            let id = self.name_new_shard(primary);
             let place = Place::NewShard { shard: id.clone(), weight: shard.weight.unwrap_or(Weight::ONE) };
             result.changes.push(self.add_node(primary, place));
             id
@@ -239,115 +344,111 @@ impl<'a> Comparison<'a> {
 
     fn add_node(&self, address: &Address, place: Place) -> Change {
         let Address { host, port } = address.clone();
-        let (id, zone) = (self.ids[address].clone(), self.desired.zones.get(address).cloned());
+        let (id, zone) = (self.ids[address].clone(), self.zone_at(address).cloned());
         Change::AddNode { node: Node { id, host, port, zone, state: NodeState::Active, announced: None }, place }
     }
 
-    /// Sets the weight, and lifts the `max_slots` with which an abort has stopped the growth of the shard.
-    fn update_shard(&self, shard: &Shard, weight: Option<Weight>) -> Option<Change> {
-        let weight = weight.filter(|weight| *weight != shard.weight);
-        let started = self.cluster.plans.values().filter(|record| record.rollout.is_some());
-        let aborted = started.max_by_key(|record| record.sequence).filter(|record| record.state == PlanState::Aborted);
-        let mut remaining = aborted.into_iter().flat_map(|record| self.cluster.remaining_changes(record));
-        let max_slots = remaining.find_map(|change| match change {
-            Change::SetShard { shard: id, max_slots, .. } if id == shard.id => max_slots,
-            _ => None,
-        });
-        let max_slots = max_slots.filter(|max_slots| *max_slots != shard.max_slots);
-        (weight.is_some() || max_slots.is_some()).then(|| Change::SetShard {
-            shard: shard.id.clone(),
-            if_match: None,
-            weight,
-            min_slots: None,
-            max_slots,
-            pinned: None,
-        })
+    /// Sets the weights, slot limits and pins of the shards that the patch names.
+    fn configure_shards(&self, result: &mut Difference) {
+        let mut configured = BTreeSet::new();
+        for (shard, weight) in &self.patch.weights {
+            result.changes.push(set_shard(shard, Some(*weight), BoundsChange::default()));
+            configured.insert(shard);
+        }
+        for (shard, bounds) in &self.patch.bounds {
+            result.changes.push(set_shard(shard, None, bounds.clone()));
+            configured.insert(shard);
+        }
+        for shard in configured.into_iter().filter_map(|id| self.cluster.shards.get(id)) {
+            result.named.extend(shard.value.nodes().cloned());
+        }
+    }
+
+    /// Returns the nodes that the patch drains by name. It ignores those that have left.
+    fn list_drained(&self) -> BTreeSet<&'a NodeId> {
+        let Self { cluster, patch, .. } = *self;
+        let mut drained: BTreeSet<&NodeId> = patch.drain.iter().filter(|id| cluster.nodes.contains_key(*id)).collect();
+        for shard in patch.drain_shards.iter().filter_map(|id| cluster.shards.get(id)) {
+            drained.extend(shard.value.nodes());
+        }
+        drained
     }
 
     /// Drains and removes the unwanted and the rejoining nodes. The `incomplete` shards get more nodes in the next
     /// plan, and keep their unlisted ones until then.
-    fn drain_nodes(&self, incomplete: &[&Shard], result: &mut Reconciliation) -> Result<(), Rejection> {
-        let Self { cluster, desired, .. } = *self;
-        let mut unwanted = BTreeSet::new();
-        let single = desired.drain.iter().map(|address| (address, false));
-        for (address, with_shard) in single.chain(desired.drain_shards.iter().map(|address| (address, true))) {
-            match self.shard_at(address) {
-                Some(shard) if with_shard => {
-                    self.check_shard_is_meant(shard, address)?;
-                    unwanted.extend(shard.nodes());
-                }
-                Some(_) => _ = unwanted.insert(&self.ids[address]),
-                None => result.notes.push(format!("{address} is not in the cluster")),
+    fn drain_nodes(&self, incomplete: &[&Shard], result: &mut Difference) -> Result<(), Rejection> {
+        let Self { cluster, patch, .. } = *self;
+        let mut unwanted = self.list_drained();
+        result.named.extend(unwanted.iter().copied().chain(&patch.drain).cloned());
+        // A request that names no node counts as one for the whole cluster, so a shard that has left must name some.
+        for (shard, node) in cluster.list_departed() {
+            if patch.drain_shards.contains(shard) {
+                result.named.insert(node.id.clone());
             }
         }
-        self.check_no_shard_is_left(&unwanted)?;
-        if let Some(address) = unwanted.iter().find_map(|id| self.listed.get(id)) {
-            return Err(reject_kept_and_drained(address));
-        }
-        let unlisted = cluster.nodes.keys().filter(|id| !self.listed.contains_key(id));
-        if desired.prune {
-            let needed: BTreeSet<&NodeId> = incomplete.iter().flat_map(|shard| shard.nodes()).collect();
-            unwanted.extend(unlisted.filter(|id| desired.lost || !cluster.has_joined(id) || !needed.contains(id)));
-        } else {
-            let unlisted = unlisted.filter(|id| !unwanted.contains(id));
-            result.unlisted = unlisted.map(|id| Address::from(&cluster.nodes[id].value)).collect();
-            result.unlisted.sort();
-        }
-        unwanted.extend(result.rejoining.iter().map(|address| &self.ids[address]));
-        self.check_replica_moves(&result.node_actions.replica_moves, &unwanted)?;
-        // A record can go only after those of its replicas.
-        let is_primary = |id: &&NodeId| cluster.shard_of(id).is_some_and(|shard| shard.value.primary == **id);
-        let (primaries, replicas): (Vec<&NodeId>, Vec<&NodeId>) = unwanted.into_iter().partition(is_primary);
-        for node in replicas.into_iter().chain(primaries).cloned() {
-            if !cluster.has_joined(&node) {
-                result.changes.push(Change::RemoveNode { node, if_match: None });
+        let needed: BTreeSet<&NodeId> = incomplete.iter().flat_map(|shard| shard.nodes()).collect();
+        for (id, node) in &cluster.nodes {
+            let is_wanted = self.listed.contains_key(id) || patch.undrain.contains(id);
+            if is_wanted && unwanted.contains(id) {
+                return Err(reject_kept_and_drained(&Address::from(&node.value)));
+            }
+            if is_wanted || unwanted.contains(id) || patch.layout.is_none() {
                 continue;
             }
-            // A rejoining node is running, and its keys must move.
-            let lost = desired.lost && !self.listed.contains_key(&node);
-            let state = if lost { NodeState::Lost } else { NodeState::Draining };
-            if ![state, NodeState::Lost].contains(&cluster.nodes[&node].value.state) {
-                result.changes.push(Change::DrainNode { node: node.clone(), lost });
+            if !patch.prunes() {
+                result.unlisted.push(Address::from(&node.value));
+            } else if patch.lost || !cluster.has_joined(id) || !needed.contains(id) {
+                unwanted.insert(id);
             }
-            result.node_actions.removals.push(node);
+        }
+        result.unlisted.sort();
+        unwanted.extend(result.rejoining.iter().map(|address| &self.ids[address]));
+        self.check_replica_moves(&result.node_actions.replica_moves, &unwanted)?;
+        self.drain_shards(result)?;
+        // A record can go only after those of its replicas.
+        let mut ordered: Vec<&NodeId> = unwanted.iter().copied().collect();
+        ordered.sort_by_key(|id| cluster.is_primary(id));
+        for id in ordered {
+            self.drain_node(id, &unwanted, result);
         }
         Ok(())
     }
 
-    /// Refuses to start the drain of a shard that is named only by a replica, if that may have been drained before.
-    ///
-    /// By default, the servers of an emptied shard become replicas of another shard, and nothing on them records that.
-    /// A repeated request would then drain a shard that nobody named. A group keeps them on record in their own shard.
-    fn check_shard_is_meant(&self, shard: &Shard, address: &Address) -> Result<(), Rejection> {
-        let Self { cluster, desired, .. } = *self;
-        let names_primary = desired.drain_shards.iter().any(|named| self.ids[named] == shard.primary);
-        let is_draining = shard.nodes().all(|id| cluster.nodes[id].value.state != NodeState::Active);
-        let is_empty = cluster.table.count_of(&shard.id) == 0;
-        if desired.has_history || names_primary || is_draining || is_empty {
-            return Ok(());
+    fn drain_shards(&self, result: &mut Difference) -> Result<(), Rejection> {
+        for id in &self.patch.drain_shards {
+            let mut additions = self.patch.add.iter();
+            if let Some(replica) = additions.find(|addition| addition.replica_of == Some(ShardRef::Id(id.clone()))) {
+                return Err(reject_kept_and_drained(&replica.address));
+            }
+            let is_active = self.cluster.shards.get(id).is_some_and(|shard| shard.value.state == ShardState::Active);
+            if is_active && !self.patch.lost {
+                result.changes.push(Change::DrainShard { shard: id.clone() });
+            }
         }
-        let primary = &cluster.nodes[&shard.primary].value;
-        Err(Rejection::conflict(format!(
-            "cannot drain the shard of {address}: it is a replica of {primary}, and an earlier drain may have made it \
-             one. To finish that drain, use `--drain {address}` and also name its former replicas. If its shard has \
-             only failed over, or to drain the shard that it is in now, use `--drain-shard {primary}`"
-        )))
+        Ok(())
     }
 
-    /// Refuses to give slots to an empty shard if a node that names a shard to drain has already left. After a
-    /// failover, that node is removed before the rest of its shard.
-    fn check_no_shard_is_left(&self, unwanted: &BTreeSet<&NodeId>) -> Result<(), Rejection> {
-        let Self { cluster, desired, .. } = *self;
-        let gone = desired.drain_shards.iter().find(|address| !desired.has_history && self.shard_at(address).is_none());
-        let is_named = |id: &NodeId| unwanted.contains(id) || self.listed.contains_key(id);
-        let mut shards = cluster.shards.values().map(|shard| &shard.value).filter(|shard| shard.weight.get() > 0);
-        let empty = shards.find(|shard| cluster.table.count_of(&shard.id) == 0 && !shard.nodes().any(is_named));
-        let Some((address, shard)) = gone.zip(empty) else { return Ok(()) };
-        let primary = &cluster.nodes[&shard.primary].value;
-        Err(Rejection::conflict(format!(
-            "{address} is not in the cluster, and the empty primary {primary} may be the rest of its shard. To finish \
-             that drain, use `--drain-shard {primary}`. To give it slots, use `--add {primary}`"
-        )))
+    fn drain_node(&self, id: &NodeId, unwanted: &BTreeSet<&NodeId>, result: &mut Difference) {
+        let Self { cluster, patch, .. } = *self;
+        let shard = &cluster.shard_of(id).expect("every node is in a shard").value;
+        // A Redis server that has never joined is only a record. It must be gone before an action removes its primary.
+        let is_only_record = cluster.driver.capabilities().changes_membership && !cluster.has_joined(id);
+        let keeps_replicas = shard.primary == *id && shard.replicas.iter().any(|replica| !unwanted.contains(replica));
+        if is_only_record && !keeps_replicas && patch.departure != Departure::Keep {
+            result.changes.push(Change::RemoveNode { node: id.clone(), if_match: None });
+            return;
+        }
+        // A rejoining node is running, and its keys must move.
+        let lost = patch.lost && !self.listed.contains_key(id);
+        let needs_change = match cluster.nodes[id].value.state {
+            NodeState::Active => lost || !patch.drain_shards.contains(&shard.id),
+            NodeState::Draining => lost,
+            NodeState::Lost => false,
+        };
+        if needs_change {
+            result.changes.push(Change::DrainNode { node: id.clone(), lost });
+        }
+        result.node_actions.removals.push(id.clone());
     }
 
     /// Refuses to take the last wanted nodes out of a shard, which would still own its slots then.
@@ -361,6 +462,11 @@ impl<'a> Comparison<'a> {
             )))
         })
     }
+}
+
+fn set_shard(shard: &ShardId, weight: Option<Weight>, bounds: BoundsChange) -> Change {
+    let BoundsChange { min_slots, max_slots, pinned } = bounds;
+    Change::SetShard { shard: shard.clone(), if_match: None, weight, min_slots, max_slots, pinned }
 }
 
 fn reject_kept_and_drained(address: &Address) -> Rejection {

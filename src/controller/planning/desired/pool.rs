@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use slotkeeper_core::domain::{Address, DriverKind, NodeId, NodeState, Rejection, Shard, ShardId, ShardState, plural};
 use slotkeeper_planner::{self as planner, PlacementInput, Server, ShardRank};
 
-use super::{Comparison, Group, Reconciliation};
-use crate::controller::DesiredShard;
+use super::{Comparison, Difference, Group};
+use crate::controller::{DesiredShard, FollowUp};
 use crate::raft::run_blocking;
 
 impl<'a> Comparison<'a> {
@@ -48,7 +48,7 @@ impl<'a> Comparison<'a> {
         let shard = self.shard_at(address);
         Server {
             host: &address.host,
-            zone: self.desired.zones.get(address).or(recorded),
+            zone: self.zone_at(address).or(recorded),
             shard: shard.and_then(|shard| existing.binary_search_by(|other| other.id.cmp(&shard.id)).ok()),
             is_primary: self.is_primary(address),
         }
@@ -79,13 +79,13 @@ impl<'a> Comparison<'a> {
     }
 
     fn is_leaving(&self, id: &NodeId) -> bool {
-        let is_pruned = self.desired.prune && !self.listed.contains_key(id);
-        is_pruned || self.desired.drain.iter().any(|address| self.ids[address] == *id)
+        let is_pruned = self.patch.prunes() && !self.listed.contains_key(id);
+        is_pruned || self.patch.drain.contains(id)
     }
 
     fn is_lost(&self, id: &NodeId) -> bool {
         let is_marked = self.cluster.nodes.get(id).is_some_and(|node| node.value.state == NodeState::Lost);
-        is_marked || self.desired.lost && self.is_leaving(id)
+        is_marked || self.patch.lost && self.is_leaving(id)
     }
 
     /// Leaves the replicas of the `incomplete` shards in place until their successors have rejoined. The shards that wait
@@ -106,12 +106,14 @@ impl<'a> Comparison<'a> {
     }
 
     /// Asks for the promotions that give each of `groups` its entry in `primaries`.
-    pub(super) fn request_primaries(&self, groups: &[Group<'_>], primaries: &[Address], result: &mut Reconciliation) {
+    pub(super) fn request_primaries(&self, groups: &[Group<'_>], primaries: &[Address], result: &mut Difference) {
         if !self.has_elections() {
             return;
         }
         if !self.may_rearrange() {
-            result.defers_roles = self.replaces_lost_primary();
+            if self.replaces_lost_primary() {
+                result.follow_up = Some(FollowUp::Remainder);
+            }
             return;
         }
         for (group, address) in groups.iter().zip(primaries) {
@@ -123,7 +125,7 @@ impl<'a> Comparison<'a> {
                     result.node_actions.primaries.push((node.clone(), shard.id.clone()));
                 }
                 // The node arrives later, or the shard cannot hold an election before it has slots.
-                _ => result.defers_roles = true,
+                _ => result.follow_up = Some(FollowUp::Remainder),
             }
         }
     }

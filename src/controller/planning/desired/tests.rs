@@ -3,8 +3,10 @@
 use slotkeeper_core::domain::{ClusterName, DriverKind, SlotTable};
 
 use super::*;
+use crate::controller::planning::task::NodeActions;
+use crate::controller::request::local::check_drained_shards;
 use crate::state::fixture::{command, create, id};
-use crate::state::{Op, State};
+use crate::state::{Layout, Op, State};
 
 /// A server is named after its address: `a1` is on host `a` with port 1.
 fn address(name: &str) -> Address {
@@ -47,42 +49,35 @@ fn cluster_with_owners(layout: &[&str], owners: usize) -> Cluster {
     Cluster::clone(&state.clusters[&name])
 }
 
-fn desired(members: DesiredNodes) -> Desired {
-    Desired {
-        members,
-        zones: BTreeMap::new(),
-        prune: false,
-        drain: vec![],
-        drain_shards: vec![],
-        lost: false,
-        has_history: false,
-    }
+fn desired(members: DesiredNodes) -> Patch {
+    Patch { layout: Some(Layout { members, zones: BTreeMap::new(), prune: false }), ..Patch::default() }
 }
 
-fn shards(layout: &[&str]) -> Desired {
+fn shards(layout: &[&str]) -> Patch {
     let shards = layout.iter().map(|names| DesiredShard { nodes: addresses(names), weight: None });
     desired(DesiredNodes::Shards(shards.collect()))
 }
 
-fn pool(names: &str, replicas: u8) -> Desired {
+fn pool(names: &str, replicas: u8) -> Patch {
     desired(DesiredNodes::Pool { nodes: addresses(names), replicas })
 }
 
-fn pruned(desired: Desired) -> Desired {
-    Desired { prune: true, ..desired }
+fn pruned(mut patch: Patch) -> Patch {
+    patch.layout.as_mut().unwrap().prune = true;
+    patch
 }
 
-fn draining(names: &str, desired: Desired) -> Desired {
-    Desired { drain: addresses(names), ..desired }
+fn draining(names: &str, desired: Patch) -> Patch {
+    Patch { drain: names.split_whitespace().map(id).collect(), ..desired }
 }
 
-fn compare(cluster: &Cluster, desired: &Desired) -> Result<Reconciliation, Rejection> {
-    let all = desired.listed().into_iter().chain(desired.drain.clone()).chain(desired.drain_shards.clone());
-    reconcile(cluster, desired, &all.map(|at| (at.clone(), id(&format!("{}{}", at.host, at.port)))).collect())
+fn compare(cluster: &Cluster, desired: &Patch) -> Result<Difference, Rejection> {
+    let all = desired.list_servers().into_iter();
+    super::compare(cluster, desired, &all.map(|at| (at.clone(), id(&format!("{}{}", at.host, at.port)))).collect())
 }
 
 /// Describes the difference. Also checks that the changes apply, and that none is left afterwards.
-fn difference(cluster: &Cluster, desired: &Desired) -> String {
+fn difference(cluster: &Cluster, desired: &Patch) -> String {
     let result = compare(cluster, desired).unwrap();
     let again = compare(&cluster.with_changes(&result.changes).unwrap(), desired).unwrap();
     assert_eq!(again.changes, Vec::new());
@@ -93,6 +88,7 @@ fn difference(cluster: &Cluster, desired: &Desired) -> String {
         Change::AddNode { node, place: Place::ReplicaOf { shard } } => format!("add {} to {shard}", node.id),
         Change::DrainNode { node, lost: true } => format!("lose {node}"),
         Change::DrainNode { node, .. } => format!("drain {node}"),
+        Change::DrainShard { shard } => format!("drain {shard}"),
         Change::UndrainNode { node } => format!("undrain {node}"),
         Change::RemoveNode { node, .. } => format!("forget {node}"),
         other => panic!("unexpected change {other:?}"),
@@ -134,7 +130,8 @@ fn pool_forms_consecutive_shards_on_distinct_hosts() {
     let expected = "add a1, add b1 to a1, add c1, add a2 to c1, add b2, add c2 to b2";
     assert_eq!(difference(&empty, &pool("a1 a2 b1 b2 c1 c2", 1)), expected);
     let zones = [("a1", "x"), ("b1", "x"), ("c1", "y"), ("d1", "y")].map(|(name, zone)| (address(name), id(zone)));
-    let spread = Desired { zones: zones.into(), ..pool("a1 b1 c1 d1", 1) };
+    let mut spread = pool("a1 b1 c1 d1", 1);
+    spread.layout.as_mut().unwrap().zones = zones.into();
     assert_eq!(difference(&empty, &spread), "add a1, add c1 to a1, add d1, add b1 to d1");
 }
 
@@ -146,28 +143,21 @@ fn pool_fills_existing_shards_first() {
 
 #[test]
 fn drain_of_a_shard_covers_its_replicas_and_ignores_other_servers() {
-    let cluster = cluster(&["a1 b1", "c1 d1"]);
-    let desired = Desired { drain: addresses("z1"), drain_shards: addresses("d1"), ..shards(&[]) };
-    assert_eq!(difference(&cluster, &desired), "drain d1, drain c1, remove d1, remove c1");
-    assert_eq!(compare(&cluster, &desired).unwrap().notes, ["z:1 is not in the cluster"]);
+    let patch = draining("z1", Patch { drain_shards: vec![id("s1")], ..Patch::default() });
+    assert_eq!(difference(&cluster(&["a1 b1", "c1 d1"]), &patch), "drain s1, remove d1, remove c1");
 }
 
 #[test]
 fn replica_that_may_have_been_drained_names_no_shard() {
     let cluster = cluster(&["a1 b1", "c1 d1"]);
-    let drain = |names| Desired { drain_shards: addresses(names), ..shards(&[]) };
-    let error = compare(&cluster, &drain("b1")).unwrap_err().to_string();
-    assert!(error.contains("`--drain b:1`") && error.contains("`--drain-shard a:1`"), "{error}");
-    assert_eq!(difference(&cluster, &drain("b1 a1")), "drain b1, drain a1, remove b1, remove a1");
-
-    let after = |desired| cluster.with_changes(&compare(&cluster, &desired).unwrap().changes).unwrap();
-    assert_eq!(difference(&after(drain("a1")), &drain("b1")), "remove b1, remove a1");
-    for one in ["a1", "b1"] {
-        assert!(compare(&after(draining(one, shards(&[]))), &drain("b1")).is_err(), "{one}");
+    for (drained, names, is_clear) in
+        [("", "b1", false), ("", "b1 a1", true), ("a1 b1", "b1", true), ("a1", "b1", false), ("b1", "b1", false)]
+    {
+        let changes = compare(&cluster, &draining(drained, Patch::default())).unwrap().changes;
+        let servers: Vec<_> = names.split_whitespace().map(|name| (address(name), id(name))).collect();
+        let result = check_drained_shards(&cluster.with_changes(&changes).unwrap(), &servers, &BTreeSet::new());
+        assert_eq!(result.is_ok(), is_clear, "{names} after the drain of {drained}");
     }
-
-    let in_group = Desired { has_history: true, ..drain("b1") };
-    assert_eq!(difference(&cluster, &in_group), "drain b1, drain a1, remove b1, remove a1");
 }
 
 #[test]
@@ -179,9 +169,8 @@ fn layouts_that_no_plan_reaches_are_refused() {
         (draining("c1", shards(&["a1 b1 d1"])), "d:1 cannot leave its shard"),
         (draining("a1", shards(&["a1"])), "a:1 cannot be both kept and drained"),
         (draining("a1", pool("a1 b1", 1)), "a:1 cannot be both kept and drained"),
-        (draining("y1", shards(&["y1 z1"])), "z:1 cannot replace y:1, which is not in the cluster"),
         (pool("a1 c1", 1), "the listed nodes are in 2 shards, but 2 nodes with 1 replica each form only 1"),
-        (Desired { drain_shards: addresses("a1"), ..shards(&["b1"]) }, "b:1 cannot be both kept and drained"),
+        (Patch { drain_shards: vec![id("s0")], ..shards(&["b1"]) }, "b:1 cannot be both kept and drained"),
     ] {
         let error = compare(&cluster, &desired).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
@@ -189,12 +178,21 @@ fn layouts_that_no_plan_reaches_are_refused() {
 }
 
 #[test]
-fn drained_node_names_the_shard_of_its_replacement() {
-    let desired = draining("a1", shards(&["a1 x1"]));
+fn replacement_joins_before_the_drain() {
+    let replica = |address| Addition {
+        address,
+        name: None,
+        zone: None,
+        replica_of: Some(ShardRef::Id(id("s0"))),
+        shard: None,
+        weight: None,
+    };
+    let adding = |names| Patch { add: addresses(names).into_iter().map(replica).collect(), ..Patch::default() };
+    let desired = draining("a1", adding("x1"));
     for layout in ["a1", "a1 b1", "b1 a1"] {
         assert_eq!(difference(&cluster(&[layout]), &desired), "add x1 to s0, drain a1, remove a1");
     }
-    let both = draining("a1 b1", shards(&["a1 x1", "b1 y1"]));
+    let both = draining("a1 b1", adding("x1 y1"));
     let expected = "add x1 to s0, add y1 to s0, drain b1, drain a1, remove b1, remove a1";
     assert_eq!(difference(&cluster(&["a1 b1"]), &both), expected);
     assert_eq!(difference(&cluster(&["x1 y1"]), &both), "");
@@ -208,7 +206,7 @@ fn shard_keeps_its_replica_until_the_rejoining_node_arrives() {
     assert_eq!(compare(&before, &desired).unwrap().rejoining, addresses("c1"));
     assert_eq!(difference(&cluster(&["a1 f1", "b1 g1", "d1 e1"]), &desired), "add c1 to s1, drain g1, remove g1");
     let expected = "lose g1, lose h1, drain c1, remove g1, remove h1, remove c1";
-    assert_eq!(difference(&before, &Desired { lost: true, ..desired }), expected);
+    assert_eq!(difference(&before, &Patch { lost: true, ..desired }), expected);
 }
 
 fn cluster_of(layout: &[Vec<String>]) -> Cluster {
@@ -217,7 +215,7 @@ fn cluster_of(layout: &[Vec<String>]) -> Cluster {
 }
 
 /// Returns the layout after one plan for `desired`, and whether another plan must follow.
-fn run_plan(layout: &[Vec<String>], desired: &Desired) -> (Vec<Vec<String>>, bool) {
+fn run_plan(layout: &[Vec<String>], desired: &Patch) -> (Vec<Vec<String>>, bool) {
     let before = cluster_of(layout);
     let result = compare(&before, desired).unwrap_or_else(|error| panic!("{layout:?} {desired:?}: {error}"));
     let changed = before.with_changes(&result.changes).unwrap();
@@ -231,7 +229,7 @@ fn run_plan(layout: &[Vec<String>], desired: &Desired) -> (Vec<Vec<String>>, boo
         nodes.into_iter().map(ToString::to_string).collect()
     };
     let after = changed.shards.values().map(|shard| members(&shard.value)).filter(|nodes| !nodes.is_empty());
-    (after.collect(), !result.rejoining.is_empty() || result.defers_roles)
+    (after.collect(), !result.rejoining.is_empty() || result.follow_up.is_some())
 }
 
 #[test]
@@ -260,7 +258,7 @@ fn two_plans_reach_any_shape_from_any_layout() {
                 let first = run_plan(layout, &desired);
                 let (mut after, continues) = if first.1 { run_plan(&first.0, &desired) } else { first };
                 assert!(!continues && after.iter().all(|nodes| nodes.len() == size), "{layout:?}: {after:?}");
-                if matches!(desired.members, DesiredNodes::Pool { .. }) {
+                if matches!(desired.layout.as_ref().unwrap().members, DesiredNodes::Pool { .. }) {
                     after = vec![after.concat()];
                 }
                 for nodes in &mut after {
@@ -308,8 +306,8 @@ fn lost_primary_or_partial_list_rearranges_nothing() {
     let cluster = cluster_with_owners(&["a1 a2", "b1 c1", "d1 b2"], 3);
     let servers = || pool("a1 a2 b1 b2 c1 e1", 1);
     assert_eq!(difference(&cluster, &servers()), "add e1 to s2");
-    let lost = Desired { lost: true, ..pruned(servers()) };
+    let lost = Patch { lost: true, ..pruned(servers()) };
     assert_eq!(difference(&cluster, &lost), "add e1 to s2, lose d1, remove d1");
-    assert!(compare(&cluster, &lost).unwrap().defers_roles);
+    assert!(compare(&cluster, &lost).unwrap().follow_up.is_some());
     assert_eq!(compare(&cluster, &pruned(servers())).unwrap().node_actions.replica_moves.len(), 1);
 }

@@ -60,7 +60,7 @@ impl Group {
         let admin = Caller { name: ADMIN, token: ADMIN_TOKEN.to_owned() };
         retry(TIMEOUT, || admin.get("/v1/clusters"))?;
         admin.post("/v1/clusters", &json!({"name": CLUSTER_NAME, "driver": "redis"}))?;
-        admin.post(&format!("{CLUSTER}/import"), &json!({"seed": deployment.address(Host::ENTRY)}))?;
+        admin.post(&format!("{CLUSTER}/adopt"), &json!({"seed": deployment.address(Host::ENTRY)}))?;
         let operators = [admin.create_caller(OPERATOR, "operator")?, admin.create_caller("bob", "operator")?];
         Ok(Self { controller, operators, approver: admin.create_caller(APPROVER, "approver")? })
     }
@@ -168,21 +168,24 @@ fn build_call(deployment: &Deployment, request: &Request, style: RestStyle) -> C
     let nodes: Vec<_> = request.additions.iter().map(describe).collect();
     let mut calls: Vec<_> = nodes.iter().map(|node| post("nodes", node.clone())).collect();
     let mut whole = json!({"add": nodes});
-    if let Some(drain) = request.drain {
-        let (collection, field, host) = match drain {
-            Drain::Node(host) => ("nodes", "drain", host),
-            Drain::Shard(host) => ("shards", "drain_shards", host),
-        };
-        calls.push(post(&format!("{collection}/{}/drain", address(host)), json!({})));
-        whole[field] = json!([address(host)]);
+    match request.drain {
+        Some(Drain::Node(host)) => {
+            calls.push(post(&format!("nodes/{}/drain", address(host)), json!({})));
+            whole["drain"] = json!([address(host)]);
+        }
+        Some(Drain::Shard(host)) => {
+            calls.clear();
+            whole["drain_shards"] = json!([address(host)]);
+        }
+        None => {}
     }
     if let Some((host, weight)) = request.reweight {
-        calls.push(Call { method: "PATCH", ..post(&format!("shards/{}", address(host)), json!({"weight": weight})) });
+        calls.clear();
         whole["reweight"] = json!({address(host): weight});
     }
     if request.goal.is_rebalanced {
         calls.clear();
-        whole["goal"] = json!({"kind": "balance"});
+        whole["rebalance"] = json!({"by": "slots"});
     }
     let mut call = if style.uses_own_route && calls.len() == 1 { calls.remove(0) } else { post("plans", whole) };
     call.body.get_or_insert_default()["start"] = true.into();
@@ -233,7 +236,7 @@ impl Caller {
             // A call with `start` gets an error if a check fails, and that has only the plan's ID.
             let id = read_text(&response.body["plan"], "id").or_else(|_| read_text(&response.body, "plan"))?;
             let path = format!("{CLUSTER}/plans/{id}");
-            let lacks_memory = |check: &&Value| check["name"] == "memory" && check["level"] != "ok";
+            let lacks_memory = |check: &&Value| check["code"] == "memory" && check["level"] != "ok";
             if let Some(check) = self.get(&path)?["checks"].as_array().into_iter().flatten().find(lacks_memory) {
                 log(format_args!("The plan has the check {check}"));
                 shortage.end(deployment)?;
@@ -261,9 +264,8 @@ impl Caller {
         run_once(self.name, &["apply", "--yes", "--add", member], &options)?;
         check_plan("a satisfied request")?;
 
-        let body = Some(json!({"weight": CONFLICTING_WEIGHT}));
-        let response = self.send(&Call { method: "PATCH", path: format!("{CLUSTER}/shards/{member}"), body })?;
-        let rival = response.into_success()?["plan"].take();
+        let body = json!({"reweight": {member: CONFLICTING_WEIGHT}});
+        let rival = self.post(&format!("{CLUSTER}/plans"), &body)?["plan"].take();
         ensure!(rival["state"] == "proposed" && rival["id"] != plan["id"], "a conflicting request got {rival}");
         check_plan("a conflicting request").map(|()| rival)
     }

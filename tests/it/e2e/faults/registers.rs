@@ -48,7 +48,7 @@ impl Registers {
         let member = testbed.member(0);
         member.post("/v1/clusters", unprobed_cache(CLUSTER)).await.expect(201);
         let nodes = Value::String(fixture("01-3m3r.nodes.txt"));
-        member.post(&format!("/v1/clusters/{CLUSTER}/import"), nodes).await.expect(200);
+        member.post(&format!("/v1/clusters/{CLUSTER}/adopt"), nodes).await.expect(200);
         let nodes = cluster(&testbed.client(0)).nodes().await.unwrap();
         // Use few registers to create contention.
         let nodes: Vec<NodeId> = nodes.into_iter().take(4).map(|node| node.id).collect();
@@ -184,8 +184,8 @@ impl Worker {
             Ok(changed) => {
                 self.history.written.fetch_add(1, Ordering::Relaxed);
                 // The response may already reflect a later write by another client.
-                if changed.node.zone.as_ref().is_some_and(|zone| zone.as_str() == new) {
-                    self.history.check_revision(id, &changed.node);
+                if changed.zone.as_ref().is_some_and(|zone| zone.as_str() == new) {
+                    self.history.check_revision(id, &changed);
                 }
                 Some(Outcome::Swapped(true))
             }

@@ -87,18 +87,12 @@ pub async fn add_drain_and_rebalance(server: &str, size: DataSize, options: &Opt
     let case = Case::new(format!("{server}: add, drain, rebalance; the controller killed"), size, 1, 1);
     let mut fixture = CrashFixture::new(size, options, None).await;
     // Only the exhaustive run rebalances completely.
-    let (goal, drained) = if is_exhaustive() {
-        (json!({"kind": "balance"}), 0)
-    } else {
-        (json!({"kind": "budget", "max_moves": 600}), 3)
-    };
+    let (goal, drained) = if is_exhaustive() { (json!({"by": "slots"}), 0) } else { (json!({"max_moves": 600}), 3) };
     let node = fixture.new_server();
-    let plan = fixture.start(json!({"add": [node], "goal": goal, "reason": "scale out"})).await;
+    let plan = fixture.start(json!({"add": [node], "rebalance": goal, "reason": "scale out"})).await;
     fixture.wait_for_success(&plan).await;
     let id = fixture.cluster.servers[drained].id();
-    let plan = fixture
-        .start(json!({"drain": [id], "keep": true, "goal": {"kind": "drain_only"}, "reason": "decommission"}))
-        .await;
+    let plan = fixture.start(json!({"drain": [id], "keep": true, "reason": "decommission"})).await;
     fixture.wait_for_writes(200).await;
     let leader = fixture.group.leader().await;
     fixture.group.members[leader].kill_9();
@@ -108,7 +102,7 @@ pub async fn add_drain_and_rebalance(server: &str, size: DataSize, options: &Opt
     assert_eq!(owned, 0, "the drained server is empty");
     fixture.remove(drained).await;
     let larger = fixture.cluster.servers[1].id();
-    let plan = fixture.start(json!({"reweight": {larger: 2}, "goal": goal, "reason": "larger host"})).await;
+    let plan = fixture.start(json!({"reweight": {larger: 2}, "rebalance": goal, "reason": "larger host"})).await;
     // Simulate a stall, such as one caused by a slow disk.
     fixture.cluster.servers[2].signal("STOP");
     tokio::time::sleep(PAUSE).await;
@@ -126,15 +120,15 @@ async fn source_and_target_failovers_keep_replicated_keys() {
     // Kill the source before any key moves. Its replica does not know about open slots, so clients would otherwise
     // miss the migrated keys briefly.
     let mut fixture = CrashFixture::with_replicas(1, size, &options, Some("before-drain")).await;
-    let goal = json!({"kind": "budget", "max_moves": 400});
+    let goal = json!({"max_moves": 400});
     // These weights leave the third server unchanged, so there is one source and one target.
     let [source, target, other] = [0, 1, 2].map(|server| fixture.cluster.servers[server].id());
-    let plan = fixture.start(json!({"reweight": {source: 1, target: 3, other: 2}, "goal": goal})).await;
+    let plan = fixture.start(json!({"reweight": {source: 1, target: 3, other: 2}, "rebalance": goal})).await;
     let dead = fixture.kill_permanently(0).await;
     fixture.wait_for_success(&plan).await;
     fixture.remove_dead(&dead).await;
     fixture.arm_failpoint("in-drain").await;
-    let plan = fixture.start(json!({"goal": goal})).await;
+    let plan = fixture.start(json!({"rebalance": goal})).await;
     let dead = fixture.kill_permanently(1).await;
     fixture.wait_for_success(&plan).await;
     fixture.remove_dead(&dead).await;
@@ -171,7 +165,7 @@ async fn leader_crash_with_a_password_keeps_all_keys() {
     fixture.set_credentials("admin", "canary");
     fixture.arm_failpoint("in-drain").await;
     let id = fixture.cluster.servers[0].id();
-    let plan = fixture.start(json!({"drain": [id], "goal": {"kind": "budget", "max_moves": 400}})).await;
+    let plan = fixture.start(json!({"drain": [id], "keep": true, "rebalance": {"max_moves": 400}})).await;
     let killed_term = Cell::new(0);
     let record_term = |cluster: &Cluster| {
         let term = fencing_term(cluster);

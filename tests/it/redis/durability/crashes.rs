@@ -17,12 +17,12 @@ const SIZE: DataSize = DataSize { keys: 6000, big_mb: 0 };
 /// Runs a rollout to completion, killing and restarting one process at `point`.
 async fn run_with_crash(options: &Options, victim: Victim, point: impl CrashPoint) -> CrashFixture {
     let mut fixture = CrashFixture::new(SIZE, options, Some(point.failpoint())).await;
-    let goal = json!({"kind": "budget", "max_moves": SLOTS});
+    let goal = json!({"max_moves": SLOTS});
     // A drain has a single source, and a scale-out has a single target.
     let (request, server) = if victim == Victim::Source {
-        (json!({"drain": [fixture.cluster.servers[0].id()], "goal": goal}), 0)
+        (json!({"drain": [fixture.cluster.servers[0].id()], "keep": true, "rebalance": goal}), 0)
     } else {
-        (json!({"add": [fixture.new_server()], "goal": goal}), 3)
+        (json!({"add": [fixture.new_server()], "rebalance": goal}), 3)
     };
     point.set_stalled(&fixture.cluster, true);
     let plan = fixture.start(request).await;

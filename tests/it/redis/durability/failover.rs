@@ -164,7 +164,7 @@ impl Scenario {
     async fn repair(&self) {
         eventually("no drift remains", || async {
             let drift = self.fixture.drift().await;
-            if drift.iter().any(|entry| entry["kind"] == "replica-elsewhere" || entry["kind"] == "stray-keys") {
+            if drift.iter().any(|entry| entry["code"] == "replica-elsewhere" || entry["code"] == "stray-keys") {
                 let request = json!({"repair": true, "discard_stray_keys": true});
                 let response = self.fixture.member.post(&format!("{CLUSTER}/plans"), request).await;
                 self.log(&format!("repairing {drift:?}"));
@@ -369,16 +369,16 @@ async fn failovers_during_rollouts_keep_replicated_keys(flavor: Flavor) {
     let shards = shards.chain([(NEW_SHARD.to_owned(), added)]).collect();
     let fixture = Fixture { member: controller(&dir, "").await, cluster };
     fixture.import(0).await;
-    let joins = fixture.propose(json!({"add": nodes, "goal": {"kind": "drain_only"}})).await;
+    let joins = fixture.propose(json!({"add": nodes, "rebalance": {"max_moves": 0}})).await;
     fixture.execute(&joins).await;
     let mut scenario = Scenario { fixture, shards, started: Instant::now() };
 
-    let goal = json!({"kind": "budget", "max_moves": SLOTS_PER_ROLLOUT});
+    let goal = json!({"max_moves": SLOTS_PER_ROLLOUT});
     let steps = [
-        (json!({"goal": goal}), SLOTS_PER_ROLLOUT),
-        (json!({"goal": goal}), 2 * SLOTS_PER_ROLLOUT),
-        (json!({"drain_shards": [NEW_SHARD], "keep": true, "goal": goal}), SLOTS_PER_ROLLOUT),
-        (json!({"goal": {"kind": "drain_only"}}), 0),
+        (json!({"rebalance": goal}), SLOTS_PER_ROLLOUT),
+        (json!({"rebalance": goal}), 2 * SLOTS_PER_ROLLOUT),
+        (json!({"drain_shards": [NEW_SHARD], "keep": true, "rebalance": goal}), SLOTS_PER_ROLLOUT),
+        (json!({"drain_shards": [NEW_SHARD], "keep": true}), 0),
     ];
     let mut failovers = 0;
     for ((request, expected_slots), fault) in steps.into_iter().zip(faults) {

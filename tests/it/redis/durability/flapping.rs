@@ -18,7 +18,7 @@ async fn flapping_target_loses_no_keys_and_adds_no_epochs() {
     let mut fixture = CrashFixture::new(DataSize { keys: 6000, big_mb: 0 }, &options, None).await;
     let node = fixture.new_server();
     let before = fixture.epoch().await;
-    let plan = fixture.start(json!({"add": [node], "goal": {"kind": "budget", "max_moves": 800}})).await;
+    let plan = fixture.start(json!({"add": [node], "rebalance": {"max_moves": 800}})).await;
     for _ in 0..PAUSE_COUNT {
         fixture.cluster.servers[3].signal("STOP");
         tokio::time::sleep(PAUSE).await;

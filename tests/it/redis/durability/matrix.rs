@@ -44,11 +44,11 @@ pub async fn run_matrix(
         let node = fixture.new_server();
         let new = fixture.cluster.servers.len() - 1;
         let id = fixture.cluster.servers[new].id();
-        let goal = json!({"kind": "budget", "max_moves": 400});
+        let goal = json!({"max_moves": 400});
         for (victim, request) in [
-            (Victim::Controller, json!({"add": [node], "goal": goal})),
-            (Victim::Target, json!({"goal": goal})),
-            (Victim::Source, json!({"drain": [id], "keep": true, "goal": {"kind": "drain_only"}})),
+            (Victim::Controller, json!({"add": [node], "rebalance": goal})),
+            (Victim::Target, json!({"rebalance": goal})),
+            (Victim::Source, json!({"drain": [id], "keep": true})),
         ] {
             let case = Case::new(format!("{server}: {victim:?} killed {}", point.name()), size, number, total);
             fixture.arm_failpoint(point.failpoint()).await;

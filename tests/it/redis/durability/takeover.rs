@@ -11,9 +11,11 @@ use crate::support::harness::eventually;
 async fn member_with_access_finishes_the_rollout() {
     let mut fixture = CrashFixture::new(DataSize { keys: 3000, big_mb: 0 }, &Options::default(), None).await;
     fixture.use_separate_users().await;
-    let goal = json!({"kind": "budget", "max_moves": 256});
+    let goal = json!({"max_moves": 256});
     let source = fixture.cluster.servers[0].id();
-    let plan = fixture.start(json!({"drain": [source], "goal": goal, "limits": {"slots_per_second": 64}})).await;
+    let plan = fixture
+        .start(json!({"drain": [source], "keep": true, "rebalance": goal, "limits": {"slots_per_second": 64}}))
+        .await;
     let leader = fixture.group.leader().await;
     for server in &fixture.cluster.servers {
         server.query(&["ACL", "DELUSER", &format!("member-{}", leader + 1)]);

@@ -108,7 +108,7 @@ async fn start_rollout(fixture: &mut Fixture, dir: &Path, flavor: Flavor, slots:
     fixture.member.request(reqwest::Method::PATCH, CLUSTER, Some(policy)).await.unwrap().expect(200);
     let request = json!({
         "reweight": {(fixture.cluster.servers[1].id()): 2},
-        "goal": {"kind": "budget", "max_moves": slots},
+        "rebalance": {"max_moves": slots},
         "limits": {"slots_per_move": 16, "moves_per_target": 1},
     });
     let plan = fixture.propose(request).await;
@@ -129,7 +129,7 @@ async fn wait_for_state(fixture: &Fixture, path: &str, state: &str) {
 
 async fn repair(fixture: &Fixture, stale_nodes: usize) {
     let drift = fixture.wait_for_drift(&vec!["stale-address"; stale_nodes]).await;
-    assert!(drift[0]["hint"].as_str().unwrap().contains("`plan create --repair`"), "{drift:?}");
+    assert!(drift[0]["remedy"]["hint"].as_str().unwrap().contains("propose a repair"), "{drift:?}");
     fixture.execute(&fixture.propose(json!({"repair": true})).await).await;
 }
 
@@ -268,7 +268,9 @@ async fn address_outside_the_allowed_networks_is_not_followed() {
     restart_at(&mut fixture, &[(1, (Ipv4Addr::new(127, 0, 1, 1), free_port(), free_port()))]);
     std::fs::remove_file(hold).unwrap();
     let names_address = |item: &Value| {
-        item["hint"].as_str().is_some_and(|hint| hint.contains("allow_networks") && hint.contains("127.0.1.1"))
+        item["remedy"]["hint"]
+            .as_str()
+            .is_some_and(|hint| hint.contains("allow_networks") && hint.contains("127.0.1.1"))
     };
     eventually("the hint names the address", || async { fixture.drift().await.into_iter().find(names_address) }).await;
     wait_for_state(&fixture, &path, "blocked").await;
@@ -295,7 +297,7 @@ async fn clients_get_announced_host_names_and_ports(flavor: Flavor) {
     set("cluster-preferred-endpoint-type", "hostname");
     wait_for_address(&fixture, server, "a.example.test:7").await;
     let node = fixture.member.get(&format!("{CLUSTER}/nodes/{}", server.id())).await.expect(200);
-    assert_eq!((&node["port"], &node["announced"]), (&json!(server.port), &json!("a.example.test:7")));
+    assert_eq!((&node["address"], &node["announced"]), (&json!(server.address()), &json!("a.example.test:7")));
     fixture.wait_for_drift(&[]).await;
     set("cluster-announce-port", "0");
     wait_for_address(&fixture, server, &format!("a.example.test:{}", server.port)).await;

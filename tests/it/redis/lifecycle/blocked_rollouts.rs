@@ -15,7 +15,7 @@ async fn foreign_claim_blocks_rollout_but_not_abort() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, hold) = start_with_failpoint(dir.path(), "after-migrate").await;
     let ids: Vec<String> = fixture.cluster.servers.iter().map(crate::redis::server::Server::id).collect();
-    let request = json!({"reweight": {(ids[0].clone()): 0}, "goal": {"kind": "budget", "max_moves": 1}});
+    let request = json!({"reweight": {(ids[0].clone()): 0}, "rebalance": {"max_moves": 1}});
     let path = start(&fixture, request).await;
     eventually("slots are open", || async { hold.exists().then_some(()) }).await;
     let view = fixture.cluster.view(0);
@@ -33,7 +33,10 @@ async fn foreign_claim_blocks_rollout_but_not_abort() {
     assert_eq!(drift[0]["ranges"], json!([[number, number]]));
     let way_out = "run `rollout abort`, then run `plan create --repair`";
     let printed = way_out.replace("run `", &format!("run `slotkeeper --endpoint {} ", fixture.member.url));
-    assert!(drift[0]["hint"].as_str().unwrap().ends_with(way_out), "{drift:?}");
+    assert!(
+        drift[0]["remedy"]["hint"].as_str().unwrap().ends_with("abort the rollout, then propose a repair"),
+        "{drift:?}"
+    );
     let result = fixture.member.cli(&["check"]);
     let output = String::from_utf8_lossy(&result.stdout).into_owned();
     assert_eq!(result.status.code(), Some(3), "{output}");
@@ -48,7 +51,7 @@ async fn foreign_claim_blocks_rollout_but_not_abort() {
         cause.contains(&format!("slot {slot}: ")) && cause.contains(&format!("{claimant} owns the slot")),
         "{blocked}"
     );
-    let way_out = "run `rollout abort`, then run `slotkeeper check`";
+    let way_out = "abort the rollout, then check the cluster";
     let command = format!("slotkeeper --endpoint {}", fixture.member.url);
     let printed = format!("run `{command} rollout abort`, then run `{command} check`");
     assert!(blocked["cause"]["hint"].as_str().unwrap().starts_with(way_out), "{blocked}");
@@ -64,7 +67,7 @@ async fn foreign_claim_blocks_rollout_but_not_abort() {
     // A finished rollout must not suggest commands that apply only to an active one.
     let errors = ended["actions"].as_array().unwrap().iter().map(|action| &action["error"]);
     let mut hints = errors.chain([&ended["cause"]]).filter_map(|cause| cause["hint"].as_str());
-    assert!(hints.all(|hint| !hint.contains("rollout ")), "{ended}");
+    assert!(hints.all(|hint| !hint.contains("rollout")), "{ended}");
     assert_eq!(fixture.cluster.open_slots(), Vec::<String>::new());
     // The abort does not override the foreign claim. That requires a reviewed repair plan.
     fixture.wait_for_drift(&["foreign-claim"]).await;
@@ -85,7 +88,7 @@ async fn running_rollout_reports_unreachable_source() {
     let dir = tempfile::tempdir().unwrap();
     let (mut fixture, hold) = start_with_failpoint(dir.path(), "before-migrate").await;
     let id = fixture.cluster.servers[0].id();
-    let path = start(&fixture, json!({"reweight": {id: 0}, "goal": {"kind": "budget", "max_moves": 16}})).await;
+    let path = start(&fixture, json!({"reweight": {id: 0}, "rebalance": {"max_moves": 16}})).await;
     eventually("the controller reaches the failpoint", || async { hold.exists().then_some(()) }).await;
     fixture.cluster.servers[0].kill_9();
     std::fs::remove_file(&hold).unwrap();
@@ -119,7 +122,7 @@ async fn blocked_rollout_names_the_dead_node_instead_of_a_symptom() {
         fixture.cluster.servers[0].query(&["SET", &key, "value"]);
     }
     let id = fixture.cluster.servers[0].id();
-    let path = start(&fixture, json!({"reweight": {id: 0}, "goal": {"kind": "budget", "max_moves": 1}})).await;
+    let path = start(&fixture, json!({"reweight": {id: 0}, "rebalance": {"max_moves": 1}})).await;
     eventually("the migration is about to start", || async { hold.exists().then_some(()) }).await;
     let rollout = fixture.member.get(&path).await.expect(200);
     let bystander = 3 - fixture.cluster.index_of(rollout["actions"][0]["to"].as_str().unwrap());

@@ -30,8 +30,8 @@ async fn propose_drain(fixture: &Fixture) -> Value {
 
 /// Proposes to move 512 slots from server 0 to the other servers.
 async fn propose_move(fixture: &Fixture) -> Value {
-    let goal = json!({"kind": "budget", "max_moves": 512});
-    fixture.propose(json!({"reweight": {(fixture.cluster.servers[0].id()): 0}, "goal": goal})).await
+    let goal = json!({"max_moves": 512});
+    fixture.propose(json!({"reweight": {(fixture.cluster.servers[0].id()): 0}, "rebalance": goal})).await
 }
 
 fn rollout_path(plan: &Value) -> String {
@@ -69,7 +69,7 @@ async fn plan_shows_method_and_needs_a_writable_target(flavor: Flavor) {
     assert_check(&plan, "migration-method", "ok", if flavor == Flavor::Redis7 { "classic" } else { "atomic:" });
     for check in plan["checks"].as_array().unwrap() {
         assert!(
-            check["needs_ack"] != true && check["name"] != "no-rollback" && check["name"] != "unknown-facts",
+            check["needs_ack"] != true && check["code"] != "no-rollback" && check["code"] != "unknown-facts",
             "{check}"
         );
     }
@@ -240,7 +240,7 @@ async fn moving_aborted_slots_needs_an_ack_on_affected_versions() {
         .any(|version| info.contains(&format!("redis_version:{version}\r")));
     let needs_ack = |plan: &Value| {
         let mut checks = plan["checks"].as_array().unwrap().iter();
-        checks.find(|check| check["name"] == "slot-loss-bug").map(|check| check["needs_ack"] == true)
+        checks.find(|check| check["code"] == "slot-loss-bug").map(|check| check["needs_ack"] == true)
     };
     assert_eq!(fixture.import(0).await["notes"].to_string().contains("redis#12564"), affected);
     let plan = propose_move(&fixture).await;

@@ -288,7 +288,7 @@ async fn every_condition_is_shown_everywhere(flavor: Flavor) {
     let follower = (group.leader().await + 1) % 3;
     let member = &group.members[follower];
     let primary = servers.cluster.servers[PRIMARY].address().to_string();
-    member.post(&format!("{CLUSTER}/import"), json!({"seed": primary})).await.expect(200);
+    member.post(&format!("{CLUSTER}/adopt"), json!({"seed": primary})).await.expect(200);
     wait_until_healthy(member).await;
     check_shared_readings(&group, &servers.cluster.servers[PRIMARY]).await;
     for case in &CASES {

@@ -270,7 +270,6 @@ async fn repair_forgets_only_dead_nodes(flavor: Flavor) {
     }
     let plan = fixture.propose(json!({"repair": true})).await;
     assert_eq!(super::check(&plan, "one-way")["message"], "1 node is repaired: a rollback does not undo that");
-    fixture.verify_plan(dir.path(), &plan).await;
     follow(&fixture.member, check_output(&fixture.member));
     assert_eq!([0, 1, 2].map(|index| fixture.cluster.view(index).len()), [3; 3]);
     fixture.wait_for_drift(&[]).await;
@@ -368,7 +367,7 @@ async fn empty_server_is_adopted() {
     server.query(&["GET", "hello"]);
     server.query(&["CLUSTER", "RESET"]);
     let body = json!({"seed": server.address().to_string(), "replace": true});
-    let refused = member.post(&format!("{CLUSTER}/import"), body).await.expect(409);
+    let refused = member.post(&format!("{CLUSTER}/adopt"), body).await.expect(409);
     assert!(refused["detail"].as_str().unwrap().contains("knows no slot owner"), "{refused}");
 }
 

@@ -86,8 +86,6 @@ async fn open_and_uncovered_slots_are_reported_and_repaired() {
             && shown.contains("repair slots 16000-16002 at"),
         "{shown}"
     );
-    let output = fixture.verify_plan(dir.path(), &plan).await;
-    assert!(output.contains("repair: 4 slots are restored to their table owners"), "{output}");
     fixture.execute(&plan).await;
     assert_eq!(fixture.wait_for_drift(&[]).await, Vec::<serde_json::Value>::new());
     assert_eq!(servers[0].query(&["GET", "hello"]).text(), "world");
@@ -110,18 +108,11 @@ async fn preflight_runs_at_plan_creation_and_rollout_start() {
     assert!(big["message"].as_str().unwrap().contains("{06S}big"), "{big}");
     assert_eq!(check(&plan, "reachable")["level"], "ok");
     assert_eq!(plan["summary"]["keys_est"], 1, "{plan}");
-    let output = fixture.verify_plan(dir.path(), &plan).await;
-    assert!(output.contains("note  1 key and ") && output.contains("estimates, not checked"), "{output}");
     // If the request has no statistics, the controller collects them from the nodes.
-    let by_bytes = json!({"goal": {"kind": "balance_load", "metric": "bytes"}, "reason": "one key"});
-    let response = fixture.member.post(&format!("{CLUSTER}/plans?dry_run=true"), by_bytes).await.expect(200);
+    let by_memory = json!({"rebalance": {"by": "memory"}, "reason": "one key"});
+    let response = fixture.member.post(&format!("{CLUSTER}/plans?dry_run=true"), by_memory).await.expect(200);
     assert!(response["plan"].is_object() || response["no_plan_reason"].is_string(), "{response}");
-    // A plan with an explicit objective also reports the cost of the alternative.
-    let few_ranges = json!({"reweight": {(ids[0].clone()): 0}, "objective": "ranges"});
-    let response = fixture.member.post(&format!("{CLUSTER}/plans?dry_run=true"), few_ranges).await.expect(200);
-    assert!(response["document"]["costs"]["other"]["bytes"].is_u64(), "{response}");
-    assert!(plan["costs"].is_null(), "{plan}");
-    let by_ops = json!({"goal": {"kind": "balance_load", "metric": "ops"}});
+    let by_ops = json!({"rebalance": {"by": "ops"}});
     let refused = fixture.member.post(&format!("{CLUSTER}/plans?dry_run=true"), by_ops).await.expect(409);
     assert!(refused["detail"].as_str().unwrap().contains("the servers report no CPU time"), "{refused}");
     fixture.approve(&plan).await;
@@ -165,7 +156,7 @@ async fn check_fails_while_cluster_is_down() {
     stopped.signal("CONT");
     let kinds = eventually("the node is reachable again", || async {
         let drift = fixture.drift().await;
-        let kinds: Vec<String> = drift.iter().map(|item| item["kind"].as_str().unwrap().to_owned()).collect();
+        let kinds: Vec<String> = drift.iter().map(|item| item["code"].as_str().unwrap().to_owned()).collect();
         (!kinds.iter().any(|kind| kind == "unreachable")).then_some(kinds)
     })
     .await;

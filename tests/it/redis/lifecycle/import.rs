@@ -62,7 +62,7 @@ async fn import_uses_configured_password_without_leaking_it() {
     let options = Options { access, durable: false, ..Options::default() };
     let cluster = Cluster::start(dir.path(), 3, 0, &options);
     let seed = json!({"seed": cluster.servers[0].address().to_string()});
-    let import = format!("{CLUSTER}/import");
+    let import = format!("{CLUSTER}/adopt");
     let member = controller(dir.path(), "").await;
     let refused = member.post(&import, seed.clone()).await.expect(409);
     assert!(refused["detail"].as_str().unwrap().contains("password"), "{refused}");
@@ -89,7 +89,7 @@ async fn import_rejects_invalid_seed_and_reports_unhealthy_cluster() {
     let import = |seed: String| {
         let member = &member;
         async move {
-            let response = member.post(&format!("{CLUSTER}/import"), json!({"seed": seed})).await.expect(409);
+            let response = member.post(&format!("{CLUSTER}/adopt"), json!({"seed": seed})).await.expect(409);
             response["detail"].as_str().unwrap().to_owned()
         }
     };
@@ -134,7 +134,7 @@ async fn import_rejects_invalid_seed_and_reports_unhealthy_cluster() {
     second.signal("CONT");
     assert!(reason.contains(&second.address().to_string()) && reason.contains("did not reply"), "{reason}");
     member
-        .post(&format!("{CLUSTER}/import"), json!({"seed": part.address().to_string(), "replace": true}))
+        .post(&format!("{CLUSTER}/adopt"), json!({"seed": part.address().to_string(), "replace": true}))
         .await
         .expect(200);
 }
@@ -151,13 +151,13 @@ async fn import_rejects_invalid_fields_and_forbidden_addresses() {
         (json!({"seed": "127.0.0.1:1", "password": "x"}), "password"),
         (json!({"seed": "127.0.0.1:1", "zone_pattern": "*"}), "zone_pattern"),
     ] {
-        let response = member.post(&format!("{CLUSTER}/import"), body.clone()).await.expect(422);
+        let response = member.post(&format!("{CLUSTER}/adopt"), body.clone()).await.expect(422);
         assert_eq!(response["field"], field, "{body}: {response}");
     }
     // Link-local addresses and the controller's own address are forbidden.
     for (seed, expected) in [("169.254.169.254:80", "link-local"), (member.url.trim_start_matches("http://"), "itself")]
     {
-        let response = member.post(&format!("{CLUSTER}/import"), json!({"seed": seed})).await.expect(409);
+        let response = member.post(&format!("{CLUSTER}/adopt"), json!({"seed": seed})).await.expect(409);
         assert!(response["detail"].as_str().unwrap().contains(expected), "{response}");
     }
 }
@@ -178,7 +178,7 @@ async fn import_derives_zones_from_announced_host_names() {
     let seed = fixture.cluster.servers[0].address().to_string();
     // One zone is assigned by host name, the others by the pattern.
     let body = json!({"seed": seed, "zones": {"b.eu-2.example.com": "here"}, "zone_pattern": "*.{zone}.example.com"});
-    let imported = fixture.member.post(&format!("{CLUSTER}/import"), body).await.expect(200);
+    let imported = fixture.member.post(&format!("{CLUSTER}/adopt"), body).await.expect(200);
     let topology = fixture.topology().await;
     for (server, zone) in fixture.cluster.servers.iter().zip(["eu-1", "here", "eu-3"]) {
         let shard = topology["shards"].as_array().unwrap().iter().find(|shard| shard["id"] == server.id()).unwrap();
@@ -187,7 +187,7 @@ async fn import_derives_zones_from_announced_host_names() {
     assert!(!imported["notes"].to_string().contains("zone"), "{imported}");
     // Import the same nodes into a second cluster.
     fixture.member.post("/v1/clusters", json!({"name": "again", "driver": "redis"})).await.expect(201);
-    let again = fixture.member.post("/v1/clusters/again/import", json!({"seed": seed})).await.expect(200);
+    let again = fixture.member.post("/v1/clusters/again/adopt", json!({"seed": seed})).await.expect(200);
     assert!(again["notes"].to_string().contains("cluster default has the same nodes"), "{again}");
 }
 
@@ -244,7 +244,7 @@ async fn replace_rejects_topology_of_another_cluster() {
     let member = controller(dir.path(), "").await;
     let import = async |cluster: &str, text: &str| {
         let body = json!({"nodes_text": text, "replace": true});
-        member.post(&format!("/v1/clusters/{cluster}/import"), body).await
+        member.post(&format!("/v1/clusters/{cluster}/adopt"), body).await
     };
     let original = include_str!("../../../fixtures/redis/01-3m3r.nodes.txt");
     // Different primaries, with replicas that came from the first cluster and kept their ids.
@@ -303,7 +303,7 @@ async fn replace_accepts_same_cluster_with_new_primaries() {
         member.post("/v1/clusters", json!({"name": name, "driver": "cache"})).await.expect(201);
         for text in [before, now] {
             let body = json!({"nodes_text": text, "replace": true});
-            member.post(&format!("/v1/clusters/{name}/import"), body).await.expect(200);
+            member.post(&format!("/v1/clusters/{name}/adopt"), body).await.expect(200);
         }
     }
 }

@@ -26,7 +26,7 @@ async fn group(dir: &Path, cluster: &Cluster, failpoint: Option<&str>) -> Group 
     }
     let group = Group::start_with(dir, &[0, 1, 2], &setting).await;
     let seed = cluster.servers[0].address().to_string();
-    group.members[0].post(&format!("{CLUSTER}/import"), json!({"seed": seed})).await.expect(200);
+    group.members[0].post(&format!("{CLUSTER}/adopt"), json!({"seed": seed})).await.expect(200);
     group.members[0].cli_ok(&["cluster", "set", "--approvals", "0"]);
     group
 }

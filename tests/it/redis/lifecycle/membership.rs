@@ -17,7 +17,7 @@ async fn request_removal(fixture: &Fixture, id: &str) -> crate::support::harness
     let path = format!("{CLUSTER}/nodes/{id}");
     let found = fixture.member.get(&path).await;
     let etag = found.headers["etag"].to_str().unwrap().to_owned();
-    fixture.member.request_with(Method::DELETE, &path, None, &[("if-match", &etag)]).await.unwrap()
+    fixture.member.request_with(Method::POST, &format!("{path}/drain"), None, &[("if-match", &etag)]).await.unwrap()
 }
 
 fn knows(server: &Server, id: &str) -> bool {
@@ -48,7 +48,6 @@ async fn primary_and_replica_can_be_added_and_removed() {
     let plan = cli_json(&fixture.member, &["plan", "create", "--add", &spec])["plan"].take();
     let new_replica = fixture.cluster.servers[replica].id();
     assert_eq!(plan["actions"], json!([{"id": "a-1", "kind": "join", "node": new_replica, "replica_of": shard}]));
-    fixture.verify_plan(dir.path(), &plan).await;
     fixture.execute(&plan).await;
     let info = fixture.cluster.servers[replica].query(&["INFO", "replication"]).text();
     assert!(info.contains("master_link_status:up"), "{info}");
@@ -61,13 +60,12 @@ async fn primary_and_replica_can_be_added_and_removed() {
     let twice = fixture.member.post(&format!("{CLUSTER}/nodes"), body).await.expect(200);
     assert_eq!(twice["plan"], Value::Null, "{twice}");
 
-    let removal = request_removal(&fixture, &new_replica).await.expect(202);
-    let repeated = request_removal(&fixture, &new_replica).await.expect(202);
+    let removal = request_removal(&fixture, &new_replica).await.expect(201);
+    let repeated = request_removal(&fixture, &new_replica).await.expect(200);
     assert_eq!(repeated["plan"]["id"], removal["plan"]["id"], "the open plan keeps its approvals");
     let plan = cli_json(&fixture.member, &["plan", "show", removal["plan"]["id"].as_str().unwrap()]);
     assert_eq!(plan["actions"], json!([{"id": "a-1", "kind": "remove", "node": new_replica}]));
     assert_eq!(check(&plan, "single-node-shard")["level"], "warn");
-    fixture.verify_plan(dir.path(), &plan).await;
     fixture.execute(&plan).await;
     // Removing the target of an open slot would make the migrated keys unreachable.
     let (old, new) = (&fixture.cluster.servers[0], &fixture.cluster.servers[primary]);
@@ -86,9 +84,10 @@ async fn primary_and_replica_can_be_added_and_removed() {
         assert_eq!(server.query(&["CLUSTER", "NODES"]).text().lines().count(), 1, "the server was reset");
     }
     assert_eq!(fixture.wait_for_drift(&[]).await, Vec::<Value>::new());
-    let owner = request_removal(&fixture, &shard).await.expect(409);
-    assert!(owner["detail"].as_str().unwrap().contains("5462 slots"), "{owner}");
-    assert!(knows(&fixture.cluster.servers[1], &shard), "a refused removal must not send FORGET");
+    let owner = request_removal(&fixture, &shard).await.expect(201);
+    assert_eq!(owner["plan"]["slots"], 5462, "{owner}");
+    fixture.member.cli_ok(&["plan", "withdraw", owner["plan"]["id"].as_str().unwrap()]);
+    assert!(knows(&fixture.cluster.servers[1], &shard), "a proposed removal must not send FORGET");
 
     // A server that rejoins without the controller, under a new id, is reported as drift and can be added again.
     let rejoined = &fixture.cluster.servers[primary];
@@ -102,7 +101,7 @@ async fn primary_and_replica_can_be_added_and_removed() {
     ]);
     eventually("the unknown node is reported", || async {
         let (drift, new) = (fixture.drift().await, rejoined.id());
-        drift.iter().any(|item| item["kind"] == "unknown-node" && item["node"] == new.as_str()).then_some(())
+        drift.iter().any(|item| item["code"] == "unknown-node" && item["nodes"][0] == new.as_str()).then_some(())
     })
     .await;
     fixture.join(rejoined).await;
@@ -193,7 +192,7 @@ async fn partly_joined_and_partly_forgotten_servers_are_completed() {
     let (shard, id) = (fixture.cluster.servers[1].id(), fixture.cluster.servers[added].id());
     fixture.cluster.servers[added].query(&["CLUSTER", "REPLICATE", &shard]);
     let drift = fixture.wait_for_drift(&["unknown-node"]).await;
-    assert_eq!(drift[0]["node"], id);
+    assert_eq!(drift[0]["nodes"][0], id);
     let port = fixture.cluster.servers[added].port;
     let body = json!({"host": "127.0.0.1", "port": port, "replica_of": shard});
     fixture.execute(&fixture.member.post(&format!("{CLUSTER}/nodes"), body).await.expect(201)["plan"]).await;
@@ -254,10 +253,10 @@ async fn server_joins_while_a_replica_is_down() {
     })
     .await;
     let drift = fixture.wait_for_drift(&["unreachable"]).await;
-    assert_eq!(drift[0]["node"], dead, "{drift:?}");
+    assert_eq!(drift[0]["nodes"][0], dead, "{drift:?}");
     let other_dir = tempfile::tempdir().unwrap();
     let other = controller(other_dir.path(), "").await;
-    let imported = other.post(&format!("{CLUSTER}/import"), json!({"seed": address})).await.expect(200);
+    let imported = other.post(&format!("{CLUSTER}/adopt"), json!({"seed": address})).await.expect(200);
     assert_eq!((&imported["cluster"]["nodes"], &imported["cluster"]["shards"]), (&json!(7), &json!(4)), "{imported}");
     // Select the shard by the address of one of its nodes.
     let new_replica = fixture.cluster.add_server();

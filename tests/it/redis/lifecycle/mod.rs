@@ -54,7 +54,7 @@ impl Fixture {
 
     pub async fn import(&self, seed: usize) -> Value {
         let seed = self.cluster.servers[seed].address().to_string();
-        self.member.post(&format!("{CLUSTER}/import"), json!({"seed": seed})).await.expect(200)
+        self.member.post(&format!("{CLUSTER}/adopt"), json!({"seed": seed})).await.expect(200)
     }
 
     async fn topology(&self) -> Value {
@@ -69,7 +69,7 @@ impl Fixture {
     pub async fn wait_for_drift(&self, kinds: &[&str]) -> Vec<Value> {
         eventually(&format!("drift {kinds:?}"), || async {
             let drift = self.drift().await;
-            let found: Vec<&str> = drift.iter().map(|item| item["kind"].as_str().unwrap()).collect();
+            let found: Vec<&str> = drift.iter().map(|item| item["code"].as_str().unwrap()).collect();
             (found == kinds).then_some(drift)
         })
         .await
@@ -77,14 +77,6 @@ impl Fixture {
 
     pub async fn propose(&self, request: Value) -> Value {
         self.member.propose(CLUSTER, request).await
-    }
-
-    /// Verifies the plan offline with `plan verify`, which must succeed, and returns the output.
-    async fn verify_plan(&self, dir: &Path, plan: &Value) -> String {
-        let (file, nodes) = (dir.join("plan.json"), dir.join("topology.json"));
-        std::fs::write(&file, plan.to_string()).unwrap();
-        std::fs::write(&nodes, self.topology().await.to_string()).unwrap();
-        self.member.cli_ok(&["plan", "verify", file.to_str().unwrap(), "--nodes", nodes.to_str().unwrap()])
     }
 
     /// Approves the plan with all acknowledgements, starts it and returns the path of its rollout.
@@ -140,9 +132,7 @@ impl Fixture {
     }
 
     pub async fn approve(&self, plan: &Value) {
-        let checks = plan["checks"].as_array().unwrap();
-        let acks: Vec<&Value> = checks.iter().filter(|c| c["needs_ack"] == true).map(|c| &c["name"]).collect();
-        let body = json!({"digest": plan["digest"], "acks": acks});
+        let body = json!({"digest": plan["digest"], "acks": plan["required_acks"]});
         self.member
             .post(&format!("{CLUSTER}/plans/{}/approvals", plan["id"].as_str().unwrap()), body)
             .await
@@ -162,5 +152,5 @@ pub async fn controller(dir: &Path, text: &str) -> Member {
 /// Returns the plan's check with this name.
 fn check<'a>(plan: &'a Value, name: &str) -> &'a Value {
     let mut checks = plan["checks"].as_array().unwrap().iter();
-    checks.find(|check| check["name"] == name).unwrap_or_else(|| panic!("no check {name} in {}", plan["checks"]))
+    checks.find(|check| check["code"] == name).unwrap_or_else(|| panic!("no check {name} in {}", plan["checks"]))
 }

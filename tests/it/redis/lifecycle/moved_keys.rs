@@ -29,9 +29,8 @@ impl PausedRollout {
         fixture.import(0).await;
         let source = &fixture.cluster.servers[SOURCE];
         // The rate limit leaves time to pause after the first action.
-        let (goal, limits) =
-            (json!({"kind": "budget", "max_moves": 12}), json!({"slots_per_second": 1, "slots_per_move": 4}));
-        let plan = fixture.propose(json!({"reweight": {(source.id()): 0}, "goal": goal, "limits": limits})).await;
+        let (goal, limits) = (json!({"max_moves": 12}), json!({"slots_per_second": 1, "slots_per_move": 4}));
+        let plan = fixture.propose(json!({"reweight": {(source.id()): 0}, "rebalance": goal, "limits": limits})).await;
         let slot = plan["actions"][0]["ranges"][0][0].as_u64().unwrap();
         let key = (0..1_000_000).map(|n| n.to_string()).find(|key| u64::from(slot_of(key.as_bytes())) == slot).unwrap();
         source.query(&["SET", &key, "value"]);

@@ -96,6 +96,38 @@ async fn controller_proposes_the_second_plan_of_a_rejoin() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn rejoin_does_not_get_the_open_plan_of_a_plain_drain() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::new(dir.path(), 3, 0).await;
+    let index = fixture.cluster.add_server();
+    let servers = &fixture.cluster.servers;
+    let [first, second, third, small] = [0, 1, 2, index].map(|index| servers[index].address());
+    // A shard with one slot is drained quickly. The key is in slot 866.
+    servers[0].query(&["SET", "hello", "world"]);
+    let growth = json!({"add": [small], "move_slots": {"ranges": [[866, 866]], "to": small}});
+    let growth = fixture.propose(growth).await;
+    fixture.execute(&growth).await;
+    assert_eq!(wait_for_outcome(&fixture, &growth).await["status"], "done");
+
+    let drain = fixture.propose(json!({"drain": [small]})).await;
+    let shards = json!([{"nodes": [first, small]}, {"nodes": [second]}, {"nodes": [third]}]);
+    let plan = fixture.propose(json!({"desired": {"shards": shards, "prune": true}, "start": true})).await;
+    assert_ne!(plan["id"], drain["id"]);
+    fixture.approve(&plan).await;
+
+    let outcome = wait_for_outcome(&fixture, &plan).await;
+    assert_eq!(outcome["status"], "awaiting_approval", "{outcome}");
+    let follow_up = fixture.member.get(outcome["plan"]["href"].as_str().unwrap()).await.expect(200);
+    fixture.approve(&follow_up).await;
+    let outcome = wait_for_outcome(&fixture, &plan).await;
+    assert_eq!(outcome["status"], "done", "{outcome}");
+    let id = servers[index].id();
+    let line = fixture.cluster.view(index).into_iter().find(|line| line.id == id).unwrap();
+    assert_eq!(line.primary, Some(servers[0].id()));
+    assert_eq!(servers[..3].iter().map(|server| server.query(&["DBSIZE"]).number()).sum::<i64>(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn request_fails_if_a_listed_node_is_down_after_the_rollout() {
     let dir = tempfile::tempdir().unwrap();
     let (mut fixture, mut receiver) = start_with_webhook(dir.path(), 3, 1).await;

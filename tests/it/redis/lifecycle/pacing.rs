@@ -60,8 +60,8 @@ fn configure(fixture: &Fixture, flags: &str) -> String {
 
 /// Starts to move 512 slots from server 0 to server 1, in eight actions. Returns the rollout's path.
 async fn start_move(fixture: &Fixture) -> String {
-    let goal = json!({"kind": "budget", "max_moves": 512});
-    let plan = fixture.propose(json!({"reweight": {(fixture.cluster.servers[0].id()): 0}, "goal": goal})).await;
+    let goal = json!({"max_moves": 512});
+    let plan = fixture.propose(json!({"reweight": {(fixture.cluster.servers[0].id()): 0}, "rebalance": goal})).await;
     fixture.approve(&plan).await;
     let path = format!("{CLUSTER}/plans/{}/rollout", plan["id"].as_str().unwrap());
     fixture.member.post(&path, json!({})).await.expect(201);

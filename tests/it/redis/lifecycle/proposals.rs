@@ -17,7 +17,7 @@ use crate::redis::server::{Options, Server};
 const READS: &str = "acl|dryrun acl|getuser acl|list acl|users acl|whoami client|list client|setinfo \
     client|setname cluster|countkeysinslot cluster|getkeysinslot cluster|getslotmigrations cluster|help cluster|info \
     cluster|myid cluster|nodes cluster|slot-stats command|info command|list config|get config|resetstat \
-    function|dump function|list hello info memory|usage module|list monitor ping replconf script|exists select";
+    function|dump function|list hello info memory|usage monitor ping replconf script|exists select";
 /// The controller asks whether a server accepts writes with these commands. One has no key, and the other no effect.
 /// The third only lists tasks, but the statistics count it together with the subcommands that start one.
 const PROBES: [&str; 3] = [

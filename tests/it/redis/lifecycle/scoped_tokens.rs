@@ -19,12 +19,12 @@ async fn forged_ids_and_host_aliases_do_not_reach_another_cluster() {
     let patch = async |path: &str, body| member.request(Method::PATCH, path, Some(body)).await.unwrap();
     let forged = json!(format!("{} localhost:{port}@1 myself,master - 0 0 1 connected 0-16383\n", "f".repeat(40)));
 
-    member.post("/v1/clusters/team/import", forged.clone()).await.expect(403);
+    member.post("/v1/clusters/team/adopt", forged.clone()).await.expect(403);
     for seed in [port, 1] {
-        member.post("/v1/clusters/team/import", json!({"seed": format!("localhost:{seed}")})).await.expect(403);
+        member.post("/v1/clusters/team/adopt", json!({"seed": format!("localhost:{seed}")})).await.expect(403);
     }
     member.post("/v1/clusters", json!({"name": "cache", "driver": "cache"})).await.expect(201);
-    member.post("/v1/clusters/cache/import", forged).await.expect(200);
+    member.post("/v1/clusters/cache/adopt", forged).await.expect(200);
     patch("/v1/clusters/cache", json!({"driver": "redis"})).await.expect(403);
 
     let (own, nodes) = (Server::start(dir.path(), &Options::default()), "/v1/clusters/team/nodes");

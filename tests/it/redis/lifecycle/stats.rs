@@ -73,7 +73,7 @@ async fn stats_report_keys_and_bytes_per_slot() {
         let refused = fixture.member.cli(&["cluster", "stats"]);
         assert!(!refused.status.success() && refused.stdout.is_empty(), "{refused:?}");
     }
-    let request = json!({"objective": "bytes"});
+    let request = json!({"rebalance": {"by": "memory"}});
     let problem = fixture.member.post(&format!("{CLUSTER}/plans"), request).await.expect(409);
     assert!(problem.to_string().contains(&fixture.cluster.servers[2].address().to_string()), "{problem}");
     fixture.cluster.skip_final_check("a server now requires a password");
@@ -99,7 +99,7 @@ async fn stats_report_load_during_the_sampling_interval(flavor: Flavor) {
         }
     });
     let csv = fixture.member.cli_ok(&["cluster", "stats", "--duration", "1s"]);
-    let request = json!({"goal": {"kind": "balance_load", "metric": "ops", "tolerance_ppm": 50_000}});
+    let request = json!({"rebalance": {"by": "ops", "tolerance_ppm": 50_000}});
     let proposed = fixture.member.post(&format!("{}/plans?dry_run=true", super::CLUSTER), request).await.expect(200);
     let page = fixture.member.get("/ui/clusters/default/hot-slots").await.expect(200);
     stop.store(true, Ordering::Relaxed);

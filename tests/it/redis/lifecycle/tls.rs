@@ -29,7 +29,7 @@ async fn import_and_migration_work_with_tls_and_acl_user() {
     let seed = json!({"seed": cluster.servers[1].address().to_string()});
 
     let unencrypted = controller(dir.path(), &format!("[redis]\n{credentials}")).await;
-    let refused = unencrypted.post(&format!("{CLUSTER}/import"), seed.clone()).await.expect(409);
+    let refused = unencrypted.post(&format!("{CLUSTER}/adopt"), seed.clone()).await.expect(409);
     assert_eq!(refused["code"], "node-unreachable", "{refused}");
     assert!(refused["detail"].as_str().unwrap().contains("the server requires TLS: set tls in [redis]"), "{refused}");
     let import = ["cluster", "adopt", "--seed", seed["seed"].as_str().unwrap()];

@@ -24,7 +24,7 @@ async fn start_with_unassigned_slots(dir: &std::path::Path) -> Fixture {
     member.cli_ok(&["cluster", "set", "default", "--driver", "redis", "--reason", "they are redis servers", "--yes"]);
     let text = cluster.servers[0].query(&["CLUSTER", "NODES"]).text();
     let import = json!({"nodes_text": text, "default_host": "127.0.0.1"});
-    let imported = member.post(&format!("{CLUSTER}/import"), import).await.expect(200);
+    let imported = member.post(&format!("{CLUSTER}/adopt"), import).await.expect(200);
     assert_eq!(imported["cluster"]["unassigned"], 10, "{imported}");
     Fixture { member, cluster }
 }
@@ -50,7 +50,7 @@ async fn repair_keeps_keys_of_externally_assigned_slots() {
     claimant.query(&["SET", "{06S}key", "kept"]);
     let drift = fixture.wait_for_drift(&["foreign-claim"]).await;
     assert_eq!((&drift[0]["ranges"], &drift[0]["shard"]), (&json!([[0, 9]]), &Value::Null), "{drift:?}");
-    assert!(drift[0]["hint"].as_str().unwrap().contains("plan create --repair"), "{drift:?}");
+    assert!(drift[0]["remedy"]["hint"].as_str().unwrap().contains("propose a repair"), "{drift:?}");
     // Any plan other than a repair fails preflight, even one that would assign these slots.
     let path = format!("{CLUSTER}/plans?dry_run=true");
     let reweight = fixture.member.post(&path, json!({"reweight": {(ids[0].clone()): 2}})).await.expect(200);
@@ -61,8 +61,6 @@ async fn repair_keeps_keys_of_externally_assigned_slots() {
     assert_eq!((&plan["summary"]["slots"], &plan["summary"]["assigned"]), (&json!(0), &json!(10)));
     let output = check(&plan, "repair")["message"].as_str().unwrap().to_owned();
     assert!(output.contains("10 unassigned slots"), "{output}");
-    let output = fixture.verify_plan(dir.path(), &plan).await;
-    assert!(output.contains("(10 previously unassigned)"), "{output}");
     assert_eq!(owner(&fixture.topology().await, 0), None, "the slot stays unassigned until the repair runs");
     fixture.execute(&plan).await;
     let topology = fixture.topology().await;

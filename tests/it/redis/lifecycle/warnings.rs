@@ -21,7 +21,7 @@ int RedisModule_OnLoad(void *context) {
 }"#;
 
 fn has_check(plan: &Value, name: &str) -> bool {
-    plan["checks"].as_array().unwrap().iter().any(|check| check["name"] == name && check["level"] != "ok")
+    plan["checks"].as_array().unwrap().iter().any(|check| check["code"] == name && check["level"] != "ok")
 }
 
 async fn classic_move_warns_of_crowded_slots_and_replica_reads(flavor: Flavor) {

@@ -2,7 +2,7 @@
 
 use clap::{Args, ValueEnum as _};
 use slotkeeper_core::domain::{Ack, Address, DriverKind, Pace};
-use slotkeeper_core::wire::{DesiredShard, DesiredState, NodeRef, PlanRequest, ShardRef};
+use slotkeeper_core::wire::{DesiredState, NodeRef, PlanRequest, ShardRef};
 
 use crate::error::CliError;
 use crate::shared::args::{LimitArgs, MoveArgs, ReasonArgs, limits_patch};
@@ -84,28 +84,42 @@ pub struct ApplyArgs {
 impl ApplyArgs {
     /// Reads the file, if there is one, and returns the plan request.
     pub fn request(&self) -> Result<PlanRequest, CliError> {
-        let listed = match &self.file {
-            Some(path) => cluster_toml::read(path)?,
-            None => self.added_servers().map_err(|error| error.context("--add"))?,
-        };
+        let mut desired = self.file.as_deref().map(cluster_toml::read).transpose()?;
+        if let Some(desired) = &mut desired {
+            desired.prune = self.prune;
+            desired.validate().map_err(|error| CliError::invalid(error.reason))?;
+        }
+        let mut add = Vec::new();
+        for text in &self.add {
+            let spec = parse_spec(text).map_err(|error| error.context("--add"))?;
+            if let Some(address) = &spec.address
+                && self.drain.contains(address)
+                && !self.repair
+            {
+                return Err(CliError::invalid(format!("--add: {address} cannot be both added and drained")));
+            }
+            add.push(spec);
+        }
+        // Without this, a command that asks for nothing would ask for a rebalance.
+        if self.asks_for_nothing() {
+            desired = Some(DesiredState::default());
+        }
         if self.lost && !self.prune && self.drain.is_empty() && self.drain_shard.is_empty() {
             return Err(CliError::invalid("--lost needs --drain, --drain-shard or --prune"));
         }
-        let (drain, drain_shards) = (self.drain.clone(), self.drain_shard.clone());
-        let desired = DesiredState { prune: self.prune, drain, drain_shards, lost: self.lost, ..listed };
-        desired.validate().map_err(|error| CliError::invalid(error.reason))?;
         if self.repair && !self.drain.is_empty() && !self.lost {
             return Err(CliError::invalid("--repair drains only nodes that are --lost"));
         }
         Ok(PlanRequest {
-            add: self.add.iter().filter(|_| self.repair).map(|text| parse_spec(text)).collect::<Result<_, _>>()?,
-            drain: self.drain.iter().filter(|_| self.repair).cloned().map(NodeRef::Address).collect(),
-            lost: self.lost && self.repair,
+            add,
+            drain: self.drain.iter().cloned().map(NodeRef::Address).collect(),
+            drain_shards: self.drain_shard.iter().cloned().map(ShardRef::Address).collect(),
+            lost: self.lost,
             discard_stray_keys: self.discard_stray_keys,
-            desired: Some(desired).filter(|_| !self.repair && !self.balance_primaries),
+            desired,
             balance_primaries: self.balance_primaries,
             repair: self.repair,
-            goal: self.rebalance.map(|measure| measure.goal(None).into()),
+            rebalance: self.rebalance.map(|measure| measure.goal(None).into()),
             move_slots: self.moves.request()?,
             keep: self.keep,
             shutdown: self.shutdown,
@@ -113,6 +127,18 @@ impl ApplyArgs {
             reason: self.reason.text()?,
             ..PlanRequest::default()
         })
+    }
+
+    /// Returns whether the command names no change. It then only finishes what an earlier one has left.
+    pub fn asks_for_nothing(&self) -> bool {
+        self.add.is_empty()
+            && self.drain.is_empty()
+            && self.drain_shard.is_empty()
+            && self.file.is_none()
+            && self.rebalance.is_none()
+            && self.moves.flags().is_none()
+            && !self.repair
+            && !self.balance_primaries
     }
 
     /// Returns the flags that ask for the same change again, each after a space.
@@ -151,35 +177,5 @@ impl ApplyArgs {
             Pace::Normal => DriverKind::Redis.default_limits().moves_per_target,
             Pace::Fast => 8,
         })
-    }
-
-    /// Converts `--add` to the shards that should have the servers.
-    fn added_servers(&self) -> Result<DesiredState, CliError> {
-        let mut specs = self.add.iter().map(|text| parse_spec(text)).collect::<Result<Vec<_>, _>>()?;
-        specs.sort_by_key(|spec| spec.replica_of.is_some());
-        let mut desired = DesiredState::default();
-        for spec in specs {
-            let address = spec.address("").map_err(|error| CliError::invalid(error.to_string()))?;
-            if spec.name.is_some() || spec.shard.is_some() {
-                return Err(CliError::invalid(format!("{address}: name= and shard= are options of `plan create`")));
-            }
-            if self.drain.contains(&address) {
-                return Err(CliError::invalid(format!("{address} cannot be both added and drained")));
-            }
-            if let Some(zone) = spec.zone {
-                desired.zones.entry(zone).or_default().push(address.clone());
-            }
-            match spec.replica_of {
-                None => desired.shards.push(DesiredShard { nodes: vec![address], weight: spec.weight }),
-                Some(ShardRef::Id(id)) => return Err(CliError::invalid(format!("replica-of={id} is not HOST:PORT"))),
-                Some(ShardRef::Address(primary)) => {
-                    match desired.shards.iter_mut().find(|shard| shard.nodes.contains(&primary)) {
-                        Some(shard) => shard.nodes.push(address),
-                        None => desired.shards.push(DesiredShard { nodes: vec![primary, address], weight: None }),
-                    }
-                }
-            }
-        }
-        Ok(desired)
     }
 }

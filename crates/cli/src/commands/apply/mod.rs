@@ -11,22 +11,20 @@ mod unfinished;
 mod verification;
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
-use std::net::ToSocketAddrs as _;
 
 use secrecy::ExposeSecret as _;
 use serde::Serialize;
-use slotkeeper_core::domain::{Address, FindingCode, RolloutState};
+use slotkeeper_core::domain::{Address, FindingCode};
 use slotkeeper_core::wire::{
-    ClusterPatch, DataLossView, DesiredShard, DesiredState, LimitsPatch, NodeView, PlanRequest, PlanView, PolicyPatch,
-    RolloutView, ShortfallView,
+    ClusterPatch, DataLossView, DesiredState, LimitsPatch, PlanRequest, PlanView, PolicyPatch, RolloutView,
+    ShortfallView,
 };
 
 pub use self::args::ApplyArgs;
 use self::interrupts::Interrupts;
 use super::check::Health;
 use super::rollout::{describe_running_servers, describe_shortfalls};
-use crate::api::{Api, PLANNING};
+use crate::api::Api;
 use crate::error::{CliError, Exit};
 use crate::local::StartLocal;
 use crate::settings::{EndpointSource, Settings};
@@ -46,7 +44,7 @@ struct Apply<'a> {
 /// What the command has done. This is its JSON output.
 #[derive(Default, Serialize)]
 struct Outcome {
-    /// Whether a rollout has run, or would run without `--dry-run`.
+    /// Whether the cluster has changed, or would without `--dry-run`.
     changed: bool,
     /// The last plan.
     plan: Option<PlanView>,
@@ -55,6 +53,9 @@ struct Outcome {
     /// The data loss reports of the rollout that a repair has aborted.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     earlier_data_loss: Vec<DataLossView>,
+    /// What a request without a plan has changed.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    changes: Vec<String>,
     notes: Vec<String>,
     /// Why the request is not fulfilled.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -73,8 +74,8 @@ pub fn run(args: &ApplyArgs, settings: &Settings, start: StartLocal) -> Result<(
     if is_json && !args.dry_run && !settings.yes {
         return Err(CliError::invalid("JSON output needs --dry-run or --yes, because it shows no plan to confirm"));
     }
-    let desired = request.desired.as_ref().filter(|_| args.file.is_some());
-    let listed = desired.iter().flat_map(|desired| desired.listed()).cloned().collect();
+    let desired = request.desired.iter();
+    let listed = desired.flat_map(DesiredState::listed).cloned().collect();
     let state = if args.dry_run { StateUse::Preview } else { StateUse::Write };
     let mut session = Session::open_with_pace(&args.servers, listed, state, args.pace(), settings, start)?;
     // Without a controller at the default endpoint, the user has most likely forgotten to name the cluster.
@@ -82,14 +83,16 @@ pub fn run(args: &ApplyArgs, settings: &Settings, start: StartLocal) -> Result<(
         return Err(CliError::invalid("name a node of the cluster with --seed, or a controller with --endpoint"));
     }
     session.lost = args.drain.iter().filter(|_| args.lost).cloned().collect();
-    session.named.extend(request.add.iter().filter_map(|spec| spec.address.clone()));
+    if args.repair {
+        session.named.extend(request.add.iter().filter_map(|spec| spec.address.clone()));
+    }
     session.infers_replicas = args.repair;
     let session = &session;
     session.require_no_holder()?;
     let interrupts = Interrupts::listen()?;
     let Session { api, settings, .. } = session;
     let apply = Apply { args, session, api, settings, interrupts, outcome: RefCell::default() };
-    let result = apply.run(request).map_err(|error| session.name_log(error));
+    let result = apply.run(&request).map_err(|error| session.name_log(error));
     let outcome = apply.outcome.into_inner();
     if is_json && (result.is_ok() || outcome.plan.is_some() || outcome.rollout.is_some()) {
         settings.output.json(&outcome)?;
@@ -102,121 +105,34 @@ pub fn run(args: &ApplyArgs, settings: &Settings, start: StartLocal) -> Result<(
     }
 }
 
-/// Takes the servers in `removed` out of a request that drains them.
-fn omit_drained(desired: &mut DesiredState, removed: &BTreeSet<Address>) {
-    for shard in &mut desired.shards {
-        shard.nodes.retain(|address| !(removed.contains(address) && desired.drain.contains(address)));
-    }
-    desired.drain.retain(|address| !removed.contains(address));
-    desired.drain_shards.retain(|address| !removed.contains(address));
-}
-
-/// Merges the entries that `--add` has named after different nodes of one shard. Two entries ask for two shards.
-fn merge_entries(session: &Session, desired: &mut DesiredState, nodes: &[NodeView]) {
-    let mut merged: Vec<(_, DesiredShard)> = Vec::new();
-    for entry in desired.shards.drain(..) {
-        let shard = entry.nodes.first().and_then(|address| find_node(session, nodes, address)).map(|node| &node.shard);
-        if let Some((_, earlier)) = merged.iter_mut().find(|(other, _)| shard.is_some() && *other == shard) {
-            earlier.nodes.extend(entry.nodes);
-            earlier.weight = entry.weight.or(earlier.weight);
-        } else {
-            merged.push((shard, entry));
-        }
-    }
-    desired.shards.extend(merged.into_iter().map(|(_, entry)| entry));
-}
-
-/// Returns the node that has or announces `address`, or one of its IP addresses. Behind a published port, only the
-/// server can tell, which a local controller asks.
-fn find_node<'a>(session: &Session, nodes: &'a [NodeView], address: &Address) -> Option<&'a NodeView> {
-    let find = |at: &Address| nodes.iter().find(|node| node.address() == *at || node.announced.as_ref() == Some(at));
-    let known = find(address).or_else(|| {
-        let mut resolved = address.to_string().to_socket_addrs().ok()?;
-        resolved.find_map(|socket| find(&socket.to_string().parse().ok()?))
-    });
-    known.or_else(|| {
-        let id = session.local.as_ref()?.identify(address)?;
-        nodes.iter().find(|node| node.id == id)
-    })
-}
-
 impl Apply<'_> {
-    fn run(&self, mut request: PlanRequest) -> Result<(), CliError> {
+    fn run(&self, request: &PlanRequest) -> Result<(), CliError> {
         let Self { api, args, .. } = *self;
         self.open_console()?;
-        let mut removed = BTreeSet::new();
         let cluster = api.call(api.cluster.show())?;
         match cluster.active_plan {
             Some(plan) if args.abort || args.rollback => return self.end_unfinished(&plan),
             // The rollout may be waiting for the dead server. The controller decides whether it must end first.
             Some(_) if args.lost && !cluster.driver.capabilities().observes_nodes => {}
-            Some(plan) => {
-                let before = self.list_addresses()?;
-                self.finish_unfinished(&plan, &request)?;
-                // After an abort, a dead server can be missing although its shard has not been drained.
-                let state = self.outcome.borrow().rollout.as_ref().map(|rollout| rollout.state);
-                if state != Some(RolloutState::Aborted) {
-                    removed = &before - &self.list_addresses()?;
-                }
-            }
+            Some(plan) => self.finish_unfinished(&plan, request)?,
             None if args.abort || args.rollback => {
                 let message = format!("cluster {} has no unfinished rollout", self.settings.cluster);
                 return Err(CliError::Exit(Exit::NotFound, message));
             }
             None => {
                 self.wait_for_atomic_migrations();
-                self.read_cluster(&request)?;
+                self.wait_for_earlier_verdict()?;
+                self.read_cluster(request)?;
             }
         }
         self.set_local_policy()?;
-        let mut before = self.read_settled_health(&request)?;
-        if self.clean_up(&request, before.items())? {
-            if args.dry_run {
-                return Ok(());
-            }
-            before = Health::read(api)?;
-        }
-        self.omit_half_joined(&request)?;
-        if let Some(desired) =
-            request.desired.as_mut().filter(|desired| args.file.is_none() && desired.shards.len() > 1)
-        {
-            merge_entries(self.session, desired, &api.call(api.cluster.nodes())?);
-        }
+        self.wait_for_reset_servers(request)?;
         self.wait_for_probes()?;
-        let no_plan_reason = match self.apply(&request) {
-            // The controller refuses to drain a dead server that is not a node, even if this rollout removed it.
-            Err(CliError::Exit(Exit::NotFound, _)) if !removed.is_empty() => {
-                if let Some(desired) = &mut request.desired {
-                    omit_drained(desired, &removed);
-                }
-                self.apply(&request)?
-            }
-            result => result.inspect_err(|_| self.show_open_slots(&before))?,
-        };
+        let no_plan_reason = self.apply(request).inspect_err(|_| self.show_open_slots())?;
         if !args.dry_run && no_plan_reason.is_none() {
-            self.repair_again(&request)?;
             self.finish_request()?;
         }
         self.summarize(no_plan_reason.as_deref())
-    }
-
-    /// Repairs what only a new reading of the servers brings to light. A group proposes such follow-ups itself.
-    fn repair_again(&self, request: &PlanRequest) -> Result<(), CliError> {
-        const PLANS_MAX: usize = 3;
-        let Some(local) = self.session.local.as_ref().filter(|_| request.repair) else { return Ok(()) };
-        let request = PlanRequest { add: Vec::new(), drain: Vec::new(), lost: false, ..request.clone() };
-        for _ in 1..PLANS_MAX {
-            self.read_cluster_again(&local.seed().address)?;
-            if Health::read(self.api)?.is_ok() {
-                break;
-            }
-            let preview = self.api.call_while(PLANNING, self.api.cluster.propose(&request, true))?;
-            if preview.document.is_none_or(|plan| plan.has_failures()) {
-                break;
-            }
-            self.apply(&request)?;
-        }
-        Ok(())
     }
 
     /// Gives a local controller the speed of this run, because a plan cannot exceed the cluster's policy.
@@ -240,10 +156,6 @@ impl Apply<'_> {
         api.call(api.cluster.configure(cluster.revision, &ClusterPatch { policy, ..ClusterPatch::default() })).map(drop)
     }
 
-    fn list_addresses(&self) -> Result<BTreeSet<Address>, CliError> {
-        Ok(self.api.call(self.api.cluster.nodes())?.iter().map(NodeView::address).collect())
-    }
-
     fn open_console(&self) -> Result<(), CliError> {
         let Some(port) = self.args.console else { return Ok(()) };
         let has_own = || CliError::invalid("--console needs --seed and no --endpoint: a controller group has its own");
@@ -262,7 +174,7 @@ impl Apply<'_> {
             // The servers of a new cluster take their roles from the file.
             return self.session.forget_cluster();
         }
-        if request.desired.as_ref().is_some_and(leftovers::removes_nodes) {
+        if request.drains() {
             return Err(CliError::conflict(format!(
                 "{} belongs to no cluster that has slots. If an earlier run has removed it, run the same command with \
                  a remaining node as --seed",
@@ -313,7 +225,7 @@ impl Apply<'_> {
             return Err(CliError::conflict("problems remain that a repair cannot fix"));
         }
         // A dead primary that has failed over belongs to no shard, so the plan has not removed it.
-        let has_unknown_node = health.items().iter().any(|item| item.kind == FindingCode::UnknownNode);
+        let has_unknown_node = health.items().iter().any(|item| item.code == FindingCode::UnknownNode);
         if self.args.prune && self.args.lost && has_unknown_node {
             return Err(CliError::conflict(
                 "the cluster still knows a node that the file does not list, as shown above",

@@ -1,9 +1,10 @@
 //! Shows a plan and gets it approved: by the user if the controller is local, and otherwise by the group's approvers.
 
 use slotkeeper_client::PlanHandle;
-use slotkeeper_core::domain::{Ack, Address, FindingCode, PlanState, Remedy, RemedyStep, RequestStatus};
+use slotkeeper_core::domain::{Ack, Address, FindingCode, NodeRepair, PlanState, Remedy, RemedyStep, RequestStatus};
+use slotkeeper_core::wire::plan::ActionKindView;
 use slotkeeper_core::wire::{
-    ApprovalRequest, DriftItem, OutcomeView, PlanRequest, PlanResponse, PlanSummary, PlanView, ReasonRequest,
+    ApprovalRequest, FindingView, OutcomeView, PlanRequest, PlanResponse, PlanView, ReasonRequest,
 };
 use slotkeeper_render::screen::{Screen, fails_node_check};
 
@@ -15,7 +16,7 @@ use crate::commands::rollout::{describe_shortfalls, poll_outcome};
 use crate::error::{CliError, Exit};
 use crate::shared::hints;
 use crate::shared::prompt::confirm;
-use crate::shared::proposal::review_url;
+use crate::shared::proposal::{describe_changes, review_url};
 use crate::shared::session::is_open;
 use crate::term::output::{Format, WIDTH, escape, wrap};
 
@@ -33,13 +34,13 @@ impl Apply<'_> {
         let mut confirmed = None;
         if args.dry_run || !settings.yes && args.console.is_none() {
             let response = self.propose(request, true)?;
-            match response.document {
+            match response.plan {
                 Some(plan) => confirmed = Some(self.review(plan)?),
-                None if response.acts_at_once && args.dry_run => {}
-                None if response.acts_at_once => confirm(settings, "Apply this change?")?,
-                None if args.dry_run => return Ok(Some(response.no_plan_reason.unwrap_or_default())),
-                // The request can still change weights or zones.
-                None => {}
+                None if response.changes.is_empty() && args.dry_run => {
+                    return Ok(Some(response.no_plan_reason.unwrap_or_default()));
+                }
+                None if response.changes.is_empty() || args.dry_run => {}
+                None => confirm(settings, "Apply this change?")?,
             }
         }
         if args.dry_run {
@@ -47,16 +48,15 @@ impl Apply<'_> {
             return Ok(None);
         }
         let response = self.propose(request, false)?;
-        self.outcome.borrow_mut().changed |= response.acts_at_once;
-        let Some(summary) = &response.plan else { return Ok(Some(response.no_plan_reason.unwrap_or_default())) };
-        self.run_plan(summary, confirmed).map(|()| None)
+        self.outcome.borrow_mut().changed |= !response.changes.is_empty();
+        let Some(plan) = response.plan else { return Ok(Some(response.no_plan_reason.unwrap_or_default())) };
+        self.run_plan(plan, confirmed).map(|()| None)
     }
 
     /// Shows a stored plan unless the user has `confirmed` the same, gets it approved, and runs it.
-    pub(super) fn run_plan(&self, summary: &PlanSummary, confirmed: Option<PlanView>) -> Result<(), CliError> {
+    pub(super) fn run_plan(&self, mut plan: PlanView, confirmed: Option<PlanView>) -> Result<(), CliError> {
         let Self { api, args, settings, .. } = *self;
-        let mut handle = api.cluster.plan(&summary.id);
-        let mut plan = api.call(handle.show())?;
+        let mut handle = api.cluster.plan(&plan.id);
         match confirmed {
             Some(confirmed) if is_same_proposal(&confirmed, &plan) => {
                 self.outcome.borrow_mut().plan = Some(plan.clone());
@@ -69,12 +69,13 @@ impl Apply<'_> {
         }
         if self.session.local.is_some() {
             self.approve(&handle, &plan)?;
+            self.outcome.borrow_mut().has_connected_nodes |= introduces_nodes(&plan);
         } else {
             // Reviewers must see that their approval starts the rollout.
             if plan.state == PlanState::Proposed {
-                api.call(handle.schedule(&ReasonRequest { reason: args.reason.text()? }))?;
+                api.call(handle.start_on_approval(&ReasonRequest { reason: args.reason.text()? }))?;
             }
-            let link = review_url(summary, settings);
+            let link = review_url(&plan, settings);
             if settings.output.is_human_readable() {
                 settings.output.text(&format!("Review: {link}"))?;
             } else {
@@ -130,6 +131,12 @@ impl Apply<'_> {
         self.outcome.borrow_mut().rejoining.clone_from(&response.rejoining);
         self.outcome.borrow_mut().shortfalls.clone_from(&response.shortfalls);
         self.print_notes(notes)?;
+        // The real request repeats the changes of its preview.
+        let shown = std::mem::replace(&mut self.outcome.borrow_mut().changes, response.changes.clone());
+        let is_json = matches!(self.settings.output.format, Format::Json | Format::Jsonl);
+        if shown != response.changes && !is_json {
+            self.settings.output.text(&describe_changes(&response.changes))?;
+        }
         Ok(response)
     }
 
@@ -179,7 +186,7 @@ impl Apply<'_> {
             return None;
         }
         let drift = self.api.call(self.api.cluster.drift()).ok()?.drift;
-        let mut steps = drift.iter().filter_map(DriftItem::remedy).flat_map(|remedy| remedy.steps());
+        let mut steps = drift.iter().filter_map(FindingView::remedy).flat_map(|remedy| remedy.steps());
         let mut lost = steps.find_map(|step| match step {
             RemedyStep::GiveUp { lost } => Some([&lost[..], &self.session.lost].concat()),
             _ => None,
@@ -200,12 +207,11 @@ impl Apply<'_> {
         let screen = Screen {
             plan,
             cluster: &settings.cluster,
-            global_flags: "",
+            global_flags: Some(""),
             now: now(),
             full: self.args.full,
             wide: output.format == Format::Wide,
             stored: !self.args.dry_run,
-            file: None,
             color: output.color,
         };
         match output.format {
@@ -224,7 +230,7 @@ impl Apply<'_> {
         }
         let mut acks: Vec<Ack> = required_acks(plan).collect();
         // These also cover what only the rollout finds.
-        let optional = plan.checks.iter().filter(|check| !check.needs_ack).map(|check| check.name);
+        let optional = plan.checks.iter().filter(|check| !check.needs_ack).map(|check| check.code);
         let optional = optional.filter(|name| matches!(name, FindingCode::Memory | FindingCode::BigKey));
         acks.extend(optional.map(Ack::from).chain([Ack::HiddenKeys]).filter(|ack| args.ack.contains(ack)));
         // Servers that start from backups claim only the slots in which they have keys. The file lists all of them.
@@ -265,7 +271,7 @@ fn format_addresses(addresses: &[Address]) -> String {
 }
 
 fn required_acks(plan: &PlanView) -> impl Iterator<Item = Ack> {
-    plan.checks.iter().filter(|check| check.needs_ack).map(|check| check.name.into())
+    plan.checks.iter().filter(|check| check.needs_ack).map(|check| check.code.into())
 }
 
 /// Returns whether a user who has confirmed `confirmed` has seen what `plan` does and risks.
@@ -275,4 +281,8 @@ fn is_same_proposal(confirmed: &PlanView, plan: &PlanView) -> bool {
         && plan.checks.iter().flat_map(|check| &check.risks).all(is_confirmed)
         && required_acks(confirmed).eq(required_acks(plan))
         && !plan.has_failures()
+}
+
+fn introduces_nodes(plan: &PlanView) -> bool {
+    plan.actions.iter().any(|action| matches!(action.kind, ActionKindView::RepairNode { repair: NodeRepair::Meet, .. }))
 }

@@ -5,11 +5,9 @@ use slotkeeper_core::domain::{
     Ack, Address, CauseCode, FindingCode, NodeState, PlanId, RemedyStep, RolloutState, SlotSet,
 };
 use slotkeeper_core::wire::plan::ActionKindView;
-use slotkeeper_core::wire::{
-    ActionStatus, DesiredState, DriftItem, NodeView, PlanRequest, RolloutView, ShardRef, SteerRequest,
-};
+use slotkeeper_core::wire::{ActionStatus, FindingView, NodeView, PlanRequest, RolloutView, SteerRequest};
 
-use super::{Apply, find_node};
+use super::Apply;
 use crate::api;
 use crate::commands::rollout;
 use crate::error::{CliError, Exit};
@@ -81,7 +79,7 @@ impl Apply<'_> {
             }
         } else {
             if settings.yes && !is_ending {
-                self.require_same_servers(&handle, request)?;
+                self.require_same_request(&handle, request)?;
             }
             let pace = api.call(handle.show())?.limits.pace;
             if request.limits.as_ref().and_then(|limits| limits.pace).is_some_and(|asked| asked != pace) {
@@ -91,7 +89,7 @@ impl Apply<'_> {
                 ));
             }
             self.require_success(&self.carry_out(decision, &handle)?)?;
-            // The import withdraws a follow-up, so that must exist by then.
+            // The controller would otherwise propose a follow-up while the command reads the cluster again.
             rollout::wait_for_verdict(api, &handle)?;
         }
         self.read_cluster_again(&local.seed().address)
@@ -151,53 +149,25 @@ impl Apply<'_> {
         }
     }
 
-    /// Refuses to continue a rollout that adds or drains a server or moves named slots, if the request asks for
-    /// another change.
-    fn require_same_servers(&self, handle: &PlanHandle, request: &PlanRequest) -> Result<(), CliError> {
-        let asks_for_change = |desired: &&DesiredState| {
-            **desired != DesiredState::default() || request.goal.is_some() || request.move_slots.is_some()
-        };
-        // A pruning file undoes whatever it does not list.
-        let Some(desired) = request.desired.as_ref().filter(asks_for_change).filter(|desired| !desired.prune) else {
+    /// Refuses to continue a rollout without asking, unless it carries out the request of this command.
+    fn require_same_request(&self, handle: &PlanHandle, request: &PlanRequest) -> Result<(), CliError> {
+        let Self { api, args, .. } = *self;
+        // A repair that gets here has answered the rollout's question, and a pruning file undoes whatever it does not list.
+        if args.asks_for_nothing() || args.repair || args.prune {
             return Ok(());
-        };
-        let plan = self.api.call(handle.show())?;
-        let nodes = self.api.call(self.api.cluster.nodes())?;
-        let find = |address| find_node(self.session, &nodes, address);
-        let refuse = |change: String| {
-            Err(CliError::conflict(format!(
-                "the unfinished rollout {change}, which this command does not ask for\n  to continue it, repeat its \
-                 command; to end it, use --abort or --rollback"
-            )))
-        };
-        if plan.intent.shutdown && !request.shutdown {
-            return refuse("stops the servers that it removes".to_owned());
         }
-        if let Some(planned) = &plan.intent.move_slots {
-            let named = request.move_slots.as_ref().filter(|named| named.ranges == planned.ranges);
-            let target = named.and_then(|named| match &named.to {
-                ShardRef::Id(id) => Some(id),
-                ShardRef::Address(address) => find(address).map(|node| &node.shard),
-            });
-            if target != Some(&planned.to) {
-                return refuse("moves named slots".to_owned());
-            }
+        // The limits of a rollout are fixed, so those of the command apply only to later plans.
+        let limits = api.call(handle.show())?.request.and_then(|running| running.limits);
+        let repetition = PlanRequest { limits, ..request.clone() };
+        // The controller answers an equal request with the running plan.
+        match api.try_while(api::PLANNING, api.cluster.propose(&repetition, true)) {
+            Ok(response) if response.plan.is_some() => Ok(()),
+            Ok(_) | Err(slotkeeper_client::ClientError::Problem(_)) => Err(CliError::conflict(
+                "the unfinished rollout belongs to another request, which this command does not ask for\n  to continue \
+                 it, repeat its command, or name no change; to end it, use --abort or --rollback",
+            )),
+            Err(error) => Err(error.into()),
         }
-        let listed: Vec<_> = desired.listed().filter_map(find).map(|node| &node.id).collect();
-        let drained: Vec<_> = desired.drain.iter().filter_map(find).map(|node| &node.id).collect();
-        let shards: Vec<_> = desired.drain_shards.iter().map(find).collect();
-        let is_unasked = |node: &&NodeView| {
-            let mut kinds = plan.actions.iter().map(|action| &action.kind);
-            let joins =
-                kinds.clone().any(|kind| matches!(kind, ActionKindView::Join { node: id, .. } if *id == node.id));
-            let leaves = plan.intent.drain.contains(&node.shard)
-                || kinds.any(|kind| matches!(kind, ActionKindView::Remove { node: id } if *id == node.id));
-            // The rollout may already have removed the node that names a shard.
-            let is_drained = drained.contains(&&node.id)
-                || shards.iter().any(|named| named.is_none_or(|named| named.shard == node.shard));
-            joins && !listed.contains(&&node.id) || leaves && !is_drained
-        };
-        nodes.iter().find(is_unasked).map_or(Ok(()), |node| refuse(format!("changes {}", node.address())))
     }
 
     /// Replaces a local controller's topology with that of the servers, after a rollout that may have removed `seed`.
@@ -206,9 +176,9 @@ impl Apply<'_> {
     }
 
     /// Returns `seed` if it is still a node, and otherwise a primary.
-    pub(super) fn choose_seed(&self, seed: &Address) -> Result<Address, CliError> {
+    fn choose_seed(&self, seed: &Address) -> Result<Address, CliError> {
         let nodes = self.api.call(self.api.cluster.nodes())?;
-        let is_member = |node: &NodeView| node.address() == *seed;
+        let is_member = |node: &NodeView| node.address == *seed;
         let primary = self.primaries()?.into_iter().next().filter(|_| !nodes.iter().any(is_member));
         Ok(primary.unwrap_or_else(|| seed.clone()))
     }
@@ -241,11 +211,11 @@ impl Apply<'_> {
 
     /// Returns what keeps the rollout from finishing: changes to the slots that it has not made, and with `--lost`, the
     /// dead nodes that it still counts on.
-    fn find_other_changes(&self, handle: &PlanHandle) -> Result<Vec<DriftItem>, CliError> {
+    fn find_other_changes(&self, handle: &PlanHandle) -> Result<Vec<FindingView>, CliError> {
         let mut drift = self.api.call_while("checking the nodes", self.api.cluster.drift())?.drift;
         let nodes = self.api.call(self.api.cluster.nodes())?;
-        let is_known_lost = |item: &DriftItem| {
-            nodes.iter().any(|node| item.node.as_ref() == Some(&node.id) && node.state == NodeState::Lost)
+        let is_known_lost = |item: &FindingView| {
+            nodes.iter().any(|node| item.nodes.first() == Some(&node.id) && node.state == NodeState::Lost)
         };
         let actions = self.api.call(handle.rollout_in_full())?.actions;
         let repaired = actions.iter().filter_map(|action| match action.action.kind {
@@ -255,8 +225,8 @@ impl Apply<'_> {
         let repaired: SlotSet = repaired.collect();
         let is_planned = |slot| repaired.contains(slot);
         // A move that has failed while its target was down could not close the slots there. Its retry does.
-        let is_open_at_target = |item: &DriftItem| {
-            let shard = nodes.iter().find(|node| item.node.as_ref() == Some(&node.id)).map(|node| &node.shard);
+        let is_open_at_target = |item: &FindingView| {
+            let shard = nodes.iter().find(|node| item.nodes.first() == Some(&node.id)).map(|node| &node.shard);
             let remaining = actions.iter().filter(|action| action.state != ActionStatus::Done);
             let incoming = remaining.filter_map(|action| match &action.action.kind {
                 ActionKindView::MoveSlots { to, ranges, .. } if Some(to) == shard => Some(ranges),
@@ -265,7 +235,7 @@ impl Apply<'_> {
             let incoming: SlotSet = incoming.flatten().flat_map(|range| range.slots()).collect();
             item.ranges.iter().flat_map(|range| range.slots()).all(|slot| incoming.contains(slot))
         };
-        drift.retain(|item| match item.kind {
+        drift.retain(|item| match item.code {
             FindingCode::OpenSlot if is_open_at_target(item) => false,
             FindingCode::Unreachable => self.args.lost && !is_known_lost(item),
             kind => kind.affects_ownership() && !item.ranges.iter().flat_map(|range| range.slots()).all(is_planned),

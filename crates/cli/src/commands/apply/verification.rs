@@ -23,7 +23,8 @@ impl Apply<'_> {
                 return Ok(());
             }
             self.outcome.borrow_mut().rejoining.clear();
-            self.run_plan(&outcome.plan, None)?;
+            let follow_up = self.api.call(self.api.cluster.plan(&outcome.plan.id).show())?;
+            self.run_plan(follow_up, None)?;
         }
     }
 

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use clap::Args;
 use slotkeeper_core::domain::{Address, ClusterName, DriverKind, Host, NodeId, Weight, Zone};
 use slotkeeper_core::wire::{
-    ClusterCreate, ClusterView, DesiredState, ImportRequest, ImportResponse, NodeRole, NodeView,
+    AdoptRequest, AdoptResponse, ClusterCreate, ClusterView, DesiredState, NodeRole, NodeView,
 };
 
 use super::adoption_report::{Source, add_withdrawal_hint, report};
@@ -24,7 +24,7 @@ use crate::shared::zones::ZoneArgs;
 use crate::term::input;
 use crate::term::output::plural;
 
-const IMPORTING: &str = "importing the cluster";
+const ADOPTING: &str = "adopting the cluster";
 
 #[derive(Args, Clone, Debug)]
 pub struct AdoptArgs {
@@ -69,7 +69,7 @@ pub fn adopt(args: &AdoptArgs, api: &Api, settings: &Settings, read_local: ReadL
     input::ensure_single_stdin("--nodes, --file and --zones", inputs)?;
     let file = args.file.as_deref().map(cluster_toml::read).transpose()?.unwrap_or_default();
     let zones = args.zones.read()?;
-    let request = ImportRequest {
+    let request = AdoptRequest {
         seed: args.seed.as_ref().map(|seed| seed.address_for_group(settings.output)),
         nodes_text: args.nodes.as_deref().map(input::read_utf8).transpose()?,
         default_host: args.default_host.as_deref().map(Host::new).transpose()?,
@@ -77,18 +77,18 @@ pub fn adopt(args: &AdoptArgs, api: &Api, settings: &Settings, read_local: ReadL
         zone_pattern: zones.pattern,
         replace: args.replace,
         reason: args.reason.text()?,
-        ..ImportRequest::default()
+        ..AdoptRequest::default()
     };
     let source = match &request.nodes_text {
         None => Source::Seed,
-        Some(text) if ImportRequest::find_topology(text.as_bytes()).is_some() => Source::Topology,
+        Some(text) if AdoptRequest::find_topology(text.as_bytes()).is_some() => Source::Topology,
         Some(_) => Source::ClusterNodes,
     };
     let response = if args.replace {
         // The group's own weights and zones are newer than those of `apply`.
         let name = api.cluster.name();
-        confirm(settings, &format!("Replace the topology of cluster {name} with the imported one?"))?;
-        let response = api.call_while(IMPORTING, api.cluster.import(&request));
+        confirm(settings, &format!("Replace the topology of cluster {name} with the adopted one?"))?;
+        let response = api.call_while(ADOPTING, api.cluster.adopt(&request));
         response.map_err(|error| add_withdrawal_hint(error, api, settings))?
     } else if source == Source::Seed {
         let created = create_if_missing(args, api)?;
@@ -100,7 +100,7 @@ pub fn adopt(args: &AdoptArgs, api: &Api, settings: &Settings, read_local: ReadL
             }
         })?
     } else {
-        api.call_while(IMPORTING, api.cluster.import(&request))?
+        api.call_while(ADOPTING, api.cluster.adopt(&request))?
     };
     report(&response, source, api, settings)
 }
@@ -114,7 +114,7 @@ fn create_if_missing(args: &AdoptArgs, api: &Api) -> Result<Option<ClusterView>,
     }
     let name = api.cluster.name().clone();
     let create = ClusterCreate { name, driver: DriverKind::Redis, policy: None, reason: args.reason.text()? };
-    Ok(Some(api.call(api.client.create_cluster(&create))?.cluster))
+    Ok(Some(api.call(api.client.create_cluster(&create))?))
 }
 
 /// Imports the cluster in one commit, so that an interruption cannot leave it without its weights and zones. Only the
@@ -122,12 +122,12 @@ fn create_if_missing(args: &AdoptArgs, api: &Api) -> Result<Option<ClusterView>,
 fn import(
     args: &AdoptArgs,
     file: &DesiredState,
-    request: ImportRequest,
+    request: AdoptRequest,
     api: &Api,
     read_local: ReadLocal,
-) -> Result<ImportResponse, CliError> {
-    let preview = ImportRequest { dry_run: true, ..request.clone() };
-    let nodes = api.call_while(IMPORTING, api.cluster.import(&preview))?.nodes;
+) -> Result<AdoptResponse, CliError> {
+    let preview = AdoptRequest { dry_run: true, ..request.clone() };
+    let nodes = api.call_while(ADOPTING, api.cluster.adopt(&preview))?.nodes;
     let mut placement = Placement::default();
     placement.add_file(file, &nodes);
     if let Some(record) = read_state(args, &nodes, read_local)? {
@@ -135,8 +135,8 @@ fn import(
     }
     let Placement { zones, weights, notes } = placement;
     let zones = request.zones.clone().into_iter().chain(zones).collect();
-    let request = ImportRequest { zones, weights, ..request };
-    let mut response = api.call_while(IMPORTING, api.cluster.import(&request))?;
+    let request = AdoptRequest { zones, weights, ..request };
+    let mut response = api.call_while(ADOPTING, api.cluster.adopt(&request))?;
     response.notes.extend(notes);
     Ok(response)
 }
@@ -209,7 +209,7 @@ impl Placement {
 /// Returns the node that has or announces `address`, or that has an IP address to which this machine resolves it.
 fn find_node<'a>(nodes: &'a [NodeView], address: &Address) -> Option<&'a NodeView> {
     let find = |address: &Address| {
-        nodes.iter().find(|node| node.address() == *address || node.announced.as_ref() == Some(address))
+        nodes.iter().find(|node| node.address == *address || node.announced.as_ref() == Some(address))
     };
     find(address).or_else(|| {
         let mut resolved = (address.host.as_str(), address.port).to_socket_addrs().ok()?;

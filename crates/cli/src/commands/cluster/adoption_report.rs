@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use slotkeeper_core::wire::ImportResponse;
+use slotkeeper_core::wire::AdoptResponse;
 
 use crate::api::Api;
 use crate::error::{CliError, Exit};
@@ -20,14 +20,14 @@ pub enum Source {
 }
 
 /// Prints the result of an import, and after one from a seed also the problems of the cluster.
-pub fn report(response: &ImportResponse, source: Source, api: &Api, settings: &Settings) -> Result<(), CliError> {
+pub fn report(response: &AdoptResponse, source: Source, api: &Api, settings: &Settings) -> Result<(), CliError> {
     if !settings.output.is_human_readable() {
         return settings.output.json(response);
     }
     let settings = &api.name_servers(settings);
     let cluster = &response.cluster;
     let mut text = format!(
-        "Cluster {} imported: {} in {}, {} unassigned; epoch {}.\n",
+        "Cluster {} adopted: {} in {}, {} unassigned; epoch {}.\n",
         cluster.name,
         plural(cluster.nodes, "node"),
         plural(cluster.shards, "shard"),
@@ -48,7 +48,7 @@ pub fn report(response: &ImportResponse, source: Source, api: &Api, settings: &S
     if source != Source::Seed {
         return Ok(());
     }
-    show_problems(api, settings).map_err(|error| error.context("the cluster was imported, but it could not be checked"))
+    show_problems(api, settings).map_err(|error| error.context("the cluster was adopted, but it could not be checked"))
 }
 
 /// Adds the command that withdraws a waiting plan to a conflict, because no topology is replaced while there is one.
@@ -78,7 +78,7 @@ fn show_problems(api: &Api, settings: &Settings) -> Result<(), CliError> {
     if drift.is_empty() && unassigned == 0 {
         return Ok(());
     }
-    settings.output.text("The cluster is degraded. The import changed nothing on the servers.")?;
+    settings.output.text("The cluster is degraded. The adoption changed nothing on the servers.")?;
     if drift.is_empty() {
         return settings.output.text(&create);
     }

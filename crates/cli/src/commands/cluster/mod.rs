@@ -144,7 +144,7 @@ pub fn run(command: ClusterCommand, settings: &Settings, local: LocalHooks) -> R
             }
             let response = api.call(cluster.configure(before.revision, &body))?;
             if settings.output.is_human_readable() {
-                show(&response.cluster, settings)
+                show(&response, settings)
             } else {
                 settings.output.json(&response)
             }
@@ -186,11 +186,7 @@ fn create(args: &CreateArgs, api: &Api, settings: &Settings) -> Result<(), CliEr
     let driver = args.driver.kind();
     let body = ClusterCreate { name, driver, policy: args.policy.patch(), reason: args.reason.text()? };
     let response = api.call(api.client.create_cluster(&body))?;
-    if settings.output.is_human_readable() {
-        show(&response.cluster, settings)
-    } else {
-        settings.output.json(&response)
-    }
+    if settings.output.is_human_readable() { show(&response, settings) } else { settings.output.json(&response) }
 }
 
 /// Returns settings that name by address the servers which a stalled rollout mentions by ID.
@@ -391,7 +387,7 @@ fn export(args: &ExportArgs, settings: &Settings, start: StartLocal) -> Result<(
     let write = if args.cluster_nodes { cluster_nodes::print } else { cluster_toml::write };
     let mut text = write(&topology);
     if !kept.is_empty() {
-        let addresses: Vec<String> = kept.iter().map(|node| node.address().to_string()).collect();
+        let addresses: Vec<String> = kept.iter().map(|node| node.address.to_string()).collect();
         text += "\n# These nodes are drained and therefore not listed. `apply --prune` removes them: ";
         text += &addresses.join(", ");
     }

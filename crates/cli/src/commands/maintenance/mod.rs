@@ -177,7 +177,7 @@ fn find_begun_target(api: &Api, target: MaintenanceTarget) -> Result<Maintenance
     let nodes = api.call(api.cluster.nodes())?;
     let Some(node) = nodes.iter().find(|node| node.id == *id) else { return Ok(target) };
     let mut begun = api.call(api.cluster.show())?.maintenance.into_iter();
-    let own = begun.find(|own| own.target.kind() == target.kind() && own.addresses.contains(&node.address()));
+    let own = begun.find(|own| own.target.kind() == target.kind() && own.addresses.contains(&node.address));
     Ok(own.map_or(target, |own| own.target))
 }
 

@@ -5,9 +5,8 @@ use std::time::{Duration, Instant};
 
 use slotkeeper_client::{ClientError, PlanHandle};
 use slotkeeper_core::domain::{Ack, CheckLevel, FindingCode, PlanId, PlanState, Remedy, RolloutState};
-use slotkeeper_core::wire::plan::CheckView;
 use slotkeeper_core::wire::{
-    ApprovalRequest, MaintenanceBegin, MaintenanceEnd, MaintenanceEnded, MaintenanceGrant, PlanView,
+    ApprovalRequest, FindingView, MaintenanceBegin, MaintenanceEnd, MaintenanceEnded, MaintenanceGrant, PlanView,
 };
 use slotkeeper_render::screen::plan_title;
 
@@ -77,8 +76,8 @@ impl<'a> Requests<'a> {
         // Old plans are pruned, and the grant holds without its plan.
         let plan = grant.maintenance.plan.as_ref().and_then(|id| api.wait(api.cluster.plan(id).show()).ok());
         let checks = plan.iter().flat_map(|plan| &plan.checks);
-        for check in checks.filter(|check| check.level == CheckLevel::Warn && check.name != FindingCode::Roll) {
-            settings.output.note(&format!("warning: {}: {}", check.name, escape(&check.message)));
+        for check in checks.filter(|check| check.level == CheckLevel::Warn && check.code != FindingCode::Roll) {
+            settings.output.note(&format!("warning: {}: {}", check.code, escape(&check.message)));
         }
         Ok(grant)
     }
@@ -173,9 +172,9 @@ impl<'a> Requests<'a> {
     }
 
     /// Fails with [`Exit::Declined`] unless the user has acknowledged each of `risks`.
-    pub fn require_acks<'c>(&self, mut risks: impl Iterator<Item = &'c CheckView>) -> Result<(), CliError> {
-        let Some(risk) = risks.find(|risk| !self.acks.contains(&risk.name.into())) else { return Ok(()) };
-        let name = risk.name;
+    pub fn require_acks<'c>(&self, mut risks: impl Iterator<Item = &'c FindingView>) -> Result<(), CliError> {
+        let Some(risk) = risks.find(|risk| !self.acks.contains(&risk.code.into())) else { return Ok(()) };
+        let name = risk.code;
         let message = format!("{name}: {}\n  correct that, or accept it with --ack {name}", escape(&risk.message));
         Err(CliError::Exit(Exit::Declined, message))
     }

@@ -119,7 +119,7 @@ impl Step {
     /// Returns a phrase such as `replica 10.0.0.1:6379` or `host 10.0.0.1`.
     fn title(&self) -> String {
         match &self.target {
-            MaintenanceTarget::Node(_) => format!("{} {}", self.nodes[0].role.as_str(), self.nodes[0].address()),
+            MaintenanceTarget::Node(_) => format!("{} {}", self.nodes[0].role.as_str(), self.nodes[0].address),
             target => target.to_string(),
         }
     }
@@ -129,9 +129,9 @@ impl Step {
     fn expand(&self, command: &str) -> String {
         let node = &self.nodes[0];
         command
-            .replace("{host}", node.host.as_str())
-            .replace("{port}", &node.port.to_string())
-            .replace("{address}", &node.address().to_string())
+            .replace("{host}", node.address.host.as_str())
+            .replace("{port}", &node.address.port.to_string())
+            .replace("{address}", &node.address.to_string())
             .replace("{id}", node.id.as_str())
     }
 }
@@ -148,7 +148,7 @@ impl Roll<'_> {
         let steps = self.plan_steps()?;
         // The first switchover would find the same, but only after the replicas have restarted.
         let warnings = api.call_while("checking the nodes", api.cluster.drift())?.warnings;
-        requests.require_acks(warnings.iter().filter(|warning| warning.name == FindingCode::Lockout))?;
+        requests.require_acks(warnings.iter().filter(|warning| warning.code == FindingCode::Lockout))?;
         if settings.output.is_human_readable() {
             self.show(&steps)?;
         }
@@ -182,12 +182,12 @@ impl Roll<'_> {
         let current = self.progress.current.as_ref();
         let own = begun.iter().find(|maintenance| current.is_some_and(|step| step.target == maintenance.target));
         // A server that has lost its ID in the restart is a new node in the same maintenance.
-        let find_own = |node: &NodeView| own.filter(|own| own.addresses.contains(&node.address()));
+        let find_own = |node: &NodeView| own.filter(|own| own.addresses.contains(&node.address));
         nodes.retain(|node| node.state != NodeState::Lost && (!node.unjoined || find_own(node).is_some()));
-        nodes.sort_by_key(NodeView::address);
+        nodes.sort_by(|one, other| one.address.cmp(&other.address));
         let mut groups: BTreeMap<MaintenanceTarget, Vec<NodeView>> = BTreeMap::new();
         for node in &nodes {
-            let host = || MaintenanceTarget::Host(node.host.clone());
+            let host = || MaintenanceTarget::Host(node.address.host.clone());
             let target = if self.args.is_per_node() { MaintenanceTarget::Node(node.id.clone()) } else { host() };
             let own = find_own(node).filter(|own| own.target.kind() == target.kind());
             groups.entry(own.map_or(target, |own| own.target.clone())).or_default().push(node.clone());
@@ -199,7 +199,7 @@ impl Roll<'_> {
         steps.iter().try_for_each(|step| check_copies(step, &nodes, &owners))?;
         let is_new = |step: &&Step| self.find_current(step).is_none();
         steps.iter().filter(is_new).try_for_each(|step| check_unreserved(step, &begun, settings))?;
-        steps.sort_by_cached_key(|step| (is_new(&step), step.count_primaries(), step.nodes[0].address()));
+        steps.sort_by_cached_key(|step| (is_new(&step), step.count_primaries(), step.nodes[0].address.clone()));
         Ok(steps)
     }
 
@@ -229,8 +229,8 @@ impl Roll<'_> {
         let lost = api
             .call(api.cluster.nodes())?
             .into_iter()
-            .filter(|node| node.state == NodeState::Lost && !node.address().is_placeholder());
-        lines.extend(lost.map(|node| format!("{} is skipped, because it is marked as lost.", node.address())));
+            .filter(|node| node.state == NodeState::Lost && !node.address.is_placeholder());
+        lines.extend(lost.map(|node| format!("{} is skipped, because it is marked as lost.", node.address)));
         let width = steps.iter().map(|step| step.title().len()).max().unwrap_or(0);
         let numbered = (1..).zip(commands);
         lines.extend(
@@ -287,7 +287,7 @@ impl Roll<'_> {
             let nodes = api.call(api.cluster.nodes())?;
             for old in &step.nodes {
                 let same = nodes.iter().find(|node| node.id == old.id);
-                let node = same.or_else(|| nodes.iter().find(|node| node.address() == old.address()));
+                let node = same.or_else(|| nodes.iter().find(|node| node.address == old.address));
                 self.progress.done.extend(node.map(|node| node.id.clone()));
             }
         }
@@ -316,12 +316,12 @@ fn check_copies(step: &Step, nodes: &[NodeView], owners: &BTreeSet<&ShardId>) ->
     } else {
         "it has no replica"
     };
-    Err(CliError::conflict(format!("the shard of {} cannot restart without an outage: {reason}", primary.address())))
+    Err(CliError::conflict(format!("the shard of {} cannot restart without an outage: {reason}", primary.address)))
 }
 
 /// Fails if a node of `step` is in one of the maintenances in `begun`, whose owner may be working on it.
 fn check_unreserved(step: &Step, begun: &[MaintenanceView], settings: &Settings) -> Result<(), CliError> {
-    for address in step.nodes.iter().map(NodeView::address) {
+    for address in step.nodes.iter().map(|node| node.address.clone()) {
         if let Some(maintenance) = begun.iter().find(|maintenance| maintenance.addresses.contains(&address)) {
             let end = super::format_command("end", maintenance, settings);
             let owner = &maintenance.by;
@@ -347,7 +347,7 @@ fn explain_absence(error: CliError, step: &Step, session: &Session) -> CliError 
     };
     let advice = nodes.iter().filter(may_be_gone).filter_map(|node| {
         let primary = nodes.iter().find(|other| other.shard == node.shard && other.role == NodeRole::Primary)?;
-        let (old, primary) = (node.address(), primary.address());
+        let (old, primary) = (node.address.clone(), primary.address.clone());
         Some(format!(
             "\n  if {old} has restarted empty at a NEW address, a roll cannot find it; replace the node instead:\
              \n    {apply} --drain {old} --lost\n    {apply} --add NEW,replica-of={primary}"

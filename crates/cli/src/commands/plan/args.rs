@@ -1,7 +1,7 @@
 //! Arguments of `slotkeeper plan`.
 
-use clap::{Args, Subcommand, ValueEnum};
-use slotkeeper_core::domain::{Ack, Objective};
+use clap::{Args, Subcommand};
+use slotkeeper_core::domain::Ack;
 
 use crate::shared::args::{LimitArgs, MoveArgs};
 use crate::shared::rebalance::Measure;
@@ -9,8 +9,8 @@ use crate::shared::zones::ZoneArgs;
 
 /// Flags of `plan create` that say what a new plan should achieve. They cannot be combined with `--revert`,
 /// `--repair` or `--balance-primaries`, which determine the plan's actions themselves.
-const GOAL_FLAGS: [&str; 9] =
-    ["move_slots", "offline", "drain_shard", "weight", "tolerance", "max_moves", "rebalance", "objective", "stats"];
+const GOAL_FLAGS: [&str; 8] =
+    ["move_slots", "offline", "drain_shard", "weight", "tolerance", "max_moves", "rebalance", "stats"];
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum PlanCommand {
@@ -22,8 +22,6 @@ pub enum PlanCommand {
     Show(ShowArgs),
     /// Compare two plans
     Diff(DiffArgs),
-    /// Verify a plan file offline: format, digest, base topology and certificate
-    Verify(VerifyArgs),
     /// Approve a plan by its digest
     Approve(ApproveArgs),
     /// Reject a plan
@@ -57,7 +55,7 @@ pub struct CreateArgs {
     #[arg(long, value_name = "NODE")]
     pub drain: Vec<String>,
     /// The drained nodes are gone for good: give up the keys that only they have
-    #[arg(long, requires = "drain", conflicts_with = "offline")]
+    #[arg(long, conflicts_with = "offline")]
     pub lost: bool,
     /// Keep the drained nodes in the cluster
     #[arg(long, conflicts_with = "offline")]
@@ -82,9 +80,6 @@ pub struct CreateArgs {
     /// Rebalance to within this percentage of each shard's share
     #[arg(long, value_name = "PCT", conflicts_with_all = ["max_moves", "move_slots"])]
     pub tolerance: Option<String>,
-    /// What to minimize when choosing slots (ranges by default); bytes needs --stats, except with the redis driver
-    #[arg(long, value_enum, conflicts_with = "move_slots")]
-    pub objective: Option<ObjectiveArg>,
     /// Per-slot statistics (- for stdin): CSV with the columns slot and any of keys, bytes, ops; or JSON such as
     /// [{"slot":7,"keys":120}]
     #[arg(long, value_name = "FILE")]
@@ -116,42 +111,11 @@ pub struct CreateArgs {
     /// List every shard and range
     #[arg(long)]
     pub full: bool,
-    /// Plot the minimum number of moves for each tolerance
-    #[arg(long)]
-    pub curve: bool,
     /// Exit with 10 if the plan has actions
     #[arg(long)]
     pub detailed_exitcode: bool,
     #[command(flatten)]
     pub limits: LimitArgs,
-}
-
-/// Returns whether a `PLAN` argument is a file rather than a plan id.
-#[must_use]
-pub fn is_file(plan: &str) -> bool {
-    let is_json = std::path::Path::new(plan).extension().is_some_and(|extension| extension == "json");
-    plan == "-" || plan.contains('/') || is_json
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum ObjectiveArg {
-    /// Minimize the number of slot ranges; when balancing load, moves up to 10% more data to do so
-    Ranges,
-    /// Minimize the bytes moved
-    Bytes,
-    /// When balancing load, minimize the slots moved, even if that fragments the slot table
-    Moves,
-}
-
-impl ObjectiveArg {
-    #[must_use]
-    pub const fn objective(self) -> Objective {
-        match self {
-            Self::Ranges => Objective::Ranges,
-            Self::Bytes => Objective::Bytes,
-            Self::Moves => Objective::Moves,
-        }
-    }
 }
 
 #[derive(Args, Clone, Debug)]
@@ -163,15 +127,12 @@ pub struct ListArgs {
 
 #[derive(Args, Clone, Debug)]
 pub struct ShowArgs {
-    /// Plan id, or a JSON file: a path that contains / or ends in .json (- for stdin)
+    /// Plan id
     #[arg(value_name = "PLAN")]
     pub plan: String,
     /// List every shard and range
     #[arg(long)]
     pub full: bool,
-    /// Plot the minimum number of moves for each tolerance
-    #[arg(long)]
-    pub curve: bool,
     /// Explain the decision for this slot
     #[arg(long, value_name = "SLOT", value_parser = clap::value_parser!(u16).range(0..16384))]
     pub slot: Option<u16>,
@@ -182,34 +143,12 @@ pub struct ShowArgs {
 
 #[derive(Args, Clone, Debug)]
 pub struct DiffArgs {
-    /// First plan id or file
+    /// First plan id
     #[arg(value_name = "PLAN")]
     pub plan: String,
-    /// Second plan id or file
+    /// Second plan id
     #[arg(value_name = "OTHER")]
     pub other: String,
-}
-
-#[derive(Args, Clone, Debug)]
-pub struct VerifyArgs {
-    /// Plan JSON (- for stdin)
-    #[arg(value_name = "FILE")]
-    pub file: String,
-    /// Base topology of the plan: CLUSTER NODES output or topology JSON (- for stdin)
-    #[arg(long, value_name = "FILE")]
-    pub nodes: String,
-    /// Per-slot statistics used to create the plan, if any
-    #[arg(long, value_name = "FILE")]
-    pub stats: Option<String>,
-    /// JSON of the original plan, if this plan reverts one
-    #[arg(long, value_name = "FILE")]
-    pub revert: Option<String>,
-    /// Also explain the decision for this slot
-    #[arg(long, value_name = "SLOT", value_parser = clap::value_parser!(u16).range(0..16384))]
-    pub slot: Option<u16>,
-    /// Also explain the decision for this shard
-    #[arg(long, value_name = "SHARD")]
-    pub shard: Option<String>,
 }
 
 #[derive(Args, Clone, Debug)]

@@ -48,12 +48,6 @@ impl ClusterFile {
         Ok(source)
     }
 
-    /// Returns whether the file was topology JSON, which includes a cluster id, version, weights and states.
-    #[must_use]
-    pub fn is_topology(&self) -> bool {
-        self.cluster_id.as_str() != OFFLINE
-    }
-
     pub fn from_nodes_text(text: &[u8]) -> Result<Self, CliError> {
         // `CLUSTER NODES` shows an empty host for a node that does not know its own address. Offline planning never
         // connects to the node, so a placeholder is enough.

@@ -2,44 +2,30 @@
 
 use std::fmt::Write as _;
 
-use slotkeeper_core::domain::{NodeId, Plan, PlanId};
+use slotkeeper_core::domain::{NodeId, PlanId};
 use slotkeeper_core::wire::plan::MoveView;
 use slotkeeper_core::wire::{FieldDiff, PlanDiff, PlanView, ShardCount};
 use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::short_ids::ShortIds;
 
-use super::args::{DiffArgs, is_file};
-use super::verify;
+use super::args::DiffArgs;
 use crate::api::{Api, select_cluster};
 use crate::error::CliError;
 use crate::settings::Settings;
-use crate::term::input;
 use crate::term::output::{Format, WIDTH, escape, wrap};
 use crate::term::table::{left, render, right};
 
 pub fn run(args: &DiffArgs, settings: &Settings) -> Result<(), CliError> {
-    input::ensure_single_stdin("the two plans", [Some(&args.plan), Some(&args.other)])?;
-    let read = |plan: &str| -> Result<(PlanView, Plan), CliError> {
-        if is_file(plan) {
-            return verify::read_verified(plan);
-        }
-        let settings = &select_cluster(settings)?;
-        let api = Api::open(settings)?;
-        let view = api.call(api.cluster.plan(&PlanId::new(plan)?).show())?;
-        let plan = Plan::try_from(view.clone()).map_err(|error| CliError::error(format!("{plan}: {error}")))?;
-        Ok((view, plan))
-    };
-    let (first, one) = read(&args.plan)?;
-    let (second, other) = read(&args.other)?;
-    let diff = PlanDiff::between(&one, &other);
+    let (one, other) = (PlanId::new(&args.plan)?, PlanId::new(&args.other)?);
+    let settings = &select_cluster(settings)?;
+    let api = Api::open(settings)?;
+    let diff = api.call(api.cluster.plan(&one).diff(&other))?;
     if !settings.output.is_human_readable() {
         return settings.output.json(&diff);
     }
-    // All offline plans have the same id, so add the file name to tell them apart.
-    let name =
-        |id: &PlanId, argument: &str| if is_file(argument) { format!("{id} ({argument})") } else { id.to_string() };
-    let one = name(&diff.first, &args.plan);
-    let other = name(&diff.second, &args.other);
+    // The plans have the addresses of the shards that the difference names.
+    let first = api.call(api.cluster.plan(&one).show())?;
+    let second = api.call(api.cluster.plan(&other).show())?;
     let body = text(&diff, [&first, &second], settings.output.format == Format::Wide);
     settings.output.text(&format!("first {one}, second {other}\n{body}"))
 }

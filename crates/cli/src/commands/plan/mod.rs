@@ -1,13 +1,11 @@
-//! `slotkeeper plan`: proposing, reviewing and checking plans.
+//! `slotkeeper plan`: proposing and reviewing plans.
 
 mod args;
 mod diff;
-mod explain;
 mod offline;
 mod online;
 mod cluster_file;
 mod statistics;
-mod verify;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -15,11 +13,9 @@ pub use args::{CreateArgs, PlanCommand};
 pub use online::propose;
 use slotkeeper_core::domain::{Instant, SlotTable};
 use slotkeeper_core::wire::plan::{PlanStatus, PlanView};
-use slotkeeper_render::curve;
 use slotkeeper_render::html::{Export, Mode, Review};
 use slotkeeper_render::screen::Screen;
 
-use self::args::ShowArgs;
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;
 use crate::shared::proposal::require_approvable;
@@ -32,10 +28,8 @@ pub fn run(command: PlanCommand, settings: &Settings) -> Result<(), CliError> {
             None => online::create(&args, settings),
         },
         PlanCommand::List(args) => online::list(&args, settings),
-        PlanCommand::Show(args) if args::is_file(&args.plan) => show_file(&args.plan, &args, settings),
         PlanCommand::Show(args) => online::show_one(&args, settings),
         PlanCommand::Diff(args) => diff::run(&args, settings),
-        PlanCommand::Verify(args) => verify::run(&args, settings.output),
         PlanCommand::Approve(args) => online::approve(&args, settings),
         PlanCommand::Reject(args) => online::end(&args, false, settings),
         PlanCommand::Withdraw(args) => online::end(&args, true, settings),
@@ -46,41 +40,18 @@ pub fn run(command: PlanCommand, settings: &Settings) -> Result<(), CliError> {
 
 fn create_offline(file: &str, args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
     let offline::OfflinePlan { plan, table } = offline::create(file, args, settings.output)?;
-    let view = PlanView::new(&plan, PlanStatus::proposed(&plan));
+    let mut view = PlanView::new(&plan, PlanStatus::proposed(&plan));
+    view.title = slotkeeper_render::screen::plan_title(&view);
     if settings.output.format == Format::Html {
         export(&view, Some(&table), cluster_file::OFFLINE, settings)?;
-    } else if settings.output.is_human_readable() && args.curve {
-        settings.output.text(&curve::draw(&view))?;
     } else if settings.output.is_human_readable() {
-        let options = ShowOptions { cluster: cluster_file::OFFLINE, full: args.full, stored: true, file: None };
+        let options = ShowOptions { cluster: cluster_file::OFFLINE, full: args.full, stored: true };
         show(&view, &options, settings)?;
     } else {
         settings.output.json(&view)?;
     }
     require_approvable(&view.checks)?;
     detailed_exit(args.detailed_exitcode && !view.actions.is_empty())
-}
-
-/// Prints a plan file after checking its digest. Unlike `plan verify`, does not verify the numbers in the plan.
-fn show_file(file: &str, args: &ShowArgs, settings: &Settings) -> Result<(), CliError> {
-    if args.slot.is_some() || args.shard.is_some() {
-        return Err(CliError::invalid(
-            "explaining a plan file requires its topology: run `slotkeeper plan verify FILE --nodes NODES` with \
-             --slot N or --shard S",
-        ));
-    }
-    let (view, _) = verify::read_verified(file)?;
-    if settings.output.format == Format::Html {
-        return export(&view, None, view.base.cluster_id.as_str(), settings);
-    }
-    if !settings.output.is_human_readable() {
-        return settings.output.json(&view);
-    }
-    if args.curve {
-        return settings.output.text(&curve::draw(&view));
-    }
-    let cluster = view.base.cluster_id.as_str();
-    show(&view, &ShowOptions { cluster, full: args.full, stored: true, file: Some(file) }, settings)
 }
 
 /// Returns whether the command supports `-o html`.
@@ -107,9 +78,9 @@ fn show(plan: &PlanView, options: &ShowOptions<'_>, settings: &Settings) -> Resu
     let wide = settings.output.format == Format::Wide;
     let global_flags = settings.global_flags();
     let output = settings.output;
-    let ShowOptions { cluster, full, stored, file } = *options;
+    let ShowOptions { cluster, full, stored } = *options;
     let color = output.color;
-    let screen = Screen { plan, cluster, global_flags: &global_flags, now: now(), full, wide, stored, file, color };
+    let screen = Screen { plan, cluster, global_flags: Some(&global_flags), now: now(), full, wide, stored, color };
     output.text(&screen.render())
 }
 
@@ -117,7 +88,6 @@ struct ShowOptions<'a> {
     cluster: &'a str,
     full: bool,
     stored: bool,
-    file: Option<&'a str>,
 }
 
 pub fn now() -> Instant {

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    ActionKind, Address, Base, DriverKind, FindingCode, Fingerprint, Goal, Intent, Limits, NodeId, NodeState,
-    Objective, Plan, PlanId, PlanNode, Principal, SLOT_COUNT, Shard, ShardId, ShardState, SlotMove, SlotTable,
-    Statistics, Tolerance, Weight,
+    ActionKind, Address, Base, DriverKind, FindingCode, Fingerprint, Goal, Intent, Limits, NodeId, NodeState, Plan,
+    PlanId, PlanNode, Principal, SLOT_COUNT, Shard, ShardId, ShardState, SlotMove, SlotTable, Statistics, Tolerance,
+    Weight,
 };
 use slotkeeper_planner::{self as planner, AssemblyError, AssemblyInput, Input, OwnerHistory, ReviewInput};
 
-use super::args::{CreateArgs, ObjectiveArg};
+use super::args::CreateArgs;
 use super::cluster_file::ClusterFile;
 use super::statistics;
 use crate::error::CliError;
@@ -46,7 +46,6 @@ pub fn create(file: &str, args: &CreateArgs, output: Output) -> Result<OfflinePl
     desired.add(&args.add)?;
     desired.drain(args)?;
     desired.reweight(&args.weight)?;
-    let objective = args.objective.map(ObjectiveArg::objective).unwrap_or_default();
     let reason = args
         .reason
         .clone()
@@ -58,8 +57,8 @@ pub fn create(file: &str, args: &CreateArgs, output: Output) -> Result<OfflinePl
         let to = desired.source.shard(&named.to.to_string()).map_err(|error| error.context("--to"))?;
         move_slots = Some(SlotMove { ranges: named.ranges, to });
     }
-    let goals = Goals { goal, move_slots, objective };
-    let plan = output.while_waiting("planning", || desired.plan(goals, statistics.as_ref(), &limits, reason))?;
+    let plan =
+        output.while_waiting("planning", || desired.plan(goal, move_slots, statistics.as_ref(), &limits, reason))?;
     Ok(OfflinePlan { plan, table })
 }
 
@@ -79,12 +78,6 @@ fn limits(args: &CreateArgs) -> Result<Limits, CliError> {
     args.limits.apply(&mut limits);
     limits.validate()?;
     Ok(limits)
-}
-
-struct Goals {
-    goal: Option<Goal>,
-    move_slots: Option<SlotMove>,
-    objective: Objective,
 }
 
 /// The cluster with the requested changes applied, and a record of those changes.
@@ -231,7 +224,8 @@ impl DesiredCluster {
 
     fn plan(
         mut self,
-        Goals { goal, move_slots, objective }: Goals,
+        goal: Option<Goal>,
+        move_slots: Option<SlotMove>,
         statistics: Option<&Statistics>,
         limits: &Limits,
         reason: String,
@@ -246,16 +240,8 @@ impl DesiredCluster {
         let history = &OwnerHistory::default();
         let promotions = &self.promotions;
         let scope = &if move_slots.is_some() { BTreeMap::new() } else { planner::find_resizes(&input, &self.former) };
-        let assembly = AssemblyInput {
-            input,
-            goal,
-            scope,
-            move_slots: move_slots.as_ref(),
-            objective,
-            limits,
-            history,
-            promotions,
-        };
+        let assembly =
+            AssemblyInput { input, goal, scope, move_slots: move_slots.as_ref(), limits, history, promotions };
         let mut body = planner::assemble(&assembly).map_err(|error| assembly_error(&error))?;
         if let (Some(description), Some(message)) = (replicas, &mut body.no_plan_reason) {
             *message = format!("{description} can be removed without moving slots; {message}");
@@ -333,7 +319,7 @@ fn assembly_error(error: &AssemblyError) -> CliError {
 }
 
 /// Creates a shard for offline planning, with a placeholder primary named after it.
-pub fn new_shard(id: &ShardId, weight: Weight) -> Shard {
+fn new_shard(id: &ShardId, weight: Weight) -> Shard {
     let node = NodeId::new(id.as_str()).expect("shard ids and node ids have the same syntax");
     Shard::new(id.clone(), node, weight)
 }

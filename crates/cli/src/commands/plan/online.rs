@@ -5,15 +5,15 @@ use std::fmt::Write as _;
 
 use slotkeeper_client::{ClientError, PlanHandle};
 use slotkeeper_core::domain::{Address, Digest, PlanId, PlanState, ShardId, Slot};
-use slotkeeper_core::wire::plan::{GoalView, PlanView};
+use slotkeeper_core::wire::plan::{PlanView, RebalanceView};
 use slotkeeper_core::wire::{
     ApprovalRequest, NodeRef, PlanItem, PlanRequest, PlanResponse, ReasonRequest, ShardRef, StatisticsView, Timestamp,
 };
 use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::screen::fit;
 
-use super::args::{ApproveArgs, CreateArgs, EndArgs, ListArgs, ObjectiveArg, PlanArgs, ShowArgs, StartArgs};
-use super::{ShowOptions, curve, detailed_exit, offline, show, statistics};
+use super::args::{ApproveArgs, CreateArgs, EndArgs, ListArgs, PlanArgs, ShowArgs, StartArgs};
+use super::{ShowOptions, detailed_exit, offline, show, statistics};
 use crate::api::{self, Api, CONTROLLER_WAIT, PLANNING, select_cluster};
 use crate::commands::rollout;
 use crate::error::{CliError, Exit};
@@ -21,37 +21,12 @@ use crate::settings::Settings;
 use crate::shared::args::{limits_patch, parse_reason};
 use crate::shared::node_spec::{parse_spec, parse_weight};
 use crate::shared::prompt::{confirm, require_interactive};
-use crate::shared::proposal::{require_approvable, review_url};
+use crate::shared::proposal::{describe_changes, require_approvable, review_url};
 use crate::term::output::{Format, escape, format_explanation};
 use crate::term::prefix::resolve_prefix;
 use crate::term::table::{left, render, right};
 
 const REASON_SHOWN: usize = 30;
-
-/// The JSON output of a plan command: like [`PlanResponse`], but `plan` holds the full plan instead of a summary.
-#[derive(serde::Serialize)]
-struct PlanOutput {
-    generation: u64,
-    epoch: u64,
-    plan: Option<PlanView>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    no_plan_reason: Option<String>,
-}
-
-impl PlanOutput {
-    fn fetch(api: &Api, response: PlanResponse) -> Result<Self, CliError> {
-        let PlanResponse { generation, epoch, plan, mut document, no_plan_reason, .. } = response;
-        if let (Some(plan), None) = (plan, &document) {
-            let context = format!("plan {} is {}, but it could not be read back", plan.id, plan.state.as_str());
-            document = Some(api.call(api.cluster.plan(&plan.id).show()).map_err(|error| error.context(context))?);
-        }
-        Ok(Self { generation, epoch, plan: document, no_plan_reason })
-    }
-
-    fn require_approvable(&self) -> Result<(), CliError> {
-        self.plan.as_ref().map_or(Ok(()), |plan| require_approvable(&plan.checks))
-    }
-}
 
 pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
     if !args.zones.is_empty() {
@@ -73,8 +48,7 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
         keep: args.keep,
         shutdown: args.shutdown,
         balance_primaries: args.balance_primaries,
-        goal: goal.map(GoalView::from),
-        objective: args.objective.map(ObjectiveArg::objective),
+        rebalance: goal.map(RebalanceView::from),
         statistics: statistics.map(|statistics| StatisticsView::new(&statistics, Timestamp(super::now()))),
         limits: limits_patch(&args.limits),
         replaces: args.replaces.as_deref().map(PlanId::new).transpose()?,
@@ -84,24 +58,16 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
     };
     let settings = &select_cluster(settings)?;
     let api = Api::open(settings)?;
-    let added: Vec<_> = body.add.iter().filter_map(|node| node.address.clone()).collect();
-    let mut unknown_primary = None;
-    for primary in body.add.iter_mut().filter_map(|node| node.replica_of.as_mut()) {
-        let shard = match &*primary {
-            // Keep an ID that the controller cannot resolve, because it may name a shard that this plan adds.
-            ShardRef::Id(shard) => api.shard(shard.as_str()).unwrap_or_else(|_| shard.clone()),
-            ShardRef::Address(address) if added.contains(address) => continue,
-            ShardRef::Address(address) => match api.shard(&address.to_string()) {
-                Ok(shard) => shard,
-                Err(error) => {
-                    unknown_primary = Some(error.context("--add"));
-                    continue;
-                }
-            },
-        };
-        *primary = ShardRef::Id(shard);
+    // The command only expands abbreviated IDs. One that it cannot expand may name a shard that this request adds.
+    let replicated = body.add.iter_mut().filter_map(|node| node.replica_of.as_mut());
+    for named in replicated.chain(body.move_slots.as_mut().map(|named| &mut named.to)) {
+        if let ShardRef::Id(id) = named
+            && let Ok(shard) = api.shard(id.as_str())
+        {
+            *id = shard;
+        }
     }
-    // The controller also resolves host names and published ports.
+    // The controller also resolves host names, published ports and the addresses of removed nodes.
     for text in &args.drain {
         body.drain
             .push(api.node(text).map(Into::into).or_else(|error| text.parse().map(NodeRef::Address).or(Err(error)))?);
@@ -110,19 +76,18 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
         let shard = api.shard(text).map(Into::into);
         body.drain_shards.push(shard.or_else(|error| text.parse().map(ShardRef::Address).or(Err(error)))?);
     }
-    // An ID can be abbreviated. One that does not resolve may name a shard that this plan adds.
-    if let Some(ShardRef::Id(id)) = body.move_slots.as_mut().map(|named| &mut named.to)
-        && let Ok(shard) = api.shard(id.as_str())
-    {
-        *id = shard;
-    }
     body.reweight = reweight(&args.weight, &api)?;
     body.validate().map_err(|error| CliError::invalid(error.to_string()))?;
-    let only_adds = body.drain.is_empty() && body.drain_shards.is_empty();
-    propose(&api, &body, args, settings).map_err(|error| match error {
-        CliError::Exit(Exit::NotFound, _) if only_adds => unknown_primary.unwrap_or(error),
-        error => error,
-    })
+    propose(&api, &body, args, settings)
+}
+
+/// Fails if the plan cannot be approved, or if the request is not fulfilled although no plan can do more.
+fn require_feasible(response: &PlanResponse) -> Result<(), CliError> {
+    match &response.plan {
+        Some(plan) => require_approvable(&plan.checks),
+        None if response.shortfalls.is_empty() => Ok(()),
+        None => Err(CliError::conflict("the request is not fulfilled, for the reasons above")),
+    }
 }
 
 fn print_notes(response: &PlanResponse, settings: &Settings) {
@@ -136,17 +101,12 @@ pub fn propose(api: &Api, body: &PlanRequest, args: &CreateArgs, settings: &Sett
     let response = api.call_while(PLANNING, api.cluster.propose(body, args.dry_run))?;
     print_notes(&response, settings);
     let link = response.plan.as_ref().filter(|_| !args.dry_run).map(|plan| review_url(plan, settings));
-    let response = PlanOutput::fetch(api, response)?;
-    let not_empty = response.plan.as_ref().is_some_and(|plan| !plan.actions.is_empty());
-    // Print the plan even if `--curve` asks for the chart, because the new plan needs a review.
+    let not_empty = response.plan.is_some() || !response.changes.is_empty();
     show_response(api, &response, args.full, !args.dry_run, settings)?;
     if let Some(link) = link.filter(|_| settings.output.is_human_readable()) {
         settings.output.text(&format!("Review: {link}"))?;
     }
-    if let Some(plan) = response.plan.as_ref().filter(|_| args.curve && settings.output.is_human_readable()) {
-        settings.output.text(&format!("\n{}", curve::draw(plan)))?;
-    }
-    response.require_approvable()?;
+    require_feasible(&response)?;
     detailed_exit(args.detailed_exitcode && not_empty)
 }
 
@@ -164,7 +124,7 @@ fn reweight(values: &[String], api: &Api) -> Result<BTreeMap<ShardRef, slotkeepe
 
 fn show_response(
     api: &Api,
-    response: &PlanOutput,
+    response: &PlanResponse,
     full: bool,
     stored: bool,
     settings: &Settings,
@@ -173,7 +133,10 @@ fn show_response(
         return settings.output.json(response);
     }
     if let Some(plan) = &response.plan {
-        return show(plan, &ShowOptions { cluster: &settings.cluster, full, stored, file: None }, settings);
+        return show(plan, &ShowOptions { cluster: &settings.cluster, full, stored }, settings);
+    }
+    if !response.changes.is_empty() {
+        return settings.output.text(&describe_changes(&response.changes));
     }
     let message = response.no_plan_reason.as_deref().unwrap_or("no slots need to move");
     api.name_servers(settings).prose(&format!("No plan is needed: {}.", escape(message)))
@@ -237,10 +200,8 @@ pub fn show_one(args: &ShowArgs, settings: &Settings) -> Result<(), CliError> {
     }
     if settings.output.format == Format::Html {
         super::export(&plan, Some(&api.call(api.cluster.topology())?.table), &settings.cluster, settings)
-    } else if args.curve && settings.output.is_human_readable() {
-        settings.output.text(&curve::draw(&plan))
     } else if settings.output.is_human_readable() {
-        show(&plan, &ShowOptions { cluster: &settings.cluster, full: args.full, stored: true, file: None }, settings)
+        show(&plan, &ShowOptions { cluster: &settings.cluster, full: args.full, stored: true }, settings)
     } else {
         settings.output.json(&plan)
     }
@@ -265,7 +226,7 @@ pub fn approve(args: &ApproveArgs, settings: &Settings) -> Result<(), CliError> 
     let plan = api.cluster.plan(&PlanId::new(&args.plan)?);
     let response =
         api.try_while(CONTROLLER_WAIT, plan.approve(&body)).map_err(|error| review_error(error, &plan, settings))?;
-    show_state(&PlanOutput::fetch(&api, response)?, settings)
+    show_state(&response, settings)
 }
 
 /// Converts the API error from `plan approve` or `plan start` to a CLI error that suggests which command to run next.
@@ -292,11 +253,11 @@ pub fn end(args: &EndArgs, withdraw: bool, settings: &Settings) -> Result<(), Cl
     let api = Api::open(settings)?;
     let plan = api.cluster.plan(&PlanId::new(&args.plan)?);
     let response = if withdraw { api.call(plan.withdraw(&body)) } else { api.call(plan.reject(&body)) }?;
-    show_state(&PlanOutput::fetch(&api, response)?, settings)
+    show_state(&response, settings)
 }
 
 /// Prints a plan's state after it was approved, rejected or withdrawn, and suggests which command to run next.
-fn show_state(response: &PlanOutput, settings: &Settings) -> Result<(), CliError> {
+fn show_state(response: &PlanResponse, settings: &Settings) -> Result<(), CliError> {
     if !settings.output.is_human_readable() {
         return settings.output.json(response);
     }
@@ -318,9 +279,8 @@ pub fn refresh(args: &PlanArgs, settings: &Settings) -> Result<(), CliError> {
     let plan = api.cluster.plan(&PlanId::new(&args.plan)?);
     let response = api.call_while(PLANNING, plan.refresh(&ReasonRequest::default()))?;
     print_notes(&response, settings);
-    let response = PlanOutput::fetch(&api, response)?;
     show_response(&api, &response, false, true, settings)?;
-    response.require_approvable()
+    require_feasible(&response)
 }
 
 pub fn start(args: &StartArgs, settings: &Settings) -> Result<(), CliError> {

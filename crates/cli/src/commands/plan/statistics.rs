@@ -30,8 +30,8 @@ pub fn read(path: &str) -> Result<Statistics, CliError> {
     Ok(statistics)
 }
 
-/// Reads statistics without checking their age, for verifying an existing plan.
-pub fn read_any_age(path: &str) -> Result<Statistics, CliError> {
+/// Reads statistics without checking their age.
+fn read_any_age(path: &str) -> Result<Statistics, CliError> {
     let bytes = input::read_text(path)?;
     let text = input::without_bom(&bytes);
     let is_json = matches!(text.iter().find(|b| !b.is_ascii_whitespace()), Some(b'{' | b'['));
@@ -105,7 +105,7 @@ impl Column {
 fn header(line: &str) -> Result<Vec<Column>, String> {
     let mut columns = Vec::new();
     for name in line.split(',').map(str::trim) {
-        let metric_column = LoadMetric::ALL.into_iter().find(|metric| metric.as_str() == name).map(Column::Metric);
+        let metric_column = LoadMetric::ALL.into_iter().find(|metric| metric.unit() == name).map(Column::Metric);
         let column = if name == "slot" { Some(Column::Slot) } else { metric_column };
         let column = column.ok_or_else(|| {
             let excerpt: String = name.chars().take(32).collect();
@@ -132,7 +132,7 @@ fn row(columns: &[Column], line: &str) -> Result<(Slot, Vec<u64>), String> {
     for (column, cell) in columns.iter().zip(cells) {
         let is_number = !cell.is_empty() && cell.bytes().all(|b| b.is_ascii_digit());
         let number = is_number.then(|| cell.parse::<u64>().ok()).flatten();
-        let name = column.metric().map_or("slot", LoadMetric::as_str);
+        let name = column.metric().map_or("slot", LoadMetric::unit);
         let number = number.ok_or_else(|| {
             let excerpt: String = cell.chars().take(32).collect();
             format!("{name} {excerpt:?} is not an integer in 0..=18446744073709551615")

@@ -169,7 +169,6 @@ impl NodeFacts {
     /// Names the settings and `INFO` fields that a full survey has failed to read.
     #[must_use]
     pub fn list_unknown(&self) -> Vec<&'static str> {
-        let has_acls = self.release().is_none_or(ServerVersion::has_acls);
         let facts = [
             ("used_memory, maxmemory", self.memory.is_none()),
             ("master_repl_offset", self.offset.is_none()),
@@ -179,7 +178,7 @@ impl NodeFacts {
             ("cluster-node-timeout", self.node_timeout_ms.is_none()),
             ("proto-max-bulk-len", self.bulk_max_bytes.is_none()),
             ("notify-keyspace-events", self.keyspace_events.is_none()),
-            ("ACL users", has_acls && self.users.is_none()),
+            ("ACL users", self.users.is_none()),
             ("modules", self.modules.is_none()),
             ("stray keys", self.has_failed_count()),
         ];

@@ -29,8 +29,7 @@ impl ServerVersion {
     #[must_use]
     pub const fn rdb_version(self) -> Option<RdbVersion> {
         Some(RdbVersion(match (self.is_valkey, self.number) {
-            (false, (4, ..)) => 8,
-            (false, (5 | 6, ..)) => 9,
+            (false, (6, ..)) => 9,
             (false, (7, 0 | 1, _)) => 10,
             (false, (7, 2 | 3, _)) | (true, (7 | 8, ..)) => 11,
             (false, (7, 4, _)) => 12,
@@ -56,12 +55,6 @@ impl ServerVersion {
     #[must_use]
     pub const fn deletes_stray_keys_on_promotion(self) -> bool {
         self.is_valkey && self.number.0 >= 9
-    }
-
-    /// Returns whether this release has ACL users.
-    #[must_use]
-    pub const fn has_acls(self) -> bool {
-        self.number.0 >= 6
     }
 
     /// Returns whether this release is too old to have `ACL DRYRUN`.

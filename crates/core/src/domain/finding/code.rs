@@ -214,7 +214,7 @@ finding_codes! {
         UnknownFacts = "unknown-facts",
         /// Warns that keys could not be sampled, or that the sample does not explain a server's memory.
         Unsampled = "unsampled",
-        /// Fails if a server is older than 4.0, or if a target cannot read the data of a source. Warns if a target is
+        /// Fails if a server is older than 6.2, or if a target cannot read the data of a source. Warns if a target is
         /// older than a source.
         Versions = "versions",
         /// Fails if a primary rejects the writes or the new replica that the plan needs.

@@ -9,6 +9,7 @@ mod code;
 mod drift;
 mod risk;
 mod sentences;
+mod subjects;
 mod summary;
 
 use std::fmt;

@@ -56,7 +56,7 @@ impl Display for Finding {
             }
             Self::ShareMissed { slots, is_above } => {
                 let side = if *is_above { "above" } else { "below" };
-                write!(f, "a shard stays {slots} slots {side} its share, which --rebalance evens out")
+                write!(f, "a shard stays {slots} slots {side} its share, which a rebalance evens out")
             }
             Self::Deviation { slots } => {
                 write!(f, "after this plan, the largest deviation from a shard's share is {slots:+} slots")
@@ -79,7 +79,7 @@ impl Display for Finding {
             Self::UnlistedSlots { missing, moving, moved } => write!(
                 f,
                 "the statistics omit {missing} assigned slots, including {moving} of the {moved} slots that move: {}",
-                if *moving > 0 { "key, byte and cost totals are omitted" } else { "costs are not compared" }
+                if *moving > 0 { "key and byte totals are omitted" } else { "the totals are complete" }
             ),
 
             // How a plan runs.
@@ -194,7 +194,7 @@ impl Display for Finding {
             Self::UnknownOwner(slots) => write!(
                 f,
                 "no known node owns {} ({}); if the cluster has forgotten a server that does, its keys there are lost, \
-                 unless a repair takes it back with --add",
+                 unless a repair takes it back with the option `add`",
                 plural(count(slots), "slot"),
                 list_ranges(slots)
             ),
@@ -245,7 +245,7 @@ impl Display for Finding {
                     f,
                     "{}{}",
                     summarize(drift),
-                    only_if(drift.len() > FINDINGS_MAX, ": the check command lists all")
+                    only_if(drift.len() > FINDINGS_MAX, ": a check of the cluster lists all")
                 )
             }
             Self::ServersCanJoin => f.write_str("every new server is unused and compatible with the cluster"),
@@ -461,13 +461,13 @@ impl Display for Finding {
             Self::StrayKeysOnSources(shards) => write!(
                 f,
                 "these nodes hold keys in slots that they do not own, and can delete them once they are drained: {}; \
-                 to recover the keys, repair the cluster first (--repair)",
+                 to recover the keys, repair the cluster first",
                 list(shards.iter().map(|(shard, keys)| format!("{shard} (at least {keys})")))
             ),
             Self::StrayKeysOnReplica(node) => write!(
                 f,
-                "the plan returns slots to the shard of {node}, which may hide keys that only this replica has: run \
-                 `cluster adopt --replace` first"
+                "the plan returns slots to the shard of {node}, which may hide keys that only this replica has: \
+                 first adopt the cluster again with the option `replace`"
             ),
             Self::StrayKeysNeedReplica(node) => write!(
                 f,
@@ -524,9 +524,9 @@ impl Display for Finding {
                 f,
                 "{domain} has {primaries} of {all_primaries} primaries, so losing it leaves no majority to elect their \
                  replicas{}",
-                only_if(*can_spread, ": spread them with --balance-primaries")
+                only_if(*can_spread, ": balance the primaries to spread them")
             ),
-            Self::LeftoverSetting(change) => write!(f, "{change}; the next rollout or `apply --seed` restores it"),
+            Self::LeftoverSetting(change) => write!(f, "{change}; the next rollout restores it"),
 
             // Drift of slots.
             Self::Uncovered { slots, owner } => {

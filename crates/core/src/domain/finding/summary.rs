@@ -42,6 +42,8 @@ fn combine(first: &Finding, group: &[Finding]) -> Check {
         text: format!("{before}{}{after}", summarize(group)),
         needs_ack: severity == Severity::Ack,
         risks: group.iter().flat_map(Finding::risks).collect(),
+        nodes: group.iter().flat_map(Finding::nodes).collect(),
+        remedy: group.iter().find_map(Finding::remedy).map(Box::new),
     }
 }
 
@@ -68,7 +70,7 @@ const fn frame(finding: &Finding) -> Option<Frame> {
              expired or were deleted; to keep the replica's data instead, stop its primary and repair again",
         ),
         Finding::UnknownReplica { .. } => {
-            ("", "; if the nodes have forgotten a replica, repair with --add and its address")
+            ("", "; if the nodes have forgotten a replica, repair with its address in the option `add`")
         }
         Finding::AbandonedKeys { .. }
         | Finding::CachingClients(_)
@@ -118,6 +120,7 @@ mod tests {
         assert!(check.text.contains("c:6379") && !check.text.contains("d:6379"), "{}", check.text);
         let risks = nodes.map(|node| Risk::MissingModule(NodeId::new(node).unwrap(), "json".to_owned()));
         assert_eq!(check.risks, risks.into());
+        assert_eq!(check.nodes, nodes);
     }
 
     #[test]

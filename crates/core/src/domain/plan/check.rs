@@ -7,7 +7,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::domain::text::quote;
-use crate::domain::{FindingCode, Invalid, NodeId, Risk};
+use crate::domain::{FindingCode, Invalid, NodeId, Remedy, Risk};
 
 /// The severity of a check result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -37,13 +37,27 @@ pub struct Check {
     /// What the acknowledgement covers. Empty if the result follows from the plan alone.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub risks: BTreeSet<Risk>,
+    /// The affected nodes, as [`Finding::nodes`](crate::domain::Finding::nodes) names them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nodes: Vec<String>,
+    /// What resolves the findings.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remedy: Option<Box<Remedy>>,
 }
 
 impl Check {
     /// Creates a passed check.
     #[must_use]
     pub fn ok(name: FindingCode, text: impl Into<String>) -> Self {
-        Self { name, level: CheckLevel::Ok, text: text.into(), needs_ack: false, risks: BTreeSet::new() }
+        Self {
+            name,
+            level: CheckLevel::Ok,
+            text: text.into(),
+            needs_ack: false,
+            risks: BTreeSet::new(),
+            nodes: Vec::new(),
+            remedy: None,
+        }
     }
 
     /// Creates a warning.

@@ -13,6 +13,9 @@ use crate::domain::{Invalid, NodeId, ShardId, SlotRange, Weight};
 pub struct Tolerance(pub u32);
 
 impl Tolerance {
+    /// The default for a rebalance by load. An exact balance is rarely possible, because a slot cannot be split.
+    pub const LOAD_DEFAULT: Self = Self(50_000);
+
     /// Formats the tolerance as a percentage without trailing zeros, such as `2` or `0.5`.
     #[must_use]
     pub fn percent(self) -> String {
@@ -45,6 +48,8 @@ pub enum LoadMetric {
     /// Number of keys.
     Keys,
     /// Bytes of memory.
+    #[serde(rename = "memory")]
+    #[strum(serialize = "memory")]
     Bytes,
     /// Load, such as operations per second or CPU time.
     Ops,
@@ -53,6 +58,16 @@ pub enum LoadMetric {
 impl LoadMetric {
     /// Every metric.
     pub const ALL: [Self; 3] = [Self::Keys, Self::Bytes, Self::Ops];
+
+    /// Returns the unit of an amount, which is also the name of the column in statistics.
+    #[must_use]
+    pub const fn unit(self) -> &'static str {
+        match self {
+            Self::Keys => "keys",
+            Self::Bytes => "bytes",
+            Self::Ops => "ops",
+        }
+    }
 
     /// Returns the name used in the API.
     #[must_use]
@@ -70,13 +85,7 @@ pub enum Goal {
         /// Allowed deviation from a shard's share.
         tolerance: Tolerance,
     },
-    /// Rebalance with zero tolerance, but only if a shard violates its `min_slots` or `max_slots`, or deviates from its
-    /// weighted share of the slots by more than `trigger`. Equivalent to `redis-cli --cluster-threshold`.
-    BalanceAbove {
-        /// The deviation that triggers a rebalance, relative to the shard's current slot count.
-        trigger: Tolerance,
-    },
-    /// Empty the draining shards without rebalancing the others.
+    /// Empty the draining shards and change nothing else. Only the failover of a cache has this goal.
     DrainOnly,
     /// Reach the best balance possible within a move budget.
     Budget {

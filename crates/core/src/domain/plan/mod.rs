@@ -17,9 +17,7 @@ pub use body::{
 pub use check::{Ack, Check, CheckLevel};
 pub use goal::{Goal, Intent, LoadMetric, Resize, Resizes, SlotMove, Tolerance};
 pub use limits::{Limits, Pace};
-pub use metrics::{
-    Cost, Costs, CurvePoint, HotSlot, LoadCost, LoadCosts, LoadReport, Objective, PlanMetrics, ShardLoad,
-};
+pub use metrics::{HotSlot, LoadReport, PlanMetrics, ShardLoad};
 pub use outcome::{RequestStatus, Shortfall, ShortfallCode};
 pub use rollback::Rollback;
 pub use state::{PlanState, PlanVerb};

@@ -46,6 +46,10 @@ pub enum Remedy {
     Import(Address),
     /// These nodes are no longer in use. The list is in the order in which they can be removed.
     Remove(Vec<Address>),
+    /// A plan evens out the slots.
+    Rebalance,
+    /// A plan spreads the primaries over the zones or hosts.
+    BalancePrimaries,
     /// End this condition of a server.
     Treat(Condition),
     /// Stop the second server that has a node's ID.
@@ -379,7 +383,7 @@ mod tests {
     #[test]
     fn remedy_names_its_plan_and_asks_for_one_abort() {
         let text = |state| during(Remedy::AbortAndProposeRest, state).to_string();
-        assert_eq!(text(RolloutState::Blocked), "run `rollout abort`, then run `plan refresh p-1`");
-        assert_eq!(text(RolloutState::Aborting), "wait for the abort, then run `plan refresh p-1`");
+        assert_eq!(text(RolloutState::Blocked), "abort the rollout, then refresh plan p-1");
+        assert_eq!(text(RolloutState::Aborting), "wait for the abort, then refresh plan p-1");
     }
 }

@@ -1,5 +1,7 @@
 //! The operations of slotkeeper that a remedy can name.
 
+use std::fmt;
+
 use crate::domain::{Ack, Address, NodeId, PlanId};
 
 /// An operation that a [`Remedy`](super::Remedy) names. It becomes a command, a button or a request.
@@ -21,6 +23,10 @@ pub enum RemedyStep {
         /// The nodes to give up in the same plan.
         lost: Vec<Address>,
     },
+    /// Propose a plan that evens out the slots.
+    Rebalance,
+    /// Propose a plan that spreads the primaries.
+    BalancePrimaries,
     /// Replace the topology with that of the servers.
     Import {
         /// The server to ask first.
@@ -68,7 +74,12 @@ impl RemedyStep {
     pub fn arguments(&self) -> String {
         match self {
             Self::Check => "check".to_owned(),
-            Self::Repair | Self::DiscardStrayKeys | Self::GiveUp { .. } | Self::TakeBack { .. } => {
+            Self::Rebalance
+            | Self::BalancePrimaries
+            | Self::Repair
+            | Self::DiscardStrayKeys
+            | Self::GiveUp { .. }
+            | Self::TakeBack { .. } => {
                 format!("plan create{}", self.flags())
             }
             Self::Import { seed } => format!("cluster adopt --replace --seed {seed}"),
@@ -90,6 +101,8 @@ impl RemedyStep {
             if drains.is_empty() { String::new() } else { format!(" --lost{}", drains.concat()) }
         };
         match self {
+            Self::Rebalance => " --rebalance".to_owned(),
+            Self::BalancePrimaries => " --balance-primaries".to_owned(),
             Self::Repair => " --repair".to_owned(),
             Self::DiscardStrayKeys => " --repair --discard-stray-keys".to_owned(),
             Self::GiveUp { lost } => format!(" --repair{}", give_up(lost)),
@@ -98,4 +111,37 @@ impl RemedyStep {
             _ => String::new(),
         }
     }
+}
+
+/// Formats an imperative clause that is true for every user interface.
+impl fmt::Display for RemedyStep {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Check => f.write_str("check the cluster for drift"),
+            Self::Repair => f.write_str("propose a repair"),
+            Self::DiscardStrayKeys => f.write_str("propose a repair that discards stray keys"),
+            Self::GiveUp { lost } => write!(f, "propose a repair that drains {} as lost", join(lost)),
+            Self::TakeBack { lost } if lost.is_empty() => f.write_str("propose a repair that adds the server"),
+            Self::TakeBack { lost } => {
+                write!(f, "propose a repair that drains {} as lost and adds the running server", join(lost))
+            }
+            Self::Rebalance => f.write_str("propose a rebalance"),
+            Self::BalancePrimaries => f.write_str("propose a plan that balances the primaries"),
+            Self::Import { seed } => write!(f, "adopt the cluster again from {seed} with the option `replace`"),
+            Self::Remove { node } => write!(f, "drain {node}"),
+            Self::Undrain { node } => write!(f, "undrain node {node}"),
+            Self::SetAddress { node, to } => write!(f, "change the address of {node} to {to}"),
+            Self::ShowRollout => f.write_str("list the actions of the rollout"),
+            Self::Resume { ack: None } => f.write_str("resume the rollout"),
+            Self::Resume { ack: Some(ack) } => write!(f, "resume the rollout and acknowledge `{ack}`"),
+            Self::Abort => f.write_str("abort the rollout"),
+            Self::ProposeRest { plan: Some(plan) } => write!(f, "refresh plan {plan}"),
+            Self::ProposeRest { plan: None } => f.write_str("refresh the plan"),
+        }
+    }
+}
+
+fn join(nodes: &[Address]) -> String {
+    let addresses: Vec<String> = nodes.iter().map(ToString::to_string).collect();
+    addresses.join(", ")
 }

@@ -12,6 +12,8 @@ pub enum Phrase {
     Text(String),
     /// Prose about a setting that only a controller group has.
     GroupText(String),
+    /// Prose about the command that is running, which only the CLI shows.
+    ShellText(&'static str),
     /// An imperative clause, such as "run ..." or "choose ...", which each user interface words for itself.
     Step(Step),
 }
@@ -29,9 +31,8 @@ impl fmt::Display for Remedy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.phrases().iter().try_for_each(|phrase| match phrase {
             Phrase::Text(text) | Phrase::GroupText(text) => f.write_str(text),
-            // A single word would not be recognized as a command.
-            Phrase::Step(Step::Check) => f.write_str("run `slotkeeper check`"),
-            Phrase::Step(step) => write!(f, "run `{}`", step.arguments()),
+            Phrase::ShellText(_) => Ok(()),
+            Phrase::Step(step) => write!(f, "{step}"),
         })
     }
 }
@@ -79,6 +80,8 @@ impl Writer<'_> {
                 let steps = nodes.iter().map(|node| say(Step::Remove { node: node.clone() }));
                 self.after_rollout(join(steps, ", then "))
             }
+            Remedy::Rebalance => self.after_rollout(Step::Rebalance),
+            Remedy::BalancePrimaries => self.after_rollout(Step::BalancePrimaries),
             Remedy::Treat(condition) => describe_treatment(*condition),
             Remedy::StopDuplicate => {
                 say("clients can write to both; stop the one that was made from a copy, and keep its files")
@@ -200,8 +203,8 @@ impl Writer<'_> {
             Remedy::AwaitHolder => say("wait until it has finished, or stop it"),
             Remedy::AwaitRecovery { limit, is_unreachable } => self.describe_backoff(*limit, *is_unreachable),
             Remedy::AwaitRecoveryBriefly { wait_max_secs } => {
-                say(format!("the rollout continues when the node recovers, or after {wait_max_secs}s; "))
-                    .and("to move without waiting, press Ctrl-C and repeat the command with --pace fast")
+                say(format!("the rollout continues when the node recovers, or after {wait_max_secs}s"))
+                    .and_for_shell("; to move without waiting, press Ctrl-C and repeat the command with --pace fast")
             }
             Remedy::RaiseMaxmemory { is_reverting } => say("raise its maxmemory, then ")
                 .and(if *is_reverting { say("the rollback continues") } else { say(Step::RESUME) })
@@ -246,13 +249,13 @@ impl Writer<'_> {
     }
 
     fn describe_backoff(&self, limit: LimitKind, is_unreachable: bool) -> Sentence {
-        let flag = match limit {
-            LimitKind::Latency => "--max-node-latency DURATION",
-            LimitKind::Memory => "--max-target-memory-percent N",
-            LimitKind::ReplicaLag => "--max-replica-lag-bytes N",
+        let setting = match limit {
+            LimitKind::Latency => "max_node_latency",
+            LimitKind::Memory => "max_target_memory_percent",
+            LimitKind::ReplicaLag => "max_replica_lag_bytes",
         };
         let sentence = say("the rollout continues when the node recovers")
-            .and_for_group(format!("; to change the limit, use cluster set {flag}"));
+            .and_for_group(format!("; the limit is the cluster setting {setting}"));
         if !is_unreachable {
             return sentence;
         }
@@ -353,6 +356,12 @@ impl Sentence {
     /// Appends prose, a step or another sentence.
     fn and(mut self, more: impl Into<Self>) -> Self {
         self.0.extend(more.into().0);
+        self
+    }
+
+    /// Appends prose that only the users of the CLI see.
+    fn and_for_shell(mut self, text: &'static str) -> Self {
+        self.0.push(Phrase::ShellText(text));
         self
     }
 

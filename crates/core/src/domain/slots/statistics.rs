@@ -64,7 +64,7 @@ impl Statistics {
         }
         for (column, &value) in self.columns.iter_mut().zip(values) {
             let total = column.total.checked_add(value).filter(|total| *total <= TOTAL_MAX).ok_or_else(|| {
-                Invalid::new(column.metric.as_str(), format!("adds up to more than {TOTAL_MAX} with slot {slot}"))
+                Invalid::new(column.metric.unit(), format!("adds up to more than {TOTAL_MAX} with slot {slot}"))
             })?;
             column.total = total;
             column.of[slot.index()] = value;

@@ -231,7 +231,6 @@ impl Fields {
         let goal = match *goal {
             Goal::EXACT_BALANCE if scope.is_some() => "move only what the changes need".to_owned(),
             Goal::Balance { tolerance } => format!("balance slots within {}%", tolerance.percent()),
-            Goal::BalanceAbove { trigger } => format!("balance slots above a deviation of {}%", trigger.percent()),
             Goal::DrainOnly => "only empty the draining shards".to_owned(),
             Goal::Budget { max_moves } => format!("balance slots with {}", plural(max_moves, "move")),
             Goal::BalanceLoad { metric, tolerance } => {

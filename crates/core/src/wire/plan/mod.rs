@@ -1,24 +1,21 @@
-//! The plan document that reviewers read and `plan verify` verifies. Within one `format_version`, fields may be added
-//! but not renamed.
+//! The plan document that reviewers read. Within one `format_version`, fields may be added but not renamed.
 
 mod diff;
 mod metrics;
 mod parts;
-mod parse;
+mod rebalance;
 mod render;
 #[cfg(test)]
 mod tests;
 
 pub use diff::{FieldDiff, PlanDiff, ShardCount};
-pub use metrics::{
-    CostView, CostsView, CurvePointView, HotSlotView, LoadCostView, LoadCostsView, LoadView, ShardLoadView,
-};
-pub use parse::PlanTextError;
+pub use metrics::{HotSlotView, LoadView, ShardLoadView};
 pub use parts::{
-    ActionKindView, ActionName, ActionView, ApprovalView, BandView, BaseView, CertificateView, CheckView,
-    DeviationView, EndedView, FreshnessView, GoalView, IntentView, LimitsView, MoveView, ShardChangeView,
-    ShardMemoryView, ShardWeight, SlotMoveView, SummaryView,
+    ActionKindView, ActionName, ActionView, ApprovalView, BandView, BaseView, CertificateView, DeviationView,
+    EndedView, FreshnessView, IntentView, LimitsView, MoveView, ShardChangeView, ShardMemoryView, ShardWeight,
+    SlotMoveView, SummaryView,
 };
+pub use rebalance::{RebalanceBy, RebalanceView};
 use serde::{Deserialize, Serialize};
 
 use super::Revision;
@@ -29,6 +26,7 @@ use crate::domain::{
     Ack, ApprovalRules, CheckLevel, Digest, DriverKind, Plan, PlanId, PlanState, Principal, Rollback, RolloutState,
     ShardChange,
 };
+use crate::wire::FindingView;
 
 /// The only supported version of the plan format.
 pub const FORMAT_VERSION: &str = "1.0";
@@ -44,6 +42,22 @@ pub struct PlanView {
     /// Plan ID.
     #[cfg_attr(feature = "openapi", schema(value_type = String, example = "p-7q2m4xkz"))]
     pub id: PlanId,
+    /// URL path of the plan.
+    #[cfg_attr(feature = "openapi", schema(example = "/v1/clusters/default/plans/p-7q2m"))]
+    pub href: String,
+    /// URL of the plan's review page in the web console. It has no scheme or host unless the controller has a public URL.
+    #[cfg_attr(feature = "openapi", schema(example = "https://slots.example.org/ui/clusters/default/plans/p-7q2m"))]
+    pub review_url: String,
+    /// What the plan does, such as `Add 10.0.0.4:6379`. The wording may change between versions.
+    pub title: String,
+    /// The request that the plan came from, with IDs for the existing nodes and shards that it names. Absent from a plan
+    /// that was computed offline, which also has no URLs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub request: Option<Box<super::PlanRequest>>,
+    /// Reason given by the author. May be empty.
+    pub reason: String,
+    /// Number of slots that change owner.
+    pub slots: u32,
     /// Lifecycle state.
     #[cfg_attr(feature = "openapi", schema(schema_with = schema::plan_state))]
     pub state: PlanState,
@@ -101,22 +115,14 @@ pub struct PlanView {
     /// Groups of action IDs that may run concurrently, in execution order.
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<Vec<String>>))]
     pub waves: Vec<Vec<ActionName>>,
-    /// The plan's cost under both ways of choosing which slots to move: for the fewest slot ranges or the fewest bytes
-    /// moved. Present only if slot sizes are known. The digest does not cover `costs`, `curve` or `load`; `plan verify`
-    /// recomputes them.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub costs: Option<CostsView>,
-    /// Shows how tolerating more imbalance would reduce the number of slot moves. Sorted by tolerance, starting at 0.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub curve: Vec<CurvePointView>,
-    /// Load metrics, for the `balance_load` goal.
+    /// Load metrics, for a rebalance by keys, memory or operations. The digest does not cover them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub load: Option<LoadView>,
     /// Explains why the plan has no actions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_plan_reason: Option<String>,
     /// Results of the review and preflight checks.
-    pub checks: Vec<CheckView>,
+    pub checks: Vec<FindingView>,
     /// Names of the checks that an approval must acknowledge.
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>, required = false))]
@@ -231,8 +237,8 @@ impl PlanView {
 
     /// Whether `check` needs an acknowledgement that no approver has given yet.
     #[must_use]
-    pub fn awaits_ack(&self, check: &CheckView) -> bool {
-        check.needs_ack && !self.acks.contains(&check.name.into())
+    pub fn awaits_ack(&self, check: &FindingView) -> bool {
+        check.needs_ack && !self.acks.contains(&check.code.into())
     }
 
     /// Whether a failed check prevents the approval and the start.
@@ -253,6 +259,12 @@ impl PlanView {
         Self {
             format_version: FORMAT_VERSION.to_owned(),
             id: plan.id.clone(),
+            href: String::new(),
+            review_url: String::new(),
+            title: String::new(),
+            request: None,
+            reason: plan.intent.reason.clone(),
+            slots: plan.body.summary.slots,
             state: status.state,
             digest: status.digest,
             supersedes: plan.supersedes.clone(),
@@ -278,11 +290,9 @@ impl PlanView {
             moves: plan.body.moves().into_iter().map(MoveView::from).collect(),
             actions: plan.body.actions.iter().map(ActionView::from).collect(),
             waves: plan.body.waves.iter().map(|wave| wave.iter().copied().map(ActionName).collect()).collect(),
-            costs: plan.body.figures.costs.map(CostsView::from),
-            curve: plan.body.figures.curve.iter().copied().map(CurvePointView::from).collect(),
             load: plan.body.figures.load.as_ref().map(LoadView::from),
             no_plan_reason: plan.body.no_plan_reason.clone(),
-            checks: plan.checks.iter().map(CheckView::from).collect(),
+            checks: FindingView::list(plan),
             required_acks: plan.required_acks().collect(),
             rollback: plan.rollback(),
             limits: LimitsView::from(&plan.limits),

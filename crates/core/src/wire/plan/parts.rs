@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::RebalanceView;
 use crate::domain::{
-    ActionId, Address, CheckLevel, ClusterId, Digest, FindingCode, Fingerprint, LoadMetric, NodeId, NodeRepair, Pace,
-    Principal, Resize, ShardId, ShardState, Slot, SlotRange, Weight, Window,
+    ActionId, Address, ClusterId, Digest, Fingerprint, Invalid, NodeId, NodeRepair, Pace, Principal, Resize, ShardId,
+    ShardState, Slot, SlotRange, Weight, Window,
 };
 #[cfg(feature = "openapi")]
 use crate::wire::schema;
@@ -16,16 +17,18 @@ use crate::wire::timestamp::Timestamp;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct IntentView {
-    /// The goal.
-    pub goal: GoalView,
-    /// The resized shards, if the request had no goal. The plan then makes the fewest moves that these shards, the
+    /// How the plan evens out all shards. Omitted if it moves only what its changes need.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rebalance: Option<RebalanceView>,
+    /// The resized shards, if the request had no `rebalance`. The plan makes the fewest moves that these shards, the
     /// draining ones and those outside their bounds need. A shard is `growing` or `shrinking` to its share, `inheriting`
     /// the slots that must move up to its share, or `replacing` the draining shards.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<BTreeMap<String, String>>))]
     pub scope: Option<BTreeMap<ShardId, Resize>>,
-    /// The slots that the request has named, if any. The plan then ignores `goal`, and moves no other slot.
+    /// The slots that the request has named, if any. The plan then moves no other slot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<crate::wire::SlotMoveRequest>))]
     pub move_slots: Option<SlotMoveView>,
     /// New shards that own no slots yet.
     pub add: Vec<ShardWeight>,
@@ -40,7 +43,7 @@ pub struct IntentView {
     pub reweight: Vec<ShardWeight>,
     /// Reason given by the author. May be empty.
     pub reason: String,
-    /// Whether the plan only switches primaries over. It then ignores `goal`.
+    /// Whether the plan only switches primaries over.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub switchover: bool,
@@ -55,13 +58,10 @@ pub struct IntentView {
 
 /// Named slots, and the shard that is to own them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SlotMoveView {
     /// Inclusive slot ranges, including the slots that the shard already owns.
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<[u16; 2]>))]
     pub ranges: Vec<SlotRange>,
     /// Shard ID.
-    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub to: ShardId,
 }
 
@@ -75,51 +75,6 @@ pub struct ShardWeight {
     /// Relative share of the slots, from 0 to 10000.
     #[cfg_attr(feature = "openapi", schema(value_type = u32, maximum = 10000))]
     pub weight: Weight,
-}
-
-/// The planning goal. A shard's quota is its weighted share of the slots.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(rename_all = "snake_case", tag = "kind", deny_unknown_fields)]
-pub enum GoalView {
-    /// Bring every shard within the tolerance of its quota, using the fewest moves.
-    Balance {
-        /// Allowed deviation from the quota, in parts per million (10000 is 1%).
-        #[serde(default, skip_serializing_if = "is_zero")]
-        #[cfg_attr(feature = "openapi", schema(maximum = 1_000_000))]
-        tolerance_ppm: u32,
-    },
-    /// Rebalance fully, but only if a shard deviates from its quota by more than `trigger_ppm` or violates its
-    /// `min_slots` or `max_slots`. Similar to `redis-cli --cluster-threshold`.
-    BalanceAbove {
-        /// Deviation from the quota that triggers rebalancing, in parts per million of the shard's current slot count
-        /// (10000 is 1%).
-        #[cfg_attr(feature = "openapi", schema(maximum = 1_000_000))]
-        trigger_ppm: u32,
-    },
-    /// Empty the draining shards without moving any other slots.
-    DrainOnly {},
-    /// Balance the shards as well as possible while moving at most `max_moves` slots.
-    Budget {
-        /// Maximum number of slots to move.
-        #[cfg_attr(feature = "openapi", schema(maximum = 16384))]
-        max_moves: u32,
-    },
-    /// Balance keys, bytes or operations instead of slot counts.
-    BalanceLoad {
-        /// Metric to balance.
-        #[cfg_attr(feature = "openapi", schema(schema_with = schema::load_metric))]
-        metric: LoadMetric,
-        /// Allowed deviation from a shard's weighted share, in parts per million (10000 is 1%).
-        #[serde(default)]
-        #[cfg_attr(feature = "openapi", schema(maximum = 1_000_000))]
-        tolerance_ppm: u32,
-    },
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
-const fn is_zero(number: &u32) -> bool {
-    *number == 0
 }
 
 /// The cluster state that a plan was computed from.
@@ -400,28 +355,6 @@ pub enum ActionKindView {
 #[serde(try_from = "String", into = "String")]
 pub struct ActionName(pub ActionId);
 
-/// The result of a review or preflight check.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct CheckView {
-    /// Name of the check, such as `single-node-shard`. Approvers acknowledge a warning by this name.
-    #[cfg_attr(feature = "openapi", schema(value_type = String))]
-    pub name: FindingCode,
-    /// Severity.
-    #[cfg_attr(feature = "openapi", schema(schema_with = schema::check_level))]
-    pub level: CheckLevel,
-    /// Description of the finding.
-    #[serde(default)]
-    pub message: String,
-    /// Opaque identifiers of the causes and nodes that an acknowledgement covers. Another one prevents the start.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(required = false))]
-    pub risks: Vec<String>,
-    /// Whether an approver must acknowledge the finding.
-    #[serde(default)]
-    pub needs_ack: bool,
-}
-
 /// Concurrency and rate limits of a rollout.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -452,7 +385,7 @@ pub struct LimitsView {
     pub pace: Pace,
     /// Weekly UTC time windows in which actions may start. An empty list allows any time.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::WindowText>, max_items = 32))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::WindowText>, inline, max_items = 32))]
     pub windows: Vec<Window>,
 }
 
@@ -483,4 +416,17 @@ pub struct EndedView {
     pub at: Timestamp,
     /// Reason given, if any.
     pub reason: Option<String>,
+}
+
+impl TryFrom<String> for ActionName {
+    type Error = Invalid;
+    fn try_from(text: String) -> Result<Self, Invalid> {
+        text.parse().map(Self)
+    }
+}
+
+impl From<ActionName> for String {
+    fn from(name: ActionName) -> Self {
+        name.0.to_string()
+    }
 }

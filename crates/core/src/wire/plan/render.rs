@@ -1,33 +1,21 @@
 //! Conversions from domain types to the plan document.
 
 use super::parts::{
-    ActionKindView, ActionName, ActionView, BandView, CertificateView, CheckView, DeviationView, GoalView, IntentView,
-    LimitsView, MoveView, ShardChangeView, ShardMemoryView, ShardWeight, SlotMoveView, SummaryView,
+    ActionKindView, ActionName, ActionView, BandView, CertificateView, DeviationView, IntentView, LimitsView, MoveView,
+    ShardChangeView, ShardMemoryView, ShardWeight, SlotMoveView, SummaryView,
 };
 use crate::domain::{
-    Action, ActionKind, Band, Certificate, Check, Goal, Intent, Limits, PairMove, PlanBody, ShardChange, ShardMemory,
-    SlotMove,
+    Action, ActionKind, Band, Certificate, Goal, Intent, Limits, PairMove, PlanBody, ShardChange, ShardMemory, SlotMove,
 };
-
-impl From<Goal> for GoalView {
-    fn from(goal: Goal) -> Self {
-        match goal {
-            Goal::Balance { tolerance } => Self::Balance { tolerance_ppm: tolerance.0 },
-            Goal::BalanceAbove { trigger } => Self::BalanceAbove { trigger_ppm: trigger.0 },
-            Goal::DrainOnly => Self::DrainOnly {},
-            Goal::Budget { max_moves } => Self::Budget { max_moves },
-            Goal::BalanceLoad { metric, tolerance } => Self::BalanceLoad { metric, tolerance_ppm: tolerance.0 },
-        }
-    }
-}
 
 impl From<&Intent> for IntentView {
     fn from(intent: &Intent) -> Self {
         let weights = |list: &[(crate::domain::ShardId, crate::domain::Weight)]| {
             list.iter().map(|(shard, weight)| ShardWeight { shard: shard.clone(), weight: *weight }).collect()
         };
+        let is_rebalance = intent.scope.is_none() && !intent.switchover && intent.goal != Goal::DrainOnly;
         Self {
-            goal: intent.goal.into(),
+            rebalance: is_rebalance.then(|| intent.goal.into()),
             scope: intent.scope.clone(),
             move_slots: intent.move_slots.clone().map(|SlotMove { ranges, to }| SlotMoveView { ranges, to }),
             add: weights(&intent.add),
@@ -118,13 +106,6 @@ impl From<&Action> for ActionView {
             ActionKind::RepairSlot { slot, owner } => ActionKindView::RepairSlot { slot, owner },
         };
         Self { id: ActionName(action.id), kind }
-    }
-}
-
-impl From<&Check> for CheckView {
-    fn from(check: &Check) -> Self {
-        let risks = check.risks.iter().map(ToString::to_string).collect();
-        Self { name: check.name, level: check.level, message: check.text.clone(), risks, needs_ack: check.needs_ack }
     }
 }
 

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    MovingBody, ShardStateBody, TopologyBody, TopologyNodeBody, check_nodes, moving_bodies, parse_moving_ranges,
-    parse_shard, parse_triple, range, triple,
+    MovingBody, TopologyBody, TopologyNodeBody, check_nodes, moving_bodies, parse_moving_ranges, parse_shard,
+    parse_triple, range, triple,
 };
 use crate::domain::{
-    ClusterId, Epoch, Generation, Invalid, KeyLayout, Node, SLOT_COUNT, ShardId, SlotSet, Topology, TopologyShard,
-    Version,
+    ClusterId, Epoch, Generation, Invalid, KeyLayout, Node, SLOT_COUNT, ShardId, ShardState, SlotSet, Topology,
+    TopologyShard, Version,
 };
 
 /// A full topology or a delta. A delta is sent only if `delta=true` was requested and the delta is available and
@@ -73,7 +73,8 @@ pub struct ShardChangeBody {
     /// Relative share of the slots, from 0 to 10000.
     pub weight: u32,
     /// Desired state.
-    pub state: ShardStateBody,
+    #[cfg_attr(feature = "openapi", schema(schema_with = crate::wire::schema::shard_state))]
+    pub state: ShardState,
     /// Primary node.
     pub primary: TopologyNodeBody,
     /// Replica nodes.
@@ -98,7 +99,7 @@ impl ShardChangeBody {
         Self {
             id: shard.id.to_string(),
             weight: shard.weight.get(),
-            state: shard.state.into(),
+            state: shard.state,
             primary: node(&shard.primary),
             replicas: shard.replicas.iter().map(node).collect(),
         }

@@ -83,7 +83,8 @@ pub struct TopologyShardBody {
     /// Relative share of the slots, from 0 to 10000.
     pub weight: u32,
     /// Desired state.
-    pub state: ShardStateBody,
+    #[cfg_attr(feature = "openapi", schema(schema_with = crate::wire::schema::shard_state))]
+    pub state: ShardState,
     /// Primary node.
     pub primary: TopologyNodeBody,
     /// Replica nodes.
@@ -123,33 +124,12 @@ pub struct MovingBody {
     /// Target shard.
     pub to: String,
     /// Whether the source (`from`) or the target (`to`) shard currently serves client requests for these slots.
-    pub serving: ServingBody,
+    #[cfg_attr(feature = "openapi", schema(schema_with = crate::wire::schema::serving))]
+    pub serving: Serving,
     /// The ownership number under which the source stored these slots. Omitted if clients store plain keys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub ownership: Option<u64>,
-}
-
-/// The desired state of a shard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(rename_all = "snake_case")]
-pub enum ShardStateBody {
-    /// Owns its share of the slots.
-    Active,
-    /// All slots should move to other shards.
-    Draining,
-}
-
-/// The side of a migration that serves client requests.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(rename_all = "snake_case")]
-pub enum ServingBody {
-    /// The source.
-    From,
-    /// The target.
-    To,
 }
 
 impl From<&Topology> for TopologyBody {
@@ -229,29 +209,8 @@ impl From<&Moving> for MovingBody {
             range: pair(moving.range),
             from: moving.from.to_string(),
             to: moving.to.to_string(),
-            serving: match moving.serving {
-                Serving::From => ServingBody::From,
-                Serving::To => ServingBody::To,
-            },
+            serving: moving.serving,
             ownership: None,
-        }
-    }
-}
-
-impl From<ShardState> for ShardStateBody {
-    fn from(state: ShardState) -> Self {
-        match state {
-            ShardState::Active => Self::Active,
-            ShardState::Draining => Self::Draining,
-        }
-    }
-}
-
-impl From<ShardStateBody> for ShardState {
-    fn from(state: ShardStateBody) -> Self {
-        match state {
-            ShardStateBody::Active => Self::Active,
-            ShardStateBody::Draining => Self::Draining,
         }
     }
 }
@@ -321,7 +280,7 @@ fn parse_shard(body: ShardChangeBody, numbers: &mut BTreeMap<NodeId, u64>) -> Re
     Ok(TopologyShard {
         id: ShardId::try_from(body.id)?,
         weight: Weight::new(body.weight)?,
-        state: body.state.into(),
+        state: body.state,
         primary: parse(body.primary)?,
         replicas: body.replicas.into_iter().map(parse).collect::<Result<_, _>>()?,
     })
@@ -370,10 +329,7 @@ fn parse_moving_range(body: MovingBody, table: &SlotTable) -> Result<Moving, Inv
         range: range(body.range)?,
         from: ShardId::try_from(body.from)?,
         to: ShardId::try_from(body.to)?,
-        serving: match body.serving {
-            ServingBody::From => Serving::From,
-            ServingBody::To => Serving::To,
-        },
+        serving: body.serving,
     };
     for shard in [&moving.from, &moving.to] {
         if table.index_of(shard).is_none() {

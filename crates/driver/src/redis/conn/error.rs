@@ -77,10 +77,8 @@ impl ErrorReply {
     pub fn is_script_rejection(&self) -> bool {
         let no_scripts =
             self.text.to_lowercase().contains("eval") && (self.is_denied() || self.text.contains("unknown command"));
-        // The script can also fail after it starts: the ACL user may lack a permission that only the script needs, and
-        // before Redis 5 a script cannot write after calling `TIME`.
-        let denied_in_script =
-            ["user executing the script", "non deterministic"].iter().any(|phrase| self.text.contains(phrase));
+        // The script can also fail after it starts: the ACL user may lack a permission that only the script needs.
+        let denied_in_script = self.text.contains("user executing the script");
         no_scripts || denied_in_script
     }
 }

@@ -110,7 +110,6 @@ fn is_read_only(words: &[&[u8]]) -> bool {
         | [b"DEBUG", b"DIGEST-VALUE", ..]
         | [b"FUNCTION", b"DUMP", ..]
         | [b"MEMORY", b"USAGE", ..]
-        | [b"MODULE", b"LIST", ..]
         // A probe of the server's capabilities names port 0.
         | [b"MIGRATE", _, b"0", ..]
         | [b"SCRIPT", b"EXISTS", ..] => true,

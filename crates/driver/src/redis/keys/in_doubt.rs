@@ -398,8 +398,7 @@ async fn remove_stale_copies(
 /// only those from the source's IP address, `from`. If there are none, kills those from every address, because the
 /// source may connect from another one. Sources reconnect automatically.
 async fn kill_restore_clients(conn: &Connection, from: Option<&str>) -> Result<(), NodeError> {
-    // Clients with a lower ID connected before `conn`. Before Redis 5, `CLIENT ID` fails and all clients count as
-    // older.
+    // Clients with a lower ID connected before `conn`. If `CLIENT ID` is denied, all clients count as older.
     let newest = conn.request(&command(&["CLIENT", "ID"]), conn.timeout()).await?.ok().and_then(|id| number(&id));
     let clients = conn.call(&command(&["CLIENT", "LIST"])).await?;
     let clients = text(&clients).ok_or_else(|| conn.unexpected("list of clients"))?;

@@ -110,7 +110,7 @@ pub(super) async fn check_repair(
         };
         if let Err(reason) = check_single_database(&server.address, server.databases) {
             return vec![format!(
-                "{reason}; {}; a controller group must then import the cluster again",
+                "{reason}; {}; a controller group must then adopt the cluster again",
                 Remedy::FinishSlotsManually
             )];
         }
@@ -122,7 +122,7 @@ pub(super) async fn check_repair(
         if !select::is_one_way(owner, holder) {
             return Some(reason);
         }
-        Some(format!("{reason}, or leave the slots on {} by running `cluster adopt --replace` first", holder.address))
+        Some(format!("{reason}, or leave the slots on {} by adopting the cluster again first", holder.address))
     };
     routes.iter().filter_map(error).collect()
 }

@@ -1,6 +1,6 @@
 //! Administrative queries and commands for one node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::reading::Reading;
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::error::{ConnectionError, ErrorReply, Reply};
 use crate::redis::conn::pool::ConnectionPool;
-use crate::redis::conn::reply::{bytes, client_field, command, field, fields, list, text};
+use crate::redis::conn::reply::{bytes, client_field, command, field, list, text};
 use crate::redis::facts;
 use crate::redis::info::Info;
 use crate::redis::wait::{Interval, PollTimer};
@@ -212,7 +212,6 @@ impl<'a> NodeClient<'a> {
     /// Returns whether the server knows `node`, as a replica of `primary` if that is set. Unlike that to
     /// `CLUSTER NODES`, the usual reply does not grow with the cluster.
     pub async fn knows(&self, node: &NodeId, primary: Option<&NodeId>) -> Result<bool, NodesError> {
-        // Redis 4 lacks the name `CLUSTER REPLICAS`.
         let query = command(&["CLUSTER", "SLAVES", primary.unwrap_or(node).as_str()]);
         match self.pipeline(vec![query]).await?.remove(0) {
             Ok(replicas) => {
@@ -387,9 +386,6 @@ impl<'a> NodeClient<'a> {
         let users = next().ok();
         facts.users =
             users.as_ref().and_then(list).map(|users| users.iter().filter_map(text).map(str::to_owned).collect());
-        if facts.modules.is_none() {
-            facts.modules = self.list_modules().await?;
-        }
         let user = next();
         facts.has_primary_auth = next().ok().and_then(|value| setting(&value)).map(|password| !password.is_empty());
         facts.user = user.ok().and_then(|value| text(&value).map(str::to_owned));
@@ -399,13 +395,6 @@ impl<'a> NodeClient<'a> {
             facts.denied = self.denied(user).await?;
         }
         Ok((nodes, facts))
-    }
-
-    /// Returns the names of the modules, if the server tells. `INFO` has them only since Redis 6.
-    async fn list_modules(&self) -> Result<Option<BTreeSet<String>>, NodesError> {
-        let reply = self.pipeline(vec![command(&["MODULE", "LIST"])]).await?.remove(0).ok();
-        let name = |module| text(fields(module).get("name")?).map(str::to_owned);
-        Ok(reply.as_ref().and_then(list).and_then(|modules| modules.iter().map(name).collect()))
     }
 
     /// Returns whether a client reads keys from this replica, if the server tells.

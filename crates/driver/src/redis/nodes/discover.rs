@@ -65,7 +65,7 @@ pub(super) async fn discover(
         Some(evidence) => Err(format!("{evidence}; wait until that migration ends, or stop it")),
         None => round.discovery,
     };
-    discovery.map_err(|reason| NodesError::Refused(format!("cannot import from {seed}: {reason}")))
+    discovery.map_err(|reason| NodesError::Refused(format!("cannot adopt from {seed}: {reason}")))
 }
 
 /// Queries the nodes in `readings` that are not among those `asked`, and adds them to that set.
@@ -385,7 +385,7 @@ fn operator_notes(statuses: &[NodeStatus]) -> Vec<String> {
     let empty = names(&|node| !node.reading.has_slots());
     if !empty.is_empty() && statuses.iter().any(|node| node.reading.has_slots()) {
         notes.push(format!(
-            "these empty primaries are imported as shards: {empty}; to use one as a replica instead, remove it and add \
+            "these empty primaries are adopted as shards: {empty}; to use one as a replica instead, remove it and add \
              it as a replica"
         ));
     }

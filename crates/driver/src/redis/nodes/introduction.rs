@@ -253,7 +253,7 @@ pub(super) fn check_primaries(topology: &Topology, survey: &Survey) -> Result<()
             Some(Err(error)) => error.to_string(),
             Some(Ok(report)) if !has_expected_id(id, report) => "another node is at that address".to_owned(),
             Some(Ok(_)) if members.iter().all(|(member, _)| *member != id) => {
-                "it does not know most of the other primaries: the check command shows what to do".to_owned()
+                "it does not know most of the other primaries: a check of the cluster shows what to do".to_owned()
             }
             _ => continue,
         };

@@ -18,7 +18,7 @@ const MAJOR_MIN: u32 = 4;
 /// The hints for a server that is in use, without and with data.
 const RESET: &str = "restart it with an empty directory first";
 const CHECK_ADDRESS: &str = "only an empty, unused server can join, so check the address; \
-    if it was a node of this cluster, add it with --repair";
+    if it was a node of this cluster, add it in a repair";
 
 /// Checks that a server can join. `together` lists the servers that join in the same request.
 pub(super) async fn inspect(

@@ -310,9 +310,10 @@ pub(super) fn check_others(
         let at = Address::from(node);
         let lost = topology.nodes().filter(|other| other.state == NodeState::Lost).chain([node]);
         let lost: Vec<String> = lost.map(ToString::to_string).collect();
-        let flags = format!("--repair --lost --drain {}", lost.join(" --drain "));
+        let lost = lost.join(", ");
         return Err(NodesError::Unavailable(format!(
-            "{at} could not forget node {id} ({reason}) and would reintroduce it: {hint}, or give it up with {flags}"
+            "{at} could not forget node {id} ({reason}) and would reintroduce it: {hint}, or give it up with a \
+             repair that drains {lost} as lost"
         )));
     }
     Ok(())
@@ -339,10 +340,8 @@ pub(super) fn check_after(
         let Some(entry) = report.entry(id) else { continue };
         let owned = entry.slot_count();
         if owned > 0 {
-            let reason = format!(
-                "{address} still owns {} according to {at}; repair the cluster first (--repair)",
-                plural(owned, "slot")
-            );
+            let reason =
+                format!("{address} still owns {} according to {at}; repair the cluster first", plural(owned, "slot"));
             return Err(NodesError::Refused(reason));
         }
         // Refuse the removal while a slot is migrating to or from the node. The servers would silently clear the
@@ -354,9 +353,9 @@ pub(super) fn check_after(
         let open = open.find(|open| reporter == id || involves_node(&open.flag)).filter(|_| !is_lost(id));
         if let Some(open) = open {
             let hint = if survey.report(id).is_some() {
-                "repair the cluster first (--repair)"
+                "repair the cluster first"
             } else {
-                "start it, or drain it with --lost"
+                "start it, or drain it with the option `lost`"
             };
             let reason =
                 format!("slot {} is open between {address} and another node according to {at}: {hint}", open.slot);

@@ -99,7 +99,7 @@ async fn concurrent_moves_share_the_window_and_continue(flavor: Flavor) {
     let driver = driver(once_at(&cluster, MethodSetting::Classic, "in-drain", stop_replication));
     let observe = async {
         let reason = wait_reason(&job).await;
-        assert!(reason.contains("has not confirmed the writes") && reason.contains("--ack lost-node:"), "{reason}");
+        assert!(reason.contains("has not confirmed the writes") && reason.contains("`lost-node:"), "{reason}");
         assert!((1..=WINDOW_KEYS).contains(&count_unconfirmed(&cluster)), "{}", count_unconfirmed(&cluster));
         resume_replication(&cluster);
     };

@@ -60,7 +60,7 @@ async fn rollback_waits_while_target_imports_other_slots() {
         () = job.progress.changed() => job.progress.first_waiting().unwrap().1,
     };
     assert!(message.contains("slot 701: ") && message.contains("has slot 16000 open"), "{message}");
-    assert!(message.contains("run `plan create --repair`"), "{message}");
+    assert!(message.contains("propose a repair"), "{message}");
     let owner = target.view().owner(Slot::new(SLOT + 1).unwrap()).map(|owner| owner.id.clone());
     assert_eq!(owner, Some(target.id()));
     for server in [target, third] {

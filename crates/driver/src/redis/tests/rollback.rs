@@ -189,7 +189,7 @@ async fn keys_on_unreachable_target_are_reported_and_repaired() {
     assert!(job.progress.warning().unwrap().contains("while they returned"));
     job.progress.pop_warning();
     let warning = job.progress.warning().expect("a warning is reported");
-    assert!(warning.starts_with(&expected) && warning.contains("with a repair (--repair)"), "{warning}");
+    assert!(warning.starts_with(&expected) && warning.contains("with a repair"), "{warning}");
 
     cluster.servers[2].restart();
     cluster.settle();

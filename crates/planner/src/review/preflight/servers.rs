@@ -10,7 +10,7 @@ use crate::review::if_any;
 /// Warn if `cluster-node-timeout` is below this value, because a blocking `MIGRATE` could then trigger a failover.
 const NODE_TIMEOUT_MIN_MS: u64 = 2_000;
 /// The oldest supported server version.
-const VERSION_MIN: (u32, u32) = (4, 0);
+const VERSION_MIN: (u32, u32) = (6, 2);
 
 /// Finds the nodes that get the slots or keys of a server without having all of its modules. No server tells whether a
 /// module is in use.

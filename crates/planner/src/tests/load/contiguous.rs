@@ -3,7 +3,6 @@
 
 use proptest::prelude::{ProptestConfig, any, proptest};
 use proptest::test_runner::RngSeed;
-use slotkeeper_core::domain::{LoadCost, LoadCosts};
 use slotkeeper_test_support::cases;
 
 use super::*;
@@ -27,8 +26,15 @@ fn scale_out(shards: usize, added: usize, keys: &[u64]) -> Cluster {
     cluster
 }
 
+#[derive(Debug)]
+struct Cost {
+    slots: u32,
+    ranges: u32,
+    keys: u64,
+}
+
 /// Applies the plan to a copy of the cluster. Returns its cost and the keys of each shard.
-fn measure(cluster: &Cluster, body: &PlanBody) -> (LoadCost, Vec<u64>) {
+fn measure(cluster: &Cluster, body: &PlanBody) -> (Cost, Vec<u64>) {
     let mut after = cluster.clone();
     after.apply(body);
     let keys = cluster.statistics.as_ref().unwrap().of(LoadMetric::Keys).unwrap();
@@ -41,19 +47,17 @@ fn measure(cluster: &Cluster, body: &PlanBody) -> (LoadCost, Vec<u64>) {
         }
     }
     let ranges = after.table.owners().chunk_by(PartialEq::eq).count().try_into().unwrap();
-    (LoadCost { slots, ranges, keys: Some(moved), bytes: None }, totals)
+    (Cost { slots, ranges, keys: moved }, totals)
 }
 
-/// Returns verified plans for the `ranges` and `moves` objectives, after checking their costs against each other.
+/// Returns the plan and its baseline with the fewest moves, after checking their costs against each other.
 fn compare(cluster: &Cluster, percent: &str) -> [PlanBody; 2] {
     let plans = [cluster.plan(by_keys(percent)), cluster.plan_fewest_moves(by_keys(percent))];
     let [(ranges, totals), (moves, baseline)] = plans.each_ref().map(|body| measure(cluster, body));
-    let [report, other] = plans.each_ref().map(|body| body.figures.load.as_ref().unwrap());
-    assert_eq!(report.costs, LoadCosts { objective: Objective::Ranges, ranges, moves });
-    assert_eq!(other.costs, LoadCosts { objective: Objective::Moves, ranges, moves });
-    assert!(ranges.ranges <= moves.ranges && moves.slots <= ranges.slots, "{:?}", report.costs);
-    assert!(ranges.keys.unwrap() * 10 <= moves.keys.unwrap() * 11, "{:?}", report.costs);
-    assert!(ranges.slots - moves.slots <= 64 * (moves.ranges - ranges.ranges), "{:?}", report.costs);
+    let report = plans[0].figures.load.as_ref().unwrap();
+    assert!(ranges.ranges <= moves.ranges && moves.slots <= ranges.slots, "{ranges:?} {moves:?}");
+    assert!(ranges.keys * 10 <= moves.keys * 11, "{ranges:?} {moves:?}");
+    assert!(ranges.slots - moves.slots <= 64 * (moves.ranges - ranges.ranges), "{ranges:?} {moves:?}");
     for (i, shard) in report.shards.iter().enumerate() {
         let distance = |load: u64| load.abs_diff(load.clamp(shard.lo, shard.hi));
         assert!(distance(totals[i]) <= distance(baseline[i]), "{shard:?}");
@@ -177,33 +181,6 @@ fn repeated_scaling_fragments_about_as_much_as_slot_balancing() {
 #[test]
 fn doubling_to_4096_shards_leaves_about_one_range_each() {
     assert_balanced(&scale_out(2048, 2048, &similar_keys()).plan(by_keys("20")), 4500);
-}
-
-#[test]
-fn moves_objective_does_not_change_slot_balancing() {
-    let cluster = scale_out(3, 1, &similar_keys());
-    assert_eq!(cluster.plan_fewest_moves(BALANCE), cluster.plan(BALANCE));
-}
-
-#[test]
-fn verifier_rejects_corrupted_load_costs() {
-    type Corruption = (&'static str, fn(&mut LoadCosts));
-    let cluster = scale_out(3, 1, &similar_keys());
-    let valid = cluster.plan(by_keys("2"));
-    let corruptions: [Corruption; 6] = [
-        ("must be ranges or moves", |costs| costs.objective = Objective::Bytes),
-        ("does not match the summary", |costs| costs.objective = Objective::Moves),
-        ("does not match the summary", |costs| costs.ranges.keys = Some(1)),
-        ("better at what it minimizes", |costs| costs.moves.ranges = 4),
-        ("better at what it minimizes", |costs| costs.moves.slots = 5000),
-        ("more data", |costs| costs.moves.keys = Some(2_000_000)),
-    ];
-    for (expected, corrupt) in corruptions {
-        let mut body = valid.clone();
-        corrupt(&mut body.figures.load.as_mut().unwrap().costs);
-        let found = check(&cluster.input(), by_keys("2"), &limits(), &body).unwrap_err().join("\n");
-        assert!(found.contains(expected), "expected {expected:?} in:\n{found}");
-    }
 }
 
 proptest! {

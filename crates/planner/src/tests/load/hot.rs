@@ -80,18 +80,6 @@ fn verifier_handles_large_loads_without_overflow() {
     }
 }
 
-/// The tolerance determines which slots count as hot, and thus the other shards' target loads. Even so, the reported
-/// move count must not rise as the tolerance grows.
-#[test]
-fn curve_is_monotonic_with_hot_slots() {
-    for (shards, skew) in [(20, 1.0), (50, 0.9), (100, 0.8)] {
-        let loads = loads(&mut Rng::from_seed(1), Skew::Zipf(skew));
-        let body = cluster(shards, 0, &loads).plan(goal("5"));
-        assert!(!body.figures.load.unwrap().hot.is_empty(), "{shards}");
-        assert!(body.figures.curve.is_sorted_by(|a, b| a.moves >= b.moves), "{shards}: {:?}", body.figures.curve);
-    }
-}
-
 /// `min_slots` reserves 16383 slots, so only one hot slot can move to a new shard.
 #[test]
 fn hot_slot_placement_respects_min_slots() {

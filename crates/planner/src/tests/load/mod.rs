@@ -4,11 +4,11 @@
 //! bound that was computed once for the input by Lagrangian relaxation with branch and bound.
 
 use slotkeeper_core::domain::{
-    Goal, HotSlot, LoadMetric, LoadReport, Objective, PlanBody, ShardState, Slot, Statistics, Tolerance,
+    Goal, HotSlot, LoadMetric, LoadReport, PlanBody, ShardState, Slot, Statistics, Tolerance,
 };
 
 use super::{Cluster, limits};
-use crate::{check, plan, plan_for};
+use crate::{check, plan};
 
 mod uniform;
 mod capped;
@@ -174,10 +174,6 @@ fn plan_with_shard_sized_slot_is_near_optimal() {
         let loads = loads(&mut Rng::from_seed(seed), Skew::Zipf(exponent));
         let body = cluster(shards, event, &loads).plan_fewest_moves(goal("5"));
         assert_near_optimal(&body, proven);
-        if event == 1 {
-            let at = body.figures.curve.iter().find(|point| point.tolerance == Tolerance(50_000)).unwrap();
-            assert_eq!(at.moves, body.summary.lower_bound);
-        }
     }
 }
 
@@ -326,7 +322,7 @@ fn missing_statistics_are_rejected() {
     let plan_error = |cluster: &Cluster, goal| plan(&cluster.input(), goal, &limits()).unwrap_err().to_string();
     assert_eq!(
         plan_error(&cluster, goal("5")),
-        "the goal balance_load requires per-slot ops; provide statistics with the columns slot and ops"
+        "a rebalance by ops requires a value for each slot; provide statistics with the columns slot and ops"
     );
     cluster.statistics = Some(statistics(LoadMetric::Keys, &vec![1; 16384]));
     assert!(plan_error(&cluster, goal("5")).ends_with("but the statistics have no column ops"));
@@ -338,10 +334,6 @@ fn missing_statistics_are_rejected() {
     );
     cluster.table.assign(super::range(16000, 16383), None).unwrap();
     assert_eq!(cluster.plan(goal("5")).summary.assigned, 384);
-    let bytes = plan_for(&cluster.input(), goal("5"), Objective::Bytes, &limits()).unwrap_err().to_string();
-    assert!(bytes.contains("cannot be combined with the goal balance_load"), "{bytes}");
-    let bytes = plan_for(&cluster.input(), super::BALANCE, Objective::Bytes, &limits()).unwrap_err().to_string();
-    assert!(bytes.starts_with("the objective bytes requires per-slot bytes"), "{bytes}");
 }
 
 #[test]
@@ -376,9 +368,6 @@ fn verifier_rejects_corrupted_load_summary() {
     let mut body = valid.clone();
     body.summary.lower_bound += 1;
     assert!(violations(&body).contains("summary: lower_bound"));
-    body = valid.clone();
-    body.figures.curve[1].moves += 1;
-    assert!(violations(&body).contains("curve: moves at 0.5 %"));
     body = valid;
     body.figures.load = None;
     assert!(violations(&body).contains("the load summary is missing"));

@@ -330,7 +330,7 @@ fn each_condition_is_reported_at_its_level() {
                 }
             }),
         ),
-        ("versions", Fail, "s-0001 (3.2.1)", false, Box::new(|f| node(f, 1).version = "3.2.1".to_owned())),
+        ("versions", Fail, "s-0001 (6.0.9)", false, Box::new(|f| node(f, 1).version = "6.0.9".to_owned())),
         (
             "versions",
             Warn,

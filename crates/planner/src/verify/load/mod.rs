@@ -8,7 +8,7 @@ use slotkeeper_core::domain::{
     HotSlot, LoadMetric, LoadReport, PlanBody, SLOT_COUNT, ShardState, Slot, SlotTable, Tolerance, UNASSIGNED,
 };
 
-use super::{Input, Replay, Violations, costs, replay, share};
+use super::{Input, Replay, Violations, replay, share};
 
 mod bound;
 
@@ -49,9 +49,8 @@ pub(super) fn check(
     if (claimed.metric, claimed.requested) != (metric, tolerance) {
         violations.add("load: metric or tolerance does not match the goal");
     }
-    costs::load(body, claimed, violations);
     let problem = LoadInput::new(input, loads);
-    let (bands, bound) = match problem.bands(tolerance.0, &claimed.hot, true) {
+    let (bands, bound) = match problem.bands(tolerance.0, &claimed.hot) {
         Ok(bands) => {
             let bound = bound::bound(&problem, &bands);
             (bands, bound)
@@ -64,8 +63,6 @@ pub(super) fn check(
         violations.add(format_args!("{} slots move, fewer than the lower bound {claimed_bound}", body.summary.slots));
     }
     problem.loads(replay, claimed, &bands, &bound, violations);
-    let points = |ppm| problem.bands(ppm, &[], false).map_or(u32::MAX, |bands| bound::bound(&problem, &bands).moves);
-    costs::points(&body.figures.curve, points, violations);
 }
 
 impl<'a> LoadInput<'a> {
@@ -115,20 +112,18 @@ impl<'a> LoadInput<'a> {
     }
 
     /// Recomputes each shard's load limits for a tolerance of `ppm` parts per million. Each hot slot (one whose load
-    /// alone overloads a shard) first gets a shard of its own, hottest first. If `follow` is set, validates and uses
-    /// the shards that the plan chose in `listed`. Otherwise picks the shard that needs the fewest moves.
-    fn bands(&self, ppm: u32, listed: &[HotSlot], follow: bool) -> Result<Bands, String> {
+    /// alone overloads a shard) first gets a shard of its own, hottest first. Validates and uses the shards that the
+    /// plan chose in `listed`.
+    fn bands(&self, ppm: u32, listed: &[HotSlot]) -> Result<Bands, String> {
         let ppm = u128::from(ppm).min(MILLION);
         let mut fixed: Vec<bool> = self.weights.iter().map(|weight| *weight == 0).collect();
         let mut hot = self.hottest.iter().copied();
         let mut listed = listed.iter();
         let total: u128 = self.loads.iter().map(|load| u128::from(*load)).sum();
         let mut fixed_load = self.pinned();
-        let mut loaded = vec![0_u32; fixed.len()];
         let mut stay = vec![0_u32; fixed.len()];
         for slot in 0..SLOT_COUNT {
             if let Some(owner) = self.owner(slot) {
-                loaded[owner] += u32::from(self.movable[slot] && self.loads[slot] > 0);
                 stay[owner] += u32::from(!self.movable[slot]);
             }
         }
@@ -154,25 +149,18 @@ impl<'a> LoadInput<'a> {
             let next =
                 hot.next().filter(|&slot| largest.is_some_and(|largest| exceeds_band(self.loads[slot], largest)));
             let Some(slot) = next else {
-                if follow && listed.next().is_some() {
+                if listed.next().is_some() {
                     return Err("load: a slot is incorrectly listed as hot".to_owned());
                 }
                 return Ok(self.bands_around_shares(&fixed, &fixed_load, left, weight, ppm));
             };
-            let at = if follow {
-                let claimed =
-                    listed.next().filter(|claimed| claimed.slot.index() == slot && claimed.load == self.loads[slot]);
-                let claimed = claimed
-                    .ok_or_else(|| format!("load: hot slot {slot} is missing, out of order or has the wrong load"))?;
-                let at = self.input.table.index_of(&claimed.shard).map(usize::from);
-                let fits = at.filter(|at| candidates.contains(at));
-                fits.ok_or_else(|| format!("load: hot slot {slot} cannot be placed on {}", claimed.shard))?
-            } else {
-                let moves = |i: usize| if self.owner(slot) == Some(i) { loaded[i] - 1 } else { loaded[i] + 1 };
-                let first =
-                    candidates.into_iter().min_by_key(|&i| (moves(i), self.owner(slot) != Some(i), fixed_load[i]));
-                first.expect("a hot slot has a candidate shard")
-            };
+            let claimed =
+                listed.next().filter(|claimed| claimed.slot.index() == slot && claimed.load == self.loads[slot]);
+            let claimed = claimed
+                .ok_or_else(|| format!("load: hot slot {slot} is missing, out of order or has the wrong load"))?;
+            let at = self.input.table.index_of(&claimed.shard).map(usize::from);
+            let fits = at.filter(|at| candidates.contains(at));
+            let at = fits.ok_or_else(|| format!("load: hot slot {slot} cannot be placed on {}", claimed.shard))?;
             fixed_load[at] += self.loads[slot];
             stay[at] += 1;
             fixed[at] = true;

@@ -1,25 +1,19 @@
-//! Tests the rendering of load-balancing plans and the `--curve` chart. In the fixture, each slot serves one operation
+//! Tests the rendering of load-balancing plans. In the fixture, each slot serves one operation
 //! per second, except the hot slot 7000 on shard-b, which serves as many as all others together.
 
-use slotkeeper_core::domain::{LoadMetric, Slot};
-use slotkeeper_core::wire::plan::{
-    CheckView, CurvePointView, GoalView, HotSlotView, LoadCostView, LoadCostsView, LoadView, MoveView, ShardLoadView,
-};
+use slotkeeper_core::domain::{Goal, LoadMetric, Slot, Tolerance};
+use slotkeeper_core::wire::FindingView;
+use slotkeeper_core::wire::plan::{HotSlotView, LoadView, MoveView, ShardLoadView};
 
 use super::*;
-use crate::curve;
 
 const REASON: &str = "slot 7000 has 16383 of 32766 ops, more than a 5 % tolerance allows on any shard; the best possible deviation \
  is 100 %: read its keys from replicas, or split its hottest key";
 
-fn points(moves: &[(u32, u32)]) -> Vec<CurvePointView> {
-    moves.iter().map(|&(tolerance_ppm, moves)| CurvePointView { tolerance_ppm, moves }).collect()
-}
-
 /// A plan that misses its tolerance because of the hot slot.
 fn hot() -> PlanView {
     let mut view = view();
-    view.intent.goal = GoalView::BalanceLoad { metric: LoadMetric::Ops, tolerance_ppm: 50_000 };
+    view.intent.rebalance = Some(Goal::BalanceLoad { metric: LoadMetric::Ops, tolerance: Tolerance(50_000) }.into());
     view.intent.add.clear();
     view.intent.reason.clear();
     view.shards.truncate(4);
@@ -36,7 +30,6 @@ fn hot() -> PlanView {
     }
     let slot = Slot::new(7000).unwrap();
     let at = view.shards[1].id.clone();
-    let cost = LoadCostView { slots: 3983, ranges: 9, keys: None, bytes: None };
     view.load = Some(LoadView {
         metric: LoadMetric::Ops,
         total: 32_766,
@@ -46,7 +39,6 @@ fn hot() -> PlanView {
         floor_ppm: 1_000_000,
         unreached: Some(REASON.to_owned()),
         hot: vec![HotSlotView { slot, load: 16_383, shard: at.clone() }],
-        costs: LoadCostsView { ranges: cost, moves: cost, ..LoadCostsView::default() },
         shards,
     });
     view.moves = [(2, 1397, "4274-5670"), (0, 1370, "5671-6999,7001-7041"), (3, 1216, "7042-8257")]
@@ -61,14 +53,7 @@ fn hot() -> PlanView {
     (summary.slots, summary.lower_bound, summary.minimal) = (3983, 10, false);
     (summary.ranges_after, summary.waves, summary.waves_lower_bound) = (9, 63, 63);
     (summary.keys_est, summary.bytes_est, summary.eta_seconds) = (None, None, None);
-    view.curve = points(&[(0, 12), (5_000, 12), (50_000, 10), (500_000, 4), (750_000, 1), (1_000_000, 11)]);
-    view.checks = vec![CheckView {
-        name: FindingCode::NotReached,
-        level: CheckLevel::Warn,
-        message: REASON.to_owned(),
-        risks: Vec::new(),
-        needs_ack: false,
-    }];
+    view.checks = vec![FindingView::new(FindingCode::NotReached, CheckLevel::Warn, REASON.to_owned())];
     view
 }
 
@@ -87,10 +72,9 @@ fn reached() -> PlanView {
     ]) {
         (shard.before, shard.after, shard.min, shard.max) = (before, after, 974_775_000, 1_075_225_000);
     }
-    view.intent.goal = GoalView::BalanceLoad { metric: LoadMetric::Bytes, tolerance_ppm: 49_000 };
+    view.intent.rebalance = Some(Goal::BalanceLoad { metric: LoadMetric::Bytes, tolerance: Tolerance(49_000) }.into());
     load.requested_ppm = 49_000;
     (view.summary.slots, view.summary.lower_bound, view.summary.minimal) = (7, 7, true);
-    view.curve = points(&[(0, 24), (5_000, 17), (10_000, 13), (50_000, 6), (75_000, 0)]);
     view
 }
 
@@ -146,23 +130,4 @@ fn long_names_and_amounts_fit_the_width() {
     load.hot[0].shard = long.parse().unwrap();
     load.metric = LoadMetric::Bytes;
     assert!(render(&view, Format::Table, false).contains("outside"));
-}
-
-#[test]
-fn curve_includes_requested_tolerance() {
-    insta::assert_snapshot!(curve::draw(&reached()));
-}
-
-#[test]
-fn curve_marks_infeasible_tolerances() {
-    insta::assert_snapshot!(curve::draw(&hot()));
-}
-
-#[test]
-fn exact_balance_curve_marks_zero_tolerance() {
-    let text = curve::draw(&view());
-    let first = text.lines().nth(1).unwrap();
-    assert!(first.starts_with("     0 %  3276  █") && first.ends_with("<- target"), "{text}");
-    assert!(text.ends_with("\n   100 %     0\nPlan p-7q2m4xkz moves 3276 slots.\n"), "{text}");
-    assert!(text.lines().all(|line| line.chars().count() <= WIDTH && line == line.trim_end()), "{text}");
 }

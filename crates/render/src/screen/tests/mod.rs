@@ -7,7 +7,8 @@ use slotkeeper_core::domain::{
     Base, Check, CheckLevel, ClusterId, Digest, DriverKind, Epoch, FindingCode, Fingerprint, Generation, Goal, Intent,
     Plan, PlanId, Principal, Shard, ShardId, SlotTable, Tolerance, Version, Weight,
 };
-use slotkeeper_core::wire::plan::{ApprovalView, CheckView, FreshnessView, PlanStatus};
+use slotkeeper_core::wire::FindingView;
+use slotkeeper_core::wire::plan::{ApprovalView, FreshnessView, PlanStatus};
 use slotkeeper_core::wire::timestamp::Timestamp;
 use slotkeeper_planner::{self as planner, Input};
 
@@ -104,12 +105,11 @@ fn render(plan: &PlanView, format: Format, full: bool) -> String {
     let text = Screen {
         plan,
         cluster: "prod-eu",
-        global_flags: " --cluster prod-eu",
+        global_flags: Some(" --cluster prod-eu"),
         now,
         full,
         wide,
         stored: true,
-        file: None,
         color: false,
     }
     .render();
@@ -241,7 +241,7 @@ fn running_lost_node_suggests_undrain() {
     let mut view = view();
     let text = "10.0.0.2:7000 and [fd00::2]:7000 are running".to_owned();
     let (name, level) = (FindingCode::LostNodeRunning, CheckLevel::Fail);
-    view.checks[1] = CheckView { name, level, message: text, ..view.checks[1].clone() };
+    view.checks[1] = FindingView { code: name, level, message: text, ..view.checks[1].clone() };
     let text = render(&view, Format::Table, false);
     assert!(text.contains("10.0.0.2:7000") && text.contains("[fd00::2]:7000"), "{text}");
     let next = "Next: slotkeeper --cluster prod-eu node undrain NODE    # for each lost node that is running\n";

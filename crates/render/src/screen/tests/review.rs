@@ -31,12 +31,11 @@ fn every_view_says_that_a_plan_cannot_be_rolled_back() {
     let screen = Screen {
         plan,
         cluster: "prod-eu",
-        global_flags: "",
+        global_flags: Some(""),
         now: PROPOSED_AT,
         full: false,
         wide: false,
         stored: true,
-        file: None,
         color: false,
     };
     for text in [screen.render(), screen.markdown()] {
@@ -105,7 +104,7 @@ fn shards_and_nodes_are_shown_with_addresses() {
 fn constant_lines_and_passed_checks_appear_only_on_request() {
     let mut view = view();
     view.checks.truncate(1);
-    view.checks[0].name = FindingCode::MigrationMethod;
+    view.checks[0].code = FindingCode::MigrationMethod;
     let brief = render(&view, Format::Table, false);
     let full = render(&view, Format::Table, true);
     for text in ["keys are migrated", "CHECKS", "ok   migration-method", "4 sources", "Abort keeps", "plan reject"] {

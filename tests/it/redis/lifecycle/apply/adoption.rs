@@ -199,7 +199,7 @@ async fn import_refuses_two_weights_for_one_shard() {
          {replica} 10.0.0.2:6379@16379 slave {primary} 0 0 1 connected\n"
     );
     let import = async |weights: Value| {
-        member.post("/v1/clusters/default/import", json!({"nodes_text": text, "weights": weights})).await
+        member.post("/v1/clusters/default/adopt", json!({"nodes_text": text, "weights": weights})).await
     };
     let refused = import(json!({&primary: 2, "10.0.0.2:6379": 3})).await.expect(422);
     assert_contains(&refused.to_string(), "are in one shard, but have different weights");

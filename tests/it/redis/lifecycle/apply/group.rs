@@ -43,12 +43,6 @@ async fn group_reviews_the_plan_and_a_repeated_command_keeps_its_approvals() {
     assert_contains(&user.run(&other, 0), "stays open");
     assert!(!user.run(&format!("{apply} --dry-run"), 0).contains("stays open"));
 
-    // The offline verifier accepts a plan that ends with a removal.
-    let topology = member.get(&format!("{CLUSTER}/topology")).await.expect(200);
-    std::fs::write(user.home.path().join("plan.json"), plan.to_string()).unwrap();
-    std::fs::write(user.home.path().join("topology.json"), topology.to_string()).unwrap();
-    user.run("plan verify plan.json --nodes topology.json", 0);
-
     let token = member.post("/v1/tokens", json!({"name": "alice", "role": "approver"})).await.expect(201);
     let request = http_client().build().unwrap().post(format!("{}{path}/approvals", member.url));
     let response = request.bearer_auth(token["secret"].as_str().unwrap()).json(&approval).send().await.unwrap();
@@ -64,12 +58,12 @@ async fn withdrawn_removal_of_a_replica_leaves_it_active_and_a_refresh_keeps_the
     let user = User::with_cluster(3, 1, &options(Flavor::Redis7));
     let member = controller(user.home.path(), "").await;
     member.cli_ok(&["cluster", "adopt", "--seed", &user.address(0)]);
-    let plan = member.propose(CLUSTER, json!({"desired": {"drain": [user.address(3)]}})).await;
+    let plan = member.propose(CLUSTER, json!({"drain": [user.address(3)]})).await;
     member.cli_ok(&["plan", "withdraw", plan["id"].as_str().unwrap()]);
     let node = member.get(&format!("{CLUSTER}/nodes/{}", user.cluster.servers[3].id())).await.expect(200);
     assert_eq!(node["state"], "active");
 
-    let plan = member.propose(CLUSTER, json!({"desired": {"drain_shards": [user.address(3)]}})).await;
+    let plan = member.propose(CLUSTER, json!({"drain_shards": [user.address(3)]})).await;
     let refresh = format!("{CLUSTER}/plans/{}/refresh", plan["id"].as_str().unwrap());
     let refreshed = member.post(&refresh, json!({})).await.expect(201);
     let refreshed = member.get(refreshed["plan"]["href"].as_str().unwrap()).await.expect(200);

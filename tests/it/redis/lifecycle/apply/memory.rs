@@ -62,7 +62,7 @@ fn run_json(user: &User, line: &str, code: i32) -> Value {
 }
 
 fn find_check<'a>(plan: &'a Value, name: &str) -> Option<&'a Value> {
-    plan["checks"].as_array().unwrap().iter().find(|check| check["name"] == name)
+    plan["checks"].as_array().unwrap().iter().find(|check| check["code"] == name)
 }
 
 fn plan_drain(user: &User) -> Value {

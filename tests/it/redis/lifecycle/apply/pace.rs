@@ -53,7 +53,7 @@ fn plan_measures_and_reports_the_distance_to_the_servers() {
     let plan = preview(&user, &format!("apply --seed {} --drain {}", proxies[0], proxies[2]));
     // About 600 slots have keys, and each needs at least one round trip.
     assert!(plan["summary"]["eta_seconds"][0].as_u64().unwrap() >= 30, "{}", plan["summary"]);
-    let warning = plan["checks"].as_array().unwrap().iter().find(|check| check["name"] == "distance");
+    let warning = plan["checks"].as_array().unwrap().iter().find(|check| check["code"] == "distance");
     assert!(warning.is_some_and(|check| check["level"] == "warn"), "{}", plan["checks"]);
 }
 
@@ -93,7 +93,7 @@ fn apply_waits_for_a_lagging_replica_and_says_how_to_go_on() {
     for (pace, is_stated) in [("fast", true), ("normal", false)] {
         let plan = preview(&user, &format!("{line} --pace {pace}"));
         assert_eq!(plan["limits"]["pace"], pace);
-        assert_eq!(plan["checks"].as_array().unwrap().iter().any(|check| check["name"] == "keys-at-risk"), is_stated);
+        assert_eq!(plan["checks"].as_array().unwrap().iter().any(|check| check["code"] == "keys-at-risk"), is_stated);
     }
     let run = user.start(&format!("{line} --slots-per-second 500"));
     run.wait_for("replica lag is");

@@ -240,16 +240,15 @@ async fn group_finds_a_replica_without_its_configuration() {
     until("every primary has a replica", || user.layout(0).iter().all(|shard| shard.1 == 1).then_some(()));
 }
 
-/// An abort leaves a new shard in one of these two states.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_survivor_takes_all_slots_although_it_is_limited_or_draining() {
     for is_limited in [true, false] {
         let mut user = User::with_cluster(3, 0, &quick_failures(Flavor::Redis7));
         let member = controller(user.home.path(), "").await;
         member.cli_ok(&["cluster", "adopt", "--seed", &user.address(0)]);
-        let shard = format!("{CLUSTER}/shards/{}", user.address(0));
         if is_limited {
-            member.patch(&shard, json!({"max_slots": 6000})).await.expect(200);
+            let limit = json!({"bounds": {user.address(0): {"max_slots": 6000}}});
+            member.post(&format!("{CLUSTER}/plans"), limit).await.expect(200);
         } else {
             let drain = ["plan", "create", "--drain", &user.address(0), "--keep", "--max-moves", "1"];
             crate::e2e::approve_and_execute(&member, &crate::e2e::cli_json(&member, &drain)["plan"]);
@@ -571,7 +570,7 @@ async fn group_finishes_a_move_that_cannot_return_after_an_import(flavor: Flavor
     member.cli_ok(&["cluster", "adopt", "--seed", &user.address(0)]);
     user.half_move_large_slot(3, 10);
     let refused = member.cli(&["plan", "create", "--repair"]);
-    assert_contains(&String::from_utf8_lossy(&refused.stdout), "`cluster adopt --replace`");
+    assert_contains(&String::from_utf8_lossy(&refused.stdout), "adopting");
     let seed = user.address(0);
     let import = ["cluster", "adopt", "--replace", "--yes", "--seed", &seed];
     // The refused repair is in the way, and the error has the command that withdraws it.
@@ -606,7 +605,7 @@ async fn discard_does_not_start_with_more_keys_than_were_approved() {
     user.strand_keys(1, &[0, 1]);
     let drift = member.get(&format!("{CLUSTER}/drift")).await.expect(200);
     let plan = member.propose(CLUSTER, drift["drift"][0]["remedy"]["choices"][1]["requests"][0]["body"].clone()).await;
-    assert_eq!(drift["drift"][0]["kind"], "stray-keys");
+    assert_eq!(drift["drift"][0]["code"], "stray-keys");
     assert_eq!(plan["actions"][0]["repair"], "discard_keys");
     user.strand_keys(1, &[0, 1]);
     let fixture = Fixture { member, cluster: user.cluster };

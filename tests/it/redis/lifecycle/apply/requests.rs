@@ -46,8 +46,11 @@ impl Drawn {
         } else if let Some(node) = node {
             member.post(&format!("{CLUSTER}/nodes"), node).await.expect(201);
         } else if let Some(node) = &self.drain {
-            let kind = if self.is_shard { "shards" } else { "nodes" };
-            member.post(&format!("{CLUSTER}/{kind}/{node}/drain"), json!({"keep": self.keep})).await.expect(200);
+            if self.is_shard {
+                member.propose(CLUSTER, json!({"drain_shards": [node], "keep": self.keep})).await;
+            } else {
+                member.post(&format!("{CLUSTER}/nodes/{node}/drain"), json!({"keep": self.keep})).await.expect(201);
+            }
         }
     }
 
@@ -106,7 +109,10 @@ async fn all_surfaces_give_the_same_actions() {
     let (new, member) = (user.add_server(), adopt(&user).await);
     compare_surfaces(&member, &nodes, &new).await;
     // Only the plans are compared. The default probe refuses these servers, because they run in cluster mode.
-    member.cli_ok(&["cluster", "set", "--driver", "cache", "--probe", "tcp", "--yes"]);
+    member.cli_ok(&["cluster", "delete", "default", "--yes"]);
+    member.cli_ok(&["cluster", "create", "default", "--driver", "cache", "--probe", "tcp"]);
+    let nodes_text = user.cluster.servers[0].query(&["CLUSTER", "NODES"]).text();
+    member.post(&format!("{CLUSTER}/adopt"), Value::String(nodes_text)).await.expect(200);
     compare_surfaces(&member, &nodes, &new).await;
 }
 
@@ -133,7 +139,7 @@ async fn outcome_names_the_servers_that_must_be_stopped() {
     user.cluster.servers[3].query(&["ACL", "SETUSER", "default", "-shutdown"]);
     let drain = format!("{CLUSTER}/nodes/{}/drain", user.address(3));
     member.post(&drain, json!({"shutdown": true, "keep": true})).await.expect(422);
-    let plan = member.post(&drain, json!({"shutdown": true, "start": true})).await.expect(200)["plan"].take();
+    let plan = member.post(&drain, json!({"shutdown": true, "start": true})).await.expect(201)["plan"].take();
     let href = plan["href"].as_str().unwrap();
     assert_eq!(member.get(href).await.expect(200)["intent"]["shutdown"], true);
     member
@@ -154,7 +160,7 @@ async fn script_repeats_one_call_until_the_cluster_is_as_requested() {
     for (path, body) in [
         ("nodes".to_owned(), json!({"host": "127.0.0.1", "port": user.cluster.servers[4].port, "start": true})),
         (format!("nodes/{}/drain", user.address(2)), json!({"start": true, "keep": true})),
-        (format!("shards/{}/drain", user.address(3)), json!({"start": true})),
+        ("plans".to_owned(), json!({"drain_shards": [user.address(3)], "start": true})),
     ] {
         let plan = repeat_until_done(&member, &path, &body).await;
         assert_eq!(member.get(&plan).await.expect(200)["state"], "succeeded");

@@ -82,7 +82,7 @@ async fn group_holds_a_paused_rollout_through_a_leader_change() {
     let user = User::with_cluster(3, 0, &options(Flavor::Redis7));
     let mut group = Group::start(user.home.path(), [0, 1, 2]).await;
     let member = &group.members[0];
-    member.post(&format!("{CLUSTER}/import"), json!({"seed": user.address(0)})).await.expect(200);
+    member.post(&format!("{CLUSTER}/adopt"), json!({"seed": user.address(0)})).await.expect(200);
     member.cli_ok(&["cluster", "set", "--approvals", "0", "--slots-per-second", "8", "--slots-per-move", "8"]);
     let proposal = cli_json(member, &["plan", "create", "--drain", &user.address(2)]);
     let plan = proposal["plan"]["id"].as_str().unwrap();

@@ -66,9 +66,6 @@ impl<'a> HandOver<'a> {
             unannounced.clone_from(&release);
         }
         let release = [&release[..], &owned].concat();
-        if !target.broadcasts_claims() {
-            unannounced.clone_from(&release);
-        }
         if !release.is_empty() {
             let announcements = self.announce(&unannounced, &target.id);
             let (released, ()) = futures::join!(

@@ -215,7 +215,7 @@ impl<'a> ClassicMigration<'a> {
         let slots = self.observer.slots_with_keys_on_target();
         if !slots.is_empty() {
             self.context.job.warn(&format!(
-                "{}: {} is unreachable and may hold keys; when it returns, recover them with a repair (--repair)",
+                "{}: {} is unreachable and may hold keys; when it returns, recover them with a repair",
                 hints::format_slots(&slots),
                 self.context.to.primary
             ));

@@ -102,10 +102,7 @@ pub(super) async fn send_setslot(
         // another action, because its next config epoch bump could reclaim these slots.
         let is_in_action = |open: &Open| job.action.kind.affects_slot(open.slot);
         let is_importing = server.imports() && !server.open_slots().all(is_in_action);
-        if server.broadcasts_claims()
-            && !is_importing
-            && let (SetSlot::Node(owner), Some(last)) = (state, slots.last())
-        {
+        if !is_importing && let (SetSlot::Node(owner), Some(last)) = (state, slots.last()) {
             setslot::wait_for_gossip(&conn, &job.lease, *last, owner).await?;
         }
         // These `SETSLOT` commands do not assign a slot to the server itself, so they trigger no cluster bus

@@ -1,4 +1,4 @@
-//! Importing a running cluster.
+//! Adopting a running cluster.
 
 use std::collections::BTreeMap;
 
@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 #[cfg(feature = "openapi")]
 use super::schema;
 use super::{ClusterView, FieldError, NodeView, Text};
-use crate::domain::{Address, Host, NodeId, Weight, Zone, ZonePattern};
+use crate::domain::{Address, Host, Weight, Zone, ZonePattern};
 
-/// Imports a running cluster from `CLUSTER NODES` output, an exported topology or a seed node.
+/// Adopts a running cluster from `CLUSTER NODES` output, an exported topology or a seed node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-pub struct ImportRequest {
+pub struct AdoptRequest {
     /// Output of `CLUSTER NODES`, or the JSON of a full topology. Exactly one of `nodes_text` and `seed` is required.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nodes_text: Option<String>,
@@ -47,9 +47,10 @@ pub struct ImportRequest {
     )]
     #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, schema::Name>))]
     pub zones: BTreeMap<String, Zone>,
-    /// Derives the zone from the host name, for nodes that are not listed in `zones`.
+    /// Derives the zone from the host name, for nodes that are not listed in `zones`. The pattern has one `{zone}`,
+    /// and `*` matches any characters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::ZonePatternText>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>, example = "*.{zone}.example.com"))]
     pub zone_pattern: Option<ZonePattern>,
     /// The weight of each shard, by the node id or `host:port` of any of its nodes. Other shards have the weight 1, or
     /// keep theirs with `replace`.
@@ -60,10 +61,6 @@ pub struct ImportRequest {
     )]
     #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, schema::WeightNumber>))]
     pub weights: BTreeMap<String, Weight>,
-    /// IDs of nodes to leave out if they are primaries without slots and replicas. A plan can then add them in any role.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::Name>, required = false))]
-    pub omit_empty: Vec<NodeId>,
     /// Whether to replace the topology of a cluster that already has nodes. The cluster ID does not change, so clients
     /// keep working. Zones, weights and draining states are kept; `min_slots`, `max_slots` and pinned slots are
     /// cleared.
@@ -78,7 +75,7 @@ pub struct ImportRequest {
     pub reason: Option<Text>,
 }
 
-impl ImportRequest {
+impl AdoptRequest {
     /// Returns the JSON in `text` if that is an exported topology. `CLUSTER NODES` output never starts with a brace.
     #[must_use]
     pub fn find_topology(text: &[u8]) -> Option<&[u8]> {
@@ -104,10 +101,10 @@ impl ImportRequest {
     }
 }
 
-/// The result of an import.
+/// The result of an adoption.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct ImportResponse {
+pub struct AdoptResponse {
     /// Cluster generation after the request.
     pub generation: u64,
     /// Cluster epoch after the request.
@@ -116,7 +113,7 @@ pub struct ImportResponse {
     pub cluster: ClusterView,
     /// Warnings about skipped or failing nodes, unassigned slots and durability settings.
     pub notes: Vec<String>,
-    /// For a dry run, the nodes that the import would record.
+    /// For a dry run, the nodes that the adoption would record.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<NodeView>,
 }

@@ -1,18 +1,15 @@
-//! Tests slot selection objectives, moving slots back to previous owners, move limits, rebalance thresholds and the
-//! move counts reported for other tolerances.
+//! Tests slot selection, moving slots back to previous owners, move limits and tolerances.
 
 use proptest::prelude::*;
-use slotkeeper_core::domain::{
-    CurvePoint, Goal, LoadMetric, NodeId, Objective, Shard, Slot, SlotSet, Statistics, Tolerance,
-};
+use slotkeeper_core::domain::{Goal, LoadMetric, NodeId, Shard, Slot, SlotSet, Statistics, Tolerance};
 use slotkeeper_test_support::cases;
 
-use super::{BALANCE, Cluster, id, limits, range, weight};
+use super::{BALANCE, Cluster, id, range, weight};
+use crate::OwnerHistory;
 use crate::model::goal::TargetCounts;
 use crate::model::index::IndexedInput;
 use crate::model::quota::{Bounds, water_fill};
-use crate::select::{affinity, objective};
-use crate::{OwnerHistory, check, plan, plan_for};
+use crate::select::affinity;
 
 /// Builds planner input for a small table without slot count limits. In `owners`, `shards.len()` marks an unassigned
 /// slot.
@@ -63,42 +60,6 @@ pub(super) fn counts(total: u32, shards: usize) -> Vec<Vec<u32>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(cases(256)))]
 
-    /// No other valid choice of the same number of slots moves fewer bytes than the planner's choice.
-    #[test]
-    fn bytes_objective_matches_exhaustive_optimum(
-        owners in prop::collection::vec(0_u16..4, 1..=11),
-        weights in prop::collection::vec(1_u32..4, 3),
-        bytes in prop::collection::vec(0_u64..9, 11),
-        pins in prop::collection::vec(prop::bool::weighted(0.1), 11),
-        ppm in prop::sample::select(vec![0, 100_000, 400_000]),
-    ) {
-        let shards = shards(&weights);
-        let pinned: SlotSet = (0..owners.len()).filter(|&s| pins[s] && owners[s] < 3).map(Slot::at).collect();
-        let indexed = indexed(&shards, &owners, pinned.clone());
-        let mut desired = TargetCounts::of(Goal::Balance { tolerance: Tolerance(ppm) }, &indexed).unwrap();
-        let bound = desired.bands.lower_bound(&indexed.counts, indexed.unassigned).moves;
-        let moving = objective::cheapest_slots(&indexed, &mut desired, &bytes);
-        let owned = |slot: usize| owners[slot] != indexed.no_owner;
-        let moved: Vec<usize> = (0..owners.len()).filter(|&s| moving[s] && owned(s)).collect();
-        prop_assert_eq!(moved.len(), bound as usize);
-        prop_assert!(moved.iter().all(|&s| !pinned.contains(Slot::at(s))));
-        prop_assert_eq!(desired.targets.iter().sum::<u32>(), indexed.total);
-        let free: Vec<usize> = (0..owners.len()).filter(|&s| owned(s) && !pinned.contains(Slot::at(s))).collect();
-        let best = (0_u32..1 << free.len()).filter(|set| set.count_ones() == bound).filter_map(|set| {
-            let chosen: Vec<usize> = (0..free.len()).filter(|bit| set >> bit & 1 == 1).map(|bit| free[bit]).collect();
-            let mut left = indexed.counts.clone();
-            for &slot in &chosen {
-                left[usize::from(owners[slot])] -= 1;
-            }
-            let (lo, hi) = (&desired.bands.lo, &desired.bands.hi);
-            let deficit: u32 = left.iter().zip(lo).map(|(c, lo)| lo.saturating_sub(*c)).sum();
-            let capacity: i64 = left.iter().zip(hi).map(|(c, hi)| i64::from(*hi) - i64::from(*c)).sum();
-            let placed = bound + indexed.unassigned;
-            let fits = left.iter().zip(hi).all(|(c, hi)| c <= hi) && deficit <= placed && i64::from(placed) <= capacity;
-            fits.then(|| chosen.iter().map(|&s| bytes[s]).sum::<u64>())
-        }).min();
-        prop_assert_eq!(Some(moved.iter().map(|&s| bytes[s]).sum::<u64>()), best);
-    }
 
     /// No other plan with the minimum number of moves returns more slots to their previous owners.
     #[test]
@@ -175,17 +136,14 @@ proptest! {
 }
 
 #[test]
-fn tolerance_curve_matches_reference_values() {
+fn moves_at_each_tolerance_match_reference_values() {
     let mut cluster = Cluster::equal(10);
     cluster.add(1);
-    let curve = cluster.plan(BALANCE).figures.curve;
     // Reference values from `docs/internals/planner.md`.
     for (percent, moves) in [("0", 1489), ("0.5", 1483), ("1", 1475), ("2", 1460), ("5", 1415), ("10", 1341)] {
         let tolerance = Tolerance::from_percent(percent).unwrap();
-        assert!(curve.contains(&CurvePoint { tolerance, moves }), "{percent} %: {curve:?}");
+        assert_eq!(cluster.plan(Goal::Balance { tolerance }).summary.slots, moves, "{percent} %");
     }
-    assert_eq!(cluster.plan(Goal::Budget { max_moves: 9 }).figures.curve, curve);
-    assert!(Cluster::equal(4).plan(BALANCE).figures.curve.is_empty());
 }
 
 fn with_bytes(mut cluster: Cluster, bytes: impl Fn(usize) -> u64) -> Cluster {
@@ -196,72 +154,17 @@ fn with_bytes(mut cluster: Cluster, bytes: impl Fn(usize) -> u64) -> Cluster {
 }
 
 #[test]
-fn each_objective_minimizes_its_own_cost() {
-    let mut cluster = Cluster::equal(10);
-    cluster.add(1);
-    let cluster = with_bytes(cluster, |slot| (slot as u64 * 7919) % 1000);
-    let few = |objective| {
-        let body = plan_for(&cluster.input(), BALANCE, objective, &limits()).unwrap();
-        check(&cluster.input(), BALANCE, &limits(), &body).unwrap();
-        body
-    };
-    let (ranges, bytes) = (few(Objective::Ranges), few(Objective::Bytes));
-    assert_eq!((ranges.summary.slots, bytes.summary.slots), (1489, 1489));
-    assert_eq!(ranges.summary.keys_est, Some(1489));
-    let (a, b) = (ranges.figures.costs.unwrap(), bytes.figures.costs.unwrap());
-    assert_eq!((a.chosen, a.other), (b.other, b.chosen));
-    assert_eq!(a.chosen.ranges, 15);
-    assert!(b.chosen.bytes * 5 < a.chosen.bytes && b.chosen.ranges > 1000, "{a:?}");
-    // The verifier rejects a range-optimized plan that claims the bytes objective.
-    let mut corrupted = plan(&cluster.input(), BALANCE, &limits()).unwrap();
-    corrupted.figures.costs.as_mut().unwrap().objective = Objective::Bytes;
-    let violations = check(&cluster.input(), BALANCE, &limits(), &corrupted).unwrap_err().join(" ");
-    assert!(violations.contains("keeps a slot with fewer bytes than one it gives"), "{violations}");
-    let mut without_statistics = cluster.clone();
-    without_statistics.statistics = None;
-    let violations = check(&without_statistics.input(), BALANCE, &limits(), &bytes).unwrap_err().join(" ");
-    assert!(violations.contains("without the statistics"), "{violations}");
-}
-
-#[test]
-fn secondary_objective_breaks_ties() {
-    let costs = |cluster: Cluster, objective, bytes: fn(usize) -> u64| {
-        let cluster = with_bytes(cluster, bytes);
-        let body = plan_for(&cluster.input(), BALANCE, objective, &limits()).unwrap();
-        check(&cluster.input(), BALANCE, &limits(), &body).unwrap();
-        let costs = body.figures.costs.unwrap();
-        (costs.chosen.ranges, costs.chosen.bytes)
-    };
+fn slot_sizes_only_break_ties() {
     // Moving either half leaves two ranges, so the half with fewer bytes must move.
-    let mut one = Cluster::equal(1);
-    one.add(1);
-    assert_eq!(costs(one.clone(), Objective::Ranges, |slot| if slot < 8192 { 1 } else { 1000 }), (2, 8192));
-    assert_eq!(costs(one.clone(), Objective::Ranges, |slot| if slot < 8192 { 1000 } else { 1 }), (2, 8192));
-    // All slots have equal size, so the range count decides.
+    for sizes in [[1, 1000], [1000, 1]] {
+        let mut one = Cluster::equal(1);
+        one.add(1);
+        let summary = with_bytes(one, |slot| sizes[slot / 8192]).plan(BALANCE).summary;
+        assert_eq!((summary.ranges_after, summary.bytes_est), (2, Some(8192)));
+    }
+    // The smallest slots are scattered, so the range count decides.
     let mut ten = Cluster::equal(10);
     ten.add(1);
-    assert_eq!(costs(ten, Objective::Bytes, |_| 7), (15, 1489 * 7));
-}
-
-/// The threshold works as in `redis-cli`, which compares it with `|100 − 100 · ideal count / current count|` and treats
-/// empty shards separately.
-#[test]
-fn trigger_rebalances_fully_or_not_at_all() {
-    let mut cluster = Cluster::equal(4);
-    cluster.table.assign(range(4096, 4196), Some(&id(0))).unwrap();
-    // Relative to their own counts, shard 0 (4197) is 2.406% above its share and shard 1 (3995) is 2.528% below.
-    let above = |percent| Goal::BalanceAbove { trigger: Tolerance::from_percent(percent).unwrap() };
-    assert_eq!(
-        cluster.plan(above("2.5282")).no_plan_reason.unwrap(),
-        "no shard deviates from its share by more than 2.5282 % of its slots"
-    );
-    assert_eq!(cluster.plan(above("2.5282")).summary.slots, 0);
-    assert_eq!(cluster.plan(above("2.528")).summary.slots, 101);
-    assert_eq!(Cluster::equal(4).plan(above("0")).summary.slots, 0);
-    cluster.add(1);
-    assert_eq!(cluster.plan(above("100")).summary.slots, cluster.plan(BALANCE).summary.slots);
-    cluster.shards[4].weight = weight(0);
-    assert_eq!(cluster.plan(above("50")).summary.slots, 0);
-    cluster.table.assign(range(0, 0), None).unwrap();
-    assert!(cluster.plan(above("50")).summary.assigned == 1);
+    let summary = with_bytes(ten, |slot| (slot as u64 * 7919) % 1000).plan(BALANCE).summary;
+    assert_eq!((summary.slots, summary.ranges_after, summary.keys_est), (1489, 15, Some(1489)));
 }

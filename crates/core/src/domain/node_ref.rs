@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::domain::{Address, Invalid, NodeId, ShardId};
+use super::{Address, Invalid, NodeId, ShardId};
 
 /// A node ID, or the node's `HOST:PORT`. The forms cannot be confused because IDs contain no colon.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

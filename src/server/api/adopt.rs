@@ -1,10 +1,10 @@
-//! The cluster import handler.
+//! The handler that adopts a cluster.
 
 use axum::Json;
 use axum::extract::State;
 use serde::Deserialize;
 use slotkeeper_core::domain::{Address, Host, Rejection, Topology, Zones};
-use slotkeeper_core::wire::{ImportRequest, ImportResponse, Text, TopologyBody, schema};
+use slotkeeper_core::wire::{AdoptRequest, AdoptResponse, Text, TopologyBody, schema};
 use utoipa::IntoParams;
 
 use super::{ClusterPath, ConditionalHeaders};
@@ -16,7 +16,7 @@ use crate::server::extract::query::PathParams;
 use crate::server::extract::write::{ConditionalWrite, Json as Body, Payload, unsupported};
 use crate::server::{Shared, views};
 
-/// Import options, for use with a `text/plain` body.
+/// Options, for use with a `text/plain` body.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
@@ -50,7 +50,7 @@ enum Source {
 
 impl Source {
     fn from_text(text: Vec<u8>, default_host: Option<Host>) -> Result<Self, ControlError> {
-        let Some(json) = ImportRequest::find_topology(&text) else { return Ok(Self::Text(text, default_host)) };
+        let Some(json) = AdoptRequest::find_topology(&text) else { return Ok(Self::Text(text, default_host)) };
         let body: TopologyBody =
             serde_json::from_slice(json).map_err(|error| Rejection::invalid("topology", &error))?;
         let topology = Topology::try_from(body).map_err(|error| Rejection::invalid("topology", &error))?;
@@ -66,9 +66,9 @@ impl Payload for ImportPayload {
                 Ok(Self { source, options: ImportOptions::default(), reason: None })
             }
             Some("application/json") => {
-                let Body(request) = Body::<ImportRequest>::read(media, bytes)?;
+                let Body(request) = Body::<AdoptRequest>::read(media, bytes)?;
                 request.validate()?;
-                let ImportRequest {
+                let AdoptRequest {
                     nodes_text,
                     default_host,
                     seed,
@@ -78,7 +78,7 @@ impl Payload for ImportPayload {
                     zones,
                     zone_pattern,
                     weights,
-                    omit_empty,
+
                     replace,
                     dry_run,
                     reason,
@@ -95,7 +95,7 @@ impl Payload for ImportPayload {
                         weights,
                         replace,
                         dry_run,
-                        omit_empty,
+
                         other_seeds,
                         keep_failed,
                         infer_replicas,
@@ -109,23 +109,23 @@ impl Payload for ImportPayload {
     }
 }
 
-/// Import a running cluster.
+/// Adopt a running cluster.
 ///
 /// Reads nodes, shards and slots from `CLUSTER NODES` output, or from the nodes known to a seed node. The cluster
-/// must have no shards unless `replace` is set. An import from a seed accepts a degraded cluster; the drift endpoint
+/// must have no shards unless `replace` is set. An adoption from a seed accepts a degraded cluster; the drift endpoint
 /// then lists its problems.
 ///
 /// The text can also be the topology of a `cache` or `manual` cluster in another group. The cluster must then be empty.
 /// It gets the cluster ID of that topology, a higher generation and new ownership numbers.
-#[utoipa::path(post, path = "/v1/clusters/{cluster}/import", tag = "clusters",
+#[utoipa::path(post, path = "/v1/clusters/{cluster}/adopt", tag = "clusters",
     params(ClusterPath, ImportQuery, ConditionalHeaders),
-    request_body(content((ImportRequest = "application/json"), (String = "text/plain"))),
-    responses((status = 200, description = "The cluster was imported in one new epoch.", body = ImportResponse)))]
-pub async fn import_cluster(
+    request_body(content((AdoptRequest = "application/json"), (String = "text/plain"))),
+    responses((status = 200, description = "The cluster was adopted in one new epoch.", body = AdoptResponse)))]
+pub async fn adopt_cluster(
     State(app): State<Shared>,
     PathParams(ClusterPath { cluster: name }): PathParams<ClusterPath>,
     input: ConditionalWrite<ImportPayload, ImportQuery>,
-) -> Result<Json<ImportResponse>, ApiError> {
+) -> Result<Json<AdoptResponse>, ApiError> {
     let body = &input.body;
     let query = &input.query;
     let caller = input.caller_for(Resource::Cluster, body.reason.as_ref().or(query.reason.as_ref()));
@@ -150,5 +150,5 @@ pub async fn import_cluster(
     if options.dry_run {
         nodes.extend(cluster.nodes.keys().filter_map(|id| views::node(&cluster, id)));
     }
-    Ok(Json(ImportResponse { generation, epoch, cluster: views::cluster(&cluster), notes, nodes }))
+    Ok(Json(AdoptResponse { generation, epoch, cluster: views::cluster(&cluster), notes, nodes }))
 }

@@ -1,0 +1,156 @@
+//! Derives the task of the next plan from a request and the present cluster.
+
+use slotkeeper_core::domain::{Goal, Rejection, ShardId, ShardRef, SlotMove};
+
+use super::{Attempt, StartMode, relate};
+use crate::controller::planning::revert;
+use crate::controller::planning::task::{Difference, Strategy, Task};
+use crate::controller::{
+    Change, Cluster, ControlError, Departure, Expectation, FollowUp, Patch, Place, Previous, Repair, RequestKind,
+    Switchover,
+};
+
+impl Attempt<'_> {
+    /// Finds what remains to be done for the request, and selects how to plan it.
+    pub(super) async fn derive_task(self, cluster: &Cluster) -> Result<Task, ControlError> {
+        let (strategy, difference) = match &self.submission.request.kind {
+            RequestKind::Change(patch) => (Strategy::Resize, self.compare(cluster, patch).await?),
+            RequestKind::Rebalance { patch, goal, statistics_sha256 } => {
+                if statistics_sha256.is_some() && self.submission.statistics.is_none() {
+                    let reason = "the request cannot be planned again, because its uploaded statistics are not \
+                                  stored: send it again with statistics";
+                    return Err(Rejection::conflict(reason).into());
+                }
+                (Strategy::Rebalance(*goal), self.compare(cluster, patch).await?)
+            }
+            RequestKind::MoveSlots { patch, ranges, to } => {
+                let difference = self.compare(cluster, patch).await?;
+                let to = self.find_target(cluster, &difference, to).await?;
+                (Strategy::MoveSlots(SlotMove { ranges: ranges.clone(), to }), difference)
+            }
+            RequestKind::Repair(repair) => Box::pin(self.derive_repair(cluster, repair)).await?,
+            RequestKind::Switchover(switchover) => {
+                (Strategy::Switchover(self.keep_chosen_primaries(cluster, switchover)), Difference::default())
+            }
+            RequestKind::Revert(id) => {
+                let changes = revert::undrains(cluster, id)?;
+                (Strategy::Revert(id.clone()), Difference { changes, ..Difference::default() })
+            }
+        };
+        let mut task = self.create_task(cluster, strategy, difference)?;
+        if let Strategy::Rebalance(Goal::BalanceLoad { metric, .. }) = task.strategy
+            && task.statistics.is_none()
+        {
+            cluster.ensure_no_rollout()?;
+            task.statistics = self.controller.nodes().read_statistics(cluster, metric).await?;
+        }
+        Ok(task)
+    }
+
+    pub(super) fn create_task(
+        self,
+        cluster: &Cluster,
+        strategy: Strategy,
+        difference: Difference,
+    ) -> Result<Task, Rejection> {
+        let submission = self.submission;
+        let mut limits = submission.request.limits.clone();
+        let mut previous = submission.previous.clone();
+        match &submission.previous {
+            // The named plan may have been refreshed or replaced since the author saw it.
+            Some(Previous::Amended(id)) => {
+                previous = relate::find_amended(cluster, self.caller, id, &submission.request)?.map(Previous::Amended);
+            }
+            // The policy may have become stricter since the request arrived.
+            Some(Previous::Refreshed(_) | Previous::Finished(_)) => {
+                limits = limits.map(|limits| limits.within(&cluster.policy.limits));
+            }
+            None => {}
+        }
+        let statistics = submission.statistics.clone();
+        Ok(Task { strategy, difference, limits, statistics, reason: submission.reason.clone(), previous })
+    }
+
+    /// Returns what the leader verifies after the rollout, or `None` if it cannot observe the nodes.
+    pub(super) fn derive_expectation(self, cluster: &Cluster, difference: &Difference) -> Option<Expectation> {
+        if !cluster.driver.capabilities().observes_nodes && !cluster.policy.health.is_enabled() {
+            return None;
+        }
+        Some(Expectation {
+            nodes: difference.listed.clone(),
+            follow_up: difference.follow_up,
+            removes_nodes: !difference.node_actions.removals.is_empty(),
+            starts_follow_up: self.submission.start == StartMode::OnApproval,
+            ..Expectation::default()
+        })
+    }
+
+    async fn compare(self, cluster: &Cluster, patch: &Patch) -> Result<Difference, ControlError> {
+        let mut difference = Box::pin(self.controller.nodes().compare(self.caller, cluster, patch)).await?;
+        set_departure(cluster, &mut difference, patch.departure)?;
+        Ok(difference)
+    }
+
+    async fn derive_repair(self, cluster: &Cluster, repair: &Repair) -> Result<(Strategy, Difference), ControlError> {
+        let discards_stray_keys = repair.discards_stray_keys;
+        let recovery = self.controller.nodes().find_recovery(self.caller, cluster, repair).await?;
+        let (strategy, mut difference) = match recovery {
+            Some(difference) => (Strategy::Recovery { discards_stray_keys }, difference),
+            None => (Strategy::Repair { discards_stray_keys }, Difference::default()),
+        };
+        self.controller.requests().verify_addresses(self.caller, &cluster.name, &mut difference.changes).await?;
+        set_departure(cluster, &mut difference, repair.departure)?;
+        difference.follow_up = Some(FollowUp::Repair);
+        Ok((strategy, difference))
+    }
+
+    /// Returns the shard that receives named slots. The same request may add it.
+    async fn find_target(
+        self,
+        cluster: &Cluster,
+        difference: &Difference,
+        to: &ShardRef,
+    ) -> Result<ShardId, Rejection> {
+        for change in &difference.changes {
+            let Change::AddNode { node, place } = change else { continue };
+            let (Place::NewShard { shard, .. } | Place::ReplicaOf { shard }) = place;
+            if *to == ShardRef::Id(shard.clone()) || *to == ShardRef::Address(node.into()) {
+                return Ok(shard.clone());
+            }
+        }
+        self.controller.nodes().find_shard(self.caller, cluster, to).await
+    }
+
+    /// Makes a refresh promote the same nodes as its predecessor. After a failover, it would otherwise switch back.
+    fn keep_chosen_primaries(self, cluster: &Cluster, switchover: &Switchover) -> Switchover {
+        if let Switchover::Shards(_) = switchover
+            && let Some(Previous::Refreshed(id)) = &self.submission.previous
+            && let Some(record) = cluster.plans.get(id)
+        {
+            return Switchover::of(record.plan.body.actions.iter().map(|action| &action.kind));
+        }
+        switchover.clone()
+    }
+}
+
+/// Records what becomes of the drained nodes.
+fn set_departure(cluster: &Cluster, difference: &mut Difference, departure: Departure) -> Result<(), Rejection> {
+    let field = match departure {
+        Departure::Remove => return Ok(()),
+        Departure::Keep => {
+            difference.node_actions.removals.clear();
+            // The deferred changes of role wait for a removal.
+            difference.follow_up = None;
+            "keep"
+        }
+        Departure::Shutdown if cluster.driver.capabilities().changes_membership => {
+            difference.node_actions.shutdown = true;
+            "shutdown"
+        }
+        Departure::Shutdown => return Err(Rejection::invalid("shutdown", &"needs the redis driver")),
+    };
+    if difference.rejoining.is_empty() {
+        return Ok(());
+    }
+    Err(Rejection::invalid(field, &"cannot be set, because a listed node must rejoin"))
+}

@@ -1,0 +1,185 @@
+//! Commits the changes that need no plan, such as a new zone.
+
+use std::sync::Arc;
+
+use slotkeeper_core::domain::{ClusterName, Goal, NodeId, Rejection};
+
+use super::{Attempt, ChangeResult, Commit, Requests};
+use crate::controller::nodes::address;
+use crate::controller::planning::task::{Strategy, Task};
+use crate::controller::{Caller, Change, Cluster, ControlError, Edit, Op, Previous};
+
+impl Requests<'_> {
+    /// Applies changes that never need a plan, such as a new address. A dry run computes the result without committing
+    /// it.
+    ///
+    /// # Errors
+    /// Fails if a change is invalid, or the group is unavailable.
+    pub async fn change(
+        self,
+        caller: &Caller,
+        name: &ClusterName,
+        mut changes: Vec<Change>,
+        dry_run: bool,
+    ) -> Result<ChangeResult, ControlError> {
+        if let Some(earlier) = self.find_earlier_result(caller, name).await? {
+            return Ok(earlier);
+        }
+        let cluster = self.controller.cluster(name)?;
+        self.verify_addresses(caller, name, &mut changes).await?;
+        self.commit_changes(caller, cluster, changes, dry_run).await
+    }
+
+    pub(super) async fn verify_addresses(
+        self,
+        caller: &Caller,
+        name: &ClusterName,
+        changes: &mut [Change],
+    ) -> Result<(), ControlError> {
+        for change in changes {
+            address::verify_address(self.controller, caller, name, change).await?;
+        }
+        Ok(())
+    }
+
+    async fn commit_changes(
+        self,
+        caller: &Caller,
+        cluster: Arc<Cluster>,
+        changes: Vec<Change>,
+        dry_run: bool,
+    ) -> Result<ChangeResult, ControlError> {
+        if changes.is_empty() {
+            return Ok(ChangeResult::uncommitted(cluster, None));
+        }
+        let op = Op::Change { cluster: cluster.name.clone(), changes: changes.clone() };
+        self.controller.dry_run_op(caller, op.clone())?;
+        self.controller.nodes().refuse_second_names(&cluster, &changes).await?;
+        self.controller.nodes().probe_new_addresses(&cluster, &changes).await?;
+        self.controller.nodes().refuse_running_lost_nodes(&cluster, &changes).await?;
+        if dry_run {
+            let after = cluster.with_changes(&changes)?;
+            return Ok(ChangeResult::uncommitted(Arc::new(after), None));
+        }
+        let receipt = self.controller.submit(caller, op).await?;
+        Ok(ChangeResult::committed(self.controller.cluster(&cluster.name)?, receipt))
+    }
+}
+
+impl Attempt<'_> {
+    /// Applies the changes of a task that needs no action, and removes the nodes that it drains, such as a cache's
+    /// replica. `drafted` has the cluster for which no plan was needed, and the reason.
+    pub(super) async fn apply_at_once(self, task: &Task, drafted: ChangeResult) -> Result<ChangeResult, ControlError> {
+        // A revert undrains nodes only so that they can take something back.
+        if let Strategy::Revert(_) = task.strategy {
+            return Ok(drafted);
+        }
+        let ChangeResult { cluster, no_plan_reason, .. } = drafted;
+        let changes = task.difference.changes.clone();
+        let after = cluster.with_changes(&changes)?;
+        after.ensure_no_rollout()?;
+        check_no_move_is_due(&after, task, no_plan_reason.as_deref().unwrap_or_default())?;
+        let nodes = list_removable(&after, task);
+        let removals: Vec<_> =
+            nodes.iter().map(|node| Change::RemoveNode { node: node.clone(), if_match: None }).collect();
+        let edits = after.with_changes(&removals)?.list_edits_since(&cluster);
+        if !edits.is_empty() {
+            self.check_no_review_is_skipped(&cluster, task)?;
+        }
+
+        let name = cluster.name.clone();
+        let dry_run = self.commit == Commit::Nothing;
+        let mut result = self.controller.requests().commit_changes(self.caller, cluster, changes, dry_run).await?;
+        if !nodes.is_empty() && !dry_run {
+            let op = Op::RemoveDrained { cluster: name.clone(), nodes };
+            let receipt = self.controller.submit(&self.caller.for_later_command(), op).await?;
+            result = ChangeResult::committed(self.controller.cluster(&name)?, receipt);
+        }
+        result.no_plan_reason = no_plan_reason;
+        result.edits = edits;
+        if self.controller.nodes().is_local() {
+            omit_local_settings(&mut result);
+        }
+        Ok(result)
+    }
+
+    /// Only the author may give up the review that a plan is waiting for.
+    fn check_no_review_is_skipped(self, cluster: &Cluster, task: &Task) -> Result<(), Rejection> {
+        let Some(old) = cluster.find_predecessor(task.previous.as_ref()) else { return Ok(()) };
+        let author = &old.plan.author;
+        let is_under_review = old.is_open() && old.plan.approvals_required > 0;
+        if !is_under_review || author.is_system() || author.is(&self.caller.actor.principal) {
+            return Ok(());
+        }
+        Err(Rejection::conflict(format!(
+            "the rest of plan {} needs no action and would apply at once, so only {author} can refresh it",
+            old.plan.id
+        )))
+    }
+
+    /// Judges a request that needs no plan, and closes the plan that it supersedes.
+    pub(super) async fn end_without_plan(self, task: &Task, result: &mut ChangeResult) -> Result<(), ControlError> {
+        let cluster = result.cluster.name.clone();
+        let expectation = self.derive_expectation(&result.cluster, &task.difference);
+        result.shortfalls =
+            Box::pin(self.controller.requests().find_shortfalls(&cluster, expectation.as_ref(), false)).await?;
+        let superseded = task.superseded().and_then(|id| result.cluster.plans.get(id));
+        let Some(old) = superseded.filter(|old| old.is_open()) else { return Ok(()) };
+        let plan = old.plan.id.clone();
+        result.withdrawn = Some(plan.clone());
+        if self.commit == Commit::Nothing {
+            return Ok(());
+        }
+        // The user has changed an amended request, so its plan is void. A refreshed request is the same one, and ends
+        // here with a verdict.
+        let op = match task.previous {
+            Some(Previous::Amended(_)) => Op::Withdraw { cluster, plan },
+            _ => Op::Conclude { cluster, plan, shortfalls: result.shortfalls.clone() },
+        };
+        self.controller.submit(&self.caller.for_later_command(), op).await.map(drop)
+    }
+}
+
+/// Refuses changes that do need moves, which only the goal or a pin prevents. They would shape later plans without any
+/// review.
+fn check_no_move_is_due(after: &Cluster, task: &Task, no_plan_reason: &str) -> Result<(), Rejection> {
+    let limits_moves = match task.strategy {
+        Strategy::Rebalance(goal) => goal != Goal::EXACT_BALANCE,
+        Strategy::MoveSlots(_) => true,
+        _ => false,
+    };
+    if after.has_unfinished_drain() || limits_moves && !after.undo.is_empty() {
+        let reason = format!("nothing was changed, because the goal or a pin lets no slot move: {no_plan_reason}");
+        return Err(Rejection::conflict(reason));
+    }
+    Ok(())
+}
+
+/// Returns the drained nodes that can leave without an action. A primary can be removed only after its replicas.
+fn list_removable(cluster: &Cluster, task: &Task) -> Vec<NodeId> {
+    let mut nodes = task.difference.node_actions.removals.clone();
+    nodes.retain(|node| cluster.is_drained(node) && !cluster.needs_plan_to_remove(node));
+    // As in a plan, the drained replicas of a primary leave with it.
+    for node in nodes.clone() {
+        if let Some(shard) = cluster.shard_of(&node)
+            && shard.value.primary == node
+        {
+            nodes.extend(shard.value.replicas.iter().filter(|replica| cluster.is_drained(replica)).cloned());
+        }
+    }
+    nodes.sort_by_cached_key(|node| (cluster.is_primary(node), node.clone()));
+    nodes.dedup();
+    nodes
+}
+
+/// Reports the weights and zones of a local controller as a note. The servers do not store them, so every run on a new
+/// machine would otherwise claim to change the cluster.
+fn omit_local_settings(result: &mut ChangeResult) {
+    let count = result.edits.len();
+    result.edits.retain(|edit| !matches!(edit, Edit::SetZone { .. } | Edit::SetShard { .. }));
+    if result.edits.len() < count {
+        result
+            .notes
+            .push("the request records weights or zones in the local state, which changes no server".to_owned());
+    }
+}

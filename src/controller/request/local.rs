@@ -1,0 +1,183 @@
+//! What the local controller of `apply` does because it may have no record of an earlier, interrupted run. It finds the
+//! traces of that run on the servers. See decision 0017.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use slotkeeper_core::domain::{Address, ClusterName, FindingCode, NodeId, NodeState, Rejection, ShardState, Weight};
+
+use super::{Attempt, ChangeResult, Commit, Requests};
+use crate::controller::planning::task::{Difference, Strategy};
+use crate::controller::{
+    Caller, Change, Cluster, ControlError, DesiredNodes, FollowUp, ImportOptions, Op, Patch, Previous, import_seed,
+};
+
+impl Attempt<'_> {
+    /// Proposes a plan that reconnects nodes, closes open slots and finishes removals, if the cluster needs one. The
+    /// rest of the request is its follow-up.
+    pub(super) async fn clean_up(self, cluster: &Cluster, patch: &Patch) -> Result<Option<ChangeResult>, ControlError> {
+        if cluster.nodes.is_empty() || matches!(self.submission.previous, Some(Previous::Finished(_))) {
+            return Ok(None);
+        }
+        let drift = self.controller.nodes().drift(&cluster.name).await?.drift;
+        let half_joined = self.find_half_joined(cluster, patch).await;
+        let removes_nodes = patch.prunes() || !patch.drain.is_empty() || !patch.drain_shards.is_empty();
+        let has_leftovers = drift.iter().any(|item| match item.code() {
+            FindingCode::OpenSlot | FindingCode::StaleAddress => true,
+            // Such a server may not have met every primary yet. Its join sees to that.
+            FindingCode::Disagreement => item.node.as_ref().is_none_or(|node| !half_joined.contains(node)),
+            FindingCode::UnknownNode => removes_nodes,
+            _ => false,
+        });
+        if !has_leftovers {
+            return Ok(None);
+        }
+        let difference = Difference { follow_up: Some(FollowUp::Remainder), ..Difference::default() };
+        let task = self.create_task(cluster, Strategy::CleanUp, difference)?;
+        // If the plan cannot run, the request itself may remove the obstacle, as the drain of a lost node does.
+        let preview = Self { commit: Commit::Nothing, ..self };
+        let mut result = Box::pin(preview.propose(cluster, task.clone())).await?;
+        if result.plan.as_ref().is_none_or(|record| !record.plan.list_failures().is_empty()) {
+            return Ok(None);
+        }
+        if self.commit != Commit::Nothing {
+            result = Box::pin(self.propose(cluster, task)).await?;
+        }
+        let is_apart = drift.iter().any(|item| item.code() == FindingCode::StaleAddress);
+        let cause = if is_apart { "the nodes are not connected" } else { "an earlier change was interrupted" };
+        result.notes.push(format!("{cause}: a repair comes first, and the request is planned after it"));
+        Ok(result.plan.is_some().then_some(result))
+    }
+
+    /// Takes the listed servers that have only met the cluster out of the topology, so that the plan joins them. This
+    /// only corrects the reading of the servers, so a dry run does it too.
+    pub(super) async fn forget_half_joined(
+        self,
+        cluster: Arc<Cluster>,
+        patch: &Patch,
+    ) -> Result<Arc<Cluster>, ControlError> {
+        let half_joined = self.find_half_joined(&cluster, patch).await;
+        if half_joined.is_empty() {
+            return Ok(cluster);
+        }
+        let mut nodes: Vec<_> = cluster.nodes.values().map(|node| node.value.clone()).collect();
+        nodes.retain(|node| !half_joined.contains(&node.id));
+        let mut shards = Vec::new();
+        let mut table = cluster.table.clone();
+        for shard in cluster.shards.values() {
+            if half_joined.contains(&shard.value.primary) {
+                table.remove_shard(&shard.value.id).expect("the shard has no slots");
+            } else {
+                shards.push(shard.value.clone());
+            }
+        }
+        let changes = vec![Change::Import { nodes, shards, table, replaces: Some(cluster.version()) }];
+        let op = Op::Change { cluster: cluster.name.clone(), changes };
+        self.controller.submit(&self.caller.for_later_command(), op).await?;
+        self.controller.cluster(&cluster.name)
+    }
+
+    /// Returns the listed servers that have only met the cluster. Every server joins as an empty primary, also one that
+    /// is to become a replica.
+    async fn find_half_joined(self, cluster: &Cluster, patch: &Patch) -> BTreeSet<NodeId> {
+        let mut empty = BTreeSet::new();
+        for (shard, slots) in cluster.shards.values().zip(cluster.table.counts()) {
+            let shard = &shard.value;
+            let primary = &cluster.nodes[&shard.primary].value;
+            // A recorded weight, zone or drain shows that the join has finished.
+            let has_defaults =
+                shard.weight == Weight::ONE && primary.zone.is_none() && primary.state == NodeState::Active;
+            if slots == 0 && shard.replicas.is_empty() && has_defaults {
+                empty.insert(primary.id.clone());
+            }
+        }
+        if empty.is_empty() {
+            return empty;
+        }
+        let mut listed = BTreeSet::new();
+        for address in patch.list_servers() {
+            if !stays_empty(patch, &address) {
+                listed.extend(self.controller.nodes().find_node(self.caller, cluster, &address).await);
+            }
+        }
+        let half_joined = &empty & &listed;
+        if half_joined.len() == cluster.nodes.len() { BTreeSet::new() } else { half_joined }
+    }
+}
+
+impl Requests<'_> {
+    /// Replaces the topology with a new reading of the servers. The first reading of a broken cluster can lack nodes
+    /// that a repair has reconnected.
+    pub(super) async fn read_servers_again(self, caller: &Caller, name: &ClusterName) -> Result<(), ControlError> {
+        let topology = self.controller.cluster(name)?.topology();
+        let options = ImportOptions { replace: true, infer_replicas: true, ..ImportOptions::default() };
+        let mut result = Ok(());
+        for shard in &topology.shards {
+            if topology.table.count_of(&shard.id) == 0 {
+                continue;
+            }
+            let seed = Address::from(&shard.primary);
+            result = import_seed(self.controller, caller, name, &seed, &options).await.map(drop);
+            if !matches!(result, Err(ControlError::NodeUnreachable(_))) {
+                break;
+            }
+        }
+        result
+    }
+}
+
+/// Returns whether `patch` makes the server at `address` the primary of a shard without weight.
+fn stays_empty(patch: &Patch, address: &Address) -> bool {
+    let weight = match patch.layout.as_ref().map(|layout| &layout.members) {
+        Some(DesiredNodes::Shards(shards)) => {
+            shards.iter().find(|shard| shard.nodes.first() == Some(address)).and_then(|shard| shard.weight)
+        }
+        _ => patch.add.iter().find(|addition| addition.address == *address).and_then(|addition| addition.weight),
+    };
+    weight.is_some_and(|weight| weight.get() == 0)
+}
+
+/// Refuses a drain of shards that an earlier run may have half done, if it could now mean something else. `servers` name
+/// those shards, and `named` has all nodes that the request is about.
+pub(in crate::controller) fn check_drained_shards(
+    cluster: &Cluster,
+    servers: &[(Address, NodeId)],
+    named: &BTreeSet<NodeId>,
+) -> Result<(), Rejection> {
+    for (address, id) in servers {
+        let Some(shard) = cluster.shard_of(id).map(|shard| &shard.value) else {
+            check_no_shard_is_left(cluster, address, named)?;
+            continue;
+        };
+        // By default, the servers of an emptied shard become replicas of another shard, and nothing on them records
+        // that. A repeated request would then drain that other shard.
+        let names_primary = servers.iter().any(|(_, id)| *id == shard.primary);
+        if names_primary || shard.state == ShardState::Draining || cluster.table.count_of(&shard.id) == 0 {
+            continue;
+        }
+        let primary = &cluster.nodes[&shard.primary].value;
+        return Err(Rejection::conflict(format!(
+            "cannot drain the shard of {address}: it is a replica of {primary}, and an earlier drain may have made it \
+             one. To finish that drain, use `--drain {address}` and also name its former replicas. If its shard has \
+             only failed over, or to drain the shard that it is in now, use `--drain-shard {primary}`"
+        )));
+    }
+    Ok(())
+}
+
+/// Refuses to give slots to an empty shard although the server at `address`, which names a shard to drain, has left.
+/// After a failover, that server is removed before the rest of its shard.
+fn check_no_shard_is_left(cluster: &Cluster, address: &Address, named: &BTreeSet<NodeId>) -> Result<(), Rejection> {
+    for (shard, slots) in cluster.shards.values().zip(cluster.table.counts()) {
+        let shard = &shard.value;
+        if slots > 0 || shard.weight.get() == 0 || shard.nodes().any(|id| named.contains(id)) {
+            continue;
+        }
+        let primary = &cluster.nodes[&shard.primary].value;
+        return Err(Rejection::conflict(format!(
+            "{address} is not in the cluster, and the empty primary {primary} may be the rest of its shard. To finish \
+             that drain, use `--drain-shard {primary}`. To give it slots, use `--add {primary}`"
+        )));
+    }
+    Ok(())
+}

@@ -1,0 +1,183 @@
+//! Observes the nodes, drafts the plan for a task, and commits it.
+
+use std::sync::Arc;
+
+use slotkeeper_core::domain::{ActionKind, Plan, PlanState, Rejection};
+use slotkeeper_planner as planner;
+
+use super::{Attempt, ChangeResult, Commit};
+use crate::controller::nodes::membership;
+use crate::controller::planning::draft::{self, Draft, Observations};
+use crate::controller::planning::task::Task;
+use crate::controller::{Caller, Cluster, ControlError, Derivation, Op, PlanRecord, Previous};
+
+/// Maximum number of times that a plan is recomputed because the state changed before the plan was committed.
+const REPLANS_MAX: u32 = 3;
+
+impl Attempt<'_> {
+    /// Proposes the plan for `task`. If the task needs no action, commits nothing and returns the reason.
+    pub(super) async fn propose(self, seen: &Cluster, task: Task) -> Result<ChangeResult, ControlError> {
+        let Self { controller, caller, .. } = self;
+        let changes = &task.difference.changes;
+        let interrupts_rollout = seen.is_interrupted_by(changes);
+        if !interrupts_rollout {
+            seen.ensure_no_rollout()?;
+        }
+        if !changes.is_empty() {
+            // The caller must be allowed to name a server before it is probed.
+            controller.dry_run_op(caller, Op::Change { cluster: seen.name.clone(), changes: changes.clone() })?;
+        }
+        controller.nodes().refuse_second_names(seen, changes).await?;
+        controller.nodes().probe_new_addresses(seen, changes).await?;
+        membership::check_request(controller, seen, &task.difference).await?;
+        let observations = controller.nodes().observe_for_plan(caller, seen, &task).await;
+        let observations = observations.as_ref();
+        if interrupts_rollout && self.commit != Commit::Nothing {
+            // A request that cannot be planned must stop nothing.
+            self.draft(&seen.with_changes(changes)?, &task, observations)?;
+            controller.rollouts().stop_moves(&Caller { idempotency: None, ..caller.clone() }, seen).await?;
+        }
+        let mut replans = 0;
+        loop {
+            match self.propose_once(controller.cluster(&seen.name)?, task.clone(), observations).await {
+                Err(error) if replans < REPLANS_MAX && is_concurrent_change(&error) => replans += 1,
+                result => return result,
+            }
+        }
+    }
+
+    async fn propose_once(
+        self,
+        cluster: Arc<Cluster>,
+        mut task: Task,
+        observations: Option<&Observations>,
+    ) -> Result<ChangeResult, ControlError> {
+        let Self { controller, caller, .. } = self;
+        if let Some(receipt) = controller.previous_receipt(caller, &cluster.name)? {
+            return Ok(ChangeResult::committed(controller.cluster(&cluster.name)?, receipt));
+        }
+        caller.check_precondition(&cluster)?;
+        // A request that already has an open plan gets that plan, or else its refresh.
+        let repeated = self.find_open_plan(&cluster, &task).cloned();
+        if let Some(open) = &repeated {
+            task.previous = Some(Previous::Refreshed(open.plan.id.clone()));
+        }
+        let planned = cluster.with_changes(&task.difference.changes)?;
+        let Draft { plan, no_plan_reason } = self.draft(&planned, &task, observations)?;
+        let Some(plan) = plan.map(Arc::new) else {
+            return Ok(ChangeResult::without_plan(cluster, no_plan_reason.unwrap_or_default()));
+        };
+        let actions: Vec<_> = plan.body.actions.iter().collect();
+        if let Some(reason) = controller.nodes().probe_targets(&planned, &plan.body, &actions).await {
+            return Err(ControlError::NodeUnreachable(reason));
+        }
+
+        let request = Arc::new(self.submission.request.clone());
+        let derivation = Arc::new(self.describe_derivation(&cluster, task, observations));
+        let record =
+            PlanRecord::new(&cluster, &planned, Arc::clone(&plan), Arc::clone(&request), Arc::clone(&derivation));
+        if let Some(open) = repeated
+            && cluster.stale_reasons(&open).is_empty()
+            && self.is_up_to_date(&planned, &open, &record, observations)
+        {
+            return Ok(ChangeResult::uncommitted(cluster, Some(open)));
+        }
+        let failed = plan.list_failures();
+        if self.commit == Commit::Passing && !failed.is_empty() {
+            return Err(Rejection::conflict(format!("a new plan would fail its checks: {}", failed.join("; "))).into());
+        }
+        let op = Op::Propose { cluster: cluster.name.clone(), request, derivation, plan };
+        // A dry run must fail like the real request, and rejected plans must not bloat the log.
+        controller.dry_run_op(caller, op.clone())?;
+        if self.commit == Commit::Nothing {
+            return Ok(ChangeResult::uncommitted(cluster, Some(Arc::new(record))));
+        }
+        let receipt = controller.submit(caller, op).await?;
+        let mut result = ChangeResult::committed(controller.cluster(&cluster.name)?, receipt);
+        // A follower may not have applied the plan yet.
+        result.plan.get_or_insert_with(|| Arc::new(record));
+        Ok(result)
+    }
+
+    fn draft(self, planned: &Cluster, task: &Task, observations: Option<&Observations>) -> Result<Draft, ControlError> {
+        let controller = self.controller;
+        draft::draft(planned, task, self.caller, controller.now(), &|| controller.random().bits(), observations)
+    }
+
+    fn describe_derivation(self, cluster: &Cluster, task: Task, observations: Option<&Observations>) -> Derivation {
+        let mut expectation = self.derive_expectation(cluster, &task.difference);
+        if let Some(expectation) = &mut expectation
+            && let Some(observations) = observations
+        {
+            for drift in &observations.facts.drift {
+                expectation.known_drift.insert((drift.code(), drift.node.clone()));
+            }
+        }
+        Derivation { previous: task.previous, changes: task.difference.changes, expectation }
+    }
+
+    /// Returns the caller's open plan for an equal request. If the task follows from a plan, it must follow the same.
+    fn find_open_plan<'c>(self, cluster: &'c Cluster, task: &Task) -> Option<&'c Arc<PlanRecord>> {
+        cluster.open_plans().find(|open| {
+            *open.request == self.submission.request
+                && open.plan.author.is(&self.caller.actor.principal)
+                && (task.previous.is_none() || task.previous == open.derivation.previous)
+                && cluster.maintenance.iter().all(|maintenance| maintenance.plan.as_ref() != Some(&open.plan.id))
+        })
+    }
+
+    /// Returns whether the open plan `old` is as good as its refresh `new`, so that its reviewers need not start over.
+    fn is_up_to_date(
+        self,
+        planned: &Cluster,
+        old: &PlanRecord,
+        new: &PlanRecord,
+        observations: Option<&Observations>,
+    ) -> bool {
+        if self.controller.now() >= old.plan.expires_at || new.plan.has_risks_beyond(&old.plan) {
+            return false;
+        }
+        if old.edits != new.edits || old.plan.limits != new.plan.limits || !have_same_actions(&old.plan, &new.plan) {
+            return false;
+        }
+        if old.state != PlanState::Approved && needs_stricter_review(&old.plan, &new.plan) {
+            return false;
+        }
+        can_start(planned, &old.plan, observations) || !can_start(planned, &new.plan, observations)
+    }
+}
+
+fn can_start(planned: &Cluster, plan: &Plan, observations: Option<&Observations>) -> bool {
+    let shards: Vec<_> = planned.shards.values().map(|shard| shard.value.clone()).collect();
+    plan.list_failures().is_empty()
+        && observations.is_none_or(|seen| planner::obstacles(&plan.body, &shards, &seen.facts).is_empty())
+}
+
+fn have_same_actions(old: &Plan, new: &Plan) -> bool {
+    if old.body.actions.len() != new.body.actions.len() || old.intent.remove != new.intent.remove {
+        return false;
+    }
+    old.body.actions.iter().zip(&new.body.actions).all(|(old, new)| match (&old.kind, &new.kind) {
+        // The planner promotes the replica with the highest offset, which can differ each time the nodes are queried.
+        (ActionKind::Promote { shard, .. }, ActionKind::Promote { shard: same, .. }) => shard == same,
+        (old, new) => old == new,
+    })
+}
+
+/// Returns whether a plan was rejected because another request changed the cluster first.
+pub(in crate::controller) fn is_concurrent_change(error: &ControlError) -> bool {
+    match error {
+        ControlError::Rejected(Rejection::PlanStale { .. } | Rejection::PlanState { .. }) => true,
+        ControlError::Rejected(Rejection::Exists { what, .. }) => what == "plan",
+        _ => false,
+    }
+}
+
+/// Returns whether the old plan has a stricter approval policy, or asks to acknowledge a risk that has gone.
+fn needs_stricter_review(old: &Plan, new: &Plan) -> bool {
+    let remains = |name| new.checks.iter().any(|check| check.name == name && check.needs_ack);
+    old.checks.iter().any(|check| check.needs_ack && !remains(check.name))
+        || old.approvals_required > new.approvals_required
+        || new.author_may_approve && !old.author_may_approve
+        || new.tokens_may_approve && !old.tokens_may_approve
+}

@@ -1,0 +1,240 @@
+//! Replaces the addresses of existing nodes and shards in a request with their IDs.
+//!
+//! A request must resolve to the same value before, during and after its rollout, so that a repetition is recognized.
+//! An address therefore also names a node that a plan has removed, and the resolved lists are sorted.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use slotkeeper_core::domain::{Address, NodeId, NodeRef, Rejection, ShardId, ShardRef, ShardState};
+
+use super::local;
+use crate::controller::ids::name_shard;
+use crate::controller::{
+    Caller, Cluster, ControlError, Nodes, Patch, Repair, Request, RequestKind, Switchover, UnresolvedRequest,
+};
+
+type UnresolvedPatch = Patch<NodeRef, ShardRef>;
+
+/// Returns the resolved request, and notes for the user.
+pub(super) async fn resolve(
+    nodes: Nodes<'_>,
+    caller: &Caller,
+    cluster: &Cluster,
+    request: UnresolvedRequest,
+) -> Result<(Request, Vec<String>), ControlError> {
+    let mut resolver = Resolver { nodes, caller, cluster, notes: Vec::new() };
+    let kind = match request.kind {
+        RequestKind::Change(patch) => RequestKind::Change(resolver.resolve_patch(patch).await?),
+        RequestKind::Rebalance { patch, goal, statistics_sha256 } => {
+            RequestKind::Rebalance { patch: resolver.resolve_patch(patch).await?, goal, statistics_sha256 }
+        }
+        RequestKind::MoveSlots { patch, ranges, to } => {
+            let to = resolver.resolve_unless_listed(&to, &patch.list_servers()).await?;
+            RequestKind::MoveSlots { patch: resolver.resolve_patch(patch).await?, ranges, to }
+        }
+        RequestKind::Repair(repair) => RequestKind::Repair(resolver.resolve_repair(repair).await?),
+        RequestKind::Switchover(switchover) => RequestKind::Switchover(resolver.resolve_switchover(switchover).await?),
+        RequestKind::Revert(id) => RequestKind::Revert(id),
+    };
+    Ok((Request { kind, limits: request.limits }, resolver.notes))
+}
+
+struct Resolver<'a> {
+    nodes: Nodes<'a>,
+    caller: &'a Caller,
+    cluster: &'a Cluster,
+    notes: Vec<String>,
+}
+
+impl Resolver<'_> {
+    async fn resolve_patch(&mut self, patch: UnresolvedPatch) -> Result<Patch, ControlError> {
+        let listed = patch.list_servers();
+        let mut add = patch.add.clone();
+        for addition in &mut add {
+            let Some(named) = &addition.replica_of else { continue };
+            let shard = match self.resolve_unless_listed(named, &listed).await {
+                Ok(shard) => shard,
+                Err(error) => {
+                    self.find_shard_of_replacement(&addition.address, named, &patch).await.ok_or(error)?.into()
+                }
+            };
+            addition.replica_of = Some(shard);
+        }
+        let mut undrain = BTreeSet::new();
+        for named in &patch.undrain {
+            undrain.insert(self.resolve_node(named).await?);
+        }
+        let drain = self.resolve_drained_nodes(&patch.drain).await?;
+        let drain_shards = Box::pin(self.resolve_drained_shards(&patch, &drain)).await?;
+        Ok(Patch {
+            layout: patch.layout,
+            add,
+            undrain: undrain.into_iter().collect(),
+            drain,
+            drain_shards,
+            lost: patch.lost,
+            departure: patch.departure,
+            weights: self.resolve_settings("reweight", patch.weights).await?,
+            bounds: self.resolve_settings("bounds", patch.bounds).await?,
+        })
+    }
+
+    async fn resolve_repair(&mut self, repair: Repair<NodeRef, ShardRef>) -> Result<Repair, ControlError> {
+        let mut servers = Vec::new();
+        for (address, named) in repair.servers {
+            let shard = match named {
+                Some(named) => Some(self.resolve_shard(&named).await?),
+                None => None,
+            };
+            servers.push((address, shard));
+        }
+        let lost = self.resolve_drained_nodes(&repair.lost).await?;
+        Ok(Repair { servers, lost, departure: repair.departure, discards_stray_keys: repair.discards_stray_keys })
+    }
+
+    async fn resolve_switchover(&self, switchover: Switchover<NodeRef, ShardRef>) -> Result<Switchover, Rejection> {
+        let Switchover::Shards(named) = switchover else { return Ok(Switchover::Balance) };
+        let mut shards = Vec::new();
+        for (shard, primary) in named {
+            let shard = self.resolve_shard(&shard).await?;
+            let primary = match primary {
+                Some(primary) => Some(self.resolve_node(&primary).await?),
+                None => None,
+            };
+            shards.push((shard, primary));
+        }
+        Ok(Switchover::Shards(shards))
+    }
+
+    async fn resolve_node(&self, named: &NodeRef) -> Result<NodeId, Rejection> {
+        match named {
+            NodeRef::Id(id) if self.cluster.nodes.contains_key(id) => Ok(id.clone()),
+            NodeRef::Id(id) => Err(Rejection::not_found("node", id)),
+            NodeRef::Address(address) => {
+                self.find_node(address).await.ok_or_else(|| Rejection::not_found("node", address))
+            }
+        }
+    }
+
+    async fn find_node(&self, address: &Address) -> Option<NodeId> {
+        self.nodes.find_node(self.caller, self.cluster, address).await
+    }
+
+    async fn resolve_shard(&self, named: &ShardRef) -> Result<ShardId, Rejection> {
+        self.nodes.find_shard(self.caller, self.cluster, named).await
+    }
+
+    /// Resolves a shard that the same request may add. The address of a `listed` server stays an address.
+    async fn resolve_unless_listed(&self, named: &ShardRef, listed: &[Address]) -> Result<ShardRef, Rejection> {
+        match named {
+            ShardRef::Address(address) if !listed.contains(address) => Ok(self.resolve_shard(named).await?.into()),
+            _ => Ok(named.clone()),
+        }
+    }
+
+    /// Returns the shard of `server`, if that has replaced the node that its `replica_of` names.
+    async fn find_shard_of_replacement(
+        &self,
+        server: &Address,
+        replica_of: &ShardRef,
+        patch: &UnresolvedPatch,
+    ) -> Option<ShardId> {
+        let ShardRef::Address(former) = replica_of else { return None };
+        let shard = self.cluster.shards.containing(&self.find_node(server).await?)?.clone();
+        if patch.drain.contains(&NodeRef::Address(former.clone())) {
+            return Some(shard);
+        }
+        let (former_shard, _) = self.nodes.find_departed(self.caller, self.cluster, former).await?;
+        (former_shard == shard).then_some(shard)
+    }
+
+    /// Resolves the shards of a list of settings. An ID may be that of a shard which the request adds.
+    async fn resolve_settings<T>(
+        &self,
+        field: &str,
+        settings: Vec<(ShardRef, T)>,
+    ) -> Result<Vec<(ShardId, T)>, Rejection> {
+        let mut resolved = BTreeMap::new();
+        for (named, value) in settings {
+            let shard = match named {
+                ShardRef::Id(id) => id,
+                ShardRef::Address(_) => self.resolve_shard(&named).await?,
+            };
+            if resolved.insert(shard.clone(), value).is_some() {
+                return Err(Rejection::invalid(field, &format!("shard {shard} is listed twice")));
+            }
+        }
+        Ok(resolved.into_iter().collect())
+    }
+
+    /// Resolves nodes that may have left. The ID of an unused server names no node, so its drain changes nothing.
+    async fn resolve_drained_nodes(&mut self, named: &[NodeRef]) -> Result<Vec<NodeId>, ControlError> {
+        let mut ids = BTreeSet::new();
+        for node in named {
+            ids.insert(match node {
+                NodeRef::Address(address) => self.identify_drained(address).await?,
+                NodeRef::Id(id) if self.find_former_shard(id).is_some() => id.clone(),
+                NodeRef::Id(_) => self.resolve_node(node).await?,
+            });
+        }
+        Ok(ids.into_iter().collect())
+    }
+
+    async fn identify_drained(&mut self, address: &Address) -> Result<NodeId, ControlError> {
+        let id = Box::pin(self.nodes.identify_drained(self.caller, self.cluster, address)).await?;
+        if !self.cluster.nodes.contains_key(&id) {
+            self.notes.push(format!("{address} is not in the cluster"));
+        }
+        Ok(id)
+    }
+
+    fn find_former_shard(&self, id: &NodeId) -> Option<ShardId> {
+        let (shard, _) = self.cluster.list_departed().find(|(_, node)| node.id == *id)?;
+        Some(shard.clone())
+    }
+
+    /// Resolves shards that may have left. `drained` has the single nodes that the patch drains.
+    async fn resolve_drained_shards(
+        &mut self,
+        patch: &UnresolvedPatch,
+        drained: &[NodeId],
+    ) -> Result<Vec<ShardId>, ControlError> {
+        let cluster = self.cluster;
+        let mut shards = BTreeSet::new();
+        let mut servers = Vec::new();
+        for named in &patch.drain_shards {
+            shards.insert(match named {
+                ShardRef::Address(address) => {
+                    let node = self.identify_drained(address).await?;
+                    servers.push((address.clone(), node.clone()));
+                    self.find_drained_shard(&node).ok_or_else(|| Rejection::not_found("shard", address))?
+                }
+                ShardRef::Id(id) if cluster.list_departed().any(|(shard, _)| shard == id) => id.clone(),
+                ShardRef::Id(_) => self.resolve_shard(named).await?,
+            });
+        }
+        if self.nodes.is_local() && !servers.is_empty() {
+            let mut named: BTreeSet<NodeId> = drained.iter().cloned().collect();
+            for shard in shards.iter().filter_map(|id| cluster.shards.get(id)) {
+                named.extend(shard.value.nodes().cloned());
+            }
+            for address in patch.list_servers() {
+                named.extend(self.find_node(&address).await);
+            }
+            local::check_drained_shards(cluster, &servers, &named)?;
+        }
+        Ok(shards.into_iter().collect())
+    }
+
+    fn find_drained_shard(&self, node: &NodeId) -> Option<ShardId> {
+        let cluster = self.cluster;
+        if let Some(shard) = cluster.shards.containing(node) {
+            return Some(shard.clone());
+        }
+        // A server that was never on record stands for a shard that does not exist.
+        let Some(former) = self.find_former_shard(node) else { return Some(name_shard(node)) };
+        // A former node names its shard only while that is on its way out.
+        let stays = cluster.shards.get(&former).is_some_and(|shard| shard.value.state == ShardState::Active);
+        if stays { None } else { Some(former) }
+    }
+}

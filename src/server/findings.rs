@@ -1,0 +1,54 @@
+//! Builds the API views of findings.
+
+use slotkeeper_core::domain::{Address, Check, CheckLevel, Drift, Plan, Remedy};
+use slotkeeper_core::wire::{FindingView, NodeNames, RemedyView};
+
+use crate::controller::Cluster;
+
+/// Converts the findings of one cluster.
+pub struct Findings<'a> {
+    cluster: &'a Cluster,
+    names: NodeNames,
+}
+
+impl<'a> Findings<'a> {
+    pub fn new(cluster: &'a Cluster) -> Self {
+        let mut names = NodeNames::default();
+        for node in cluster.nodes.values() {
+            names.add_node(&node.value.id, &Address::from(&node.value));
+        }
+        for shard in cluster.shards.values() {
+            names.add_shard(&shard.value.id, &shard.value.primary);
+        }
+        Self { cluster, names }
+    }
+
+    pub fn view_plan(mut self, plan: &Plan) -> Vec<FindingView> {
+        self.names.add_plan(plan);
+        plan.checks.iter().map(|check| self.view_check(check)).collect()
+    }
+
+    pub fn view_check(&self, check: &Check) -> FindingView {
+        let remedy = check.remedy.as_deref().and_then(|remedy| self.view_remedy(remedy));
+        FindingView { remedy, ..FindingView::of_check(check, &self.names) }
+    }
+
+    pub fn view_drift(&self, drift: &Drift) -> FindingView {
+        let mut nodes: Vec<String> = drift.node.iter().map(ToString::to_string).collect();
+        nodes.extend(drift.finding.nodes());
+        FindingView {
+            nodes: self.names.resolve(&nodes),
+            remedy: self.view_remedy(&drift.remedy),
+            shard: drift.shard.clone(),
+            ranges: drift.slots.ranges(),
+            ..FindingView::new(drift.code(), CheckLevel::Fail, drift.to_string())
+        }
+    }
+
+    /// Returns `None` if the cause is unknown, so that the remedy has nothing to say.
+    fn view_remedy(&self, remedy: &Remedy) -> Option<RemedyView> {
+        let rollout = self.cluster.active_plan().and_then(|record| record.rollout.as_ref());
+        let view = RemedyView::new(remedy, &self.cluster.name, rollout.map(|rollout| (&rollout.plan, rollout.state)));
+        if view.hint.is_empty() { None } else { Some(view) }
+    }
+}

@@ -1,0 +1,254 @@
+//! Converts between the JSON of a request and the controller's [`Request`].
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use sha2::{Digest as _, Sha256};
+use slotkeeper_core::domain::{Goal, Limits, NodeRef, ShardRef, Statistics, hex};
+use slotkeeper_core::wire::{
+    self, BoundsPatch, DesiredState, FieldError, NodeSpec, PlanRequest, SlotMoveRequest, StatisticsView,
+    SwitchoverRequest,
+};
+
+use crate::controller::{
+    Addition, BoundsChange, Departure, DesiredNodes, DesiredShard, Layout, Patch, Previous, Repair, Request,
+    RequestKind, StartMode, Submission, Switchover, UnresolvedRequest,
+};
+
+/// Validates a request body and converts it. The limits in the body override `policy_limits`.
+pub fn read(body: &PlanRequest, policy_limits: &Limits) -> Result<Submission<UnresolvedRequest>, FieldError> {
+    body.validate()?;
+    let kind = read_kind(body)?;
+    let limits = body.limits.as_ref().map(|patch| patch.apply("limits", policy_limits)).transpose()?;
+    let statistics = body.statistics.as_ref().map(Statistics::try_from).transpose();
+    let statistics =
+        statistics.map_err(|invalid| FieldError::in_field(format!("statistics.{}", invalid.what), &invalid))?;
+    Ok(Submission {
+        request: Request { kind, limits },
+        reason: body.reason.as_ref().map_or_else(String::new, |text| text.as_str().to_owned()),
+        start: if body.start { StartMode::OnApproval } else { StartMode::Manual },
+        previous: body.replaces.clone().map(Previous::Amended),
+        statistics: statistics.map(Arc::new),
+    })
+}
+
+/// Converts a valid body, which has the fields of only one kind.
+fn read_kind(body: &PlanRequest) -> Result<RequestKind<NodeRef, ShardRef>, FieldError> {
+    if let Some(id) = &body.revert {
+        return Ok(RequestKind::Revert(id.clone()));
+    }
+    if let Some(SwitchoverRequest { shard, to }) = body.switchover.clone() {
+        return Ok(RequestKind::Switchover(Switchover::Shards(vec![(shard, to)])));
+    }
+    if body.balance_primaries {
+        return Ok(RequestKind::Switchover(Switchover::Balance));
+    }
+    let patch = read_patch(body)?;
+    if body.repair {
+        return Ok(RequestKind::Repair(Repair {
+            servers: patch.add.into_iter().map(|addition| (addition.address, addition.replica_of)).collect(),
+            lost: patch.drain,
+            departure: patch.departure,
+            discards_stray_keys: body.discard_stray_keys,
+        }));
+    }
+    if let Some(named) = &body.move_slots {
+        return Ok(RequestKind::MoveSlots { patch, ranges: named.slots()?.ranges(), to: named.to.clone() });
+    }
+    let is_empty = body.desired.is_none() && patch == Patch { departure: patch.departure, ..Patch::default() };
+    let goal = match body.rebalance {
+        Some(view) => Goal::try_from(view)
+            .map_err(|invalid| FieldError::in_field(format!("rebalance.{}", invalid.what), &invalid))?,
+        // With nothing else to plan, the request can only mean a rebalance. But a script whose lists happen to be empty
+        // must not start one.
+        None if is_empty && !body.start => Goal::EXACT_BALANCE,
+        None => return Ok(RequestKind::Change(patch)),
+    };
+    let statistics_sha256 = match goal {
+        Goal::BalanceLoad { .. } => body.statistics.as_ref().map(hash_statistics),
+        _ => None,
+    };
+    Ok(RequestKind::Rebalance { patch, goal, statistics_sha256 })
+}
+
+/// Hashes the numbers without their timestamp, which a client may set anew for each upload.
+fn hash_statistics(statistics: &StatisticsView) -> String {
+    let json = serde_json::to_vec(&statistics.slots).expect("statistics serialize to JSON");
+    hex(&Sha256::digest(json))
+}
+
+fn read_patch(body: &PlanRequest) -> Result<Patch<NodeRef, ShardRef>, FieldError> {
+    let mut add = Vec::new();
+    for (index, spec) in body.add.iter().enumerate() {
+        let prefix = format!("add[{index}].");
+        spec.validate(&prefix)?;
+        let NodeSpec { name, zone, weight, shard, replica_of, .. } = spec.clone();
+        let address = spec.address(&prefix)?;
+        if body.repair {
+            if name.is_some() || zone.is_some() || weight.is_some() || shard.is_some() {
+                return Err(FieldError::new(
+                    format!("add[{index}]"),
+                    "can have only address and replica_of in a repair",
+                ));
+            }
+        } else if body.drain.contains(&NodeRef::Address(address.clone())) {
+            return Err(FieldError::new(
+                format!("add[{index}]"),
+                format!("{address} cannot be both added and drained"),
+            ));
+        }
+        add.push(Addition { address, name, zone, replica_of, shard, weight });
+    }
+    let mut bounds = Vec::new();
+    for (shard, BoundsPatch { min_slots, max_slots, pinned }) in body.bounds.clone() {
+        bounds.push((shard, BoundsChange { min_slots, max_slots, pinned }));
+    }
+    let departure = if body.keep {
+        Departure::Keep
+    } else if body.shutdown {
+        Departure::Shutdown
+    } else {
+        Departure::Remove
+    };
+    Ok(Patch {
+        layout: body.desired.as_ref().and_then(read_layout),
+        add,
+        undrain: body.undrain.clone(),
+        drain: body.drain.clone(),
+        drain_shards: body.drain_shards.clone(),
+        lost: body.lost,
+        departure,
+        weights: body.reweight.clone().into_iter().collect(),
+        bounds,
+    })
+}
+
+/// Returns `None` if `desired` lists no server.
+fn read_layout(desired: &DesiredState) -> Option<Layout> {
+    let members = if !desired.nodes.is_empty() {
+        DesiredNodes::Pool { nodes: desired.nodes.clone(), replicas: desired.replicas.unwrap_or(0) }
+    } else if !desired.shards.is_empty() {
+        let shards =
+            desired.shards.iter().map(|shard| DesiredShard { nodes: shard.nodes.clone(), weight: shard.weight });
+        DesiredNodes::Shards(shards.collect())
+    } else {
+        return None;
+    };
+    let mut zones = BTreeMap::new();
+    for (zone, servers) in &desired.zones {
+        zones.extend(servers.iter().map(|server| (server.clone(), zone.clone())));
+    }
+    Some(Layout { members, zones, prune: desired.prune })
+}
+
+/// Returns the body that asks for `request`, without uploaded statistics. No body can ask for the switchovers of several
+/// named shards, which a maintenance can need.
+pub fn show(request: &Request) -> Option<PlanRequest> {
+    let Request { kind, limits } = request.clone();
+    let mut body = PlanRequest { limits: limits.map(Into::into), ..PlanRequest::default() };
+    match kind {
+        // An empty body would ask for a rebalance.
+        RequestKind::Change(patch) if patch == Patch::default() => body.desired = Some(DesiredState::default()),
+        RequestKind::Change(patch) => show_patch(patch, &mut body),
+        RequestKind::Rebalance { patch, goal, .. } => {
+            show_patch(patch, &mut body);
+            if goal != Goal::DrainOnly {
+                body.rebalance = Some(goal.into());
+            }
+        }
+        RequestKind::MoveSlots { patch, ranges, to } => {
+            show_patch(patch, &mut body);
+            body.move_slots = Some(SlotMoveRequest { ranges, to });
+        }
+        RequestKind::Repair(Repair { servers, lost, departure, discards_stray_keys }) => {
+            show_patch(Patch { lost: !lost.is_empty(), drain: lost, departure, ..Patch::default() }, &mut body);
+            for (address, shard) in servers {
+                body.add.push(NodeSpec {
+                    address: Some(address),
+                    replica_of: shard.map(Into::into),
+                    ..NodeSpec::default()
+                });
+            }
+            body.repair = true;
+            body.discard_stray_keys = discards_stray_keys;
+        }
+        RequestKind::Switchover(Switchover::Shards(shards)) => {
+            let [(shard, to)] = shards.as_slice() else { return None };
+            body.switchover = Some(SwitchoverRequest { shard: shard.clone().into(), to: to.clone().map(Into::into) });
+        }
+        RequestKind::Switchover(Switchover::Balance) => body.balance_primaries = true,
+        RequestKind::Revert(id) => body.revert = Some(id),
+    }
+    Some(body)
+}
+
+fn show_patch(patch: Patch, body: &mut PlanRequest) {
+    body.desired = patch.layout.map(show_layout);
+    for Addition { address, name, zone, replica_of, shard, weight } in patch.add {
+        body.add.push(NodeSpec {
+            name,
+            address: Some(address),
+            host: None,
+            port: None,
+            zone,
+            weight,
+            shard,
+            replica_of,
+        });
+    }
+    body.undrain = patch.undrain.into_iter().map(Into::into).collect();
+    body.drain = patch.drain.into_iter().map(Into::into).collect();
+    body.drain_shards = patch.drain_shards.into_iter().map(Into::into).collect();
+    body.lost = patch.lost;
+    body.keep = patch.departure == Departure::Keep;
+    body.shutdown = patch.departure == Departure::Shutdown;
+    for (shard, weight) in patch.weights {
+        body.reweight.insert(shard.into(), weight);
+    }
+    for (shard, BoundsChange { min_slots, max_slots, pinned }) in patch.bounds {
+        body.bounds.insert(shard.into(), BoundsPatch { min_slots, max_slots, pinned });
+    }
+}
+
+fn show_layout(layout: Layout) -> DesiredState {
+    let mut desired = DesiredState { prune: layout.prune, ..DesiredState::default() };
+    match layout.members {
+        DesiredNodes::Shards(shards) => {
+            for DesiredShard { nodes, weight } in shards {
+                desired.shards.push(wire::DesiredShard { nodes, weight });
+            }
+        }
+        DesiredNodes::Pool { nodes, replicas } => {
+            desired.nodes = nodes;
+            desired.replicas = Some(replicas);
+        }
+    }
+    for (server, zone) in layout.zones {
+        desired.zones.entry(zone).or_default().push(server);
+    }
+    desired
+}
+
+/// Returns the field of `body` that names a node or a shard as `name`.
+pub fn find_field(body: &PlanRequest, name: &str) -> Option<String> {
+    let mut fields: Vec<(String, String)> = Vec::new();
+    for (list, nodes) in [("drain", &body.drain), ("undrain", &body.undrain)] {
+        for (index, node) in nodes.iter().enumerate() {
+            fields.push((format!("{list}[{index}]"), node.clone().into()));
+        }
+    }
+    for (index, shard) in body.drain_shards.iter().enumerate() {
+        fields.push((format!("drain_shards[{index}]"), shard.to_string()));
+    }
+    for (index, spec) in body.add.iter().enumerate() {
+        fields.extend(spec.replica_of.iter().map(|shard| (format!("add[{index}].replica_of"), shard.to_string())));
+    }
+    fields.extend(body.reweight.keys().map(|shard| (format!("reweight.{shard}"), shard.to_string())));
+    fields.extend(body.bounds.keys().map(|shard| (format!("bounds.{shard}"), shard.to_string())));
+    fields.extend(body.move_slots.iter().map(|named| ("move_slots.to".to_owned(), named.to.to_string())));
+    if let Some(SwitchoverRequest { shard, to }) = body.switchover.clone() {
+        fields.push(("switchover.shard".to_owned(), shard.into()));
+        fields.extend(to.map(|node| ("switchover.to".to_owned(), node.into())));
+    }
+    fields.into_iter().find(|(_, named)| named == name).map(|(field, _)| field)
+}
