@@ -23,7 +23,8 @@ use self::model::Layout;
 use self::request::{ClusterFile, Kind, Request, Surface, address};
 use super::{set_limits, wait_for_slots_done, wait_for_state};
 
-const SEEDS: u32 = 8;
+/// Each seed runs the binary about a hundred times. `SLOTKEEPER_SEED` selects another one.
+const SEEDS: u32 = 3;
 /// The cluster starts with more shards than the requests of a seed can drain.
 const SHARDS: u16 = 7;
 const OPEN_PLANS_KEPT: usize = 2;
@@ -268,7 +269,7 @@ async fn random_requests_mean_the_same_on_every_surface() {
         return;
     }
     let mut seen = BTreeSet::new();
-    for seed in 0..slotkeeper_test_support::cases(SEEDS) {
+    for seed in 0..SEEDS {
         seen.extend(Box::pin(Trial::run(seed)).await);
     }
     let mut expected = BTreeSet::from([

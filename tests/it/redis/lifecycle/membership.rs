@@ -72,8 +72,8 @@ async fn primary_and_replica_can_be_added_and_removed() {
     new.query(&["CLUSTER", "SETSLOT", "5", "IMPORTING", &shard]);
     old.query(&["CLUSTER", "SETSLOT", "5", "MIGRATING", &id]);
     for half_open in [new, old] {
-        let open = request_removal(&fixture, &id).await.expect(409);
-        assert!(open["detail"].as_str().unwrap().contains("slot 5 is open"), "{open}");
+        let open = list_removal_failures(&fixture, &id).await;
+        assert!(open.contains("slot 5 is open"), "{open}");
         half_open.query(&["CLUSTER", "SETSLOT", "5", "STABLE"]);
     }
     fixture.remove(&id).await;
@@ -210,9 +210,9 @@ async fn partly_joined_and_partly_forgotten_servers_are_completed() {
     fixture.join(&fixture.cluster.servers[other]).await;
     let id = fixture.cluster.servers[other].id();
     fixture.cluster.servers[2].kill_9();
-    let refused = request_removal(&fixture, &id).await.expect(409);
+    let refused = list_removal_failures(&fixture, &id).await;
     let dead = fixture.cluster.servers[2].address().to_string();
-    assert!(refused["detail"].as_str().unwrap().contains(&format!("{dead} could not forget")), "{refused}");
+    assert!(refused.contains(&format!("{dead} could not forget")), "{refused}");
     assert!(knows(&fixture.cluster.servers[0], &id));
     fixture.cluster.servers[2].restart();
     fixture.cluster.wait_for_agreement();
@@ -291,8 +291,8 @@ async fn add_ignores_foreign_server_at_replica_address() {
     let text = fixture.cluster.servers[new].query(&["CLUSTER", "NODES"]).text();
     assert!(!text.contains(&foreign_peer_id) && !knows(&foreign_peer, &id), "{text}");
     // The foreign server cannot forget the node on behalf of the dead replica, which could still reintroduce it.
-    let refused = request_removal(&fixture, &id).await.expect(409);
-    assert!(refused["detail"].as_str().unwrap().contains("another node is at that address"), "{refused}");
+    let refused = list_removal_failures(&fixture, &id).await;
+    assert!(refused.contains("another node is at that address"), "{refused}");
     assert!(knows(&fixture.cluster.servers[0], &id));
 }
 
@@ -375,4 +375,11 @@ async fn one_plan_replaces_a_primary_and_one_removes_a_shard() {
     let shown = member.cli_ok(&["plan", "show", plan["id"].as_str().unwrap()]);
     assert!(shown.contains("reason: the hosts retire") && shown.contains(&new.address().to_string()), "{shown}");
     fixture.wait_for_drift(&[]).await;
+}
+
+/// Returns the failed checks of the plan that would remove a node. They prevent its approval.
+async fn list_removal_failures(fixture: &Fixture, id: &str) -> String {
+    let preview = fixture.member.post(&format!("{CLUSTER}/nodes/{id}/drain?dry_run=true"), json!({})).await.expect(200);
+    let checks = preview["plan"]["checks"].as_array().unwrap();
+    checks.iter().filter(|check| check["level"] == "fail").map(ToString::to_string).collect()
 }

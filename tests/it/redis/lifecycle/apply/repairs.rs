@@ -352,7 +352,7 @@ fn drain_of_a_kept_replica_is_a_change() {
     user.run(&format!("{drain} --dry-run"), 10);
     user.run(&drain, 8);
     let output = user.run(&format!("{drain} --yes"), 10);
-    assert_contains(&output, &format!("marks {} as drained", user.address(4)));
+    assert_contains(&output, &format!("drain node {}", user.address(4)));
     assert!(!output.contains("No changes"), "{output}");
     assert_contains(&user.run(&drain, 0), "No changes");
 }

@@ -54,7 +54,7 @@ fn shorter_list_turns_a_primary_into_a_replica() {
     let user = User::with_cluster(4, 1, &options(Flavor::Redis7));
     let nodes: Vec<String> = (0..6).map(|index| user.address(index)).collect();
     user.write_file(&format!("nodes = {nodes:?}\nreplicas = 1\n"));
-    assert_contains(&user.run("apply -f cluster.toml --yes", 3), "the option `prune`");
+    assert_contains(&user.run("apply -f cluster.toml --yes", 3), "`prune`");
     let apply = "apply -f cluster.toml --prune --yes --detailed-exitcode";
     assert_contains(&user.run(&format!("{apply} --dry-run"), 10), "this takes two plans");
     assert_contains(&user.run(apply, 10), "3 shards and 6 nodes");

@@ -153,7 +153,7 @@ fn corrected_drain_does_not_continue_the_mistyped_one() {
     let [seed, mistyped, meant] = [0, 1, 2].map(|index| user.address(index));
     user.run_until_killed(&format!("apply --seed {seed} --drain {mistyped} --yes"), "after-drain:3");
     let corrected = format!("apply --seed {seed} --drain {meant} --yes");
-    assert_contains(&user.run(&corrected, 3), &format!("changes {mistyped}"));
+    assert_contains(&user.run(&corrected, 3), &format!("unfinished: drain {mistyped}"));
     user.run(&format!("apply --seed {seed} --rollback --yes"), 0);
     assert_eq!(user.layout(0), [(5461, 0), (5461, 0), (5462, 0)]);
     user.assert_intact();
