@@ -77,8 +77,8 @@ async fn follower_checks_and_proposes_node_changes() {
     let refused = follower.cli(&["node", "remove", &owner, "--yes"]);
     assert_eq!(refused.status.code(), Some(3), "{refused:?}");
     cluster.servers[1].kill_9();
-    let refused = follower.cli(&["node", "remove", &id, "--yes"]);
-    let output = String::from_utf8_lossy(&refused.stderr).into_owned();
+    let refused = follower.cli(&["node", "remove", &id, "--yes", "-o", "json"]);
+    let output = String::from_utf8_lossy(&refused.stdout).into_owned();
     assert!(output.contains("could not forget") && !refused.status.success(), "{output}");
     cluster.servers[1].restart();
     cluster.wait_for_agreement();
