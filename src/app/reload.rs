@@ -149,7 +149,7 @@ impl Reloader {
     /// ones. The queries use connections of their own, which neither fence nor hold anything.
     async fn check_rollouts(&self, old: &Settings, new: &Settings) -> Result<(), ReloadError> {
         let clusters = self.controller.clusters();
-        let busy = clusters.iter().filter(|cluster| cluster.driver == DriverKind::Redis && cluster.active.is_some());
+        let busy = clusters.iter().filter(|cluster| cluster.driver == DriverKind::Redis && cluster.has_rollout());
         let is_affected = |Address { host, port }: &Address| {
             old.networks != new.networks || old.access(host, *port) != new.access(host, *port)
         };

@@ -65,9 +65,8 @@ struct MaintenanceCall<'a> {
 /// `roll` share one approval.
 ///
 /// # Errors
-/// Returns [`Rejection::MaintenancePending`] while the switchovers await approval or run,
-/// [`Rejection::RolloutActive`] during another rollout, and [`Rejection::MaintenanceRefused`] if stopping the nodes
-/// is not safe.
+/// Returns [`Rejection::MaintenancePending`] while the switchovers await approval or run, and while another rollout
+/// stops. Returns [`Rejection::MaintenanceRefused`] if stopping the nodes is not safe.
 pub async fn begin_maintenance(
     controller: &Controller,
     caller: &Caller,
@@ -162,20 +161,24 @@ impl<'a> MaintenanceCall<'a> {
         {
             return self.advance_plan(&cluster, record).await.map(|()| None);
         }
-        cluster.ensure_no_rollout()?;
         let hold = take_hold(self.controller, &cluster, None).await;
         let _hold = hold.map_err(|holder| refuse(Refusal { shard: None, reason: holder.to_string() }))?;
         let observations = self.controller.nodes().observe_nodes(&cluster, Depth::Keys).await?;
         let reserved = &cluster.reserved_nodes() | &nodes;
         let roles = Roles { topology: &cluster.topology(), facts: Some(&observations.facts), reserved: &reserved };
         let promotions = roles.evacuate(&nodes).map_err(refuse)?;
-        let plan = self.plan(&cluster, switch_over(Switchover::of(&promotions)), "begin", &observations)?;
+        let plan =
+            self.plan(&cluster.at_interruption(), switch_over(Switchover::of(&promotions)), "begin", &observations)?;
         let is_granted = plan.is_none();
         self.submit(MaintenanceStep::Begin { base: cluster.version(), duration_ms, plan }).await?;
         if !is_granted {
             return Ok(None);
         }
         let cluster = self.read_cluster().await?;
+        if cluster.must_yield() {
+            // The nodes were checked while slots moved, so the next step checks them again.
+            return self.wait_for_rollout(Cluster::must_yield).await.map(|()| None);
+        }
         let facts = nodes.iter().map(|node| observations.facts.nodes.get(node));
         let run_ids = facts.map(|facts| facts.and_then(|facts| facts.run_id.clone()).unwrap_or_default()).collect();
         let maintenance = cluster.maintenance_of(&self.key).cloned();
@@ -197,7 +200,7 @@ impl<'a> MaintenanceCall<'a> {
         if let Some(record) = self.find_usable_plan(cluster).filter(is_due) {
             return self.advance_plan(cluster, record).await;
         }
-        let mut released = cluster.clone();
+        let mut released = cluster.at_interruption();
         released.maintenance.retain(|other| other.key != self.key);
         let observations = self.controller.nodes().observe_nodes(cluster, Depth::Full).await?;
         let reserved = released.reserved_nodes();
@@ -282,7 +285,6 @@ impl<'a> MaintenanceCall<'a> {
         let Some(mut plan) = draft(cluster, &task, caller, controller.now(), random, Some(observations))?.plan else {
             return Ok(None);
         };
-        cluster.ensure_no_rollout()?;
         if let Some(check) = plan.checks.iter().find(|check| check.level == CheckLevel::Fail) {
             let reason = format!("the plan fails the check {}: {}", check.name, check.text);
             return Err(refuse(Refusal { shard: None, reason }));
@@ -317,15 +319,36 @@ impl<'a> MaintenanceCall<'a> {
         Ok(())
     }
 
+    /// Waits while another rollout `is_in_the_way`.
+    async fn wait_for_rollout(&self, is_in_the_way: fn(&Cluster) -> bool) -> Result<(), ControlError> {
+        let deadline = Instant::now() + ROLLOUT_WAIT;
+        let mut applied = self.controller.applied();
+        loop {
+            let cluster = self.controller.cluster(self.name)?;
+            let Some(running) = cluster.active_plan().filter(|_| is_in_the_way(&cluster)) else { return Ok(()) };
+            if !matches!(timeout_at(deadline, applied.changed()).await, Ok(Ok(()))) {
+                let mut reason = format!("the rollout of the plan {} has not stopped yet", running.plan.id);
+                if let Some(cause) = running.rollout.as_ref().and_then(Rollout::effective_cause) {
+                    reason = format!("{reason}: {}", cause.message);
+                }
+                return Err(Rejection::MaintenancePending { plan: None, reason }.into());
+            }
+        }
+    }
+
     /// Starts the maintenance's plan if it is approved, and returns once it has succeeded.
     async fn advance_plan(&self, cluster: &Cluster, record: &PlanRecord) -> Result<(), ControlError> {
         let id = &record.plan.id;
         let pending = |reason| Err(Rejection::MaintenancePending { plan: Some(id.to_string()), reason }.into());
         match record.state {
             PlanState::Proposed => return pending(format!("the plan {id} awaits approval")),
+            // The next step starts the plan, unless the end of the moves has made it stale.
+            PlanState::Approved if cluster.active.is_some() => {
+                return self.wait_for_rollout(|cluster| cluster.active.is_some()).await;
+            }
             PlanState::Approved => {
-                cluster.ensure_no_rollout()?;
-                let _hold = self.controller.nodes().repeat_preflight(cluster, record).await?;
+                let preflight = self.controller.nodes().repeat_preflight(cluster, record).await;
+                let _hold = preflight.map_err(|failure| failure.error)?;
                 self.submit(MaintenanceStep::Start).await?;
             }
             _ => Box::pin(self.undo_obsolete_rejoin(cluster, record)).await?,

@@ -71,8 +71,8 @@ pub use crate::raft::{BOUNDS_US, Backup, CommitLatency, Freshness, LEADER_SILENC
 pub use crate::state::{
     Addition, Approval, AuditRecord, BoundsChange, Change, ClaimReport, Cluster, Credential, Departure, Derivation,
     DesiredNodes, DesiredShard, Edit, Expectation, Failover, FollowUp, Idempotency, Layout, Op, Patch, Place,
-    PlanRecord, Precondition, Previous, Receipt, Repair, Request, RequestKind, Resource, Source, StateChange,
-    SteerVerb, Switchover, Token, Transition, UnresolvedRequest, Verdict, Versioned,
+    PlanRecord, Precedence, Precondition, Previous, Receipt, Repair, Request, RequestKind, Resource, Source,
+    StateChange, SteerVerb, Switchover, Token, Transition, UnresolvedRequest, Verdict, Versioned,
 };
 use crate::state::{Command, State};
 

@@ -9,6 +9,7 @@ mod claims;
 mod evictions;
 mod health;
 mod in_flight;
+mod interrupted;
 mod leadership;
 mod memory;
 mod movers;
@@ -81,7 +82,7 @@ async fn run(controller: Controller, drivers: Arc<Drivers>, load_limits: Option<
     run_while_leader(&controller, |term| run_term(&controller, &drivers, load_limits, term), step_down).await;
 }
 
-/// Runs one task for each cluster that has an active rollout.
+/// Runs one task for each cluster that has an unfinished rollout.
 async fn run_term(controller: &Controller, drivers: &Arc<Drivers>, load_limits: Option<LoadLimits>, term: u64) {
     while let Err(error) = begin_term(controller, term).await {
         if matches!(error, ControlError::Unavailable(_)) {
@@ -99,7 +100,7 @@ async fn run_term(controller: &Controller, drivers: &Arc<Drivers>, load_limits: 
     loop {
         applied.borrow_and_update();
         for cluster in controller.clusters() {
-            if cluster.active.is_some() && running.insert(cluster.name.clone()) {
+            if cluster.has_rollout() && running.insert(cluster.name.clone()) {
                 let runner = RolloutRunner::new(
                     controller.clone(),
                     Arc::clone(drivers),

@@ -24,7 +24,7 @@ impl IdleTimer {
         if !has_work || rollout.restored || rollout.in_flight().next().is_some() {
             return Step::Wait(None);
         }
-        if self.revision != record.revision || is_running && opens_at(&record.plan.limits.windows, now).is_some() {
+        if self.revision != record.revision || is_running && opens_at(record.windows(), now).is_some() {
             *self = Self { revision: record.revision, since_ms: now_ms };
         }
         let due_ms = self.since_ms + cluster.policy.claim_timeout_ms.max(IDLE_TIMEOUT_MIN_MS);

@@ -22,6 +22,7 @@ use super::admission::{admit, check_load, stop_if_overloaded};
 use super::backoff::{AutomaticBackoff, LoadLimits, RecoveryWait};
 use super::claims::ReplicatedClaims;
 use super::in_flight::{CallResult, InFlightCalls, drive_calls_until};
+use super::interrupted::check_interrupted;
 use super::movers::IdleTimer;
 use super::readers::ReaderWatch;
 use super::scheduler::{
@@ -145,7 +146,7 @@ impl RolloutRunner {
         }
     }
 
-    /// Runs until the cluster has no active rollout, the term ends or the hold changes hands. That cancels the driver
+    /// Runs until the cluster has no unfinished rollout, the term ends or the hold changes hands. That cancels the driver
     /// calls, and the next runner reads the nodes afresh.
     pub async fn run(mut self) {
         let Ok(cluster) = self.controller.cluster(&self.cluster) else { return };
@@ -165,16 +166,17 @@ impl RolloutRunner {
         loop {
             applied.borrow_and_update();
             let Ok(cluster) = self.controller.cluster(&self.cluster) else { return };
-            let Some(record) = cluster.active_plan() else { return };
+            let Some(record) = cluster.active_plan() else {
+                if !cluster.has_rollout() || !self.is_leader() {
+                    return;
+                }
+                self.plan = None;
+                self.watch_interrupted(&cluster, &mut applied).await;
+                continue;
+            };
             if self.plan.as_ref() != Some(&record.plan.id) {
-                info!(cluster = %self.cluster, plan = %record.plan.id, term = self.term, "executing rollout");
-                self.plan = Some(record.plan.id.clone());
-                local = LocalProgress::new(self.now_ms());
-                local.automatic_backoff = self.load_limits.map(AutomaticBackoff::new);
+                local = self.switch_to(record);
                 calls = InFlightCalls::new();
-                self.idle = IdleTimer::default();
-                self.progress = self.create_reporter(record);
-                self.readers = ReaderWatch::default();
             }
             let Some(driver) = self.drivers.get(&cluster.driver).cloned() else {
                 return self.block_without_driver(&cluster, record).await;
@@ -237,11 +239,50 @@ impl RolloutRunner {
         }
     }
 
+    /// Forgets what the runner knows about the previous rollout. Returns the initial progress of the new one.
+    fn switch_to(&mut self, record: &PlanRecord) -> LocalProgress {
+        info!(cluster = %self.cluster, plan = %record.plan.id, term = self.term, "executing rollout");
+        self.plan = Some(record.plan.id.clone());
+        self.idle = IdleTimer::default();
+        self.progress = self.create_reporter(record);
+        self.readers = ReaderWatch::default();
+        let mut local = LocalProgress::new(self.now_ms());
+        local.automatic_backoff = self.load_limits.map(AutomaticBackoff::new);
+        local
+    }
+
+    /// Checks the shards of the interrupted rollouts if that is due, and then waits for a change.
+    async fn watch_interrupted(&mut self, cluster: &Arc<Cluster>, applied: &mut watch::Receiver<u64>) {
+        if self.now_ms() >= self.idle_check_ms {
+            if let Some(driver) = self.drivers.get(&cluster.driver) {
+                let checking = check_interrupted(&self.controller, self.term, cluster, driver.as_ref());
+                // A dead server delays the check, but must not delay the urgent plan that replaces it.
+                tokio::select! {
+                    () = checking => {}
+                    () = self.wait_for_active_rollout(applied) => {}
+                }
+            }
+            self.idle_check_ms = self.now_ms() + IDLE_CHECK_MS;
+        }
+        let is_current = self.controller.cluster(&self.cluster).is_ok_and(|now| Arc::ptr_eq(&now, cluster));
+        if is_current {
+            let due_in_ms = self.idle_check_ms.saturating_sub(self.now_ms());
+            self.wait(WaitFor::Change(Some(due_in_ms)), cluster, applied).await;
+        }
+    }
+
+    async fn wait_for_active_rollout(&self, applied: &mut watch::Receiver<u64>) {
+        let is_idle = || self.controller.cluster(&self.cluster).is_ok_and(|cluster| cluster.active.is_none());
+        while is_idle() && applied.changed().await.is_ok() {}
+    }
+
     /// Passes the replicated state to `local` and to the running actions, and their reports to `local`.
     fn update_progress(&self, cluster: &Cluster, record: &PlanRecord, local: &mut LocalProgress) {
+        local.must_yield = cluster.must_yield();
+        local.yields_to_repair = cluster.yields_to_repair();
         if let Some(rollout) = &record.rollout {
             local.observe(rollout, self.now_ms(), self.controller.now());
-            request_stops(&record.plan, rollout, local, self.now_ms(), self.controller.now());
+            request_stops(record, rollout, local, self.now_ms(), self.controller.now());
             if rollout.is_ending() {
                 self.progress.mark_ending();
                 // `rollout.cause` may have been set by a former leader or after a fencing failure. Copy it to
@@ -252,7 +293,7 @@ impl RolloutRunner {
                 }
             }
         }
-        self.progress.set_acks(&record.acks);
+        self.progress.set_acks(&cluster.list_acks(record));
         self.read_driver_reports(local);
         local.surveys_max = surveys_max(cluster.shards.len(), cluster.nodes.len());
         local.followed_primaries = list_followed_primaries(cluster, record);
@@ -536,7 +577,7 @@ impl RolloutRunner {
         let topology = Arc::new(cluster.topology());
         let planned =
             if cluster.unjoined.is_empty() { Arc::clone(&topology) } else { Arc::new(cluster.planned_topology()) };
-        let acks = Arc::new(record.acks.clone());
+        let acks = Arc::new(cluster.list_acks(record));
         let ending = is_ending(record);
         for id in ids {
             let direction = if is_reverting(record, *id) { Direction::Back } else { Direction::Forward };
@@ -608,9 +649,9 @@ impl RolloutRunner {
                 local.failed.insert(id, cause(CauseCode::ActionFailed));
                 "action failed"
             }
-            DriverError::Incomplete(_) if local.is_abort_overdue(self.now_ms()) => {
+            DriverError::Incomplete(_) if local.is_abort_overdue(self.now_ms()) || local.yields_to_repair => {
                 local.failed.insert(id, cause(CauseCode::ActionIncomplete));
-                "action is incomplete, and the abort is overdue"
+                "action is incomplete, and is left to a repair"
             }
             DriverError::Incomplete(_) => {
                 local.mark_incomplete(id, cause(CauseCode::ActionIncomplete), self.now_ms());
@@ -662,6 +703,8 @@ impl RolloutRunner {
             self.shards(cluster, record, driver).check(&[]).await;
         }
         if step == Step::Complete {
+            // The end of a switchover lets a maintenance stop the former primary.
+            check_interrupted(&self.controller, self.term, cluster, driver).await;
             match self.verify(cluster, record, driver).await {
                 Verification::Passed if is_aborting(record) => {}
                 Verification::Passed => match evictions::check(&self.shards(cluster, record, driver)).await {
@@ -718,7 +761,7 @@ impl RolloutRunner {
         self.handle_commit_error(&error, record).await
     }
 
-    /// Commits the warning about an action that an abort leaves unfinished. Returns `false` if it must stay in flight.
+    /// Commits the warning about an action that is left unfinished. Returns `false` if it must stay in flight.
     async fn prepare_to_give_up(
         &self,
         id: ActionId,
@@ -731,7 +774,7 @@ impl RolloutRunner {
         if is_one_way && !self.shards(cluster, record, driver).has_outage(&[id]).await {
             return false;
         }
-        let warning = Cause::new(CauseCode::ActionWarning, describe_unfinished(&merged_action(record, id)));
+        let warning = Cause::new(CauseCode::ActionWarning, describe_unfinished(record, &merged_action(record, id)));
         self.submit(record, Step::Warn(warning.for_action(id)), &BTreeMap::new()).await.is_ok()
     }
 
@@ -1023,12 +1066,13 @@ fn has_unfinished(record: &PlanRecord) -> bool {
     errors.any(|error| error.code == CauseCode::ActionIncomplete)
 }
 
-fn describe_unfinished(action: &Action) -> String {
+fn describe_unfinished(record: &PlanRecord, action: &Action) -> String {
+    let subject = if is_aborting(record) { "the abort" } else { "the interruption for a repair" };
     let slots: SlotSet = Slot::all().filter(|slot| action.kind.affects_slot(*slot)).collect();
     if slots.is_empty() {
-        return format!("the abort left this action unfinished: {}", action.kind);
+        return format!("{subject} left this action unfinished: {}", action.kind);
     }
-    format!("the abort left this action unfinished; keys may be unavailable or lost in slots {slots}")
+    format!("{subject} left this action unfinished; keys may be unavailable or lost in slots {slots}")
 }
 
 fn is_repair_of(action: &Action, slot: Slot) -> bool {

@@ -74,6 +74,11 @@ impl RolloutShards<'_> {
         }
     }
 
+    fn is_given_up(&self, id: &ShardId) -> bool {
+        let Some(shard) = self.cluster.shards.get(id) else { return true };
+        self.cluster.is_lost(&shard.value.primary) && self.cluster.table.count_of(id) == 0
+    }
+
     fn finished_slots(&self) -> BTreeMap<ShardId, SlotSet> {
         let mut finished: BTreeMap<ShardId, SlotSet> = BTreeMap::new();
         // A slot can move on after its repair.
@@ -90,7 +95,8 @@ impl RolloutShards<'_> {
             if self.rollout.state_of(*id) == Some(ActionState::Reverting) {
                 continue;
             }
-            for arrival in arrivals.iter() {
+            // An urgent plan can have given up the shard. Nothing must wait for it then.
+            for arrival in arrivals.iter().filter(|arrival| !self.is_given_up(&arrival.shard)) {
                 let slots = finished.entry(arrival.shard.clone()).or_default();
                 // A move that has stopped has slots on both of its shards.
                 for slot in action.kind.ranges().iter().flat_map(|range| range.slots()) {

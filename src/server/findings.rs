@@ -47,7 +47,7 @@ impl<'a> Findings<'a> {
 
     /// Returns `None` if the cause is unknown, so that the remedy has nothing to say.
     fn view_remedy(&self, remedy: &Remedy) -> Option<RemedyView> {
-        let rollout = self.cluster.active_plan().and_then(|record| record.rollout.as_ref());
+        let rollout = self.cluster.first_rollout().and_then(|record| record.rollout.as_ref());
         let view = RemedyView::new(remedy, &self.cluster.name, rollout.map(|rollout| (&rollout.plan, rollout.state)));
         if view.hint.is_empty() { None } else { Some(view) }
     }

@@ -13,8 +13,9 @@ use slotkeeper_core::wire::{
     AuditView, CauseView, ClusterHealthView, ClusterView, DataLossView, DriftSummary, MaintenanceView, MemberRole,
     MemberView, MovingBody, NodeAddress, NodeHealthView, NodeRole, NodeView, PlanItem, PlanView, ProgressBody,
     Revision, RolloutAction, RolloutBrief, RolloutView, ShardStatusView, ShardView, ShortfallView, SlotView, TokenView,
-    UnhealthyNode,
+    UnhealthyNode, WaitView,
 };
+use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::html::{plan_title, review_path};
 use slotkeeper_render::short_ids::ShortIds;
 
@@ -26,7 +27,8 @@ use crate::server::findings::Findings;
 use crate::server::{ServerConfig, requests};
 
 pub fn cluster(cluster: &Cluster) -> ClusterView {
-    let rollout = cluster.active_plan().and_then(|record| record.rollout.as_ref());
+    let rollout = cluster.first_rollout().and_then(|record| record.rollout.as_ref());
+    let unfinished = cluster.list_rollouts().chain(cluster.list_waiting_plans());
     ClusterView {
         name: cluster.name.clone(),
         id: cluster.id.clone(),
@@ -39,7 +41,8 @@ pub fn cluster(cluster: &Cluster) -> ClusterView {
         nodes: count(cluster.nodes.len()),
         shards: count(cluster.shards.len()),
         unassigned: count(cluster.table.unassigned_count()),
-        active_plan: cluster.active.clone(),
+        active_plan: rollout.map(|rollout| rollout.plan.clone()),
+        queue: unfinished.map(|record| record.plan.id.clone()).collect(),
         health: cluster.policy.health.is_enabled().then(|| cluster_health(cluster)),
         rollout: rollout.map(|rollout| RolloutBrief {
             state: rollout.state,
@@ -92,7 +95,7 @@ fn cluster_health(cluster: &Cluster) -> ClusterHealthView {
         let flush = if cluster.can_revive_values() { "flush it and " } else { "" };
         format!("node {node} is healthy but still lost; remove it, or {flush}return it to service")
     }));
-    let is_idle = cluster.driver.capabilities().external_movers && cluster.active.is_none();
+    let is_idle = cluster.driver.capabilities().external_movers && !cluster.has_rollout();
     let detached = cluster.unjoined.keys().filter(|id| is_idle && !cluster.is_drained(id)).take(NODES_SHOWN);
     problems
         .extend(detached.map(|id| format!("replica {} has no copy until a plan joins it", cluster.nodes[id].value)));
@@ -191,7 +194,7 @@ fn shortfalls(record: &PlanRecord) -> Vec<ShortfallView> {
 }
 
 /// Builds the plan document with its current review status.
-pub fn plan(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord) -> PlanView {
+pub fn plan(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, now: Instant) -> PlanView {
     // Staleness matters only before the plan starts.
     let changes = if record.is_open() { cluster.stale_reasons(record) } else { Vec::new() };
     let status = PlanStatus {
@@ -208,11 +211,13 @@ pub fn plan(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord) -> Pl
         revision: Some(record.revision),
     };
     let continued_by = if let Some(Verdict::Continued(next)) = &record.verdict { Some(next.clone()) } else { None };
-    let PlanItem { href, review_url, title, .. } = plan_item(config, &cluster.name, record);
+    let PlanItem { href, review_url, title, urgent, waiting_for, .. } = plan_item(config, cluster, record, now);
     PlanView {
         href,
         review_url,
         title,
+        urgent,
+        waiting_for,
         request: requests::show(&record.request).map(Box::new),
         starts_on_approval: record.starts_on_approval(),
         start_failure: record.start_failure.clone().filter(|_| record.is_open()),
@@ -248,7 +253,7 @@ pub fn plan_path(cluster: &ClusterName, plan: &PlanId) -> String {
 }
 
 /// Builds a plan's list entry. Its title names shards by the address that their primary had at planning time.
-pub fn plan_item(config: &ServerConfig, cluster: &ClusterName, record: &PlanRecord) -> PlanItem {
+pub fn plan_item(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, now: Instant) -> PlanItem {
     let plan = &record.plan;
     let address = |id: &ShardId| Some(plan.nodes.get(id)?.first()?.address.to_string());
     let name = |id: &ShardId| address(id).unwrap_or_else(|| ShortIds::of([id.as_str()]).show(id.as_str()).to_owned());
@@ -259,11 +264,13 @@ pub fn plan_item(config: &ServerConfig, cluster: &ClusterName, record: &PlanReco
     let others = plan.body.actions.iter().filter(|action| action.kind.ranges().is_empty());
     let others: Vec<ActionView> = others.map(Into::into).collect();
     PlanItem {
-        href: plan_path(cluster, &plan.id),
-        review_url: config.public_url.clone().unwrap_or_default() + &review_path(cluster, &plan.id),
+        href: plan_path(&cluster.name, &plan.id),
+        review_url: config.public_url.clone().unwrap_or_default() + &review_path(&cluster.name, &plan.id),
         summary: (&plan.body).into(),
         required_acks: plan.required_acks().collect(),
         starts_on_approval: record.starts_on_approval(),
+        urgent: record.is_urgent,
+        waiting_for: wait(cluster, record, now),
         shortfalls: shortfalls(record),
         title: plan_title(&(&plan.intent).into(), plan.reverts.as_ref(), &others, name, node_name),
         id: plan.id.clone(),
@@ -281,8 +288,18 @@ pub fn plan_item(config: &ServerConfig, cluster: &ClusterName, record: &PlanReco
     }
 }
 
+/// Describes what a plan waits for. Names nodes by their addresses.
+fn wait(cluster: &Cluster, record: &PlanRecord, now: Instant) -> Option<WaitView> {
+    let mut wait = cluster.find_wait(record, now)?;
+    if record.start_delay.is_some() || record.rollout.as_ref().is_some_and(|rollout| rollout.cause.is_some()) {
+        wait.message = Addresses::of_topology(&cluster.planned_topology()).replace_ids(&wait.message);
+    }
+    Some(wait.into())
+}
+
 /// Builds the rollout view with the actions that match `filter`.
 pub fn rollout(
+    cluster: &Cluster,
     record: &PlanRecord,
     rollout: &Rollout,
     now: Instant,
@@ -293,10 +310,14 @@ pub fn rollout(
     let progress = ProgressBody::new(&plan.body, rollout);
     let begun = progress.actions_done + progress.actions_in_flight + progress.actions_failed;
     let is_pending = rollout.state == RolloutState::Running && progress.actions_total > begun;
-    let next_window_at = opens_at(&plan.limits.windows, now).filter(|_| is_pending).map(Into::into);
+    let next_window_at = opens_at(record.windows(), now).filter(|_| is_pending).map(Into::into);
     let actions = plan.body.actions.iter().map(|action| RolloutAction::new(action, rollout)).filter(filter).collect();
+    let waiting_for = wait(cluster, record, now);
+    // Nobody knows how long the work takes that goes first.
+    let eta_seconds = eta_seconds.filter(|_| !waiting_for.as_ref().is_some_and(WaitView::is_for_turn));
     RolloutView {
         plan: plan.id.clone(),
+        waiting_for,
         state: rollout.state,
         cause: CauseView::of_rollout(rollout),
         unhealthy_nodes: Vec::new(),

@@ -13,8 +13,8 @@ use slotkeeper_core::domain::{
 
 use super::sessions::{Account, AccountId};
 use super::{
-    AuditHead, Change, Derivation, Edit, IdempotencyCache, Members, Nodes, Ownership, Previous, Request, Shards,
-    StateVersion, Transitions, UndoLog, Versioned,
+    AuditHead, Change, Derivation, Edit, FollowUp, IdempotencyCache, Interruption, Members, Nodes, Ownership, Previous,
+    Request, Shards, StateVersion, Transitions, UndoLog, Versioned,
 };
 
 /// Maximum number of clusters.
@@ -82,6 +82,8 @@ pub struct Cluster {
     pub generation: Generation,
     /// The second part of the topology version. It increases with each topology change that clients can see.
     pub epoch: Epoch,
+    /// The last epoch in which a node or a shard has changed, and not only the owner of a slot.
+    pub members_epoch: Epoch,
     /// The revision that `If-Match` is compared with. Driver changes, policy changes and imports increment it.
     pub revision: u64,
     /// The highest revision of any removed node or shard. Revisions of new nodes and shards start above this value, so
@@ -105,12 +107,15 @@ pub struct Cluster {
     /// The ownership numbers of a cache cluster.
     #[serde(default, skip_serializing_if = "Ownership::is_unused")]
     pub ownership: Ownership,
-    /// Plans by id, including finished ones. At most one is running.
+    /// Plans by id, including finished ones.
     pub plans: SharedMap<PlanId, Arc<PlanRecord>>,
     /// Number of plans ever proposed: the next record's `sequence`.
     pub plans_proposed: u64,
-    /// The plan whose rollout is in progress.
+    /// The plan whose rollout has its turn. No other may act on the nodes.
     pub active: Option<PlanId>,
+    /// The rollouts that have yielded to urgent work. The last one continues first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub interrupted: Vec<Interruption>,
     /// The values that the changes of the running plan have replaced.
     pub undo: UndoLog,
     /// New Redis nodes, new cache replicas of shards with slots, and replicas of a `manual` cluster that lack a copy.
@@ -181,6 +186,8 @@ pub struct PlanRecord {
     pub derivation: Arc<Derivation>,
     /// The effect of the derived changes at the time of the proposal.
     pub edits: Arc<Vec<Edit>>,
+    /// Whether the plan goes before other rollouts. See [`Cluster::is_urgent`].
+    pub is_urgent: bool,
     /// The earlier plans of the same request, oldest first.
     pub earlier: Vec<PlanId>,
     /// The changes that were undone when the plan ended.
@@ -201,9 +208,9 @@ pub struct PlanRecord {
     /// Why that start was refused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_failure: Option<String>,
-    /// Whether the leader has paused the rollout to plan a failover, and nobody has steered it since.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_paused_for_failover: bool,
+    /// Why the leader cannot start the plan yet, although it keeps trying.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start_delay: Option<String>,
     /// The rollout, once started.
     pub rollout: Option<Rollout>,
     /// What the leader has found after the rollout, or when the plan became unnecessary.
@@ -442,6 +449,7 @@ impl PlanRecord {
     ) -> Self {
         Self {
             digest: Digest::of_plan(&plan),
+            is_urgent: !derivation.follows_rollout && planned.is_urgent(&plan.body),
             plan,
             sequence: planned.plans_proposed,
             revision: 1,
@@ -457,7 +465,7 @@ impl PlanRecord {
             superseded_by: None,
             start_by: None,
             start_failure: None,
-            is_paused_for_failover: false,
+            start_delay: None,
             rollout: None,
             verdict: None,
         }
@@ -481,12 +489,24 @@ impl PlanRecord {
         self.start_by.is_some() && self.is_open()
     }
 
-    /// Returns when the last overlap of the cache moves in flight ends.
+    /// Returns when the request is planned again after the rollout, if at all.
+    #[must_use]
+    pub fn follow_up(&self) -> Option<FollowUp> {
+        self.derivation.expectation.as_ref()?.follow_up
+    }
+
+    /// Whether the plan waits for the leader to start it.
+    #[must_use]
+    pub fn is_queued(&self) -> bool {
+        self.state == PlanState::Approved && self.start_by.is_some()
+    }
+
+    /// Returns when the last overlap of the rollout's cache moves ends.
     #[must_use]
     pub fn find_overlap_end(&self) -> Option<Instant> {
         let rollout = self.rollout.as_ref().filter(|_| !self.plan.driver.capabilities().moves_data)?;
-        let begun = rollout.in_flight().map(|id| rollout.actions[&id].since).max()?;
-        Some(begun.plus_ms(self.plan.limits.overlap_ms))
+        let begun = rollout.in_flight().map(|id| rollout.actions[&id].since).max();
+        begun.map(|begun| begun.plus_ms(self.plan.limits.overlap_ms)).max(rollout.overlap_ends_at)
     }
 }
 

@@ -15,7 +15,7 @@ use super::{Credential, Derivation, Precondition, Request, Source};
 
 /// The lowest command version that this build supports. It also numbers the format of stores and backups, and the peer
 /// protocol. Raise it for an incompatible change to any of them: the data and members of other builds are then refused.
-pub const BASE_VERSION: u16 = 10;
+pub const BASE_VERSION: u16 = 11;
 
 /// The highest command version that this build supports. The behavior of a released version must never change.
 pub const COMMAND_VERSION: u16 = BASE_VERSION;
@@ -185,6 +185,15 @@ pub enum Op {
         plan: PlanId,
         /// Why the start was refused. The leader then makes no further attempt.
         failure: Option<String>,
+    },
+    /// Record why the leader cannot start a plan yet, and keeps trying.
+    DelayStart {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The plan id.
+        plan: PlanId,
+        /// Why the last attempt failed.
+        reason: String,
     },
     /// Remove drained nodes that need no plan, and remember them for a repetition of the request.
     RemoveDrained {
@@ -827,7 +836,7 @@ impl Op {
             Self::Approve { .. } => "plan.approve",
             Self::Reject { .. } => "plan.reject",
             Self::Withdraw { .. } => "plan.withdraw",
-            Self::ScheduleStart { .. } => "plan.schedule",
+            Self::ScheduleStart { .. } | Self::DelayStart { .. } => "plan.schedule",
             Self::RemoveDrained { .. } => "node.remove",
             Self::Start { .. } | Self::Maintain { step: MaintenanceStep::Start, .. } => "rollout.start",
             Self::Steer { verb, .. } => match verb {
@@ -903,6 +912,7 @@ impl Op {
             | Self::Reject { cluster, .. }
             | Self::Withdraw { cluster, .. }
             | Self::ScheduleStart { cluster, .. }
+            | Self::DelayStart { cluster, .. }
             | Self::RemoveDrained { cluster, .. }
             | Self::Start { cluster, .. }
             | Self::Steer { cluster, .. }
@@ -996,6 +1006,7 @@ impl Op {
             | Self::ReportElection { .. } => Some(Permission::Move),
             Self::InTerm { what, .. } => what.permission(),
             Self::Block { .. }
+            | Self::DelayStart { .. }
             | Self::SetCause { .. }
             | Self::Warn { .. }
             | Self::ReportHealth { .. }

@@ -18,6 +18,7 @@ mod request;
 mod restore;
 mod sessions;
 mod transitions;
+mod turns;
 mod undo;
 mod view;
 
@@ -44,4 +45,5 @@ pub use request::{
 pub use restore::Restoration;
 pub use sessions::{Account, AccountId, Credential, Source};
 pub use transitions::{StateChange, Transition, Transitions};
+pub use turns::{Interruption, Precedence};
 pub use undo::{Edit, ShardSettings, UndoLog};

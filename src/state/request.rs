@@ -187,6 +187,10 @@ pub struct Derivation {
     pub changes: Vec<Change>,
     /// What the leader verifies after the rollout. If `None`, the result of the rollout is the verdict.
     pub expectation: Option<Expectation>,
+    /// Whether a follow-up starts once it is approved.
+    pub starts_follow_up: bool,
+    /// Whether the plan was made for the cluster that an unfinished rollout will leave.
+    pub follows_rollout: bool,
 }
 
 /// The plan from which a new one follows.
@@ -212,8 +216,6 @@ pub struct Expectation {
     pub removes_nodes: bool,
     /// The part of the request that can be planned only after the rollout.
     pub follow_up: Option<FollowUp>,
-    /// Whether the plan for that part starts once it is approved.
-    pub starts_follow_up: bool,
 }
 
 /// When a request is planned again after a rollout.

@@ -44,10 +44,10 @@ impl State {
             });
             cluster.generation = raised;
             self.generation_high = self.generation_high.max(raised);
-            let active = cluster.active.clone().and_then(|id| cluster.plans.get_mut(&id));
-            if let Some(record) = active.map(Arc::make_mut)
-                && let Some(rollout) = &mut record.rollout
-            {
+            let running: Vec<_> = cluster.list_rollouts().map(|record| record.plan.id.clone()).collect();
+            for id in &running {
+                let record = Arc::make_mut(cluster.plans.get_mut(id).expect("the plan is running"));
+                let rollout = record.rollout.as_mut().expect("a running plan has a rollout");
                 // Pause a running rollout. One that is aborting or rolling back keeps its state, but the `restored`
                 // flag suspends it until an operator resumes it.
                 if matches!(rollout.state, RolloutState::Running | RolloutState::Pausing) {
@@ -55,7 +55,6 @@ impl State {
                 }
                 rollout.restored = true;
                 rollout.cause = None;
-                record.is_paused_for_failover = false;
                 record.revision += 1;
                 events
                     .push(AuditEvent::RolloutSuspended { cluster: cluster.name.clone(), plan: record.plan.id.clone() });

@@ -76,6 +76,12 @@ impl PlanRecord {
             _ => false,
         })
     }
+
+    /// Whether the plan changes this node, or has an action for it.
+    #[must_use]
+    pub fn involves_node(&self, id: &NodeId) -> bool {
+        self.changes_node(id) || self.plan.body.actions.iter().any(|action| action.kind.nodes().contains(&id))
+    }
 }
 
 impl Cluster {

@@ -53,6 +53,12 @@ impl Cluster {
             .is_some_and(|rollout| rollout.in_flight().any(|id| rollout.actions[&id].fence > Some(before.version())));
         let changed = has_new_claim || !self.has_same_topology(before);
         self.epoch = Epoch(before.epoch.0 + u64::from(changed));
+        let has_same_members = self.nodes.is_same(&before.nodes)
+            && self.shards.is_same(&before.shards)
+            && self.unjoined.is_same(&before.unjoined);
+        if changed && !has_same_members {
+            self.members_epoch = self.epoch;
+        }
         changed
     }
 

@@ -175,7 +175,8 @@ def test_dead_node_takes_priority_over_a_rollout(fleet, victim, mode):
         fleet.roll_out("plan", "create", "--drain", dead, "--lost")
     eventually(lambda: set(owners(cache)) == set(nodes))
     assert dead not in map(cache.topology.previous_node, range(16384))
-    assert fleet.cli("rollout", "show", scale_out)["state"] == "aborted"
+    eventually(lambda: fleet.cli("cluster", "show")["active_plan"] == scale_out)
+    assert fleet.cli("rollout", "show", scale_out)["state"] == "running"
 
 
 def test_overlaps_between_healthy_nodes_survive_a_failover(fleet):

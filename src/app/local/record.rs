@@ -48,7 +48,7 @@ fn summarize(cluster: &Cluster, dir: &Path) -> LocalRecord {
     });
     LocalRecord {
         dir: dir.to_owned(),
-        has_unfinished_rollout: cluster.active.is_some(),
+        has_unfinished_rollout: cluster.has_rollout(),
         zones: topology.nodes().filter_map(|node| Some((node.id.clone(), node.zone.clone()?))).collect(),
         weights: weights.collect(),
     }

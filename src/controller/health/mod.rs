@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use slotkeeper_core::domain::{
-    Address, ClusterName, FailoverMode, Goal, HealthStatus, Node, NodeId, NodeState, Plan, PlanId, Shard, ShardId,
-    ShardState, Version,
+    Address, ClusterName, FailoverMode, Goal, HealthStatus, Node, NodeId, NodeState, Plan, Shard, ShardId, ShardState,
+    Version,
 };
 use slotkeeper_driver::health::{ProbeError, Prober, contains_server};
 use tokio::time::{Instant, sleep_until};
@@ -19,7 +19,7 @@ use self::tracker::HealthTracker;
 use super::nodes::fitness::{Role, check_servers};
 use super::planning::draft::draft;
 use super::planning::task::{Strategy, Task};
-use super::{Caller, Change, Cluster, ControlError, Controller, Op, SteerVerb};
+use super::{Caller, Change, Cluster, ControlError, Controller, Op};
 use crate::state::{Edit, UndoLog};
 
 /// Maximum number of concurrent probes per cluster. Also the maximum number of status changes in one log entry.
@@ -157,8 +157,6 @@ impl HealthChecker {
         let failed = self.tracker.failed_nodes(&cluster);
         if failed.iter().any(|node| self.needs_failover(&cluster, node)) {
             self.eject(&cluster, &failed).await
-        } else if let Some(record) = cluster.active_plan().filter(|record| record.is_paused_for_failover) {
-            self.resume(&record.plan.id).await
         } else if cluster.is_idle() {
             self.readmit(&cluster).await
         } else {
@@ -176,8 +174,9 @@ impl HealthChecker {
         let has_slots = cluster.table.count_of(&shard.id) > 0;
         if cluster.policy.health.failover == FailoverMode::Automatic {
             // A rollout whose target has died before its first move would keep all later requests waiting.
-            let mut actions = cluster.active_plan().into_iter().flat_map(|record| &record.plan.body.actions);
-            return has_slots || actions.any(|action| action.kind.target() == Some(&shard.id));
+            let mut actions = cluster.list_rollouts().flat_map(|record| &record.plan.body.actions);
+            let is_target = actions.any(|action| action.kind.target() == Some(&shard.id));
+            return has_slots || is_target && shard.state == ShardState::Active;
         }
         let is_proposed = self.proposed.contains(node)
             || cluster.open_failover().is_some_and(|open| open.changes_node(node))
@@ -188,32 +187,16 @@ impl HealthChecker {
     async fn eject(&mut self, cluster: &Cluster, failed: &BTreeSet<NodeId>) -> Result<(), ControlError> {
         let caller =
             failover_caller("failover of", cluster, failed.iter().filter(|id| self.needs_failover(cluster, id)));
-        // Plan the failover before pausing the rollout, so that the rollout keeps running if planning fails.
-        let mut op = self.plan_ejection(&caller, cluster, failed)?;
-        if self.controller.rollouts().stop_moves(&caller, cluster).await? {
-            op = self.plan_ejection(&caller, &*self.controller.cluster(&self.cluster)?, failed)?;
-        }
+        let op = self.plan_ejection(&caller, cluster, failed)?;
         self.submit(&caller, op).await?;
         self.proposed.extend(failed.iter().cloned());
         Ok(())
     }
 
-    /// Resumes a rollout that was paused for a failover which did not follow, for example because the leader changed.
-    async fn resume(&self, plan: &PlanId) -> Result<(), ControlError> {
-        let caller = Caller { reason: Some("no failover is needed".to_owned()), ..Caller::system("failover") };
-        let op = Op::Steer {
-            cluster: self.cluster.clone(),
-            plan: plan.clone(),
-            verb: SteerVerb::Resume,
-            acks: BTreeSet::new(),
-        };
-        self.controller.submit_in(self.term, &caller, op).await.map(drop)
-    }
-
     /// Builds the operation that marks each failed primary as lost. Its replicas that are not healthy are marked too,
     /// so that the plan does not promote them.
     fn plan_ejection(&self, caller: &Caller, cluster: &Cluster, failed: &BTreeSet<NodeId>) -> Result<Op, ControlError> {
-        let base = cluster.failover_base()?;
+        let base = cluster.at_interruption();
         let is_affected = |shard: &&Shard| {
             failed.contains(&shard.primary) && (shard.state == ShardState::Active || base.table.count_of(&shard.id) > 0)
         };

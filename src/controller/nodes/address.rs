@@ -147,7 +147,7 @@ pub(in crate::controller) async fn verify_address(
 async fn is_same_server(nodes: &dyn NodeAdmin, before: &Cluster, after: &Cluster, node: &Node) -> bool {
     // A running plan joins only the address that was approved, so its new nodes cannot be verified elsewhere.
     let topology =
-        |cluster: &Cluster| if cluster.active.is_some() { cluster.topology() } else { cluster.planned_topology() };
+        |cluster: &Cluster| if cluster.has_rollout() { cluster.topology() } else { cluster.planned_topology() };
     let before = topology(before);
     let after = topology(after);
     let (old, new) = join(nodes.survey(&before, Depth::Full), nodes.survey(&after, Depth::Full)).await;

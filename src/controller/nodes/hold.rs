@@ -33,7 +33,7 @@ impl Drop for Lingering {
 /// Requests the hold if `cluster` has a rollout or a maintenance, and its driver can hold it.
 #[must_use]
 pub fn hold_if_busy(controller: &Controller, cluster: &Cluster) -> Option<Hold> {
-    let rollout = cluster.active_plan().and_then(|record| record.rollout.as_ref());
+    let rollout = cluster.first_rollout().and_then(|record| record.rollout.as_ref());
     let plan = rollout.filter(|rollout| !rollout.restored).map(|rollout| &rollout.plan);
     (plan.is_some() || !cluster.maintenance.is_empty()).then(|| request_hold(controller, cluster, plan))?
 }

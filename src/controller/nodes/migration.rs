@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use slotkeeper_core::domain::{
-    ActionKind, ActionState, Address, Condition, FindingCode, NodeFacts, NodeId, NodeRepair, PlanBody, Rollback,
-    RolloutState, Route, RouteError, ShardId, Slot, SlotSet, Timing,
+    ActionKind, ActionState, Address, Condition, FindingCode, NodeFacts, NodeId, NodeRepair, PlanBody, PlanId,
+    Rollback, RolloutState, Route, RouteError, ShardId, Slot, SlotSet, Timing,
 };
 use slotkeeper_driver::NodeAdmin;
 use slotkeeper_driver::nodes::Survey;
@@ -43,10 +43,14 @@ impl Nodes<'_> {
     }
 }
 
-/// Returns why the slots that the active rollout has moved cannot move back.
-pub(in crate::controller) async fn rollback_error(controller: &Controller, cluster: &Cluster) -> Option<RouteError> {
+/// Returns why the slots that the rollout of `plan` has moved cannot move back.
+pub(in crate::controller) async fn rollback_error(
+    controller: &Controller,
+    cluster: &Cluster,
+    plan: &PlanId,
+) -> Option<RouteError> {
     let inspector = controller.nodes().inspector(cluster.driver)?;
-    let record = cluster.active_plan()?;
+    let record = cluster.plans.get(plan)?;
     let rollout = record.rollout.as_ref()?;
     // While the rollout is running, count unstarted actions too: they can start before the rollback is committed.
     let is_running = rollout.state == RolloutState::Running;

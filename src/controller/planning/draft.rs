@@ -10,7 +10,7 @@ use slotkeeper_driver::drift::COVERED_MAX;
 use slotkeeper_planner::{self as planner, AssemblyInput, EtaInput, Facts, Input, ReviewInput, Roles};
 
 use super::revert::plan_revert;
-use super::roles::{has_disk_error, joins, order_removals, order_replica_moves, promote_placed, promotions};
+use super::roles::{has_disk_error, joins, order_removals, order_replica_moves, promote_placed, promotions, will_join};
 use super::scope::{Scope, find_scope};
 use super::task::{NodeActions, Strategy, Task};
 use super::{history, recovery};
@@ -53,8 +53,8 @@ pub fn draft(
 ) -> Result<Draft, ControlError> {
     let mut limits = task.limits.clone().unwrap_or_else(|| cluster.policy.limits.clone());
     limits.validate().map_err(|invalid| Rejection::invalid("limits", &invalid))?;
-    let shards: Vec<Shard> = cluster.shards.values().map(|shard| shard.value.clone()).collect();
     let lost = lost_shards(cluster);
+    let shards = list_shards(cluster, &lost);
     // A cache plan that only assigns slots without a live owner needs no throttling, so it uses the maximum
     // `slots_per_move`. Predict whether this is such a plan. If the prediction is wrong, the planner runs again below.
     let large_actions = task.limits.is_none() && may_be_unpaced(cluster, &task.strategy, &lost);
@@ -100,6 +100,13 @@ pub fn draft(
         facts,
     });
     checks.retain(|check| is_relevant(&task.strategy, check.name));
+    if cluster.has_rollout() {
+        // These describe the work that the interrupted rollout has left to do.
+        checks.retain(|check| !matches!(check.name, FindingCode::OffBalance | FindingCode::NotEmptied));
+    }
+    if !task.follows_rollout && cluster.is_urgent(&body) && !body.has_moves() {
+        checks.retain(|check| check.name != FindingCode::TimeWindows);
+    }
     let auto_approved = cluster.is_small_plan(&body) && !checks.iter().any(|check| check.needs_ack);
     let predecessor = cluster.find_predecessor(task.previous.as_ref());
     let plan = Plan {
@@ -122,6 +129,19 @@ pub fn draft(
     };
     check_size(&plan, cluster.nodes.len())?;
     Ok(Draft { plan: Some(plan), no_plan_reason: None })
+}
+
+/// Returns the shards as the planner sees them. One that an interrupted rollout has yet to join can inherit no slots.
+fn list_shards(cluster: &Cluster, lost: &BTreeSet<ShardId>) -> Vec<Shard> {
+    let mut shards: Vec<Shard> = cluster.shards.values().map(|shard| shard.value.clone()).collect();
+    if cluster.has_rollout() && !lost.is_empty() {
+        for shard in &mut shards {
+            if !cluster.has_joined(&shard.primary) && !will_join(cluster, &shard.primary) {
+                shard.weight = Weight::ZERO;
+            }
+        }
+    }
+    shards
 }
 
 /// Runs the planner and the verifier that the strategy needs.
@@ -428,7 +448,7 @@ pub fn lost_shards(cluster: &Cluster) -> BTreeSet<ShardId> {
 /// Summarizes the plan for its reviewers: its goal, and the shards that it adds, drains or reweights.
 fn describe_intent(cluster: &Cluster, task: &Task, scope: Scope) -> Intent {
     let changes = &task.difference.changes;
-    let (add, drain) = match task.strategy {
+    let (mut add, mut drain) = match task.strategy {
         Strategy::Resize | Strategy::Rebalance(_) => (list_added_shards(cluster, task), list_draining_shards(cluster)),
         Strategy::MoveSlots(_) => (list_added_shards(cluster, task), Vec::new()),
         Strategy::Recovery { .. } => {
@@ -440,6 +460,11 @@ fn describe_intent(cluster: &Cluster, task: &Task, scope: Scope) -> Intent {
             (Vec::new(), Vec::new())
         }
     };
+    if cluster.has_rollout() {
+        let is_own = |id: &ShardId| cluster.changes_nodes_of(&cluster.shards[id].value);
+        add.retain(|(id, _)| is_own(id));
+        drain.retain(|id| is_own(id) && cluster.is_lost(&cluster.shards[id].value.primary));
+    }
     let mut weights = BTreeMap::new();
     for change in changes {
         if let Change::SetShard { shard, weight: Some(weight), .. } = change {

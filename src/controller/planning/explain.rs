@@ -34,7 +34,7 @@ pub fn explain_plan(cluster: &Cluster, plan: &PlanId, subject: &Subject) -> Resu
 #[must_use]
 pub fn explain_slot(cluster: &Cluster, slot: Slot) -> Explanation {
     let owner = cluster.table.owner(slot).cloned();
-    let record = cluster.active_plan().or_else(|| cluster.open_plans().max_by_key(|open| open.sequence));
+    let record = cluster.first_rollout().or_else(|| cluster.open_plans().max_by_key(|open| open.sequence));
     let mut because = vec![match &owner {
         None => format!("slot {slot} has no owner"),
         Some(owner) => {

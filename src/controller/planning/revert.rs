@@ -21,7 +21,8 @@ pub fn plan_revert(
     let mut original = record.plan.body.clone();
     original.actions.clear();
     if let Some(rollout) = &record.rollout {
-        for part in record.plan.body.actions.iter().filter_map(|action| rollout.completed_part(action)) {
+        let reversible = record.plan.body.actions.iter().filter(|action| !rollout.is_obsolete(action.id));
+        for part in reversible.filter_map(|action| rollout.completed_part(action)) {
             original.actions.push(part.into_owned());
         }
     }
@@ -73,7 +74,8 @@ fn describe_unreturned_slot(cluster: &Cluster, original: &PlanBody, revert: &Pla
 /// cannot move to another shard while it is a primary.
 fn revert_roles(cluster: &Cluster, record: &PlanRecord) -> Vec<Vec<ActionKind>> {
     let Some(rollout) = &record.rollout else { return Vec::new() };
-    let done = |action: &&Action| rollout.state_of(action.id) == Some(ActionState::Done);
+    let done =
+        |action: &&Action| rollout.state_of(action.id) == Some(ActionState::Done) && !rollout.is_obsolete(action.id);
     let is_active = |node: &NodeId| rank(cluster, node) == Rank::Active;
     let invert = |(shard, from, to): (&ShardId, &NodeId, &NodeId)| {
         is_active(from).then(|| ActionKind::Promote { shard: shard.clone(), from: to.clone(), to: from.clone() })

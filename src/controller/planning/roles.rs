@@ -90,7 +90,11 @@ pub fn joins(cluster: &Cluster) -> Vec<Vec<ActionKind>> {
 }
 
 /// Returns whether the next plan joins this unjoined node: it is active, or an active replica needs it as its primary.
+/// An interrupted rollout joins its nodes itself.
 pub fn will_join(cluster: &Cluster, node: &NodeId) -> bool {
+    if cluster.has_rollout() && !cluster.changes_node(node) {
+        return false;
+    }
     let shard = &cluster.shard_of(node).expect("every node is in a shard").value;
     rank(cluster, node) == Rank::Active || shard.primary == *node && shard.state == ShardState::Active
 }
@@ -100,7 +104,11 @@ pub fn will_join(cluster: &Cluster, node: &NodeId) -> bool {
 /// then a healthy one, and then the most up-to-date one. A replica that moves to another shard is no candidate.
 pub fn promotions(cluster: &Cluster, facts: Option<&Facts>, replica_moves: &[(NodeId, ShardId)]) -> Vec<ActionKind> {
     let shards = cluster.shards.values().map(|shard| &shard.value);
+    // An interrupted rollout replaces the primaries that it drains itself.
+    let is_concerned =
+        |shard: &&Shard| !cluster.has_rollout() || cluster.is_lost(&shard.primary) || cluster.changes_nodes_of(shard);
     shards
+        .filter(is_concerned)
         .filter_map(|shard| {
             let is_healthy = |node: &NodeId| cluster.health_status(node) == HealthStatus::Healthy;
             let fitness = |node: &&NodeId| {

@@ -6,7 +6,7 @@ use slotkeeper_core::domain::{Goal, NodeId, NodeState, Plan, PlanState, Resize, 
 use slotkeeper_planner::{self as planner, Input, PlanError};
 
 use super::task::{Strategy, Task};
-use crate::controller::{Change, Cluster};
+use crate::controller::{Change, Cluster, FollowUp, PlanRecord};
 use crate::state::{Edit, ShardSettings};
 
 /// The limit on the moves of a plan.
@@ -24,16 +24,26 @@ pub struct Scope {
 
 /// Returns the scope of `task`, whose changes must already be applied to `cluster`.
 pub fn find_scope(cluster: &Cluster, input: &Input<'_>, task: &Task) -> Result<Scope, PlanError> {
+    if cluster.has_rollout() {
+        // The plan interrupts a rollout, whose moves it must leave alone. It only gives owners to unserved slots.
+        let unserved = count_lost_slots(cluster, input);
+        let goal = Some(Goal::Budget { max_moves: unserved });
+        return Ok(Scope { goal, shards: Some(Resizes::new()), keeps_slots: unserved == 0, note: None });
+    }
     match task.strategy {
         Strategy::Rebalance(goal) => Ok(Scope { goal: Some(goal), ..Scope::default() }),
         Strategy::Recovery { .. } => {
             // This budget covers the slots of the lost shards and no others.
-            let max_moves = input.lost.iter().map(|shard| cluster.table.count_of(shard)).sum();
+            let max_moves = count_lost_slots(cluster, input);
             Ok(Scope { goal: Some(Goal::Budget { max_moves }), ..Scope::default() })
         }
         Strategy::MoveSlots(_) => Ok(Scope { shards: Some(Resizes::new()), ..Scope::default() }),
         _ => find_resized_shards(cluster, input, task),
     }
+}
+
+fn count_lost_slots(cluster: &Cluster, input: &Input<'_>) -> u32 {
+    input.lost.iter().map(|shard| cluster.table.count_of(shard)).sum()
 }
 
 fn find_resized_shards(cluster: &Cluster, input: &Input<'_>, task: &Task) -> Result<Scope, PlanError> {
@@ -82,7 +92,8 @@ fn find_continued(cluster: &Cluster, task: &Task, requested: &Resizes) -> Resize
     resizes.collect()
 }
 
-/// Returns the shards whose growth an abort has stopped, and that no later plan has brought to their size.
+/// Returns the shards whose growth an abort or urgent work has cut short, and that no later plan has brought to their
+/// size.
 fn find_stopped_growth(cluster: &Cluster) -> Resizes {
     let mut records: Vec<_> = cluster.plans.values().collect();
     records.sort_by_key(|record| record.sequence);
@@ -91,6 +102,9 @@ fn find_stopped_growth(cluster: &Cluster) -> Resizes {
         let intent = &record.plan.intent;
         match (record.state, &intent.scope) {
             (PlanState::Aborted, _) => stopped.extend(list_growing_shards(cluster, &record.plan)),
+            (PlanState::Succeeded, _) if is_cut_short(record) => {
+                stopped.extend(list_growing_shards(cluster, &record.plan));
+            }
             (PlanState::Succeeded | PlanState::CompletedWithDataLoss, Some(resized)) => {
                 stopped.retain(|id, _| !resized.contains_key(id));
             }
@@ -101,6 +115,13 @@ fn find_stopped_growth(cluster: &Cluster) -> Resizes {
         }
     }
     stopped
+}
+
+/// Returns whether the plan has moved fewer slots than its request needs, because it has interrupted another rollout
+/// or was interrupted itself.
+fn is_cut_short(record: &PlanRecord) -> bool {
+    let has_obsolete_actions = record.rollout.as_ref().is_some_and(|rollout| !rollout.obsolete.is_empty());
+    record.follow_up() == Some(FollowUp::Remainder) && (record.is_urgent || has_obsolete_actions)
 }
 
 /// Returns the shards that `plan` was to fill, and that still have the weight for which it did so.

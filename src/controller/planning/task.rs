@@ -17,6 +17,8 @@ pub struct Task {
     pub statistics: Option<Arc<Statistics>>,
     pub reason: String,
     pub previous: Option<Previous>,
+    /// Whether the plan is for the cluster that the unfinished rollouts will leave, instead of the present one.
+    pub follows_rollout: bool,
 }
 
 /// How the actions of a plan are found.
@@ -87,7 +89,15 @@ impl Task {
     /// Creates a task with the limits of the policy.
     pub fn new(strategy: Strategy, changes: Vec<Change>) -> Self {
         let difference = Difference { changes, ..Difference::default() };
-        Self { strategy, difference, limits: None, statistics: None, reason: String::new(), previous: None }
+        Self {
+            strategy,
+            difference,
+            limits: None,
+            statistics: None,
+            reason: String::new(),
+            previous: None,
+            follows_rollout: false,
+        }
     }
 
     /// Returns the plan that the new one supersedes.

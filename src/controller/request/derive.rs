@@ -2,7 +2,7 @@
 
 use slotkeeper_core::domain::{Goal, Rejection, ShardId, ShardRef, SlotMove};
 
-use super::{Attempt, StartMode, relate};
+use super::{Attempt, relate};
 use crate::controller::planning::revert;
 use crate::controller::planning::task::{Difference, Strategy, Task};
 use crate::controller::{
@@ -41,8 +41,9 @@ impl Attempt<'_> {
         if let Strategy::Rebalance(Goal::BalanceLoad { metric, .. }) = task.strategy
             && task.statistics.is_none()
         {
-            cluster.ensure_no_rollout()?;
-            task.statistics = self.controller.nodes().read_statistics(cluster, metric).await?;
+            // The keys of a slot are with its present owner, whichever cluster the plan is for.
+            let present = self.controller.cluster(&cluster.name)?;
+            task.statistics = self.controller.nodes().read_statistics(&present, metric).await?;
         }
         Ok(task)
     }
@@ -65,22 +66,33 @@ impl Attempt<'_> {
             Some(Previous::Refreshed(_) | Previous::Finished(_)) => {
                 limits = limits.map(|limits| limits.within(&cluster.policy.limits));
             }
-            None => {}
+            None => {
+                let replaced = relate::find_replaced_list(cluster, self.caller, &submission.request);
+                previous = replaced.map(|open| Previous::Amended(open.plan.id.clone()));
+            }
         }
         let statistics = submission.statistics.clone();
-        Ok(Task { strategy, difference, limits, statistics, reason: submission.reason.clone(), previous })
+        Ok(Task {
+            strategy,
+            difference,
+            limits,
+            statistics,
+            reason: submission.reason.clone(),
+            previous,
+            follows_rollout: false,
+        })
     }
 
-    /// Returns what the leader verifies after the rollout, or `None` if it cannot observe the nodes.
-    pub(super) fn derive_expectation(self, cluster: &Cluster, difference: &Difference) -> Option<Expectation> {
-        if !cluster.driver.capabilities().observes_nodes && !cluster.policy.health.is_enabled() {
+    /// Returns what the leader verifies after the rollout, or `None` if it has nothing to do then.
+    pub(super) fn derive_expectation(cluster: &Cluster, difference: &Difference) -> Option<Expectation> {
+        let can_observe = cluster.driver.capabilities().observes_nodes || cluster.policy.health.is_enabled();
+        if !can_observe && difference.follow_up.is_none() {
             return None;
         }
         Some(Expectation {
             nodes: difference.listed.clone(),
             follow_up: difference.follow_up,
             removes_nodes: !difference.node_actions.removals.is_empty(),
-            starts_follow_up: self.submission.start == StartMode::OnApproval,
             ..Expectation::default()
         })
     }

@@ -70,6 +70,15 @@ impl Attempt<'_> {
     /// Applies the changes of a task that needs no action, and removes the nodes that it drains, such as a cache's
     /// replica. `drafted` has the cluster for which no plan was needed, and the reason.
     pub(super) async fn apply_at_once(self, task: &Task, drafted: ChangeResult) -> Result<ChangeResult, ControlError> {
+        if task.follows_rollout {
+            // Unless only the rest of a finished plan is left, the result depends on how the rollout ends. Without a
+            // plan, the request cannot wait for that.
+            let is_rest = matches!(task.previous, Some(Previous::Finished(_))) && task.difference.changes.is_empty();
+            if is_rest {
+                return Ok(drafted);
+            }
+            drafted.cluster.ensure_no_rollout()?;
+        }
         // A revert undrains nodes only so that they can take something back.
         if let Strategy::Revert(_) = task.strategy {
             return Ok(drafted);
@@ -77,12 +86,11 @@ impl Attempt<'_> {
         let ChangeResult { cluster, no_plan_reason, .. } = drafted;
         let changes = task.difference.changes.clone();
         let after = cluster.with_changes(&changes)?;
-        after.ensure_no_rollout()?;
         check_no_move_is_due(&after, task, no_plan_reason.as_deref().unwrap_or_default())?;
         let nodes = list_removable(&after, task);
         let removals: Vec<_> =
             nodes.iter().map(|node| Change::RemoveNode { node: node.clone(), if_match: None }).collect();
-        let edits = after.with_changes(&removals)?.list_edits_since(&cluster);
+        let edits = cluster.with_changes(&[changes.clone(), removals].concat())?.list_edits_since(&cluster);
         if !edits.is_empty() {
             self.check_no_review_is_skipped(&cluster, task)?;
         }
@@ -120,7 +128,7 @@ impl Attempt<'_> {
     /// Judges a request that needs no plan, and closes the plan that it supersedes.
     pub(super) async fn end_without_plan(self, task: &Task, result: &mut ChangeResult) -> Result<(), ControlError> {
         let cluster = result.cluster.name.clone();
-        let expectation = self.derive_expectation(&result.cluster, &task.difference);
+        let expectation = Self::derive_expectation(&result.cluster, &task.difference);
         result.shortfalls =
             Box::pin(self.controller.requests().find_shortfalls(&cluster, expectation.as_ref(), false)).await?;
         let superseded = task.superseded().and_then(|id| result.cluster.plans.get(id));

@@ -4,8 +4,10 @@
 //! |---|---|
 //! | Replace the request's addresses with IDs, once | `resolve` |
 //! | Find what remains to be done in the present cluster, and how to plan it | `derive` |
+//! | During a rollout, decide whether to interrupt it or to wait | `turn` |
 //! | Commit the plan, or the changes if they need none | `proposal`, `immediate` |
 //! | Judge the result | `verdict` |
+//! | Tell how far the request has come, and what it waits for | `status` |
 //!
 //! A refresh and a follow-up repeat the steps from the second one, with the same request. On the leader, `queue` takes
 //! them for the requests that wait. See decision 0006.
@@ -17,6 +19,8 @@ pub(super) mod proposal;
 pub(super) mod queue;
 mod relate;
 mod resolve;
+mod status;
+mod turn;
 mod verdict;
 
 use std::sync::Arc;
@@ -24,7 +28,7 @@ use std::sync::Arc;
 use slotkeeper_core::domain::{Address, ClusterName, PlanId, PlanState, Rejection, Shortfall, Statistics, Version};
 
 use super::{
-    Caller, Cluster, ControlError, Controller, Edit, PlanRecord, Previous, Receipt, Request, UnresolvedRequest,
+    Caller, Cluster, ControlError, Controller, Edit, Op, PlanRecord, Previous, Receipt, Request, UnresolvedRequest,
 };
 
 /// How often a request starts over because another one has changed the cluster or taken a generated ID.
@@ -190,7 +194,6 @@ impl Requests<'_> {
             let state = record.state.as_str().to_owned();
             return Err(Rejection::PlanState { plan: id.to_string(), state, verb: "refresh".to_owned() }.into());
         }
-        cluster.ensure_no_rollout()?;
         let submission = &Submission::repeat(record, Previous::Refreshed(id.clone()));
         let attempt = Attempt { controller: self.controller, caller, submission, commit };
         Box::pin(attempt.run(&cluster)).await
@@ -210,7 +213,10 @@ impl Requests<'_> {
     /// Returns whether another request has changed the nodes or the plans of `seen`.
     fn is_outdated(self, seen: &Cluster) -> bool {
         let Ok(now) = self.controller.cluster(&seen.name) else { return false };
-        now.active != seen.active || now.plans_proposed != seen.plans_proposed || now.nodes != seen.nodes
+        now.has_rollout() != seen.has_rollout()
+            || now.active != seen.active
+            || now.plans_proposed != seen.plans_proposed
+            || now.nodes != seen.nodes
     }
 
     async fn start_if_asked(
@@ -238,15 +244,11 @@ impl Attempt<'_> {
         let request = &self.submission.request;
         let mut cluster = Arc::clone(seen);
         self.caller.check_precondition(&cluster)?;
-        if let Some(running) = seen.active_plan() {
-            if *running.request == *request {
-                return Ok(ChangeResult::uncommitted(cluster, Some(Arc::clone(running))));
-            }
-            // Only a patch can already hold during a rollout, or interrupt it.
-            if request.patch().is_none() {
-                cluster.ensure_no_rollout()?;
-            }
-        } else if let Some(patch) = request.patch()
+        if let Some(running) = seen.list_rollouts().find(|running| *running.request == *request) {
+            return self.repeat_running(seen, running).await;
+        }
+        if let Some(patch) = request.patch()
+            && !cluster.has_rollout()
             && self.controller.nodes().is_local()
         {
             if let Some(clean_up) = Box::pin(self.clean_up(&cluster, patch)).await? {
@@ -255,13 +257,14 @@ impl Attempt<'_> {
             cluster = Box::pin(self.forget_half_joined(cluster, patch)).await?;
         }
 
-        let task = Box::pin(self.derive_task(&cluster)).await?;
+        let mut task = Box::pin(self.derive_task(&cluster)).await?;
         let mut result = if relate::holds_during_rollout(&cluster, &task) {
             let mut result =
                 ChangeResult::without_plan(Arc::clone(&cluster), "the cluster is already as requested".to_owned());
             self.end_without_plan(&task, &mut result).await?;
             result
         } else {
+            task = Box::pin(self.choose_turn(&cluster, task)).await?;
             let mut result = Box::pin(self.propose(&cluster, task.clone())).await?;
             if result.plan.is_none() && result.receipt.is_none() {
                 result = Box::pin(self.apply_at_once(&task, result)).await?;
@@ -281,6 +284,27 @@ impl Attempt<'_> {
         result.rejoining = task.difference.rejoining;
         Ok(result)
     }
+
+    /// Answers the repetition of a request whose rollout is unfinished. Its author may have sent another list of the
+    /// cluster in between, and takes that back now.
+    async fn repeat_running(
+        self,
+        cluster: &Arc<Cluster>,
+        running: &Arc<PlanRecord>,
+    ) -> Result<ChangeResult, ControlError> {
+        let mut result = ChangeResult::uncommitted(Arc::clone(cluster), Some(Arc::clone(running)));
+        let Some(replaced) = relate::find_replaced_list(cluster, self.caller, &self.submission.request) else {
+            return Ok(result);
+        };
+        let plan = replaced.plan.id.clone();
+        result.notes.push(format!("this list replaces that of your plan {plan}, which is withdrawn"));
+        result.withdrawn = Some(plan.clone());
+        if self.commit != Commit::Nothing {
+            let op = Op::Withdraw { cluster: cluster.name.clone(), plan };
+            self.controller.submit(&self.caller.for_later_command(), op).await?;
+        }
+        Ok(result)
+    }
 }
 
 impl Submission {
@@ -292,12 +316,10 @@ impl Submission {
 
     /// Returns the submission that plans the request of `record` again.
     fn repeat(record: &PlanRecord, previous: Previous) -> Self {
-        let expectation = record.derivation.expectation.as_ref();
-        let starts = expectation.is_some_and(|expected| expected.starts_follow_up);
         Self {
             request: Request::clone(&record.request),
             reason: record.plan.intent.reason.clone(),
-            start: if starts { StartMode::OnApproval } else { StartMode::Manual },
+            start: if record.derivation.starts_follow_up { StartMode::OnApproval } else { StartMode::Manual },
             previous: Some(previous),
             statistics: None,
         }

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use slotkeeper_core::domain::{ActionKind, Plan, PlanState, Rejection};
 use slotkeeper_planner as planner;
 
-use super::{Attempt, ChangeResult, Commit};
+use super::{Attempt, ChangeResult, Commit, StartMode};
 use crate::controller::nodes::membership;
 use crate::controller::planning::draft::{self, Draft, Observations};
 use crate::controller::planning::task::Task;
-use crate::controller::{Caller, Cluster, ControlError, Derivation, Op, PlanRecord, Previous};
+use crate::controller::{Cluster, ControlError, Derivation, Op, PlanRecord, Previous};
 
 /// Maximum number of times that a plan is recomputed because the state changed before the plan was committed.
 const REPLANS_MAX: u32 = 3;
@@ -19,27 +19,27 @@ impl Attempt<'_> {
     pub(super) async fn propose(self, seen: &Cluster, task: Task) -> Result<ChangeResult, ControlError> {
         let Self { controller, caller, .. } = self;
         let changes = &task.difference.changes;
-        let interrupts_rollout = seen.is_interrupted_by(changes);
-        if !interrupts_rollout {
-            seen.ensure_no_rollout()?;
-        }
         if !changes.is_empty() {
             // The caller must be allowed to name a server before it is probed.
-            controller.dry_run_op(caller, Op::Change { cluster: seen.name.clone(), changes: changes.clone() })?;
+            match controller.dry_run_op(caller, Op::Change { cluster: seen.name.clone(), changes: changes.clone() }) {
+                Ok(_) | Err(Rejection::RolloutActive { .. }) => {}
+                Err(rejection) => return Err(rejection.into()),
+            }
         }
-        controller.nodes().refuse_second_names(seen, changes).await?;
-        controller.nodes().probe_new_addresses(seen, changes).await?;
+        let basis = &seen.basis(task.follows_rollout);
+        controller.nodes().refuse_second_names(basis, changes).await?;
+        controller.nodes().probe_new_addresses(basis, changes).await?;
         membership::check_request(controller, seen, &task.difference).await?;
         let observations = controller.nodes().observe_for_plan(caller, seen, &task).await;
         let observations = observations.as_ref();
-        if interrupts_rollout && self.commit != Commit::Nothing {
-            // A request that cannot be planned must stop nothing.
-            self.draft(&seen.with_changes(changes)?, &task, observations)?;
-            controller.rollouts().stop_moves(&Caller { idempotency: None, ..caller.clone() }, seen).await?;
-        }
         let mut replans = 0;
         loop {
-            match self.propose_once(controller.cluster(&seen.name)?, task.clone(), observations).await {
+            let cluster = controller.cluster(&seen.name)?;
+            // A rollout that has started since then calls for another task.
+            if !seen.has_rollout() {
+                cluster.ensure_no_rollout()?;
+            }
+            match self.propose_once(cluster, task.clone(), observations).await {
                 Err(error) if replans < REPLANS_MAX && is_concurrent_change(&error) => replans += 1,
                 result => return result,
             }
@@ -62,7 +62,8 @@ impl Attempt<'_> {
         if let Some(open) = &repeated {
             task.previous = Some(Previous::Refreshed(open.plan.id.clone()));
         }
-        let planned = cluster.with_changes(&task.difference.changes)?;
+        let before = cluster.basis(task.follows_rollout);
+        let planned = before.with_changes(&task.difference.changes)?;
         let Draft { plan, no_plan_reason } = self.draft(&planned, &task, observations)?;
         let Some(plan) = plan.map(Arc::new) else {
             return Ok(ChangeResult::without_plan(cluster, no_plan_reason.unwrap_or_default()));
@@ -75,7 +76,7 @@ impl Attempt<'_> {
         let request = Arc::new(self.submission.request.clone());
         let derivation = Arc::new(self.describe_derivation(&cluster, task, observations));
         let record =
-            PlanRecord::new(&cluster, &planned, Arc::clone(&plan), Arc::clone(&request), Arc::clone(&derivation));
+            PlanRecord::new(&before, &planned, Arc::clone(&plan), Arc::clone(&request), Arc::clone(&derivation));
         if let Some(open) = repeated
             && cluster.stale_reasons(&open).is_empty()
             && self.is_up_to_date(&planned, &open, &record, observations)
@@ -99,13 +100,18 @@ impl Attempt<'_> {
         Ok(result)
     }
 
-    fn draft(self, planned: &Cluster, task: &Task, observations: Option<&Observations>) -> Result<Draft, ControlError> {
+    pub(super) fn draft(
+        self,
+        planned: &Cluster,
+        task: &Task,
+        observations: Option<&Observations>,
+    ) -> Result<Draft, ControlError> {
         let controller = self.controller;
         draft::draft(planned, task, self.caller, controller.now(), &|| controller.random().bits(), observations)
     }
 
     fn describe_derivation(self, cluster: &Cluster, task: Task, observations: Option<&Observations>) -> Derivation {
-        let mut expectation = self.derive_expectation(cluster, &task.difference);
+        let mut expectation = Self::derive_expectation(cluster, &task.difference);
         if let Some(expectation) = &mut expectation
             && let Some(observations) = observations
         {
@@ -113,7 +119,13 @@ impl Attempt<'_> {
                 expectation.known_drift.insert((drift.code(), drift.node.clone()));
             }
         }
-        Derivation { previous: task.previous, changes: task.difference.changes, expectation }
+        Derivation {
+            previous: task.previous,
+            changes: task.difference.changes,
+            expectation,
+            starts_follow_up: self.submission.start == StartMode::OnApproval,
+            follows_rollout: task.follows_rollout,
+        }
     }
 
     /// Returns the caller's open plan for an equal request. If the task follows from a plan, it must follow the same.

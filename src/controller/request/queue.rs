@@ -11,27 +11,24 @@ use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use super::Commit;
+use crate::controller::rollouts::StartFailure;
 use crate::controller::{Caller, Cluster, ControlError, Controller, Op, PlanRecord};
 
 /// The minimum time between two looks at the plans.
 const SCAN_INTERVAL: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// How long a refresh may fail. After a failover, the checks fail until the replicas follow the new primary.
-const REFRESH_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
+/// How long a start or a refresh may fail for a reason that can pass, such as a server that restarts.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(180);
 /// The leader gives up on a request that has had this many plans.
 const PLANS_MAX: usize = 32;
 
-/// A step of a request. A cluster has at most one start and one refresh under way.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+/// What the leader does for a plan.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Step {
     Start,
     Refresh,
-    Conclude(PlanId),
-}
-
-/// Returns whether the plan waits for the leader to start it.
-pub(in crate::controller) fn is_queued(record: &PlanRecord) -> bool {
-    record.state == PlanState::Approved && record.starts_on_approval()
+    Conclude,
 }
 
 pub(in crate::controller) async fn queue_loop(controller: &Controller) {
@@ -43,11 +40,11 @@ pub(in crate::controller) async fn queue_loop(controller: &Controller) {
         let clusters = if leading.borrow_and_update().is_some() { controller.clusters() } else { Vec::new() };
         for cluster in clusters {
             for (step, record) in list_due_steps(&cluster) {
-                let key = (cluster.name.clone(), step);
+                let key = (cluster.name.clone(), record.plan.id.clone(), step);
                 if under_way.insert(key.clone()) {
                     let (controller, record) = (controller.clone(), Arc::clone(record));
                     tasks.spawn(async move {
-                        take_step(&controller, &key.0, &key.1, &record).await;
+                        take_step(&controller, &key.0, step, &record).await;
                         key
                     });
                 }
@@ -66,57 +63,93 @@ pub(in crate::controller) async fn queue_loop(controller: &Controller) {
     }
 }
 
-/// Returns the steps that are due, the most urgent first.
+/// Returns the steps that are due.
 fn list_due_steps(cluster: &Cluster) -> Vec<(Step, &Arc<PlanRecord>)> {
-    let is_idle = cluster.active.is_none();
-    let has_follow_up = |record: &PlanRecord| {
-        record.derivation.expectation.as_ref().is_some_and(|expected| expected.follow_up.is_some())
-    };
-    let unjudged =
-        cluster.plans.values().filter(|record| record.awaits_verdict() && (is_idle || !has_follow_up(record)));
-    let mut steps: Vec<_> = unjudged.map(|record| (Step::Conclude(record.plan.id.clone()), record)).collect();
-    if !is_idle || !steps.is_empty() {
+    let mut steps = Vec::new();
+    for record in cluster.plans.values().filter(|record| record.awaits_verdict()) {
+        if record.follow_up().is_none() || cluster.ensure_turn(record).is_ok() {
+            steps.push((Step::Conclude, record));
+        }
+    }
+    if !steps.is_empty() {
         return steps;
     }
-    let mut waiting: Vec<_> = cluster.open_plans().filter(|open| open.is_kept_fresh()).collect();
-    // A refresh changes the sequence number, but not the expiry time.
-    waiting.sort_by_key(|open| (!is_queued(open), !open.request.is_repair(), open.plan.expires_at, open.sequence));
-    for open in waiting {
+    for open in cluster.list_waiting_plans().into_iter().filter(|open| open.is_kept_fresh()) {
+        let has_turn = cluster.ensure_turn(open).is_ok();
+        // A reviewer needs a fresh plan now. An approved one is refreshed at its turn, when the cluster is at rest.
+        let awaits_review = open.state == PlanState::Proposed && (open.is_urgent || cluster.interrupted.is_empty());
+        if !has_turn && !awaits_review {
+            continue;
+        }
         if cluster.stale_reasons(open).is_empty() {
-            steps.extend(is_queued(open).then_some((Step::Start, open)));
+            steps.extend(open.is_queued().then_some((Step::Start, open)));
         } else if !cluster.awaits_former_primary(open) {
             steps.push((Step::Refresh, open));
         }
+        // The plans behind this one would be stale as soon as it starts.
+        if has_turn && !steps.is_empty() {
+            break;
+        }
     }
-    steps.truncate(1);
     steps
 }
 
-/// Takes one step. A refusal of a start or a refresh is final, so that no plan starts hours after anyone expected it.
-async fn take_step(controller: &Controller, name: &ClusterName, step: &Step, record: &PlanRecord) {
-    let system = Caller::system("executor");
+fn is_due(cluster: &Cluster, step: Step, plan: &PlanId) -> bool {
+    list_due_steps(cluster).iter().any(|(due, record)| *due == step && record.plan.id == *plan)
+}
+
+/// Takes one step, and repeats it while it fails for a reason that can pass. After that, the refusal of a start or a
+/// refresh is final, so that no plan starts hours after anyone expected it.
+async fn take_step(controller: &Controller, name: &ClusterName, step: Step, record: &PlanRecord) {
     let plan = &record.plan.id;
-    let result = match (step, record.start_by.clone()) {
-        (Step::Conclude(_), _) => Box::pin(controller.requests().conclude(&system, name, record)).await,
-        (Step::Start, Some(actor)) => {
-            Box::pin(controller.rollouts().start(&Caller { actor, ..system.clone() }, name, plan)).await.map(drop)
+    let started = Instant::now();
+    loop {
+        let Err(failure) = try_step(controller, name, step, record).await else { return };
+        let Ok(cluster) = controller.cluster(name) else { return };
+        if step == Step::Conclude || !is_due(&cluster, step, plan) {
+            return sleep(RETRY_DELAY).await;
         }
-        _ => Box::pin(refresh(controller, &system, name, record)).await,
-    };
-    let Err(error) = result else { return };
-    let Ok(cluster) = controller.cluster(name) else { return };
-    let is_unchanged = |open: &Arc<PlanRecord>| {
-        open.plan.id == *plan && cluster.stale_reasons(open).is_empty() == (*step == Step::Start)
-    };
-    if !error.is_transient() && cluster.active.is_none() && cluster.open_plans().any(is_unchanged) {
-        warn!(cluster = %name, %plan, %error, "could not start the plan");
-        let op = Op::ScheduleStart { cluster: name.clone(), plan: plan.clone(), failure: Some(error.to_string()) };
-        match controller.submit(&system, op).await {
-            Ok(_) => return,
-            Err(error) => warn!(cluster = %name, %plan, %error, "could not record the failed start"),
+        let has_turn = cluster.ensure_turn(record).is_ok();
+        let reason = failure.error.to_string();
+        if failure.may_pass && started.elapsed() < RETRY_TIMEOUT {
+            let current = &cluster.plans[plan];
+            if current.is_queued() && current.start_delay.is_none() {
+                report(controller, plan, Op::DelayStart { cluster: name.clone(), plan: plan.clone(), reason }).await;
+            }
+        } else if !has_turn {
+            // The end of the rollout may remove the obstacle, and nothing else would.
+            return wait_for_other_rollout(controller, &cluster).await;
+        } else if !failure.error.is_transient() {
+            warn!(cluster = %name, %plan, error = reason, "could not start the plan");
+            let op = Op::ScheduleStart { cluster: name.clone(), plan: plan.clone(), failure: Some(reason) };
+            if report(controller, plan, op).await {
+                return;
+            }
+        }
+        // The checks put load on the servers, so they become rarer.
+        sleep((started.elapsed() / 4).clamp(RETRY_DELAY, RETRY_DELAY_MAX)).await;
+        let is_leader = controller.leading().borrow().is_some();
+        if !is_leader || !controller.cluster(name).is_ok_and(|cluster| is_due(&cluster, step, plan)) {
+            return;
         }
     }
-    sleep(RETRY_DELAY).await;
+}
+
+async fn try_step(
+    controller: &Controller,
+    name: &ClusterName,
+    step: Step,
+    record: &PlanRecord,
+) -> Result<(), StartFailure> {
+    let system = Caller::system("executor");
+    match (step, record.start_by.clone()) {
+        (Step::Conclude, _) => Ok(Box::pin(controller.requests().conclude(&system, name, record)).await?),
+        (Step::Start, Some(actor)) => {
+            let caller = Caller { actor, ..system };
+            Box::pin(controller.rollouts().try_start(&caller, name, &record.plan.id)).await.map(drop)
+        }
+        (Step::Start | Step::Refresh, _) => Box::pin(refresh(controller, &system, name, record)).await,
+    }
 }
 
 async fn refresh(
@@ -124,20 +157,33 @@ async fn refresh(
     caller: &Caller,
     name: &ClusterName,
     record: &PlanRecord,
-) -> Result<(), ControlError> {
+) -> Result<(), StartFailure> {
     if record.earlier.len() >= PLANS_MAX {
-        return Err(Rejection::conflict(format!("the plan is stale again after {PLANS_MAX} refreshes")).into());
+        let reason = format!("the plan is stale again after {PLANS_MAX} refreshes");
+        return Err(ControlError::from(Rejection::conflict(reason)).into());
     }
-    let started = Instant::now();
-    loop {
-        let result = controller.requests().plan_again(caller, name, &record.plan.id, Commit::Passing).await.map(drop);
-        let may_pass = match &result {
-            Err(ControlError::Rejected(Rejection::Conflict { .. })) => record.plan.driver.capabilities().observes_nodes,
-            result => matches!(result, Err(ControlError::NodeUnreachable(_))),
-        };
-        if !may_pass || started.elapsed() >= REFRESH_TIMEOUT {
-            return result;
+    match controller.requests().plan_again(caller, name, &record.plan.id, Commit::Passing).await {
+        Ok(_) => Ok(()),
+        // After a failover, the checks fail until the replicas follow the new primary.
+        Err(error @ ControlError::Rejected(Rejection::Conflict { .. })) => {
+            Err(StartFailure { error, may_pass: record.plan.driver.capabilities().observes_nodes })
         }
-        sleep(RETRY_DELAY).await;
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Commits why a plan has not started. Returns whether that has succeeded.
+async fn report(controller: &Controller, plan: &PlanId, op: Op) -> bool {
+    let result = controller.submit(&Caller::system("executor"), op).await;
+    result.inspect_err(|error| warn!(%plan, %error, "could not record the failed start")).is_ok()
+}
+
+/// Waits until the rollout that is active in `seen` has ended or yielded.
+async fn wait_for_other_rollout(controller: &Controller, seen: &Cluster) {
+    let mut applied = controller.applied();
+    while controller.cluster(&seen.name).is_ok_and(|now| now.active == seen.active && now.has_rollout()) {
+        if applied.changed().await.is_err() {
+            return;
+        }
     }
 }

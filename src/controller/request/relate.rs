@@ -1,6 +1,7 @@
 //! Compares a request with the other plans of its cluster. Performs no I/O.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use slotkeeper_core::domain::{NodeId, PlanId, Rejection};
 
@@ -22,9 +23,31 @@ pub(super) fn find_amended(
     cluster.check_amendment(id, &caller.actor).map(|()| Some(id.clone()))
 }
 
-/// Returns whether a rollout is active, and the cluster is as requested however that rollout ends.
+/// Returns the caller's open plan that `request` replaces, because both list the whole cluster. An autoscaler would
+/// otherwise run all the sizes that it has asked for during a rollout.
+pub(super) fn find_replaced_list<'c>(
+    cluster: &'c Cluster,
+    caller: &Caller,
+    request: &Request,
+) -> Option<&'c Arc<PlanRecord>> {
+    request.patch()?.layout.as_ref()?;
+    let mut replaced = None;
+    for open in cluster.open_plans().filter(|open| open.plan.author.is(&caller.actor.principal)) {
+        if *open.request == *request {
+            return None;
+        }
+        if open.request.patch().is_some_and(|patch| patch.layout.is_some()) {
+            replaced = Some(open);
+        }
+    }
+    replaced
+}
+
+/// Returns whether a rollout is unfinished, and the cluster is as requested however that rollout ends.
 pub(super) fn holds_during_rollout(cluster: &Cluster, task: &Task) -> bool {
-    let Some(running) = cluster.active_plan() else { return false };
+    if !cluster.has_rollout() {
+        return false;
+    }
     let difference = &task.difference;
     let actions = &difference.node_actions;
     let has_actions =
@@ -32,11 +55,10 @@ pub(super) fn holds_during_rollout(cluster: &Cluster, task: &Task) -> bool {
     if task.strategy != Strategy::Resize || has_actions {
         return false;
     }
-    if !difference.named.is_disjoint(&list_changing_nodes(cluster, running)) {
+    if cluster.list_rollouts().any(|running| !difference.named.is_disjoint(&list_changing_nodes(cluster, running))) {
         return false;
     }
-    let idle = Cluster { active: None, ..cluster.clone() };
-    idle.with_changes(&difference.changes).is_ok_and(|changed| changed.has_same_members(cluster))
+    cluster.with_changes(&difference.changes).is_ok_and(|changed| changed.has_same_members(cluster))
 }
 
 /// Returns the nodes that a plan edits or acts on, and those of the shards that it resizes.

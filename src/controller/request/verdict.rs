@@ -3,17 +3,14 @@
 use std::time::Duration;
 
 use slotkeeper_core::domain::{
-    ClusterName, Drift, FindingCode, HealthStatus, NodeId, PlanState, Rejection, Remedy, RequestStatus, RolloutState,
-    Shortfall, ShortfallCode,
+    ClusterName, Drift, FindingCode, HealthStatus, NodeId, Rejection, Remedy, Shortfall, ShortfallCode,
 };
 use slotkeeper_driver::nodes::Depth;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use super::{Attempt, ChangeResult, Commit, Submission};
-use crate::controller::{
-    Caller, Cluster, ControlError, Expectation, FollowUp, Op, PlanRecord, Previous, Requests, Verdict,
-};
+use crate::controller::{Caller, Cluster, ControlError, Expectation, FollowUp, Op, PlanRecord, Previous, Requests};
 
 /// How long a difference may last, because gossip or a failover can still resolve it.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,6 +31,7 @@ impl Requests<'_> {
         let expectation = record.derivation.expectation.as_ref();
         if record.request.is_repair()
             && self.controller.nodes().is_local()
+            && !self.controller.cluster(name)?.has_rollout()
             && let Err(error) = Box::pin(self.read_servers_again(caller, name)).await
         {
             warn!(cluster = %name, %error, "could not read the servers again after the repair");
@@ -76,7 +74,6 @@ impl Requests<'_> {
         record: &PlanRecord,
     ) -> Result<ChangeResult, ControlError> {
         let cluster = self.controller.cluster(name)?;
-        cluster.ensure_no_rollout()?;
         let rollouts = record.earlier.iter().filter_map(|id| cluster.plans.get(id)?.rollout.as_ref()).count();
         if rollouts >= FOLLOW_UPS_MAX {
             return Err(Rejection::conflict(format!("the request has already had {FOLLOW_UPS_MAX} follow-ups")).into());
@@ -173,77 +170,4 @@ fn breaks_goal(cluster: &Cluster, expectation: &Expectation, item: &Drift, drift
         kind => kind.affects_ownership() || kind == FindingCode::OtherNode,
     };
     is_harmful && !expectation.known_drift.contains(&(item.code(), item.node.clone()))
-}
-
-impl PlanRecord {
-    /// Returns whether the leader refreshes this open plan when it is stale.
-    pub(super) fn is_kept_fresh(&self) -> bool {
-        self.starts_on_approval() || self.plan.author.is_system() && self.start_failure.is_none()
-    }
-}
-
-impl Cluster {
-    /// Returns whether a maintenance has replaced a primary of the plan. Its end can restore that primary, so a refresh
-    /// for each step of a roll would be in vain.
-    pub(super) fn awaits_former_primary(&self, record: &PlanRecord) -> bool {
-        let mut primaries = record.plan.nodes.values().filter_map(|nodes| nodes.first());
-        let is_replaced = |id| self.maintenance.iter().any(|maintenance| maintenance.former_primaries.contains(id));
-        !record.request.is_repair() && primaries.any(|node| is_replaced(&node.id))
-    }
-
-    /// Returns the status of the request whose newest plan is `record`, and why it is blocked or has failed.
-    #[must_use]
-    pub fn find_outcome(&self, record: &PlanRecord) -> (RequestStatus, Vec<Shortfall>) {
-        use RequestStatus::{Blocked, Done, Failed, InProgress};
-        use ShortfallCode::{DataLoss, PlanClosed, RolloutStopped};
-        if let Some(Verdict::Ended(shortfalls)) = &record.verdict {
-            return (if shortfalls.is_empty() { Done } else { Failed }, shortfalls.clone());
-        }
-        if record.is_open() {
-            return self.find_open_status(record);
-        }
-        let id = &record.plan.id;
-        let explain = |reason: Option<String>| reason.map(|reason| format!(": {reason}")).unwrap_or_default();
-        let Some(rollout) = &record.rollout else {
-            let reason = explain(record.ended.as_ref().and_then(|ended| ended.reason.clone()));
-            let by = record.ended.as_ref().map(|ended| format!(" by {}", ended.by)).unwrap_or_default();
-            return (Failed, vec![PlanClosed.with(format!("plan {id} was {}{by}{reason}", record.state.as_str()))]);
-        };
-        let (status, code) = match rollout.state {
-            RolloutState::Succeeded if record.derivation.expectation.is_none() => return (Done, Vec::new()),
-            RolloutState::CompletedWithDataLoss => (Failed, DataLoss),
-            RolloutState::Aborted | RolloutState::RolledBack => (Failed, RolloutStopped),
-            RolloutState::Pausing | RolloutState::Paused | RolloutState::Blocked => (Blocked, RolloutStopped),
-            RolloutState::Aborting | RolloutState::RollingBack if rollout.effective_cause().is_some() => {
-                (Blocked, RolloutStopped)
-            }
-            _ => return (InProgress, Vec::new()),
-        };
-        let reason = explain(rollout.effective_cause().map(|cause| cause.message).or_else(|| rollout.reason.clone()));
-        let state = rollout.state.as_str().replace('_', " ");
-        (status, vec![code.with(format!("the rollout of plan {id} is {state}{reason}"))])
-    }
-
-    fn find_open_status(&self, record: &PlanRecord) -> (RequestStatus, Vec<Shortfall>) {
-        let describe = |failure| {
-            vec![format!("the start was refused, and is tried again only if the request is repeated: {failure}")]
-        };
-        let mut obstacles = record.start_failure.as_ref().map_or_else(|| record.plan.list_failures(), describe);
-        let stale = self.stale_reasons(record);
-        if let Some(change) = stale.first().filter(|_| obstacles.is_empty()) {
-            if !record.is_kept_fresh() {
-                obstacles.push(format!("the plan needs a refresh: {change}"));
-            } else if self.awaits_former_primary(record) {
-                obstacles.push(format!("the plan waits for the end of a maintenance, or for a refresh: {change}"));
-            }
-        }
-        let status = match record.state {
-            _ if !obstacles.is_empty() => RequestStatus::Blocked,
-            _ if !stale.is_empty() => RequestStatus::InProgress,
-            PlanState::Proposed => RequestStatus::AwaitingApproval,
-            _ if record.starts_on_approval() => RequestStatus::InProgress,
-            _ => RequestStatus::AwaitingStart,
-        };
-        (status, obstacles.into_iter().map(|obstacle| ShortfallCode::CannotStart.with(obstacle)).collect())
-    }
 }

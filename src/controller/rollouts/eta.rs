@@ -8,6 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use slotkeeper_core::domain::{
     Action, ActionState, CauseCode, ClusterId, Instant, Migrated, PlanId, Rollout, RolloutState, opens_at,
+    stretch_over_windows,
 };
 use slotkeeper_planner as planner;
 use tokio::time::sleep;
@@ -96,7 +97,7 @@ impl Position {
         let slots_left = slots_left - in_overlap;
         let is_moving = match &rollout.cause {
             _ if !is_advancing(rollout) => false,
-            None if rollout.in_flight().next().is_none() => opens_at(&plan.limits.windows, now).is_none(),
+            None if rollout.in_flight().next().is_none() => opens_at(record.windows(), now).is_none(),
             Some(cause) if cause.code != CauseCode::BackingOff && !rollout.is_ending() => false,
             _ => in_flight > 0,
         };
@@ -212,26 +213,32 @@ impl Rollouts<'_> {
             let overlap_ms = if plan.driver.capabilities().moves_data { 0 } else { plan.limits.overlap_ms };
             meter.estimate_ms(planner::expected_move_ms(plan)).max(limited_ms)?.saturating_add(overlap_ms)
         };
-        let seconds = |steps_ms| slots_ms.saturating_add(steps_ms).div_ceil(1000);
+        // A rollback ignores the windows, and so do the actions that have begun.
+        let has_pending = plan.body.actions.iter().any(|action| rollout.is_pending(action.id));
+        let windows = if has_pending && !rollout.is_ending() { record.windows() } else { &[] };
+        let seconds = |steps_ms| stretch_over_windows(windows, now, slots_ms.saturating_add(steps_ms)).div_ceil(1000);
         Some((seconds(low_ms), seconds(high_ms)))
     }
 }
 
-/// Measures the active rollouts whenever the state changes.
+/// Measures the unfinished rollouts whenever the state changes.
 pub(in crate::controller) async fn measure_loop(controller: &Controller) {
     let mut applied = controller.applied();
     loop {
         applied.borrow_and_update();
         let mut meters = BTreeMap::new();
         for cluster in controller.clusters() {
-            let Some(record) = cluster.active_plan() else { continue };
-            let Some(rollout) = &record.rollout else { continue };
-            let now = controller.now();
-            let position = Position::read(record, rollout, now);
-            let key = MeterKey::new(record, rollout);
-            let mut meter = controller.rollouts().meters.0.lock().get(&key).copied().unwrap_or(Meter::new(position));
-            meter.observe(position, now);
-            meters.insert(key, meter);
+            for record in cluster.list_rollouts() {
+                let Some(rollout) = &record.rollout else { continue };
+                let now = controller.now();
+                let mut position = Position::read(record, rollout, now);
+                position.is_moving &= !cluster.is_interrupted(&record.plan.id);
+                let key = MeterKey::new(record, rollout);
+                let known = controller.rollouts().meters.0.lock().get(&key).copied();
+                let mut meter = known.unwrap_or(Meter::new(position));
+                meter.observe(position, now);
+                meters.insert(key, meter);
+            }
         }
         *controller.rollouts().meters.0.lock() = meters;
         sleep(OBSERVE_INTERVAL).await;

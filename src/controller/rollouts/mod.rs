@@ -4,11 +4,10 @@ pub(super) mod eta;
 
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{ClusterName, PlanId, PlanState, Rejection, RolloutState};
+use slotkeeper_core::domain::{ClusterName, PlanId, PlanState, Rejection};
 use slotkeeper_driver::Lease;
 
 use super::nodes::migration::rollback_error;
-use super::request::queue::is_queued;
 use super::{Caller, Cluster, ControlError, Controller, Op, PlanRecord, Receipt, SteerVerb};
 use crate::state::Transitions;
 
@@ -19,12 +18,34 @@ pub struct Rollouts<'a> {
     pub(super) meters: &'a eta::Meters,
 }
 
+/// Why a plan has not started.
+pub(super) struct StartFailure {
+    pub error: ControlError,
+    /// Whether the cause can go away by itself, as the stall of a server does.
+    pub may_pass: bool,
+}
+
+impl From<ControlError> for StartFailure {
+    fn from(error: ControlError) -> Self {
+        Self { may_pass: matches!(error, ControlError::NodeUnreachable(_)), error }
+    }
+}
+
 impl Rollouts<'_> {
     /// Repeats the preflight checks against the live nodes, then starts an approved plan.
     ///
     /// # Errors
     /// Returns [`Rejection::ChecksFailed`] with the failed checks, and the errors of [`Controller::submit`].
     pub async fn start(self, caller: &Caller, cluster: &ClusterName, id: &PlanId) -> Result<Receipt, ControlError> {
+        self.try_start(caller, cluster, id).await.map_err(|failure| failure.error)
+    }
+
+    pub(super) async fn try_start(
+        self,
+        caller: &Caller,
+        cluster: &ClusterName,
+        id: &PlanId,
+    ) -> Result<Receipt, StartFailure> {
         let op = Op::Start { cluster: cluster.clone(), plan: id.clone() };
         // Catch up with the leader first. A lagging member might not have the plan yet, and would then skip the
         // preflight checks.
@@ -43,13 +64,13 @@ impl Rollouts<'_> {
             nodes.probe_new_addresses(&current, &record.derivation.changes).await?;
             if nodes.inspector(current.driver).is_some() {
                 let _hold = nodes.repeat_preflight(&current, record).await?;
-                return self.controller.submit(caller, op).await;
+                return Ok(self.controller.submit(caller, op).await?);
             }
         }
-        self.controller.submit(caller, op).await
+        Ok(self.controller.submit(caller, op).await?)
     }
 
-    /// Starts an approved plan, or has the leader start it after its approval. Returns the updated record.
+    /// Starts an approved plan, or has the leader start it after its approval, in its turn. Returns the updated record.
     ///
     /// # Errors
     /// Fails if the plan was closed or a check fails, and with the errors of [`Self::start`].
@@ -66,12 +87,16 @@ impl Rollouts<'_> {
         };
         let result = match record.state {
             // The plan must not overtake those that wait for their turn.
-            PlanState::Approved if !cluster.open_plans().any(|open| is_queued(open)) => {
-                match self.start(caller, name, id).await {
-                    Err(ControlError::Rejected(Rejection::RolloutActive { .. } | Rejection::PlanStale { .. })) => {
-                        schedule().await
-                    }
-                    result => result,
+            PlanState::Approved if !cluster.open_plans().any(|open| open.is_queued()) => {
+                match self.try_start(caller, name, id).await {
+                    Ok(receipt) => Ok(receipt),
+                    Err(StartFailure { may_pass: true, .. }) => schedule().await,
+                    Err(StartFailure { error, .. }) => match error {
+                        ControlError::Rejected(Rejection::RolloutActive { .. } | Rejection::PlanStale { .. }) => {
+                            schedule().await
+                        }
+                        error => Err(error),
+                    },
                 }
             }
             PlanState::Proposed if !record.plan.list_failures().is_empty() => {
@@ -97,29 +122,12 @@ impl Rollouts<'_> {
             // earlier result or the rejection.
             let is_new = self.controller.previous_receipt(caller, &cluster.name)?.is_none()
                 && self.controller.dry_run_op(caller, op.clone()).is_ok();
-            if is_new && let Some(reason) = rollback_error(self.controller, &cluster).await {
+            if is_new && let Some(reason) = rollback_error(self.controller, &cluster, plan).await {
                 let hint = "let the rollout finish, or abort it to keep the slots that have moved";
                 return Err(Rejection::conflict(format!("cannot roll back plan {plan}: {reason}; {hint}")).into());
             }
         }
         self.controller.submit(caller, op).await
-    }
-
-    /// Pauses a running rollout or aborts a rollback, before a plan to replace a lost node is computed. Otherwise,
-    /// further slot moves could make that plan stale before it is committed. Returns whether the rollout was running or
-    /// rolling back.
-    pub(super) async fn stop_moves(self, caller: &Caller, cluster: &Cluster) -> Result<bool, ControlError> {
-        let Some(rollout) = cluster.active_plan().and_then(|record| record.rollout.as_ref()) else { return Ok(false) };
-        let verb = match rollout.state {
-            RolloutState::Running => SteerVerb::Pause,
-            RolloutState::RollingBack => SteerVerb::Abort,
-            _ => return Ok(false),
-        };
-        let op = Op::Steer { cluster: cluster.name.clone(), plan: rollout.plan.clone(), verb, acks: [].into() };
-        match self.controller.submit(caller, op).await {
-            Ok(_) | Err(ControlError::Rejected(Rejection::RolloutState { .. })) => Ok(true),
-            Err(error) => Err(error),
-        }
     }
 
     /// Returns the leader lease for `term`. It is valid while a quorum has recently confirmed this member's leadership.

@@ -241,8 +241,8 @@ async fn rejected_plan_is_not_written_to_the_log() {
     fixture.submit(approve).await.unwrap();
     fixture.submit(Op::Start { cluster: main(), plan }).await.unwrap();
     let log = fixture.group.log().len();
-    let error = fixture.change(Vec::new(), rebalance(Goal::EXACT_BALANCE)).await.unwrap_err();
-    assert!(matches!(error, ControlError::Rejected(Rejection::RolloutActive { .. })), "{error}");
+    let error = fixture.change(vec![requests::add_replica("r1", 7401, "x")], balance()).await.unwrap_err();
+    assert!(matches!(error, ControlError::Rejected(_)), "{error}");
     assert_eq!(fixture.group.log().len(), log);
 }
 

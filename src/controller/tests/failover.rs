@@ -112,7 +112,9 @@ async fn target_that_dies_before_its_first_move_ends_the_rollout() {
     let mut fleet = Fleet::with_driver(DriverKind::None, FailoverMode::Automatic).await;
     fleet.probe(3, &["node-a"]).await;
     assert!(fleet.probe(11, &[]).await.active.is_some());
-    assert!(fleet.probe(3, &["node-a"]).await.is_idle());
+    fleet.probe(3, &["node-a"]).await;
+    // All moves are obsolete, so the executor only has to end the rollout.
+    assert!(fleet.fixture.step_rollout().await.unwrap() && fleet.fixture.cluster().is_idle());
     assert!(fleet.probe(21, &[]).await.active.is_some(), "the node must return again");
 }
 
@@ -189,16 +191,45 @@ async fn failover_does_not_promote_a_replica_that_was_not_reviewed() {
 }
 
 #[tokio::test]
-async fn leader_resumes_only_its_own_pause_if_no_failover_follows() {
-    let state = |cluster: Arc<Cluster>| cluster.active_plan().unwrap().rollout.as_ref().unwrap().state;
+async fn ejection_takes_one_epoch_during_a_scale_out_which_then_continues() {
     let mut fleet = Fleet::new(FailoverMode::Automatic).await;
-    fleet.probe(3, &["node-a"]).await;
-    let returning = fleet.probe(11, &[]).await;
-    let rollouts = fleet.fixture.controller.rollouts();
-    assert!(rollouts.stop_moves(&Caller::system("failover"), &returning).await.unwrap());
-    assert_eq!(state(fleet.probe(1, &[]).await), RolloutState::Running);
+    let record = fleet.fixture.change(vec![add("d", 9001)], balance()).await.unwrap().plan.unwrap();
+    fleet.fixture.begin(&record, 1).await;
+    let before = fleet.probe(2, &["node-c"]).await;
+    let after = fleet.probe(1, &["node-c"]).await;
+    assert_eq!((after.epoch.0, after.table.count_of(&id("c"))), (before.epoch.0 + 1, 0));
+    assert_eq!(after.active.as_ref(), Some(&record.plan.id));
 
-    let plan = returning.active.clone().unwrap();
-    fleet.fixture.submit(Op::Steer { cluster: main(), plan, verb: SteerVerb::Pause, acks: [].into() }).await.unwrap();
-    assert_eq!(state(fleet.probe(1, &[]).await), RolloutState::Paused);
+    // Only the moves from the dead node are skipped.
+    let rollout = after.active_plan().unwrap().rollout.as_ref().unwrap();
+    assert_eq!(rollout.state, RolloutState::Running);
+    for action in &record.plan.body.actions {
+        assert_eq!(rollout.is_obsolete(action.id), action.kind.source() == Some(&id("c")), "{}", action.id);
+    }
+    while fleet.fixture.step_rollout().await.unwrap() {}
+    assert_eq!(fleet.fixture.cluster().plans[&record.plan.id].state, PlanState::Succeeded);
+}
+
+#[tokio::test]
+async fn ejection_leaves_a_paused_rollout_paused() {
+    let mut fleet = Fleet::new(FailoverMode::Automatic).await;
+    let record = fleet.fixture.change(vec![add("d", 9001)], balance()).await.unwrap().plan.unwrap();
+    fleet.fixture.begin(&record, 1).await;
+    let pause = Op::Steer { cluster: main(), plan: record.plan.id.clone(), verb: SteerVerb::Pause, acks: [].into() };
+    fleet.fixture.submit(pause).await.unwrap();
+    let after = fleet.probe(3, &["node-c"]).await;
+    assert_eq!(after.table.count_of(&id("c")), 0);
+    assert_eq!(after.active_plan().unwrap().rollout.as_ref().unwrap().state, RolloutState::Paused);
+}
+
+#[tokio::test]
+async fn loss_that_nobody_has_approved_stops_nothing() {
+    let mut fleet = Fleet::new(FailoverMode::Propose).await;
+    let record = fleet.fixture.change(vec![add("d", 9001)], balance()).await.unwrap().plan.unwrap();
+    fleet.fixture.begin(&record, 1).await;
+    let lost = vec![Change::DrainNode { node: id("node-b"), lost: true }];
+    assert!(fleet.fixture.change(lost, balance()).await.unwrap().plan.unwrap().is_urgent);
+    assert!(fleet.probe(3, &["node-c"]).await.open_failover().is_some());
+    while fleet.fixture.step_rollout().await.unwrap() {}
+    assert_eq!(fleet.fixture.cluster().table.counts(), [4096; 4]);
 }

@@ -13,6 +13,7 @@ mod scope;
 mod sessions;
 mod succession;
 mod tokens;
+mod turns;
 mod revert;
 mod rollback;
 

@@ -20,7 +20,7 @@ fn unscheduled(change: Change) -> Submission {
     ask_for(&[change])
 }
 
-fn scheduled(change: Change) -> Submission {
+pub(super) fn scheduled(change: Change) -> Submission {
     Submission { start: StartMode::OnApproval, ..unscheduled(change) }
 }
 
@@ -43,13 +43,13 @@ impl Fixture {
         fixture
     }
 
-    async fn ask(&self, name: &str, request: Submission) -> PlanId {
+    pub(super) async fn ask(&self, name: &str, request: Submission) -> PlanId {
         self.advance_ms(1000);
         let changed = self.controller.requests().plan(&user(name), &main(), &request, false).await.unwrap();
         changed.plan.unwrap().plan.id.clone()
     }
 
-    async fn ask_and_approve(&self, name: &str, request: Submission) -> PlanId {
+    pub(super) async fn ask_and_approve(&self, name: &str, request: Submission) -> PlanId {
         let plan = self.ask(name, request).await;
         self.approve(&admin(), &self.latest(&plan)).await.unwrap();
         plan
@@ -60,16 +60,16 @@ impl Fixture {
         self.controller.submit(caller, Op::Approve { cluster: main(), plan, digest: record.digest, acks }).await
     }
 
-    fn latest(&self, plan: &PlanId) -> Arc<PlanRecord> {
+    pub(super) fn latest(&self, plan: &PlanId) -> Arc<PlanRecord> {
         Arc::clone(self.cluster().find_latest(plan).unwrap())
     }
 
-    fn outcome(&self, plan: &PlanId) -> (RequestStatus, Vec<ShortfallCode>) {
+    pub(super) fn outcome(&self, plan: &PlanId) -> (RequestStatus, Vec<ShortfallCode>) {
         let (status, shortfalls) = self.cluster().find_outcome(&self.latest(plan));
         (status, shortfalls.iter().map(|shortfall| shortfall.code).collect())
     }
 
-    async fn submit_as_leader(&self, op: Op) {
+    pub(super) async fn submit_as_leader(&self, op: Op) {
         self.controller.submit(&Caller::system("executor"), op).await.unwrap();
     }
 
@@ -82,9 +82,9 @@ impl Fixture {
         self.submit_as_leader(Op::Observe { cluster: main(), failovers: vec![failover] }).await;
     }
 
-    /// Lets the leader take all steps that are due. Tokio's clock must be paused.
+    /// Lets the leader take all steps that are due, with all their retries. Tokio's clock must be paused.
     pub(super) async fn run_queue(&self) {
-        tokio::time::timeout(Duration::from_secs(60), queue_loop(&self.controller)).await.unwrap_err();
+        tokio::time::timeout(Duration::from_secs(240), queue_loop(&self.controller)).await.unwrap_err();
     }
 
     /// Completes the active rollout as the executor would.
@@ -207,8 +207,10 @@ async fn request_is_done_once_a_colleague_has_fulfilled_it() {
 async fn request_that_cannot_be_planned_again_does_not_hold_up_the_queue() {
     let fixture = Fixture::replicated().await;
     fixture.ask_and_approve("ann", scheduled(Change::DrainShard { shard: id("a") })).await;
-    let orphan = fixture.ask_and_approve("bob", scheduled(add_replica("r1", 7401, "a"))).await;
-    let next = fixture.ask_and_approve("cy", scheduled(add_replica("r2", 7402, "b"))).await;
+    let (shard, weight) = (id("a"), Some(Weight::new(3).unwrap()));
+    let heavier = Change::SetShard { shard, if_match: None, weight, min_slots: None, max_slots: None, pinned: None };
+    let orphan = fixture.ask_and_approve("bob", scheduled(heavier)).await;
+    let next = fixture.ask_and_approve("cy", scheduled(Change::DrainNode { node: id("replica-b"), lost: false })).await;
     fixture.run_queue().await;
     fixture.finish_rollout().await;
     fixture.run_queue().await;

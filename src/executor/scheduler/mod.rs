@@ -101,7 +101,7 @@ pub fn next_step(
     let running = rollout.state == RolloutState::Running;
     let mut wakeup = NextWakeup(None);
     if executor_driven {
-        let window_opens = opens_at(&limits.windows, now).filter(|_| running && scheduler.has_pending());
+        let window_opens = opens_at(record.windows(), now).filter(|_| running && scheduler.has_pending());
         if window_opens.is_some() {
             local.recovery_wait = None;
             local.outage = None;
@@ -112,6 +112,10 @@ pub fn next_step(
             .or_else(|| scheduler.report_obstacle(local, now_ms));
         if let Some(step) = step {
             return step;
+        }
+        if local.must_yield {
+            // The state machine sets the rollout aside with the end of its last action in flight.
+            return Step::Wait(wakeup.0.map(|at| at.saturating_sub(now_ms)));
         }
         if let Some(opens) = window_opens {
             wakeup.at(now_ms + opens.since_ms(now).min(WINDOW_POLL_MS));
@@ -125,6 +129,10 @@ pub fn next_step(
     }
     if rollout.in_flight().next().is_none() {
         if running && let Some(step) = scheduler.complete_or_block(local, executor_driven, wakeup.0.is_some()) {
+            // The end of the rollout removes the nodes from which clients read during an overlap.
+            if let (Step::Complete, Some(end)) = (&step, rollout.overlap_ends_at.filter(|end| *end > now)) {
+                return Step::Wait(Some(end.since_ms(now)));
+            }
             return step;
         }
         if executor_driven && scheduler.has_live_nodes && scheduler.can_end() {

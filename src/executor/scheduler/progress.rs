@@ -71,6 +71,10 @@ pub struct LocalProgress {
     pub warning: Option<Cause>,
     /// The oldest uncommitted data loss report.
     pub data_loss: Option<DataLossReport>,
+    /// Whether urgent work waits for the rollout to stop.
+    pub must_yield: bool,
+    /// Whether that work closes the slots of a move that cannot finish, so that the move may be left as it is.
+    pub yields_to_repair: bool,
     /// The limit on concurrent actions that query every primary.
     pub surveys_max: usize,
     /// The nodes to remove that are primaries and still have replicas.
@@ -142,6 +146,8 @@ impl LocalProgress {
             last_state: None,
             state_since_ms: now_ms,
             abort: None,
+            must_yield: false,
+            yields_to_repair: false,
             surveys_max: limits::SURVEYS_MAX,
             followed_primaries: BTreeSet::new(),
             since_ms: BTreeMap::new(),
@@ -252,7 +258,7 @@ impl LocalProgress {
         self.last_state == Some(RolloutState::Aborting) && now_ms >= self.state_since_ms + ABORT_RETRY_MS
     }
 
-    /// Schedules a retry of a partly applied action. Only an abort limits these retries.
+    /// Schedules a retry of a partly applied action. Only an abort or a repair ends these retries.
     pub fn mark_incomplete(&mut self, id: ActionId, cause: Cause, now_ms: u64) {
         self.incomplete.insert(id, cause);
         self.has_new_stall = true;

@@ -56,7 +56,8 @@ fn running(plan: Plan) -> PlanRecord {
         superseded_by: None,
         start_by: None,
         start_failure: None,
-        is_paused_for_failover: false,
+        start_delay: None,
+        is_urgent: false,
         rollout: Some(rollout),
         verdict: None,
     }
@@ -673,7 +674,7 @@ fn merged_moves_fit_the_duration_and_every_limit() {
 fn requested_stop(record: &PlanRecord, local: &mut LocalProgress, now: Instant) -> Option<StopMode> {
     let rollout = record.rollout.as_ref().unwrap();
     local.observe(rollout, 0, now);
-    request_stops(&record.plan, rollout, local, 0, now);
+    request_stops(record, rollout, local, 0, now);
     local.stops[&ActionId(1)].mode()
 }
 

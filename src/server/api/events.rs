@@ -200,10 +200,17 @@ pub async fn stream_events(
 fn encode(app: &App, Event { cluster, kind }: Event) -> Option<Bytes> {
     let (name, field, value) = match kind {
         EventKind::Cluster(version) => ("cluster", "version", json!(version.map(|version| version.to_string()))),
-        EventKind::Plan(record) => ("plan", "plan", json!(views::plan_item(&app.config, &cluster, &record))),
+        EventKind::Plan(record) => {
+            let current = app.controller.cluster(&cluster).ok()?;
+            ("plan", "plan", json!(views::plan_item(&app.config, &current, &record, app.controller.now())))
+        }
         EventKind::Rollout(record) => {
             let eta_seconds = app.controller.rollouts().estimate_remaining_seconds(&record);
-            let view = views::rollout(&record, record.rollout.as_ref()?, app.controller.now(), eta_seconds, |_| false);
+            let current = app.controller.cluster(&cluster).ok()?;
+            let view =
+                views::rollout(&current, &record, record.rollout.as_ref()?, app.controller.now(), eta_seconds, |_| {
+                    false
+                });
             ("rollout", "rollout", json!(view))
         }
         EventKind::Drift(counts) => ("drift", "drift", json!(counts)),

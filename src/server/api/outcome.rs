@@ -97,5 +97,6 @@ pub async fn show_outcome(
     };
     let shortfalls = shortfalls.iter().map(describe).collect();
     let warnings = record.rollout.iter().flat_map(|rollout| &rollout.warnings).map(Into::into).collect();
-    Ok(Json(OutcomeView { status, shortfalls, warnings, plan: views::plan_item(&app.config, &cluster.name, &record) }))
+    let plan = views::plan_item(&app.config, &cluster, &record, app.controller.now());
+    Ok(Json(OutcomeView { status, waiting_for: plan.waiting_for.clone(), shortfalls, warnings, plan }))
 }

@@ -99,7 +99,10 @@ impl App {
         let body = PlanResponse {
             generation: result.version.generation.0,
             epoch: result.version.epoch.0,
-            plan: result.plan.as_ref().map(|record| views::plan(&self.config, &result.cluster, record)),
+            plan: result
+                .plan
+                .as_ref()
+                .map(|record| views::plan(&self.config, &result.cluster, record, self.controller.now())),
             no_plan_reason: result.no_plan_reason,
             changes,
             shortfalls: result.shortfalls.iter().map(Into::into).collect(),
@@ -181,7 +184,13 @@ pub async fn list_plans(
     records.retain(|(_, record)| state.is_none_or(|state| record.state == state));
     records.sort_unstable_by(|a, b| a.0.cmp(&b.0));
     let query = ListQuery { limit, cursor, consistency };
-    page(&query, records, |(key, _)| key, |(_, record)| views::plan_item(&app.config, &cluster.name, record)).map(Json)
+    page(
+        &query,
+        records,
+        |(key, _)| key,
+        |(_, record)| views::plan_item(&app.config, &cluster, record, app.controller.now()),
+    )
+    .map(Json)
 }
 
 /// Query parameters for reading a plan.
@@ -218,7 +227,7 @@ pub async fn show_plan(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let (cluster, record) = app.plan(&path)?;
-    let plan = views::plan(&app.config, &cluster, &record);
+    let plan = views::plan(&app.config, &cluster, &record, app.controller.now());
     let name = cluster.name.as_str();
     let screen = Screen {
         plan: &plan,

@@ -30,12 +30,14 @@ impl App {
         op: &Op,
         result: Result<Receipt, ControlError>,
     ) -> Result<Option<Receipt>, ApiError> {
-        use Rejection::{ApprovalRefused, ChecksFailed, PlanState, RolloutActive};
+        use Rejection::{ApprovalRefused, ChecksFailed, PlanState};
         match result {
             // The checks of a start can fail because a concurrent one has begun to move slots.
-            Err(ControlError::Rejected(
-                PlanState { .. } | ApprovalRefused { .. } | RolloutActive { .. } | ChecksFailed { .. },
-            )) if self.plan(path).is_ok_and(|(_, record)| is_in_effect(&record, caller, op)) => Ok(None),
+            Err(ControlError::Rejected(PlanState { .. } | ApprovalRefused { .. } | ChecksFailed { .. }))
+                if self.plan(path).is_ok_and(|(_, record)| is_in_effect(&record, caller, op)) =>
+            {
+                Ok(None)
+            }
             result => result.map(Some).map_err(|error| self.cluster_error(&path.cluster, error)),
         }
     }
@@ -48,7 +50,7 @@ impl App {
             shortfalls: Vec::new(),
             generation: version.generation.0,
             epoch: version.epoch.0,
-            plan: Some(views::plan(&self.config, &cluster, &record)),
+            plan: Some(views::plan(&self.config, &cluster, &record, self.controller.now())),
             no_plan_reason: None,
             notes: Vec::new(),
             unlisted: Vec::new(),

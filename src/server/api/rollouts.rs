@@ -14,7 +14,7 @@ use slotkeeper_core::wire::{
 use utoipa::{IntoParams, ToSchema};
 
 use super::{ConditionalHeaders, PlanPath};
-use crate::controller::{Caller, Controller, Op, PlanRecord, Receipt, Resource, SteerVerb};
+use crate::controller::{Caller, Cluster, ControlError, Controller, Op, PlanRecord, Receipt, Resource, SteerVerb};
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
 use crate::server::extract::query::{Consistency, HasConsistency, PathParams, Read, duration};
@@ -78,6 +78,7 @@ impl ActionFilter {
 
 /// Builds the rollout view with the actions that match `filter`.
 fn view(
+    cluster: &Cluster,
     record: &PlanRecord,
     controller: &Controller,
     filter: impl Fn(&RolloutAction) -> bool,
@@ -92,7 +93,7 @@ fn view(
         None => Rejection::not_found("rollout", id),
     })?;
     let eta_seconds = controller.rollouts().estimate_remaining_seconds(record);
-    Ok(views::rollout(record, rollout, controller.now(), eta_seconds, filter))
+    Ok(views::rollout(cluster, record, rollout, controller.now(), eta_seconds, filter))
 }
 
 impl App {
@@ -131,7 +132,7 @@ impl App {
     ) -> Result<RolloutResponse, ApiError> {
         let (cluster, record) = self.plan(path)?;
         let version = views::version_after(receipt, &cluster);
-        let rollout = view(&record, &self.controller, filter)?;
+        let rollout = view(&cluster, &record, &self.controller, filter)?;
         Ok(RolloutResponse { generation: version.generation.0, epoch: version.epoch.0, rollout })
     }
 
@@ -189,7 +190,7 @@ pub async fn show_rollout(
     if record.rollout.as_ref().is_some_and(|rollout| rollout.state.is_final()) {
         app.wait_for_version(&path.cluster, cluster.version()).await?;
     }
-    let mut rollout = view(&record, &app.controller, |action| query.actions.matches(action))?;
+    let mut rollout = view(&cluster, &record, &app.controller, |action| query.actions.matches(action))?;
     if rollout.cause.is_some()
         && !rollout.state.is_final()
         && let Some(status) = app.controller.observer().cluster_status(&path.cluster).await
@@ -213,7 +214,8 @@ pub struct StartQuery {
 
 /// Start a plan.
 ///
-/// The plan must be approved, unless `on_approval` is set.
+/// The plan must be approved, unless `on_approval` is set. During another rollout, the plan starts in its turn. An urgent
+/// plan makes that rollout stop first, and any other plan waits for its end.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout", tag = "rollouts",
     params(PlanPath, StartQuery, ConditionalHeaders), request_body = Option<ReasonRequest>,
     responses(
@@ -233,6 +235,9 @@ pub async fn start_rollout(
         return Box::pin(app.start_on_approval(&caller, &path)).await;
     }
     let result = app.controller.rollouts().start(&caller, &path.cluster, &path.plan).await;
+    if let Err(ControlError::Rejected(Rejection::RolloutActive { .. })) = result {
+        return Box::pin(app.start_on_approval(&caller, &path)).await;
+    }
     let receipt = app.accept_repetition(&caller, &path, &op, result)?;
     let response = app.respond_with_rollout(&path, receipt.as_ref(), |action| ActionFilter::Open.matches(action))?;
     let status = if receipt.is_some() { StatusCode::CREATED } else { StatusCode::OK };

@@ -36,7 +36,10 @@ pub async fn show(request: &mut PageRequest<'_>, cluster: &str, id: &str, subpag
         (Some("rollout"), Some(rollout)) => {
             let now = request.console.app.controller.now();
             let moved = moved_slots(rest, &path, &plan, rollout, table).await?;
-            Page::new("Rollout", &RolloutPage { review, reviewer, rollout, moved, now }).under(&[cluster, id]).live()
+            let health = request.console.health.get(rest, &view).await;
+            Page::new("Rollout", &RolloutPage { review, reviewer, rollout, health, moved, now })
+                .under(&[cluster, id])
+                .live()
         }
         (Some(op), _) => {
             let subject = format!("{} (cluster {cluster})", review.title());
@@ -99,7 +102,8 @@ async fn submit(request: &PageRequest<'_>, cluster: &str, id: &str, op: &str) ->
     body["reason"] = form.text("reason").into();
     let response: Value = request.rest.post(&format!("/v1/clusters/{cluster}/plans/{id}/{endpoint}"), body).await?;
     if endpoint != "refresh" {
-        return Ok(if endpoint.starts_with("rollout") { format!("{id}/rollout") } else { id.to_owned() });
+        // A plan that waits for its turn has no rollout yet.
+        return Ok(if response["rollout"].is_object() { format!("{id}/rollout") } else { id.to_owned() });
     }
     // An open plan that has nothing left to do is withdrawn, and its page shows the verdict.
     if op == "refresh" && response["plan"].is_null() {

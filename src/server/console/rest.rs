@@ -87,5 +87,7 @@ async fn parse<T: DeserializeOwned>(response: Response) -> Result<T> {
     let invalid = |error: String| ApiError::internal(format!("invalid API response: {error}"));
     let bytes =
         axum::body::to_bytes(response.into_body(), usize::MAX).await.map_err(|error| invalid(error.to_string()))?;
-    Ok(serde_json::from_slice(&bytes).map_err(|error| invalid(error.to_string()))?)
+    // A start that must wait for its turn has no body.
+    let json: &[u8] = if bytes.is_empty() { b"null" } else { &bytes };
+    Ok(serde_json::from_slice(json).map_err(|error| invalid(error.to_string()))?)
 }

@@ -40,7 +40,12 @@ pub const CODES: &[(&str, u16, &str, &str)] = &[
     ),
     ("node-unreachable", 409, "Node unreachable", "Restore access to the data node and retry."),
     ("plan-stale", 409, "Plan is stale", "Refresh the plan and review it again. `changes` lists the causes."),
-    ("rollout-active", 409, "Rollout in progress", "Wait for the rollout of `plan` to end, or abort it."),
+    (
+        "rollout-active",
+        409,
+        "Rollout in progress",
+        "The change needs no plan, so it cannot wait for its turn. Repeat it after the rollout of `plan`.",
+    ),
     ("sign-in-failed", 409, "Sign-in failed", "Sign in again once the provider and the group's leader are available."),
     ("revision-mismatch", 412, "Revision mismatch", "Read the resource again and retry with its `ETag`."),
     ("too-large", 413, "Request body too large", "Send a smaller body. `detail` gives the limit."),

@@ -128,11 +128,10 @@ impl ClusterCollector {
         });
         gauges(encoder, "rollout_actions", "Actions of the active rollout, by state", actions)?;
         let now = self.controller.now();
-        let closed =
-            self.series(|c| c.active_plan().and_then(|r| opens_at(&r.plan.limits.windows, now)).is_some().into());
+        let closed = self.series(|c| c.first_rollout().and_then(|r| opens_at(r.windows(), now)).is_some().into());
         gauges(encoder, "rollout_window_closed", "1 if the active rollout is outside its time windows", closed)?;
         let overlap =
-            self.series(|c| c.active_plan().and_then(|r| r.find_overlap_end()).is_some_and(|end| end > now).into());
+            self.series(|c| c.first_rollout().and_then(|r| r.find_overlap_end()).is_some_and(|end| end > now).into());
         gauges(encoder, "rollout_in_overlap", "1 if cache moves of the active rollout are in their overlap", overlap)?;
         let help = "Reports of lost keys in the retained rollouts";
         gauges(encoder, "rollout_data_loss_reports", help, self.series(data_loss_reports))
@@ -195,7 +194,7 @@ fn data_loss_reports(cluster: &Cluster) -> u64 {
 }
 
 fn progress(cluster: &Cluster) -> ProgressBody {
-    let active = cluster.active_plan();
+    let active = cluster.first_rollout();
     active.and_then(|record| Some(ProgressBody::new(&record.plan.body, record.rollout.as_ref()?))).unwrap_or_default()
 }
 

@@ -407,7 +407,7 @@ async fn rollout_waits_for_the_next_time_window() {
     let mut rollout = record.rollout.clone().unwrap();
     let (state, since) = (ActionState::Begun, rollout.started_at);
     for action in &record.plan.body.actions {
-        let view = crate::server::views::rollout(record, &rollout, since, None, |_| false);
+        let view = crate::server::views::rollout(&cluster, record, &rollout, since, None, |_| false);
         assert!(view.next_window_at.is_some(), "{} is still pending", action.id);
         let progress = ActionProgress {
             moved: slotkeeper_core::domain::SlotSet::new(),
@@ -422,7 +422,7 @@ async fn rollout_waits_for_the_next_time_window() {
         };
         rollout.actions.insert(action.id, progress);
     }
-    assert_eq!(None, crate::server::views::rollout(record, &rollout, since, None, |_| false).next_window_at);
+    assert_eq!(None, crate::server::views::rollout(&cluster, record, &rollout, since, None, |_| false).next_window_at);
 }
 
 #[tokio::test]

@@ -102,7 +102,7 @@ async fn open_plans_affect_neither_each_other_nor_the_cluster() {
     }
     assert_eq!(team.show(&plan).await, plan);
     let open = team.0.get(&format!("{CLUSTER}/plans?state=proposed")).await.json();
-    assert_eq!(open["items"].as_array().unwrap().len(), 5);
+    assert_eq!(open["items"].as_array().unwrap().len(), 4, "only the operator's earlier list is replaced");
     assert_eq!(topology(), before);
 }
 
@@ -257,7 +257,12 @@ async fn plan_starts_on_its_approval() {
     team.approve(&plan).await;
     eventually_every(10, "the plan starts", || async { team.show(&plan).await["state"] == "running" }).await;
     assert_eq!(add().await["id"], plan["id"]);
-    assert_eq!(team.post(Operator, "nodes/10.0.0.1:7000/drain", json!({})).await.problem(409), "rollout-active");
+
+    let drain = team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({"start": true})).await;
+    assert_eq!(drain["waiting_for"]["code"], "review");
+    team.approve(&drain).await;
+    let wait = &team.show(&drain).await["waiting_for"];
+    assert_eq!((&wait["code"], &wait["plan"]), (&json!("request"), &plan["id"]));
 }
 
 #[tokio::test]

@@ -71,18 +71,19 @@ pub(super) fn begin(
         RolloutState::RollingBack => Direction::Reverse,
         state => return Err(reject(pending[0].id, format!("the rollout is {}", state.as_str()))),
     };
-    pending.iter().try_for_each(|action| check_startable(rollout, action.id, direction))?;
-    let limits = &cluster.plans[id].plan.limits;
-    // Rollbacks ignore time windows.
-    if let Some(opens) = opens_at(&limits.windows, context.now).filter(|_| direction == Direction::Forward) {
-        let minutes =
-            usize::try_from(opens.since_ms(context.now).div_ceil(60_000)).expect("a window opens within a week");
-        return Err(reject(
-            pending[0].id,
-            format!("outside of the plan's time windows; they open in {}", plural(minutes, "minute")),
-        ));
+    if cluster.is_interrupted(id) || cluster.must_yield() {
+        return Err(reject(pending[0].id, "the rollout yields to urgent work".to_owned()));
     }
-    let overlap_ms = limits.overlap_ms;
+    pending.iter().try_for_each(|action| check_startable(rollout, action.id, direction))?;
+    // Rollbacks ignore time windows.
+    if direction == Direction::Forward
+        && let Some(opens) = opens_at(cluster.plans[id].windows(), context.now)
+    {
+        let minutes = usize::try_from(opens.since_ms(context.now).div_ceil(60_000)).expect("a week at most");
+        let reason = format!("outside of the plan's time windows; they open in {}", plural(minutes, "minute"));
+        return Err(reject(pending[0].id, reason));
+    }
+    let overlap_ms = cluster.plans[id].plan.limits.overlap_ms;
     let mut in_flight = InFlightCounts::of(cluster, id);
     let mut completed = 0;
     let mut audit = Vec::new();
@@ -198,7 +199,8 @@ impl Cluster {
             RolloutState::RollingBack => (Direction::Reverse, Some(ActionState::Done)),
             _ => (Direction::Forward, None),
         };
-        let obstacles = body.actions.iter().filter(|action| rollout.state_of(action.id) == state).map(|action| {
+        let is_left = |action: &&Action| rollout.state_of(action.id) == state && !rollout.is_obsolete(action.id);
+        let obstacles = body.actions.iter().filter(is_left).map(|action| {
             let reason = membership_blocker(self, &action.kind, direction)
                 .or_else(|| role_change_blocker(self, body, rollout, action, direction))?;
             (!is_overtaken(self, &action.kind, direction)).then(|| format!("{} cannot begin: {reason}", action.id))
@@ -252,15 +254,36 @@ pub(super) fn release(
     Ok(AuditEvent::ClaimExpired { action: action.id, mover: claim.by })
 }
 
-/// Lets the overlap of a cache move continue if its action finishes early.
+/// Lets the overlap of a cache move in flight outlast its action.
 fn keep_overlap(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId, action: &Action) -> Result<(), Rejection> {
     let rollout = active_rollout(cluster, id, "finish")?;
     let until = rollout.actions[&action.id].since.plus_ms(cluster.plans[id].plan.limits.overlap_ms);
-    if !cluster.driver.capabilities().moves_data && rollout.finishes_early(action.id) && until > context.now {
+    if !cluster.driver.capabilities().moves_data && until > context.now {
         let moves = cluster.moving.iter().filter(|moving| action.kind.ranges().contains(&moving.range));
         cluster.ownership.overlaps.extend(moves.map(|moving| Overlap { moving: moving.clone(), until }));
     }
     Ok(())
+}
+
+/// Finishes the actions in flight if the active rollout moves no data. Their slots have their new owners already, and
+/// their overlaps continue.
+pub(super) fn finish_early(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
+    let Some(record) = cluster.active_plan().cloned() else { return Ok(Outcome::default()) };
+    let id = &record.plan.id;
+    let rollout = record.rollout.as_ref().expect("the active plan has a rollout");
+    let in_flight: Vec<ActionId> = rollout.in_flight().collect();
+    if in_flight.is_empty() || cluster.driver.capabilities().moves_data {
+        return Ok(Outcome::default());
+    }
+    for action in in_flight.iter().filter_map(|action| record.plan.body.action(*action)) {
+        // `finish` keeps the other overlaps.
+        if !rollout.finishes_early(action.id) {
+            keep_overlap(cluster, context, id, action)?;
+        }
+    }
+    // The end of the rollout removes the drained nodes, from which clients read until then.
+    active_rollout_mut(cluster, id)?.overlap_ends_at = record.find_overlap_end();
+    finish(cluster, context, id, &in_flight, None, &[])
 }
 
 pub(super) fn finish(
@@ -301,7 +324,9 @@ pub(super) fn finish(
     let members: Vec<_> =
         steps.iter().filter_map(|(action, direction)| membership_event(cluster, action, *direction)).collect();
     for (action, direction) in &steps {
-        keep_overlap(cluster, context, id, action)?;
+        if active_rollout(cluster, id, "finish")?.finishes_early(action.id) {
+            keep_overlap(cluster, context, id, action)?;
+        }
         complete(cluster, context, id, action, *direction)?;
         record_arrival(active_rollout_mut(cluster, id)?, action, arrivals);
     }
@@ -422,6 +447,10 @@ fn fail_one(
         Some(ActionState::Reverting) => (Direction::Reverse, ActionState::Stopped),
         _ => return Err(reject(action.id, "not in flight".to_owned())),
     };
+    // A repair returns the slots of an incomplete move with their keys. The claim would make that look like a loss.
+    if error.code == CauseCode::ActionIncomplete && rollout.state != RolloutState::Aborting {
+        active_rollout_mut(cluster, id)?.evidence.claims.remove(&action.id);
+    }
     apply_failure(cluster, action, direction);
     let error = error.truncated(TEXT_MAX_BYTES).for_action(action.id);
     update(cluster, context, id, action.id, state, |progress| progress.error = Some(error.clone()))?;
@@ -526,7 +555,7 @@ fn complete(
 }
 
 /// Sets an action's state and applies `change` to its progress.
-fn update(
+pub(super) fn update(
     cluster: &mut Cluster,
     context: &Context<'_>,
     plan: &PlanId,

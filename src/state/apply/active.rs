@@ -9,7 +9,8 @@ use super::{Context, Outcome};
 use crate::state::{AuditEvent, Cluster, Event, PlanRecord};
 
 /// Completes a pause, an abort or a rollback that has no work left. With a driver that can query nodes, an abort or a
-/// rollback stays active: the executor verifies the nodes first and then ends it.
+/// rollback stays active: the executor verifies the nodes first and then ends it. An interrupted rollout ends only when
+/// it has its turn again.
 pub(super) fn end_when_idle(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -19,6 +20,7 @@ pub(super) fn end_when_idle(
     end_pause_when_idle(cluster, id);
     let rollout = cluster.plans[id].rollout.as_ref().expect("the plan has a rollout");
     if !cluster.driver.capabilities().observes_nodes
+        && !cluster.is_interrupted(id)
         && let Some(transition) = final_transition(rollout)
     {
         audit.extend(finish_rollout(cluster, context, id, transition));
@@ -60,6 +62,7 @@ pub(super) fn finish_rollout(
     rollout.state = rollout.state.after(verb).expect("the caller checked the transition");
     rollout.ended_at = Some(context.now);
     rollout.restored = false;
+    rollout.overlap_ends_at = None;
     rollout.evidence = Evidence::default();
     rollout.cause = None;
     cluster.active = None;

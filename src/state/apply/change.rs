@@ -1,53 +1,50 @@
 //! Atomic changes to a cluster's desired state.
 
-use slotkeeper_core::domain::{NodeId, NodeState, Permission, Rejection};
+use slotkeeper_core::domain::{NodeId, Permission, Rejection};
 
 use super::edit::apply_changes;
-use super::{ChangeLog, Context, Outcome, rollout};
-use crate::state::{Change, Cluster, PlanRecord, Receipt, UndoLog};
+use super::{ChangeLog, Context, Outcome, actions, remainder};
+use crate::state::{Change, Cluster, PlanRecord, Receipt};
 
 impl Cluster {
-    /// Returns a copy of the cluster with `changes` applied, for use as planner input. Its undo log has their
-    /// effect, and its epoch is unchanged.
+    /// Returns a copy of the cluster with `changes` applied, for use as planner input. Its undo log has their effect
+    /// and no other, because an active rollout is set aside. Its epoch is unchanged.
     ///
     /// # Errors
-    /// Returns the same rejection that committing `changes` would produce.
+    /// Fails if the changes do not apply.
     pub fn with_changes(&self, changes: &[Change]) -> Result<Self, Rejection> {
-        let mut after = if self.is_interrupted_by(changes) {
-            self.preview(|cluster, context| rollout::interrupt(cluster, context).map(drop))?
-        } else {
-            self.clone()
-        };
+        let mut after = self.at_interruption();
         apply_changes(&mut after, changes)?;
         Ok(after)
     }
 
-    /// Returns the cluster as the start of a plan would make it, if no other plan were running.
+    /// Returns the cluster as the start of a plan would make it, once that plan has its turn.
     ///
     /// # Errors
     /// Fails if the changes of the plan no longer apply.
     pub fn with_plan(&self, record: &PlanRecord) -> Result<Self, Rejection> {
-        let changes = &record.derivation.changes;
-        if self.is_interrupted_by(changes) {
-            return self.with_changes(changes);
-        }
-        Self { active: None, undo: UndoLog::default(), ..self.clone() }.with_changes(changes)
+        self.basis(!record.is_urgent).with_changes(&record.derivation.changes)
     }
 
-    /// Whether applying `changes` aborts the active rollout. This happens only if every change marks a node as lost,
-    /// and the rollout can stop at once because it moves no data.
-    #[must_use]
-    pub fn is_interrupted_by(&self, changes: &[Change]) -> bool {
-        let loses_node = |change: &Change| match change {
-            Change::DrainNode { node, lost: true } => {
-                self.nodes.get(node).is_none_or(|node| node.value.state != NodeState::Lost)
-            }
+    /// Returns whether `change`, which needs no plan, cannot disturb the actions of any rollout.
+    fn is_harmless(&self, change: &Change) -> bool {
+        match change {
+            Change::SetNode { host: None, port: None, .. } => true,
+            // Plans refer to nodes by id, and such a driver checks the id at each address.
+            Change::SetNode { .. } => self.driver.capabilities().observes_nodes,
             _ => false,
-        };
-        self.active.is_some()
-            && !self.driver.capabilities().moves_data
-            && !changes.is_empty()
-            && changes.iter().all(loses_node)
+        }
+    }
+
+    /// Returns whether `change`, which needs no plan, may take effect before the unfinished rollouts have ended.
+    fn may_overtake_rollouts(&self, change: &Change) -> bool {
+        match change {
+            Change::DrainNode { lost: true, .. } => true,
+            Change::DrainNode { node, .. } | Change::RemoveNode { node, .. } => {
+                self.is_lost(node) || !self.list_rollouts().any(|record| record.involves_node(node))
+            }
+            _ => self.is_harmless(change),
+        }
     }
 }
 
@@ -56,17 +53,35 @@ pub(super) fn change(cluster: &mut Cluster, context: &Context<'_>, changes: &[Ch
     if changes.is_empty() {
         return Err(Rejection::invalid("changes", &"expected at least one change"));
     }
-    let mut outcome = admit(cluster, context, changes)?;
-    let undo = cluster.undo.clone();
+    authorize_addresses(cluster, context, changes)?;
+    if !changes.iter().all(|change| cluster.may_overtake_rollouts(change)) {
+        cluster.ensure_no_rollout()?;
+    }
+    let mut outcome = Outcome::default();
+    let affects_rollout = !changes.iter().all(|change| cluster.is_harmless(change));
+    if affects_rollout {
+        let finished = actions::finish_early(cluster, context)?;
+        outcome.audit = finished.audit;
+        outcome.events = finished.events;
+    }
+
+    // The changes are final, so they must not enter the undo log of a rollout.
+    let undo = std::mem::take(&mut cluster.undo);
     let log = apply_changes(cluster, changes)?;
+    if cluster.changes_shares() {
+        cluster.ensure_no_rollout()?;
+    }
     cluster.undo = undo;
     outcome.subject = match (changes, &log) {
         ([_], ChangeLog { node: Some(node), .. }) => Some(node.to_string()),
         ([_], ChangeLog { shard: Some(shard), .. }) => Some(shard.to_string()),
-        _ => outcome.subject,
+        _ => None,
     };
     outcome.audit.extend(log.audit);
-    outcome.receipt = Receipt { revision: log.revision, node: log.node, shard: log.shard, ..outcome.receipt };
+    outcome.receipt = Receipt { revision: log.revision, node: log.node, shard: log.shard, ..Receipt::default() };
+    if affects_rollout && let Some(active) = cluster.active.clone() {
+        outcome.audit.extend(remainder::adapt(cluster, context, &active)?);
+    }
     Ok(outcome)
 }
 
@@ -88,18 +103,12 @@ pub(super) fn remove_drained(
     Ok(outcome)
 }
 
-/// Checks that the submitter may ask for `changes`, and ends the cache rollout that they interrupt.
-pub(super) fn admit(cluster: &mut Cluster, context: &Context<'_>, changes: &[Change]) -> Result<Outcome, Rejection> {
-    authorize_addresses(cluster, context, changes)?;
-    if !cluster.is_interrupted_by(changes) {
-        return Ok(Outcome::default());
-    }
-    let Outcome { audit, events, .. } = rollout::interrupt(cluster, context)?;
-    Ok(Outcome { audit, events, ..Outcome::default() })
-}
-
 /// Rejects address changes with which an operator could redirect clients without a review.
-fn authorize_addresses(cluster: &Cluster, context: &Context<'_>, changes: &[Change]) -> Result<(), Rejection> {
+pub(super) fn authorize_addresses(
+    cluster: &Cluster,
+    context: &Context<'_>,
+    changes: &[Change],
+) -> Result<(), Rejection> {
     if context.by.role.may(Permission::Administer) {
         return Ok(());
     }
@@ -109,7 +118,7 @@ fn authorize_addresses(cluster: &Cluster, context: &Context<'_>, changes: &[Chan
             let mut actions = cluster.open_plans().flat_map(|open| &open.plan.body.actions);
             actions.any(|action| action.kind.target() == Some(shard))
         };
-        if cluster.table.count_of(shard) > 0 || cluster.active.is_some() || is_target() {
+        if cluster.table.count_of(shard) > 0 || cluster.has_rollout() || is_target() {
             let action = format!(
                 "change the address of node {node}: its shard serves or is about to serve slots, and the driver could \
                  not verify that the new address is the same server; propose a plan that adds the new address and \

@@ -102,6 +102,9 @@ fn remove_added_nodes(cluster: &mut Cluster, changes: &[Edit]) {
         _ => None,
     });
     for (_, id) in added.collect::<BTreeSet<_>>() {
-        _ = nodes::remove(cluster, id, None, &mut ChangeLog::default());
+        // Its join was obsolete, so the server is still a member of the cluster.
+        if !cluster.needs_plan_to_remove(id) {
+            _ = nodes::remove(cluster, id, None, &mut ChangeLog::default());
+        }
     }
 }

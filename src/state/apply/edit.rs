@@ -12,13 +12,6 @@ pub(super) fn apply_changes(cluster: &mut Cluster, changes: &[Change]) -> Result
     if changes.is_empty() {
         return Ok(log);
     }
-    // Address changes are allowed during a rollout if the driver queries its nodes. Plans refer to nodes by id, and
-    // such a driver checks the id at each address.
-    let sets_addresses = changes.iter().all(|change| matches!(change, Change::SetNode { zone: None, .. }));
-    let is_verified = sets_addresses && cluster.driver.capabilities().observes_nodes;
-    if !is_verified {
-        cluster.ensure_no_rollout()?;
-    }
     let mut before = cluster.clone();
     for change in changes {
         match change {

@@ -8,7 +8,7 @@ use slotkeeper_core::domain::{
     Rejection, SharedMap,
 };
 
-use super::{Context, Outcome, active, change, propose, review, rollout};
+use super::{Context, Outcome, active, change, propose, review, rollout, turns};
 use crate::state::{Approval, AuditEvent, Change, Cluster, Edit, HealthReport, NodeHealth, PlanRecord};
 
 /// After a node has been healthy for this many milliseconds, its earlier outages no longer count as flapping.
@@ -67,7 +67,7 @@ impl Cluster {
     /// Whether the cluster has neither a rollout nor an open failover.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.active.is_none() && self.open_failover().is_none()
+        !self.has_rollout() && self.open_failover().is_none()
     }
 
     /// If plan `id` is a failover, has the leader return its nodes to service once they recover.
@@ -80,14 +80,6 @@ impl Cluster {
                 health.ejected = true;
             }
         }
-    }
-
-    /// Returns a copy of the cluster on which to plan a failover, without its rollout and its open failover.
-    ///
-    /// # Errors
-    /// Returns the rejection that the failover would produce.
-    pub fn failover_base(&self) -> Result<Self, Rejection> {
-        self.preview(|cluster, context| make_idle(cluster, context).map(drop))
     }
 
     /// Removes health records that no longer apply, for example because the kind of probe has changed.
@@ -145,7 +137,7 @@ pub(super) fn report_health(
     Ok(outcome)
 }
 
-/// Proposes `plan`, which marks unhealthy nodes as lost. With automatic failover, also executes the plan.
+/// Proposes `plan`, which marks unhealthy nodes as lost. With automatic failover, also approves the plan and runs it.
 pub(super) fn eject(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -165,14 +157,14 @@ pub(super) fn eject(
     let is_active = |id: &NodeId| cluster.nodes[id].value.state == NodeState::Active;
     let mut ejected: Vec<_> = nodes.iter().map(|id| (id.clone(), is_active(id))).collect();
     ejected.retain(|(id, _)| cluster.nodes[id].value.state != NodeState::Lost);
-    let running = cluster.active_plan().filter(|record| record.plan.author.is_system());
-    for edit in running.into_iter().chain(cluster.open_failover()).flat_map(|record| record.edits.iter()) {
+    let running = cluster.list_rollouts().filter(|record| record.plan.author.is_system());
+    for edit in running.chain(cluster.open_failover()).flat_map(|record| record.edits.iter()) {
         if let Edit::SetState { node, from: NodeState::Lost, .. } = edit {
             ejected.push((node.clone(), true));
         }
     }
 
-    let mut outcome = make_idle(cluster, context)?;
+    let mut outcome = withdraw_failover(cluster, context)?;
     if !nodes.is_empty() {
         let changes: Vec<_> = nodes.iter().map(|node| Change::DrainNode { node: node.clone(), lost: true }).collect();
         outcome.append(match plan {
@@ -181,15 +173,7 @@ pub(super) fn eject(
         });
     }
     if let Some(plan) = plan.filter(|_| cluster.policy.health.failover == FailoverMode::Automatic) {
-        outcome.append(approve_and_start(cluster, context, &plan.id)?);
-        // Starting the rollout completed all failover actions. Any remaining action belongs to an earlier drain, which
-        // automatic failover may not approve, so abort the rollout if one remains.
-        let done = active::active_rollout(cluster, &plan.id, "complete")?.in_state(&[ActionState::Done]).count();
-        outcome.append(if done == plan.body.actions.len() {
-            rollout::complete(cluster, context, &plan.id)?
-        } else {
-            rollout::interrupt(cluster, context)?
-        });
+        outcome.append(fail_over_at_once(cluster, context, plan)?);
     }
     for (id, returns) in &ejected {
         if let (Some(node), Some(health)) = (cluster.nodes.get(id), cluster.health.get_mut(id)) {
@@ -228,7 +212,8 @@ pub(super) fn readmit(
     });
     let is_safe = (flushed || !cluster.can_revive_values()) && plan.checks.iter().all(|check| !check.needs_ack);
     if is_safe && only_returns && cluster.policy.health.failover == FailoverMode::Automatic {
-        outcome.append(approve_and_start(cluster, context, &plan.id)?);
+        outcome.append(approve(cluster, context, &plan.id)?);
+        outcome.append(rollout::start(cluster, context, &plan.id)?);
     }
     Ok(outcome)
 }
@@ -243,9 +228,9 @@ fn check_status(cluster: &Cluster, nodes: &[NodeId], is_expected: fn(HealthStatu
     }
 }
 
-/// Ends the rollout and the open failover. The plans of users stay open.
-fn make_idle(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
-    let mut outcome = rollout::interrupt(cluster, context)?;
+/// Withdraws the open failover, if there is one. The plans of users stay open.
+fn withdraw_failover(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
+    let mut outcome = Outcome::default();
     if let Some(open) = cluster.open_failover().map(|open| open.plan.id.clone()) {
         outcome.audit.push(AuditEvent::PlanPreempted { plan: open.clone() });
         outcome.append(review::end(cluster, context, &open, review::Decision::Withdrawn)?);
@@ -253,13 +238,36 @@ fn make_idle(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Re
     Ok(outcome)
 }
 
-/// Approves a plan on behalf of the failover policy and starts it.
-fn approve_and_start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
+/// Approves a plan on behalf of the failover policy, and queues it.
+fn approve(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
     let record = cluster.record_mut(id)?;
     review::check_acks(&record.plan, &record.acks)?;
     record.approvals.push(Approval { by: context.by.principal.clone(), at: context.now, digest: record.digest });
     record.state = PlanState::Approved;
-    let mut outcome = rollout::start(cluster, context, id)?;
-    outcome.audit.insert(0, AuditEvent::FailoverApproved);
+    record.start_by = Some(context.by.clone());
+    Ok(review::plan_outcome(cluster, id, vec![AuditEvent::FailoverApproved]))
+}
+
+/// Approves the plan of an ejection, and runs it within this command if it can have its turn. Otherwise it stays
+/// queued like any urgent plan. That happens if the active rollout has just moved one of its slots.
+fn fail_over_at_once(cluster: &mut Cluster, context: &Context<'_>, plan: &Plan) -> Result<Outcome, Rejection> {
+    let id = &plan.id;
+    let mut outcome = approve(cluster, context, id)?;
+    let turns = turns::take_turns(cluster, context)?;
+    outcome.audit.extend(turns.audit);
+    outcome.events.extend(turns.events);
+    let record = cluster.record(id)?;
+    if cluster.ensure_turn(record).is_err() || !cluster.stale_reasons(record).is_empty() {
+        return Ok(outcome);
+    }
+    outcome.append(rollout::start(cluster, context, id)?);
+    // The start has completed all failover actions. Any other action belongs to an earlier drain, which automatic
+    // failover may not approve.
+    let done = active::active_rollout(cluster, id, "complete")?.in_state(&[ActionState::Done]).count();
+    outcome.append(if done == plan.body.actions.len() {
+        rollout::complete(cluster, context, id)?
+    } else {
+        rollout::abort_at_once(cluster, context)?
+    });
     Ok(outcome)
 }

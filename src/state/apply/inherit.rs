@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{ActionKind, Instant, Plan, PlanState};
+use slotkeeper_core::domain::{ActionKind, Instant, Plan, PlanState, ShardId};
 
 use super::review::{applies_to, select_approvals};
 use crate::state::{AuditEvent, PlanRecord};
@@ -48,12 +48,12 @@ pub(super) fn inherit(new: &mut PlanRecord, old: &PlanRecord, now: Instant) -> O
 /// limits are no looser, and no new risk needs an acknowledgement.
 fn is_covered_by(new: &PlanRecord, reviewed: &PlanRecord) -> bool {
     let has_same_edits = new.edits == reviewed.edits;
+    let has_covered_actions = has_same_actions(&new.plan, &reviewed.plan)
+        || reviewed.is_urgent && ends_same_outage(&new.plan, &reviewed.plan);
     let (new, old) = (&*new.plan, &*reviewed.plan);
     has_same_edits
+        && has_covered_actions
         && new.base.version.generation == old.base.version.generation
-        && new.body.moves() == old.body.moves()
-        && new.body.reassigned_slots() == old.body.reassigned_slots()
-        && list_node_actions(new) == list_node_actions(old)
         && new.list_removals().collect::<BTreeSet<_>>() == old.list_removals().collect()
         && has_same_servers(new, old)
         && new.intent.shutdown == old.intent.shutdown
@@ -61,6 +61,29 @@ fn is_covered_by(new: &PlanRecord, reviewed: &PlanRecord) -> bool {
         && new.limits.within(&old.limits) == new.limits
         && new.limits.overlap_ms >= old.limits.overlap_ms
         && !new.has_risks_beyond(old)
+}
+
+fn has_same_actions(new: &Plan, old: &Plan) -> bool {
+    new.body.moves() == old.body.moves()
+        && new.body.reassigned_slots() == old.body.reassigned_slots()
+        && list_node_actions(new) == list_node_actions(old)
+}
+
+/// Returns whether both plans give the slots of the same lost shards to the same heirs. Which slots these are can change
+/// until the running rollout has stopped, so a reviewer cannot know them.
+fn ends_same_outage(new: &Plan, old: &Plan) -> bool {
+    let old_routes: BTreeSet<_> = list_assignment_routes(old).collect();
+    !new.body.has_moves()
+        && new.body.has_assignments()
+        && list_assignment_routes(new).all(|route| old_routes.contains(&route))
+        && list_node_actions(new).is_subset(&list_node_actions(old))
+}
+
+fn list_assignment_routes(plan: &Plan) -> impl Iterator<Item = (Option<&ShardId>, &ShardId)> {
+    plan.body.actions.iter().filter_map(|action| match &action.kind {
+        ActionKind::AssignSlots { from, to, .. } => Some((from.as_ref(), to)),
+        _ => None,
+    })
 }
 
 /// Returns the actions that move no slots. Their order depends on which nodes are primaries.

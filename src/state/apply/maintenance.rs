@@ -198,8 +198,8 @@ fn begin(
     if duration_ms.is_some_and(|duration_ms| !(1..=DURATION_MAX_MS).contains(&duration_ms)) {
         return Err(Rejection::invalid("duration", &"must be between 1ms and 365d"));
     }
-    cluster.ensure_no_rollout()?;
-    if base != cluster.version() {
+    // Slots can move meanwhile. `check_primaries` sees their present owners.
+    if base.generation != cluster.generation || !(cluster.members_epoch..=cluster.epoch).contains(&base.epoch) {
         let changes = vec!["the topology changed while the nodes were checked".to_owned()];
         return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes });
     }
@@ -336,7 +336,7 @@ fn switch_over(cluster: &mut Cluster, context: &Context<'_>, plan: &Arc<Plan>) -
     run_plan(cluster, context, plan, Vec::new())
 }
 
-/// Proposes `plan`, and starts it if it needs no review.
+/// Proposes `plan`, and starts it if it needs no review and no rollout must yield first.
 fn run_plan(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -345,7 +345,8 @@ fn run_plan(
 ) -> Result<Outcome, Rejection> {
     let mut outcome = propose::propose_own(cluster, context, changes, plan)?;
     outcome.audit.extend(roll::approve_if_covered(cluster, plan, context.now)?);
-    if cluster.plans[&plan.id].state == PlanState::Approved {
+    let record = &cluster.plans[&plan.id];
+    if record.state == PlanState::Approved && !cluster.has_rollout() {
         outcome.append(rollout::start(cluster, context, &plan.id)?);
     }
     Ok(outcome)

@@ -23,6 +23,7 @@ mod nodes;
 mod observe;
 mod policy;
 mod propose;
+mod remainder;
 mod review;
 mod roles;
 mod roll;
@@ -32,6 +33,7 @@ mod sessions;
 mod staleness;
 mod succession;
 mod tokens;
+mod turns;
 
 #[cfg(test)]
 mod tests;
@@ -187,6 +189,9 @@ impl State {
             Op::ScheduleStart { cluster, plan, failure } => self.update_cluster(context, cluster, |cluster| {
                 review::schedule_start(cluster, context, plan, failure.as_deref())
             }),
+            Op::DelayStart { cluster, plan, reason } => {
+                self.update_cluster(context, cluster, |cluster| review::delay_start(cluster, plan, reason))
+            }
             Op::Withdraw { cluster, plan } => self.update_cluster(context, cluster, |cluster| {
                 review::end(cluster, context, plan, review::Decision::Withdrawn)
             }),
@@ -309,9 +314,16 @@ impl State {
             outcome.receipt.version = Some(before.version());
             return Ok(outcome);
         }
+        outcome.audit.extend(after.prune_maintenance());
+        let turns = turns::take_turns(&mut after, context)?;
+        if !turns.audit.is_empty() {
+            outcome.audit.extend(turns.audit);
+            outcome.events.extend(turns.events);
+            // The plan of a maintenance may just have ended.
+            outcome.audit.extend(after.prune_maintenance());
+        }
         after.prune_health(before);
         after.update_ownership(before);
-        outcome.audit.extend(after.prune_maintenance());
         after.bump_plan_revisions(before);
         if let (Some(plan), None) = (&outcome.receipt.plan, outcome.receipt.revision) {
             outcome.receipt.revision = Some(after.plans[plan].revision);
@@ -407,18 +419,6 @@ pub(super) fn check_revision(
 }
 
 impl Cluster {
-    /// Runs `handler` on a copy of the cluster and returns the copy. The copy is planner input and is never stored.
-    fn preview(
-        &self,
-        handler: impl FnOnce(&mut Self, &Context<'_>) -> Result<(), Rejection>,
-    ) -> Result<Self, Rejection> {
-        let rollout = self.active_plan().and_then(|record| record.rollout.as_ref());
-        let now = rollout.map_or(self.created_at, |rollout| rollout.started_at);
-        let mut copy = self.clone();
-        handler(&mut copy, &Context { now, by: &Actor::system("planner"), reason: None })?;
-        Ok(copy)
-    }
-
     fn record(&self, plan: &PlanId) -> Result<&Arc<PlanRecord>, Rejection> {
         self.plans.get(plan).ok_or_else(|| Rejection::not_found("plan", plan))
     }
@@ -456,13 +456,6 @@ impl Cluster {
         self.table.remove_shard(id).expect("the shard exists and is empty");
     }
 
-    pub(crate) fn ensure_no_rollout(&self) -> Result<(), Rejection> {
-        match &self.active {
-            None => Ok(()),
-            Some(plan) => Err(Rejection::RolloutActive { cluster: self.name.to_string(), plan: plan.to_string() }),
-        }
-    }
-
     /// Deletes the oldest finished plans when there are more than the retention limit. Keeps any plan that the current
     /// command finished. Superseded plans are deleted first, so that repeated proposals do not evict the plans that
     /// actually ran.
@@ -477,7 +470,11 @@ impl Cluster {
             return;
         }
         let mut old: Vec<_> = before.plans.values().filter(|record| record.state.is_final()).collect();
-        old.sort_by_key(|record| (record.state != PlanState::Superseded, record.sequence));
+        old.sort_by_key(|record| {
+            // A long rollout ends after many plans that are newer, and its author has yet to read the outcome.
+            let ended_at = record.rollout.as_ref().and_then(|rollout| rollout.ended_at);
+            (record.state != PlanState::Superseded, ended_at.unwrap_or(record.plan.created_at), record.sequence)
+        });
         for id in old.iter().take(surplus).map(|record| &record.plan.id) {
             self.plans.remove(id);
         }

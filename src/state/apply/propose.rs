@@ -27,15 +27,23 @@ pub(super) fn propose(
     derivation: &Arc<Derivation>,
     plan: &Arc<Plan>,
 ) -> Result<Outcome, Rejection> {
-    let mut outcome = change::admit(cluster, context, &derivation.changes)?;
-    let mut planned = cluster.clone();
+    change::authorize_addresses(cluster, context, &derivation.changes)?;
+    let before = cluster.basis(derivation.follows_rollout);
+    let mut planned = before.clone();
     let log = apply_changes(&mut planned, &derivation.changes)?;
+    let mut record = PlanRecord::new(&before, &planned, Arc::clone(plan), Arc::clone(request), Arc::clone(derivation));
+    if !record.is_urgent && !derivation.follows_rollout {
+        cluster.ensure_no_rollout()?;
+    }
+    if cluster.ignores_slot_owners(&record) {
+        planned.restore_assigned_slots(plan);
+    }
     check_plan(&planned, context, plan)?;
     let auto_approved = check_policy(cluster, plan)?;
     let state = if auto_approved { PlanState::Approved } else { PlanState::Proposed };
-    let mut record = PlanRecord::new(cluster, &planned, Arc::clone(plan), Arc::clone(request), Arc::clone(derivation));
     record.state = state;
     check_author(cluster, context, &record)?;
+    let mut outcome = Outcome::default();
     outcome.audit.push(AuditEvent::PlanProposed(ProposedPlan {
         plan: plan.id.clone(),
         auto_approved,
@@ -74,7 +82,6 @@ pub(super) fn propose_own(
 
 /// Checks that `plan` can run on `cluster`, which has its changes.
 fn check_plan(cluster: &Cluster, context: &Context<'_>, plan: &Plan) -> Result<(), Rejection> {
-    cluster.ensure_no_rollout()?;
     if cluster.plans.contains_key(&plan.id) {
         return Err(Rejection::Exists { what: "plan".to_owned(), id: plan.id.to_string() });
     }

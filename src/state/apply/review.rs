@@ -142,8 +142,20 @@ pub(super) fn schedule_start(
     }
     record.start_by = failure.is_none().then(|| context.by.clone());
     record.start_failure = failure.map(|text| text.chars().take(FAILURE_CHARS_MAX).collect());
+    record.start_delay = None;
     let event = AuditEvent::StartScheduled { failure: record.start_failure.clone() };
     Ok(plan_outcome(cluster, id, vec![event]))
+}
+
+/// Records why the leader cannot start a queued plan yet.
+pub(super) fn delay_start(cluster: &mut Cluster, id: &PlanId, reason: &str) -> Result<Outcome, Rejection> {
+    let record = cluster.record_mut(id)?;
+    if !record.is_queued() {
+        return Err(invalid_plan_state(id, record.state, "start"));
+    }
+    let reason: String = reason.chars().take(FAILURE_CHARS_MAX).collect();
+    record.start_delay = Some(reason.clone());
+    Ok(plan_outcome(cluster, id, vec![AuditEvent::StartDelayed { reason }]))
 }
 
 /// Builds the outcome of a command that changed a plan.

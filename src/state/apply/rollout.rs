@@ -26,8 +26,8 @@ const WARNINGS_MAX: usize = 16;
 
 pub(super) fn start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
     let record = cluster.record(id)?;
-    cluster.ensure_no_rollout()?;
     let state = record.state.after(PlanVerb::Start).ok_or_else(|| invalid_plan_state(id, record.state, "start"))?;
+    cluster.ensure_turn(record)?;
     check_startable(cluster, record, context.now, "start")?;
     if record.approvals.is_empty() && !check_policy(cluster, &record.plan)? {
         let reason = "it was approved automatically, but the policy now requires an approval";
@@ -38,8 +38,8 @@ pub(super) fn start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
     cluster.mark_ejected(id);
     let record = cluster.record_mut(id)?;
     record.state = state;
-    let starts_follow_up = derivation.expectation.as_ref().is_some_and(|expected| expected.starts_follow_up);
-    record.start_by = starts_follow_up.then(|| context.by.clone());
+    record.start_by = derivation.starts_follow_up.then(|| context.by.clone());
+    record.start_delay = None;
     record.rollout = Some(Rollout::new(id.clone(), context.by.principal.clone(), context.now));
     let body = &record.plan.body;
     audit.insert(0, AuditEvent::RolloutStarted { actions: body.actions.len(), slots: body.touched() });
@@ -54,7 +54,7 @@ pub(super) fn start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
 }
 
 /// Aborts the active rollout of a cache cluster, if any. In-flight moves finish at once, and their overlaps continue.
-pub(super) fn interrupt(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
+pub(super) fn abort_at_once(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
     let Some(id) = cluster.active.clone() else { return Ok(Outcome::default()) };
     let rollout = active_rollout_mut(cluster, &id)?;
     rollout.state = RolloutState::Aborting;
@@ -90,14 +90,15 @@ pub(super) fn steer(
     let state = next_state(rollout, verb).or(unchanged).ok_or_else(|| invalid_rollout_state(rollout, name))?;
     let body = &cluster.plans[id].plan.body;
     let removes = |action: &Action| matches!(action.kind, ActionKind::Remove { .. });
-    let has_removed = body.actions.iter().any(|action| removes(action) && rollout.state_of(action.id).is_some());
+    let has_begun = |action: &Action| rollout.state_of(action.id).is_some() && !rollout.is_obsolete(action.id);
+    let has_removed = body.actions.iter().any(|action| removes(action) && has_begun(action));
     if verb == RolloutVerb::RollBack && has_removed && !body.is_removal() {
         return Err(Rejection::conflict(format!(
             "cannot roll back plan {id}: it has begun to remove the drained nodes; let the rollout finish, or abort it"
         )));
     }
     let assigns = |action: &Action| matches!(action.kind, ActionKind::AssignSlots { .. });
-    let has_assigned = body.actions.iter().any(|action| assigns(action) && rollout.state_of(action.id).is_some());
+    let has_assigned = body.actions.iter().any(|action| assigns(action) && has_begun(action));
     if verb == RolloutVerb::RollBack && has_assigned && cluster.driver.capabilities().external_movers {
         return Err(Rejection::conflict(format!(
             "cannot roll back plan {id}: no node could take the data that was written to the assigned slots; let the \
@@ -133,7 +134,6 @@ pub(super) fn steer(
         rollout.actions.forget_failed();
     }
     let in_flight = rollout.in_flight().count();
-    cluster.record_mut(id)?.is_paused_for_failover = verb == RolloutVerb::Pause && context.by.principal.is_system();
     let mut events = vec![AuditEvent::RolloutControlled { command, in_flight }];
     for (ack, event) in action_acks {
         cluster.record_mut(id)?.acks.insert(ack);
@@ -363,6 +363,9 @@ pub(super) fn warn(cluster: &mut Cluster, id: &PlanId, warning: &Cause) -> Resul
 /// Ends a rollout. Success requires that all actions are done and all slots have their planned owners.
 pub(super) fn complete(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
     let rollout = active_rollout(cluster, id, "complete")?;
+    if cluster.is_interrupted(id) {
+        return Err(Rejection::conflict(format!("cannot complete plan {id}: its rollout has yielded to urgent work")));
+    }
     if let Some(transition) = final_transition(rollout) {
         let audit = finish_rollout(cluster, context, id, transition);
         return Ok(rollout_outcome(cluster, id, audit));
@@ -377,7 +380,7 @@ pub(super) fn complete(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId
         let all = actions.len();
         return Err(Rejection::conflict(format!("{open} of {all} actions of plan {id} are not done")));
     }
-    for action in actions {
+    for action in actions.iter().filter(|action| !rollout.is_obsolete(action.id)) {
         let find_mismatch = |to| {
             let mut slots = action.kind.ranges().iter().flat_map(|range| range.slots());
             slots.find(|slot| cluster.table.owner(*slot) != Some(to))

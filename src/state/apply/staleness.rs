@@ -20,22 +20,45 @@ impl Cluster {
     #[must_use]
     pub fn stale_reasons(&self, record: &PlanRecord) -> Vec<String> {
         let plan = &record.plan;
-        let planned = match self.with_plan(record) {
+        let before = self.basis(!record.is_urgent);
+        let mut planned = match before.with_changes(&record.derivation.changes) {
             Ok(planned) => planned,
             Err(rejection) => return vec![format!("the request no longer applies: {rejection}")],
         };
+        let ignores_owners = self.ignores_slot_owners(record);
+        if ignores_owners {
+            planned.restore_assigned_slots(plan);
+        }
         let mut changes = planned.base_changes(plan);
         if changes.is_empty() {
-            changes.extend(
-                planned
-                    .find_other_members(plan)
-                    .or_else(|| planned.find_other_count(plan))
-                    .or_else(|| planned.find_other_edit(self, record)),
-            );
+            changes.extend(planned.find_other_members(plan));
+        }
+        if changes.is_empty() && !ignores_owners {
+            changes.extend(planned.find_other_count(record));
+        }
+        if changes.is_empty() {
+            changes.extend(planned.find_other_edit(&before, record));
         }
         // A stricter policy also applies to plans that were proposed earlier.
         changes.extend(check_policy(self, plan).err().map(|reason| format!("the policy is stricter now: {reason}")));
         changes
+    }
+
+    /// Returns whether the owners of the slots are left out of the checks of a plan. While a rollout moves slots, an
+    /// urgent plan would be stale before anyone could approve it. Its start checks them, once that rollout has stopped.
+    pub(super) const fn ignores_slot_owners(&self, record: &PlanRecord) -> bool {
+        record.is_urgent && self.active.is_some()
+    }
+
+    /// Gives the slots that `plan` assigns the owners that the plan expects. Only a copy of the cluster may call this.
+    pub(super) fn restore_assigned_slots(&mut self, plan: &Plan) {
+        for action in &plan.body.actions {
+            let ActionKind::AssignSlots { from, ranges, .. } = &action.kind else { continue };
+            for range in ranges {
+                // If the shard is gone, the other checks report that.
+                _ = self.table.assign(*range, from.as_ref());
+            }
+        }
     }
 
     /// Describes a node that has joined or left a shard. The checks of the plan have counted the former copies.
@@ -49,10 +72,19 @@ impl Cluster {
     }
 
     /// Describes a shard whose slot count another plan has changed. A drain would leave new slots behind.
-    fn find_other_count(&self, plan: &Plan) -> Option<String> {
-        let mut counted = plan.body.shards.iter().zip(self.table.counts()).filter(|_| plan.implements_desired_state());
-        let (shard, count) = counted.find(|(shard, count)| shard.before != *count)?;
-        Some(format!("the slot count of shard {} changed from {} to {count}", shard.id, shard.before))
+    fn find_other_count(&self, record: &PlanRecord) -> Option<String> {
+        let plan = &record.plan;
+        if !plan.implements_desired_state() {
+            return None;
+        }
+        let depends_on_all = !record.is_urgent || plan.body.has_moves();
+        for (shard, count) in plan.body.shards.iter().zip(self.table.counts()) {
+            let is_emptied = shard.state == ShardState::Draining && shard.after == 0;
+            if shard.before != count && (depends_on_all || is_emptied) {
+                return Some(format!("the slot count of shard {} changed from {} to {count}", shard.id, shard.before));
+            }
+        }
+        None
     }
 
     /// Describes a node or shard on which the changes of a plan no longer have the effect that its reviewers saw.

@@ -54,6 +54,7 @@ pub enum AuditEvent {
     PlanRejected,
     PlanWithdrawn,
     StartScheduled { failure: Option<String> },
+    StartDelayed { reason: String },
     PlanExpired { cluster: ClusterName, plan: PlanId },
     PlanObsolete { plan: PlanId },
     PlanPreempted { plan: PlanId },
@@ -66,6 +67,8 @@ pub enum AuditEvent {
     ChangeDiscarded { change: Edit },
 
     RolloutStarted { actions: usize, slots: usize },
+    RolloutInterrupted { plan: PlanId },
+    RolloutContinued { plan: PlanId },
     RolloutControlled { command: SteerVerb, in_flight: usize },
     NodeLossAcknowledged { node: NodeId },
     ValueLossAcknowledged { node: NodeId },

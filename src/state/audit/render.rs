@@ -82,6 +82,7 @@ impl Display for AuditEvent {
             Self::PlanWithdrawn => f.write_str("withdrawn"),
             Self::StartScheduled { failure: None } => f.write_str("starts once it is approved"),
             Self::StartScheduled { failure: Some(failure) } => write!(f, "did not start: {failure}"),
+            Self::StartDelayed { reason } => write!(f, "cannot start yet: {reason}"),
             Self::PlanExpired { cluster, plan } => write!(f, "plan {cluster}/{plan} expired"),
             Self::PlanObsolete { plan } => write!(f, "plan {plan} withdrawn: it is no longer needed"),
             Self::PlanPreempted { plan } => write!(f, "a lost node takes priority over plan {plan}"),
@@ -96,6 +97,8 @@ impl Display for AuditEvent {
             Self::RolloutStarted { actions, slots } => {
                 write!(f, "rollout started: {}, {}", plural(*actions, "action"), plural(*slots, "slot"))
             }
+            Self::RolloutInterrupted { plan } => write!(f, "the rollout of plan {plan} yields to urgent work"),
+            Self::RolloutContinued { plan } => write!(f, "the rollout of plan {plan} has its turn again"),
             Self::RiskAcknowledged { ack } => write!(f, "{ack} acknowledged"),
             Self::ValueLossAcknowledged { node } => write!(f, "loss of conflicting values on {node} acknowledged"),
             Self::NodeLossAcknowledged { node } => write!(f, "loss of node {node} acknowledged"),

@@ -15,7 +15,7 @@ use slotkeeper_core::domain::{
 
 use super::cluster::{CLUSTERS_MAX, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX, NODES_MAX, SHARDS_MAX, TOKENS_MAX};
 use super::sessions::{ACCOUNTS_MAX, SESSIONS_MAX};
-use super::{Cluster, PlanRecord, State};
+use super::{Cluster, Interruption, PlanRecord, State};
 
 impl State {
     /// Describes the first violated invariant, if any. Used to validate snapshots.
@@ -180,7 +180,7 @@ fn assert_record(cluster: &Cluster, id: &PlanId, record: &PlanRecord) {
     assert!(record.sequence < cluster.plans_proposed, "plan {id} of {name} has an invalid sequence number");
     let running = record.state == PlanState::Running;
     assert!(
-        running == (cluster.active.as_ref() == Some(id)),
+        running == (cluster.active.as_ref() == Some(id) || cluster.is_interrupted(id)),
         "plan {id} of {name} is {state}, which contradicts `active`"
     );
     let started = matches!(
@@ -195,7 +195,8 @@ fn assert_record(cluster: &Cluster, id: &PlanId, record: &PlanRecord) {
     if let Some(rollout) = &record.rollout {
         assert!(rollout.state.is_final() != running, "the rollout of {id} of {name} contradicts its plan");
         assert!(rollout.state.is_final() == rollout.ended_at.is_some(), "plan {id} of {name}: inconsistent end time");
-        assert!(running || rollout.in_flight().next().is_none(), "plan {id} of {name} ended with actions in flight");
+        let may_act = cluster.active.as_ref() == Some(id);
+        assert!(may_act || rollout.in_flight().next().is_none(), "plan {id} of {name} acts out of its turn");
     }
 }
 
@@ -205,6 +206,10 @@ fn assert_plan_counts(cluster: &Cluster) {
     assert!(finished <= FINISHED_PLANS_MAX, "more than {FINISHED_PLANS_MAX} finished plans in {name}");
     if let Some(active) = &cluster.active {
         assert!(cluster.plans.contains_key(active), "the active plan {active} of {name} does not exist");
+        assert!(!cluster.is_interrupted(active), "the active plan {active} of {name} is interrupted");
+    }
+    for Interruption { plan, .. } in &cluster.interrupted {
+        assert!(cluster.plans.contains_key(plan), "the interrupted plan {plan} of {name} does not exist");
     }
 }
 
@@ -255,6 +260,9 @@ fn assert_actions(cluster: &Cluster, record: &PlanRecord) {
 }
 
 fn assert_action(cluster: &Cluster, rollout: &Rollout, action: &Action) {
+    if rollout.is_obsolete(action.id) {
+        return;
+    }
     if let Some(progress) = rollout.actions.get(&action.id)
         && !progress.moved.is_empty()
     {

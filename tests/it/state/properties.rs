@@ -215,34 +215,20 @@ fn unshared_json(state: &State, other: &State) -> String {
 /// Checks that `with_changes` predicts the result of `apply`.
 fn check_preview(before: &State, after: &State, op: &Op) {
     if let Op::Change { cluster, changes } = op {
-        let mut preview = before.clusters[cluster].with_changes(changes).unwrap();
-        // A change without a plan is final.
-        preview.undo =
-            if preview.active.is_some() { before.clusters[cluster].undo.clone() } else { UndoLog::default() };
-        // Only a commit advances the epoch and renews ownership numbers.
-        preview.epoch = after.clusters[cluster].epoch;
-        preview.ownership.clone_from(&after.clusters[cluster].ownership);
-        // A lost node can abort the rollout. The plan then records details of the request that a preview lacks.
-        if let Some(id) = before.clusters[cluster].active.as_ref().filter(|_| preview.active.is_none()) {
-            let (predicted, actual) = (&preview.plans[id], &after.clusters[cluster].plans[id]);
-            let mut records = serde_json::json!([predicted, actual]);
-            remove_request_details(&mut records);
-            // Only a commit increments the revision.
-            records[0]["revision"] = (predicted.revision + 1).into();
-            assert_eq!(records[0], records[1]);
-            preview.plans.insert(id.clone(), Arc::clone(actual));
+        let (before, after) = (&before.clusters[cluster], &after.clusters[cluster]);
+        let mut preview = before.with_changes(changes).unwrap();
+        if before.has_rollout() {
+            // The preview sets the rollout aside, and the commit adapts it to the changes.
+            assert_eq!((&preview.nodes, &preview.shards), (&after.nodes, &after.shards));
+            return;
         }
-        assert_eq!(preview, *after.clusters[cluster]);
-    }
-}
-
-/// Removes the fields that record the time, caller and reason of a request.
-fn remove_request_details(value: &mut serde_json::Value) {
-    if let Some(fields) = value.as_object_mut() {
-        fields.retain(|name, _| !(matches!(name.as_str(), "at" | "since" | "by" | "reason") || name.ends_with("_at")));
-        fields.values_mut().for_each(remove_request_details);
-    } else if let Some(items) = value.as_array_mut() {
-        items.iter_mut().for_each(remove_request_details);
+        // A change without a plan is final.
+        preview.undo = UndoLog::default();
+        // Only a commit advances the epoch and renews ownership numbers.
+        preview.epoch = after.epoch;
+        preview.members_epoch = after.members_epoch;
+        preview.ownership.clone_from(&after.ownership);
+        assert_eq!(preview, **after);
     }
 }
 

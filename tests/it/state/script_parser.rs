@@ -156,6 +156,7 @@ fn op(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
         "reject" => Op::Reject { cluster: name(), plan: plan() },
         "withdraw" => Op::Withdraw { cluster: name(), plan: plan() },
         "start" => Op::Start { cluster: name(), plan: plan() },
+        "schedule" => Op::ScheduleStart { cluster: name(), plan: plan(), failure: None },
         "pause" => steer(SteerVerb::Pause),
         "resume" => steer(SteerVerb::Resume),
         "abort" => steer(SteerVerb::Abort),
@@ -208,7 +209,7 @@ fn health_op(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
     let nodes = vec![node.id.clone()];
     let plan = |change| {
         let before = &state.clusters[&id::<slotkeeper_core::domain::ClusterName>(words.word(1))];
-        let after = before.failover_base().unwrap().with_changes(&[change]).unwrap();
+        let after = before.with_changes(&[change]).unwrap();
         Arc::new(parse_plan(&after, &Words::of(words.line.split_once("=>").unwrap().1), by, at))
     };
     match words.word(0) {
@@ -333,7 +334,8 @@ fn change(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
     let request = Arc::new(Request::of(&plan, &changes));
     let amended = words.get("amends").map(Previous::Amended);
     let previous = words.get("refreshes").map(Previous::Refreshed).or(amended);
-    Op::Propose { cluster, request, derivation: Arc::new(Derivation { previous, changes, expectation: None }), plan }
+    let derivation = Derivation { previous, changes, ..Derivation::default() };
+    Op::Propose { cluster, request, derivation: Arc::new(derivation), plan }
 }
 
 fn parse_change(words: &Words<'_>) -> Change {

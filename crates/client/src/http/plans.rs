@@ -128,12 +128,15 @@ impl PlanHandle {
         self.cluster.client.call(Request::get(self.path("/outcome"))).await
     }
 
-    /// Starts the rollout.
+    /// Starts the rollout. Returns `None` if it must wait for its turn, and the controller starts it then.
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn start(&self, body: &ReasonRequest) -> Result<RolloutResponse, ClientError> {
-        self.cluster.client.call(Request::post(self.path("/rollout"), body).with_nodes_timeout()).await
+    pub async fn start(&self, body: &ReasonRequest) -> Result<Option<RolloutResponse>, ClientError> {
+        const ACCEPTED: u16 = 202;
+        let response =
+            self.cluster.client.send(Request::post(self.path("/rollout"), body).with_nodes_timeout()).await?;
+        if response.status == ACCEPTED { Ok(None) } else { response.read().map(Some) }
     }
 
     /// Fetches the rollout with its in-flight and failed actions.

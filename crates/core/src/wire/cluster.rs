@@ -41,6 +41,10 @@ pub struct ClusterView {
     /// ID of the plan being rolled out, if any.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
     pub active_plan: Option<PlanId>,
+    /// IDs of all plans that have not ended, in the order in which they would run.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::Name>, required = false))]
+    pub queue: Vec<PlanId>,
     /// Status of the active rollout, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollout: Option<RolloutBrief>,

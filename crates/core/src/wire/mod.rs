@@ -61,7 +61,7 @@ pub use member::{
 };
 pub use node::{DrainRequest, NodeAdd, NodePatch, NodeRole, NodeSpec, NodeView};
 pub use node_status::{LoadHistoryView, LoadSample, NodeStatusView, ServerView, ShardStatusView};
-pub use outcome::{OutcomeView, ShortfallView};
+pub use outcome::{OutcomeView, ShortfallView, WaitView};
 pub use plan::{FieldDiff, PlanDiff, PlanView, ShardCount};
 pub use policy::{LimitsPatch, PolicyBody, PolicyPatch};
 pub use problem::{FieldError, PROBLEM_TYPE_PREFIX, Problem};

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{CauseView, PlanItem};
-use crate::domain::{RequestStatus, Shortfall};
+use crate::domain::{PlanId, RequestStatus, Shortfall, Wait, WaitKind};
 
 /// How far a request has come.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -12,6 +12,9 @@ pub struct OutcomeView {
     /// `awaiting_approval`, `awaiting_start`, `in_progress` or `blocked`, and finally `done` or `failed`.
     #[cfg_attr(feature = "openapi", schema(value_type = String, example = "done"))]
     pub status: RequestStatus,
+    /// What the request waits for. Omitted while it makes progress, and once it has ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waiting_for: Option<WaitView>,
     /// Why the request is blocked or has failed.
     pub shortfalls: Vec<ShortfallView>,
     /// The warnings of the newest plan's rollout, such as `clients-remain`. They do not change `status`.
@@ -36,5 +39,34 @@ impl From<&Shortfall> for ShortfallView {
     fn from(shortfall: &Shortfall) -> Self {
         let code = serde_json::json!(shortfall.code).as_str().unwrap_or_default().to_owned();
         Self { code, message: shortfall.message.clone() }
+    }
+}
+
+/// What a request waits for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct WaitView {
+    /// `review`, `operator`, `request`, `maintenance`, `window`, `mover` or `server`. Later versions can add codes.
+    #[cfg_attr(feature = "openapi", schema(value_type = String, example = "request"))]
+    pub code: WaitKind,
+    /// A description that can follow the words "waits for". The wording may change between versions.
+    pub message: String,
+    /// The plan that goes first, if `code` is `request`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub plan: Option<PlanId>,
+}
+
+impl From<Wait> for WaitView {
+    fn from(wait: Wait) -> Self {
+        Self { code: wait.kind, message: wait.message, plan: wait.plan }
+    }
+}
+
+impl WaitView {
+    /// Returns whether the request waits for its turn, because other work goes first.
+    #[must_use]
+    pub const fn is_for_turn(&self) -> bool {
+        matches!(self.code, WaitKind::Request | WaitKind::Maintenance)
     }
 }

@@ -224,6 +224,14 @@ pub struct PlanItem {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub starts_on_approval: bool,
+    /// Whether the plan restores service or redundancy, or changes a primary. It then goes before other rollouts, and
+    /// does not wait for a time window.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    pub urgent: bool,
+    /// What the plan or its rollout waits for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waiting_for: Option<super::WaitView>,
     /// Reason given by the author. May be empty.
     pub reason: String,
     /// Number of slots that change owner.

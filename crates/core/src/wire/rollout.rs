@@ -30,6 +30,8 @@ pub enum ActionStatus {
     Reverting,
     /// Rolled back.
     Reverted,
+    /// An urgent plan has changed the action's nodes or slots, so it can neither run nor be rolled back.
+    Obsolete,
 }
 
 /// The fencing number of a claim, as `GENERATION.EPOCH`. It is the topology version that the claim has created, so it
@@ -139,6 +141,9 @@ pub struct RolloutView {
     pub state: RolloutState,
     /// What blocks or delays the rollout. After the rollout has ended, this is set only if it lost data.
     pub cause: Option<CauseView>,
+    /// What the rollout waits for. Omitted while it makes progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waiting_for: Option<super::WaitView>,
     /// While there is a `cause`, up to ten nodes that are not healthy now, most urgent first. Only in responses to
     /// `GET`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -169,7 +174,8 @@ pub struct RolloutView {
     /// Rate limit approved with the plan.
     pub slots_per_second_max: Option<u32>,
     /// Estimated remaining time in seconds, as `[min, max]`. It follows the plan's estimate at first, and then the
-    /// measured speed. Omitted if neither is known, or if the rollout is not running or rolling back.
+    /// measured speed, and includes the time in which the windows are closed. Omitted if neither is known, if the rollout
+    /// is not running or rolling back, or if other work goes first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<u64>>))]
     pub eta_seconds: Option<(u64, u64)>,
@@ -352,9 +358,14 @@ impl RolloutAction {
     pub fn new(action: &Action, rollout: &Rollout) -> Self {
         let progress = rollout.actions.get(&action.id);
         let error = progress.and_then(|progress| progress.error.as_ref());
+        let state = match progress {
+            None => ActionStatus::Pending,
+            Some(_) if rollout.is_obsolete(action.id) => ActionStatus::Obsolete,
+            Some(progress) => progress.state.into(),
+        };
         Self {
             action: action.into(),
-            state: progress.map_or(ActionStatus::Pending, |progress| progress.state.into()),
+            state,
             since: progress.map(|progress| progress.since.into()),
             attempts: progress.map_or(0, |progress| progress.attempts),
             by: progress.and_then(|progress| progress.by.clone()),

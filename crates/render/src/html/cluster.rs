@@ -52,11 +52,17 @@ impl Health {
         self.drift().iter().any(|item| item.condition.is_some())
     }
 
+    /// Describes the most urgent problem, if there is one.
+    pub(super) fn first_problem(&self) -> Option<&str> {
+        let drift = self.drift().first().map(|item| &item.message);
+        drift.or(self.problems().first()).map(String::as_str)
+    }
+
     fn problems(&self) -> &[String] {
         if let Self::Probed(health) = self { &health.problems } else { &[] }
     }
 
-    fn state(&self) -> &'static str {
+    pub(super) fn state(&self) -> &'static str {
         match self {
             Self::Unmonitored => "not monitored",
             Self::Unknown(_) => "unknown",
@@ -88,12 +94,20 @@ struct Item {
 }
 
 impl ClusterSummary {
-    /// Returns the plans that the cluster page lists: the newest ones, and all that have not ended.
+    /// Returns the plans that the cluster page lists: all that have not ended, in the order in which they would run,
+    /// and then the newest ones.
     #[must_use]
     pub fn list_shown_plans(&self, form: &Form) -> Vec<&PlanItem> {
         let limit = if form.text("all").is_some() { usize::MAX } else { PLANS_SHOWN };
-        let shown = self.plans.iter().enumerate().filter(|(index, plan)| *index < limit || !plan.state.is_final());
-        shown.map(|(_, plan)| plan).collect()
+        let mut shown = Vec::new();
+        for (index, plan) in self.plans.iter().enumerate() {
+            if index < limit || !plan.state.is_final() {
+                shown.push(plan);
+            }
+        }
+        let queue = &self.cluster.queue;
+        shown.sort_by_key(|plan| queue.iter().position(|id| *id == plan.id).unwrap_or(queue.len()));
+        shown
     }
 
     /// Returns the active rollout's state and the URL path of its page.
@@ -104,11 +118,18 @@ impl ClusterSummary {
 
     fn item(&self, plan: &PlanItem) -> Item {
         let page = if plan.state == PlanState::Running { "/rollout" } else { "" };
+        let state = match plan.rollout_state {
+            Some(RolloutState::Running) if plan.waiting_for.is_some() => "waiting",
+            Some(state) => state.as_str(),
+            None => plan.state.as_str(),
+        };
+        let urgency = if plan.urgent && !plan.state.is_final() { "Urgent · " } else { "" };
+        let wait = plan.waiting_for.as_ref().map(|wait| format!("Waits for {} · ", wait.message)).unwrap_or_default();
         Item {
-            state: plan.rollout_state.map_or(plan.state.as_str(), RolloutState::as_str),
+            state,
             title: plan.title.clone(),
             detail: format!(
-                "{}{}{} · {} · {} · by {}",
+                "{urgency}{wait}{}{}{} · {} · {} · by {}",
                 plan.reason.trim(),
                 if plan.reason.trim().is_empty() { "" } else { " · " },
                 self.cluster.name,
@@ -286,10 +307,7 @@ impl<'a> ClusterPage<'a> {
             offers(RemedyStep::DiscardStrayKeys).then(|| Button::new("discard-stray-keys", DISCARD_LABEL, "")),
             (!self.lost_nodes().is_empty()).then(|| Button::new("give-up", GIVE_UP_LABEL, "")),
         ];
-        let is_busy = self.summary.cluster.active_plan.is_some();
-        let restrict = |button: Button| {
-            button.require(self.user, Permission::Operate).disable_if(is_busy, "The rollout must end first.")
-        };
+        let restrict = |button: Button| button.require(self.user, Permission::Operate);
         let buttons: Vec<Button> = buttons.into_iter().flatten().map(restrict).collect();
         (!buttons.is_empty()).then_some(Buttons { buttons })
     }

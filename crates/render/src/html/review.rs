@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use askama::Template;
 use slotkeeper_core::domain::{
-    CheckLevel, Ineligibility, Permission, PlanId, PlanState, Rollback, ShardState, Slot, SlotTable,
+    CheckLevel, Ineligibility, Permission, PlanId, PlanState, Rollback, RolloutState, ShardState, Slot, SlotTable,
 };
 use slotkeeper_core::wire::plan::{ActionKindView, MoveView, RebalanceView, ShardChangeView};
 use slotkeeper_core::wire::{ClusterView, FindingView, PlanView, WhoAmI};
@@ -241,6 +241,7 @@ impl<'a> Review<'a> {
             _ if !self.plan.shortfalls.is_empty() => "not fulfilled",
             _ if self.plan.continued_by.is_some() => "continued",
             _ if self.awaits_verdict() => "verifying",
+            Some(RolloutState::Running) if self.plan.waiting_for.is_some() => "waiting",
             Some(state) => state.as_str(),
             None if self.plan.freshness.fresh => self.plan.state.as_str(),
             None => "stale",
@@ -265,6 +266,9 @@ impl<'a> Review<'a> {
 
     const fn guidance(&self) -> &'static str {
         match self.plan.state {
+            PlanState::Proposed if self.plan.starts_on_approval && self.plan.urgent => {
+                "The rollout starts as soon as this plan is approved. It goes before other rollouts and time windows."
+            }
             PlanState::Proposed if self.plan.starts_on_approval => {
                 "The rollout starts as soon as this plan is approved and no other rollout runs."
             }
@@ -314,11 +318,7 @@ impl<'a> Review<'a> {
         let mut buttons = Vec::new();
         let Some(Reviewer { user, cluster, .. }) = self.reviewer() else { return Buttons { buttons } };
         let path = review_path(&cluster.name, &self.plan.id);
-        let operate = |op, label| {
-            Button::new(op, label, "primary")
-                .require(user, Permission::Operate)
-                .disable_if(cluster.active_plan.is_some(), "The rollout of another plan must end first.")
-        };
+        let operate = |op, label| Button::new(op, label, "primary").require(user, Permission::Operate);
         match self.plan.state {
             PlanState::Proposed => buttons.push(self.approve_button(user)),
             PlanState::Approved if !self.plan.starts_on_approval => {

@@ -8,7 +8,7 @@ use slotkeeper_core::wire::plan::MoveView;
 use super::form::{Button, Buttons};
 use super::slot_map::SlotMap;
 use super::text::{Number, ToHtml, Words};
-use super::{Review, Reviewer, review_path};
+use super::{Health, Review, Reviewer, review_path};
 use crate::format::{duration, si, span};
 use crate::remedy::hint;
 
@@ -18,6 +18,8 @@ pub struct RolloutPage<'a> {
     pub review: Review<'a>,
     pub reviewer: Reviewer<'a>,
     pub rollout: &'a RolloutView,
+    /// The present health of the cluster.
+    pub health: Health,
     /// The slots that have reached their target.
     pub moved: SlotSet,
     pub now: Instant,

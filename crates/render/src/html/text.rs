@@ -85,7 +85,7 @@ impl Words for str {
             "proposed" | "running" | "leader" | "moving" | "synchronizing" | "maintenance" | "restoring"
             | "verifying" | "continued" => "info",
             "warning" | "stale" | "pausing" | "paused" | "aborting" | "rolling_back" | "draining" | "unknown"
-            | "no-replica" | "one-zone" | "requested" | "overdue" => "warn",
+            | "no-replica" | "one-zone" | "requested" | "overdue" | "waiting" => "warn",
             "failed"
             | "action failed"
             | "not fulfilled"

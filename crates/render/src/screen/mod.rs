@@ -11,7 +11,7 @@ use std::fmt::Write as _;
 
 pub use markdown::inline;
 pub use sections::{fails_node_check, next};
-use slotkeeper_core::domain::{CheckLevel, Instant, PlanState, Rollback};
+use slotkeeper_core::domain::{CheckLevel, Instant, PlanState, Rollback, WaitKind};
 use slotkeeper_core::wire::FindingView;
 use slotkeeper_core::wire::plan::PlanView;
 
@@ -72,7 +72,8 @@ impl Screen<'_> {
 
     fn windows(&self) -> String {
         let windows: Vec<String> = self.plan.limits.windows.iter().map(ToString::to_string).collect();
-        let message = format!("maintenance windows: {} UTC", windows.join(", "));
+        let exception = if self.plan.urgent { "; urgent work does not wait for them" } else { "" };
+        let message = format!("maintenance windows: {} UTC{exception}", windows.join(", "));
         if windows.is_empty() { String::new() } else { wrap(&message, WIDTH).join("\n") + "\n" }
     }
 
@@ -261,6 +262,10 @@ impl Screen<'_> {
         text.extend(self.undo().into_iter().flat_map(|undo| [undo, "\n"]));
         if self.plan.starts_on_approval {
             text += "The rollout starts as soon as the plan is approved.\n";
+        }
+        if let Some(wait) = self.plan.waiting_for.as_ref().filter(|wait| wait.code != WaitKind::Review) {
+            let line = format!("The plan waits for {}.", escape(&wait.message));
+            let _ = writeln!(text, "{}", wrap(&line, WIDTH).join("\n"));
         }
         if let Some(next) = &self.plan.continued_by {
             let _ = writeln!(text, "Plan {next} does the rest of the request.");

@@ -7,9 +7,9 @@ use std::time::Duration;
 use futures::future::join3;
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    Action, ActionKind, Check, ClusterName, Condition, Drift, DriverKind, Finding, FindingCode, Goal, Instant,
-    LoadMetric, NodeFacts, NodeId, NodeState, PlanBody, Rejection, Rollout, Sample, ShardId, Slot, SlotSet, Statistics,
-    Topology, Version,
+    Action, ActionKind, CauseCode, Check, ClusterName, Condition, Drift, DriverKind, Finding, FindingCode, Goal,
+    Instant, LoadMetric, NodeFacts, NodeId, NodeState, PlanBody, Rejection, Rollout, RolloutState, Sample, ShardId,
+    Slot, SlotSet, Statistics, Topology, Version,
 };
 use slotkeeper_driver::drift::{self, ExpectedChanges};
 use slotkeeper_driver::nodes::{Depth, NodeSurvey, Survey, missed_s};
@@ -23,7 +23,8 @@ use crate::controller::planning::draft::{self, Observations};
 use crate::controller::planning::recovery::{NodeFindings, has_lost_primary};
 use crate::controller::planning::roles::will_join;
 use crate::controller::planning::task::{Strategy, Task};
-use crate::controller::{Caller, Change, Cluster, ControlError, Nodes, PlanRecord};
+use crate::controller::rollouts::StartFailure;
+use crate::controller::{Caller, Change, Cluster, ControlError, Controller, Nodes, PlanRecord};
 use crate::raft::off_thread;
 
 /// How long to keep querying the nodes while the drift found could be caused by gossip delay. This is a time limit
@@ -100,7 +101,7 @@ impl Nodes<'_> {
             Some(node) => inspector.nodes().find_holder(Some(&after.id), &node.address).await,
             None => None,
         };
-        let is_idle = holder.is_none() && after.active.is_none();
+        let is_idle = holder.is_none() && !after.has_rollout();
         let changed =
             if is_idle { inspector.nodes().list_changed_settings(&topology, &survey).await } else { Vec::new() };
         let report = compare_off_thread(move || {
@@ -122,15 +123,19 @@ impl Nodes<'_> {
         self,
         cluster: &Cluster,
         record: &PlanRecord,
-    ) -> Result<Lingering, ControlError> {
+    ) -> Result<Lingering, StartFailure> {
         let inspector = self.require_inspector(cluster)?;
-        let cluster = &cluster.with_plan(record)?;
-        let refuse = |failed| Rejection::ChecksFailed { plan: record.plan.id.to_string(), failed };
+        let cluster = &cluster.with_plan(record).map_err(ControlError::from)?;
+        // The same checks have passed at the proposal, so the servers may well return to that state.
+        let refuse = |failed| {
+            let error = Rejection::ChecksFailed { plan: record.plan.id.to_string(), failed }.into();
+            StartFailure { error, may_pass: true }
+        };
         let hold = take_hold(self.controller, cluster, Some(&record.plan.id)).await;
         let hold = hold.map_err(|holder| refuse(vec![format!("{}: {holder}", FindingCode::OtherMigration)]))?;
         let body = &record.plan.body;
         let scope = Scope::of(Some(body), body.has_repairs());
-        let (mut observations, survey) = collect_observations(&inspector, cluster, scope).await;
+        let (mut observations, survey) = collect_observations(&inspector, cluster, scope, None).await;
         add_returning(cluster, record.plan.list_returning_servers(), &mut observations.facts);
         migration::probe_plan(inspector.nodes(), cluster, body, &survey, &mut observations.facts).await;
         let shards: Vec<_> = cluster.shards.values().map(|shard| shard.value.clone()).collect();
@@ -142,7 +147,7 @@ impl Nodes<'_> {
         if failed.is_empty() {
             return Ok(hold);
         }
-        Err(refuse(failed).into())
+        Err(refuse(failed))
     }
 
     /// Queries the state of every node that has joined.
@@ -152,7 +157,8 @@ impl Nodes<'_> {
         depth: Depth,
     ) -> Result<Observations, ControlError> {
         let scope = Scope { slots: SlotSet::new(), repairs: false, depth };
-        Ok(collect_observations(&self.require_inspector(cluster)?, cluster, scope).await.0)
+        let beside = RunningRollout::of(self.controller, cluster);
+        Ok(collect_observations(&self.require_inspector(cluster)?, cluster, scope, beside).await.0)
     }
 
     /// Refuses `changes` that need no plan if they mark a running node as lost. A plan has a check for this.
@@ -204,15 +210,19 @@ impl Nodes<'_> {
         let inspector = self.inspector(before.driver)?;
         // Make a trial plan to learn which slots to sample. Ignore planning errors: the caller plans again with the
         // collected data and reports them then.
+        let planned = before.basis(task.follows_rollout).with_changes(&task.difference.changes).ok()?;
+        // The servers show the present cluster, also if the plan is for a later one.
         let after = before.with_changes(&task.difference.changes).ok()?;
         let random = || self.controller.random().bits();
         let try_plan = |observations: Option<&Observations>| {
-            draft::draft(&after, task, caller, self.controller.now(), &random, observations).ok()?.plan
+            draft::draft(&planned, task, caller, self.controller.now(), &random, observations).ok()?.plan
         };
         let first = try_plan(None);
         let repairs = task.strategy.repairs() || has_lost_primary(&after);
         let scope = Scope::of(first.as_ref().map(|plan| &plan.body), repairs);
-        let (mut observations, survey) = collect_observations(&inspector, &after, scope).await;
+        // A rollout leaves the slots of a stuck move to the repair, which must therefore see them.
+        let beside = RunningRollout::of(self.controller, before).filter(|_| !(repairs && is_stuck(before)));
+        let (mut observations, survey) = collect_observations(&inspector, &after, scope, beside).await;
         if matches!(task.strategy, Strategy::Rebalance(Goal::BalanceLoad { metric: LoadMetric::Bytes, .. })) {
             // Such a plan also depends on the sizes of the slots that stay.
             for (address, mut memory) in slot_stats::sample_all(inspector.nodes(), &after, false).await.unexplained {
@@ -231,6 +241,42 @@ impl Nodes<'_> {
         }
         Some(observations)
     }
+}
+
+/// A rollout that can change the nodes while they are observed.
+#[derive(Clone, Copy)]
+struct RunningRollout<'a> {
+    controller: &'a Controller,
+    /// The cluster before the observation.
+    before: &'a Cluster,
+}
+
+impl<'a> RunningRollout<'a> {
+    fn of(controller: &'a Controller, before: &'a Cluster) -> Option<Self> {
+        before.has_rollout().then_some(Self { controller, before })
+    }
+
+    /// Returns whether keys may be on their way between two nodes.
+    fn is_moving(self) -> bool {
+        let rollout = self.before.active_plan().and_then(|record| record.rollout.as_ref());
+        rollout.is_some_and(|rollout| rollout.state != RolloutState::Paused)
+    }
+
+    /// Adds what the rollout has been doing since the observation began.
+    fn add_changes(self, expected: &mut ExpectedChanges) {
+        let Ok(now) = self.controller.cluster(&self.before.name) else { return };
+        let changes = expected_changes_between(self.before, &now);
+        expected.busy.extend(changes.busy);
+        expected.roles.extend(changes.roles);
+        expected.membership.extend(changes.membership);
+        expected.collected.extend(changes.collected);
+    }
+}
+
+/// Returns whether the active rollout waits for something other than a lower load.
+fn is_stuck(cluster: &Cluster) -> bool {
+    let cause = cluster.active_plan().and_then(|record| record.rollout.as_ref()?.cause.as_ref());
+    cause.is_some_and(|cause| cause.code != CauseCode::BackingOff)
 }
 
 /// What to observe on the nodes.
@@ -258,22 +304,27 @@ async fn collect_observations(
     inspector: &NodeInspector,
     cluster: &Cluster,
     scope: Scope,
+    beside: Option<RunningRollout<'_>>,
 ) -> (Observations, Arc<Survey>) {
-    let Scope { slots, repairs, depth } = scope;
+    let Scope { slots, repairs, mut depth } = scope;
+    let is_moving = beside.is_some_and(RunningRollout::is_moving);
+    if is_moving {
+        // A rollout leaves keys outside their slots for a moment. The start of the plan looks for stray keys.
+        depth = Depth::Full;
+    }
     let topology = Arc::new(cluster.topology());
-    let expected_changes = Arc::new(expected_changes(cluster));
     let lost = draft::lost_shards(cluster);
     let has_keys = |slot: &Slot| cluster.table.owner(*slot).is_none_or(|owner| !lost.contains(owner));
     let slots: &SlotSet = &slots.iter().filter(has_keys).collect();
     let sampled =
         async { if slots.is_empty() { Sample::default() } else { inspector.nodes().sample(&topology, slots).await } };
     // Send these queries concurrently, because each may wait for unreachable nodes.
-    let surveyed = survey(inspector, &topology, &expected_changes, depth);
-    let ((survey, drift), sample, other_migrations) =
+    let surveyed = survey(inspector, cluster, &topology, depth, beside);
+    let ((survey, drift, expected_changes), sample, other_migrations) =
         join3(surveyed, sampled, inspector.nodes().find_other_migrations(&topology)).await;
     let unjoined = survey_unjoined(inspector, cluster).await;
     let cluster = cluster.clone();
-    let other_migrations = other_migrations.into_obstacles(&survey);
+    let other_migrations = if is_moving { Vec::new() } else { other_migrations.into_obstacles(&survey) };
     let big_key_bytes = inspector.nodes().big_key_bytes();
     let survey = Arc::new(survey);
     let replies = Arc::clone(&survey);
@@ -327,26 +378,30 @@ async fn survey_unjoined(inspector: &NodeInspector, cluster: &Cluster) -> BTreeM
     nodes
 }
 
-/// Queries all nodes and returns their replies and the drift found. Retries for up to [`GOSSIP_TIMEOUT`] while any of
-/// the drift might be only gossip delay.
+/// Queries all nodes and returns their replies, the drift, and the changes that did not count as drift. Retries for up
+/// to [`GOSSIP_TIMEOUT`] while any of the drift might be only gossip delay.
 async fn survey(
     inspector: &NodeInspector,
+    cluster: &Cluster,
     topology: &Arc<Topology>,
-    expected_changes: &Arc<ExpectedChanges>,
     depth: Depth,
-) -> (Survey, Vec<Drift>) {
+    beside: Option<RunningRollout<'_>>,
+) -> (Survey, Vec<Drift>, ExpectedChanges) {
     let started = time::Instant::now();
     loop {
         let survey = inspector.nodes().survey(topology, depth).await;
         let topology = Arc::clone(topology);
-        let expected_changes = Arc::clone(expected_changes);
-        let (survey, drift) = compare_off_thread(move || {
-            let drift = drift::drift(&topology, &survey, &expected_changes);
-            (survey, drift)
+        let mut expected = expected_changes(cluster);
+        if let Some(rollout) = beside {
+            rollout.add_changes(&mut expected);
+        }
+        let (survey, drift, expected) = compare_off_thread(move || {
+            let drift = drift::drift(&topology, &survey, &expected);
+            (survey, drift, expected)
         })
         .await;
         if started.elapsed() >= GOSSIP_TIMEOUT || !drift.iter().any(|drift| may_be_gossip_delay(drift.code())) {
-            return (survey, drift);
+            return (survey, drift, expected);
         }
         sleep(GOSSIP_RETRY_DELAY).await;
     }

@@ -24,6 +24,7 @@ mod stats;
 mod stops;
 mod tls;
 mod transport;
+mod turns;
 mod unassigned_slots;
 mod warnings;
 

@@ -30,6 +30,7 @@ impl Apply<'_> {
             match api.call_while("checking the nodes again", handle.start(&request)) {
                 // Another user may have started the plan.
                 Err(error) if !has_started(api.call(handle.show())?.state) => Err(error),
+                Ok(None) => rollout::wait_for_start(api, handle, self.settings).map(drop),
                 _ => Ok(()),
             }
         })?;

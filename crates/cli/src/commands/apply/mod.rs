@@ -110,10 +110,10 @@ impl Apply<'_> {
         let Self { api, args, .. } = *self;
         self.open_console()?;
         let cluster = api.call(api.cluster.show())?;
+        let mut interrupted = None;
         match cluster.active_plan {
             Some(plan) if args.abort || args.rollback => return self.end_unfinished(&plan),
-            // The rollout may be waiting for the dead server. The controller decides whether it must end first.
-            Some(_) if args.lost && !cluster.driver.capabilities().observes_nodes => {}
+            Some(plan) if self.can_plan_beside(&plan, request)? => interrupted = self.hold_local_rollout(plan)?,
             Some(plan) => self.finish_unfinished(&plan, request)?,
             None if args.abort || args.rollback => {
                 let message = format!("cluster {} has no unfinished rollout", self.settings.cluster);
@@ -132,7 +132,8 @@ impl Apply<'_> {
         if !args.dry_run && no_plan_reason.is_none() {
             self.finish_request()?;
         }
-        self.summarize(no_plan_reason.as_deref())
+        self.summarize(no_plan_reason.as_deref())?;
+        interrupted.map_or(Ok(()), |plan| self.offer_to_continue(&plan))
     }
 
     /// Gives a local controller the speed of this run, because a plan cannot exceed the cluster's policy.

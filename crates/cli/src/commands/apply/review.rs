@@ -12,7 +12,7 @@ use super::Apply;
 use super::execution::has_started;
 use crate::api::PLANNING;
 use crate::commands::plan::now;
-use crate::commands::rollout::{describe_shortfalls, poll_outcome};
+use crate::commands::rollout::{describe_shortfalls, wait_in_queue};
 use crate::error::{CliError, Exit};
 use crate::shared::hints;
 use crate::shared::prompt::confirm;
@@ -67,13 +67,25 @@ impl Apply<'_> {
             }
             None => plan = self.review(plan)?,
         }
+        let start = ReasonRequest { reason: args.reason.text()? };
+        let is_beside_rollout = api.call(api.cluster.show())?.active_plan.is_some();
         if self.session.local.is_some() {
             self.approve(&handle, &plan)?;
             self.outcome.borrow_mut().has_connected_nodes |= introduces_nodes(&plan);
+            if is_beside_rollout {
+                api.call(handle.start_on_approval(&start))?;
+                let newest = self.wait_for_local_turn(&handle)?;
+                // The moves that had to stop first can have changed the plan.
+                if newest.state == PlanState::Proposed {
+                    return self.run_plan(newest, None);
+                }
+                handle = api.cluster.plan(&newest.id);
+                self.outcome.borrow_mut().plan = Some(newest);
+            }
         } else {
             // Reviewers must see that their approval starts the rollout.
-            if plan.state == PlanState::Proposed {
-                api.call(handle.start_on_approval(&ReasonRequest { reason: args.reason.text()? }))?;
+            if plan.state == PlanState::Proposed || is_beside_rollout {
+                api.call(handle.start_on_approval(&start))?;
             }
             let link = review_url(&plan, settings);
             if settings.output.is_human_readable() {
@@ -249,14 +261,29 @@ impl Apply<'_> {
         api.call(handle.approve(&ApprovalRequest { digest: plan.digest, acks, reason: None })).map(drop)
     }
 
+    /// Waits until the unfinished rollout has stopped, and the urgent plan has started or needs another approval. Returns
+    /// that plan or its refresh.
+    fn wait_for_local_turn(&self, handle: &PlanHandle) -> Result<PlanView, CliError> {
+        let Self { api, settings, .. } = *self;
+        let is_queued =
+            |outcome: &OutcomeView| outcome.plan.starts_on_approval && outcome.plan.state == PlanState::Approved;
+        let outcome = wait_in_queue(api, handle, "stopping the unfinished rollout", settings, is_queued)?;
+        let reason = describe_shortfalls(&outcome.shortfalls, &api.name_servers(settings));
+        match reason {
+            Some(reason) if !has_started(outcome.plan.state) => Err(CliError::conflict(reason)),
+            _ => api.call(api.cluster.plan(&outcome.plan.id).show()),
+        }
+    }
+
     /// Waits until the plan or its refresh has started, is no longer needed, or does not start by itself.
     fn wait_for_approval(&self, handle: &PlanHandle) -> Result<OutcomeView, CliError> {
-        let activity = format!("waiting for the approval of {} (it starts then, even after Ctrl-C)", handle.id());
+        let activity =
+            format!("waiting for the approval and the turn of {} (it starts then, even after Ctrl-C)", handle.id());
         let is_waiting = |outcome: &OutcomeView| {
             is_open(outcome.plan.state)
                 && (outcome.plan.starts_on_approval || outcome.status == RequestStatus::AwaitingApproval)
         };
-        let outcome = self.api.call_while(&activity, poll_outcome(handle, is_waiting))?;
+        let outcome = wait_in_queue(self.api, handle, &activity, self.settings, is_waiting)?;
         let reason = describe_shortfalls(&outcome.shortfalls, &self.api.name_servers(self.settings));
         reason
             .filter(|_| !has_started(outcome.plan.state))

@@ -1,8 +1,8 @@
-//! Deals with the rollout that an earlier run has left, before anything new is planned.
+//! Deals with an unfinished rollout: one that an earlier run has left, or one that is running in a controller group.
 
-use slotkeeper_client::{PlanHandle, Steer};
+use slotkeeper_client::{ClientError, PlanHandle, Steer};
 use slotkeeper_core::domain::{
-    Ack, Address, CauseCode, FindingCode, NodeState, PlanId, RemedyStep, RolloutState, SlotSet,
+    Ack, Address, CauseCode, FindingCode, NodeState, PlanId, PlanState, RemedyStep, RolloutState, SlotSet,
 };
 use slotkeeper_core::wire::plan::ActionKindView;
 use slotkeeper_core::wire::{ActionStatus, FindingView, NodeView, PlanRequest, RolloutView, SteerRequest};
@@ -37,6 +37,68 @@ impl Apply<'_> {
         let leaves_open_slots = rollout.warnings.iter().any(|warning| warning.code == CauseCode::SlotsOpen);
         let is_clean = rollout.data_loss.is_empty() && !leaves_open_slots;
         if rollout.state == goal && is_clean { Ok(()) } else { self.require_success(&rollout) }
+    }
+
+    /// Returns whether `request` gets a plan of its own while the rollout of `plan` is unfinished. A group queues any
+    /// plan. A local controller ends with this command, so it takes only an urgent one.
+    pub(super) fn can_plan_beside(&self, plan: &PlanId, request: &PlanRequest) -> Result<bool, CliError> {
+        let Self { api, args, .. } = *self;
+        let rollout = api.call(api.cluster.plan(plan).rollout())?;
+        if args.asks_for_nothing() || self.answers_block(&rollout) || args.repair && self.yields_to_repair(&rollout)? {
+            return Ok(false);
+        }
+        let is_local = self.session.local.is_some();
+        if is_local && matches!(rollout.state, RolloutState::Aborting | RolloutState::RollingBack) {
+            return Ok(false);
+        }
+        match api.try_while(api::PLANNING, api.cluster.propose(request, true)) {
+            Ok(response) => Ok(match response.plan {
+                // The controller answers an equal request with the running plan.
+                Some(new) if new.state == PlanState::Running => false,
+                Some(new) => new.urgent || !is_local,
+                None => !is_local || args.repair,
+            }),
+            // The real request reports the problem, unless the end of the rollout can remove it.
+            Err(ClientError::Problem(problem)) => Ok(!is_local && problem.code != "rollout-active"),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Keeps a local rollout from going on by itself after the urgent request, and returns its plan.
+    pub(super) fn hold_local_rollout(&self, plan: PlanId) -> Result<Option<PlanId>, CliError> {
+        if self.session.local.is_none() || self.args.dry_run {
+            return Ok(None);
+        }
+        let handle = self.api.cluster.plan(&plan);
+        self.show_unfinished(&handle)?;
+        self.print_notes(vec!["this request is urgent, so it goes before the unfinished rollout".to_owned()])?;
+        match self.api.try_while(api::CONTROLLER_WAIT, handle.steer(Steer::Pause, &SteerRequest::default())) {
+            // A rollout that is paused, or waits for a decision, does not go on anyway.
+            Ok(_) | Err(ClientError::Problem(_)) => Ok(Some(plan)),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Asks whether to continue the local rollout that an urgent request has interrupted. `--yes` has confirmed only
+    /// that request.
+    pub(super) fn offer_to_continue(&self, plan: &PlanId) -> Result<(), CliError> {
+        let Self { api, settings, .. } = *self;
+        let handle = api.cluster.plan(plan);
+        let rollout = api.call(handle.rollout())?;
+        let has_obsolete = rollout.warnings.iter().any(|warning| warning.code == CauseCode::ActionsObsolete);
+        let is_exhausted = has_obsolete && rollout.progress.actions_done == rollout.progress.actions_total;
+        if is_exhausted && rollout.data_loss.is_empty() {
+            settings.output.note("No action of the unfinished rollout can run any more, so it is aborted.");
+            return self.carry_out(Decision::Abort, &handle).map(drop);
+        }
+        if settings.yes || confirm(settings, "Continue the unfinished rollout now?").is_err() {
+            settings.output.note("The unfinished rollout is paused. To continue it, repeat its command.");
+            return Ok(());
+        }
+        self.outcome.borrow_mut().plan = Some(api.call(handle.show())?);
+        self.require_success(&self.carry_out(Decision::Continue, &handle)?)?;
+        self.finish_request()?;
+        self.summarize(None)
     }
 
     /// Brings the rollout to its end, so that a new plan can start from the servers' present state.
@@ -104,33 +166,23 @@ impl Apply<'_> {
         })
     }
 
-    /// Returns whether a repair replaces the rollout instead of waiting for it.
-    ///
-    /// # Errors
-    /// Fails if the rollout of a group is paused or outside its time window, because the wait could take days.
+    /// Returns whether a repair replaces the rollout, because that is stuck. Any other rollout goes on after the repair.
     fn yields_to_repair(&self, rollout: &RolloutView) -> Result<bool, CliError> {
-        // No process is running a local rollout, so its state does not tell whether it could finish.
+        // No process is running a local rollout, so only a complete pause shows that it has left nothing half done.
         if self.session.local.is_some() {
-            return Ok(true);
+            return Ok(rollout.state != RolloutState::Paused || rollout.cause.is_some());
         }
         // The controller refuses the repair of such a cluster, so nothing may be aborted for it.
         if !self.api.call(self.api.cluster.show())?.driver.capabilities().observes_nodes {
             return Ok(false);
         }
         let cause = rollout.cause.as_ref().map(|cause| cause.code);
-        let is_stuck = !matches!(cause, None | Some(CauseCode::ActionWaiting | CauseCode::BackingOff));
-        match rollout.state {
-            RolloutState::Blocked | RolloutState::Aborting => Ok(true),
+        Ok(match rollout.state {
+            RolloutState::Blocked | RolloutState::Aborting => true,
             // A pause that waits for a server leaves slots open.
-            RolloutState::Pausing if cause.is_some() => Ok(true),
-            RolloutState::Running if rollout.next_window_at.is_some() && !is_stuck => Err(CliError::conflict(
-                "no repair can start while the rollout waits for its time window\n  end it with --abort",
-            )),
-            RolloutState::Pausing | RolloutState::Paused if !is_stuck => Err(CliError::conflict(
-                "no repair can start while the rollout is paused\n  resume it, or end it with --abort",
-            )),
-            _ => Ok(is_stuck),
-        }
+            RolloutState::Pausing => cause.is_some(),
+            _ => !matches!(cause, None | Some(CauseCode::ActionWaiting | CauseCode::BackingOff)),
+        })
     }
 
     /// Aborts the rollout. Unlike the rollout itself, an abort gives up on the actions that cannot finish.
@@ -161,8 +213,8 @@ impl Apply<'_> {
         let repetition = PlanRequest { limits, ..request.clone() };
         // The controller answers an equal request with the running plan.
         match api.try_while(api::PLANNING, api.cluster.propose(&repetition, true)) {
-            Ok(response) if response.plan.is_some() => Ok(()),
-            Ok(_) | Err(slotkeeper_client::ClientError::Problem(_)) => Err(CliError::conflict(
+            Ok(response) if response.plan.as_ref().is_some_and(|plan| plan.state == PlanState::Running) => Ok(()),
+            Ok(_) | Err(ClientError::Problem(_)) => Err(CliError::conflict(
                 "the unfinished rollout belongs to another request, which this command does not ask for\n  to continue \
                  it, repeat its command, or name no change; to end it, use --abort or --rollback",
             )),
@@ -277,7 +329,7 @@ impl Apply<'_> {
             for command in commands {
                 api.try_while(api::CONTROLLER_WAIT, handle.steer(*command, &request)).map_err(
                     |error| match &error {
-                        slotkeeper_client::ClientError::Problem(problem) if !problem.missing.is_empty() => {
+                        ClientError::Problem(problem) if !problem.missing.is_empty() => {
                             let flags: Vec<String> =
                                 problem.missing.iter().map(|name| format!("--ack {name}")).collect();
                             CliError::Exit(

@@ -420,6 +420,7 @@ mod tests {
             shards: 4,
             unassigned: 0,
             active_plan: None,
+            queue: Vec::new(),
             rollout: None,
         }
     }

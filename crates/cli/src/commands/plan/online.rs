@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use slotkeeper_client::{ClientError, PlanHandle};
-use slotkeeper_core::domain::{Address, Digest, PlanId, PlanState, ShardId, Slot};
+use slotkeeper_core::domain::{Address, Digest, PlanId, PlanState, ShardId, Slot, WaitKind};
 use slotkeeper_core::wire::plan::{PlanView, RebalanceView};
 use slotkeeper_core::wire::{
     ApprovalRequest, NodeRef, PlanItem, PlanRequest, PlanResponse, ReasonRequest, ShardRef, StatisticsView, Timestamp,
@@ -180,7 +180,14 @@ pub fn list(args: &ListArgs, settings: &Settings) -> Result<(), CliError> {
         left("TITLE"),
         left("REASON"),
     ];
-    settings.output.text(&render(&columns, &plans.iter().map(row).collect::<Vec<_>>()))
+    let mut text = render(&columns, &plans.iter().map(row).collect::<Vec<_>>());
+    // The table already shows the missing approvals.
+    for plan in &plans {
+        if let Some(wait) = plan.waiting_for.as_ref().filter(|wait| wait.code != WaitKind::Review) {
+            text.extend([plan.id.as_str(), " waits for ", &escape(&wait.message), "\n"]);
+        }
+    }
+    settings.output.text(&text)
 }
 
 pub fn show_one(args: &ShowArgs, settings: &Settings) -> Result<(), CliError> {
@@ -283,6 +290,18 @@ pub fn refresh(args: &PlanArgs, settings: &Settings) -> Result<(), CliError> {
     require_feasible(&response)
 }
 
+/// Prints what a plan waits for, after its start has been queued.
+fn show_queued(api: &Api, handle: &PlanHandle, settings: &Settings) -> Result<(), CliError> {
+    let outcome = api.call(handle.outcome())?;
+    if !settings.output.is_human_readable() {
+        return settings.output.json(&outcome);
+    }
+    let plan = &outcome.plan.id;
+    let wait = outcome.waiting_for.map(|wait| format!(" It waits for {}.", escape(&wait.message))).unwrap_or_default();
+    let global_flags = settings.global_flags();
+    settings.output.text(&format!("Plan {plan} starts in its turn.{wait}\nNext: slotkeeper{global_flags} plan list"))
+}
+
 pub fn start(args: &StartArgs, settings: &Settings) -> Result<(), CliError> {
     require_interactive(settings)?;
     let settings = &select_cluster(settings)?;
@@ -298,8 +317,10 @@ pub fn start(args: &StartArgs, settings: &Settings) -> Result<(), CliError> {
         .try_while("checking the nodes and rehearsing the moves", handle.start(&body))
         .map_err(|error| review_error(error, &handle, settings))?;
     if args.watch {
-        return rollout::watch(&api, &handle, settings);
+        let started = if response.is_some() { handle } else { rollout::wait_for_start(&api, &handle, settings)? };
+        return rollout::watch(&api, &started, settings);
     }
+    let Some(response) = response else { return show_queued(&api, &handle, settings) };
     if !settings.output.is_human_readable() {
         return settings.output.json(&response);
     }

@@ -17,7 +17,9 @@ use slotkeeper_core::wire::{
 use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::format::{duration, iec, si, span};
 
-pub use self::verdict::{RETRY_TIMEOUT, describe_shortfalls, is_transient, poll_outcome, wait_for_verdict};
+pub use self::verdict::{
+    RETRY_TIMEOUT, describe_shortfalls, is_transient, wait_for_start, wait_for_verdict, wait_in_queue,
+};
 pub use self::watch::{follow, stopped_watching, watch};
 use crate::api::{self, Api, CONTROLLER_WAIT, select_cluster};
 use crate::error::{CliError, Exit};
@@ -145,12 +147,15 @@ fn handle(api: &Api, plan: Option<PlanId>) -> Result<PlanHandle, CliError> {
         .ok_or_else(|| CliError::Exit(Exit::NotFound, format!("no active rollout in cluster {}", cluster.name)))
 }
 
-/// Returns a handle to `plan`, or to the plan that was started last.
+/// Returns a handle to `plan`, or to the active plan, or else to the newest plan that has run.
 fn latest_handle(api: &Api, plan: Option<PlanId>) -> Result<PlanHandle, CliError> {
     if let Some(plan) = plan {
         return Ok(api.cluster.plan(&plan));
     }
-    // Plans start in the order of their proposals, and the list has the newest first.
+    if let Some(active) = api.call(api.cluster.show())?.active_plan {
+        return Ok(api.cluster.plan(&active));
+    }
+    // The list has the newest plan first.
     let started = api.call(api.cluster.plans())?.into_iter().find(|plan| plan.rollout_state.is_some());
     let missing = || CliError::Exit(Exit::NotFound, format!("no rollout in cluster {}", api.cluster.name()));
     started.map(|plan| api.cluster.plan(&plan.id)).ok_or_else(missing)
@@ -185,11 +190,6 @@ fn steer(api: &Api, args: SteerArgs, verb: Steer, settings: &Settings) -> Result
     show_response(&response, &api.name_servers(settings))?;
     if matches!(verb, Steer::Abort) && settings.output.is_human_readable() {
         let flags = settings.global_flags();
-        // The abort has succeeded, so a plan that cannot be read must not fail the command.
-        let shards = api.call(handle.show()).map(|plan| plan.shards).unwrap_or_default();
-        if shards.iter().any(|shard| shard.before == 0 && shard.after > 0) {
-            settings.output.text("If a new shard has received slots, `max_slots` now keeps it at that size.")?;
-        }
         settings.output.text(&format!("To continue later: slotkeeper{flags} plan refresh {plan}"))?;
     }
     Ok(())
@@ -411,6 +411,9 @@ fn describe_progress(rollout: &RolloutView) -> String {
     }
     if let Some(until) = rollout.next_window_at {
         let _ = write!(text, ", waiting for the maintenance window at {until}");
+    }
+    if let Some(wait) = rollout.waiting_for.as_ref().filter(|wait| wait.is_for_turn()) {
+        let _ = write!(text, ", waiting for {}", escape(&wait.message));
     }
     let is_stalled = rollout.state == RolloutState::Running && rollout.cause.is_some();
     if let Some((low, high)) = rollout.eta_seconds.filter(|_| !rollout.state.is_final() && !is_stalled) {

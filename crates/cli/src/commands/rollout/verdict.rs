@@ -1,9 +1,10 @@
 //! Waits for the outcome of a request.
 
+use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
 use slotkeeper_client::{ClientError, PlanHandle};
-use slotkeeper_core::domain::RequestStatus;
+use slotkeeper_core::domain::{RequestStatus, WaitKind};
 use slotkeeper_core::wire::{OutcomeView, ShortfallView};
 
 use crate::api::Api;
@@ -31,6 +32,41 @@ pub async fn poll_outcome(
         }
         tokio::time::sleep((started.elapsed() / 2).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)).await;
     }
+}
+
+/// Waits while `is_waiting` holds for the outcome, and says whenever the request waits for other work or for a server.
+pub fn wait_in_queue(
+    api: &Api,
+    handle: &PlanHandle,
+    activity: &str,
+    settings: &Settings,
+    is_waiting: impl Fn(&OutcomeView) -> bool,
+) -> Result<OutcomeView, CliError> {
+    let shown = RefCell::new(None);
+    let is_still_waiting = |outcome: &OutcomeView| {
+        let wait = outcome.waiting_for.as_ref().filter(|wait| wait.is_for_turn() || wait.code == WaitKind::Server);
+        let is_new = shown.replace(wait.cloned()).as_ref() != wait;
+        if let Some(wait) = wait.filter(|_| is_new && outcome.plan.rollout_state.is_none()) {
+            settings.output.note(&format!("Plan {} waits for {}.", outcome.plan.id, escape(&wait.message)));
+        }
+        is_waiting(outcome)
+    };
+    api.call_while(activity, poll_outcome(handle, is_still_waiting))
+}
+
+/// Waits until the controller has started a queued plan or its refresh, and returns the plan that has started.
+///
+/// # Errors
+/// Fails if the plan does not start without a person, or is no longer needed.
+pub fn wait_for_start(api: &Api, handle: &PlanHandle, settings: &Settings) -> Result<PlanHandle, CliError> {
+    let activity = format!("waiting for the turn of {} (it starts then, even after Ctrl-C)", handle.id());
+    let is_queued = |outcome: &OutcomeView| outcome.plan.starts_on_approval;
+    let outcome = wait_in_queue(api, handle, &activity, settings, is_queued)?;
+    if outcome.plan.rollout_state.is_some() {
+        return Ok(api.cluster.plan(&outcome.plan.id));
+    }
+    let reason = describe_shortfalls(&outcome.shortfalls, settings);
+    Err(CliError::conflict(reason.unwrap_or_else(|| format!("plan {} is no longer needed", outcome.plan.id))))
 }
 
 /// Waits until a plan that has succeeded has a verdict or a follow-up.

@@ -8,7 +8,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use slotkeeper_client::{ClientError, PlanHandle};
 use slotkeeper_core::domain::{NodeId, RolloutState, ShardId};
 use slotkeeper_core::wire::plan::ActionKindView;
-use slotkeeper_core::wire::{RolloutAction, RolloutView};
+use slotkeeper_core::wire::{RolloutAction, RolloutView, WaitView};
 use slotkeeper_render::addresses::Addresses;
 
 use super::verdict::{RETRY_TIMEOUT, describe_shortfalls, is_transient, wait_for_verdict};
@@ -192,10 +192,18 @@ impl<'a> View<'a> {
 /// has changed. Excludes normal progress and the final state, which [`View::end`] prints.
 fn should_announce(last: Option<&RolloutView>, rollout: &RolloutView) -> bool {
     let differs = |last: &RolloutView| {
-        last.state != rollout.state || last.cause != rollout.cause || last.reason != rollout.reason
+        last.state != rollout.state
+            || last.cause != rollout.cause
+            || last.reason != rollout.reason
+            || find_turn(last) != find_turn(rollout)
     };
-    let is_notable = rollout.state != RolloutState::Running || rollout.cause.is_some();
+    let is_notable = rollout.state != RolloutState::Running || rollout.cause.is_some() || find_turn(rollout).is_some();
     is_notable && outcome(rollout.state).is_none() && last.is_none_or(differs)
+}
+
+/// Returns the work that goes before the rollout. The other fields already show every other kind of wait.
+fn find_turn(rollout: &RolloutView) -> Option<&WaitView> {
+    rollout.waiting_for.as_ref().filter(|wait| wait.is_for_turn())
 }
 
 /// Wraps each line and indents its continuation lines.
@@ -217,6 +225,7 @@ fn with_progress(rollout: &RolloutView, of: &RolloutView) -> RolloutView {
 fn displays_same(a: &RolloutView, b: &RolloutView) -> bool {
     a.state == b.state
         && a.next_window_at == b.next_window_at
+        && find_turn(a) == find_turn(b)
         && a.progress == b.progress
         && a.cause == b.cause
         && a.reason == b.reason

@@ -12,6 +12,8 @@ pub struct Weight(u32);
 impl Weight {
     /// Weight 1, the default.
     pub const ONE: Self = Self(1);
+    /// The weight of a shard that gets no slots.
+    pub const ZERO: Self = Self(0);
     /// The largest weight.
     pub const MAX: Self = Self(10_000);
 

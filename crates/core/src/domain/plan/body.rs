@@ -549,6 +549,18 @@ impl PlanBody {
         self.actions.iter().any(|action| action.kind.is_repair())
     }
 
+    /// Whether any action moves slots between two shards that are in service.
+    #[must_use]
+    pub fn has_moves(&self) -> bool {
+        self.actions.iter().any(|action| matches!(action.kind, ActionKind::MoveSlots { .. }))
+    }
+
+    /// Whether any action gives an owner to slots that no node serves.
+    #[must_use]
+    pub fn has_assignments(&self) -> bool {
+        self.actions.iter().any(|action| matches!(action.kind, ActionKind::AssignSlots { .. }))
+    }
+
     /// Returns the `RepairNode` actions.
     pub fn node_repairs(&self) -> impl Iterator<Item = (NodeRepair, &NodeId)> {
         self.actions.iter().filter_map(|action| match &action.kind {
@@ -594,10 +606,7 @@ impl PlanBody {
     /// slots have no cached values, so assigning them slowly would prevent no misses.
     #[must_use]
     pub fn is_unpaced(&self, driver: DriverKind) -> bool {
-        let kinds = || self.actions.iter().map(|action| &action.kind);
-        !driver.capabilities().moves_data
-            && kinds().any(|kind| matches!(kind, ActionKind::AssignSlots { .. }))
-            && !kinds().any(|kind| matches!(kind, ActionKind::MoveSlots { .. }))
+        !driver.capabilities().moves_data && self.has_assignments() && !self.has_moves()
     }
 
     /// Whether an action may contain more slots than the policy's `slots_per_move`. This is allowed in two cases. One

@@ -18,6 +18,6 @@ pub use check::{Ack, Check, CheckLevel};
 pub use goal::{Goal, Intent, LoadMetric, Resize, Resizes, SlotMove, Tolerance};
 pub use limits::{Limits, Pace};
 pub use metrics::{HotSlot, LoadReport, PlanMetrics, ShardLoad};
-pub use outcome::{RequestStatus, Shortfall, ShortfallCode};
+pub use outcome::{RequestStatus, Shortfall, ShortfallCode, Wait, WaitKind};
 pub use rollback::Rollback;
 pub use state::{PlanState, PlanVerb};

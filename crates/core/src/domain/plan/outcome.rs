@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::domain::{NewerName, PlanId};
+
 /// The progress of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -25,6 +27,48 @@ impl RequestStatus {
     #[must_use]
     pub const fn is_final(self) -> bool {
         matches!(self, Self::Done | Self::Failed)
+    }
+}
+
+/// What keeps a request from making progress now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Wait {
+    /// The kind of thing that the request waits for.
+    pub kind: WaitKind,
+    /// A description that can follow the words "waits for".
+    pub message: String,
+    /// The plan that goes first, for [`WaitKind::Request`].
+    pub plan: Option<PlanId>,
+}
+
+/// The kinds of [`Wait`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum WaitKind {
+    /// An approval of the plan.
+    Review,
+    /// An operator, who must start, refresh or resume.
+    Operator,
+    /// Another request.
+    Request,
+    /// The end of a maintenance.
+    Maintenance,
+    /// The next time window.
+    Window,
+    /// A mover of the `manual` driver.
+    Mover,
+    /// A server that is down or busy.
+    Server,
+    /// A kind of a newer release.
+    #[serde(untagged)]
+    Newer(NewerName),
+}
+
+impl WaitKind {
+    /// Returns a wait of this kind.
+    #[must_use]
+    pub fn with(self, message: impl Into<String>) -> Wait {
+        Wait { kind: self, message: message.into(), plan: None }
     }
 }
 

@@ -34,6 +34,8 @@ pub enum CauseCode {
     ActionRejected,
     /// An action had a permanent side effect that does not stop the rollout.
     ActionWarning,
+    /// Urgent work has changed the nodes or slots of some actions, which can no longer run or be rolled back.
+    ActionsObsolete,
     /// A removed server still had clients, which can fail until it stops.
     ClientsRemain,
     /// A removed server was not stopped, although the request asked for that.

@@ -229,6 +229,12 @@ pub struct Rollout {
     /// The data that the leaders have counted. It can lack their last seconds, so read [`Self::total_migrated`].
     #[serde(default, skip_serializing_if = "Migrated::is_empty")]
     pub migrated: Migrated,
+    /// The actions whose nodes or slots an urgent plan has changed. They count as done, and a rollback leaves them out.
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
+    pub obsolete: SharedMap<ActionId, ()>,
+    /// When the last overlap ends of the cache moves that have finished early, to let urgent work begin.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub overlap_ends_at: Option<Instant>,
     /// Progress of every action that was begun.
     pub actions: RolloutActions,
 }
@@ -338,6 +344,8 @@ impl Rollout {
             warnings: Vec::new(),
             arrived_keys: 0,
             migrated: Migrated::default(),
+            obsolete: SharedMap::new(),
+            overlap_ends_at: None,
             actions: RolloutActions::default(),
         }
     }
@@ -402,12 +410,19 @@ impl Rollout {
         matches!(self.state_of(action), None | Some(ActionState::Stopped))
     }
 
+    /// Returns whether an urgent plan has made it impossible to run or to revert an action.
+    #[must_use]
+    pub fn is_obsolete(&self, action: ActionId) -> bool {
+        self.obsolete.contains_key(&action)
+    }
+
     /// Returns whether an action is not in flight, and has left a change that a rollback must undo.
     #[must_use]
     pub fn is_revertible(&self, action: ActionId) -> bool {
         let Some(progress) = self.actions.get(&action) else { return false };
         match progress.state {
-            ActionState::Done | ActionState::Stopped => true,
+            ActionState::Done => !self.is_obsolete(action),
+            ActionState::Stopped => true,
             ActionState::Failed => !progress.moved.is_empty(),
             ActionState::Begun | ActionState::Reverting | ActionState::Reverted => false,
         }

@@ -66,6 +66,34 @@ pub fn opens_at(windows: &[Window], now: Instant) -> Option<Instant> {
     Some(Instant((now.0 / MINUTE_MS + u64::from(minutes)) * MINUTE_MS))
 }
 
+/// Returns the milliseconds that pass from `now` until the windows have been open for `work_ms`.
+#[must_use]
+pub fn stretch_over_windows(windows: &[Window], now: Instant, work_ms: u64) -> u64 {
+    if windows.is_empty() || work_ms == 0 {
+        return work_ms;
+    }
+    let mut is_open_at = vec![false; WEEK_MINUTES as usize];
+    for (start, length) in windows.iter().flat_map(|window| window.spans()) {
+        for minute in start..start + length {
+            is_open_at[(minute % WEEK_MINUTES) as usize] = true;
+        }
+    }
+    let weekly_open_ms = is_open_at.iter().filter(|is_open| **is_open).count() as u64 * MINUTE_MS;
+    let whole_weeks = (work_ms - 1) / weekly_open_ms;
+    let mut left_ms = work_ms - whole_weeks * weekly_open_ms;
+
+    let mut end = now;
+    while left_ms > 0 {
+        let mut step_ms = MINUTE_MS - end.0 % MINUTE_MS;
+        if is_open_at[minute_of_week(end) as usize] {
+            step_ms = step_ms.min(left_ms);
+            left_ms -= step_ms;
+        }
+        end = end.plus_ms(step_ms);
+    }
+    whole_weeks.saturating_mul(u64::from(WEEK_MINUTES) * MINUTE_MS).saturating_add(end.since_ms(now))
+}
+
 /// Whether `outer` is open whenever `inner` is.
 #[must_use]
 pub fn are_within(inner: &[Window], outer: &[Window]) -> bool {
@@ -153,6 +181,23 @@ mod tests {
 
     fn at(day: u64, hour: u64, minute: u64) -> Instant {
         Instant((MONDAY + day * 86_400 + hour * 3600 + minute * 60) * 1000)
+    }
+
+    #[test]
+    fn work_takes_longer_by_the_time_that_the_windows_are_closed() {
+        let windows = windows(&["tue 02:00-04:00"]);
+        // The start, the minutes of work, and the end.
+        for (now, minutes, end) in [
+            (at(1, 2, 30), 60, at(1, 3, 30)),
+            (at(1, 2, 30), 90, at(1, 4, 0)),
+            (at(1, 2, 30), 91, at(8, 2, 1)),
+            (at(5, 12, 0), 1, at(8, 2, 1)),
+            (at(0, 0, 0), 240, at(8, 4, 0)),
+            (at(0, 0, 0), 250, at(15, 2, 10)),
+        ] {
+            assert_eq!(now.plus_ms(stretch_over_windows(&windows, now, minutes * 60_000)), end, "{minutes}");
+        }
+        assert_eq!(stretch_over_windows(&[], at(0, 0, 0), 1234), 1234);
     }
 
     #[test]

@@ -76,6 +76,14 @@ pub struct PlanView {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub starts_on_approval: bool,
+    /// Whether the plan restores service or redundancy, or changes a primary. It then goes before other rollouts, and
+    /// does not wait for a time window.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    pub urgent: bool,
+    /// What the plan or its rollout waits for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waiting_for: Option<super::WaitView>,
     /// Why the plan did not start after its approval, although its request asked for that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_failure: Option<String>,
@@ -270,6 +278,8 @@ impl PlanView {
             supersedes: plan.supersedes.clone(),
             superseded_by: status.superseded_by,
             starts_on_approval: false,
+            urgent: false,
+            waiting_for: None,
             start_failure: None,
             continued_by: None,
             shortfalls: Vec::new(),

@@ -244,8 +244,10 @@ fn lost_target_ends_the_rollout_that_waits_for_it() {
     user.kill_and_wait_for_failure(3);
 
     let drain = format!("apply --seed {} --lost --drain {} --yes --ack data-loss", user.address(0), user.address(3));
-    assert_contains(&user.run(&drain, 0), "A new plan replaces the rest of this rollout");
+    user.run(&drain, 0);
     assert_eq!(user.layout(0), [(5461, 0), (5461, 0), (5462, 0)]);
+    // Nothing is left to abort.
+    user.run(&format!("apply --seed {} --abort --yes", user.address(0)), 5);
 }
 
 #[test]
@@ -281,4 +283,29 @@ fn nohup_keeps_the_rollout_running() {
     wait_for_slots(&user, 3, 100);
     run.signal("HUP");
     run.finish(0);
+}
+
+#[test]
+fn urgent_request_runs_beside_an_unfinished_rollout_which_it_offers_to_continue() {
+    let mut user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+    let (_, run) = start_slow_add(&mut user);
+    // The next run finds moves in flight.
+    drop(run);
+    let seed = user.address(0);
+    let add_replica = |user: &mut User, primary: usize| {
+        format!("apply --seed {seed} --add {},replica-of={}", user.add_server(), user.address(primary))
+    };
+    let first = add_replica(&mut user, 0);
+    user.run(&format!("{first} --yes"), 0);
+    let layout = user.layout(3);
+    assert!(layout[0].0 < 4096 && layout.iter().any(|(_, replicas)| *replicas == 1), "{layout:?}");
+    assert_eq!(user.cluster.open_slots(), Vec::<String>::new());
+
+    let second = add_replica(&mut user, 1);
+    let mut run = start_on_terminal(&user, &second);
+    answer(&mut run, "Apply this plan?", "y\n");
+    answer(&mut run, "Continue the unfinished rollout now?", "y\n");
+    run.finish(0);
+    assert_eq!(user.layout(0), [(4096, 0), (4096, 0), (4096, 1), (4096, 1)]);
+    user.assert_intact();
 }

@@ -1,0 +1,166 @@
+//! Tells how far a request has come, and what it waits for. Performs no I/O.
+
+use slotkeeper_core::domain::{
+    CauseCode, Instant, Maintenance, MaintenanceTarget, PlanState, RequestStatus, Rollout, RolloutState, Shortfall,
+    ShortfallCode, Wait, WaitKind, opens_at, plural,
+};
+
+use crate::controller::{Cluster, PlanRecord, Precedence, Verdict};
+
+impl PlanRecord {
+    /// Returns whether the leader refreshes this open plan when it is stale.
+    pub(super) fn is_kept_fresh(&self) -> bool {
+        self.starts_on_approval() || self.plan.author.is_system() && self.start_failure.is_none()
+    }
+}
+
+impl Cluster {
+    /// Returns whether a maintenance has replaced a primary of the plan. Its end can restore that primary, so a refresh
+    /// for each step of a roll would be in vain.
+    pub(super) fn awaits_former_primary(&self, record: &PlanRecord) -> bool {
+        let mut primaries = record.plan.nodes.values().filter_map(|nodes| nodes.first());
+        let is_replaced = |id| self.maintenance.iter().any(|maintenance| maintenance.former_primaries.contains(id));
+        !record.request.is_repair() && primaries.any(|node| is_replaced(&node.id))
+    }
+
+    /// Returns the status of the request whose newest plan is `record`, and why it is blocked or has failed.
+    #[must_use]
+    pub fn find_outcome(&self, record: &PlanRecord) -> (RequestStatus, Vec<Shortfall>) {
+        use RequestStatus::{Blocked, Done, Failed, InProgress};
+        use ShortfallCode::{DataLoss, PlanClosed, RolloutStopped};
+        if let Some(Verdict::Ended(shortfalls)) = &record.verdict {
+            return (if shortfalls.is_empty() { Done } else { Failed }, shortfalls.clone());
+        }
+        if record.is_open() {
+            return self.find_open_status(record);
+        }
+        let id = &record.plan.id;
+        let explain = |reason: Option<String>| reason.map(|reason| format!(": {reason}")).unwrap_or_default();
+        let Some(rollout) = &record.rollout else {
+            let reason = explain(record.ended.as_ref().and_then(|ended| ended.reason.clone()));
+            let by = record.ended.as_ref().map(|ended| format!(" by {}", ended.by)).unwrap_or_default();
+            return (Failed, vec![PlanClosed.with(format!("plan {id} was {}{by}{reason}", record.state.as_str()))]);
+        };
+        let (status, code) = match rollout.state {
+            RolloutState::Succeeded if record.derivation.expectation.is_none() => return (Done, Vec::new()),
+            RolloutState::CompletedWithDataLoss => (Failed, DataLoss),
+            RolloutState::Aborted | RolloutState::RolledBack => (Failed, RolloutStopped),
+            RolloutState::Pausing | RolloutState::Paused | RolloutState::Blocked => (Blocked, RolloutStopped),
+            RolloutState::Aborting | RolloutState::RollingBack if rollout.effective_cause().is_some() => {
+                (Blocked, RolloutStopped)
+            }
+            _ => return (InProgress, Vec::new()),
+        };
+        let reason = explain(rollout.effective_cause().map(|cause| cause.message).or_else(|| rollout.reason.clone()));
+        let state = rollout.state.as_str().replace('_', " ");
+        (status, vec![code.with(format!("the rollout of plan {id} is {state}{reason}"))])
+    }
+
+    fn find_open_status(&self, record: &PlanRecord) -> (RequestStatus, Vec<Shortfall>) {
+        let describe = |failure| {
+            vec![format!("the start was refused, and is tried again only if the request is repeated: {failure}")]
+        };
+        let mut obstacles = record.start_failure.as_ref().map_or_else(|| record.plan.list_failures(), describe);
+        let stale = self.stale_reasons(record);
+        if let Some(change) = stale.first().filter(|_| obstacles.is_empty()) {
+            if !record.is_kept_fresh() {
+                obstacles.push(format!("the plan needs a refresh: {change}"));
+            } else if self.awaits_former_primary(record) {
+                obstacles.push(format!("the plan waits for the end of a maintenance, or for a refresh: {change}"));
+            }
+        }
+        let status = match record.state {
+            _ if !obstacles.is_empty() => RequestStatus::Blocked,
+            _ if !stale.is_empty() => RequestStatus::InProgress,
+            PlanState::Proposed => RequestStatus::AwaitingApproval,
+            _ if record.starts_on_approval() => RequestStatus::InProgress,
+            _ => RequestStatus::AwaitingStart,
+        };
+        (status, obstacles.into_iter().map(|obstacle| ShortfallCode::CannotStart.with(obstacle)).collect())
+    }
+
+    /// Returns what the plan of `record` or its rollout waits for, or `None` if it makes progress or has ended.
+    #[must_use]
+    pub fn find_wait(&self, record: &PlanRecord, now: Instant) -> Option<Wait> {
+        match (record.state, &record.rollout) {
+            (PlanState::Running, Some(rollout)) => self.find_rollout_wait(record, rollout, now),
+            (PlanState::Proposed | PlanState::Approved, _) => self.find_start_wait(record),
+            _ => None,
+        }
+    }
+
+    fn find_start_wait(&self, record: &PlanRecord) -> Option<Wait> {
+        if record.start_failure.is_some() || !record.plan.list_failures().is_empty() {
+            return Some(WaitKind::Operator.with("an operator, because the plan cannot start as it is"));
+        }
+        if record.state == PlanState::Proposed {
+            let missing = usize::from(record.plan.approvals_required).saturating_sub(record.approvals.len());
+            return Some(WaitKind::Review.with(plural(missing.max(1), "approval")));
+        }
+        if !self.is_ready(record) {
+            return Some(WaitKind::Operator.with("an operator to start it"));
+        }
+        let running = if record.is_urgent { self.active_plan() } else { self.first_rollout() };
+        if let Some(running) = running {
+            let event = if record.is_urgent && self.must_yield() { "stop" } else { "end" };
+            return Some(wait_for_plan(running, &format!("the rollout of plan {} to {event}", running.plan.id)));
+        }
+        if let Some(reason) = &record.start_delay {
+            return Some(WaitKind::Server.with(format!("the servers: {reason}")));
+        }
+        if self.awaits_former_primary(record) {
+            return Some(WaitKind::Maintenance.with("the end of a maintenance that has replaced a primary"));
+        }
+        let first = *self.list_waiting_plans().first()?;
+        (first.plan.id != record.plan.id).then(|| wait_for_plan(first, &format!("plan {}", first.plan.id)))
+    }
+
+    fn find_rollout_wait(&self, record: &PlanRecord, rollout: &Rollout, now: Instant) -> Option<Wait> {
+        if rollout.restored || matches!(rollout.state, RolloutState::Pausing | RolloutState::Paused) {
+            return Some(WaitKind::Operator.with("an operator to resume it"));
+        }
+        match self.find_precedence(record) {
+            Some(Precedence::Plan(urgent)) => {
+                return Some(wait_for_plan(urgent, &format!("the urgent plan {}", urgent.plan.id)));
+            }
+            Some(Precedence::Maintenance(maintenance)) => return Some(self.wait_for_maintenance(maintenance)),
+            None => {}
+        }
+        if let Some(cause) = rollout.effective_cause() {
+            let has_movers = self.driver.capabilities().external_movers;
+            let (kind, subject) = match cause.code {
+                _ if cause.needs_decision => (WaitKind::Operator, "an operator"),
+                CauseCode::NoMover => (WaitKind::Mover, "a mover"),
+                CauseCode::ActionWaiting if has_movers => (WaitKind::Mover, "a mover"),
+                CauseCode::ActionWaiting
+                | CauseCode::ActionStalled
+                | CauseCode::ActionIncomplete
+                | CauseCode::BackingOff
+                | CauseCode::Outage
+                | CauseCode::FencingFailed
+                | CauseCode::VerificationFailed
+                | CauseCode::SlotsOpen => (WaitKind::Server, "a server"),
+                _ => (WaitKind::Operator, "an operator"),
+            };
+            return Some(kind.with(format!("{subject}: {}", cause.message)));
+        }
+        let has_pending = record.plan.body.actions.iter().any(|action| rollout.is_pending(action.id));
+        if rollout.state != RolloutState::Running || !has_pending {
+            return None;
+        }
+        let minutes = opens_at(record.windows(), now)?.since_ms(now).div_ceil(60_000);
+        Some(WaitKind::Window.with(format!("its time window, which opens in {}h {:02}m", minutes / 60, minutes % 60)))
+    }
+
+    fn wait_for_maintenance(&self, maintenance: &Maintenance) -> Wait {
+        let subject = match &maintenance.key.target {
+            MaintenanceTarget::Node(id) if self.nodes.contains_key(id) => format!("node {}", self.nodes[id].value),
+            target => target.to_string(),
+        };
+        WaitKind::Maintenance.with(format!("the end of the maintenance of {subject}"))
+    }
+}
+
+fn wait_for_plan(record: &PlanRecord, message: &str) -> Wait {
+    Wait { plan: Some(record.plan.id.clone()), ..WaitKind::Request.with(message) }
+}

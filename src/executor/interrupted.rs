@@ -1,0 +1,53 @@
+//! Keeps the evidence of interrupted rollouts up to date.
+//!
+//! A primary can prove that it has the writes of its predecessor, but not those of earlier primaries. Without a
+//! checkpoint after each switchover, a roll would make the moved keys seem lost. See decision 0010.
+
+use slotkeeper_driver::{Driver, ProgressReporter};
+use tracing::warn;
+
+use super::shards::RolloutShards;
+use crate::controller::{Caller, Cluster, ControlError, Controller, Op, PlanRecord};
+
+/// Checks the shards that interrupted rollouts have moved keys to, and commits new checkpoints and losses.
+pub async fn check_interrupted(controller: &Controller, term: u64, cluster: &Cluster, driver: &dyn Driver) {
+    for interruption in &cluster.interrupted {
+        let record = &cluster.plans[&interruption.plan];
+        if let Err(error) = check_rollout(controller, term, cluster, record, driver).await {
+            warn!(cluster = %cluster.name, plan = %record.plan.id, %error, "could not record the state of the shards");
+        }
+    }
+}
+
+async fn check_rollout(
+    controller: &Controller,
+    term: u64,
+    cluster: &Cluster,
+    record: &PlanRecord,
+    driver: &dyn Driver,
+) -> Result<(), ControlError> {
+    let rollout = record.rollout.as_ref().expect("an interrupted plan has a rollout");
+    if rollout.restored || rollout.evidence.is_empty() {
+        return Ok(());
+    }
+    let progress = &ProgressReporter::default();
+    let nodes = controller.nodes();
+    let shards = RolloutShards { driver, nodes, cluster, topology: cluster.topology(), record, rollout, progress };
+    let checkpoints = shards.check(&[]).await.checkpoints;
+
+    let name = &cluster.name;
+    let plan = &record.plan.id;
+    let mut ops = Vec::new();
+    while let Some(report) = progress.pending_data_loss() {
+        progress.pop_data_loss();
+        ops.push(Op::ReportDataLoss { cluster: name.clone(), plan: plan.clone(), report });
+    }
+    // The losses come first, because a new checkpoint would hide them from the next check.
+    if !checkpoints.is_empty() {
+        ops.push(Op::AddCheckpoints { cluster: name.clone(), plan: plan.clone(), checkpoints });
+    }
+    for op in ops {
+        controller.submit_in(term, &Caller::system("executor"), Op::InTerm { term, what: Box::new(op) }).await?;
+    }
+    Ok(())
+}

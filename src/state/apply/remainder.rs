@@ -1,0 +1,263 @@
+//! Finds out what remains of a rollout after urgent work has changed the cluster, and how that rollout will end.
+//!
+//! Actions name shards, so a change of replicas or primaries leaves most of them valid. The others become *obsolete*:
+//! the rollout skips them, and a follow-up plan does what its request still needs. No action is ever added or changed,
+//! so the approval of the plan covers all that runs.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use slotkeeper_core::domain::{
+    Action, ActionId, ActionKind, ActionState, Cause, CauseCode, NodeId, NodeRepair, PlanId, PlanState, Rejection,
+    Rollout, RolloutState, ShardId, ShardState, plural,
+};
+
+use super::active::active_rollout_mut;
+use super::discard::close_undo_log;
+use super::effect::{Direction, apply_success};
+use super::{ChangeLog, Context, actions, nodes, rollout};
+use crate::state::{AuditEvent, Cluster, Edit, FollowUp, PlanRecord};
+
+/// Brings the active rollout in line with the present cluster.
+///
+/// # Errors
+/// Fails if an action in flight has become impossible.
+pub(super) fn adapt(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Vec<AuditEvent>, Rejection> {
+    let record = Arc::clone(&cluster.plans[id]);
+    let before = record.rollout.as_ref().expect("the active plan has a rollout");
+    prune_undo_log(cluster, &record);
+    forget_replaced_nodes(cluster, id)?;
+
+    let impossible = run_remaining_actions(&mut cluster.clone(), &record);
+    let mut obsolete = list_irreversible(cluster, &record);
+    obsolete.extend(&impossible);
+    if obsolete.is_empty() {
+        return Ok(Vec::new());
+    }
+    if before.in_flight().any(|action| obsolete.contains(&action)) {
+        return Err(cluster.refuse_during(&record));
+    }
+    for action in &obsolete {
+        actions::update(cluster, context, id, *action, ActionState::Done, |progress| progress.error = None)?;
+        let rollout = active_rollout_mut(cluster, id)?;
+        rollout.obsolete.insert(*action, ());
+        rollout.evidence.claims.remove(action);
+    }
+    let skips_work = obsolete.iter().any(|action| before.state_of(*action) != Some(ActionState::Done));
+    // The leader and a maintenance find out by themselves what their plans have left undone.
+    if skips_work && !record.plan.author.is_system() && !cluster.is_for_maintenance(id) {
+        let derivation = Arc::make_mut(&mut cluster.record_mut(id)?.derivation);
+        derivation.expectation.get_or_insert_default().follow_up.get_or_insert(FollowUp::Remainder);
+    }
+    let count = plural(cluster.plans[id].rollout.as_ref().map_or(0, |rollout| rollout.obsolete.len()), "action");
+    let message = format!("{count} can no longer run or be rolled back, because urgent work has changed the cluster");
+    Ok(rollout::warn(cluster, id, &Cause::new(CauseCode::ActionsObsolete, message))?.audit)
+}
+
+/// Ends the active rollout of a copy of the cluster in the way in which it is heading.
+pub(super) fn predict_end(copy: &mut Cluster, id: &PlanId) {
+    let record = Arc::clone(&copy.plans[id]);
+    let rollout = record.rollout.as_ref().expect("the active plan has a rollout");
+    prune_undo_log(copy, &record);
+    let state = if rollout.state == RolloutState::Aborting {
+        PlanState::Aborted
+    } else if rollout.is_ending() {
+        revert_actions(copy, &record);
+        PlanState::RolledBack
+    } else {
+        run_remaining_actions(copy, &record);
+        PlanState::Succeeded
+    };
+    copy.record_mut(id).expect("the plan exists").state = state;
+    copy.active = None;
+    close_undo_log(copy, id);
+}
+
+/// Drops the entries of the undo log that urgent work has overwritten, so that a rollback does not undo that work.
+fn prune_undo_log(cluster: &mut Cluster, record: &PlanRecord) {
+    let Cluster { undo, nodes, shards, .. } = cluster;
+    let mut unchanged = BTreeSet::new();
+    for edit in record.edits.iter() {
+        if let Edit::SetState { node, to, .. } = edit
+            && nodes.get(node).is_some_and(|node| node.value.state == *to)
+        {
+            unchanged.insert(node);
+        }
+    }
+    undo.states.retain(|node, _| unchanged.contains(node));
+    undo.added.retain(|node, ()| nodes.contains_key(node));
+    undo.settings.retain(|shard, _| shards.contains_key(shard));
+}
+
+/// Stops expecting the nodes that urgent work has taken out of a shard which is still in service.
+fn forget_replaced_nodes(cluster: &mut Cluster, id: &PlanId) -> Result<(), Rejection> {
+    let record = &cluster.plans[id];
+    let Some(expectation) = &record.derivation.expectation else { return Ok(()) };
+    let mut kept = expectation.nodes.clone();
+    for (shard, members) in &record.plan.nodes {
+        for member in members {
+            let is_gone = !cluster.nodes.contains_key(&member.id) || cluster.is_lost(&member.id);
+            if is_gone && is_in_service(cluster, shard) {
+                kept.remove(&member.id);
+            }
+        }
+    }
+    if kept != expectation.nodes {
+        Arc::make_mut(&mut cluster.record_mut(id)?.derivation).expectation.get_or_insert_default().nodes = kept;
+    }
+    Ok(())
+}
+
+/// Applies the actions that are not done to a copy of the cluster. Returns those that are impossible.
+fn run_remaining_actions(copy: &mut Cluster, record: &PlanRecord) -> BTreeSet<ActionId> {
+    let rollout = record.rollout.as_ref().expect("the active plan has a rollout");
+    let mut impossible = BTreeSet::new();
+    let mut removals = Vec::new();
+    for action in &record.plan.body.actions {
+        if rollout.state_of(action.id) == Some(ActionState::Done) {
+            continue;
+        }
+        if let ActionKind::Remove { node } = &action.kind {
+            removals.push((action.id, node));
+        } else if can_run(copy, rollout, action) {
+            apply_success(copy, action, Direction::Forward, None);
+        } else {
+            impossible.insert(action.id);
+        }
+    }
+    // A failover can have swapped the roles since the plan has ordered its removals.
+    removals.sort_by_key(|(_, node)| copy.is_primary(node));
+    for (action, node) in removals {
+        let before = copy.clone();
+        if can_leave(copy, node) && nodes::remove(copy, node, None, &mut ChangeLog::default()).is_ok() {
+            copy.record_undo(&before);
+        } else {
+            impossible.insert(action);
+        }
+    }
+    impossible
+}
+
+/// Undoes the actions that are in effect on a copy of the cluster.
+fn revert_actions(copy: &mut Cluster, record: &PlanRecord) {
+    let rollout = record.rollout.as_ref().expect("the active plan has a rollout");
+    let irreversible = list_irreversible(copy, record);
+    for action in record.plan.body.actions.iter().rev() {
+        let is_in_flight = rollout.state_of(action.id).is_some_and(ActionState::is_in_flight);
+        let is_in_effect = match action.kind {
+            ActionKind::MoveSlots { .. } => rollout.is_revertible(action.id) || is_in_flight,
+            _ => rollout.is_revertible(action.id),
+        };
+        if is_in_effect && !irreversible.contains(&action.id) && can_revert(copy, record, action) {
+            apply_success(copy, action, Direction::Reverse, rollout.actions[&action.id].came_from.as_ref());
+        }
+    }
+}
+
+/// Returns the actions whose effect is gone or cannot be undone.
+fn list_irreversible(cluster: &Cluster, record: &PlanRecord) -> BTreeSet<ActionId> {
+    let rollout = record.rollout.as_ref().expect("the active plan has a rollout");
+    // Such a rollout refuses a rollback anyway, and its own removals would make all its moves seem irreversible.
+    let mut actions = record.plan.body.actions.iter();
+    let has_removed =
+        actions.any(|action| matches!(action.kind, ActionKind::Remove { .. }) && rollout.is_revertible(action.id));
+    let mut irreversible = BTreeSet::new();
+    for action in &record.plan.body.actions {
+        if rollout.state_of(action.id).is_none() || rollout.is_obsolete(action.id) {
+            continue;
+        }
+        let may_be_reverted = rollout.is_revertible(action.id) && !has_removed;
+        if !has_expected_owners(cluster, rollout, action) || may_be_reverted && !can_revert(cluster, record, action) {
+            irreversible.insert(action.id);
+        }
+    }
+    irreversible
+}
+
+fn can_run(cluster: &Cluster, rollout: &Rollout, action: &Action) -> bool {
+    match &action.kind {
+        ActionKind::MoveSlots { from, to, .. } => {
+            is_in_service(cluster, from) && is_in_service(cluster, to) && has_expected_owners(cluster, rollout, action)
+        }
+        ActionKind::AssignSlots { to, .. } => {
+            is_in_service(cluster, to) && has_expected_owners(cluster, rollout, action)
+        }
+        ActionKind::Join { node, replica_of } => {
+            let has_primary = replica_of.as_ref().is_none_or(|shard| is_in_service(cluster, shard));
+            cluster.unjoined.contains_key(node) && !cluster.is_lost(node) && has_primary
+        }
+        ActionKind::Promote { shard, from, to } => can_promote(cluster, shard, from, to),
+        ActionKind::SetReplicaOf { node, shard } => {
+            can_follow(cluster, node, shard) && cluster.shards.containing(node) != Some(shard)
+        }
+        ActionKind::RepairSlot { slot, owner } => {
+            is_in_service(cluster, owner) && cluster.table.owner(*slot).is_none_or(|present| present == owner)
+        }
+        ActionKind::RepairNode { node, repair } => cluster.nodes.contains_key(node) != (*repair == NodeRepair::Forget),
+        ActionKind::Remove { node } => can_leave(cluster, node),
+    }
+}
+
+fn can_revert(cluster: &Cluster, record: &PlanRecord, action: &Action) -> bool {
+    let rollout = record.rollout.as_ref().expect("the active plan has a rollout");
+    match &action.kind {
+        ActionKind::MoveSlots { .. } => can_run(cluster, rollout, action),
+        ActionKind::AssignSlots { from, .. } => {
+            from.as_ref().is_none_or(|from| cluster.shards.contains_key(from)) && can_run(cluster, rollout, action)
+        }
+        ActionKind::Join { node, .. } => {
+            let Some(shard) = cluster.shard_of(node).map(|shard| &shard.value) else { return false };
+            // A primary cannot leave the replicas that another plan has given to its shard.
+            let planned = record.plan.nodes.get(&shard.id).map_or(&[][..], Vec::as_slice);
+            let has_other_replica = shard.replicas.iter().any(|id| planned.iter().all(|known| known.id != *id));
+            !(cluster.is_lost(node) || shard.primary == *node && has_other_replica)
+        }
+        ActionKind::Promote { shard, from, to } => can_promote(cluster, shard, to, from),
+        ActionKind::SetReplicaOf { node, shard } => {
+            let came_from = rollout.actions[&action.id].came_from.as_ref();
+            cluster.shards.containing(node) == Some(shard)
+                && came_from.is_some_and(|came_from| can_follow(cluster, node, came_from))
+        }
+        // A rollback changes nothing for these.
+        ActionKind::RepairSlot { owner, .. } => cluster.shards.contains_key(owner),
+        ActionKind::RepairNode { .. } | ActionKind::Remove { .. } => true,
+    }
+}
+
+/// Returns whether the shard exists, and has a node that is not lost.
+fn is_in_service(cluster: &Cluster, shard: &ShardId) -> bool {
+    cluster.shards.get(shard).is_some_and(|shard| shard.value.nodes().any(|node| !cluster.is_lost(node)))
+}
+
+/// Returns whether each slot of `action` belongs to the shard with which the rollout has left it.
+fn has_expected_owners(cluster: &Cluster, rollout: &Rollout, action: &Action) -> bool {
+    let progress = rollout.actions.get(&action.id);
+    let state = progress.map(|progress| progress.state);
+    // The slots of a cache change their owner when the action begins.
+    if state.is_some_and(ActionState::is_in_flight) {
+        return true;
+    }
+    action.kind.ranges().iter().flat_map(|range| range.slots()).all(|slot| {
+        let has_moved =
+            state == Some(ActionState::Done) || progress.is_some_and(|progress| progress.moved.contains(slot));
+        let expected = if has_moved { action.kind.target() } else { action.kind.source() };
+        cluster.table.owner(slot) == expected
+    })
+}
+
+fn can_promote(cluster: &Cluster, shard: &ShardId, from: &NodeId, to: &NodeId) -> bool {
+    let Some(shard) = cluster.shards.get(shard).map(|shard| &shard.value) else { return false };
+    shard.primary == *from && shard.replicas.contains(to) && !cluster.is_lost(to)
+}
+
+fn can_follow(cluster: &Cluster, node: &NodeId, shard: &ShardId) -> bool {
+    let is_replica = cluster.nodes.contains_key(node) && !cluster.is_primary(node);
+    is_replica && !cluster.is_lost(node) && is_in_service(cluster, shard)
+}
+
+/// Returns whether the node is drained, and is no copy of slots that its shard has failed to give away.
+fn can_leave(cluster: &Cluster, node: &NodeId) -> bool {
+    let Some(shard) = cluster.shard_of(node).map(|shard| &shard.value) else { return false };
+    let keeps_slots = shard.state == ShardState::Draining && cluster.table.count_of(&shard.id) > 0;
+    cluster.is_drained(node) && (cluster.is_lost(node) || !keeps_slots)
+}

@@ -1,0 +1,96 @@
+//! Interrupts the active rollout for urgent work, and continues it afterwards. `state::turns` decides when.
+
+use slotkeeper_core::domain::{PlanId, Rejection, RolloutState};
+
+use super::active::{active_rollout, active_rollout_mut, end_when_idle};
+use super::{Context, Outcome, actions, remainder, rollout};
+use crate::state::{AuditEvent, Cluster, Interruption};
+
+/// Gives the turn to the work that has precedence. Runs after every command that has changed the cluster.
+pub(super) fn take_turns(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
+    let mut outcome = Outcome::default();
+    if cluster.must_yield() {
+        outcome.append(interrupt(cluster, context)?);
+    }
+    // A rollout that was aborted meanwhile can end as soon as it continues, and the next one then has its turn.
+    while cluster.active.is_none() {
+        let Some(next) = cluster.first_rollout() else { break };
+        if cluster.find_precedence(next).is_some() {
+            break;
+        }
+        outcome.append(continue_next(cluster, context)?);
+    }
+    Ok(outcome)
+}
+
+/// Sets the active rollout aside, unless data is still moving.
+fn interrupt(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
+    let mut outcome = actions::finish_early(cluster, context)?;
+    let Some(id) = cluster.active.clone() else { return Ok(outcome) };
+    let rollout = active_rollout(cluster, &id, "interrupt")?;
+    if rollout.in_flight().next().is_some() {
+        return Ok(outcome);
+    }
+    // Nobody keeps the cause of a wait up to date until the rollout continues.
+    if rollout.state != RolloutState::Blocked {
+        active_rollout_mut(cluster, &id)?.cause = None;
+    }
+    cluster.set_active_aside();
+    outcome.audit.push(AuditEvent::RolloutInterrupted { plan: id });
+    Ok(outcome)
+}
+
+fn continue_next(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
+    let id = cluster.take_interrupted().expect("the caller has found an interrupted rollout");
+    let mut audit = vec![AuditEvent::RolloutContinued { plan: id.clone() }];
+    audit.extend(remainder::adapt(cluster, context, &id)?);
+    let mut outcome = Outcome { audit, ..Outcome::default() };
+    // The urgent plan may have removed what had blocked the rollout.
+    outcome.append(rollout::retry(cluster, context, &id)?);
+    if cluster.active.is_some() {
+        outcome.append(end_when_idle(cluster, context, &id, Vec::new()));
+    }
+    Ok(outcome)
+}
+
+impl Cluster {
+    /// Returns a copy of the cluster as an urgent plan finds it: the active rollout has yielded where it is now.
+    #[must_use]
+    pub fn at_interruption(&self) -> Self {
+        let mut copy = self.clone();
+        copy.moving.clear();
+        copy.set_active_aside();
+        copy
+    }
+
+    /// Returns a copy of the cluster as its unfinished rollouts will leave it.
+    #[must_use]
+    pub fn after_rollouts(&self) -> Self {
+        let mut copy = self.at_interruption();
+        while let Some(id) = copy.take_interrupted() {
+            remainder::predict_end(&mut copy, &id);
+        }
+        copy
+    }
+
+    /// Returns the cluster for which a plan is made, and against which it is checked.
+    #[must_use]
+    pub fn basis(&self, follows_rollouts: bool) -> Self {
+        if follows_rollouts { self.after_rollouts() } else { self.at_interruption() }
+    }
+
+    fn set_active_aside(&mut self) {
+        let undo = std::mem::take(&mut self.undo);
+        if let Some(plan) = self.active.take() {
+            self.interrupted.push(Interruption { plan, undo });
+        }
+    }
+
+    /// Makes the last interrupted rollout the active one, and returns its plan.
+    fn take_interrupted(&mut self) -> Option<PlanId> {
+        let Interruption { plan, undo } = self.interrupted.pop()?;
+        self.undo = undo;
+        self.active = Some(plan.clone());
+        Some(plan)
+    }
+}

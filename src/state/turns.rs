@@ -1,0 +1,300 @@
+//! Decides which work goes first. One rollout acts at a time, and it yields to urgent work. See decision 0026.
+//!
+//! Nothing here is stored as a request to stop or to continue. After every command, `apply::turns` compares the active
+//! rollout with the work that waits, so a leader can fail between any two steps.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use slotkeeper_core::domain::{
+    Ack, ActionKind, ActionState, Maintenance, MaintenanceState, NodeId, NodeState, PlanBody, PlanId, PlanState,
+    Rejection, RolloutState, Shard, ShardId, ShardState, Window,
+};
+
+use super::{Cluster, Edit, PlanRecord, UndoLog};
+
+/// Maximum number of interrupted rollouts. More than one needs urgent rollouts that are paused or blocked themselves.
+pub(super) const INTERRUPTIONS_MAX: usize = 8;
+
+/// A rollout that has yielded. It has no action in flight.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Interruption {
+    /// Its plan.
+    pub plan: PlanId,
+    /// Its undo log, which is set aside so that the urgent plan has its own.
+    pub undo: UndoLog,
+}
+
+/// The work that goes before a rollout.
+#[derive(Clone, Copy, Debug)]
+pub enum Precedence<'a> {
+    /// An urgent plan that is about to start, runs, or awaits its verdict.
+    Plan(&'a PlanRecord),
+    /// A maintenance in a shard that the rollout has yet to change.
+    Maintenance(&'a Maintenance),
+}
+
+impl Cluster {
+    /// Returns whether a plan restores service or redundancy, or changes a primary. The cluster must have the changes
+    /// of the plan, as after [`Self::with_changes`].
+    #[must_use]
+    pub fn is_urgent(&self, body: &PlanBody) -> bool {
+        // The slots that such a plan assigns are not served now, whatever else it does.
+        if body.has_assignments() {
+            return true;
+        }
+        if body.has_moves() || self.changes_shares() {
+            return false;
+        }
+        body.actions.iter().any(|action| match &action.kind {
+            ActionKind::Join { replica_of: Some(shard), .. } => {
+                self.shards.get(shard).is_some_and(|shard| self.has_joined(&shard.value.primary))
+            }
+            // A rollout can be waiting for the dead node.
+            ActionKind::Remove { node } => self.is_lost(node),
+            ActionKind::Promote { .. }
+            | ActionKind::SetReplicaOf { .. }
+            | ActionKind::RepairSlot { .. }
+            | ActionKind::RepairNode { .. } => true,
+            ActionKind::Join { replica_of: None, .. }
+            | ActionKind::MoveSlots { .. }
+            | ActionKind::AssignSlots { .. } => false,
+        })
+    }
+
+    /// Returns whether the edits in the undo log add, drain or resize a shard. The loss of a primary does not count.
+    #[must_use]
+    pub fn changes_shares(&self) -> bool {
+        if !self.undo.settings.is_empty() {
+            return true;
+        }
+        for node in self.undo.added.keys().chain(self.undo.states.keys()) {
+            let shard = &self.shard_of(node).expect("every node is in a shard").value;
+            let was_active = shard.nodes().any(|id| self.was_active(id));
+            let is_active = shard.state == ShardState::Active;
+            if was_active != is_active && !self.is_lost(&shard.primary) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Returns whether the edits in the undo log add a node to `shard`, or change the state of one.
+    #[must_use]
+    pub fn changes_nodes_of(&self, shard: &Shard) -> bool {
+        shard.nodes().any(|id| self.changes_node(id))
+    }
+
+    /// Returns whether the edits in the undo log add the node, or change its state.
+    #[must_use]
+    pub fn changes_node(&self, node: &NodeId) -> bool {
+        self.undo.added.contains_key(node) || self.undo.states.contains_key(node)
+    }
+
+    /// Returns whether the node was active before the edits in the undo log.
+    fn was_active(&self, node: &NodeId) -> bool {
+        let state = self.undo.states.get(node).copied().unwrap_or(self.nodes[node].value.state);
+        state == NodeState::Active && !self.undo.added.contains_key(node)
+    }
+
+    /// Returns whether the node exists and is marked as lost.
+    #[must_use]
+    pub fn is_lost(&self, node: &NodeId) -> bool {
+        self.nodes.get(node).is_some_and(|node| node.value.state == NodeState::Lost)
+    }
+
+    /// Returns the plans whose rollouts have not ended, in the order in which they go on.
+    pub fn list_rollouts(&self) -> impl Iterator<Item = &Arc<PlanRecord>> {
+        let interrupted = self.interrupted.iter().rev().map(|interruption| &interruption.plan);
+        self.active.iter().chain(interrupted).map(|id| &self.plans[id])
+    }
+
+    /// Returns the plan whose rollout is active, or else the one that continues next.
+    #[must_use]
+    pub fn first_rollout(&self) -> Option<&Arc<PlanRecord>> {
+        self.list_rollouts().next()
+    }
+
+    /// Returns whether any rollout has not ended.
+    #[must_use]
+    pub const fn has_rollout(&self) -> bool {
+        self.active.is_some() || !self.interrupted.is_empty()
+    }
+
+    /// Returns whether the rollout of plan `id` has yielded, and has not continued yet.
+    #[must_use]
+    pub fn is_interrupted(&self, id: &PlanId) -> bool {
+        self.interrupted.iter().any(|interruption| interruption.plan == *id)
+    }
+
+    pub(crate) fn ensure_no_rollout(&self) -> Result<(), Rejection> {
+        self.first_rollout().map_or(Ok(()), |record| Err(self.refuse_during(record)))
+    }
+
+    /// Checks that no rollout keeps the plan of `record` from starting.
+    pub(crate) fn ensure_turn(&self, record: &PlanRecord) -> Result<(), Rejection> {
+        if record.is_urgent && self.active.is_none() { Ok(()) } else { self.ensure_no_rollout() }
+    }
+
+    pub(super) fn refuse_during(&self, running: &PlanRecord) -> Rejection {
+        Rejection::RolloutActive { cluster: self.name.to_string(), plan: running.plan.id.to_string() }
+    }
+
+    /// Returns the open plans in the order in which they would start.
+    #[must_use]
+    pub fn list_waiting_plans(&self) -> Vec<&Arc<PlanRecord>> {
+        let mut waiting: Vec<_> = self.open_plans().collect();
+        waiting.sort_by_key(|open| {
+            // The next urgent plan may be the one that removes the obstacle.
+            let lets_others_pass = open.is_urgent && open.start_delay.is_some();
+            // A refresh changes the sequence number, but not the expiry time.
+            let age = (open.plan.expires_at, open.sequence);
+            (!self.is_ready(open), !open.is_urgent, lets_others_pass, !open.request.is_repair(), age)
+        });
+        waiting
+    }
+
+    /// Returns whether the plan is approved, and the leader or its maintenance starts it.
+    #[must_use]
+    pub fn is_ready(&self, record: &PlanRecord) -> bool {
+        record.is_queued() || record.state == PlanState::Approved && self.is_for_maintenance(&record.plan.id)
+    }
+
+    /// Returns whether plan `id` is the latest plan of a maintenance.
+    #[must_use]
+    pub fn is_for_maintenance(&self, id: &PlanId) -> bool {
+        self.maintenance.iter().any(|maintenance| maintenance.plan.as_ref() == Some(id))
+    }
+
+    fn list_ready_urgent_plans(&self) -> impl Iterator<Item = &Arc<PlanRecord>> {
+        self.open_plans().filter(|open| open.is_urgent && self.is_ready(open))
+    }
+
+    /// Returns whether the active rollout must stop at its next safe point.
+    #[must_use]
+    pub fn must_yield(&self) -> bool {
+        let Some(record) = self.active_plan() else { return false };
+        self.interrupted.len() < INTERRUPTIONS_MAX && self.find_precedence(record).is_some()
+    }
+
+    /// Returns the work that goes before the unfinished rollout of `record`.
+    #[must_use]
+    pub fn find_precedence(&self, record: &PlanRecord) -> Option<Precedence<'_>> {
+        let is_interrupted = self.is_interrupted(&record.plan.id);
+        if is_interrupted && let Some(first) = self.first_rollout().filter(|first| first.plan.id != record.plan.id) {
+            return Some(Precedence::Plan(first));
+        }
+        let is_urgent = record.has_urgent_work();
+        match record.rollout.as_ref()?.state {
+            // An abort ends by itself within a minute.
+            RolloutState::Aborting => return None,
+            RolloutState::Running | RolloutState::RollingBack if is_urgent => return None,
+            _ => {}
+        }
+        if let Some(ready) = self.list_ready_urgent_plans().min_by_key(|ready| ready.sequence) {
+            return Some(Precedence::Plan(ready));
+        }
+        // The verdict needs a cluster at rest, and its follow-up can be urgent too.
+        if is_interrupted && let Some(done) = self.plans.values().find(|done| done.is_urgent && done.awaits_verdict()) {
+            return Some(Precedence::Plan(done));
+        }
+        if is_urgent {
+            return None;
+        }
+        self.find_holding_maintenance(record).map(Precedence::Maintenance)
+    }
+
+    /// Returns a maintenance that takes a copy away from a shard which the rollout has yet to change. The checks of
+    /// the start have already allowed for a maintenance that is older than the rollout.
+    fn find_holding_maintenance(&self, record: &PlanRecord) -> Option<&Maintenance> {
+        let started_at = record.rollout.as_ref()?.started_at;
+        for maintenance in &self.maintenance {
+            let plan = self.maintenance_plan(&maintenance.key);
+            let awaits_review = plan.is_some_and(|plan| plan.state == PlanState::Proposed);
+            let may_stop_nodes = maintenance.state == MaintenanceState::Granted || !awaits_review;
+            let is_own = maintenance.plan.as_ref() == Some(&record.plan.id);
+            if maintenance.began_at < started_at || !may_stop_nodes || is_own {
+                continue;
+            }
+            let changing = self.list_changing_shards(record);
+            let mut shards = maintenance.nodes.iter().filter_map(|node| self.shards.containing(node));
+            if shards.any(|shard| changing.contains(shard)) {
+                return Some(maintenance);
+            }
+        }
+        None
+    }
+
+    /// Returns the shards of the actions that the rollout of `record` has yet to run or to revert.
+    fn list_changing_shards<'a>(&'a self, record: &'a PlanRecord) -> BTreeSet<&'a ShardId> {
+        let mut shards = BTreeSet::new();
+        let Some(rollout) = &record.rollout else { return shards };
+        for action in &record.plan.body.actions {
+            let state = rollout.state_of(action.id);
+            let is_left = if rollout.is_ending() {
+                rollout.is_revertible(action.id) || state.is_some_and(ActionState::is_in_flight)
+            } else {
+                state != Some(ActionState::Done)
+            };
+            if !is_left {
+                continue;
+            }
+            // A server joins or leaves with the help of all others.
+            if action.kind.changes_membership() {
+                return self.shards.keys().collect();
+            }
+            shards.extend(action.kind.source());
+            shards.extend(action.kind.target());
+            shards.extend(action.kind.nodes().into_iter().filter_map(|node| self.shards.containing(node)));
+            if let ActionKind::SetReplicaOf { shard, .. } = &action.kind {
+                shards.insert(shard);
+            }
+        }
+        shards
+    }
+
+    /// Returns the acknowledgements under which the actions of the active plan `record` run. They include the nodes
+    /// that a waiting urgent plan gives up, because a move that waits for such a node could never stop.
+    #[must_use]
+    pub fn list_acks(&self, record: &PlanRecord) -> BTreeSet<Ack> {
+        let mut acks = record.acks.clone();
+        for ready in self.list_ready_urgent_plans() {
+            for edit in ready.edits.iter() {
+                if let Edit::SetState { node, to: NodeState::Lost, .. } = edit {
+                    acks.insert(Ack::LostNode(node.clone()));
+                }
+            }
+        }
+        acks
+    }
+
+    /// Returns whether the active rollout yields to a plan that closes the slots which a stuck move leaves open.
+    #[must_use]
+    pub fn yields_to_repair(&self) -> bool {
+        let mut ready = self.list_ready_urgent_plans();
+        self.must_yield() && ready.any(|ready| ready.plan.body.has_repairs() || ready.plan.body.has_assignments())
+    }
+}
+
+impl PlanRecord {
+    /// Returns whether the plan is urgent, and has not yet done what makes it so. The slot moves that a plan has besides
+    /// its assignments and repairs are ordinary work.
+    #[must_use]
+    pub fn has_urgent_work(&self) -> bool {
+        if !self.is_urgent || !self.plan.body.has_moves() {
+            return self.is_urgent;
+        }
+        let Some(rollout) = &self.rollout else { return true };
+        self.plan.body.actions.iter().any(|action| {
+            let ends_outage = action.kind.is_repair() || matches!(action.kind, ActionKind::AssignSlots { .. });
+            ends_outage && rollout.state_of(action.id) != Some(ActionState::Done)
+        })
+    }
+
+    /// Returns the time windows to which the next actions are confined.
+    #[must_use]
+    pub fn windows(&self) -> &[Window] {
+        if self.has_urgent_work() { &[] } else { &self.plan.limits.windows }
+    }
+}

@@ -1,0 +1,166 @@
+//! Urgent requests during a rollout, and starts that must wait for a server.
+
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use super::{CLUSTER, Fixture};
+use crate::redis::client::slot_of;
+use crate::support::harness::eventually;
+
+const SLOTS: u16 = 16;
+const KEYS_PER_SLOT: i64 = 200;
+/// A slot takes about a second at this rate, so one is nearly always half moved.
+const BYTES_PER_SECOND: u64 = 12_000;
+const SOURCE: usize = 0;
+const TARGET: usize = 1;
+const BYSTANDER: usize = 2;
+const TARGET_REPLICA: usize = 4;
+
+impl Fixture {
+    fn address(&self, index: usize) -> String {
+        self.cluster.servers[index].address().to_string()
+    }
+
+    fn count_keys(&self, index: usize) -> i64 {
+        self.cluster.servers[index].query(&["DBSIZE"]).number()
+    }
+
+    /// Starts a cluster of three shards and a slow move. Returns its plan once the first key has moved.
+    async fn with_slow_move(dir: &Path, replicas: usize) -> (Self, Value) {
+        let fixture = Self::new(dir, 3, replicas).await;
+        let script = format!("for n = 1, {KEYS_PER_SLOT} do redis.call('SET', KEYS[1] .. n, 'v') end");
+        for slot in 0..SLOTS {
+            let mut tags = (0..u32::MAX).map(|number| format!("{{{number}}}"));
+            let tag = tags.find(|tag| slot_of(tag.as_bytes()) == slot).unwrap();
+            fixture.cluster.servers[SOURCE].query(&["EVAL", &script, "1", &tag]);
+        }
+        let move_slots = json!({"ranges": [[0, SLOTS - 1]], "to": fixture.address(TARGET)});
+        let limits = json!({"bytes_per_second": BYTES_PER_SECOND});
+        let plan = fixture.propose(json!({"move_slots": move_slots, "limits": limits, "start": true})).await;
+        fixture.approve(&plan).await;
+        eventually("a key moves", || async { fixture.count_keys(TARGET) > 0 }).await;
+        (fixture, plan)
+    }
+
+    /// Kills a server, and waits until the source of the move has marked it as failed.
+    async fn kill(&mut self, index: usize) {
+        self.cluster.servers[index].kill_9();
+        let has_failed = || self.cluster.view(SOURCE).iter().any(|line| line.flags.contains(&"fail".to_owned()));
+        eventually("the server is marked as failed", || async { has_failed() }).await;
+    }
+
+    async fn wait_for_outcome(&self, plan: &Value, condition: &str, holds: impl Fn(&Value) -> bool) -> Value {
+        let path = format!("{}/outcome", plan["href"].as_str().unwrap());
+        eventually(condition, || async {
+            let outcome = self.member.get(&path).await.expect(200);
+            if holds(&outcome) { Ok(outcome) } else { Err(outcome.to_string()) }
+        })
+        .await
+    }
+
+    async fn wait_until_done(&self, plan: &Value) -> Value {
+        self.wait_for_outcome(plan, "the request is done", |outcome| outcome["status"] == "done").await
+    }
+
+    /// Proposes an urgent request, approves it once, and waits until it is done.
+    async fn run_urgent(&self, mut request: Value) {
+        request["start"] = true.into();
+        let plan = self.propose(request).await;
+        assert_eq!(plan["urgent"], true, "{plan}");
+        self.approve(&plan).await;
+        self.wait_until_done(&plan).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn move_that_waits_for_a_dead_replica_yields_to_its_replacement() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut fixture, long) = Fixture::with_slow_move(dir.path(), 1).await;
+    fixture.kill(TARGET_REPLICA).await;
+    fixture.wait_for_outcome(&long, "the move waits", |outcome| outcome["waiting_for"]["code"] == "server").await;
+    assert!(!fixture.cluster.view(SOURCE).iter().all(|line| line.open.is_empty()), "a slot must be half moved");
+
+    let spare = fixture.cluster.add_server();
+    let add = json!([{"address": fixture.address(spare), "replica_of": fixture.address(TARGET)}]);
+    fixture.run_urgent(json!({"add": add, "drain": [fixture.address(TARGET_REPLICA)], "lost": true})).await;
+    let outcome = fixture.wait_until_done(&long).await;
+    assert_eq!(outcome["plan"]["id"], long["id"]);
+    fixture.cluster.wait_for_replication(TARGET);
+    let keys = i64::from(SLOTS) * KEYS_PER_SLOT;
+    assert_eq!([SOURCE, TARGET, spare].map(|index| fixture.count_keys(index)), [0, keys, keys]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stuck_move_yields_to_the_replacement_of_a_dead_primary_and_then_continues() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut fixture, long) = Fixture::with_slow_move(dir.path(), 0).await;
+    fixture.kill(BYSTANDER).await;
+    fixture.wait_for_outcome(&long, "the move waits", |outcome| outcome["waiting_for"]["code"] == "server").await;
+
+    let spare = fixture.cluster.add_server();
+    fixture
+        .run_urgent(json!({"add": [fixture.address(spare)], "drain": [fixture.address(BYSTANDER)], "lost": true}))
+        .await;
+    let outcome = fixture.wait_until_done(&long).await;
+    assert_eq!(outcome["plan"]["id"], long["id"]);
+    assert_eq!([SOURCE, TARGET].map(|index| fixture.count_keys(index)), [0, i64::from(SLOTS) * KEYS_PER_SLOT]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_target_is_given_up_while_a_slot_is_half_moved() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut fixture, long) = Fixture::with_slow_move(dir.path(), 0).await;
+    fixture.kill(TARGET).await;
+    fixture.wait_for_outcome(&long, "the move waits", |outcome| outcome["waiting_for"]["code"] == "server").await;
+
+    fixture.run_urgent(json!({"drain": [fixture.address(TARGET)], "lost": true})).await;
+    // The slots cannot reach the shard that the request names.
+    fixture.wait_for_outcome(&long, "the request fails", |outcome| outcome["status"] == "failed").await;
+    fixture.wait_for_drift(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn switchovers_of_the_target_lose_no_evidence_and_a_later_request_waits_for_its_turn() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut fixture, long) = Fixture::with_slow_move(dir.path(), 1).await;
+    let move_back = json!({"ranges": [[0, 0]], "to": fixture.address(SOURCE)});
+    let later = fixture.propose(json!({"move_slots": move_back})).await;
+    assert_eq!((&later["slots"], &later["summary"]["keys_est"].is_u64()), (&json!(1), &true), "{later}");
+    fixture.approve(&later).await;
+    let start = fixture.member.post(&format!("{}/rollout", later["href"].as_str().unwrap()), json!({})).await;
+    assert_eq!(start.status, 202);
+    fixture.wait_for_outcome(&later, "it waits", |outcome| outcome["waiting_for"]["plan"] == long["id"]).await;
+    assert_eq!(fixture.member.get(CLUSTER).await.expect(200)["queue"], json!([long["id"], later["id"]]));
+
+    let target = fixture.address(TARGET);
+    fixture.member.cli_ok(&["cluster", "set", "--approvals", "0"]);
+    fixture.member.cli_ok(&["maintenance", "begin", "--node", &target]);
+    fixture.wait_for_outcome(&long, "it waits", |outcome| outcome["waiting_for"]["code"] == "maintenance").await;
+    fixture.cluster.servers[TARGET].terminate();
+    fixture.cluster.servers[TARGET].restart();
+    fixture.member.kill_9();
+    fixture.member.start();
+    fixture.member.ready().await;
+    fixture.member.cli_ok(&["maintenance", "end", "--node", &target, "--restore"]);
+
+    fixture.wait_until_done(&long).await;
+    fixture.wait_until_done(&later).await;
+    let moved = i64::from(SLOTS - 1) * KEYS_PER_SLOT;
+    assert_eq!([SOURCE, TARGET].map(|index| fixture.count_keys(index)), [KEYS_PER_SLOT, moved]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn approved_start_waits_for_a_stalled_server() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = Fixture::new(dir.path(), 3, 0).await;
+    let move_slots = json!({"ranges": [[0, 9]], "to": fixture.address(TARGET)});
+    let plan = fixture.propose(json!({"move_slots": move_slots, "start": true})).await;
+    fixture.cluster.servers[BYSTANDER].signal("STOP");
+    fixture.approve(&plan).await;
+    let waiting =
+        fixture.wait_for_outcome(&plan, "it waits", |outcome| outcome["waiting_for"]["code"] == "server").await;
+    assert_eq!(waiting["status"], "in_progress");
+    fixture.cluster.servers[BYSTANDER].signal("CONT");
+    fixture.wait_until_done(&plan).await;
+}
