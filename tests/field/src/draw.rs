@@ -8,6 +8,7 @@ pub use rand::rngs::Xoshiro256PlusPlus as Random;
 use rand::{RngExt as _, SeedableRng as _};
 
 use crate::faults::draw::{Fault, draw_faults, insert_pauses};
+use crate::interruptions::Interruptions;
 use crate::memory::{Room, draw_policy};
 
 const SHARDS: RangeInclusive<usize> = 3..=6;
@@ -28,6 +29,8 @@ pub struct Scenario {
     /// Whether a controller group manages the cluster. Otherwise, commands use `--seed`.
     pub has_group: bool,
     pub steps: Vec<Step>,
+    /// What interrupts a slow scale-out. Such a seed has no other steps.
+    pub interruptions: Option<Interruptions>,
     /// Chooses the applications' commands.
     pub data_random: Random,
 }
@@ -154,7 +157,14 @@ impl Scenario {
         let mut replicas = vec![site.replicas; site.shares.len()];
         let length = if site.has_slow_sync { STEPS_WITH_SLOW_SYNC } else { STEPS };
         let data_random = Random::seed_from_u64(seed ^ DATA_STREAM);
-        let mut scenario = Self { seed, site, has_group: random.random_ratio(1, 3), steps: Vec::new(), data_random };
+        let mut scenario = Self {
+            seed,
+            site,
+            has_group: random.random_ratio(1, 3),
+            steps: Vec::new(),
+            interruptions: None,
+            data_random,
+        };
         let mut replicas_after = Vec::new();
         while scenario.steps.len() < length {
             let change = scenario.draw_change(random, &replicas);
@@ -178,6 +188,16 @@ impl Scenario {
         scenario.site.memory_policy = draw_policy(&mut scenario.data_random, &mut scenario.steps);
         insert_pauses(extra_random, &mut scenario.steps);
         scenario
+    }
+
+    /// Draws a slow scale-out on a site that can be rolled.
+    pub fn draw_interrupted(seed: u64) -> Self {
+        let random = &mut Random::seed_from_u64(seed);
+        let mut site = Site { replicas: 1, has_slow_sync: false, min_replicas_to_write: 0, ..Site::draw(random) };
+        site.shares.truncate(*SHARDS.start());
+        let interruptions = Some(Interruptions::draw(random, site.shares.len() + 1));
+        let data_random = Random::seed_from_u64(seed ^ DATA_STREAM);
+        Self { seed, site, has_group: true, steps: Vec::new(), interruptions, data_random }
     }
 
     /// Gives most uneven sites a rebalance. It never comes first, so another request meets the uneven slots.
@@ -304,6 +324,7 @@ impl fmt::Display for Scenario {
         ];
         traits.iter().filter(|(applies, _)| *applies).try_for_each(|(_, name)| write!(f, ", {name}"))?;
         self.site.memory_policy.iter().try_for_each(|policy| write!(f, ", maxmemory with {policy}"))?;
+        self.interruptions.iter().try_for_each(|interruptions| write!(f, "\n    {interruptions:?}"))?;
         self.steps.iter().try_for_each(|step| write!(f, "\n    {step}"))
     }
 }

@@ -15,6 +15,7 @@ mod draw;
 mod faults;
 mod focus;
 mod history;
+mod interruptions;
 mod judge;
 mod layout;
 mod losses;
@@ -61,12 +62,21 @@ struct Args {
     /// Break the clusters with these faults instead of the drawn ones.
     #[arg(long, requires = "repair", value_delimiter = ',')]
     faults: Vec<repair::draw::Fault>,
+    /// Interrupt a slow scale-out with a dead replica, a switchover and a roll.
+    #[arg(long, conflicts_with = "repair")]
+    interrupt: bool,
     /// Only print what the seeds draw.
     #[arg(long)]
     list: bool,
     /// Run one seed in the current directory and namespaces.
     #[arg(long, hide = true)]
     isolated: bool,
+}
+
+impl Args {
+    fn draw(&self, seed: u64) -> draw::Scenario {
+        if self.interrupt { draw::Scenario::draw_interrupted(seed) } else { draw::Scenario::draw(seed) }
+    }
 }
 
 fn main() -> ExitCode {
@@ -82,7 +92,7 @@ fn run(args: &Args) -> Result<()> {
         for &seed in &args.seeds {
             match args.repair {
                 Some(_) => println!("seed {seed}: {}", repair::draw::Scenario::draw(seed, &args.faults)),
-                None => println!("{}", draw::Scenario::draw(seed)),
+                None => println!("{}", args.draw(seed)),
             }
         }
         Ok(())
@@ -90,7 +100,7 @@ fn run(args: &Args) -> Result<()> {
         ensure!(std::process::id() == 1, "a seed changes the network and the mounts, so it needs its own namespaces");
         match args.repair {
             Some(tool) => repair::run(args, tool),
-            None => seed::run(args.seeds[0], &args.binary, &args.tools),
+            None => seed::run(&args.draw(args.seeds[0]), &args.binary, &args.tools),
         }
     } else if let Some(tool) = args.repair {
         repair::report::run_all(args, tool)

@@ -11,7 +11,6 @@ use anyhow::{Context as _, Result, ensure};
 use clap::ValueEnum as _;
 
 use crate::Args;
-use crate::draw::Scenario;
 use crate::repair::draw::join_names;
 use crate::seed::SUMMARY_FILE;
 
@@ -66,15 +65,16 @@ pub fn run_isolated(args: &Args, seed: u64) -> Result<(PathBuf, ExitStatus)> {
 }
 
 fn run_seed(args: &Args, seed: u64) -> Result<()> {
-    println!("started {}", Scenario::draw(seed));
+    println!("started {}", args.draw(seed));
     let (dir, status) = run_isolated(args, seed)?;
     let summary = fs::read_to_string(dir.join(SUMMARY_FILE)).unwrap_or_else(|_| status.to_string());
     ensure!(
         status.success(),
-        "{summary}\n{}\nLogs: {}\nRepeat: make test-field ONLY={seed} BINARY={}",
+        "{summary}\n{}\nLogs: {}\nRepeat: make test-field ONLY={seed} BINARY={}{}",
         String::from_utf8_lossy(&fs::read(dir.join(TRANSCRIPT_FILE))?),
         dir.display(),
         args.binary.display(),
+        if args.interrupt { " INTERRUPT=1" } else { "" },
     );
     println!("passed seed {seed}: {summary}");
     Ok(())
@@ -96,6 +96,7 @@ fn isolate(args: &Args, seed: u64) -> Result<Command> {
     if let Some(tool) = args.repair.and_then(|tool| tool.to_possible_value()) {
         command.args(["--repair", tool.get_name()]);
     }
+    command.args(args.interrupt.then_some("--interrupt"));
     if !args.faults.is_empty() {
         command.args(["--faults", &join_names(&args.faults)]);
     }

@@ -12,11 +12,12 @@ use slotkeeper_test_support::TIMEOUT;
 use crate::applications::Applications;
 use crate::client::{Client, Library};
 use crate::deployment::Deployment;
-use crate::draw::{Addressing, Scenario, Step};
+use crate::draw::{Addressing, Change, Scenario, Step};
 use crate::faults::draw::Kind;
 use crate::faults::{Effects, Injector};
 use crate::focus::Focus;
-use crate::layout::{Layout, Shard, list_hosts};
+use crate::interruptions::Interruptions;
+use crate::layout::{Layout, SLOTS, Shard, list_hosts};
 use crate::losses::{ANOMALIES_FILE, Losses};
 use crate::memory::{Shortage, count_large_values};
 use crate::messages::Messages;
@@ -34,17 +35,20 @@ use crate::{data, judge, scope};
 pub const SUMMARY_FILE: &str = "summary.txt";
 
 /// Runs a seed until its first failure.
-pub fn run(seed: u64, binary: &Path, tools: &Path) -> Result<()> {
+pub fn run(scenario: &Scenario, binary: &Path, tools: &Path) -> Result<()> {
     let started = Instant::now();
-    let scenario = Scenario::draw(seed);
-    log(&scenario);
-    let mut field = Field::set_up(&scenario, binary, tools).context("the setup failed")?;
-    let result = scenario.steps.iter().zip(1..).try_for_each(|(step, number)| {
+    log(scenario);
+    let mut field = Field::set_up(scenario, binary, tools).context("the setup failed")?;
+    let mut result = scenario.steps.iter().zip(1..).try_for_each(|(step, number)| {
         log(format_args!("== Request {number}: {step}"));
         let result = field.take_step(step);
         field.applications.log_errors();
         result.with_context(|| format!("request {number} failed: {step}"))
     });
+    if let Some(interruptions) = scenario.interruptions {
+        result = field.interrupt_scale_out(interruptions).context("the interrupted scale-out failed");
+        field.applications.log_errors();
+    }
     if result.is_err() {
         field.deployment.save_views();
     }
@@ -136,6 +140,31 @@ impl Field {
             ensure!(self.judge(&request, &Effects::default())? == self.layout, "the repetition changed the cluster");
         }
         Deployment::stop_servers(&request.removals)
+    }
+
+    fn interrupt_scale_out(&mut self, interruptions: Interruptions) -> Result<()> {
+        let change = Change::AddShard { replicas: 1 };
+        let mut request = Request::new(change, &self.layout, || self.deployment.allocate_host());
+        if self.deployment.site.addressing == Addressing::LoopbackPorts {
+            request.acks.push("host-single");
+        }
+        let spare = self.deployment.allocate_host();
+        let new_hosts: Vec<_> = request.additions.iter().map(|addition| addition.host).chain([spare]).collect();
+        self.deployment.start_servers(&new_hosts)?;
+
+        let group = self.operator.group().context("interruptions need a group")?;
+        let primaries: Vec<_> = request.goal.shards.iter().map(Shard::primary).collect();
+        let run = || interruptions.run(&self.deployment, group, &request, spare);
+        let (goal, delay) = self.focus.follow(&self.deployment, &primaries, run)?;
+        self.fault_outcomes.push(format!("urgent plans started within {:.1} s", delay.as_secs_f64()));
+
+        self.operator.check()?;
+        let layout = judge::wait_for_shape(&self.deployment, &goal, judge::SETTLE_TIMEOUT)?;
+        let new_slots = layout.shards.last().map_or(0, |shard| shard.slots.len());
+        ensure!(new_slots == SLOTS / layout.shards.len(), "the new shard has {new_slots} slots");
+        self.applications.probe()?;
+        self.judge_histories(&layout, &Effects::default())?;
+        self.deployment.check_settings(&list_hosts(&layout.shards))
     }
 
     /// Makes a request under its faults. Notes their outcomes and the data loss reports even if it fails.

@@ -59,6 +59,10 @@ impl Operator {
         })
     }
 
+    pub const fn group(&self) -> Option<&Group> {
+        self.group.as_ref()
+    }
+
     /// Returns the process group of the controller.
     pub fn controller(&self) -> Option<Pid> {
         self.group.as_ref().map(|group| group.controller)

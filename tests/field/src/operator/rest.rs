@@ -109,6 +109,67 @@ impl Group {
         withdraw_rival()
     }
 
+    /// Starts the rollout of `request` with a throttle. Returns the path of its plan once slots have moved.
+    pub fn start_slowly(&self, deployment: &Deployment, request: &Request, slots_per_second: usize) -> Result<String> {
+        let author = &self.operators[0];
+        let plan = &author.send(&build_call(deployment, request, RestStyle::default()))?.into_success()?["plan"];
+        let href = read_text(plan, "href")?;
+        self.approve(plan, &request.acks)?;
+        let throttle = json!({"slots_per_second": slots_per_second});
+        retry(TIMEOUT, || author.post(&format!("{href}/rollout/throttle"), &throttle))?;
+        self.wait_for_progress(&href)?;
+        Ok(href)
+    }
+
+    /// Waits until the rollout of the plan at `href` has moved more slots, with nobody's help.
+    pub fn wait_for_progress(&self, href: &str) -> Result<()> {
+        let read = || self.operators[0].get(&format!("{href}/rollout"));
+        let before = read()?["progress"]["slots_done"].take();
+        retry(2 * TIMEOUT, || {
+            thread::sleep(REVIEW_POLL_INTERVAL);
+            let rollout = read()?;
+            ensure!(rollout["progress"]["slots_done"] != before, "the rollout does not go on: {rollout}");
+            Ok(())
+        })
+    }
+
+    /// Has the other operator make an urgent request, approves it once, and waits until it is done. Returns the time
+    /// from the approval to the start.
+    pub fn run_urgent(&self, mut body: Value, acks: &[&str]) -> Result<Duration> {
+        let author = &self.operators[1];
+        let path = format!("{CLUSTER}/plans");
+        // A server counts as lost only once its peers have noticed that it is gone.
+        retry(TIMEOUT, || {
+            let preview = author.post(&format!("{path}?dry_run=true"), &body)?;
+            let mut checks = preview["plan"]["checks"].as_array().into_iter().flatten();
+            let failure = checks.find(|check| check["level"] == "fail" && check["code"] == "lost-node-running");
+            ensure!(failure.is_none(), "the plan fails the check {}", json!(failure));
+            Ok(())
+        })?;
+        body["start"] = true.into();
+        let plan = &author.post(&path, &body)?["plan"];
+        ensure!(plan["urgent"] == true, "the plan is not urgent: {plan}");
+        let href = read_text(plan, "href")?;
+        self.approve(plan, acks)?;
+        let approved_at = Instant::now();
+        retry(TIMEOUT, || {
+            let outcome = author.get(&format!("{href}/outcome"))?;
+            ensure!(outcome["plan"]["rollout_state"].is_string(), "the urgent plan has not started: {outcome}");
+            Ok(())
+        })?;
+        let delay = approved_at.elapsed();
+        let outcome = author.wait_for_outcome(&href)?;
+        ensure!(outcome["status"] == "done", "the urgent request has ended as {outcome}");
+        Ok(delay)
+    }
+
+    /// Lifts the throttle of the plan at `href`, and returns the outcome of its request.
+    pub fn finish_quickly(&self, href: &str) -> Result<Value> {
+        let author = &self.operators[0];
+        author.post(&format!("{href}/rollout/throttle"), &json!({"slots_per_second": null}))?;
+        author.wait_for_outcome(href)
+    }
+
     /// Repeats a request that has succeeded.
     pub fn repeat(&self, deployment: &Deployment, request: &Request, style: RestStyle) -> Result<()> {
         let call = build_call(deployment, request, style);
@@ -320,6 +381,15 @@ impl Caller {
                 _ => bail!("{status}: {rollout}"),
             }
         }
+    }
+
+    /// Returns the outcome of the plan at `href` once its request has ended or needs a person.
+    fn wait_for_outcome(&self, href: &str) -> Result<Value> {
+        retry(REQUEST_TIMEOUT, || {
+            let outcome = self.get(&format!("{href}/outcome?wait=10s"))?;
+            ensure!(outcome["status"] != "in_progress", "the request does not end: {outcome}");
+            Ok(outcome)
+        })
     }
 
     fn create_caller(&self, name: &'static str, role: &str) -> Result<Self> {
