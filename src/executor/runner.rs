@@ -578,8 +578,10 @@ impl RolloutRunner {
         let planned =
             if cluster.unjoined.is_empty() { Arc::clone(&topology) } else { Arc::new(cluster.planned_topology()) };
         let acks = Arc::new(cluster.list_acks(record));
-        let ending = is_ending(record);
         for id in ids {
+            // A join cannot stop halfway. If it has stalled, it is undone as in an abort, so that urgent work can begin.
+            let is_join = record.plan.body.action(*id).is_some_and(|job| matches!(job.kind, ActionKind::Join { .. }));
+            let ending = is_ending(record) || is_join && local.must_yield && local.incomplete.contains_key(id);
             let direction = if is_reverting(record, *id) { Direction::Back } else { Direction::Forward };
             let job = Job {
                 cluster: self.cluster.clone(),

@@ -71,6 +71,9 @@ impl Attempt<'_> {
                 previous = replaced.map(|open| Previous::Amended(open.plan.id.clone()));
             }
         }
+        if let Some(Previous::Finished(finished)) = &submission.previous {
+            relate::check_nothing_returns(cluster, finished, &difference.changes)?;
+        }
         let statistics = submission.statistics.clone();
         Ok(Task {
             strategy,

@@ -71,10 +71,11 @@ impl Attempt<'_> {
     /// replica. `drafted` has the cluster for which no plan was needed, and the reason.
     pub(super) async fn apply_at_once(self, task: &Task, drafted: ChangeResult) -> Result<ChangeResult, ControlError> {
         if task.follows_rollout {
-            // Unless only the rest of a finished plan is left, the result depends on how the rollout ends. Without a
-            // plan, the request cannot wait for that.
-            let is_rest = matches!(task.previous, Some(Previous::Finished(_))) && task.difference.changes.is_empty();
-            if is_rest {
+            // Without a plan, a request cannot wait for the end of the rollout. It may be told that nothing will be left
+            // to do only if nobody takes that to mean that a node is ready, or can be stopped.
+            let is_rest = matches!(task.previous, Some(Previous::Finished(_)));
+            let only_balances = matches!(task.strategy, Strategy::Rebalance(_)) && task.difference.named.is_empty();
+            if (is_rest || only_balances) && task.difference.changes.is_empty() {
                 return Ok(drafted);
             }
             drafted.cluster.ensure_no_rollout()?;

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{NodeId, PlanId, Rejection};
+use slotkeeper_core::domain::{Address, NodeId, PlanId, Rejection};
 
 use crate::controller::planning::task::{Strategy, Task};
-use crate::controller::{Caller, Cluster, Edit, PlanRecord, Request};
+use crate::controller::{Caller, Change, Cluster, Edit, PlanRecord, Request};
 
 /// Returns the open plan that `request` replaces if it names plan `id`, or `None` if the amendment is repeated.
 pub(super) fn find_amended(
@@ -41,6 +41,28 @@ pub(super) fn find_replaced_list<'c>(
         }
     }
     replaced
+}
+
+/// Refuses a follow-up of plan `finished` whose `changes` bring back a node that urgent work has given up meanwhile.
+/// The later decision stands.
+pub(super) fn check_nothing_returns(cluster: &Cluster, finished: &PlanId, changes: &[Change]) -> Result<(), Rejection> {
+    let Some(record) = cluster.plans.get(finished) else { return Ok(()) };
+    if record.rollout.as_ref().is_none_or(|rollout| rollout.obsolete.is_empty()) {
+        return Ok(());
+    }
+    for known in record.plan.nodes.values().flatten() {
+        let returns = changes.iter().any(|change| match change {
+            Change::AddNode { node, .. } => Address::from(node) == known.address,
+            Change::UndrainNode { node } => *node == known.id && cluster.is_lost(node),
+            _ => false,
+        });
+        // A plan removes a server itself if that must rejoin in another place.
+        if returns && !record.plan.list_removals().any(|removed| *removed == known.id) {
+            let reason = format!("the request needs {}, which was given up during its rollout", known.address);
+            return Err(Rejection::conflict(reason));
+        }
+    }
+    Ok(())
 }
 
 /// Returns whether a rollout is unfinished, and the cluster is as requested however that rollout ends.

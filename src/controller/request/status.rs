@@ -16,11 +16,14 @@ impl PlanRecord {
 
 impl Cluster {
     /// Returns whether a maintenance has replaced a primary of the plan. Its end can restore that primary, so a refresh
-    /// for each step of a roll would be in vain.
+    /// for each step of a roll would be in vain. An urgent plan cannot wait for that.
     pub(super) fn awaits_former_primary(&self, record: &PlanRecord) -> bool {
-        let mut primaries = record.plan.nodes.values().filter_map(|nodes| nodes.first());
-        let is_replaced = |id| self.maintenance.iter().any(|maintenance| maintenance.former_primaries.contains(id));
-        !record.request.is_repair() && primaries.any(|node| is_replaced(&node.id))
+        if record.is_urgent || record.request.is_repair() {
+            return false;
+        }
+        let primaries = record.plan.nodes.values().filter_map(|nodes| nodes.first());
+        let mut replaced = primaries.filter(|node| !self.is_primary(&node.id));
+        replaced.any(|node| self.maintenance.iter().any(|maintenance| maintenance.former_primaries.contains(&node.id)))
     }
 
     /// Returns the status of the request whose newest plan is `record`, and why it is blocked or has failed.

@@ -326,3 +326,22 @@ async fn closed_window_holds_a_scale_out_but_not_the_end_of_an_outage() {
     assert_eq!(fixture.cluster().table.counts(), [8192, 8192, 0]);
     assert_eq!(fixture.wait_of(&long), Some((WaitKind::Window, None)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn follow_up_does_not_add_the_node_that_was_given_up() {
+    let fixture = Fixture::replicated().await;
+    let long = fixture.start_slow(add("d", 7300)).await;
+    fixture.ask_and_approve("bob", on_approval(&[lose("node-d")])).await;
+    fixture.settle().await;
+    assert_eq!(fixture.status(&long), RequestStatus::Failed);
+    assert_eq!(fixture.cluster().open_plans().count(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn rebalance_has_nothing_to_do_after_a_rollout_that_evens_out_the_shards() {
+    let fixture = Fixture::replicated().await;
+    fixture.start_slow(add("d", 7300)).await;
+    let request = rebalance(Goal::EXACT_BALANCE);
+    let result = fixture.controller.requests().plan(&user("bob"), &main(), &request, false).await.unwrap();
+    assert!(result.plan.is_none() && result.receipt.is_none());
+}

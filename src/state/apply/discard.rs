@@ -19,7 +19,10 @@ pub(super) fn close_undo_log(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEve
         leaving.sort_by_key(|node| cluster.is_primary(node));
         leaving.retain(|node| nodes::remove(cluster, node, None, &mut log).is_err());
         let staying = leaving.iter().find_map(|node| cluster.nodes.get(node));
-        if let Some(node) = staying.filter(|_| cluster.driver.capabilities().external_movers) {
+        if let Some(node) = staying
+            && cluster.driver.capabilities().external_movers
+            && cluster.plans[id].follow_up().is_none()
+        {
             let message = format!("{} stays, because another node of its shard has failed; drain it again", node.value);
             let verdict = Verdict::Ended(vec![ShortfallCode::Drift.with(message)]);
             cluster.record_mut(id).expect("the plan exists").verdict = Some(verdict);

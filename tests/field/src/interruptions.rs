@@ -43,12 +43,13 @@ impl Interruptions {
 
         let shard = &mut shards[self.replaced_replica];
         let dead = shard.hosts[1];
+        // The controller can resolve another address of a server only while that server is running.
+        let dead_id = deployment.read_node_id(dead)?;
         log(format_args!("== The replica {dead} dies"));
         run_script(&format!("sh server stop {dead} KILL"))?;
         shard.hosts[1] = spare;
         let add = json!([{"address": address(spare), "replica_of": address(shard.primary())}]);
-        let replacement =
-            group.run_urgent(json!({"add": add, "drain": [address(dead)], "lost": true}), &request.acks)?;
+        let replacement = group.run_urgent(json!({"add": add, "drain": [dead_id], "lost": true}), &request.acks)?;
         group.wait_for_progress(&scale_out)?;
 
         log("== A switchover");

@@ -403,6 +403,7 @@ impl<'a> Comparison<'a> {
         }
         result.unlisted.sort();
         unwanted.extend(result.rejoining.iter().map(|address| &self.ids[address]));
+        unwanted.extend(self.list_orphans(&unwanted));
         self.check_replica_moves(&result.node_actions.replica_moves, &unwanted)?;
         self.drain_shards(result)?;
         // A record can go only after those of its replicas.
@@ -412,6 +413,24 @@ impl<'a> Comparison<'a> {
             self.drain_node(id, &unwanted, result);
         }
         Ok(())
+    }
+
+    /// Returns the replicas that a rollout has yet to join to a shard whose last copy the request gives up. They have
+    /// nowhere to get the keys from, and would keep the shard's slots from being assigned.
+    fn list_orphans(&self, unwanted: &BTreeSet<&NodeId>) -> Vec<&'a NodeId> {
+        let Self { cluster, patch, .. } = *self;
+        let mut orphans = Vec::new();
+        if !patch.lost || !cluster.has_rollout() || !cluster.driver.capabilities().changes_membership {
+            return orphans;
+        }
+        for shard in cluster.shards.values().map(|shard| &shard.value) {
+            let keeps_copy = shard.nodes().any(|id| cluster.may_hold_data(id) && !unwanted.contains(id));
+            if unwanted.contains(&shard.primary) && !keeps_copy {
+                orphans.extend(shard.replicas.iter().filter(|id| !cluster.has_joined(id)));
+            }
+        }
+        orphans.retain(|id| !self.listed.contains_key(*id));
+        orphans
     }
 
     fn drain_shards(&self, result: &mut Difference) -> Result<(), Rejection> {

@@ -138,16 +138,13 @@ impl Group {
     pub fn run_urgent(&self, mut body: Value, acks: &[&str]) -> Result<Duration> {
         let author = &self.operators[1];
         let path = format!("{CLUSTER}/plans");
-        // A server counts as lost only once its peers have noticed that it is gone.
-        retry(TIMEOUT, || {
-            let preview = author.post(&format!("{path}?dry_run=true"), &body)?;
-            let mut checks = preview["plan"]["checks"].as_array().into_iter().flatten();
-            let failure = checks.find(|check| check["level"] == "fail" && check["code"] == "lost-node-running");
-            ensure!(failure.is_none(), "the plan fails the check {}", json!(failure));
-            Ok(())
-        })?;
         body["start"] = true.into();
-        let plan = &author.post(&path, &body)?["plan"];
+        // A server counts as lost only once its peers have noticed that it is gone. No other refusal is repeated.
+        let response = retry(TIMEOUT, || match author.post(&path, &body) {
+            Err(error) if error.to_string().contains("lost-node-running") => Err(error),
+            result => Ok(result),
+        })??;
+        let plan = &response["plan"];
         ensure!(plan["urgent"] == true, "the plan is not urgent: {plan}");
         let href = read_text(plan, "href")?;
         self.approve(plan, acks)?;

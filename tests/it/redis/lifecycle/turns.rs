@@ -164,3 +164,23 @@ async fn approved_start_waits_for_a_stalled_server() {
     fixture.cluster.servers[BYSTANDER].signal("CONT");
     fixture.wait_until_done(&plan).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn join_of_a_replica_yields_to_the_removal_of_its_dead_primary() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::new(dir.path(), 3, 0).await;
+    // The delay stands in for the sync of a large shard.
+    fixture.cluster.servers[TARGET].query(&["CONFIG", "SET", "repl-diskless-sync-delay", "600"]);
+    let spare = fixture.cluster.add_server();
+    let add = json!([{"address": fixture.address(spare), "replica_of": fixture.address(TARGET)}]);
+    let join = fixture.propose(json!({"add": add, "start": true})).await;
+    fixture.approve(&join).await;
+    let is_replica = || fixture.cluster.view(spare).iter().any(|line| line.flags.contains(&"slave".to_owned()));
+    eventually("the sync begins", || async { is_replica() }).await;
+    fixture.kill(TARGET).await;
+    fixture.wait_for_outcome(&join, "the join stalls", |outcome| outcome["status"] == "blocked").await;
+
+    fixture.run_urgent(json!({"drain": [fixture.address(TARGET)], "lost": true})).await;
+    fixture.wait_for_outcome(&join, "the request fails", |outcome| outcome["status"] == "failed").await;
+    fixture.wait_for_drift(&[]).await;
+}

@@ -172,10 +172,15 @@ async fn wait_until_removable(servers: &Servers, topology: &Topology, id: &NodeI
 /// Fails if the node is marked as lost but has returned. The reviewers have not agreed to erase a working copy.
 fn check_still_lost(topology: &Topology, survey: &Survey, id: &NodeId) -> Result<(), NodesError> {
     match topology.nodes().find(|node| node.id == *id) {
-        Some(node) if node.state == NodeState::Lost && runs(topology, survey)(id) => Err(NodesError::Refused(format!(
-            "{node} is marked as lost but is running, so it was not removed; to keep it, abort the rollout, and undrain \
-             the node if it is still listed as lost; to remove it, stop it and continue the rollout"
-        ))),
+        Some(node) if node.state == NodeState::Lost && runs(topology, survey)(id) => {
+            let reason = format!(
+                "{node} is marked as lost but is running, so it was not removed; to keep it, abort the rollout, and \
+                 undrain the node if it is still listed as lost; to remove it, stop it and continue the rollout"
+            );
+            // Until the node timeout has passed, each attempt of a peer to reconnect looks like a link for a moment.
+            let has_replied = survey.report(id).is_some();
+            Err(if has_replied { NodesError::Refused(reason) } else { NodesError::Unavailable(reason) })
+        }
         _ => Ok(()),
     }
 }
