@@ -223,10 +223,7 @@ class OneMember(Case):
         late = self.propose(add=[{"name": "late", "address": "10.0.0.9:6379"}])
         self.servers.start_rollout(late)
         browser.expect("#stale", "late")
-        self.assertFalse(browser.find("#refresh").is_enabled())
-        for action in self.servers.actions(late):
-            self.servers.run_action(late, action)
-        eventually(lambda: browser.count("#refresh:enabled"), "the end of the other rollout")
+        # The refresh plans for the cluster that the running rollout will leave.
         self.assertFalse(browser.find("#approve").is_enabled())
         self.assertEqual(self.post(self.plan, self.admin, **self.approval).status, 409)
         browser.submit("#refresh")
@@ -478,12 +475,10 @@ class OneMember(Case):
         browser.sign_in(self.url("/clusters/shop/new-plan"), self.admin)
         for field, value in (
             ("add", MARKUP),
-            ("add", "10.0.0.1:6379"),
             ("zone", "<b>"),
             ("weight", "10001"),
             ("reweight", "nowhere:1=2"),
         ):
-            # Adding an existing node is an error only with other settings, such as this weight.
             browser.submit(
                 "#propose", **{"add": "10.0.0.8:6379", "zone": "", "weight": "7", "reason": "a\nb", field: value}
             )

@@ -233,3 +233,24 @@ async fn loss_that_nobody_has_approved_stops_nothing() {
     while fleet.fixture.step_rollout().await.unwrap() {}
     assert_eq!(fleet.fixture.cluster().table.counts(), [4096; 4]);
 }
+
+#[tokio::test]
+async fn rollback_keeps_its_new_node_for_the_overlap_after_an_ejection() {
+    let mut fleet = Fleet::new(FailoverMode::Automatic).await;
+    let mut policy = fleet.fixture.cluster().policy.clone();
+    policy.limits.overlap_ms = 3_600_000;
+    let configure = Op::ConfigureCluster { name: main(), if_match: None, driver: None, policy: Some(policy) };
+    fleet.fixture.submit(configure).await.unwrap();
+    let record = fleet.fixture.change(vec![add("d", 9001)], balance()).await.unwrap().plan.unwrap();
+    fleet.fixture.begin(&record, 1).await;
+    fleet.fixture.step_rollout().await.unwrap();
+    let plan = record.plan.id.clone();
+    let roll_back = Op::Steer { cluster: main(), plan, verb: SteerVerb::RollBack, acks: [].into() };
+    fleet.fixture.submit(roll_back).await.unwrap();
+    fleet.fixture.step_rollout().await.unwrap();
+    let source = record.plan.body.actions[0].kind.source().unwrap();
+    let bystander = if *source == id("c") { "node-a" } else { "node-c" };
+    let after = fleet.probe(3, &[bystander]).await;
+    assert!(after.is_lost(&id(bystander)));
+    assert!(after.shards.contains_key(&id("d")), "clients still read from that shard");
+}

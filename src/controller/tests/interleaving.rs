@@ -128,7 +128,7 @@ impl Proposal {
     }
 
     /// Returns whether a reviewer has approved a plan that does the same. Of the slots of lost shards, a reviewer
-    /// approves only which shards inherit them.
+    /// approves only that the remaining shards inherit them.
     fn is_approved(&self) -> bool {
         let own = Effect::announced_by(&self.plan);
         self.approved.iter().filter(|seen| seen.limits == self.plan.limits).any(|seen| {
@@ -136,8 +136,9 @@ impl Proposal {
             if !self.plan.body.has_assignments() || self.plan.body.has_moves() {
                 return own == reviewed;
             }
-            let routes: BTreeSet<_> = reviewed.moves.values().collect();
-            own.moves.values().all(|route| routes.contains(route))
+            let lost: BTreeSet<_> = reviewed.moves.values().map(|(from, _)| from).collect();
+            let remains = |to: &Option<ShardId>| !lost.contains(to) && seen.nodes.contains_key(to.as_ref().unwrap());
+            own.moves.values().all(|(from, to)| lost.contains(from) && remains(to))
                 && Effect { moves: BTreeMap::new(), ..Effect::announced_by(&self.plan) }.is_part_of(&reviewed)
         })
     }

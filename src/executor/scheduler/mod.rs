@@ -138,6 +138,9 @@ pub fn next_step(
         if executor_driven && scheduler.has_live_nodes && scheduler.can_end() {
             return Step::Complete;
         }
+        if let Some(end) = rollout.overlap_ends_at.filter(|_| scheduler.can_end()) {
+            return if end > now { Step::Wait(Some(end.since_ms(now))) } else { Step::Complete };
+        }
     }
     Step::Wait(wakeup.0.map(|at| at.saturating_sub(now_ms)))
 }

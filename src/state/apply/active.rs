@@ -19,8 +19,11 @@ pub(super) fn end_when_idle(
 ) -> Outcome {
     end_pause_when_idle(cluster, id);
     let rollout = cluster.plans[id].rollout.as_ref().expect("the plan has a rollout");
+    // The end of a rollback removes the nodes from which clients read during an overlap. The executor ends it later.
+    let has_overlap = rollout.overlap_ends_at.is_some_and(|end| end > context.now);
+    let must_wait = cluster.is_interrupted(id) || rollout.state == RolloutState::RollingBack && has_overlap;
     if !cluster.driver.capabilities().observes_nodes
-        && !cluster.is_interrupted(id)
+        && !must_wait
         && let Some(transition) = final_transition(rollout)
     {
         audit.extend(finish_rollout(cluster, context, id, transition));

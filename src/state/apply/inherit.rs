@@ -69,13 +69,14 @@ fn has_same_actions(new: &Plan, old: &Plan) -> bool {
         && list_node_actions(new) == list_node_actions(old)
 }
 
-/// Returns whether both plans give the slots of the same lost shards to the same heirs. Which slots these are can change
-/// until the running rollout has stopped, so a reviewer cannot know them.
+/// Returns whether `new` only shares out the slots of shards that `old` gives up, among shards that `old` keeps in
+/// service. Who gets which slot can change until the running rollout has stopped, so a reviewer cannot know that.
 fn ends_same_outage(new: &Plan, old: &Plan) -> bool {
-    let old_routes: BTreeSet<_> = list_assignment_routes(old).collect();
+    let given_up: BTreeSet<_> = list_assignment_routes(old).map(|(from, _)| from).collect();
+    let is_kept = |id: &ShardId| old.body.shards.iter().any(|shard| shard.id == *id && shard.after > 0);
     !new.body.has_moves()
         && new.body.has_assignments()
-        && list_assignment_routes(new).all(|route| old_routes.contains(&route))
+        && list_assignment_routes(new).all(|(from, to)| given_up.contains(&from) && is_kept(to))
         && list_node_actions(new).is_subset(&list_node_actions(old))
 }
 

@@ -221,7 +221,7 @@ impl Nodes<'_> {
         let repairs = task.strategy.repairs() || has_lost_primary(&after);
         let scope = Scope::of(first.as_ref().map(|plan| &plan.body), repairs);
         // A rollout leaves the slots of a stuck move to the repair, which must therefore see them.
-        let beside = RunningRollout::of(self.controller, before).filter(|_| !(repairs && is_stuck(before)));
+        let beside = RunningRollout::of(self.controller, before).filter(|_| !(repairs && is_stuck(before, &after)));
         let (mut observations, survey) = collect_observations(&inspector, &after, scope, beside).await;
         if matches!(task.strategy, Strategy::Rebalance(Goal::BalanceLoad { metric: LoadMetric::Bytes, .. })) {
             // Such a plan also depends on the sizes of the slots that stay.
@@ -273,10 +273,15 @@ impl<'a> RunningRollout<'a> {
     }
 }
 
-/// Returns whether the active rollout waits for something other than a lower load.
-fn is_stuck(cluster: &Cluster) -> bool {
-    let cause = cluster.active_plan().and_then(|record| record.rollout.as_ref()?.cause.as_ref());
-    cause.is_some_and(|cause| cause.code != CauseCode::BackingOff)
+/// Returns whether the active rollout of `before` waits for something other than a lower load, or is about to, because
+/// a move in flight involves a primary that is lost in `after`.
+fn is_stuck(before: &Cluster, after: &Cluster) -> bool {
+    let cause = before.active_plan().and_then(|record| record.rollout.as_ref()?.cause.as_ref());
+    if cause.is_some_and(|cause| cause.code != CauseCode::BackingOff) {
+        return true;
+    }
+    let lost = draft::lost_shards(after);
+    before.moving.iter().any(|moving| lost.contains(&moving.from) || lost.contains(&moving.to))
 }
 
 /// What to observe on the nodes.

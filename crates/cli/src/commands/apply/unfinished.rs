@@ -5,7 +5,7 @@ use slotkeeper_core::domain::{
     Ack, Address, CauseCode, FindingCode, NodeState, PlanId, PlanState, RemedyStep, RolloutState, SlotSet,
 };
 use slotkeeper_core::wire::plan::ActionKindView;
-use slotkeeper_core::wire::{ActionStatus, FindingView, NodeView, PlanRequest, RolloutView, SteerRequest};
+use slotkeeper_core::wire::{ActionStatus, FindingView, NodeRole, NodeView, PlanRequest, RolloutView, SteerRequest};
 
 use super::Apply;
 use crate::api;
@@ -51,6 +51,10 @@ impl Apply<'_> {
         if is_local && matches!(rollout.state, RolloutState::Aborting | RolloutState::RollingBack) {
             return Ok(false);
         }
+        // The moves of a killed run cannot stop without that primary. An abort gives up on them, and names their slots.
+        if is_local && rollout.progress.actions_in_flight > 0 && self.gives_up_primary(request)? {
+            return Ok(false);
+        }
         match api.try_while(api::PLANNING, api.cluster.propose(request, true)) {
             Ok(response) => Ok(match response.plan {
                 // The controller answers an equal request with the running plan.
@@ -62,6 +66,15 @@ impl Apply<'_> {
             Err(ClientError::Problem(problem)) => Ok(!is_local && problem.code != "rollout-active"),
             Err(error) => Err(error.into()),
         }
+    }
+
+    fn gives_up_primary(&self, request: &PlanRequest) -> Result<bool, CliError> {
+        if !request.lost {
+            return Ok(false);
+        }
+        let nodes = self.api.call(self.api.cluster.nodes())?;
+        let mut primaries = nodes.iter().filter(|node| node.role == NodeRole::Primary);
+        Ok(!request.drain_shards.is_empty() || primaries.any(|node| self.args.drain.contains(&node.address)))
     }
 
     /// Keeps a local rollout from going on by itself after the urgent request, and returns its plan.
