@@ -128,6 +128,15 @@ impl Cluster {
         self.interrupted.iter().any(|interruption| interruption.plan == *id)
     }
 
+    /// Returns whether an interrupted rollout has added the node, and is now rolling back.
+    #[must_use]
+    pub fn is_rolled_back(&self, node: &NodeId) -> bool {
+        self.interrupted.iter().any(|Interruption { plan, undo }| {
+            let state = self.plans[plan].rollout.as_ref().map(|rollout| rollout.state);
+            state == Some(RolloutState::RollingBack) && undo.added.contains_key(node)
+        })
+    }
+
     pub(crate) fn ensure_no_rollout(&self) -> Result<(), Rejection> {
         self.first_rollout().map_or(Ok(()), |record| Err(self.refuse_during(record)))
     }

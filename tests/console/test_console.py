@@ -235,18 +235,19 @@ class OneMember(Case):
         browser.expect("#state", "Approved")
 
     def test_scheduled_plan_waits_for_its_turn_and_keeps_its_approval(self):
-        queued = self.propose(move_slots={"ranges": [[100, 100]], "to": "10.0.0.2:6379"}, start=True)
-        self.api(f"{self.plan}/approvals", {"digest": self.approval["digest"]})
         running = self.propose(move_slots={"ranges": [[200, 200]], "to": "10.0.0.3:6379"})
         self.servers.start_rollout(running)
+        queued = self.propose(move_slots={"ranges": [[100, 100]], "to": "10.0.0.2:6379"}, start=True)
         browser.sign_in(self.url(queued), self.admin)
         browser.submit("#approve")
         browser.expect("#decision", "waits for its turn")
         self.assertEqual(browser.count("#start, .carried"), 0)
-        browser.get(self.url(self.plan))
-        self.assertFalse(browser.find("#start").is_enabled())
+        browser.expect("#waiting", running.rsplit("/", 1)[1])
+        browser.get(self.url("/clusters/shop"))
+        browser.expect("#plans", "Waits for the rollout of plan")
 
-        self.servers.run_action(running, "a-1")
+        # The cluster is then not as the queued plan has expected, so the leader refreshes that.
+        self.api(f"{running}/rollout/abort", {})
         eventually(lambda: self.api(f"{queued}/outcome")["plan"]["state"] == "running", "the queued plan")
         browser.get(self.url(queued))
         browser.submit("#decision .primary")

@@ -131,12 +131,15 @@ pub fn draft(
     Ok(Draft { plan: Some(plan), no_plan_reason: None })
 }
 
-/// Returns the shards as the planner sees them. One that an interrupted rollout has yet to join can inherit no slots.
+/// Returns the shards as the planner sees them. One that an interrupted rollout has yet to join, or is about to remove
+/// again, can inherit no slots.
 fn list_shards(cluster: &Cluster, lost: &BTreeSet<ShardId>) -> Vec<Shard> {
     let mut shards: Vec<Shard> = cluster.shards.values().map(|shard| shard.value.clone()).collect();
     if cluster.has_rollout() && !lost.is_empty() {
         for shard in &mut shards {
-            if !cluster.has_joined(&shard.primary) && !will_join(cluster, &shard.primary) {
+            let is_unjoined = !cluster.has_joined(&shard.primary) && !will_join(cluster, &shard.primary);
+            let is_leaving = cluster.is_rolled_back(&shard.primary) && cluster.table.count_of(&shard.id) == 0;
+            if is_unjoined || is_leaving {
                 shard.weight = Weight::ZERO;
             }
         }

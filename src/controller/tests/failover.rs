@@ -253,4 +253,5 @@ async fn rollback_keeps_its_new_node_for_the_overlap_after_an_ejection() {
     let after = fleet.probe(3, &[bystander]).await;
     assert!(after.is_lost(&id(bystander)));
     assert!(after.shards.contains_key(&id("d")), "clients still read from that shard");
+    assert_eq!(after.table.count_of(&id("d")), 0);
 }

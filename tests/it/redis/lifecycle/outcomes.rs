@@ -41,14 +41,14 @@ async fn approval_and_scheduled_start_survive_a_failover() {
     let servers = &fixture.cluster.servers;
     // The key is in slot 866.
     servers[0].query(&["SET", "hello", "world"]);
-    let request = json!({"move_slots": {"ranges": [[866, 866]], "to": servers[1].id()}, "start": true});
-    let plan = fixture.propose(request).await;
 
     // The approved plan waits behind a rollout, during which its source fails over.
     let slow = json!({"slots_per_second": 1, "slots_per_move": 1});
     let other = json!({"move_slots": {"ranges": [[16000, 16383]], "to": servers[1].id()}, "limits": slow});
     let rollout = fixture.start(&fixture.propose(other).await).await;
     fixture.member.post(&format!("{rollout}/pause"), json!({})).await.expect(200);
+    let request = json!({"move_slots": {"ranges": [[866, 866]], "to": servers[1].id()}, "start": true});
+    let plan = fixture.propose(request).await;
     fixture.approve(&plan).await;
     servers[3].query(&["CLUSTER", "FAILOVER"]);
     let shard = format!("{CLUSTER}/shards/{}", servers[0].id());

@@ -1,12 +1,13 @@
 //! Urgent requests during a rollout, and starts that must wait for a server.
 
 use std::path::Path;
+use std::time::Instant;
 
 use serde_json::{Value, json};
 
 use super::{CLUSTER, Fixture};
 use crate::redis::client::slot_of;
-use crate::support::harness::eventually;
+use crate::support::harness::{TIMEOUT, eventually};
 
 const SLOTS: u16 = 16;
 const KEYS_PER_SLOT: i64 = 200;
@@ -69,6 +70,10 @@ impl Fixture {
         let plan = self.propose(request).await;
         assert_eq!(plan["urgent"], true, "{plan}");
         self.approve(&plan).await;
+        // A stuck action is given up only at the end of an attempt, which can last almost as long as one wait.
+        let path = format!("{}/outcome?wait=5s", plan["href"].as_str().unwrap());
+        let started = Instant::now();
+        while started.elapsed() < 2 * TIMEOUT && self.member.get(&path).await.expect(200)["status"] == "in_progress" {}
         self.wait_until_done(&plan).await;
     }
 }

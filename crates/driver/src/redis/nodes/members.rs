@@ -1,6 +1,6 @@
 //! Membership and data safety checks shared by joining and leaving.
 
-use slotkeeper_core::domain::{Address, NodeId, Topology, plural};
+use slotkeeper_core::domain::{Address, NodeId, ReplicationRole, Topology, plural};
 
 pub(super) use crate::drift::{has_expected_id, live_shards, members};
 use crate::nodes::{NodesError, Survey};
@@ -12,7 +12,7 @@ pub(super) fn is_member(topology: &Topology, survey: &Survey, id: &NodeId) -> bo
 }
 
 /// Fails if the node at `address` may hold the last copy of a shard's data: it is a replica, and its primary owns slots
-/// but is unreachable.
+/// but is unreachable. An empty replica whose first sync has not finished is no copy.
 pub(super) fn check_last_copy(survey: &Survey, address: &Address, reading: &Reading) -> Result<(), NodesError> {
     let Some(primary) = reading.followed_primary() else { return Ok(()) };
     let Some(entry) = reading.entry(primary) else { return Ok(()) };
@@ -24,7 +24,9 @@ pub(super) fn check_last_copy(survey: &Survey, address: &Address, reading: &Read
         // `CLUSTER NODES`.
         entry.is_reachable()
     };
-    if slots == 0 || is_running {
+    let has_never_synced =
+        matches!(&reading.facts.role, ReplicationRole::Replica(replica) if replica.link_lost_ms == Some(0));
+    if slots == 0 || is_running || has_never_synced && reading.facts.keys == Some(0) {
         return Ok(());
     }
     Err(NodesError::Refused(format!(
