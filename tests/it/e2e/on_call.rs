@@ -138,8 +138,7 @@ async fn repeated_rollout_commands_succeed() {
     for _ in 0..2 {
         assert_eq!(cli_json(&member, &["plan", "start", ids[0], "--yes"])["rollout"]["state"], "running");
     }
-    let (code, _, err) = run_cli(&member, &["plan", "start", ids[1], "--yes"]);
-    assert!(code == Some(3) && err.contains(ids[0]), "expected a conflict with the active rollout: {err}");
+    assert_eq!(cli_json(&member, &["plan", "start", ids[1], "--yes"])["waiting_for"]["plan"], ids[0]);
     run_twice(&["rollout", "pause"], "paused");
     run_twice(&["rollout", "resume"], "running");
 

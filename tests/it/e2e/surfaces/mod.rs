@@ -196,7 +196,7 @@ impl Trial {
         // `apply` would wait for the end of the rollout.
         for surface in request.list_surfaces().into_iter().filter(|surface| *surface != Surface::Apply) {
             assert_eq!(fleet.send(request, surface, Mode::Real).await.plan["id"], plan["id"], "{surface:?}");
-            assert_eq!(fleet.send(&similar, surface, Mode::Real).await.effect, Effect::Conflict, "{surface:?}");
+            assert_ne!(fleet.send(&similar, surface, Mode::DryRun).await.plan["id"], plan["id"], "{surface:?}");
         }
 
         fleet.post_to_plan(&plan, "rollout/abort", json!({})).await;
