@@ -102,23 +102,30 @@ test-monitoring: servers build ## Check the metrics, alert rules and dashboard w
 	tests/monitoring.py
 
 .PHONY: test-field test-repair test-service
-test-field test-repair: SEEDS ?= 20
+test-field test-repair: SEEDS ?= $(if $(UNATTENDED),12,20)
 test-service: SEEDS ?= 30
 test-field test-repair test-service: FIRST ?= 1
-test-field test-repair: JOBS ?= 5
+test-field test-repair: JOBS ?= $(if $(UNATTENDED),12,5)
 test-service: JOBS ?= 2
 test-field test-repair test-service: ONLY ?= $$(seq $(FIRST) $$(($(FIRST) + $(SEEDS) - 1)))
-test-field: servers build-field $(if $(BINARY),,build) ## Random changes on stock servers (SEEDS=N, FIRST=N, JOBS=N, ONLY='3 7', INTERRUPT=1)
+test-field: servers build-field $(if $(BINARY),,build) ## Random changes on stock servers (SEEDS=N, FIRST=N, JOBS=N, ONLY='3 7', INTERRUPT=1, UNATTENDED=1)
 	@scripts/provide curl
 	@scripts/install-deps network venv npm
-	@scripts/install-tools $(TOOLS) redis6 field
+	@scripts/install-tools $(TOOLS) redis6 $(if $(UNATTENDED),,field)
 	cargo test $(WORKSPACE) --bin slotkeeper-field-test
 	$(DEBUG_DIR)/slotkeeper-field-test --tools $(TOOLS) --jobs $(JOBS) $(if $(INTERRUPT),--interrupt --logs target/interrupt) \
+	  $(if $(UNATTENDED),--unattended $(MINUTES:%=--minutes %)) \
 	  --binary "$(or $(BINARY),$(DEBUG_DIR)/slotkeeper)" $(ONLY)
 
 .PHONY: test-interruptions
 test-interruptions:
 	$(MAKE) test-field INTERRUPT=1 SEEDS=5
+
+# Seed 0 has no faults.
+.PHONY: test-unattended
+test-unattended: ONLY ?= 0 1
+test-unattended:
+	$(MAKE) test-field UNATTENDED=1 ONLY='$(ONLY)'
 
 test-repair: TOOL ?= slotkeeper
 test-repair: servers build-field $(if $(BINARY),,build) ## Break and repair clusters (as test-field, and FAULTS=A,B, TOOL=redis-cli)
@@ -141,7 +148,7 @@ test-service: python-client postgres build-service ## Test both examples under r
 .PHONY: test-full
 test-full: export SLOTKEEPER_TEST_FULL := 1
 test-full: test test-redis test-matrix test-python test-generated-clients test-console test-monitoring test-fuzz
-test-full: test-field test-interruptions test-repair test-service test-upgrade
+test-full: test-field test-interruptions test-unattended test-repair test-service test-upgrade
 test-full: ## The entire suite, with 300 simulation seeds and all property cases
 
 .PHONY: dist

@@ -89,7 +89,7 @@ def start_cluster(fleet, nodes, with_replicas):
     """Returns the topology cache of a new cluster."""
     fleet.start_controllers()
     fleet.assign(*nodes)
-    fleet.configure(f"--overlap={OVERLAP}s", "--probe=memcached", "--failover=automatic")
+    fleet.configure(f"--overlap={OVERLAP}s", "--probe=memcached", "--healing=automatic")
     for node in nodes if with_replicas else []:
         replica = fleet.start_server("memcached")
         fleet.finish("plan", "create", "--add", f"{replica},replica-of={node}")

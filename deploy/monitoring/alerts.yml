@@ -144,6 +144,22 @@ groups:
           summary: "Node {{ $labels.address }} of cluster {{ $labels.cluster }} is in condition {{ $labels.condition }}"
           runbook: docs/troubleshooting.md#a-node-is-not-healthy
 
+      - alert: SlotkeeperShardWithoutReplica
+        expr: max without (instance, pod, kind) (slotkeeper_cluster_problems{kind="single-node-shard"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A shard of cluster {{ $labels.cluster }} has no replica"
+          runbook: docs/troubleshooting.md#a-shard-has-no-replica
+
+      - alert: SlotkeeperShardNearlyFull
+        expr: max without (instance, pod, kind) (slotkeeper_cluster_problems{kind="memory"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A shard of cluster {{ $labels.cluster }} will soon refuse writes for lack of memory"
+          runbook: docs/troubleshooting.md#a-shard-is-nearly-full
+
       - alert: SlotkeeperMaintenanceOverdue
         expr: max without (instance, pod) (slotkeeper_maintenance_overdue) > 0
         for: 1m

@@ -376,3 +376,29 @@ tests:
               summary: A maintenance in cluster c is overdue
               runbook: docs/troubleshooting.md#a-maintenance-is-overdue
       - {alertname: SlotkeeperMaintenanceOverdue, eval_time: 5m, exp_alerts: []}
+
+  - interval: 1m
+    input_series:
+      - series: slotkeeper_cluster_problems{job="slotkeeper",instance="a",cluster="c",kind="single-node-shard"}
+        values: 1x9
+      - series: slotkeeper_cluster_problems{job="slotkeeper",instance="b",cluster="c",kind="single-node-shard"}
+        values: 1x9
+      - series: slotkeeper_cluster_problems{job="slotkeeper",instance="a",cluster="other",kind="memory"}
+        values: 1x9
+    alert_rule_test:
+      - {alertname: SlotkeeperShardWithoutReplica, eval_time: 4m, exp_alerts: []}
+      - alertname: SlotkeeperShardWithoutReplica
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: slotkeeper, cluster: "c"}
+            exp_annotations:
+              summary: A shard of cluster c has no replica
+              runbook: docs/troubleshooting.md#a-shard-has-no-replica
+      - {alertname: SlotkeeperShardNearlyFull, eval_time: 0m, exp_alerts: []}
+      - alertname: SlotkeeperShardNearlyFull
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: slotkeeper, cluster: "other"}
+            exp_annotations:
+              summary: A shard of cluster other will soon refuse writes for lack of memory
+              runbook: docs/troubleshooting.md#a-shard-is-nearly-full

@@ -181,6 +181,7 @@ async fn run_controller(
         let _guard = runtimes.executor.enter();
         controller.nodes().set_drivers(drivers.clone());
         tasks.push(executor::observe(controller.clone(), observe_every, stopping.clone()));
+        tasks.push(executor::heal(controller.clone(), stopping.clone()));
         tasks.push(executor::check_health(controller.clone(), prober, stopping.clone()));
         tasks.push(executor::spawn(controller.clone(), drivers, stopping.clone()));
     }

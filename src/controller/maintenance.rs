@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slotkeeper_core::domain::{
-    Address, Check, CheckLevel, ClusterName, Finding, Maintenance, MaintenanceKey, MaintenanceState, MaintenanceTarget,
-    NodeFacts, NodeId, Permission, Plan, PlanState, Rejection, Rollout, RolloutState,
+    Address, Check, CheckLevel, ClusterName, Finding, FindingCode, Maintenance, MaintenanceKey, MaintenanceState,
+    MaintenanceTarget, NodeFacts, NodeId, Permission, Plan, PlanState, Rejection, Rollout, RolloutState,
 };
 use slotkeeper_driver::nodes::Depth;
 use slotkeeper_planner::{Refusal, Roles};
@@ -288,6 +288,10 @@ impl<'a> MaintenanceCall<'a> {
         if let Some(check) = plan.checks.iter().find(|check| check.level == CheckLevel::Fail) {
             let reason = format!("the plan fails the check {}: {}", check.name, check.text);
             return Err(refuse(Refusal { shard: None, reason }));
+        }
+        if self.roll.is_some() {
+            // A roll upgrades the former primary next, so it will not need a full copy in the newer format.
+            plan.checks.retain(|check| check.name != FindingCode::DataFormat);
         }
         if let Some(roll) = self.roll.filter(|_| plan.approvals_required > 0) {
             plan.intent.roll = Some(roll.to_owned());

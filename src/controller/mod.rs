@@ -20,6 +20,7 @@ mod clock;
 mod consensus;
 mod error;
 mod events;
+mod healing;
 mod health;
 mod ids;
 mod maintenance;
@@ -45,6 +46,7 @@ pub use self::background::BootstrapConfig;
 pub use self::consensus::Group;
 pub use self::error::ControlError;
 pub use self::events::{Event, EventKind, subscribe};
+pub use self::healing::{Healer, Treatment};
 pub use self::health::HealthChecker;
 pub use self::ids::Random;
 pub use self::maintenance::{EndOptions, Grant, begin_maintenance, end_maintenance};
@@ -70,9 +72,10 @@ use crate::raft::RaftError;
 pub use crate::raft::{BOUNDS_US, Backup, CommitLatency, Freshness, LEADER_SILENCE_MAX_MS, LeaderStatus, Status};
 pub use crate::state::{
     Addition, Approval, AuditRecord, BoundsChange, Change, ClaimReport, Cluster, Credential, Departure, Derivation,
-    DesiredNodes, DesiredShard, Edit, Expectation, Failover, FollowUp, Idempotency, Layout, Op, Patch, Place,
-    PlanRecord, Precedence, Precondition, Previous, Receipt, Repair, Request, RequestKind, Resource, Source,
-    StateChange, SteerVerb, Switchover, Token, Transition, UnresolvedRequest, Verdict, Versioned,
+    DesiredNodes, DesiredShard, Edit, Expectation, Failover, FollowUp, Idempotency, LastingProblem, Layout, Op, Patch,
+    Place, PlanRecord, Precedence, Precondition, Previous, ProblemSubject, Receipt, Repair, Request, RequestEnd,
+    RequestKind, Resource, Source, StateChange, SteerVerb, Switchover, Token, Transition, UnresolvedRequest, Verdict,
+    Versioned,
 };
 use crate::state::{Command, State};
 

@@ -7,6 +7,7 @@ mod admission;
 mod backoff;
 mod claims;
 mod evictions;
+mod healing;
 mod health;
 mod in_flight;
 mod interrupted;
@@ -33,6 +34,7 @@ use tokio::time::sleep;
 use tracing::{debug, warn};
 
 pub use self::backoff::LoadLimits;
+pub use self::healing::heal;
 pub use self::health::check_health;
 pub use self::leadership::run_while_leader;
 pub use self::observer::observe;

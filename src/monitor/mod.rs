@@ -1,5 +1,5 @@
-//! Reports transitions, which are the state changes of plans and rollouts. Every member logs them, and the leader sends
-//! them to the webhook.
+//! Reports transitions, which are the state changes of plans, rollouts, problems and primaries. Every member logs them,
+//! and the leader sends them to the webhook.
 
 mod notification;
 mod webhook;
@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 pub use self::webhook::{SigningKey, Webhook, WebhookConfig};
-use crate::controller::{Controller, StateChange, Transition, Verdict};
+use crate::controller::{Controller, RequestEnd, StateChange, Transition};
 use crate::executor::run_while_leader;
 
 /// Minimum time between two checks for plan and rollout state changes, so that a busy rollout does not wake this task
@@ -66,20 +66,28 @@ async fn log_transitions(controller: &Controller, started: Instant) {
 }
 
 fn log_transition(transition: &Transition) {
-    let Transition { seq, by, cluster, plan, change, .. } = transition;
+    let Transition { seq, by, cluster, change, .. } = transition;
     match change {
-        StateChange::Plan { from, to } => {
+        StateChange::Plan { plan, from, to } => {
             let from = from.map(PlanState::as_str);
             let to = to.as_str();
             info!(%cluster, %plan, from, to, %by, seq, "plan state changed");
         }
-        StateChange::Verdict(Verdict::Ended(shortfalls)) => {
-            if let Some(first) = shortfalls.first() {
+        StateChange::RequestEnded(RequestEnd { plan, verdict, .. }) => {
+            if let Some(first) = verdict.iter().flatten().next() {
                 warn!(%cluster, %plan, seq, cause = first.message, "request is not fulfilled");
             }
         }
-        StateChange::Verdict(Verdict::Continued(_)) => {}
-        StateChange::Rollout { from, to, cause } => {
+        StateChange::ProblemBegan(problem) => {
+            let finding = &problem.finding;
+            warn!(%cluster, code = finding.name.as_str(), detail = finding.text, seq, "problem began");
+        }
+        StateChange::ProblemEnded(problem) => {
+            info!(%cluster, was = problem.first_text, seq, "problem ended");
+        }
+        // The leader has logged these where they happened.
+        StateChange::StartRefused { .. } | StateChange::Failover { .. } => {}
+        StateChange::Rollout { plan, from, to, cause } => {
             let from = from.map(RolloutState::as_str);
             let to = to.as_str();
             if let Some(cause) = cause {

@@ -1,10 +1,14 @@
 //! Renders transitions as webhook payloads.
 
-use serde_json::json;
-use slotkeeper_core::domain::{PlanState, RolloutState, plural};
+use serde_json::{Value, json};
+use slotkeeper_core::domain::{Cause, FindingCode, HealingMode, PlanId, PlanState, RolloutState, plural};
 use slotkeeper_core::wire::{CauseView, ShortfallView, Timestamp};
+use slotkeeper_render::addresses::Addresses;
+use slotkeeper_render::html::stored_plan_title;
 
-use crate::controller::{StateChange, Transition, Verdict};
+use crate::controller::{
+    Cluster, LastingProblem, PlanRecord, ProblemSubject, RequestEnd, StateChange, Transition, Treatment,
+};
 
 /// One webhook message.
 pub(super) struct Notification {
@@ -14,48 +18,196 @@ pub(super) struct Notification {
     pub body: String,
 }
 
+/// The parts of a payload that depend on its type.
+struct Message {
+    kind: &'static str,
+    /// Lines for a chat.
+    lines: Vec<String>,
+    /// A JSON object.
+    data: Value,
+    /// The plan to link to, instead of the cluster.
+    plan: Option<PlanId>,
+}
+
 impl Notification {
-    /// Builds the message for a plan that awaits review, or a rollout that is blocked or finished. Returns `None` for
-    /// other state changes. A rollout that has succeeded is reported only with its verdict.
-    pub fn new(transition: &Transition, public_url: &str) -> Option<Self> {
-        let Transition { seq, at, by, cluster, plan, slots, change } = transition;
-        let subject = format!("{plan} in cluster {cluster}");
-        let finished = |state: &'static str, cause| {
-            ("rollout.finished", state, cause, format!("Rollout of {subject} finished ({})", state.replace('_', " ")))
-        };
-        let shortfalls = if let StateChange::Verdict(Verdict::Ended(found)) = change { &found[..] } else { &[] };
-        let (kind, state, cause, summary) = match change {
-            StateChange::Plan { to: to @ PlanState::Proposed, .. } => {
-                let by = escape_markup(&by.describe());
-                let size = if *slots == 0 { String::new() } else { format!(" ({})", plural(slots, "slot")) };
-                ("plan.awaiting_review", to.as_str(), None, format!("Plan {subject} by {by} awaits review{size}"))
+    /// Builds the message for a transition, or returns `None` if people need not hear of it. `cluster` is the present
+    /// state, which can lack the plan if the receiver was down for long.
+    pub fn new(transition: &Transition, cluster: Option<&Cluster>, public_url: &str) -> Option<Self> {
+        let Transition { seq, at, by, cluster: name, change } = transition;
+        let mut message = match change {
+            StateChange::Plan { plan, to: PlanState::Proposed, .. } => PlanFacts::of(cluster, plan).announce_review(),
+            StateChange::Rollout { plan, to: RolloutState::Blocked, cause, .. } => {
+                PlanFacts::of(cluster, plan).announce_blockage(cause.as_ref())
             }
-            StateChange::Rollout { to: to @ RolloutState::Blocked, cause, .. } => {
-                ("rollout.blocked", to.as_str(), cause.as_ref(), format!("Rollout of {subject} is blocked"))
+            StateChange::Rollout { plan, from: Some(RolloutState::Blocked), to: RolloutState::Running, .. } => {
+                PlanFacts::of(cluster, plan).begin("request.resumed", "continues")
             }
-            StateChange::Rollout { to, cause, .. } if to.is_final() && *to != RolloutState::Succeeded => {
-                finished(to.as_str(), cause.as_ref())
-            }
-            StateChange::Verdict(Verdict::Continued(_)) => finished("continued", None),
-            StateChange::Verdict(_) => finished(if shortfalls.is_empty() { "succeeded" } else { "failed" }, None),
-            _ => return None,
-        };
-        let url = format!("{}/ui/clusters/{cluster}/plans/{plan}", public_url.trim_end_matches('/'));
-        let reason = cause.map(ToString::to_string).or_else(|| Some(shortfalls.first()?.message.clone()));
-        let detail = reason.map(|reason| format!(": {}", escape_markup(&reason))).unwrap_or_default();
-        let shortfalls: Vec<_> = shortfalls.iter().map(ShortfallView::from).collect();
-        let body = json!({
-            "type": kind,
-            "timestamp": Timestamp::from(*at),
-            "text": format!("{summary}{detail}\n{url}"),
-            "data": {
-                "cluster": cluster, "plan": plan, "state": state, "by": by.to_string(), "slots": slots,
-                "cause": cause.map(CauseView::from), "shortfalls": shortfalls, "url": url,
+            StateChange::Plan { .. } | StateChange::Rollout { .. } => return None,
+            StateChange::StartRefused { plan, reason } => PlanFacts::of(cluster, plan).announce_refusal(reason),
+            StateChange::RequestEnded(end) => PlanFacts::of(cluster, &end.plan).announce_end(end),
+            StateChange::ProblemBegan(problem) => announce_problem(problem, cluster),
+            StateChange::ProblemEnded(problem) => announce_recovery(problem),
+            StateChange::Failover { shard, from, to } => Message {
+                kind: "failover",
+                lines: vec![format!("Failover: {to} has replaced {from} as the primary of its shard")],
+                data: json!({"shard": shard, "from": from.to_string(), "to": to.to_string()}),
+                plan: None,
             },
+        };
+        let page = message.plan.map(|plan| format!("/plans/{plan}")).unwrap_or_default();
+        let url = format!("{}/ui/clusters/{name}{page}", public_url.trim_end_matches('/'));
+        let text = message.lines.join("\n");
+        message.data["cluster"] = json!(name);
+        message.data["by"] = json!(by.to_string());
+        message.data["url"] = json!(url);
+        let body = json!({
+            "type": message.kind,
+            "timestamp": Timestamp::from(*at),
+            "text": format!("[{name}] {}\n{url}", escape_markup(&text)),
+            "data": message.data,
         });
         // A group that was restored from a backup reuses sequence numbers, so the id includes the time to stay unique.
         Some(Self { id: format!("msg_{}_{seq}", at.0), body: body.to_string() })
     }
+}
+
+/// A plan that a message is about.
+struct PlanFacts<'a> {
+    id: &'a PlanId,
+    record: Option<&'a PlanRecord>,
+    /// The causes of a rollout name servers by their IDs.
+    addresses: Addresses,
+}
+
+impl<'a> PlanFacts<'a> {
+    fn of(cluster: Option<&'a Cluster>, id: &'a PlanId) -> Self {
+        let record = cluster.and_then(|cluster| cluster.plans.get(id)).map(AsRef::as_ref);
+        let addresses = cluster.map(|cluster| Addresses::of_topology(&cluster.planned_topology()));
+        Self { id, record, addresses: addresses.unwrap_or_default() }
+    }
+
+    /// Starts a message whose first line ends with `event`.
+    fn begin(&self, kind: &'static str, event: &str) -> Message {
+        let id = self.id;
+        let Some(record) = self.record else {
+            let data = json!({"plan": id, "request": id});
+            return Message { kind, lines: vec![format!("Plan {id} {event}")], data, plan: Some(id.clone()) };
+        };
+        let plan = &record.plan;
+        let title = stored_plan_title(plan);
+        let mut lines = vec![format!("\"{title}\" by {} {event}", plan.author.describe())];
+        if !plan.intent.reason.is_empty() {
+            lines.push(format!("Reason: {}", plan.intent.reason));
+        }
+        let data = json!({
+            "plan": id,
+            "request": record.earlier.first().unwrap_or(id),
+            "title": title,
+            "author": plan.author.to_string(),
+            "reason": plan.intent.reason,
+            "slots": plan.body.touched(),
+        });
+        Message { kind, lines, data, plan: Some(id.clone()) }
+    }
+
+    fn announce_review(&self) -> Message {
+        let slots = self.record.map_or(0, |record| record.plan.body.touched());
+        let size = if slots == 0 { String::new() } else { format!(" ({})", plural(slots, "slot")) };
+        let mut message = self.begin("plan.awaiting_review", &format!("awaits review{size}"));
+        let acks = self.record.into_iter().flat_map(|record| record.plan.required_acks());
+        let acks: Vec<String> = acks.map(|ack| ack.to_string()).collect();
+        if !acks.is_empty() {
+            message.lines.push(format!("Risks to acknowledge: {}", acks.join(", ")));
+        }
+        message.data["required_acks"] = json!(acks);
+        message
+    }
+
+    fn announce_blockage(&self, cause: Option<&Cause>) -> Message {
+        let mut message = self.begin("request.blocked", "is blocked");
+        self.add_cause(&mut message, cause);
+        message
+    }
+
+    fn announce_refusal(&self, reason: &str) -> Message {
+        let mut message = self.begin("request.blocked", "could not start");
+        message.lines.push(format!("Cause: {reason}"));
+        message.data["cause"] = json!({"code": "cannot-start", "message": reason});
+        message
+    }
+
+    fn announce_end(&self, end: &RequestEnd) -> Message {
+        let (state, event) = match (end.verdict.as_deref(), end.state) {
+            (Some([]), _) => ("done", "is done".to_owned()),
+            (Some(_), _) => ("failed", "has failed".to_owned()),
+            (None, PlanState::Superseded) => ("replaced", "was replaced by another request".to_owned()),
+            (None, PlanState::Expired) => ("expired", "has expired".to_owned()),
+            (None, state) if state.is_complete() => (state.as_str(), state.as_str().replace('_', " ")),
+            (None, state) => (state.as_str(), format!("was {}", state.as_str().replace('_', " "))),
+        };
+        let mut message = self.begin("request.finished", &event);
+        message.data["state"] = json!(state);
+        self.add_cause(&mut message, end.cause.as_ref());
+        let shortfalls = end.verdict.as_deref().unwrap_or_default();
+        message.data["shortfalls"] = shortfalls.iter().map(|shortfall| json!(ShortfallView::from(shortfall))).collect();
+        if let Some(first) = shortfalls.first() {
+            message.lines.push(format!("Cause: {}", first.message));
+        } else if end.verdict.is_none() {
+            message.lines.extend(self.describe_closure());
+        }
+        message
+    }
+
+    /// Says who has closed the plan, or why its rollout was stopped.
+    fn describe_closure(&self) -> Option<String> {
+        let record = self.record?;
+        let Some(closure) = &record.ended else {
+            return Some(format!("Stopped because: {}", record.rollout.as_ref()?.reason.as_ref()?));
+        };
+        let reason = closure.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
+        Some(format!("Closed by {}{reason}", closure.by.describe()))
+    }
+
+    fn add_cause(&self, message: &mut Message, cause: Option<&Cause>) {
+        message.data["cause"] = json!(cause.map(CauseView::from));
+        let Some(cause) = cause else { return };
+        message.lines.push(format!("Cause: {}", self.addresses.replace_ids(&cause.to_string())));
+        message.lines.extend(cause.remedy.as_ref().map(|remedy| format!("Hint: {remedy}")));
+    }
+}
+
+fn announce_problem(problem: &LastingProblem, cluster: Option<&Cluster>) -> Message {
+    let mut message = describe_problem("problem.began", "Problem", problem);
+    let proposes = cluster.is_some_and(|cluster| cluster.policy.healing != HealingMode::Report);
+    // The leader leaves the slots that another tool has moved to a person.
+    if proposes && Treatment::of(&problem.finding).is_some() && problem.finding.name != FindingCode::ForeignClaim {
+        message.lines.push("The leader tries to plan a remedy.".to_owned());
+    } else if let Some(hint) = message.data["hint"].as_str() {
+        message.lines.push(format!("Hint: {hint}"));
+    }
+    message
+}
+
+fn announce_recovery(problem: &LastingProblem) -> Message {
+    describe_problem("problem.ended", "No longer a problem", problem)
+}
+
+fn describe_problem(kind: &'static str, label: &str, problem: &LastingProblem) -> Message {
+    let subject = match &problem.subject {
+        ProblemSubject::Cluster => "cluster".to_owned(),
+        ProblemSubject::Node(node) => format!("node/{node}"),
+        ProblemSubject::Redundancy(shard) => format!("redundancy/{shard}"),
+        ProblemSubject::Memory(shard) => format!("memory/{shard}"),
+    };
+    let finding = &problem.finding;
+    let hint = finding.remedy.as_ref().map(ToString::to_string).filter(|hint| !hint.is_empty());
+    let data = json!({
+        "problem": format!("{subject}/{}", problem.since.0),
+        "code": finding.name,
+        "message": problem.first_text,
+        "hint": hint,
+    });
+    Message { kind, lines: vec![format!("{label}: {}", problem.first_text)], data, plan: None }
 }
 
 /// Escapes Slack markup. A rollout's error can quote key names, and people choose their own names, which

@@ -105,7 +105,8 @@ impl Webhook {
                 error!(skipped, "webhook queue overflowed; the oldest transitions were not reported");
             }
             cursor = transition.seq;
-            if let Some(notification) = Notification::new(&transition, &self.public_url) {
+            let cluster = controller.cluster(&transition.cluster).ok();
+            if let Some(notification) = Notification::new(&transition, cluster.as_deref(), &self.public_url) {
                 self.deliver(controller, &notification, transition.at).await;
                 commit_cursor(controller, term, cursor).await;
             }

@@ -8,7 +8,7 @@ use slotkeeper_core::domain::{
     MaintenanceState, Moving, Node, NodeId, NodeState, NodeStatus, Plan, PlanId, Remedy, Rollout, RolloutState, Shard,
     ShardId, Slot, SlotRange, Version, is_redis_id, opens_at,
 };
-use slotkeeper_core::wire::plan::{ActionView, ApprovalView, EndedView, FreshnessView, PlanStatus};
+use slotkeeper_core::wire::plan::{ApprovalView, EndedView, FreshnessView, PlanStatus};
 use slotkeeper_core::wire::{
     AuditView, CauseView, ClusterHealthView, ClusterView, DataLossView, DriftSummary, MaintenanceView, MemberRole,
     MemberView, MovingBody, NodeAddress, NodeHealthView, NodeRole, NodeView, PlanItem, PlanView, ProgressBody,
@@ -16,8 +16,7 @@ use slotkeeper_core::wire::{
     UnhealthyNode, WaitView,
 };
 use slotkeeper_render::addresses::Addresses;
-use slotkeeper_render::html::{plan_title, review_path};
-use slotkeeper_render::short_ids::ShortIds;
+use slotkeeper_render::html::{review_path, stored_plan_title};
 
 use crate::controller::{
     AuditRecord, Cluster, ClusterStatus, Edit, Member, Membership, PlanRecord, Receipt, Status, Token, Verdict,
@@ -49,8 +48,17 @@ pub fn cluster(cluster: &Cluster) -> ClusterView {
             cause: CauseView::of_rollout(rollout),
             reason: rollout.reason.clone(),
         }),
+        problems: list_problems(cluster),
         maintenance: cluster.maintenance.iter().map(|record| maintenance(cluster, record)).collect(),
     }
+}
+
+fn list_problems(cluster: &Cluster) -> Vec<slotkeeper_core::wire::FindingView> {
+    if cluster.problems.is_empty() {
+        return Vec::new();
+    }
+    let findings = super::findings::Findings::new(cluster);
+    cluster.problems.iter().map(|problem| findings.view_check(&problem.finding)).collect()
 }
 
 pub fn maintenance(cluster: &Cluster, maintenance: &Maintenance) -> MaintenanceView {
@@ -252,17 +260,9 @@ pub fn plan_path(cluster: &ClusterName, plan: &PlanId) -> String {
     format!("/v1/clusters/{cluster}/plans/{plan}")
 }
 
-/// Builds a plan's list entry. Its title names shards by the address that their primary had at planning time.
+/// Builds a plan's list entry.
 pub fn plan_item(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, now: Instant) -> PlanItem {
     let plan = &record.plan;
-    let address = |id: &ShardId| Some(plan.nodes.get(id)?.first()?.address.to_string());
-    let name = |id: &ShardId| address(id).unwrap_or_else(|| ShortIds::of([id.as_str()]).show(id.as_str()).to_owned());
-    let node_name = |id: &NodeId| {
-        let node = plan.nodes.values().flatten().find(|node| node.id == *id);
-        node.map_or_else(|| id.to_string(), |node| node.address.to_string())
-    };
-    let others = plan.body.actions.iter().filter(|action| action.kind.ranges().is_empty());
-    let others: Vec<ActionView> = others.map(Into::into).collect();
     PlanItem {
         href: plan_path(&cluster.name, &plan.id),
         review_url: config.public_url.clone().unwrap_or_default() + &review_path(&cluster.name, &plan.id),
@@ -272,7 +272,7 @@ pub fn plan_item(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, 
         urgent: record.is_urgent,
         waiting_for: wait(cluster, record, now),
         shortfalls: shortfalls(record),
-        title: plan_title(&(&plan.intent).into(), plan.reverts.as_ref(), &others, name, node_name),
+        title: stored_plan_title(plan),
         id: plan.id.clone(),
         state: record.state,
         digest: record.digest,

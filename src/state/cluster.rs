@@ -13,8 +13,8 @@ use slotkeeper_core::domain::{
 
 use super::sessions::{Account, AccountId};
 use super::{
-    AuditHead, Change, Derivation, Edit, FollowUp, IdempotencyCache, Interruption, Members, Nodes, Ownership, Previous,
-    Request, Shards, StateVersion, Transitions, UndoLog, Versioned,
+    AuditHead, Change, Derivation, Edit, FollowUp, IdempotencyCache, Interruption, LastingProblem, Members, Nodes,
+    Ownership, Previous, Request, Shards, StateVersion, Transitions, UndoLog, Versioned,
 };
 
 /// Maximum number of clusters.
@@ -138,6 +138,9 @@ pub struct Cluster {
     /// The latest approved roll of each principal.
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub rolls: SharedMap<PrincipalId, ApprovedRoll>,
+    /// The problems that have outlasted the grace period, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<LastingProblem>,
 }
 
 /// The approval of a roll, and how much of it is used. A long roll outlasts the record of its first plan.

@@ -5,17 +5,17 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    Ack, ActionId, Actor, Address, Arrival, Cause, Checkpoint, ClusterId, ClusterName, ClusterScope, DataLossReport,
-    Digest, DriverKind, HealthStatus, Host, Instant, MaintenanceKey, MemberId, Migrated, Node, NodeId, Permission,
-    Plan, PlanId, Policy, PrincipalName, Role, Shard, ShardId, Shortfall, SlotRange, SlotSet, SlotTable, TargetMemory,
-    TokenId, Version, Weight, Zone, double_option,
+    Ack, ActionId, Actor, Address, Arrival, Cause, Check, Checkpoint, ClusterId, ClusterName, ClusterScope,
+    DataLossReport, Digest, DriverKind, HealthStatus, Host, Instant, MaintenanceKey, MemberId, Migrated, Node, NodeId,
+    Permission, Plan, PlanId, Policy, PrincipalName, Role, Shard, ShardId, Shortfall, SlotRange, SlotSet, SlotTable,
+    TargetMemory, TokenId, Version, Weight, Zone, double_option,
 };
 
-use super::{Credential, Derivation, Precondition, Request, Source};
+use super::{Credential, Derivation, Precondition, ProblemSubject, Request, Source};
 
 /// The lowest command version that this build supports. It also numbers the format of stores and backups, and the peer
 /// protocol. Raise it for an incompatible change to any of them: the data and members of other builds are then refused.
-pub const BASE_VERSION: u16 = 11;
+pub const BASE_VERSION: u16 = 12;
 
 /// The highest command version that this build supports. The behavior of a released version must never change.
 pub const COMMAND_VERSION: u16 = BASE_VERSION;
@@ -431,6 +431,15 @@ pub enum Op {
         cluster: ClusterName,
         /// The changes.
         reports: Vec<HealthReport>,
+    },
+    /// Record the problems that have begun, changed or ended.
+    ReportProblems {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The new problems, and those with another finding.
+        found: Vec<(ProblemSubject, Check)>,
+        /// The problems that are gone.
+        ended: Vec<ProblemSubject>,
     },
     /// Fail over unhealthy cache nodes, as far as the cluster's policy allows. First aborts the rollout, and
     /// withdraws the leader's earlier proposal.
@@ -869,6 +878,7 @@ impl Op {
             Self::Observe { .. } => "cluster.observe",
             Self::ObserveAddresses { .. } => "node.observe",
             Self::ReportHealth { .. } => "node.health",
+            Self::ReportProblems { .. } => "cluster.problems",
             Self::Eject { .. } => "node.eject",
             Self::Readmit { .. } => "node.readmit",
             Self::Expire => "expire",
@@ -906,6 +916,7 @@ impl Op {
             | Self::ImportTopology { cluster, .. }
             | Self::Authenticate { cluster, .. }
             | Self::ReportHealth { cluster, .. }
+            | Self::ReportProblems { cluster, .. }
             | Self::Eject { cluster, .. }
             | Self::Readmit { cluster, .. }
             | Self::Approve { cluster, .. }
@@ -1010,6 +1021,7 @@ impl Op {
             | Self::SetCause { .. }
             | Self::Warn { .. }
             | Self::ReportHealth { .. }
+            | Self::ReportProblems { .. }
             | Self::Eject { .. }
             | Self::Readmit { .. }
             | Self::ReportDataLoss { .. }

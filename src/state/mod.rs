@@ -14,6 +14,7 @@ mod invariants;
 mod members;
 mod ownership;
 mod precondition;
+mod problem;
 mod request;
 mod restore;
 mod sessions;
@@ -38,12 +39,13 @@ pub use indexed::{IdempotencyCache, IdempotencyRecord, Nodes, Shards, Versioned}
 pub use members::{Invited, Members};
 pub use ownership::{Overlap, Ownership};
 pub use precondition::{Precondition, Resource};
+pub use problem::{LastingProblem, PROBLEMS_MAX, ProblemSubject};
 pub use request::{
     Addition, BoundsChange, Departure, Derivation, DesiredNodes, DesiredShard, Expectation, FollowUp, Layout, Patch,
     Previous, Repair, Request, RequestKind, Switchover, UnresolvedRequest,
 };
 pub use restore::Restoration;
 pub use sessions::{Account, AccountId, Credential, Source};
-pub use transitions::{StateChange, Transition, Transitions};
+pub use transitions::{RequestEnd, StateChange, Transition, Transitions};
 pub use turns::{Interruption, Precedence};
 pub use undo::{Edit, ShardSettings, UndoLog};

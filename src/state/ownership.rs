@@ -193,9 +193,8 @@ impl Cluster {
     /// Whether the probes show that a replica receives its shard's writes. Clients write to every memcached node, but a
     /// former Redis primary may not replicate.
     fn is_known_to_follow(&self, id: &NodeId) -> bool {
-        let policy = &self.policy.health;
-        policy.probe == ProbeKind::Memcached
-            || policy.manages_replication()
+        self.policy.health.probe == ProbeKind::Memcached
+            || self.manages_replication()
                 && self.nodes[id].value.state == NodeState::Active
                 && self.health_status(id) == HealthStatus::Healthy
     }

@@ -191,6 +191,9 @@ pub struct Derivation {
     pub starts_follow_up: bool,
     /// Whether the plan was made for the cluster that an unfinished rollout will leave.
     pub follows_rollout: bool,
+    /// Whether the plan repairs what an earlier rollout of its request has left.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub mends: bool,
 }
 
 /// The plan from which a new one follows.
@@ -260,6 +263,12 @@ impl Request {
             RequestKind::Change(patch)
         };
         Self { kind, limits: None }
+    }
+}
+
+impl<N, S> Default for Repair<N, S> {
+    fn default() -> Self {
+        Self { servers: Vec::new(), lost: Vec::new(), departure: Departure::Remove, discards_stray_keys: false }
     }
 }
 

@@ -1,19 +1,20 @@
-//! The recent state changes of plans and rollouts. The `monitor` module logs them and sends them to the webhook. See
-//! decision record 0001 in `docs/decisions/`.
+//! The recent state changes of plans, rollouts, problems and primaries. The `monitor` module logs them and sends them to
+//! the webhook. See decision record 0001 in `docs/decisions/`.
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    Cause, ClusterName, Instant, PlanId, PlanState, Principal, Rollout, RolloutState, SharedMap,
+    Address, Cause, ClusterName, Instant, PlanId, PlanState, Principal, Rollout, RolloutState, ShardId, SharedMap,
+    Shortfall,
 };
 
-use super::{Cluster, PlanRecord, Verdict};
+use super::{Cluster, LastingProblem, PlanRecord, Verdict};
 
 /// Number of recent transitions to keep. A typical plan produces seven between its proposal and its verdict.
 const RETAINED: u64 = 1024;
 
-/// A state change of a plan or of its rollout.
+/// A state change in a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transition {
     /// Consecutive sequence number, starting at 1.
@@ -24,20 +25,18 @@ pub struct Transition {
     pub by: Principal,
     /// The cluster name.
     pub cluster: ClusterName,
-    /// The plan id.
-    pub plan: PlanId,
-    /// Number of slots that the plan moves, assigns or repairs.
-    pub slots: usize,
-    /// The old and new state.
+    /// What has changed.
     pub change: StateChange,
 }
 
-/// The states before and after a [`Transition`].
+/// The content of a [`Transition`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StateChange {
     /// A plan changed its state.
     Plan {
+        /// The plan.
+        plan: PlanId,
         /// The old state, or `None` for a new plan.
         from: Option<PlanState>,
         /// The new state.
@@ -45,6 +44,8 @@ pub enum StateChange {
     },
     /// A rollout changed its state.
     Rollout {
+        /// Its plan.
+        plan: PlanId,
         /// The old state, or `None` for a new rollout.
         from: Option<RolloutState>,
         /// The new state.
@@ -52,8 +53,41 @@ pub enum StateChange {
         /// Why the rollout is blocked, or the latest evidence of data loss.
         cause: Option<Cause>,
     },
-    /// A plan that has succeeded or is no longer needed got its verdict.
-    Verdict(Verdict),
+    /// The leader has given up on starting a plan.
+    StartRefused {
+        /// The plan.
+        plan: PlanId,
+        /// What has prevented the start.
+        reason: String,
+    },
+    /// A request has ended. No further plan follows from it.
+    RequestEnded(RequestEnd),
+    /// A problem has outlasted the grace period.
+    ProblemBegan(LastingProblem),
+    /// Such a problem is gone.
+    ProblemEnded(LastingProblem),
+    /// The servers have replaced a primary without a plan.
+    Failover {
+        /// The shard.
+        shard: ShardId,
+        /// The former primary.
+        from: Address,
+        /// The new primary.
+        to: Address,
+    },
+}
+
+/// How a request has ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RequestEnd {
+    /// The last plan of the request.
+    pub plan: PlanId,
+    /// The final state of that plan.
+    pub state: PlanState,
+    /// How the cluster falls short of the request, if the leader has given a verdict. Empty if it is as requested.
+    pub verdict: Option<Vec<Shortfall>>,
+    /// The latest evidence of data loss.
+    pub cause: Option<Cause>,
 }
 
 /// A bounded queue of recent transitions, with a cursor that tracks which ones the webhook sender has processed.
@@ -85,22 +119,17 @@ impl Transitions {
         self.webhook_cursor = self.webhook_cursor.max(Some(seq.min(self.last_seq)));
     }
 
-    /// Compares a cluster before and after a command, and appends a transition for each plan or rollout whose state
-    /// changed.
+    /// Compares a cluster before and after a command, and appends a transition for each state change.
     pub(super) fn record(&mut self, before: &Cluster, after: &Cluster, at: Instant, by: &Principal) {
-        for (id, old, new) in before.plans.differences(&after.plans, Arc::ptr_eq) {
-            let Some(new) = new else { continue };
-            for change in state_changes(old.map(Arc::as_ref), new).into_iter().flatten() {
-                self.push(Transition {
-                    seq: self.last_seq + 1,
-                    at,
-                    by: by.clone(),
-                    cluster: after.name.clone(),
-                    plan: id.clone(),
-                    slots: new.plan.body.touched(),
-                    change,
-                });
+        let mut changes = list_failovers(before, after);
+        changes.extend(list_problem_changes(before, after));
+        for (_, old, new) in before.plans.differences(&after.plans, Arc::ptr_eq) {
+            if let Some(new) = new {
+                changes.extend(list_plan_changes(after, old.map(Arc::as_ref), new));
             }
+        }
+        for change in changes {
+            self.push(Transition { seq: self.last_seq + 1, at, by: by.clone(), cluster: after.name.clone(), change });
         }
     }
 
@@ -111,20 +140,82 @@ impl Transitions {
     }
 }
 
-fn state_changes(old: Option<&PlanRecord>, new: &PlanRecord) -> [Option<StateChange>; 3] {
-    let from = old.map(|old| old.state);
-    let plan = (from != Some(new.state)).then_some(StateChange::Plan { from, to: new.state });
-    let from = old.and_then(|old| old.rollout.as_ref()).map(|rollout| rollout.state);
-    let rollout = new.rollout.as_ref().filter(|rollout| from != Some(rollout.state));
-    let rollout = rollout.map(|rollout| StateChange::Rollout { from, to: rollout.state, cause: stored_cause(rollout) });
-    let verdict = find_verdict(new).filter(|_| old.and_then(find_verdict).is_none());
-    [plan, rollout, verdict.map(StateChange::Verdict)]
+fn list_failovers(before: &Cluster, after: &Cluster) -> Vec<StateChange> {
+    let mut failovers = Vec::new();
+    for (shard, old, new) in before.shards.differences(&after.shards, Arc::ptr_eq) {
+        let (Some(old), Some(new)) = (old, new) else { continue };
+        let (old, new) = (&old.value, &new.value);
+        // A promotion by a plan does not set this time.
+        if new.primary != old.primary && new.failed_over_at.is_some() && new.failed_over_at != old.failed_over_at {
+            let from = Address::from(&before.nodes[&old.primary].value);
+            let to = Address::from(&after.nodes[&new.primary].value);
+            failovers.push(StateChange::Failover { shard: shard.clone(), from, to });
+        }
+    }
+    failovers
 }
 
-/// If the leader has nothing to verify, the success of the rollout is the verdict.
-fn find_verdict(record: &PlanRecord) -> Option<Verdict> {
-    let is_fulfilled = record.state == PlanState::Succeeded && !record.awaits_verdict();
-    record.verdict.clone().or_else(|| is_fulfilled.then_some(Verdict::Ended(Vec::new())))
+fn list_problem_changes(before: &Cluster, after: &Cluster) -> Vec<StateChange> {
+    let mut changes = Vec::new();
+    for old in &before.problems {
+        if after.problems.iter().all(|new| new.subject != old.subject) {
+            changes.push(StateChange::ProblemEnded(old.clone()));
+        }
+    }
+    for new in &after.problems {
+        if before.problems.iter().all(|old| old.subject != new.subject) {
+            changes.push(StateChange::ProblemBegan(new.clone()));
+        }
+    }
+    changes
+}
+
+/// Returns the changes of one plan. `cluster` has the `new` record.
+fn list_plan_changes(cluster: &Cluster, old: Option<&PlanRecord>, new: &PlanRecord) -> Vec<StateChange> {
+    let plan = &new.plan.id;
+    let mut changes = Vec::new();
+    let from = old.map(|old| old.state);
+    if from != Some(new.state) {
+        changes.push(StateChange::Plan { plan: plan.clone(), from, to: new.state });
+    }
+    let from = old.and_then(|old| old.rollout.as_ref()).map(|rollout| rollout.state);
+    if let Some(rollout) = new.rollout.as_ref().filter(|rollout| from != Some(rollout.state)) {
+        let cause = stored_cause(rollout);
+        changes.push(StateChange::Rollout { plan: plan.clone(), from, to: rollout.state, cause });
+    }
+    if let Some(reason) = &new.start_failure
+        && new.is_open()
+        && old.is_none_or(|old| old.start_failure.is_none())
+    {
+        changes.push(StateChange::StartRefused { plan: plan.clone(), reason: reason.clone() });
+    }
+    if !old.is_some_and(is_settled) && is_settled(new) {
+        changes.extend(find_end(cluster, new).map(StateChange::RequestEnded));
+    }
+    changes
+}
+
+/// Returns whether nothing more happens to a plan.
+fn is_settled(record: &PlanRecord) -> bool {
+    record.state.is_final() && !record.awaits_verdict()
+}
+
+/// Returns how the request of a settled plan has ended, or `None` if a refresh or a follow-up carries it on.
+fn find_end(cluster: &Cluster, record: &PlanRecord) -> Option<RequestEnd> {
+    let plan = &record.plan.id;
+    let successor = record.superseded_by.as_ref().and_then(|id| cluster.plans.get(id));
+    if successor.is_some_and(|successor| successor.earlier.contains(plan)) {
+        return None;
+    }
+    let verdict = match &record.verdict {
+        Some(Verdict::Continued(_)) => return None,
+        Some(Verdict::Ended(shortfalls)) => Some(shortfalls.clone()),
+        // If the leader has nothing to verify, the success of the rollout is the verdict.
+        None if record.state == PlanState::Succeeded => Some(Vec::new()),
+        None => None,
+    };
+    let cause = record.rollout.as_ref().and_then(stored_cause);
+    Some(RequestEnd { plan: plan.clone(), state: record.state, verdict, cause })
 }
 
 /// Returns the cause to store in a transition: the latest evidence of data loss, or else the rollout's own `cause`. Do
@@ -145,16 +236,9 @@ mod tests {
     fn queue_is_bounded_and_the_cursor_only_advances() {
         let mut queue = Transitions::default();
         for seq in 1..=1030 {
-            let (at, change) = (Instant(seq), StateChange::Plan { from: None, to: PlanState::Proposed });
-            queue.push(Transition {
-                seq,
-                at,
-                by: Principal::program(id("ops")),
-                cluster: id("main"),
-                plan: id("p-1"),
-                slots: 1,
-                change,
-            });
+            let (at, change) =
+                (Instant(seq), StateChange::Plan { plan: id("p-1"), from: None, to: PlanState::Proposed });
+            queue.push(Transition { seq, at, by: Principal::program(id("ops")), cluster: id("main"), change });
         }
         assert_eq!(queue.entries.len(), 1024);
         let next = [0, 6, 1029, 1030].map(|seq| queue.next_after(seq).map(|next| next.seq));

@@ -264,7 +264,7 @@ class OneMember(Case):
     def test_failed_verdict_is_shown_instead_of_a_success(self):
         (dead, _), (added, _) = self.servers.start_redis(), self.servers.start_redis()
         address = f"127.0.0.1:{dead}"
-        options = "--driver=cache --probe=tcp --failover=report --approvals=0 --overlap=0s --slots-per-second=100000"
+        options = "--driver=cache --probe=tcp --healing=report --approvals=0 --overlap=0s --slots-per-second=100000"
         cli("cluster", "create", "cache", *options.split(), *self.flags())
         first = self.propose("cache", add=[address], start=True)
         eventually(lambda: self.api(f"{first}/outcome")["status"] == "done", "the first node")
@@ -657,7 +657,7 @@ class OneMember(Case):
         self.assertEqual(browser.count("#field-ack"), 0)
         browser.find(".ack input").send_keys(" ")
         browser.submit("#confirm")
-        browser.expect("#state", "Completed with data loss")
+        browser.expect("#state", "Completed with possible loss")
 
     def test_live_update_keeps_input_focus_and_errors(self):
         self.servers.start_rollout(self.plan)

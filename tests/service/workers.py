@@ -38,7 +38,7 @@ class Workers(Deployment):
         self.database.query((ROOT / "examples/workers/schema.sql").read_text())
         if not is_fenced:
             self.database.query(REMOVE_FENCING)
-        self.start_cluster("none", controllers, health={"probe": "http", "failover": "automatic", **health})
+        self.start_cluster("none", controllers, healing="automatic", health={"probe": "http", **health})
         token = self.create_token("counter", "client")
         self.env |= {"COUNTER_TOKEN": token, "DATABASE_URL": self.database.url}
         self.cache = self.enter_context(TopologyCache(format_urls(self.endpoints), token=token))

@@ -66,7 +66,7 @@ def start(fleet, *options, kind="memcached", members=1):
     fleet.start_controllers(members)
     nodes = [fleet.start_server(kind) for _ in range(3)]
     fleet.assign(*nodes)
-    eventually(lambda: fleet.configure(f"--probe={kind}", "--failover=automatic", *PROBES, *options) is None)
+    eventually(lambda: fleet.configure(f"--probe={kind}", "--healing=automatic", *PROBES, *options) is None)
     cache = fleet.cache()
     # The first document can predate the options, which decide under which names clients store their keys.
     fleet.catch_up(cache)
@@ -165,7 +165,7 @@ def test_no_node_is_ejected_when_all_probes_fail(fleet):
 @pytest.mark.parametrize("victim", [0, 3], ids=["source", "target"])
 def test_dead_node_takes_priority_over_a_rollout(fleet, victim, mode):
     nodes, cache = start(fleet, "--overlap=1h")
-    fleet.configure(f"--failover={mode}")
+    fleet.configure(f"--healing={mode}")
     nodes.append(fleet.start_server("memcached"))
     scale_out = fleet.roll_out("plan", "create", "--add", nodes[3])
     eventually(lambda: nodes[3] in owners(cache))

@@ -297,7 +297,7 @@ def test_clients_read_no_stale_or_altered_values(fleet, kind):
     primaries = [fleet.start_server(kind.value) for _ in range(3)]
     fleet.assign(*primaries)
     probes = [f"--probe={kind.value}", "--probe-interval=200ms", "--probe-timeout=60s", "--probe-recovery=200ms"]
-    fleet.configure(f"--plain-keys={str(PLAIN_KEYS).lower()}", "--failover=automatic", *probes, *FAST_MOVES)
+    fleet.configure(f"--plain-keys={str(PLAIN_KEYS).lower()}", "--healing=automatic", *probes, *FAST_MOVES)
     if kind is ServerKind.MEMCACHED:
         for primary in primaries:
             replica = fleet.start_server("memcached")

@@ -123,7 +123,7 @@ def test_primary_that_becomes_read_only_is_reported(fleet, probe):
 def test_ejected_server_does_not_return_as_another_program(fleet):
     first, second = start(fleet, "memcached"), fleet.start_server("memcached")
     fleet.finish("plan", "create", "--add", second)
-    fleet.configure("--failover=automatic")
+    fleet.configure("--healing=automatic")
     cache = fleet.cache()
     fleet.servers[first].kill()
     eventually(lambda: first not in owners(cache))
@@ -140,7 +140,7 @@ def test_drain_does_not_leave_a_read_only_primary(fleet):
     replica, server = add_redis_replica(fleet, primary, primary)
     assert_refused(fleet, "drain", primary)
     # The promotion must not wait for the next round of probes.
-    fleet.configure("--failover=propose", "--probe-interval=10m")
+    fleet.configure("--healing=propose", "--probe-interval=10m")
     fleet.finish("plan", "create", "--drain", primary)
     assert set(owners(fleet.cache())) == {replica}
     eventually(lambda: server.set("key", b"value"), ignore=(redis.ReadOnlyError,))
@@ -149,13 +149,13 @@ def test_drain_does_not_leave_a_read_only_primary(fleet):
 def test_drain_to_a_replica_of_another_server_is_refused(fleet):
     primary = start(fleet, "redis", probe="redis")
     add_redis_replica(fleet, primary, fleet.start_server("redis"))
-    fleet.configure("--failover=propose")
+    fleet.configure("--healing=propose")
     assert_refused(fleet, "drain", primary)
 
 
 def test_new_redis_replica_must_receive_the_writes_of_its_primary(fleet):
     primary, replica = start(fleet, "redis", probe="redis"), fleet.start_server("redis")
-    fleet.configure("--failover=automatic")
+    fleet.configure("--healing=automatic")
     server = fleet.enter_context(connect(replica, "redis"))
     assert_refused(fleet, "add", replica, replica_of=str(primary))
     replicate(server, fleet.start_server("redis"))
@@ -171,7 +171,7 @@ def test_new_redis_replica_must_receive_the_writes_of_its_primary(fleet):
 
 def test_redis_replica_is_checked_against_a_primary_of_the_same_plan(fleet):
     first = start(fleet, "redis", probe="redis")
-    fleet.configure("--failover=automatic")
+    fleet.configure("--healing=automatic")
     second, replica = fleet.start_server("redis"), fleet.start_server("redis")
     server = fleet.enter_context(connect(replica, "redis"))
     command = ["plan", "create", "--add", second, "--add", f"{replica},replica-of={second}"]
@@ -185,6 +185,6 @@ def test_redis_replica_is_checked_against_a_primary_of_the_same_plan(fleet):
 
 def test_empty_redis_server_can_replace_a_primary(fleet):
     old, new = start(fleet, "redis", probe="redis"), fleet.start_server("redis")
-    fleet.configure("--failover=automatic")
+    fleet.configure("--healing=automatic")
     fleet.finish("plan", "create", "--add", f"{new},replica-of={old}", "--drain", old)
     assert set(owners(fleet.cache())) == {new}

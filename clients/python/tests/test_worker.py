@@ -110,7 +110,7 @@ def test_stopping_worker_waits_until_its_slots_are_gone(fleet):
     for worker in first, last:
         serve_worker(fleet, worker)
     fleet.assign(first.address, last.address)
-    fleet.configure("--probe=http", "--probe-interval=100ms", "--failover=automatic")
+    fleet.configure("--probe=http", "--probe-interval=100ms", "--healing=automatic")
     fleet.catch_up(cache)
     assert first.stop(TIMEOUT)
     assert len(cache.topology.list_owned(last.address)) == 16384

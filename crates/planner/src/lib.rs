@@ -50,7 +50,7 @@ pub use repair::{repair, with_repairs};
 pub use revert::{revert, with_leading_waves, with_removals, with_trailing_waves};
 pub use review::facts::{Facts, ReplicaReads};
 pub use review::preflight::{obstacles, unacknowledged};
-pub use review::standing::standing_warnings;
+pub use review::standing::{find_full_shards, standing_warnings};
 pub use review::{ReviewInput, checks};
 pub use schedule::eta::{EtaInput, estimate_steps_ms, eta_seconds, expected_move_ms};
 pub use select::affinity::OwnerHistory;

@@ -39,6 +39,9 @@ fn render_for_seed(step: &RemedyStep, flags: &str, request: &str) -> String {
     match step {
         RemedyStep::Check => format!("run `slotkeeper check{flags}`"),
         RemedyStep::Rebalance
+        | RemedyStep::RebalanceMemory
+        | RemedyStep::Replace { .. }
+        | RemedyStep::AddReplicas { .. }
         | RemedyStep::BalancePrimaries
         | RemedyStep::Repair
         | RemedyStep::DiscardStrayKeys
@@ -82,7 +85,10 @@ fn render_for_console(step: &RemedyStep) -> String {
         RemedyStep::Abort => choose("Abort"),
         RemedyStep::ProposeRest { .. } => format!("{} on the plan's page", choose("Propose the rest")),
         RemedyStep::TakeBack { .. }
+        | RemedyStep::Replace { .. }
+        | RemedyStep::AddReplicas { .. }
         | RemedyStep::Rebalance
+        | RemedyStep::RebalanceMemory
         | RemedyStep::BalancePrimaries
         | RemedyStep::Import { .. }
         | RemedyStep::Undrain { .. }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use slotkeeper_core::domain::{
-    Address, ClusterName, FailoverMode, Goal, HealthStatus, Node, NodeId, NodeState, Plan, Shard, ShardId, ShardState,
+    Address, ClusterName, Goal, HealingMode, HealthStatus, Node, NodeId, NodeState, Plan, Shard, ShardId, ShardState,
     Version,
 };
 use slotkeeper_driver::health::{ProbeError, Prober, contains_server};
@@ -150,7 +150,7 @@ impl HealthChecker {
             }
         }
         let cluster = self.controller.cluster(&self.cluster)?;
-        if cluster.policy.health.failover == FailoverMode::Report {
+        if cluster.policy.healing == HealingMode::Report {
             return Ok(());
         }
         self.proposed.retain(|node| cluster.health_status(node) == HealthStatus::Unhealthy);
@@ -172,7 +172,7 @@ impl HealthChecker {
             return false;
         }
         let has_slots = cluster.table.count_of(&shard.id) > 0;
-        if cluster.policy.health.failover == FailoverMode::Automatic {
+        if cluster.policy.healing == HealingMode::Automatic {
             // A rollout whose target has died before its first move would keep all later requests waiting.
             let mut actions = cluster.list_rollouts().flat_map(|record| &record.plan.body.actions);
             let is_target = actions.any(|action| action.kind.target() == Some(&shard.id));

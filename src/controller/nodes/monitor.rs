@@ -1,6 +1,7 @@
 //! Monitors the nodes from the leader. Failovers and address changes are committed; other drift is only reported.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use slotkeeper_core::domain::{ClusterName, Drift, FindingCode, NodeId, RolloutState, ShardId, Topology, Version};
@@ -11,6 +12,7 @@ use tracing::{info, warn};
 use super::status::{ClusterStatus, LoadSample, PollChange, StatusTracker};
 use super::{address, survey};
 use crate::controller::events::DriftCounts;
+use crate::controller::healing::checkup::Checkup;
 use crate::controller::{Caller, Cluster, ControlError, Controller, Failover, Observer, Op};
 use crate::raft::off_thread;
 
@@ -36,6 +38,8 @@ struct ClusterTracker {
     settled: Option<Version>,
     polls_since_survey: usize,
     statuses: StatusTracker,
+    /// What the last survey has found for the healer.
+    checkup: Option<Arc<Checkup>>,
 }
 
 impl ClusterTracker {
@@ -64,6 +68,11 @@ impl Observed {
         self.0.lock().get(cluster).map(|tracker| tracker.statuses.history(node)).unwrap_or_default()
     }
 
+    /// Returns what the last survey has found, or `None` if this leader has made none.
+    pub(in crate::controller) fn checkup(&self, cluster: &ClusterName) -> Option<Arc<Checkup>> {
+        self.0.lock().get(cluster)?.checkup.clone()
+    }
+
     /// Counts a poll, and returns whether it may leave out the views.
     fn begin_poll(&self, cluster: &Cluster) -> bool {
         let mut observed = self.0.lock();
@@ -80,7 +89,7 @@ impl Observed {
     }
 
     /// Logs drift that has become persistent or has been resolved.
-    fn record_drift(&self, polled: &Cluster, drift: &[Drift]) {
+    fn record_drift(&self, polled: &Cluster, drift: &[Drift], checkup: Checkup) {
         let cluster = &polled.name;
         let key = |drift: &Drift| (drift.code(), drift.shard.clone(), drift.node.clone());
         let mut observed = self.0.lock();
@@ -108,6 +117,7 @@ impl Observed {
         observed.polls_since_survey = 0;
         observed.last = current;
         observed.surveys += 1;
+        observed.checkup = Some(Arc::new(checkup));
     }
 }
 
@@ -144,14 +154,18 @@ impl<'a> Observer<'a> {
         let Ok(after) = self.controller.cluster(cluster) else { return Ok(()) };
         let topology = after.topology();
         let expected_changes = survey::expected_changes_between(&before, &after);
+        let current = Arc::clone(&after);
         let compared = off_thread(move || {
-            let drift = drift::drift(&topology, &survey, &expected_changes);
-            (drift, drift::failovers(&topology, &survey, &expected_changes), survey)
+            let mut drift = drift::drift(&topology, &survey, &expected_changes);
+            let mut unhealthy = drift::unhealthy_nodes(&topology, &survey, &expected_changes, &drift);
+            drift.retain(|drift| !survey::is_planned_outage(&current, drift));
+            unhealthy.retain(|drift| !survey::is_planned_outage(&current, drift));
+            let checkup = Checkup::of_survey(&current, &topology, &survey, &[drift.clone(), unhealthy].concat());
+            (drift, checkup, drift::failovers(&topology, &survey, &expected_changes), survey)
         });
         // `off_thread` fails only if its task is cancelled at shutdown, so the error can be ignored.
-        let Ok((mut drift, failovers, survey)) = compared.await else { return Ok(()) };
-        drift.retain(|drift| !survey::is_planned_outage(&after, drift));
-        self.observed.record_drift(&before, &drift);
+        let Ok((drift, checkup, failovers, survey)) = compared.await else { return Ok(()) };
+        self.observed.record_drift(&before, &drift, checkup);
         let failovers: Vec<Failover> = failovers
             .into_iter()
             .map(|failover| Failover { shard: failover.shard, from: failover.from, to: failover.to })
@@ -181,12 +195,13 @@ impl<'a> Observer<'a> {
 
     fn record_statuses(self, cluster: &ClusterName, topology: &Topology, poll: &Survey) -> PollChange {
         let now = self.controller.now();
-        self.observed.0.lock().entry(cluster.clone()).or_default().statuses.record(cluster, topology, poll, now)
+        let Ok(current) = self.controller.cluster(cluster) else { return PollChange::Nothing };
+        self.observed.0.lock().entry(cluster.clone()).or_default().statuses.record(&current, topology, poll, now)
     }
 }
 
 /// Returns whether a rollout runs without an obstacle. It then changes the views all the time, and checks them itself.
-fn is_progressing(cluster: &Cluster) -> bool {
+pub(in crate::controller) fn is_progressing(cluster: &Cluster) -> bool {
     let rollout = cluster.active_plan().and_then(|record| record.rollout.as_ref());
     rollout.is_some_and(|rollout| {
         matches!(rollout.state, RolloutState::Running | RolloutState::RollingBack) && rollout.cause.is_none()

@@ -13,7 +13,8 @@ use slotkeeper_driver::nodes::Survey;
 use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 
-use crate::controller::{Controller, Observer};
+use super::survey::is_leaving;
+use crate::controller::{Cluster, Controller, Observer};
 
 /// How long a read waits for the leader before it reports the statuses as unknown.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -111,14 +112,19 @@ impl StatusTracker {
     /// Stores the result of a poll and logs each new condition.
     pub fn record(
         &mut self,
-        cluster: &ClusterName,
+        current: &Cluster,
         topology: &Topology,
         survey: &Survey,
         now: domain::Instant,
     ) -> PollChange {
         self.nodes.retain(|id, _| survey.nodes.contains_key(id));
         let mut change = PollChange::Nothing;
+        let cluster = &current.name;
         for (id, polled) in &survey.nodes {
+            // What its removal does to a server says nothing about the server's health.
+            if !current.nodes.contains_key(id) || is_leaving(current, id) || polled.address.is_former() {
+                continue;
+            }
             let node = self.nodes.entry(id.clone()).or_default();
             let before = (node.status.condition(), node.upstream.take());
             let previous_hash = node.cluster_hash;

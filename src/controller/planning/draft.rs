@@ -107,8 +107,19 @@ pub fn draft(
     if !task.follows_rollout && cluster.is_urgent(&body) && !body.has_moves() {
         checks.retain(|check| check.name != FindingCode::TimeWindows);
     }
-    let auto_approved = cluster.is_small_plan(&body) && !checks.iter().any(|check| check.needs_ack);
+    if let Some(facts) = facts.filter(|_| task.strategy.repairs()) {
+        checks.extend(recovery::describe_faults(cluster, facts));
+    }
     let predecessor = cluster.find_predecessor(task.previous.as_ref());
+    let author = predecessor.map_or(&caller.actor.principal, |old| &old.plan.author).clone();
+    let approvals_required = if author.is_system() {
+        // No person has asked for this plan, so one must approve it unless the setting `healing` lets the leader.
+        cluster.policy.approvals.max(1)
+    } else if cluster.is_small_plan(&body) && !checks.iter().any(|check| check.needs_ack) {
+        0
+    } else {
+        cluster.policy.approvals
+    };
     let plan = Plan {
         id: new_plan_id(cluster, random),
         supersedes: task.superseded().cloned(),
@@ -120,10 +131,10 @@ pub fn draft(
         body,
         checks,
         limits,
-        approvals_required: if auto_approved { 0 } else { cluster.policy.approvals },
+        approvals_required,
         author_may_approve: cluster.policy.author_may_approve,
         tokens_may_approve: cluster.policy.tokens_may_approve,
-        author: predecessor.map_or(&caller.actor.principal, |old| &old.plan.author).clone(),
+        author,
         created_at: now,
         expires_at: now.plus_ms(cluster.policy.ttl_ms),
     };

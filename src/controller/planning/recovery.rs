@@ -5,11 +5,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{ActionKind, FindingCode, NodeId, NodeRepair, NodeState, PlanBody, ShardId, Slot};
+use slotkeeper_core::domain::{
+    ActionKind, Address, Check, Finding, FindingCode, NodeId, NodeRepair, NodeState, PlanBody, ShardId, Slot,
+};
 use slotkeeper_planner::{self as planner, Facts};
 
 use super::task::Strategy;
-use crate::controller::Cluster;
+use crate::controller::{Cluster, Edit};
+
+/// The most faults that a plan names.
+const FAULTS_MAX: usize = 10;
 
 /// The nodes that need a repair.
 #[derive(Debug, Default)]
@@ -24,6 +29,28 @@ pub struct NodeFindings {
 /// Returns whether the primary of a shard is marked as lost.
 pub fn has_lost_primary(cluster: &Cluster) -> bool {
     cluster.shards.values().any(|shard| cluster.nodes[&shard.value.primary].value.state == NodeState::Lost)
+}
+
+/// Returns a note for each thing that a repair has found wrong. `cluster` has the changes of the repair.
+pub fn describe_faults(cluster: &Cluster, facts: &Facts) -> Vec<Check> {
+    let mut faults = Vec::new();
+    // The changes hide these faults from the drift, because no lost node counts as drift.
+    for edit in cluster.list_edits() {
+        match edit {
+            Edit::AddNode { address, .. } => faults.push(Finding::Restarted(address.to_string())),
+            Edit::SetState { node, to: NodeState::Lost, .. } => {
+                let address = Address::from(&cluster.nodes[&node].value);
+                if !address.is_former() {
+                    faults.push(Finding::GivenUp(address.to_string()));
+                }
+            }
+            _ => {}
+        }
+    }
+    for drift in facts.drift.iter().filter(|drift| drift.node.as_ref().is_none_or(|node| !cluster.is_lost(node))) {
+        faults.push(Finding::Fault(Box::new(drift.finding.clone())));
+    }
+    faults.into_iter().take(FAULTS_MAX).map(Check::from).collect()
 }
 
 /// Adds the repairs of nodes. Unless the request is a full repair, adds only those that the plan cannot do without.

@@ -162,7 +162,7 @@ pub fn undrains(cluster: &Cluster, reverted: &PlanId) -> Result<Vec<Change>, Rej
 /// Returns the record of a plan that has ended after executing fully or partly.
 fn revertible_record<'a>(cluster: &'a Cluster, id: &PlanId) -> Result<&'a PlanRecord, Rejection> {
     let record = cluster.plans.get(id).ok_or_else(|| Rejection::not_found("plan", id))?;
-    if matches!(record.state, PlanState::Succeeded | PlanState::CompletedWithDataLoss | PlanState::Aborted) {
+    if record.state.is_complete() || record.state == PlanState::Aborted {
         Ok(record)
     } else {
         let plan = id.to_string();

@@ -105,7 +105,7 @@ fn find_stopped_growth(cluster: &Cluster) -> Resizes {
             (PlanState::Succeeded, _) if is_cut_short(record) => {
                 stopped.extend(list_growing_shards(cluster, &record.plan));
             }
-            (PlanState::Succeeded | PlanState::CompletedWithDataLoss, Some(resized)) => {
+            (state, Some(resized)) if state.is_complete() => {
                 stopped.retain(|id, _| !resized.contains_key(id));
             }
             (PlanState::Succeeded, None) if matches!(intent.goal, Goal::Balance { .. } | Goal::BalanceLoad { .. }) => {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use slotkeeper_core::domain::{Address, Goal, Limits, NodeId, PlanId, Resize, ShardId, SlotMove, Statistics};
 
-use crate::controller::{Change, FollowUp, Previous, Switchover};
+use crate::controller::{Change, Expectation, FollowUp, Previous, Switchover};
 
 /// The input of [`draft`](super::draft::draft).
 #[derive(Clone, Debug)]
@@ -66,6 +66,8 @@ pub struct Difference {
     /// The listed nodes that the plan removes, so that the next plan can add them in another place.
     pub rejoining: Vec<Address>,
     pub follow_up: Option<FollowUp>,
+    /// If the task repairs what a rollout of the request has left, what that rollout was expected to achieve.
+    pub mends: Option<Expectation>,
     /// Warnings for the user.
     pub notes: Vec<String>,
 }

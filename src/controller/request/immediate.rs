@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use slotkeeper_core::domain::{ClusterName, Goal, NodeId, Rejection};
 
+use super::verdict::Scope;
 use super::{Attempt, ChangeResult, Commit, Requests};
 use crate::controller::nodes::address;
 use crate::controller::planning::task::{Strategy, Task};
@@ -131,7 +132,9 @@ impl Attempt<'_> {
         let cluster = result.cluster.name.clone();
         let expectation = Self::derive_expectation(&result.cluster, &task.difference);
         result.shortfalls =
-            Box::pin(self.controller.requests().find_shortfalls(&cluster, expectation.as_ref(), false)).await?;
+            Box::pin(self.controller.requests().find_shortfalls(&cluster, expectation.as_ref(), Scope::Servers))
+                .await?
+                .shortfalls;
         let superseded = task.superseded().and_then(|id| result.cluster.plans.get(id));
         let Some(old) = superseded.filter(|old| old.is_open()) else { return Ok(()) };
         let plan = old.plan.id.clone();

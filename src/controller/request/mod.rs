@@ -163,6 +163,20 @@ impl Requests<'_> {
         self.start_if_asked(caller, result, submission.start, dry_run).await
     }
 
+    /// Proposes the plan for a remedy that the leader has chosen. Returns `None` if the remedy needs no action. Unlike
+    /// the request of a user, it changes nothing without a plan, and its plan must pass all checks.
+    pub(super) async fn propose_remedy(
+        self,
+        caller: &Caller,
+        cluster: &Cluster,
+        submission: &Submission,
+    ) -> Result<Option<Arc<PlanRecord>>, ControlError> {
+        let attempt = Attempt { controller: self.controller, caller, submission, commit: Commit::Passing };
+        let task = Box::pin(attempt.derive_task(cluster)).await?;
+        let task = Box::pin(attempt.choose_turn(cluster, task)).await?;
+        Ok(Box::pin(attempt.propose(cluster, task)).await?.plan)
+    }
+
     /// Proposes a plan for what remains of the request of plan `id`. If nothing remains, withdraws that plan.
     ///
     /// # Errors

@@ -46,7 +46,7 @@ impl Cluster {
         };
         let (status, code) = match rollout.state {
             RolloutState::Succeeded if record.derivation.expectation.is_none() => return (Done, Vec::new()),
-            RolloutState::CompletedWithDataLoss => (Failed, DataLoss),
+            RolloutState::CompletedWithDataLoss | RolloutState::CompletedWithPossibleLoss => (Failed, DataLoss),
             RolloutState::Aborted | RolloutState::RolledBack => (Failed, RolloutStopped),
             RolloutState::Pausing | RolloutState::Paused | RolloutState::Blocked => (Blocked, RolloutStopped),
             RolloutState::Aborting | RolloutState::RollingBack if rollout.effective_cause().is_some() => {

@@ -3,22 +3,46 @@
 use std::time::Duration;
 
 use slotkeeper_core::domain::{
-    ClusterName, Drift, FindingCode, HealthStatus, NodeId, Rejection, Remedy, Shortfall, ShortfallCode,
+    ClusterName, Drift, Finding, FindingCode, HealthStatus, NodeId, Rejection, Remedy, Shortfall, ShortfallCode,
+    WrongRole,
 };
 use slotkeeper_driver::nodes::Depth;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use super::{Attempt, ChangeResult, Commit, Submission};
+use crate::controller::healing::checkup::find_restraint;
 use crate::controller::{Caller, Cluster, ControlError, Expectation, FollowUp, Op, PlanRecord, Previous, Requests};
 
-/// How long a difference may last, because gossip or a failover can still resolve it.
+/// How long a difference may last before a repair is planned, because gossip can still resolve it.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest wait for servers that have a long node timeout.
+const NODE_TIMEOUT_WAIT_MAX: Duration = Duration::from_secs(120);
 /// How long the first probes of a new cache node may take.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const FOLLOW_UPS_MAX: usize = 3;
 const SHORTFALLS_MAX: usize = 16;
+
+/// Which drift keeps a request from being fulfilled.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scope {
+    /// None: no plan has run, so only the state of the servers counts.
+    Servers,
+    /// The drift that is new and breaks the goal. For a repair, all drift.
+    Request,
+    /// Like `Request`, for a plan of the leader. The leader has not set out to end what needs a person.
+    Remedy,
+}
+
+/// The result of one look at the cluster.
+pub(super) struct Assessment {
+    pub shortfalls: Vec<Shortfall>,
+    /// Whether a repair would end a shortfall, without undoing the work of another tool.
+    can_mend: bool,
+    /// How long the shortfalls may last before they are final.
+    timeout: Duration,
+}
 
 impl Requests<'_> {
     /// Observes the cluster after the rollout of `record`, and commits either a follow-up or the verdict.
@@ -36,17 +60,22 @@ impl Requests<'_> {
         {
             warn!(cluster = %name, %error, "could not read the servers again after the repair");
         }
+        let scope = if record.plan.author.is_system() { Scope::Remedy } else { Scope::Request };
         let started = Instant::now();
+        let mut has_tried_repair = false;
         loop {
-            let mut shortfalls = self.find_shortfalls(name, expectation, true).await?;
-            let is_unprobed = shortfalls.iter().any(|shortfall| shortfall.code == ShortfallCode::Unverified);
-            let is_late = started.elapsed() >= if is_unprobed { PROBE_TIMEOUT } else { SETTLE_TIMEOUT };
-            let needs_follow_up = match expectation.and_then(|expected| expected.follow_up) {
+            let Assessment { mut shortfalls, can_mend, timeout } =
+                self.find_shortfalls(name, expectation, scope).await?;
+            let is_late = started.elapsed() >= timeout;
+            // A repair is tried early, and once more at the end, when a failover may have cleared its way.
+            let is_repair_due = is_late || !has_tried_repair && started.elapsed() >= SETTLE_TIMEOUT;
+            let needs_follow_up = match record.follow_up() {
                 Some(FollowUp::Remainder) => true,
-                Some(FollowUp::Repair) => is_late && !shortfalls.is_empty(),
-                None => false,
+                Some(FollowUp::Repair) => is_repair_due && !shortfalls.is_empty(),
+                None => is_repair_due && can_mend,
             };
             if needs_follow_up {
+                has_tried_repair = true;
                 match Box::pin(self.follow_up(caller, name, record)).await {
                     Ok(result) if result.plan.is_some() => return Ok(()),
                     // The plan that has run may have expected less than the whole request does.
@@ -79,25 +108,28 @@ impl Requests<'_> {
             return Err(Rejection::conflict(format!("the request has already had {FOLLOW_UPS_MAX} follow-ups")).into());
         }
         // The user of `apply` is waiting, and learns more from a plan with failed checks than from the verdict.
-        let shows_failures = self.controller.nodes().is_local() && !record.request.is_repair();
+        let shows_failures = self.controller.nodes().is_local() && record.follow_up() == Some(FollowUp::Remainder);
         let commit = if shows_failures { Commit::Always } else { Commit::Passing };
         let submission = &Submission::repeat(record, Previous::Finished(record.plan.id.clone()));
         Attempt { controller: self.controller, caller, submission, commit }.run(&cluster).await
     }
 
-    /// Observes the cluster once, and returns how it falls short. New drift counts only if a plan `has_run`.
+    /// Observes the cluster once, and returns how it falls short.
     pub(super) async fn find_shortfalls(
         self,
         name: &ClusterName,
         expectation: Option<&Expectation>,
-        has_run: bool,
-    ) -> Result<Vec<Shortfall>, ControlError> {
+        scope: Scope,
+    ) -> Result<Assessment, ControlError> {
         let expectation = expectation.cloned().unwrap_or_default();
         let is_repair = expectation.follow_up == Some(FollowUp::Repair);
         let mut drift = Vec::new();
+        let mut node_timeout = Duration::ZERO;
         if self.controller.nodes().inspector(self.controller.cluster(name)?.driver).is_some() {
             let depth = if is_repair { Depth::Keys } else { Depth::Full };
-            drift = self.controller.nodes().read_drift(name, depth).await?.drift;
+            let report = self.controller.nodes().read_drift(name, depth).await?;
+            drift = report.drift;
+            node_timeout = Duration::from_millis(report.node_timeout_ms.unwrap_or(0));
         }
         let cluster = self.controller.cluster(name)?;
         let mut shortfalls = find_outages(&cluster, &expectation, &drift);
@@ -114,12 +146,34 @@ impl Requests<'_> {
                 shortfalls.push(ShortfallCode::NodeDown.with(message));
             }
         }
-        let harmful =
-            drift.iter().filter(|item| is_repair || has_run && breaks_goal(&cluster, &expectation, item, &drift));
-        shortfalls.extend(harmful.map(|item| ShortfallCode::Drift.with(item.to_string())));
+        let mut can_mend = false;
+        for item in &drift {
+            let is_harmful = match scope {
+                Scope::Remedy if is_repair => item.remedy.is_repair() || matches!(item.remedy, Remedy::Wait(_)),
+                _ if is_repair => true,
+                Scope::Request | Scope::Remedy => breaks_goal(&cluster, &expectation, item, &drift),
+                Scope::Servers => false,
+            };
+            if is_harmful {
+                shortfalls.push(ShortfallCode::Drift.with(item.to_string()));
+            }
+            let is_expected_node = item.node.as_ref().is_some_and(|node| expectation.nodes.contains(node));
+            can_mend |= item.remedy == Remedy::Repair && (is_harmful || is_expected_node && !shortfalls.is_empty());
+        }
+        can_mend &= find_restraint(&cluster, &drift).is_none();
         shortfalls.truncate(SHORTFALLS_MAX);
-        Ok(shortfalls)
+        let timeout = choose_timeout(&shortfalls, node_timeout);
+        Ok(Assessment { shortfalls, can_mend, timeout })
     }
+}
+
+/// Returns how long `shortfalls` can take to end by themselves.
+fn choose_timeout(shortfalls: &[Shortfall], node_timeout: Duration) -> Duration {
+    if shortfalls.iter().any(|shortfall| shortfall.code == ShortfallCode::Unverified) {
+        return PROBE_TIMEOUT;
+    }
+    // The servers need twice their node timeout to elect a replica, and to trust a primary that has returned.
+    node_timeout.saturating_mul(2).clamp(SETTLE_TIMEOUT, NODE_TIMEOUT_WAIT_MAX)
 }
 
 /// Reports slots that are not served, and requested nodes that are down.
@@ -165,6 +219,8 @@ fn breaks_goal(cluster: &Cluster, expectation: &Expectation, item: &Drift, drift
         shard.is_some_and(|shard| expectation.nodes.contains(id) || shard.replicas.iter().all(has_left))
     };
     let is_harmful = match item.code() {
+        // A former primary that has returned without a role replicates no shard at all.
+        _ if matches!(item.finding, Finding::WrongRole { role: WrongRole::Promoted, .. }) => item.remedy.is_repair(),
         FindingCode::ReplicaElsewhere => item.node.as_ref().is_some_and(is_needed),
         FindingCode::UnknownNode => expectation.removes_nodes && matches!(item.remedy, Remedy::Import(_)),
         kind => kind.affects_ownership() || kind == FindingCode::OtherNode,

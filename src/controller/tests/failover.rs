@@ -1,6 +1,6 @@
 //! Lost cache nodes and failover, with scripted probe results.
 
-use slotkeeper_core::domain::{FailoverMode, HealthPolicy, HealthStatus, PlanState, ProbeKind, RolloutState};
+use slotkeeper_core::domain::{HealingMode, HealthPolicy, HealthStatus, PlanState, ProbeKind, RolloutState};
 use slotkeeper_driver::health::{ProbeError, Prober};
 use slotkeeper_driver::redis::Settings;
 
@@ -12,14 +12,14 @@ struct Fleet {
 }
 
 impl Fleet {
-    async fn new(failover: FailoverMode) -> Self {
-        Self::with_driver(DriverKind::Cache, failover).await
+    async fn new(healing: HealingMode) -> Self {
+        Self::with_driver(DriverKind::Cache, healing).await
     }
 
-    async fn with_driver(driver: DriverKind, failover: FailoverMode) -> Self {
+    async fn with_driver(driver: DriverKind, healing: HealingMode) -> Self {
         let fixture = Fixture::of(driver, &THIRDS).await;
-        let health = HealthPolicy { probe: ProbeKind::Tcp, failover, ..HealthPolicy::default() };
-        let policy = Some(Policy { health, ..fixture.cluster().policy.clone() });
+        let health = HealthPolicy { probe: ProbeKind::Tcp, ..HealthPolicy::default() };
+        let policy = Some(Policy { healing, health, ..fixture.cluster().policy.clone() });
         fixture.submit(Op::ConfigureCluster { name: main(), if_match: None, driver: None, policy }).await.unwrap();
         let term = fixture.controller.leading().borrow().unwrap();
         let prober = Arc::new(Prober::new(Settings::default()));
@@ -47,7 +47,7 @@ fn replica(name: &str, port: u16) -> Change {
 
 #[tokio::test]
 async fn failover_takes_one_epoch_and_ignores_open_plans() {
-    let mut fleet = Fleet::new(FailoverMode::Automatic).await;
+    let mut fleet = Fleet::new(HealingMode::Automatic).await;
     let changes = vec![add("d", 9001), replica("r1", 9002), Change::DrainShard { shard: id("b") }];
     let open = fleet.fixture.change(changes, balance()).await.unwrap();
     assert_eq!(fleet.probe(2, &["node-a"]).await.epoch, open.cluster.epoch);
@@ -61,7 +61,7 @@ async fn failover_takes_one_epoch_and_ignores_open_plans() {
 
 #[tokio::test]
 async fn failover_promotes_the_healthy_replica() {
-    let mut fleet = Fleet::new(FailoverMode::Automatic).await;
+    let mut fleet = Fleet::new(HealingMode::Automatic).await;
     let replicas = vec![replica("r1", 9001), replica("r2", 9002), replica("r3", 9003)];
     fleet.fixture.join(replicas).await;
     let before = fleet.fixture.cluster();
@@ -75,7 +75,7 @@ async fn failover_promotes_the_healthy_replica() {
 
 #[tokio::test]
 async fn partition_with_staggered_start_and_end_ejects_no_node() {
-    let mut fleet = Fleet::new(FailoverMode::Automatic).await;
+    let mut fleet = Fleet::new(HealingMode::Automatic).await;
     fleet.probe(2, &["node-a"]).await;
     assert!(fleet.probe(9, &["node-a", "node-b", "node-c"]).await.is_failover_suspended());
     fleet.probe(5, &["node-c"]).await;
@@ -86,13 +86,13 @@ async fn partition_with_staggered_start_and_end_ejects_no_node() {
 #[tokio::test]
 async fn only_simultaneous_failures_count_against_the_ejection_limit() {
     for driver in [DriverKind::Cache, DriverKind::None] {
-        let mut fleet = Fleet::with_driver(driver, FailoverMode::Automatic).await;
+        let mut fleet = Fleet::with_driver(driver, HealingMode::Automatic).await;
         fleet.probe(3, &["node-a"]).await;
         let after = fleet.probe(3, &["node-a", "node-b"]).await;
         assert_eq!(after.table.counts(), [0, 0, 16384]);
         assert!(!after.is_failover_suspended());
 
-        let mut fleet = Fleet::with_driver(driver, FailoverMode::Automatic).await;
+        let mut fleet = Fleet::with_driver(driver, HealingMode::Automatic).await;
         let after = fleet.probe(9, &["node-a", "node-b"]).await;
         assert_eq!(after.table.counts(), [5461, 5462, 5461]);
         assert!(after.is_failover_suspended());
@@ -101,7 +101,7 @@ async fn only_simultaneous_failures_count_against_the_ejection_limit() {
 
 #[tokio::test]
 async fn replicas_that_died_earlier_do_not_suspend_failover() {
-    let mut fleet = Fleet::new(FailoverMode::Automatic).await;
+    let mut fleet = Fleet::new(HealingMode::Automatic).await;
     fleet.fixture.join(vec![replica("r1", 9001), replica("r2", 9002)]).await;
     fleet.probe(5, &["r1", "r2"]).await;
     assert_eq!(fleet.probe(3, &["r1", "r2", "node-b"]).await.table.counts(), [8192, 0, 8192]);
@@ -109,7 +109,7 @@ async fn replicas_that_died_earlier_do_not_suspend_failover() {
 
 #[tokio::test]
 async fn target_that_dies_before_its_first_move_ends_the_rollout() {
-    let mut fleet = Fleet::with_driver(DriverKind::None, FailoverMode::Automatic).await;
+    let mut fleet = Fleet::with_driver(DriverKind::None, HealingMode::Automatic).await;
     fleet.probe(3, &["node-a"]).await;
     assert!(fleet.probe(11, &[]).await.active.is_some());
     fleet.probe(3, &["node-a"]).await;
@@ -120,7 +120,7 @@ async fn target_that_dies_before_its_first_move_ends_the_rollout() {
 
 #[tokio::test]
 async fn recovery_time_doubles_until_the_node_is_stable() {
-    let mut fleet = Fleet::new(FailoverMode::Report).await;
+    let mut fleet = Fleet::new(HealingMode::Report).await;
     for (stable_ms, seconds) in [(0, 10), (0, 20), (0, 40), (600_000, 10)] {
         fleet.fixture.advance_ms(stable_ms);
         fleet.probe(3, &["node-a"]).await;
@@ -132,7 +132,7 @@ async fn recovery_time_doubles_until_the_node_is_stable() {
 
 #[tokio::test]
 async fn proposal_is_withdrawn_on_recovery_and_not_repeated_after_rejection() {
-    let mut fleet = Fleet::new(FailoverMode::Propose).await;
+    let mut fleet = Fleet::new(HealingMode::Propose).await;
     let proposed = fleet.probe(5, &["node-a"]).await;
     assert_eq!(proposed.open_failover().unwrap().state, PlanState::Proposed);
     assert_eq!(proposed.nodes[&id::<NodeId>("node-a")].value.state, NodeState::Active);
@@ -145,7 +145,7 @@ async fn proposal_is_withdrawn_on_recovery_and_not_repeated_after_rejection() {
 
 #[tokio::test]
 async fn recovered_node_returns_without_a_flush_or_an_acknowledgement() {
-    let mut fleet = Fleet::new(FailoverMode::Automatic).await;
+    let mut fleet = Fleet::new(HealingMode::Automatic).await;
     fleet.probe(3, &["node-a"]).await;
     let after = fleet.probe(11, &[]).await;
     assert!(!after.active_plan().unwrap().plan.checks.iter().any(|check| check.name.as_str() == "stale-cache"));
@@ -153,7 +153,7 @@ async fn recovered_node_returns_without_a_flush_or_an_acknowledgement() {
 
 #[tokio::test]
 async fn return_is_proposed_once_beside_other_plans() {
-    let mut fleet = Fleet::new(FailoverMode::Automatic).await;
+    let mut fleet = Fleet::new(HealingMode::Automatic).await;
     let policy = Some(Policy { plain_keys: true, ..fleet.fixture.cluster().policy.clone() });
     fleet.fixture.submit(Op::ConfigureCluster { name: main(), if_match: None, driver: None, policy }).await.unwrap();
     let failover = fleet.probe(3, &["node-a"]).await.plans.values().next().unwrap().plan.clone();
@@ -171,7 +171,7 @@ async fn return_is_proposed_once_beside_other_plans() {
 
 #[tokio::test]
 async fn failover_does_not_continue_a_partial_drain() {
-    let mut fleet = Fleet::new(FailoverMode::Automatic).await;
+    let mut fleet = Fleet::new(HealingMode::Automatic).await;
     let budget = rebalance(Goal::Budget { max_moves: 62 });
     let drain = fleet.fixture.change(vec![Change::DrainShard { shard: id("b") }], budget).await.unwrap();
     fleet.fixture.execute(&drain.plan.unwrap()).await;
@@ -182,7 +182,7 @@ async fn failover_does_not_continue_a_partial_drain() {
 
 #[tokio::test]
 async fn failover_does_not_promote_a_replica_that_was_not_reviewed() {
-    let mut fleet = Fleet::new(FailoverMode::Automatic).await;
+    let mut fleet = Fleet::new(HealingMode::Automatic).await;
     let added = fleet.fixture.change(vec![replica("r1", 9001)], balance()).await.unwrap();
     assert_eq!(added.plan.unwrap().state, PlanState::Proposed);
     assert_eq!(added.cluster.topology().nodes().count(), 3);
@@ -192,7 +192,7 @@ async fn failover_does_not_promote_a_replica_that_was_not_reviewed() {
 
 #[tokio::test]
 async fn ejection_takes_one_epoch_during_a_scale_out_which_then_continues() {
-    let mut fleet = Fleet::new(FailoverMode::Automatic).await;
+    let mut fleet = Fleet::new(HealingMode::Automatic).await;
     let record = fleet.fixture.change(vec![add("d", 9001)], balance()).await.unwrap().plan.unwrap();
     fleet.fixture.begin(&record, 1).await;
     let before = fleet.probe(2, &["node-c"]).await;
@@ -212,7 +212,7 @@ async fn ejection_takes_one_epoch_during_a_scale_out_which_then_continues() {
 
 #[tokio::test]
 async fn ejection_leaves_a_paused_rollout_paused() {
-    let mut fleet = Fleet::new(FailoverMode::Automatic).await;
+    let mut fleet = Fleet::new(HealingMode::Automatic).await;
     let record = fleet.fixture.change(vec![add("d", 9001)], balance()).await.unwrap().plan.unwrap();
     fleet.fixture.begin(&record, 1).await;
     let pause = Op::Steer { cluster: main(), plan: record.plan.id.clone(), verb: SteerVerb::Pause, acks: [].into() };
@@ -224,7 +224,7 @@ async fn ejection_leaves_a_paused_rollout_paused() {
 
 #[tokio::test]
 async fn loss_that_nobody_has_approved_stops_nothing() {
-    let mut fleet = Fleet::new(FailoverMode::Propose).await;
+    let mut fleet = Fleet::new(HealingMode::Propose).await;
     let record = fleet.fixture.change(vec![add("d", 9001)], balance()).await.unwrap().plan.unwrap();
     fleet.fixture.begin(&record, 1).await;
     let lost = vec![Change::DrainNode { node: id("node-b"), lost: true }];
@@ -236,7 +236,7 @@ async fn loss_that_nobody_has_approved_stops_nothing() {
 
 #[tokio::test]
 async fn rollback_keeps_its_new_node_for_the_overlap_after_an_ejection() {
-    let mut fleet = Fleet::new(FailoverMode::Automatic).await;
+    let mut fleet = Fleet::new(HealingMode::Automatic).await;
     let mut policy = fleet.fixture.cluster().policy.clone();
     policy.limits.overlap_ms = 3_600_000;
     let configure = Op::ConfigureCluster { name: main(), if_match: None, driver: None, policy: Some(policy) };

@@ -1,23 +1,32 @@
 //! Member status and Raft membership handlers.
 
+use std::time::Duration;
+
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Deserializer};
-use slotkeeper_core::domain::{ClusterName, MemberId, Rejection, is_peer_address, is_plain_number};
+use slotkeeper_core::domain::{ClusterName, Instant, MemberId, Rejection, is_peer_address, is_plain_number};
 use slotkeeper_core::wire::{
-    JoinResponse, MemberAdded, MemberRequest, MemberView, Page, PeerView, ReasonRequest, StatusView, Text,
+    JoinResponse, MemberAdded, MemberRequest, MemberView, Page, PeerView, ReasonRequest, StatusView, Text, Timestamp,
 };
+use tokio::time::timeout;
 use utoipa::IntoParams;
 
 use super::WriteHeaders;
-use crate::controller::Removal;
+use crate::controller::{Membership, Removal};
 use crate::server::error::ApiError;
 use crate::server::extract::query::{PathParams, Query};
 use crate::server::extract::scope::CallerScope;
 use crate::server::extract::write::{Json as Body, MaybeJson, NoBody, WriteRequest};
 use crate::server::{App, Shared, views};
+
+/// How long the status waits for the leader's list of members.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+const MEMBER_SILENCE_MAX_MS: u64 = 3000;
+/// As in the alert `SlotkeeperCertificateExpiring`.
+const CERTIFICATE_NOTICE_MS: u64 = 14 * 24 * 3600 * 1000;
 
 /// Show this member's status.
 #[utoipa::path(get, path = "/v1/status", tag = "members",
@@ -32,7 +41,8 @@ pub async fn status(
     let (state_hash_index, state_hash) = app.controller.storage().state_hash_off_thread().await;
     let clusters = app.controller.clusters_in(&scope);
     let names: Vec<ClusterName> = clusters.iter().map(|cluster| cluster.name.clone()).collect();
-    let statuses = app.controller.observer().statuses(&names).await;
+    let (statuses, mut warnings) = tokio::join!(app.controller.observer().statuses(&names), list_silent_members(&app));
+    warnings.extend(list_expiring_certificates(&app));
     Ok(Json(StatusView {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         member_id: status.id,
@@ -53,7 +63,51 @@ pub async fn status(
             .iter()
             .filter_map(|cluster| views::drift_summary(cluster, statuses.get(&cluster.name)?))
             .collect(),
+        warnings,
     }))
+}
+
+/// Describes each member that has stopped replying to the leader. Without a leader, that is unknown.
+async fn list_silent_members(app: &App) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if app.controller.status().leader.is_none() {
+        return warnings;
+    }
+    let members = timeout(LEADER_TIMEOUT, app.controller.member_admin().list()).await.unwrap_or_default();
+    // Only the leader's own list has the progress of any member.
+    if members.iter().all(|member| member.matched.is_none()) {
+        return warnings;
+    }
+    for member in members.iter().filter(|member| !member.leader && member.standing != Membership::Invited) {
+        let duration = match member.last_contact_ms {
+            Some(silent_ms) if silent_ms < MEMBER_SILENCE_MAX_MS => continue,
+            Some(silent_ms) => format!("for {} s", silent_ms / 1000),
+            None => "since its election".to_owned(),
+        };
+        warnings.push(format!("member {} at {} has not replied to the leader {duration}", member.id, member.address));
+    }
+    warnings
+}
+
+/// Describes each certificate of this member that expires soon.
+fn list_expiring_certificates(app: &App) -> Vec<String> {
+    let (api, peer) = (app.config.api_tls.as_ref(), app.config.peer_tls.as_ref());
+    let certificates = [
+        ("API", api.map(|tls| tls.expires_at())),
+        ("peer", peer.map(|tls| tls.expires_at())),
+        ("peer CA", peer.and_then(|tls| tls.ca_expires_at())),
+    ];
+    let now = app.controller.now();
+    let mut warnings = Vec::new();
+    for (name, expires_at_s) in certificates {
+        let Some(expires_at_s) = expires_at_s else { continue };
+        let expires_at = Instant(u64::try_from(expires_at_s).unwrap_or(0).saturating_mul(1000));
+        if expires_at.since_ms(now) < CERTIFICATE_NOTICE_MS {
+            let verb = if expires_at <= now { "expired" } else { "expires" };
+            warnings.push(format!("the {name} certificate of this member {verb} at {}", Timestamp::from(expires_at)));
+        }
+    }
+    warnings
 }
 
 /// Path parameters of a member.

@@ -58,6 +58,15 @@ impl ClusterCollector {
         });
         gauges(encoder, "cluster_drift", "Topology drift observed by the leader, by kind", drift)?;
 
+        let mut problems = BTreeMap::<Labels, u64>::new();
+        for cluster in &self.clusters {
+            for problem in &cluster.problems {
+                let labels = vec![("cluster", cluster.name.to_string()), ("kind", problem.finding.name.to_string())];
+                *problems.entry(labels).or_default() += 1;
+            }
+        }
+        gauges(encoder, "cluster_problems", "Problems that have outlasted the grace period, by kind", problems)?;
+
         let suspended = self.series(|c| c.is_failover_suspended().into());
         gauges(encoder, "cluster_failover_suspended", "1 if too many nodes are down to eject one", suspended)
     }

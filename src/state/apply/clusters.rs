@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde_json::json;
 use slotkeeper_core::domain::{
-    BackoffLimits, ClusterId, ClusterName, DriverKind, Epoch, FailoverMode, Generation, Policy, Rejection, SharedMap,
+    BackoffLimits, ClusterId, ClusterName, DriverKind, Epoch, Generation, HealingMode, Policy, Rejection, SharedMap,
     SlotTable,
 };
 
@@ -61,6 +61,7 @@ impl State {
             maintenance: Vec::new(),
             departed: Vec::new(),
             rolls: SharedMap::default(),
+            problems: Vec::new(),
         };
         cluster.update_ownership(&cluster.clone());
         invariants::assert_cluster(&cluster);
@@ -100,7 +101,11 @@ pub(super) fn configure(
 ) -> Result<Outcome, Rejection> {
     check_revision("cluster", &cluster.name, cluster.revision, if_match)?;
     let new_driver = driver.unwrap_or(cluster.driver);
-    let new_policy = policy.unwrap_or(&cluster.policy).clone();
+    let mut new_policy = policy.unwrap_or(&cluster.policy).clone();
+    if policy.is_none() {
+        // The default of one driver can be invalid for another.
+        new_policy.healing = cluster.policy.clone().with_driver(cluster.driver, new_driver).healing;
+    }
     validate_policy(&new_policy, new_driver)?;
     let mut changes = Vec::new();
     if new_driver != cluster.driver {
@@ -185,13 +190,13 @@ fn policy_changes(before: &Policy, after: &Policy) -> Vec<SettingChange> {
             ("max_node_latency_ms", json!(policy.backoff.node_latency_ms)),
             ("max_target_memory_percent", json!(policy.backoff.target_memory_percent)),
             ("max_replica_lag_bytes", json!(policy.backoff.replica_lag_bytes)),
+            ("healing", json!(policy.healing)),
             ("health.probe", json!(health.probe)),
             ("health.http_path", json!(health.http_path)),
             ("health.interval_ms", json!(health.interval_ms)),
             ("health.timeout_ms", json!(health.timeout_ms)),
             ("health.failures", json!(health.failures)),
             ("health.recovery_ms", json!(health.recovery_ms)),
-            ("health.failover", json!(health.failover)),
             ("health.max_ejected_percent", json!(health.max_ejected_percent)),
             ("health.flush_on_return", json!(health.flush_on_return)),
             ("hash_tags", json!(policy.hash_tags)),
@@ -210,9 +215,9 @@ fn validate_policy(policy: &Policy, driver: DriverKind) -> Result<(), Rejection>
     if !policy.hash_tags && driver.capabilities().moves_data {
         return Err(Rejection::invalid("policy.hash_tags", &"must be true unless the driver is cache or none"));
     }
-    if policy.health.failover != FailoverMode::Report && driver.capabilities().external_movers {
+    if policy.healing != HealingMode::Report && driver.capabilities().external_movers {
         let reason = "must be report with the manual driver, because only the servers know which copy is current";
-        return Err(Rejection::invalid("policy.health.failover", &reason));
+        return Err(Rejection::invalid("policy.healing", &reason));
     }
     if policy.plain_keys && driver.capabilities().fences_owners {
         return Err(Rejection::invalid("policy.plain_keys", &"must be false with the driver none"));

@@ -11,7 +11,7 @@ use crate::state::{AuditEvent, Cluster, Edit, UndoLog, Verdict};
 /// Keeps the changes of plan `id` if it has completed, and discards them otherwise. Its rollout must have just ended.
 pub(super) fn close_undo_log(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEvent> {
     let state = cluster.plans[id].state;
-    if matches!(state, PlanState::Succeeded | PlanState::CompletedWithDataLoss) {
+    if state.is_complete() {
         cluster.undo = UndoLog::default();
         let mut log = ChangeLog::default();
         let mut leaving = cluster.plans[id].plan.intent.remove.clone();

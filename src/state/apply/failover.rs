@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    ActionKind, ActionState, Address, FailoverMode, HealthStatus, NodeId, NodeState, Plan, PlanId, PlanState,
+    ActionKind, ActionState, Address, HealingMode, HealthStatus, NodeId, NodeState, Plan, PlanId, PlanState, ProbeKind,
     Rejection, SharedMap,
 };
 
@@ -48,14 +48,17 @@ impl Cluster {
     /// Whether the leader checks and changes the replication of the nodes, which it does only for Redis caches.
     #[must_use]
     pub fn manages_replication(&self) -> bool {
-        self.policy.health.manages_replication() && self.driver.capabilities().caches_values
+        self.policy.health.probe == ProbeKind::Redis
+            && self.policy.healing != HealingMode::Report
+            && self.driver.capabilities().caches_values
     }
 
     /// Whether failover is enabled but suspended because too many nodes are down (see `exceeds_ejection_limit`).
     #[must_use]
     pub fn is_failover_suspended(&self) -> bool {
-        let policy = &self.policy.health;
-        policy.is_enabled() && policy.failover != FailoverMode::Report && self.exceeds_ejection_limit(|_| false)
+        self.policy.health.is_enabled()
+            && self.policy.healing != HealingMode::Report
+            && self.exceeds_ejection_limit(|_| false)
     }
 
     /// Returns the open plan with which the leader proposes a failover or a return. There is at most one.
@@ -172,7 +175,7 @@ pub(super) fn eject(
             None => change::change(cluster, context, &changes)?,
         });
     }
-    if let Some(plan) = plan.filter(|_| cluster.policy.health.failover == FailoverMode::Automatic) {
+    if let Some(plan) = plan.filter(|_| cluster.policy.healing == HealingMode::Automatic) {
         outcome.append(fail_over_at_once(cluster, context, plan)?);
     }
     for (id, returns) in &ejected {
@@ -211,7 +214,7 @@ pub(super) fn readmit(
         kind => kind.target().is_some_and(|to| nodes.contains(&cluster.shards[to].value.primary)),
     });
     let is_safe = (flushed || !cluster.can_revive_values()) && plan.checks.iter().all(|check| !check.needs_ack);
-    if is_safe && only_returns && cluster.policy.health.failover == FailoverMode::Automatic {
+    if is_safe && only_returns && cluster.policy.healing == HealingMode::Automatic {
         outcome.append(approve(cluster, context, &plan.id)?);
         outcome.append(rollout::start(cluster, context, &plan.id)?);
     }
@@ -219,7 +222,7 @@ pub(super) fn readmit(
 }
 
 fn check_status(cluster: &Cluster, nodes: &[NodeId], is_expected: fn(HealthStatus) -> bool) -> Result<(), Rejection> {
-    if !cluster.policy.health.is_enabled() || cluster.policy.health.failover == FailoverMode::Report {
+    if !cluster.policy.health.is_enabled() || cluster.policy.healing == HealingMode::Report {
         return Err(Rejection::conflict(format!("failover is disabled in cluster {}", cluster.name)));
     }
     match nodes.iter().find(|node| !cluster.nodes.contains_key(*node) || !is_expected(cluster.health_status(node))) {
@@ -238,14 +241,14 @@ fn withdraw_failover(cluster: &mut Cluster, context: &Context<'_>) -> Result<Out
     Ok(outcome)
 }
 
-/// Approves a plan on behalf of the failover policy, and queues it.
+/// Approves a plan on behalf of the setting `healing`, and queues it.
 fn approve(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
     let record = cluster.record_mut(id)?;
     review::check_acks(&record.plan, &record.acks)?;
     record.approvals.push(Approval { by: context.by.principal.clone(), at: context.now, digest: record.digest });
     record.state = PlanState::Approved;
     record.start_by = Some(context.by.clone());
-    Ok(review::plan_outcome(cluster, id, vec![AuditEvent::FailoverApproved]))
+    Ok(review::plan_outcome(cluster, id, vec![AuditEvent::LeaderApproved]))
 }
 
 /// Approves the plan of an ejection, and runs it within this command if it can have its turn. Otherwise it stays

@@ -15,6 +15,7 @@ mod effect;
 mod election;
 mod expire;
 mod failover;
+mod healing;
 mod import;
 mod inherit;
 mod maintenance;
@@ -269,6 +270,9 @@ impl State {
             Op::ReportHealth { cluster, reports } => {
                 self.update_cluster(context, cluster, |cluster| failover::report_health(cluster, context, reports))
             }
+            Op::ReportProblems { cluster, found, ended } => self.update_cluster(context, cluster, |cluster| {
+                Ok(healing::report_problems(cluster, context, found, ended))
+            }),
             Op::Eject { cluster, nodes, plan } => {
                 self.update_cluster(context, cluster, |cluster| failover::eject(cluster, context, nodes, plan.as_ref()))
             }

@@ -33,7 +33,8 @@ pub(super) fn check_policy(cluster: &Cluster, plan: &Plan) -> Result<bool, Rejec
     if plan.tokens_may_approve && !policy.tokens_may_approve {
         return Err(Rejection::invalid("tokens_may_approve", &"the policy does not allow it"));
     }
-    Ok(clean && (plan.approvals_required == 0 || small))
+    // A plan of the leader starts on approval, so only the setting `healing` may waive its review.
+    Ok(clean && !plan.author.is_system() && (plan.approvals_required == 0 || small))
 }
 
 fn check_limits(limits: &Limits, policy: &Limits) -> Result<(), Rejection> {

@@ -11,7 +11,7 @@ use super::edit::apply_changes;
 use super::inherit::inherit;
 use super::policy::check_policy;
 use super::staleness::invalid_plan_state;
-use super::{Context, Outcome, change};
+use super::{Context, Outcome, change, healing};
 use crate::state::{
     AuditEvent, Change, Cluster, Derivation, PlanRecord, Previous, ProposedPlan, Receipt, Request, Verdict,
 };
@@ -57,6 +57,8 @@ pub(super) fn propose(
     if let Some(predecessor) = cluster.find_predecessor(derivation.previous.as_ref()) {
         outcome.audit.extend(inherit(&mut record, predecessor, context.now));
     }
+    healing::schedule_leader_plan(&mut record);
+    outcome.audit.extend(healing::approve_if_harmless(cluster, &mut record, context.now));
     let closed = close_previous(cluster, &record)?;
     outcome.events.extend(closed.map(|id| cluster.plan_changed(&id)));
     check_other_plans(cluster, &record)?;
@@ -99,7 +101,7 @@ fn check_plan(cluster: &Cluster, context: &Context<'_>, plan: &Plan) -> Result<(
     }
     if let Some(reverts) = &plan.reverts {
         let state = cluster.record(reverts)?.state;
-        if !matches!(state, PlanState::Succeeded | PlanState::CompletedWithDataLoss | PlanState::Aborted) {
+        if !state.is_complete() && state != PlanState::Aborted {
             return Err(invalid_plan_state(reverts, state, "revert"));
         }
     }

@@ -7,7 +7,7 @@ use slotkeeper_core::domain::{
 };
 
 use super::staleness::{check_startable, invalid_plan_state};
-use super::{Context, Outcome};
+use super::{Context, Outcome, healing};
 use crate::state::{Approval, AuditEvent, Cluster, PlanClosure, PlanRecord, Receipt, Verdict};
 
 const FAILURE_CHARS_MAX: usize = 1024;
@@ -125,6 +125,7 @@ pub(super) fn end(
     record.state = record.state.after(verb).ok_or_else(|| invalid_plan_state(id, record.state, name))?;
     let reason = context.reason.map(str::to_owned);
     record.ended = Some(PlanClosure { by: context.by.principal.clone(), at: context.now, reason });
+    healing::note_refusal(cluster, context, id);
     Ok(plan_outcome(cluster, id, vec![event]))
 }
 

@@ -139,6 +139,9 @@ pub(super) fn steer(
         cluster.record_mut(id)?.acks.insert(ack);
         events.push(event);
     }
+    if matches!(command, SteerVerb::Abort | SteerVerb::RollBack) {
+        super::healing::note_refusal(cluster, context, id);
+    }
     Ok(end_when_idle(cluster, context, id, events))
 }
 
@@ -392,11 +395,13 @@ pub(super) fn complete(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId
             )));
         }
     }
-    let event = AuditEvent::RolloutCompleted { actions: actions.len(), data_loss: !rollout.data_loss.is_empty() };
+    let event = AuditEvent::RolloutCompleted { actions: actions.len(), data_loss: rollout.data_loss.is_certain() };
     let transition = if rollout.data_loss.is_empty() {
         (RolloutVerb::Succeed, PlanVerb::Succeed, event)
-    } else {
+    } else if rollout.data_loss.is_certain() {
         (RolloutVerb::CompleteWithDataLoss, PlanVerb::CompleteWithDataLoss, event)
+    } else {
+        (RolloutVerb::CompleteWithPossibleLoss, PlanVerb::CompleteWithPossibleLoss, event)
     };
     let audit = finish_rollout(cluster, context, id, transition);
     Ok(rollout_outcome(cluster, id, audit))

@@ -58,7 +58,10 @@ pub enum AuditEvent {
     PlanExpired { cluster: ClusterName, plan: PlanId },
     PlanObsolete { plan: PlanId },
     PlanPreempted { plan: PlanId },
-    FailoverApproved,
+    LeaderApproved,
+    ProblemBegan { finding: String },
+    ProblemChanged,
+    ProblemEnded { finding: String },
     RollContinued { reviewed: PlanId },
     ApprovalsCarriedOver { reviewed: PlanId },
     RequestFulfilled,
@@ -132,6 +135,7 @@ impl AuditEvent {
                 | Self::RolloutWaiting { .. }
                 | Self::OverlapEnded { .. }
                 | Self::RequestFulfilled
+                | Self::ProblemChanged
         )
     }
 

@@ -188,6 +188,7 @@ fn assert_record(cluster: &Cluster, id: &PlanId, record: &PlanRecord) {
         PlanState::Running
             | PlanState::Succeeded
             | PlanState::CompletedWithDataLoss
+            | PlanState::CompletedWithPossibleLoss
             | PlanState::Aborted
             | PlanState::RolledBack
     );

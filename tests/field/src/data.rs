@@ -58,7 +58,8 @@ pub fn read_all(
     Ok(())
 }
 
-fn pipeline(deployment: &Deployment, host: Host, commands: &[String]) -> Result<Vec<Json>> {
+/// Sends commands whose words are separated by spaces to a primary or a replica. Fails on an error reply.
+pub fn pipeline(deployment: &Deployment, host: Host, commands: &[String]) -> Result<Vec<Json>> {
     let mut connection = deployment.connect(host)?;
     connection.call(&["READONLY"])?;
     let words: Vec<Vec<_>> = commands.iter().map(|command| command.split(' ').collect()).collect();

@@ -150,6 +150,18 @@ impl Deployment {
         Ok(())
     }
 
+    /// Moves the files of a stopped server to a new host, and returns that host.
+    pub fn relocate(&mut self, old: Host) -> Result<Host> {
+        let new = self.allocate_host();
+        ensure!(new < Host::APPLICATIONS, "the network has no address left for {old}");
+        self.network.add_host(new)?;
+        fs::rename(old.to_string(), new.to_string())?;
+        let mut settings = self.initial_settings.remove(&old).with_context(|| format!("{old} has no server"))?;
+        settings.insert("dir".to_owned(), fs::canonicalize(new.to_string())?.display().to_string());
+        self.initial_settings.insert(new, settings);
+        Ok(new)
+    }
+
     fn read_settings(&self, host: Host) -> Result<BTreeMap<String, String>> {
         let words = self.call(host, "CONFIG GET *")?.array();
         let pairs = words.as_chunks().0.iter().map(|[name, value]| (name.clone().text(), value.clone().text()));
@@ -181,6 +193,9 @@ impl Deployment {
         let site = &self.site;
         let mut lines = vec!["cluster-enabled yes".to_owned(), "protected-mode no".to_owned()];
         lines.extend(site.protection.settings(site.server, PORT)?);
+        if site.is_append_only {
+            lines.push("appendonly yes".to_owned());
+        }
         if site.min_replicas_to_write > 0 {
             lines.push(format!("min-replicas-to-write {}", site.min_replicas_to_write));
         }

@@ -48,6 +48,7 @@ pub struct Site {
     /// The delay that the network adds between any two hosts.
     pub round_trip: Duration,
     pub has_slow_sync: bool,
+    pub is_append_only: bool,
     pub min_replicas_to_write: usize,
     /// The `maxmemory-policy`, if the servers have a `maxmemory`.
     pub memory_policy: Option<&'static str>,
@@ -269,6 +270,7 @@ impl Site {
             protection: pick(random, &[Protection::Open, Protection::Password, Protection::AclUser, Protection::Tls]),
             round_trip: Duration::from_micros(pick(random, &[200, 1000, 2000])),
             has_slow_sync: random.random_ratio(1, 5),
+            is_append_only: false,
             min_replicas_to_write: usize::from(random.random_ratio(1, 5) && replicas > 0),
             memory_policy: None,
         }

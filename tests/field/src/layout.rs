@@ -101,7 +101,8 @@ fn read_view(deployment: &Deployment, viewer: Host, members: &BTreeMap<String, H
     Ok(shards)
 }
 
-fn check_replication(info: &str, (ip, port): &(String, u16)) -> Result<()> {
+/// Checks that the `INFO` of a replica shows a link to the given address.
+pub fn check_replication(info: &str, (ip, port): &(String, u16)) -> Result<()> {
     for (name, expected) in [("master_link_status", "up"), ("master_host", ip), ("master_port", &port.to_string())] {
         let value = find_field(info, name)?;
         ensure!(value == expected, "{name} is {value}");

@@ -44,7 +44,7 @@ impl Report {
         Some(Self { claim, slots, text: text.to_owned() })
     }
 
-    fn is_loss(&self) -> bool {
+    pub fn is_loss(&self) -> bool {
         matches!(self.claim, Claim::Loss | Claim::PossibleLoss)
     }
 }

@@ -37,14 +37,19 @@ pub fn run_script(script: &str) -> Result<()> {
 }
 
 /// Polls until `poll` succeeds, or returns its last error after `timeout`.
-pub fn retry<T>(timeout: Duration, mut poll: impl FnMut() -> Result<T>) -> Result<T> {
+pub fn retry<T>(timeout: Duration, poll: impl FnMut() -> Result<T>) -> Result<T> {
+    retry_every(POLL_INTERVAL, timeout, poll)
+}
+
+/// Like [`retry`], with a pause of `interval` between the polls.
+pub fn retry_every<T>(interval: Duration, timeout: Duration, mut poll: impl FnMut() -> Result<T>) -> Result<T> {
     let started = Instant::now();
     loop {
         let result = poll();
         if result.is_ok() || started.elapsed() > timeout {
             return result.with_context(|| format!("gave up after {timeout:?}"));
         }
-        thread::sleep(POLL_INTERVAL);
+        thread::sleep(interval);
     }
 }
 

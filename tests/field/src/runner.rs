@@ -97,6 +97,9 @@ fn isolate(args: &Args, seed: u64) -> Result<Command> {
         command.args(["--repair", tool.get_name()]);
     }
     command.args(args.interrupt.then_some("--interrupt"));
+    if args.unattended {
+        command.args(["--unattended", "--minutes", &args.minutes.to_string()]);
+    }
     if !args.faults.is_empty() {
         command.args(["--faults", &join_names(&args.faults)]);
     }

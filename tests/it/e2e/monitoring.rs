@@ -110,15 +110,26 @@ async fn new_leader_delivers_what_the_killed_leader_could_not() {
     }
 
     let leader = group.leader().await;
-    let accepted = accept_until(&mut receiver, "rollout.finished").await;
+    let accepted = accept_until(&mut receiver, "request.finished").await;
     let [(review_id, review), (finished_id, finished)] = &accepted[..] else { panic!("{accepted:?}") };
     assert_eq!((review_id.as_str(), review), (pending.header("webhook-id"), &payload(&pending)));
     assert_ne!(review_id, finished_id);
     let id = plan["id"].as_str().unwrap();
     let url = format!("https://console.example/ui/clusters/default/plans/{id}");
     assert_eq!(review["type"], "plan.awaiting_review");
-    assert_eq!(review["text"], format!("Plan {id} in cluster default by admin awaits review (4096 slots)\n{url}"));
-    assert_eq!((&finished["data"]["state"], &finished["data"]["url"]), (&json!("succeeded"), &json!(url)));
+    for message in [review, finished] {
+        // The last command of the rollout is the executor's, but the message names the author.
+        assert_eq!((&message["data"]["title"], &message["data"]["author"]), (&plan["title"], &json!("admin")));
+        let text = message["text"].as_str().unwrap();
+        assert!(text.contains(plan["title"].as_str().unwrap()) && text.ends_with(&url), "{text}");
+    }
+    assert_eq!((&finished["data"]["state"], &finished["data"]["url"]), (&json!("done"), &json!(url)));
+    let silent = format!("member {} at ", killed + 1);
+    eventually("the status names the dead member", || async {
+        let status = group.members[leader].get("/v1/status").await.expect(200);
+        matches!(&status["warnings"].as_array().unwrap()[..], [only] if only.as_str().unwrap().starts_with(&silent))
+    })
+    .await;
 
     for member in group.members.iter().filter(|member| member.is_running()) {
         assert_logged_states(member, "plan state changed", &["proposed", "approved", "running", "succeeded"]).await;
@@ -157,7 +168,7 @@ async fn blocked_rollout_is_reported_and_a_restart_repeats_no_history() {
         let (verb, body) = if fails { ("failed", json!({"error": "<!channel>"})) } else { ("done", json!({})) };
         member.post(&format!("{action}/{verb}"), body).await.expect(200);
     }
-    let (_, blocked) = accept_until(&mut receiver, "rollout.blocked").await.pop().unwrap();
+    let (_, blocked) = accept_until(&mut receiver, "request.blocked").await.pop().unwrap();
     assert!(blocked["data"]["cause"]["message"].as_str().unwrap().contains("<!channel>"), "{blocked}");
     assert!(blocked["text"].as_str().unwrap().contains("&lt;!channel&gt;"), "{blocked}");
     assert_metric(&member, r#"rollouts{cluster="default",state="blocked"}"#, 1).await;
@@ -168,7 +179,7 @@ async fn blocked_rollout_is_reported_and_a_restart_repeats_no_history() {
     member.start();
     member.ready().await;
     member.post(&format!("{path}/abort"), json!({})).await.expect(200);
-    let accepted = accept_until(&mut receiver, "rollout.finished").await;
+    let accepted = accept_until(&mut receiver, "request.finished").await;
     assert!(accepted.iter().all(|(_, body)| body["type"] != "plan.awaiting_review"), "{accepted:?}");
     assert_logged_states(&member, "rollout state changed", &["running", "blocked", "aborted"]).await;
 }
@@ -185,7 +196,7 @@ async fn notification_is_dropped_after_the_retry_period() {
 
     let mut receiver = MockServer::at(&address).await;
     approve_and_start(&member, &member, &plan).await;
-    assert_eq!(accept_until(&mut receiver, "rollout.finished").await.len(), 1);
+    assert_eq!(accept_until(&mut receiver, "request.finished").await.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -196,7 +207,7 @@ async fn first_webhook_skips_earlier_transitions() {
     let member = Member::serve(&data, &[], webhook_env(dir.path(), &receiver.address));
     member.ready().await;
     approve_and_start(&member, &member, &plan).await;
-    assert_eq!(accept_until(&mut receiver, "rollout.finished").await.len(), 1);
+    assert_eq!(accept_until(&mut receiver, "request.finished").await.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -182,7 +182,7 @@ fn moves_of_one_rollout_share_a_number_and_an_overlap() {
 #[test]
 fn failover_ends_only_the_overlaps_of_the_lost_node() {
     let mut controller = Controller::new(&[
-        "create main approvals=0 overlap=60000 probe=tcp failover=automatic",
+        "create main approvals=0 overlap=60000 probe=tcp healing=automatic",
         "change main import a=0-15 b=16-31 c=32-16383 d=",
         "plan main p-1 a>d:0-7 b>d:16-23 c>a:32-39",
         "start main p-1",

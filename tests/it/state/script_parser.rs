@@ -283,9 +283,9 @@ fn policy(words: &Words<'_>, base: &Policy) -> Policy {
         tokens_may_approve: base.tokens_may_approve,
         ttl_ms: words.get("ttl").map_or(base.ttl_ms, |seconds: u64| seconds * 1000),
         auto_approve_max_slots: words.get("auto").or(base.auto_approve_max_slots),
+        healing: words.get("healing").map_or(base.healing, variant),
         health: HealthPolicy {
             probe: words.get("probe").map_or(base.health.probe, variant),
-            failover: words.get("failover").map_or(base.health.failover, variant),
             flush_on_return: words.get("flush").unwrap_or(base.health.flush_on_return),
             ..base.health.clone()
         },

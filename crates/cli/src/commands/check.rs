@@ -197,8 +197,8 @@ impl Health {
         }
         text += &self.problems(settings);
         for warning in warnings {
-            let message = settings.describe(&escape(&warning.message));
-            let _ = writeln!(text, "warn  {}: {message}", warning.code);
+            let line = format!("warn  {}: {}", warning.code, escape(&warning.message));
+            text += &Report::entry(&line, warning.remedy(), settings).render(settings);
         }
         settings.output.text(text.trim_end())
     }

@@ -39,6 +39,9 @@ pub fn run(settings: &Settings) -> Result<(), CliError> {
     if !status.ready {
         text += "warning: no contact with a leader; the following local state may be stale\n";
     }
+    for warning in &status.warnings {
+        let _ = writeln!(text, "warning: {}", escape(warning));
+    }
     text += &cluster::list(&clusters, &status, &cluster::name_servers(&api, &clusters, settings));
     settings.output.text(&text)
 }

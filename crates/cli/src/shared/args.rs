@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use slotkeeper_core::domain::{DriverKind, FailoverMode, Invalid, Limits, Pace, ProbeKind, SlotRange, Window};
+use slotkeeper_core::domain::{DriverKind, HealingMode, Invalid, Limits, Pace, ProbeKind, SlotRange, Window};
 use slotkeeper_core::wire::{HealthPolicyPatch, LimitsPatch, PolicyPatch, ShardRef, SlotMoveRequest, Text};
 
 use crate::error::CliError;
@@ -60,6 +60,9 @@ pub struct PolicyArgs {
     /// review with the others); none disables this
     #[arg(long, value_name = "N|none", value_parser = number_or_none)]
     pub auto_approve_max_slots: Option<Bound>,
+    /// What the leader does about a problem: report, propose (a plan for review) or automatic
+    #[arg(long, value_name = "MODE", value_parser = variant::<HealingMode>)]
+    pub healing: Option<HealingMode>,
     /// Whether clients hash only the part of a key between { and } (drivers cache and none); a change
     /// moves keys to other slots
     #[arg(long, value_name = "BOOL")]
@@ -104,9 +107,6 @@ pub struct HealthArgs {
     /// How long an unhealthy node must pass every probe; doubles with each repeated outage
     #[arg(long = "probe-recovery", value_name = "DURATION", value_parser = duration_ms)]
     pub recovery_ms: Option<u64>,
-    /// Response to an unhealthy primary: report, propose or automatic
-    #[arg(long, value_name = "MODE", value_parser = variant::<FailoverMode>)]
-    pub failover: Option<FailoverMode>,
     /// Suspend failover while more than this share of the nodes fail at once
     #[arg(long, value_name = "N")]
     pub max_ejected_percent: Option<u8>,
@@ -124,7 +124,6 @@ impl HealthArgs {
             timeout_ms: self.timeout_ms,
             failures: None,
             recovery_ms: self.recovery_ms,
-            failover: self.failover,
             max_ejected_percent: self.max_ejected_percent,
             flush_on_return: self.flush_on_return,
         };
@@ -173,6 +172,7 @@ impl PolicyArgs {
             max_node_latency_ms: self.max_node_latency.map(|bound| bound.0),
             max_target_memory_percent: self.max_target_memory_percent.map(|bound| bound.0),
             max_replica_lag_bytes: self.max_replica_lag_bytes.map(|bound| bound.0),
+            healing: self.healing,
             health: self.health.patch(),
             hash_tags: self.hash_tags,
             plain_keys: self.plain_keys,

@@ -51,6 +51,9 @@ pub struct ClusterView {
     /// Results of the health checks, if the cluster has probes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<ClusterHealthView>,
+    /// The problems that have lasted for at least 30 s, oldest first. The webhook announces each.
+    #[serde(default)]
+    pub problems: Vec<super::FindingView>,
     /// Each maintenance that has not ended.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub maintenance: Vec<MaintenanceView>,

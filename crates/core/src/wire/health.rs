@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::Timestamp;
 #[cfg(feature = "openapi")]
 use super::schema;
-use crate::domain::{FailoverMode, HealthPolicy, HealthStatus, ProbeKind};
+use crate::domain::{HealthPolicy, HealthStatus, ProbeKind};
 
 /// Health check and failover settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,9 +33,6 @@ pub struct HealthPolicyBody {
     #[serde(rename = "recovery", with = "crate::wire::duration")]
     #[cfg_attr(feature = "openapi", schema(value_type = schema::DurationText))]
     pub recovery_ms: u64,
-    /// What the leader does when a primary is unhealthy.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Failover))]
-    pub failover: FailoverMode,
     /// Failover is suspended while more than this percentage of the nodes fail at once. One such node does not
     /// suspend failover, unless it is the only node.
     #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 99))]
@@ -78,10 +75,6 @@ pub struct HealthPolicyPatch {
     #[serde(rename = "recovery", with = "crate::wire::duration::option")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::DurationText>))]
     pub recovery_ms: Option<u64>,
-    /// What the leader does when a primary is unhealthy.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Failover>))]
-    pub failover: Option<FailoverMode>,
     /// Failover is suspended while more than this percentage of the nodes fail at once. One such node does not
     /// suspend failover, unless it is the only node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -130,7 +123,6 @@ impl HealthPolicyPatch {
             timeout_ms: self.timeout_ms.unwrap_or(base.timeout_ms),
             failures: self.failures.unwrap_or(base.failures),
             recovery_ms: self.recovery_ms.unwrap_or(base.recovery_ms),
-            failover: self.failover.unwrap_or(base.failover),
             max_ejected_percent: self.max_ejected_percent.unwrap_or(base.max_ejected_percent),
             flush_on_return: self.flush_on_return.unwrap_or(base.flush_on_return),
         }
@@ -146,7 +138,6 @@ impl From<HealthPolicy> for HealthPolicyBody {
             timeout_ms: policy.timeout_ms,
             failures: policy.failures,
             recovery_ms: policy.recovery_ms,
-            failover: policy.failover,
             max_ejected_percent: policy.max_ejected_percent,
             flush_on_return: policy.flush_on_return,
         }

@@ -146,6 +146,10 @@ pub struct StatusView {
     /// member cannot reach a leader.
     #[serde(default)]
     pub nodes: Vec<DriftSummary>,
+    /// The members that do not reply to the leader, and this member's certificates that expire within 14 days. The
+    /// wording may change between versions.
+    #[serde(default)]
+    pub warnings: Vec<String>,
 }
 
 /// A summary of a cluster's drift.

@@ -7,7 +7,7 @@ use super::problem::FieldError;
 #[cfg(feature = "openapi")]
 use super::schema;
 use super::{HealthPolicyBody, HealthPolicyPatch};
-use crate::domain::{BackoffLimits, Limits, Pace, Policy, Window, double_option};
+use crate::domain::{BackoffLimits, HealingMode, Limits, Pace, Policy, Window, double_option};
 
 /// The review policy and rollout limits of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,6 +46,9 @@ pub struct PolicyBody {
     /// Moves wait while a replica of their source or target is disconnected or lags its primary by more than this many
     /// bytes. `null` disables the limit.
     pub max_replica_lag_bytes: Option<u64>,
+    /// What the leader does about a problem.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::Healing))]
+    pub healing: HealingMode,
     /// Health checks and failover.
     pub health: HealthPolicyBody,
     /// Whether clients hash only the part of a key between `{` and `}`. Only a `cache` cluster can turn this off. A
@@ -153,6 +156,10 @@ pub struct PolicyPatch {
     #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub max_replica_lag_bytes: Option<Option<u64>>,
+    /// What the leader does about a problem. The default is `propose` with the `redis` driver, and otherwise `report`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Healing>))]
+    pub healing: Option<HealingMode>,
     /// Health checks and failover.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthPolicyPatch>,
@@ -232,6 +239,7 @@ impl PolicyPatch {
                 target_memory_percent: self.max_target_memory_percent.unwrap_or(base.backoff.target_memory_percent),
                 replica_lag_bytes: self.max_replica_lag_bytes.unwrap_or(base.backoff.replica_lag_bytes),
             },
+            healing: self.healing.unwrap_or(base.healing),
             health: self.health.clone().unwrap_or_default().apply(base.health.clone()),
             hash_tags: self.hash_tags.unwrap_or(base.hash_tags),
             plain_keys: self.plain_keys.unwrap_or(base.plain_keys),
@@ -255,6 +263,7 @@ impl From<&Policy> for PolicyBody {
             max_node_latency_ms: policy.backoff.node_latency_ms,
             max_target_memory_percent: policy.backoff.target_memory_percent,
             max_replica_lag_bytes: policy.backoff.replica_lag_bytes,
+            healing: policy.healing,
             health: policy.health.clone().into(),
             hash_tags: policy.hash_tags,
             plain_keys: policy.plain_keys,

@@ -9,8 +9,8 @@ use crate::domain::{Address, ClusterName, PlanId, Remedy, RemedyStep, RolloutSta
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RemedyView {
-    /// `wait`, `repair`, `cover`, `collect-keys`, `forget`, `give-up`, `adopt`, `remove`, `rebalance`,
-    /// `balance-primaries` or `outside`. Later releases may add kinds.
+    /// `wait`, `repair`, `cover`, `collect-keys`, `forget`, `give-up`, `replace`, `add-replica`, `adopt`, `remove`,
+    /// `rebalance`, `balance-primaries` or `outside`. Later releases may add kinds.
     pub kind: String,
     /// What the operator can do, in words. The wording may change between versions.
     pub hint: String,
@@ -27,8 +27,8 @@ pub struct RemedyView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RemedyChoice {
-    /// `repair`, `discard-stray-keys`, `give-up`, `adopt`, `remove`, `set-address`, `rebalance` or
-    /// `balance-primaries`. Later releases may add kinds.
+    /// `repair`, `discard-stray-keys`, `give-up`, `replace`, `add-replica`, `adopt`, `remove`, `set-address`,
+    /// `rebalance` or `balance-primaries`. Later releases may add kinds.
     pub kind: String,
     /// The requests to send, in order. After an abort, wait until the rollout has ended. A plan that a request proposes
     /// must be approved and run before the next request.
@@ -43,7 +43,7 @@ pub struct RemedyRequest {
     pub method: String,
     /// The path, beginning with `/v1`.
     pub path: String,
-    /// The JSON body, if the request has one.
+    /// The JSON body, if the request has one. Replace each `HOST:PORT` in it with the address of an empty server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub body: Option<Value>,
 }
@@ -92,7 +92,9 @@ const fn classify(remedy: &Remedy) -> &'static str {
         Remedy::GiveUp { .. } => "give-up",
         Remedy::Import(_) => "adopt",
         Remedy::Remove(_) => "remove",
-        Remedy::Rebalance => "rebalance",
+        Remedy::Replace(_) => "replace",
+        Remedy::AddReplicas(_) => "add-replica",
+        Remedy::Rebalance | Remedy::RebalanceMemory => "rebalance",
         Remedy::BalancePrimaries => "balance-primaries",
         _ => "outside",
     }
@@ -110,7 +112,15 @@ fn build_request(step: &RemedyStep, base: &str) -> Option<(&'static str, RemedyR
         RemedyStep::DiscardStrayKeys => {
             propose("discard-stray-keys", json!({"repair": true, "discard_stray_keys": true}))
         }
-        RemedyStep::GiveUp { lost } => propose("give-up", json!({"repair": true, "lost": true, "drain": lost})),
+        RemedyStep::GiveUp { lost } => {
+            let drain: Vec<String> = lost.iter().map(ToString::to_string).collect();
+            propose("give-up", json!({"repair": true, "lost": true, "drain": drain}))
+        }
+        RemedyStep::Replace { lost } => {
+            propose("replace", json!({"add": list_new_replicas(lost), "lost": true, "drain": lost}))
+        }
+        RemedyStep::AddReplicas { primaries } => propose("add-replica", json!({"add": list_new_replicas(primaries)})),
+        RemedyStep::RebalanceMemory => propose("rebalance", json!({"rebalance": {"by": "memory"}})),
         RemedyStep::Import { seed } => {
             ("adopt", "POST", format!("{base}/adopt"), Some(json!({"seed": seed, "replace": true})))
         }
@@ -125,6 +135,11 @@ fn build_request(step: &RemedyStep, base: &str) -> Option<(&'static str, RemedyR
         | RemedyStep::ProposeRest { .. } => return None,
     };
     Some((kind, RemedyRequest { method: method.to_owned(), path, body }))
+}
+
+/// Returns the entries of `add` that give the shard of each of `members` a new replica.
+fn list_new_replicas(members: &[Address]) -> Vec<Value> {
+    members.iter().map(|member| json!({"address": "HOST:PORT", "replica_of": member})).collect()
 }
 
 /// Reads the remedy of a newer release as `None`, so that the client shows the text of the hint.

@@ -220,12 +220,12 @@ pub enum Probe {
     Auto,
 }
 
-/// What the leader does when a primary fails: `report` only records the failure, `propose` also proposes a
-/// failover plan, and `automatic` also executes that plan.
+/// What the leader does about a problem: `report` only announces it, `propose` also proposes a plan that starts on
+/// approval, and `automatic` also approves that plan, unless it needs the decision of a person.
 #[derive(ToSchema)]
 #[schema(rename_all = "snake_case")]
-#[expect(missing_docs, reason = "see `domain::FailoverMode`")]
-pub enum Failover {
+#[expect(missing_docs, reason = "see `domain::HealingMode`")]
+pub enum Healing {
     Report,
     Propose,
     Automatic,

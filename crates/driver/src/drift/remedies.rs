@@ -1,6 +1,6 @@
 //! Chooses the remedies that depend on more than one finding.
 
-use slotkeeper_core::domain::{Address, Condition, Drift, FindingCode, NodeId, Remedy, SlotSet, Until};
+use slotkeeper_core::domain::{Address, Condition, Drift, FindingCode, NodeId, NodeState, Remedy, SlotSet, Until};
 
 use super::index::SurveyIndex;
 use super::{ExpectedChanges, find_replaced_nodes};
@@ -51,6 +51,9 @@ pub(super) fn order(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges,
     let have_others_moved = found.iter().any(|drift| drift.code() == FindingCode::StaleAddress);
     let has_replaced_node = addresses.iter().any(Address::is_placeholder)
         || find_replaced_nodes(index.survey).iter().any(|node| index.shard_of(node).is_none());
+    // A node that another has replaced is marked as lost already, and no command can name it by its address.
+    addresses.retain(|address| !address.is_former());
+    let are_replicas = down.iter().all(|node| is_needed_replica(index, node));
     for Drift { remedy, .. } in found {
         if remedy.is_repair() && lacks_primary {
             *remedy = Remedy::GiveUp { nodes: Vec::new(), may_have_moved: false, may_have_successor: false };
@@ -64,5 +67,18 @@ pub(super) fn order(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges,
         {
             remedy.clone_from(import);
         }
+        // To only remove a dead replica would end the finding, and leave its shard with one copy less.
+        if let Remedy::GiveUp { nodes, may_have_moved: false, may_have_successor: false } = remedy
+            && are_replicas
+            && !nodes.is_empty()
+        {
+            *remedy = Remedy::Replace(std::mem::take(nodes));
+        }
     }
+}
+
+/// Returns whether `node` is an active replica of a shard that has slots.
+fn is_needed_replica(index: &SurveyIndex<'_>, node: &NodeId) -> bool {
+    let mut owners = index.topology.shards.iter().filter(|shard| index.topology.table.count_of(&shard.id) > 0);
+    owners.any(|shard| shard.replicas.iter().any(|replica| replica.id == *node && replica.state == NodeState::Active))
 }

@@ -349,9 +349,12 @@ pub(crate) fn find_imbalance(body: &PlanBody) -> Option<Finding> {
 }
 
 fn off_balance(review: &ReviewInput<'_>) -> Option<Finding> {
+    // A plan that moves no slot neither causes an imbalance nor claims to end one.
+    if review.body.moved_slots().is_empty() {
+        return None;
+    }
     if review.goal == Goal::EXACT_BALANCE && !review.reverts {
-        let is_switchover = review.body.actions.iter().all(|action| matches!(action.kind, ActionKind::Promote { .. }));
-        return if is_switchover || review.body.is_repair() { None } else { find_imbalance(review.body) };
+        return find_imbalance(review.body);
     }
     let slots = review.body.summary.worst_after;
     let by_goal = matches!(review.goal, Goal::Balance { .. } | Goal::BalanceLoad { .. });

@@ -4,12 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Check, Condition, Durability, Exposure, Finding, Name, Node, NodeFacts, NodeId, NodeState, Topology, TopologyShard,
+    Check, Condition, Durability, Exposure, Finding, MemoryUsage, Name, Node, NodeFacts, NodeId, NodeState, ShardId,
+    ShardState, Topology, TopologyShard,
 };
 
 use super::if_any;
-use super::preflight::{LAG_MAX_BYTES, find_lockout, unknown_facts};
+use super::preflight::{LAG_MAX_BYTES, find_lockout, list_slot_loss_nodes, unknown_facts};
 use crate::{Facts, Roles};
+
+/// A rebalance by memory helps only if every shard could still grow by one part in this many afterwards.
+const HEADROOM_DIVISOR: u64 = 10;
 
 /// Returns a warning for each risk of the shards that own slots. `reserved` has the nodes in maintenance.
 #[must_use]
@@ -21,10 +25,15 @@ pub fn standing_warnings(topology: &Topology, facts: &Facts, reserved: &BTreeSet
     let replicas = topology.shards.iter().flat_map(|shard| &shard.replicas).filter_map(available);
     let in_maintenance = topology.nodes().filter(|node| reserved.contains(&node.id));
 
-    let layout: Vec<ShardLayout<'_>> = shards.iter().map(|shard| ShardLayout::of(shard)).collect();
+    let mut layout: Vec<ShardLayout<'_>> = shards.iter().map(|shard| ShardLayout::of(shard)).collect();
+    for shard in &mut layout {
+        // A dead replica cannot take over. One in maintenance has its own warning.
+        let primary = shard.primary;
+        shard.copies.retain(|id| *id == primary || reserved.contains(*id) || !is_down(nodes, id));
+    }
     let by_id = topology.nodes().map(|node| (&node.id, node)).collect();
     let rules = RiskRules::new(&by_id, nodes, &layout);
-    let mut findings = Vec::new();
+    let mut findings = Vec::from_iter(find_full_shards(topology, nodes).into_values());
     for risk in ShardRisk::ALL {
         let affected: Vec<_> = layout.iter().filter(|shard| rules.reports(risk, shard)).collect();
         findings.extend(rules.describe(risk, &affected, false));
@@ -33,8 +42,63 @@ pub fn standing_warnings(topology: &Topology, facts: &Facts, reserved: &BTreeSet
     findings.extend(shards.iter().filter_map(|shard| unknown_replica(shard, nodes)));
     findings.extend(if_any(in_maintenance.map(ToString::to_string), Finding::InMaintenance));
     findings.extend(replicas.filter_map(lag));
+    findings.extend(if_any(list_slot_loss_nodes(facts), |nodes| Finding::SlotLossBug { nodes, returning: Vec::new() }));
     findings.extend(unknown_facts(nodes));
     Check::list(&findings)
+}
+
+fn is_down(nodes: &BTreeMap<NodeId, NodeFacts>, id: &NodeId) -> bool {
+    nodes.get(id).is_some_and(|node| node.outage().is_some())
+}
+
+/// Returns a finding for each shard whose primary will soon refuse writes for lack of memory.
+#[must_use]
+pub fn find_full_shards(topology: &Topology, nodes: &BTreeMap<NodeId, NodeFacts>) -> BTreeMap<ShardId, Finding> {
+    let mut findings = BTreeMap::new();
+    for shard in &topology.shards {
+        let Some(node) = nodes.get(&shard.primary.id) else { continue };
+        let Some(memory) = &node.memory else { continue };
+        let is_full = memory.is_nearly_full_at(memory.counted_bytes(), node.keys.unwrap_or(0));
+        if !is_full || topology.table.count_of(&shard.id) == 0 {
+            continue;
+        }
+        let usage = MemoryUsage {
+            node: shard.primary.to_string(),
+            bytes: memory.counted_bytes(),
+            capacity_bytes: memory.capacity_bytes(),
+            is_host_memory: memory.max_bytes == 0,
+        };
+        let can_rebalance = has_room_after_rebalance(topology, nodes).unwrap_or(false);
+        findings.insert(shard.id.clone(), Finding::NearlyFull { usage, can_rebalance });
+    }
+    findings
+}
+
+/// Returns whether every shard has room once it holds its weighted share of the data, or `None` if that is unknown.
+fn has_room_after_rebalance(topology: &Topology, nodes: &BTreeMap<NodeId, NodeFacts>) -> Option<bool> {
+    let mut total_bytes = 0_u128;
+    let mut total_weight = 0_u128;
+    let mut receivers = Vec::new();
+    for shard in &topology.shards {
+        let node = nodes.get(&shard.primary.id)?;
+        let memory = node.memory.as_ref()?;
+        if topology.table.count_of(&shard.id) > 0 {
+            total_bytes += u128::from(memory.data_bytes);
+        }
+        if shard.state == ShardState::Active {
+            total_weight += u128::from(shard.weight.get());
+            receivers.push((shard.weight, memory, node.keys?));
+        }
+    }
+    for (weight, memory, keys) in receivers {
+        let share_bytes = u64::try_from((total_bytes * u128::from(weight.get())).checked_div(total_weight)?).ok()?;
+        let overhead_bytes = memory.counted_bytes().saturating_sub(memory.data_bytes);
+        let bytes = share_bytes.saturating_add(share_bytes / HEADROOM_DIVISOR).saturating_add(overhead_bytes);
+        if memory.is_nearly_full_at(bytes, keys) {
+            return Some(false);
+        }
+    }
+    Some(true)
 }
 
 /// The nodes of a shard that owns slots, now or after a plan.

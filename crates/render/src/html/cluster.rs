@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use askama::Template;
 use slotkeeper_core::domain::{
-    Address, Exposure, Instant, LoadFigures, Node, NodeId, NodeState, Permission, PlanId, PlanState, Remedy,
-    RemedyStep, RequestStatus, RolloutState, ShardId, ShardState, Slot, SlotRange, Topology, TopologyShard,
+    Address, CheckLevel, Exposure, FindingCode, Instant, LoadFigures, Node, NodeId, NodeState, Permission, PlanId,
+    PlanState, Remedy, RemedyStep, RequestStatus, RolloutState, ShardId, ShardState, Slot, SlotRange, Topology,
+    TopologyShard,
 };
 use slotkeeper_core::wire::{
     ClusterHealthView, ClusterView, DriftView, FindingView, KeySlotView, LoadHistoryView, MemberRole, MemberView,
@@ -52,6 +53,11 @@ impl Health {
         self.drift().iter().any(|item| item.condition.is_some())
     }
 
+    /// Returns the warnings of the primaries that will soon refuse writes.
+    fn list_nearly_full(&self) -> impl Iterator<Item = &FindingView> {
+        self.warnings().iter().filter(|warning| warning.code == FindingCode::Memory)
+    }
+
     /// Describes the most urgent problem, if there is one.
     pub(super) fn first_problem(&self) -> Option<&str> {
         let drift = self.drift().first().map(|item| &item.message);
@@ -66,6 +72,7 @@ impl Health {
         match self {
             Self::Unmonitored => "not monitored",
             Self::Unknown(_) => "unknown",
+            Self::Checked(view) if view.drift.is_empty() && self.list_nearly_full().next().is_some() => "at risk",
             Self::Checked(view) if view.drift.is_empty() => "healthy",
             Self::Checked(_) if self.has_unhealthy_node() => "unhealthy",
             Self::Checked(_) => "drift",
@@ -108,6 +115,13 @@ impl ClusterSummary {
         let queue = &self.cluster.queue;
         shown.sort_by_key(|plan| queue.iter().position(|id| *id == plan.id).unwrap_or(queue.len()));
         shown
+    }
+
+    /// Returns the state of the nodes' health. A lasting problem, such as a missing replica, need not show there.
+    fn state(&self) -> &'static str {
+        let state = self.health.state();
+        let has_risk = self.cluster.problems.iter().any(|problem| problem.level == CheckLevel::Warn);
+        if has_risk && state == "healthy" { "at risk" } else { state }
     }
 
     /// Returns the active rollout's state and the URL path of its page.
@@ -188,10 +202,13 @@ impl Overview {
                 (Health::Probed(health), _) if !health.problems.is_empty() => {
                     (format!("Health checks fail in {name}"), health.problems[0].sentence())
                 }
-                _ => continue,
+                _ => match summary.health.list_nearly_full().chain(&summary.cluster.problems).next() {
+                    Some(risk) => (format!("Cluster {name} is at risk"), risk.message.sentence()),
+                    None => continue,
+                },
             };
             let href = format!("/ui/clusters/{name}");
-            items.push(Item { state: summary.health.state(), title, detail, href, created_at: None });
+            items.push(Item { state: summary.state(), title, detail, href, created_at: None });
         }
         for item in &mut items {
             let detail = ShortIds::within([item.detail.as_str()]).shorten(&item.detail);
@@ -321,6 +338,10 @@ impl<'a> ClusterPage<'a> {
             if items.any(|item| item.condition.is_none() && item.nodes.contains(&node.id)) {
                 badges.retain(|badge| *badge != "healthy");
                 badges.push("drift");
+            }
+            if self.summary.health.list_nearly_full().any(|warning| warning.nodes.contains(&node.id)) {
+                badges.retain(|badge| *badge != "healthy");
+                badges.push("nearly-full");
             }
             badges
         };

@@ -26,7 +26,7 @@ pub use pages::{Admin, Audit, Confirm, Diff, ErrorPage, Export, Layout, NewPlan,
 pub use review::{Mode, Review, Reviewer};
 pub use rollout::RolloutPage;
 pub use shards::Shards;
-pub use title::plan_title;
+pub use title::stored_plan_title;
 
 /// The stylesheet of all pages.
 pub const STYLESHEET: &str = include_str!("assets/console.css");

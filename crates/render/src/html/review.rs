@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use askama::Template;
 use slotkeeper_core::domain::{
-    CheckLevel, Ineligibility, Permission, PlanId, PlanState, Rollback, RolloutState, ShardState, Slot, SlotTable,
+    CheckLevel, FindingCode, Ineligibility, Permission, PlanId, PlanState, Rollback, RolloutState, ShardState, Slot,
+    SlotTable,
 };
 use slotkeeper_core::wire::plan::{ActionKindView, MoveView, RebalanceView, ShardChangeView};
 use slotkeeper_core::wire::{ClusterView, FindingView, PlanView, WhoAmI};
@@ -15,7 +16,8 @@ use super::form::{Button, Buttons, ROWS_SHOWN};
 use super::load::meter;
 use super::slot_map::{Cell, SlotMap};
 use super::text::{Markup, Number, ToHtml, Words, code_spans, escape};
-use super::{Form, Shards, plan_title, review_path};
+use super::title::plan_title;
+use super::{Form, Shards, review_path};
 use crate::format::{describe_keys, duration, span};
 
 /// The signed-in user who views a stored plan.
@@ -157,11 +159,26 @@ impl<'a> Review<'a> {
         if self.reviewer().is_some() { code_spans(&text) } else { Markup(escape(text).to_string()) }
     }
 
-    /// Describes the plan's actions other than slot moves, such as promotions and repairs.
-    fn steps(&self) -> BTreeSet<String> {
-        let actions =
-            self.plan.actions.iter().filter(|action| !matches!(action.kind, ActionKindView::MoveSlots { .. }));
-        actions.map(|action| self.shards.action(action)).collect()
+    /// Describes the plan's actions other than slot moves, such as promotions and repairs, in their order.
+    fn steps(&self) -> Vec<String> {
+        let mut seen = BTreeSet::new();
+        let mut steps = Vec::new();
+        for action in &self.plan.actions {
+            if matches!(action.kind, ActionKindView::MoveSlots { .. }) {
+                continue;
+            }
+            // The assignments to one shard have the same description.
+            let step = self.shards.action(action);
+            if seen.insert(step.clone()) {
+                steps.push(step);
+            }
+        }
+        steps
+    }
+
+    /// Returns what a repair has found wrong.
+    fn faults(&self) -> Vec<&FindingView> {
+        self.plan.checks.iter().filter(|check| check.code == FindingCode::Fault).collect()
     }
 
     /// Returns the plan checks that did not pass: first the failures, then the warnings.
@@ -172,7 +189,11 @@ impl<'a> Review<'a> {
     }
 
     fn passed(&self) -> Vec<&FindingView> {
-        self.plan.checks.iter().filter(|check| check.level == CheckLevel::Ok).collect()
+        self.plan
+            .checks
+            .iter()
+            .filter(|check| check.level == CheckLevel::Ok && check.code != FindingCode::Fault)
+            .collect()
     }
 
     fn required_acks(&self) -> Vec<&FindingView> {

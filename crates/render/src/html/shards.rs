@@ -27,6 +27,8 @@ pub struct Shards<'a> {
     selected: Option<&'a str>,
     /// Whether the plan stops the servers that it removes.
     shutdown: bool,
+    /// The nodes whose servers have returned under new IDs.
+    replaced: BTreeSet<&'a NodeId>,
 }
 
 impl<'a> Shards<'a> {
@@ -46,6 +48,8 @@ impl<'a> Shards<'a> {
                 (false, false) => "unchanged",
             };
             shards.classes.insert(shard.id.as_str(), class);
+            let members = shard.nodes.iter().zip(&shard.addresses);
+            shards.replaced.extend(members.filter(|(_, address)| address.is_former()).map(|(node, _)| node));
         }
         shards.with_palette()
     }
@@ -164,6 +168,9 @@ impl<'a> Shards<'a> {
             ActionKindView::Join { node: id, replica_of: None } => format!("Join {} to the cluster", node(id)),
             ActionKindView::Join { node: id, replica_of: Some(shard) } => {
                 format!("Join {} as a replica of {}", node(id), self.name(shard))
+            }
+            ActionKindView::Remove { node: id } if self.replaced.contains(id) => {
+                format!("Make the cluster forget the node ID of {}", node(id))
             }
             ActionKindView::Remove { node: id } if self.shutdown => {
                 format!("Reset {}, remove it from the cluster and stop it", node(id))

@@ -84,8 +84,22 @@ impl Words for str {
             "approved" | "succeeded" | "healthy" | "passed" | "new" | "granted" => "good",
             "proposed" | "running" | "leader" | "moving" | "synchronizing" | "maintenance" | "restoring"
             | "verifying" | "continued" => "info",
-            "warning" | "stale" | "pausing" | "paused" | "aborting" | "rolling_back" | "draining" | "unknown"
-            | "no-replica" | "one-zone" | "requested" | "overdue" | "waiting" => "warn",
+            "warning"
+            | "stale"
+            | "pausing"
+            | "paused"
+            | "aborting"
+            | "rolling_back"
+            | "draining"
+            | "unknown"
+            | "no-replica"
+            | "one-zone"
+            | "requested"
+            | "overdue"
+            | "waiting"
+            | "at risk"
+            | "nearly-full"
+            | "completed_with_possible_loss" => "warn",
             "failed"
             | "action failed"
             | "not fulfilled"

@@ -2,14 +2,31 @@
 
 use std::collections::BTreeMap;
 
-use slotkeeper_core::domain::{NodeId, PlanId, ShardId};
+use slotkeeper_core::domain::{NodeId, Plan, PlanId, ShardId};
 use slotkeeper_core::wire::plan::{ActionKindView, ActionView, IntentView};
 
 use super::text::{Number, Words};
 use crate::format::membership_changes;
+use crate::short_ids::ShortIds;
+
+/// Describes a stored plan in one sentence. Names shards by the address that their primary had at planning time.
+#[must_use]
+pub fn stored_plan_title(plan: &Plan) -> String {
+    let name = |id: &ShardId| match plan.nodes.get(id).and_then(|nodes| nodes.first()) {
+        Some(primary) => primary.address.to_string(),
+        None => ShortIds::of([id.as_str()]).show(id.as_str()).to_owned(),
+    };
+    let node_name = |id: &NodeId| {
+        let node = plan.nodes.values().flatten().find(|node| node.id == *id);
+        node.map_or_else(|| id.to_string(), |node| node.address.to_string())
+    };
+    let others = plan.body.actions.iter().filter(|action| action.kind.ranges().is_empty());
+    let others: Vec<ActionView> = others.map(Into::into).collect();
+    plan_title(&(&plan.intent).into(), plan.reverts.as_ref(), &others, name, node_name)
+}
 
 /// Describes a plan in one sentence. `actions` may leave out those that move or assign slots.
-pub fn plan_title(
+pub(super) fn plan_title(
     intent: &IntentView,
     reverts: Option<&PlanId>,
     actions: &[ActionView],

@@ -11,7 +11,7 @@ use std::fmt::Write as _;
 
 pub use markdown::inline;
 pub use sections::{fails_node_check, next};
-use slotkeeper_core::domain::{CheckLevel, Instant, PlanState, Rollback, WaitKind};
+use slotkeeper_core::domain::{CheckLevel, FindingCode, Instant, PlanState, Rollback, WaitKind};
 use slotkeeper_core::wire::FindingView;
 use slotkeeper_core::wire::plan::PlanView;
 
@@ -196,7 +196,9 @@ impl Screen<'_> {
     fn changes(&self, names: &ShortIds) -> String {
         let plan = self.plan;
         let mut text = String::new();
-        for (label, changes) in [("change", &plan.changes), ("discarded", &plan.discarded)] {
+        let faults = plan.checks.iter().filter(|check| check.code == FindingCode::Fault);
+        let faults: Vec<String> = faults.map(|check| check.message.clone()).collect();
+        for (label, changes) in [("fault", &faults), ("change", &plan.changes), ("discarded", &plan.discarded)] {
             let names = names.for_texts(changes.iter().map(String::as_str));
             let shown = if self.full || self.wide { changes.len() } else { CHANGES_SHOWN };
             for change in changes.iter().take(shown) {
@@ -211,7 +213,8 @@ impl Screen<'_> {
     }
 
     fn shown_checks(&self) -> Vec<&FindingView> {
-        self.plan.checks.iter().filter(|check| self.is_detailed() || check.level != CheckLevel::Ok).collect()
+        let checks = self.plan.checks.iter().filter(|check| check.code != FindingCode::Fault);
+        checks.filter(|check| self.is_detailed() || check.level != CheckLevel::Ok).collect()
     }
 
     /// Says what an abort and a rollback would do. By default, only a plan that cannot be fully undone says so.
@@ -303,7 +306,9 @@ const fn state_style(state: PlanState) -> Style {
     match state {
         PlanState::Approved | PlanState::Succeeded => Style::Good,
         PlanState::Proposed | PlanState::Running => Style::Bold,
-        PlanState::Expired | PlanState::Superseded | PlanState::Withdrawn => Style::Warn,
+        PlanState::Expired | PlanState::Superseded | PlanState::Withdrawn | PlanState::CompletedWithPossibleLoss => {
+            Style::Warn
+        }
         PlanState::Rejected | PlanState::Aborted | PlanState::RolledBack | PlanState::CompletedWithDataLoss => {
             Style::Bad
         }

@@ -475,7 +475,7 @@ pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
                 can_be_reverted(plan).then(|| format!("To undo: slotkeeper{global_flags} plan create --revert {id}"));
             std::iter::once(format!("To continue: slotkeeper{global_flags} plan refresh {id}")).chain(undo).collect()
         }
-        PlanState::Succeeded | PlanState::CompletedWithDataLoss if can_be_reverted(plan) => {
+        state if state.is_complete() && can_be_reverted(plan) => {
             vec![format!("To undo: slotkeeper{global_flags} plan create --revert {id}")]
         }
         _ => Vec::new(),

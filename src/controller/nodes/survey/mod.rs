@@ -63,6 +63,8 @@ pub struct DriftReport {
     pub conditions: BTreeMap<NodeId, Condition>,
     /// The risks that are not failures.
     pub warnings: Vec<Check>,
+    /// The longest `cluster-node-timeout` of the nodes, if any has reported one.
+    pub node_timeout_ms: Option<u64>,
 }
 
 impl Nodes<'_> {
@@ -113,7 +115,8 @@ impl Nodes<'_> {
             let mut warnings = planner::standing_warnings(&topology, &facts, &after.reserved_nodes());
             warnings.extend(holder.map(|holder| Finding::HeldByOther(holder.to_string()).into()));
             warnings.extend(changed.into_iter().map(|change| Finding::LeftoverSetting(change).into()));
-            DriftReport { version, nodes, drift, conditions, warnings }
+            let node_timeout_ms = facts.nodes.values().filter_map(|node| node.node_timeout_ms).max();
+            DriftReport { version, nodes, drift, conditions, warnings, node_timeout_ms }
         });
         Ok(report.await)
     }
@@ -418,10 +421,24 @@ async fn compare_off_thread<T: Send + 'static>(compare: impl FnOnce() -> T + Sen
     off_thread(compare).await.expect("the drift comparison task runs to completion")
 }
 
-/// Returns whether `drift` is what a node in maintenance causes while it stops and returns.
+/// Returns whether `drift` is what a node causes while it is in maintenance or leaves the cluster.
 pub(in crate::controller) fn is_planned_outage(cluster: &Cluster, drift: &Drift) -> bool {
-    matches!(drift.code(), FindingCode::Unreachable | FindingCode::UnhealthyNode | FindingCode::MarkedFailed)
-        && drift.node.as_ref().is_some_and(|node| cluster.may_be_down(node))
+    let Some(node) = &drift.node else { return false };
+    if !matches!(drift.code(), FindingCode::Unreachable | FindingCode::UnhealthyNode | FindingCode::MarkedFailed) {
+        return false;
+    }
+    // The removal may have ended while the nodes were being queried.
+    cluster.may_be_down(node) || !cluster.nodes.contains_key(node) || is_leaving(cluster, node)
+}
+
+/// Returns whether a rollout is removing the node without an obstacle. It then resets the server, and pauses it for a
+/// few seconds so that its clients leave.
+pub(in crate::controller) fn is_leaving(cluster: &Cluster, node: &NodeId) -> bool {
+    let rollout = cluster.active_plan().and_then(|record| record.rollout.as_ref());
+    if rollout.is_none_or(|rollout| rollout.state == RolloutState::Blocked) {
+        return false;
+    }
+    in_flight(cluster).any(|action| matches!(&action.kind, ActionKind::Remove { node: removed } if removed == node))
 }
 
 const fn may_be_gossip_delay(kind: FindingCode) -> bool {

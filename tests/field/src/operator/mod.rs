@@ -30,7 +30,7 @@ use crate::security::{CA_FILE, CERT_FILE, KEY_FILE, SLOTKEEPER_USER};
 
 /// A command or a rollout that takes longer than this hangs.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
-const BINARY_LINK: &str = "./slotkeeper";
+pub const BINARY_LINK: &str = "./slotkeeper";
 const ROLL: [&str; 5] = ["maintenance", "roll", "--yes", "--exec", RESTART_COMMAND];
 
 pub struct Operator {
@@ -198,7 +198,7 @@ pub fn list_credentials(deployment: &Deployment, user: &str) -> Vec<Vec<String>>
 }
 
 /// Runs slotkeeper. Fails unless it exits with 0.
-fn run_once(user: &str, arguments: &[&str], connection: &[String]) -> Result<()> {
+pub fn run_once(user: &str, arguments: &[&str], connection: &[String]) -> Result<()> {
     let status = Run::execute(user, arguments, connection, &Mutex::default())?.status;
     ensure!(status.success(), "`slotkeeper {}` ended with {status}", arguments[0]);
     Ok(())

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use rustix::process::Pid;
 use serde_json::{Value, json};
 use slotkeeper_test_support::TIMEOUT;
@@ -22,15 +22,15 @@ use crate::process::{capture, log, retry};
 use crate::request::{Addition, Drain, Request};
 use crate::security::{CA_FILE, CERT_FILE, KEY_FILE, SLOTKEEPER_USER, write_secret};
 
-const ENDPOINT: &str = "http://127.0.0.1:7373";
+pub const ENDPOINT: &str = "http://127.0.0.1:7373";
 const CLUSTER_NAME: &str = "field";
-const CLUSTER: &str = "/v1/clusters/field";
+pub const CLUSTER: &str = "/v1/clusters/field";
 pub const ADMIN: &str = "admin";
 pub const OPERATOR: &str = "alice";
 pub const APPROVER: &str = "carol";
 const ADMIN_TOKEN: &str = "sk_first_0123456789abcdefghijklmnopqrstuvwxyz";
 const ADMIN_TOKEN_FILE: &str = "admin.token";
-const CONFIG_FILE: &str = "controller.toml";
+pub const CONFIG_FILE: &str = "controller.toml";
 const PASSWORD_FILE: &str = "redis.password";
 const REVIEW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// No request asks for this weight.
@@ -57,10 +57,7 @@ impl Group {
         let mut serve = Command::new(BINARY_LINK);
         serve.args(["serve", "--config", CONFIG_FILE]).stdout(output.try_clone()?).stderr(output);
         let controller = Pid::from_child(&serve.process_group(0).spawn()?);
-        let admin = Caller { name: ADMIN, token: ADMIN_TOKEN.to_owned() };
-        retry(TIMEOUT, || admin.get("/v1/clusters"))?;
-        admin.post("/v1/clusters", &json!({"name": CLUSTER_NAME, "driver": "redis"}))?;
-        admin.post(&format!("{CLUSTER}/adopt"), &json!({"seed": deployment.address(Host::ENTRY)}))?;
+        let admin = adopt(deployment, &[ENDPOINT])?;
         let operators = [admin.create_caller(OPERATOR, "operator")?, admin.create_caller("bob", "operator")?];
         Ok(Self { controller, operators, approver: admin.create_caller(APPROVER, "approver")? })
     }
@@ -211,15 +208,24 @@ impl Group {
 
     fn approve(&self, plan: &Value, expected_acks: &[&str]) -> Result<()> {
         let path = format!("{CLUSTER}/plans/{}", read_text(plan, "id")?);
-        log(capture(self.approver.prepare(&path).args(["--fail-with-body", "-H", "Accept: text/plain"]))?);
+        log(capture(self.approver.prepare(ENDPOINT, &path).args(["--fail-with-body", "-H", "Accept: text/plain"]))?);
         let required = plan["required_acks"].as_array().into_iter().flatten();
         let acks: Vec<_> = required.filter(|name| expected_acks.iter().any(|ack| *name == ack)).collect();
         self.approver.post(&format!("{path}/approvals"), &json!({"digest": plan["digest"], "acks": acks})).map(drop)
     }
 }
 
+/// Waits for a new group whose members listen on `endpoints`, and has it adopt the cluster. Returns its admin.
+pub fn adopt(deployment: &Deployment, endpoints: &'static [&'static str]) -> Result<Caller> {
+    let admin = Caller { name: ADMIN, token: ADMIN_TOKEN.to_owned(), endpoints };
+    retry(TIMEOUT, || admin.get("/v1/clusters"))?;
+    admin.post("/v1/clusters", &json!({"name": CLUSTER_NAME, "driver": "redis"}))?;
+    admin.post(&format!("{CLUSTER}/adopt"), &json!({"seed": deployment.address(Host::ENTRY)}))?;
+    Ok(admin)
+}
+
 /// Returns the one call that asks for `request`, and for its start on approval.
-fn build_call(deployment: &Deployment, request: &Request, style: RestStyle) -> Call {
+pub fn build_call(deployment: &Deployment, request: &Request, style: RestStyle) -> Call {
     let address = |host| deployment.address(host);
     let post = |path: &str, body| Call { method: "POST", path: format!("{CLUSTER}/{path}"), body: Some(body) };
     let describe = |new: &Addition| json!({"address": address(new.host), "replica_of": new.replica_of.map(address)});
@@ -250,10 +256,10 @@ fn build_call(deployment: &Deployment, request: &Request, style: RestStyle) -> C
     call
 }
 
-struct Call {
-    method: &'static str,
-    path: String,
-    body: Option<Value>,
+pub struct Call {
+    pub method: &'static str,
+    pub path: String,
+    pub body: Option<Value>,
 }
 
 impl Response {
@@ -263,13 +269,13 @@ impl Response {
     }
 }
 
-struct Response {
-    status: u16,
-    body: Value,
+pub struct Response {
+    pub status: u16,
+    pub body: Value,
 }
 
 impl Response {
-    fn into_success(self) -> Result<Value> {
+    pub fn into_success(self) -> Result<Value> {
         ensure!((200..300).contains(&self.status), "the call returned {self}");
         Ok(self.body)
     }
@@ -281,9 +287,11 @@ impl fmt::Display for Response {
     }
 }
 
-struct Caller {
+pub struct Caller {
     name: &'static str,
     token: String,
+    /// A call goes to the first of these members that answers.
+    endpoints: &'static [&'static str],
 }
 
 impl Caller {
@@ -389,13 +397,13 @@ impl Caller {
         })
     }
 
-    fn create_caller(&self, name: &'static str, role: &str) -> Result<Self> {
+    pub fn create_caller(&self, name: &'static str, role: &str) -> Result<Self> {
         let token = read_text(&self.post("/v1/tokens", &json!({"name": name, "role": role}))?, "secret")?;
         write_secret(&format!("{name}.token"), &token)?;
-        Ok(Self { name, token })
+        Ok(Self { name, token, endpoints: self.endpoints })
     }
 
-    fn get(&self, path: &str) -> Result<Value> {
+    pub fn get(&self, path: &str) -> Result<Value> {
         self.send(&Call { method: "GET", path: path.to_owned(), body: None })?.into_success()
     }
 
@@ -403,20 +411,27 @@ impl Caller {
         self.send(&Call { method: "POST", path: path.to_owned(), body: Some(body.clone()) })?.into_success()
     }
 
-    fn send(&self, Call { method, path, body }: &Call) -> Result<Response> {
+    pub fn send(&self, Call { method, path, body }: &Call) -> Result<Response> {
         let body = body.as_ref().map(Value::to_string);
         log(format_args!("{}: {method} {path} {}", self.name, body.as_deref().unwrap_or_default()));
-        let mut command = self.prepare(path);
-        command.args(["-X", method, "-w", "\n%{http_code}"]).args(body.iter().flat_map(|body| ["--json", body]));
-        let output = capture(&mut command)?;
+        let mut result = Err(anyhow!("the group has no member"));
+        for endpoint in self.endpoints {
+            let mut command = self.prepare(endpoint, path);
+            command.args(["-X", method, "-w", "\n%{http_code}"]).args(body.iter().flat_map(|body| ["--json", body]));
+            result = capture(&mut command);
+            if result.is_ok() {
+                break;
+            }
+        }
+        let output = result?;
         let (body, status) = output.rsplit_once('\n').context("curl printed no status")?;
         Ok(Response { status: status.parse()?, body: serde_json::from_str(body)? })
     }
 
-    fn prepare(&self, path: &str) -> Command {
+    fn prepare(&self, endpoint: &str, path: &str) -> Command {
         let mut command = Command::new("curl");
         command.args(["-qsS", "--max-time", &REQUEST_TIMEOUT.as_secs().to_string()]);
-        command.args(["--oauth2-bearer", &self.token]).arg(format!("{ENDPOINT}{path}"));
+        command.args(["--oauth2-bearer", &self.token]).arg(format!("{endpoint}{path}"));
         command
     }
 }
@@ -427,7 +442,7 @@ fn has_only_conflicts(rollout: &Value) -> bool {
     reports.all(|report| report["evidence"]["message"].as_str().is_some_and(|text| text.contains("a value on both")))
 }
 
-fn list_reports(rollout: &Value) -> Result<Vec<Report>> {
+pub fn list_reports(rollout: &Value) -> Result<Vec<Report>> {
     let warnings = rollout["warnings"].as_array().into_iter().flatten();
     let mut reports: Vec<_> =
         warnings.filter_map(|warning| Report::from_warning(warning["message"].as_str()?)).collect();
@@ -440,7 +455,7 @@ fn list_reports(rollout: &Value) -> Result<Vec<Report>> {
     Ok(reports)
 }
 
-fn write_config(deployment: &Deployment) -> Result<()> {
+pub fn write_config(deployment: &Deployment) -> Result<()> {
     write_secret(ADMIN_TOKEN_FILE, ADMIN_TOKEN)?;
     let mut lines = vec![
         "data_dir = 'controller'".to_owned(),
@@ -460,6 +475,6 @@ fn write_config(deployment: &Deployment) -> Result<()> {
     Ok(fs::write(CONFIG_FILE, lines.join("\n") + "\n")?)
 }
 
-fn read_text(object: &Value, field: &str) -> Result<String> {
+pub fn read_text(object: &Value, field: &str) -> Result<String> {
     object[field].as_str().map(str::to_owned).with_context(|| format!("the response has no {field}: {object}"))
 }

@@ -334,7 +334,13 @@ impl Scenario {
         assert!(fits, "{} keys are lost in slots {slots:?}", lost.len());
         let was_held_back = matches!(fault.disturbance, Disturbance::CutReplication | Disturbance::FreezeReplica);
         assert!(lost.is_empty() || was_held_back && !fault.on_source, "keys are lost in slots {slots:?}");
-        let expected = if reports.is_empty() || fault.on_source { "succeeded" } else { "completed_with_data_loss" };
+        let expected = if reports.is_empty() || fault.on_source {
+            "succeeded"
+        } else if reports.iter().any(|report| report["evidence"]["code"] == "data-loss") {
+            "completed_with_data_loss"
+        } else {
+            "completed_with_possible_loss"
+        };
         assert_eq!(rollout["state"], expected, "{rollout:#}");
         write_keys(&self.fixture.cluster, lost);
     }

@@ -247,7 +247,10 @@ async fn moving_aborted_slots_needs_an_ack_on_affected_versions() {
     let last_slot = &plan["actions"].as_array().unwrap().last().unwrap()["ranges"][0][0];
     let key =
         (0..1_000_000).map(|number| number.to_string()).find(|key| *last_slot == slot_of(key.as_bytes())).unwrap();
-    assert_eq!(needs_ack(&plan), affected.then_some(false));
+    assert_eq!(needs_ack(&plan), None);
+    let report = fixture.member.get(&format!("{CLUSTER}/drift")).await.expect(200);
+    let mut risks = report["warnings"].as_array().unwrap().iter();
+    assert_eq!(risks.any(|risk| risk["code"] == "slot-loss-bug"), affected);
 
     fixture.approve(&plan).await;
     let path = rollout_path(&plan);

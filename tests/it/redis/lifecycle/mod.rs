@@ -9,6 +9,7 @@ mod credentials;
 mod degraded;
 mod drain;
 mod drift;
+mod healing;
 mod import;
 mod leadership;
 mod load;

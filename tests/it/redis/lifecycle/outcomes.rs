@@ -11,7 +11,7 @@ use crate::redis::server::Options;
 use crate::support::harness::{Member, eventually};
 use crate::support::mock_server::MockServer;
 
-async fn start_with_webhook(dir: &Path, primaries: usize, replicas: usize) -> (Fixture, MockServer) {
+pub(super) async fn start_with_webhook(dir: &Path, primaries: usize, replicas: usize) -> (Fixture, MockServer) {
     let receiver = MockServer::start().await;
     let member = Member::serve(&dir.join("member"), &[], webhook_env(dir, &receiver.address));
     member.ready().await;
@@ -20,13 +20,13 @@ async fn start_with_webhook(dir: &Path, primaries: usize, replicas: usize) -> (F
     (fixture, receiver)
 }
 
-/// Returns the data of the next `rollout.finished` notification.
+/// Returns the data of the next `request.finished` notification.
 async fn accept_result(receiver: &mut MockServer) -> Value {
-    accept_until(receiver, "rollout.finished").await.pop().unwrap().1["data"].take()
+    accept_until(receiver, "request.finished").await.pop().unwrap().1["data"].take()
 }
 
 /// Waits until the request of `plan` has ended or needs a person, and returns its outcome.
-async fn wait_for_outcome(fixture: &Fixture, plan: &Value) -> Value {
+pub(super) async fn wait_for_outcome(fixture: &Fixture, plan: &Value) -> Value {
     let path = format!("{CLUSTER}/plans/{}/outcome?wait=2s", plan["id"].as_str().unwrap());
     eventually("the request is no longer in progress", || async {
         Some(fixture.member.get(&path).await.expect(200)).filter(|outcome| outcome["status"] != "in_progress")
@@ -90,9 +90,9 @@ async fn controller_proposes_the_second_plan_of_a_rejoin() {
     assert_eq!(outcome["status"], "done", "{outcome}");
     assert_eq!((fixture.cluster.view(0).len(), fixture.cluster.primaries().len()), (2, 1));
     assert!(servers.iter().all(|server| server.query(&["DBSIZE"]).number() == 1));
-    for state in ["continued", "succeeded"] {
-        assert_eq!(accept_result(&mut receiver).await["state"], state);
-    }
+    let result = accept_result(&mut receiver).await;
+    assert_eq!((&result["state"], &result["request"]), (&json!("done"), &plan["id"]));
+    assert_eq!(result["plan"], outcome["plan"]["id"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use slotkeeper_client::{ClientError, PlanHandle, Steer};
 use slotkeeper_core::domain::{CauseCode, PlanState, RolloutState};
-use slotkeeper_core::wire::{DataLossView, ReasonRequest, RolloutView, SteerRequest};
+use slotkeeper_core::wire::{ReasonRequest, RolloutView, SteerRequest};
 
 use super::Apply;
 use super::interrupts::Deferral;
@@ -56,7 +56,7 @@ impl Apply<'_> {
         let rollout = if let Some(local) = &self.session.local {
             local.start_executor();
             let rollout = self.follow_locally(local.as_ref(), handle, &deferral, settings)?;
-            if !matches!(rollout.state, RolloutState::Succeeded | RolloutState::CompletedWithDataLoss) {
+            if !rollout.state.is_complete() {
                 leave_servers(local.as_ref(), &rollout, settings);
             }
             rollout
@@ -161,10 +161,8 @@ impl Apply<'_> {
         let message = match rollout.state {
             RolloutState::Succeeded => return Ok(()),
             RolloutState::Aborted | RolloutState::RolledBack => format!("the rollout was {state}"),
-            RolloutState::CompletedWithDataLoss if rollout.data_loss.iter().any(DataLossView::is_shown) => {
-                format!("the rollout {state}")
-            }
-            RolloutState::CompletedWithDataLoss => "the rollout completed, but may have lost data".to_owned(),
+            RolloutState::CompletedWithDataLoss => format!("the rollout {state}"),
+            RolloutState::CompletedWithPossibleLoss => "the rollout completed, but may have lost data".to_owned(),
             _ if self.session.local.is_none() => format!("the rollout is {state}"),
             _ => format!("the rollout is {state}\n  run the same command to continue, abort or roll back"),
         };
@@ -202,8 +200,7 @@ fn format_changes(heading: &str, changes: &[String], settings: &Settings) -> Str
 }
 
 pub(super) const fn has_started(state: PlanState) -> bool {
-    use PlanState::{Aborted, CompletedWithDataLoss, RolledBack, Running, Succeeded};
-    matches!(state, Running | Succeeded | CompletedWithDataLoss | Aborted | RolledBack)
+    state.is_complete() || matches!(state, PlanState::Running | PlanState::Aborted | PlanState::RolledBack)
 }
 
 /// Returns the rollout once it has stopped and has no action in flight, or is stalled. Shows the progress meanwhile.

@@ -305,6 +305,7 @@ fn show(cluster: &ClusterView, settings: &Settings) -> Result<(), CliError> {
             ),
         ),
         ("windows", windows(&limits.windows)),
+        ("healing", policy.healing.as_str().to_owned()),
         ("probes", probes(&policy.health)),
         ("rollout", rollout(cluster).unwrap_or_else(|| "none".to_owned())),
     ];
@@ -320,10 +321,9 @@ fn probes(policy: &HealthPolicyBody) -> String {
     let [interval, timeout, recovery] = [policy.interval_ms, policy.timeout_ms, policy.recovery_ms].map(format_millis);
     format!(
         "{} every {interval}, timeout {timeout}, unhealthy after {}, recovery {recovery}\n\
-         failover {}, at most {}% ejected, flush on return: {}",
+         failover at most {}% ejected, flush on return: {}",
         policy.probe.as_str(),
         plural(policy.failures, "failure"),
-        policy.failover.as_str(),
         policy.max_ejected_percent,
         policy.flush_on_return
     )
@@ -334,8 +334,14 @@ pub fn health_problems(cluster: &ClusterView) -> &[String] {
 }
 
 fn health(cluster: &ClusterView) -> String {
-    let line = |problem: &String| format!("{}: {}\n", cluster.name, escape(problem));
-    health_problems(cluster).iter().map(line).collect()
+    let mut messages: Vec<&String> = health_problems(cluster).iter().collect();
+    // With probes, the lasting problems only repeat the results of the health checks.
+    if cluster.health.is_none() {
+        messages.extend(cluster.problems.iter().map(|problem| &problem.message));
+    }
+    let lines: Vec<String> =
+        messages.iter().map(|message| format!("{}: {}\n", cluster.name, escape(message))).collect();
+    lines.concat()
 }
 
 /// Formats the row of `cluster show` for the settings that only the cluster's driver has.
@@ -406,6 +412,7 @@ mod tests {
 
     fn cluster(name: &str, driver: DriverKind) -> ClusterView {
         ClusterView {
+            problems: Vec::new(),
             maintenance: Vec::new(),
             health: None,
             name: name.parse().unwrap(),

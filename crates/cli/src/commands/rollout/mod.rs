@@ -226,9 +226,11 @@ fn steer_error(error: ClientError, verb: Steer, plan: &PlanId, settings: &Settin
             Some(format!("rollout abort {plan}    # stops the rollback"))
         }
         // A finished rollout can only be undone by a new plan.
-        ("invalid-rollout-state", Steer::RollBack, Some("aborted" | "succeeded" | "completed_with_data_loss")) => {
-            Some(format!("plan create --revert {plan}"))
-        }
+        (
+            "invalid-rollout-state",
+            Steer::RollBack,
+            Some("aborted" | "succeeded" | "completed_with_data_loss" | "completed_with_possible_loss"),
+        ) => Some(format!("plan create --revert {plan}")),
         _ => None,
     })
 }
@@ -441,6 +443,7 @@ fn outcome(state: RolloutState) -> Option<Result<(), CliError>> {
         RolloutState::Aborted
         | RolloutState::RolledBack
         | RolloutState::Blocked
+        | RolloutState::CompletedWithPossibleLoss
         | RolloutState::CompletedWithDataLoss => Some(Err(CliError::Exit(Exit::RolloutStopped, String::new()))),
         RolloutState::Running
         | RolloutState::Pausing

@@ -62,9 +62,19 @@ pub fn all(api: &Api, body: &SteerRequest, settings: &Settings) -> Result<(), Cl
 fn inactive_state(error: &ClientError) -> Option<String> {
     let ClientError::Problem(problem) = error else { return None };
     let state = problem.state.as_deref().filter(|_| problem.code == "invalid-rollout-state")?;
-    ["pausing", "paused", "blocked", "aborting", "succeeded", "completed_with_data_loss", "aborted", "rolled_back"]
-        .contains(&state)
-        .then(|| state.to_owned())
+    [
+        "pausing",
+        "paused",
+        "blocked",
+        "aborting",
+        "succeeded",
+        "completed_with_data_loss",
+        "completed_with_possible_loss",
+        "aborted",
+        "rolled_back",
+    ]
+    .contains(&state)
+    .then(|| state.to_owned())
 }
 
 fn line(outcome: &Outcome) -> String {

@@ -5,7 +5,13 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::domain::{Host, Invalid, Node};
+use crate::domain::{Host, Invalid, Node, is_redis_id};
+
+/// The top-level domain of a placeholder. A name under it never resolves (RFC 6761).
+const PLACEHOLDER_SUFFIX: &str = ".invalid";
+const FORMER_PREFIX: &str = "former.";
+/// A host name cannot contain colons, so the placeholder for an IPv6 address has an `x` for each.
+const FORMER_IPV6_PREFIX: &str = "former-ipv6.";
 
 /// A `host:port` pair. IPv6 hosts are displayed in brackets.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -18,26 +24,55 @@ pub struct Address {
 }
 
 impl Address {
-    /// Returns whether this stands for the unknown address of a node. A name under `.invalid` never resolves (RFC 6761).
+    /// Returns whether this stands for the unknown address of a node.
     #[must_use]
     pub fn is_placeholder(&self) -> bool {
-        self.host.as_str().rsplit('.').next() == Some("invalid")
+        self.host.as_str().ends_with(PLACEHOLDER_SUFFIX)
+    }
+
+    /// Returns whether this is a placeholder from [`Self::to_former`].
+    #[must_use]
+    pub fn is_former(&self) -> bool {
+        find_former_host(&self.host).is_some()
     }
 
     /// Returns the placeholder for a node that has lost this address to another, unless the name would be too long.
     #[must_use]
     pub fn to_former(&self) -> Option<Self> {
-        let labels: Vec<&str> = self.host.as_str().split(':').filter(|label| !label.is_empty()).collect();
-        let host = Host::new(&format!("former.{}.invalid", labels.join("."))).ok()?;
-        Some(Self { host, port: self.port })
+        let host = self.host.as_str();
+        let prefix = if host.contains(':') { FORMER_IPV6_PREFIX } else { FORMER_PREFIX };
+        let name = format!("{prefix}{}{PLACEHOLDER_SUFFIX}", host.replace(':', "x"));
+        Some(Self { host: Host::new(&name).ok()?, port: self.port })
+    }
+}
+
+/// Returns the host that a node had before it got the placeholder `host`.
+fn find_former_host(host: &Host) -> Option<String> {
+    let name = host.as_str().strip_suffix(PLACEHOLDER_SUFFIX)?;
+    match name.strip_prefix(FORMER_IPV6_PREFIX) {
+        Some(ipv6) => Some(ipv6.replace('x', ":")),
+        None => name.strip_prefix(FORMER_PREFIX).map(str::to_owned),
+    }
+}
+
+fn join_host_and_port(host: &str, port: u16) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+/// Formats an address for people. A placeholder becomes what is known of its node: the former address, or else the ID.
+pub(super) fn display(host: &Host, port: u16, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    if let Some(former) = find_former_host(host) {
+        return write!(f, "{} (replaced)", join_host_and_port(&former, port));
+    }
+    match host.as_str().strip_suffix(PLACEHOLDER_SUFFIX) {
+        Some(id) if is_redis_id(id) => f.write_str(id),
+        _ => f.write_str(&join_host_and_port(host.as_str(), port)),
     }
 }
 
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let host = &self.host;
-        let port = self.port;
-        if host.as_str().contains(':') { write!(f, "[{host}]:{port}") } else { write!(f, "{host}:{port}") }
+        display(&self.host, self.port, f)
     }
 }
 
@@ -84,13 +119,26 @@ impl TryFrom<String> for Address {
 
 impl From<Address> for String {
     fn from(value: Address) -> Self {
-        value.to_string()
+        join_host_and_port(value.host.as_str(), value.port)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn placeholder_is_stored_but_never_shown() {
+        for text in ["10.0.4.11:6379", "[2001:db8::7]:7000", "[::1]:1", "redis-0.example.test:6379"] {
+            let former = text.parse::<Address>().unwrap().to_former().unwrap();
+            assert!(former.is_placeholder() && former.is_former());
+            assert_eq!(former.to_string(), format!("{text} (replaced)"));
+            assert_eq!(String::from(former.clone()).parse::<Address>().unwrap(), former);
+        }
+        let id = "a".repeat(40);
+        let unknown: Address = format!("{id}.invalid:6379").parse().unwrap();
+        assert_eq!((unknown.to_string(), unknown.is_former()), (id, false));
+    }
 
     #[test]
     fn address_round_trips_and_rejects_bad_input() {

@@ -26,19 +26,6 @@ pub enum ProbeKind {
     Auto,
 }
 
-/// What the leader does when a primary fails.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, IntoStaticStr)]
-#[serde(rename_all = "snake_case")]
-#[strum(serialize_all = "snake_case")]
-pub enum FailoverMode {
-    /// Only report the failure.
-    Report,
-    /// Propose a plan for review.
-    Propose,
-    /// Propose, approve and execute a plan.
-    Automatic,
-}
-
 /// The health check and failover settings of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct HealthPolicy {
@@ -54,8 +41,6 @@ pub struct HealthPolicy {
     pub failures: u8,
     /// How long a node must pass every probe after its first outage to become healthy.
     pub recovery_ms: u64,
-    /// The response to an unhealthy primary.
-    pub failover: FailoverMode,
     /// Failover is suspended while more than this percentage of the nodes fail at once. If only one node is
     /// affected, failover proceeds regardless of the percentage.
     pub max_ejected_percent: u8,
@@ -86,14 +71,6 @@ impl ProbeKind {
     }
 }
 
-impl FailoverMode {
-    /// Returns the name used in the API.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
-}
-
 impl HealthStatus {
     /// Returns the name used in the API.
     #[must_use]
@@ -111,7 +88,6 @@ impl Default for HealthPolicy {
             timeout_ms: 1000,
             failures: 3,
             recovery_ms: 10_000,
-            failover: FailoverMode::Report,
             max_ejected_percent: 34,
             flush_on_return: false,
         }
@@ -135,12 +111,6 @@ impl HealthPolicy {
     #[must_use]
     pub fn is_enabled(&self) -> bool {
         self.probe != ProbeKind::Off
-    }
-
-    /// Whether the leader checks and changes the replication of the cluster's Redis servers.
-    #[must_use]
-    pub fn manages_replication(&self) -> bool {
-        self.probe == ProbeKind::Redis && self.failover != FailoverMode::Report
     }
 
     pub(super) fn is_default(&self) -> bool {

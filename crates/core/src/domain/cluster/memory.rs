@@ -11,6 +11,10 @@ const TRANSIENT_COPIES: u64 = 2;
 const MARGIN_BYTES: u64 = 512 << 10;
 /// A cache that has evicted keys is full if it uses this much of its `maxmemory`.
 const FULL_PERCENT: u128 = 90;
+/// A server that cannot evict is nearly full from this share of its capacity on.
+const NEARLY_FULL_PERCENT: u128 = 90;
+/// With a `volatile` policy, evictions make no room if less than this share of the keys has an expiry.
+const EVICTABLE_MIN_PERCENT: u128 = 10;
 
 /// The memory of a server, from `INFO`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -129,6 +133,18 @@ impl MemoryFacts {
         let keeps_memory_per_slot =
             u128::from(target.max_bytes) * slots_before >= u128::from(self.max_bytes) * u128::from(counts.target_after);
         self.is_full_with(data_bytes) && keeps_memory_per_slot
+    }
+
+    /// Returns whether a server with this many `keys` would soon refuse writes if it used `bytes`. A server that makes
+    /// room by evictions never does.
+    #[must_use]
+    pub fn is_nearly_full_at(&self, bytes: u64, keys: u64) -> bool {
+        let has_evictable_keys = !self.evicts_only_expiring_keys()
+            || u128::from(self.expiring_keys) * 100 >= u128::from(keys) * EVICTABLE_MIN_PERCENT;
+        if self.capacity_bytes() == 0 || self.may_evict() && has_evictable_keys {
+            return false;
+        }
+        u128::from(bytes) * 100 >= u128::from(self.capacity_bytes()) * NEARLY_FULL_PERCENT
     }
 
     /// Returns whether the server has evicted keys and is still close to its `maxmemory`.

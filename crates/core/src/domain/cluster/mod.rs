@@ -26,11 +26,11 @@ pub use exposure::Exposure;
 pub use facts::{
     Durability, Endpoints, LargeKey, NodeFacts, ReplicaFacts, ReplicationRole, Sample, StrayCount, Unexplained,
 };
-pub use health::{FailoverMode, HealthPolicy, HealthStatus, ProbeKind};
+pub use health::{HealthPolicy, HealthStatus, ProbeKind};
 pub use maintenance::{Maintenance, MaintenanceKey, MaintenanceState, MaintenanceTarget};
 pub use memory::{Growth, MemoryFacts, Payload, SlotCounts, TargetMemory};
 pub use node::{Host, Node, NodeState};
-pub use policy::Policy;
+pub use policy::{HealingMode, Policy};
 pub use server_version::{RdbVersion, ServerVersion};
 pub use shard::{Shard, ShardState, Weight};
 pub use status::{LoadFigures, NodeStatus, ServerFigures};

@@ -108,10 +108,6 @@ impl Node {
 /// Formats the node as `host:port`, with IPv6 hosts in brackets.
 impl fmt::Display for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.host.as_str().contains(':') {
-            write!(f, "[{}]:{}", self.host, self.port)
-        } else {
-            write!(f, "{}:{}", self.host, self.port)
-        }
+        super::address::display(&self.host, self.port, f)
     }
 }

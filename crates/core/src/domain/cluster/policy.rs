@@ -3,10 +3,41 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use strum::IntoStaticStr;
 
 use crate::domain::{
     ActionKind, BackoffLimits, DriverKind, HealthPolicy, Invalid, Limits, NodeId, PlanBody, SLOT_COUNT, ShardId,
 };
+
+/// What the leader does about a problem that a plan can resolve.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, IntoStaticStr)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub enum HealingMode {
+    /// Only report the problem.
+    Report,
+    /// Also propose a plan, which starts once a reviewer has approved it.
+    Propose,
+    /// Also approve that plan, unless it needs the decision of a person.
+    Automatic,
+}
+
+impl HealingMode {
+    /// Returns the mode of a new cluster. A failover of another driver gives up data, so users must turn it on.
+    #[must_use]
+    pub const fn default_for(driver: DriverKind) -> Self {
+        match driver {
+            DriverKind::Redis => Self::Propose,
+            DriverKind::Cache | DriverKind::Manual | DriverKind::None => Self::Report,
+        }
+    }
+
+    /// Returns the name used in the API.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        self.into()
+    }
+}
 
 /// The approval rules and rollout limits of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -29,6 +60,8 @@ pub struct Policy {
     pub max_transfer_bytes: u64,
     /// The node conditions that make a rollout wait.
     pub backoff: BackoffLimits,
+    /// What the leader does about a problem.
+    pub healing: HealingMode,
     /// Health checks and failover.
     #[serde(default, skip_serializing_if = "HealthPolicy::is_default")]
     pub health: HealthPolicy,
@@ -80,6 +113,7 @@ impl Policy {
             limits: driver.default_limits(),
             max_transfer_bytes: 1 << 30,
             backoff: BackoffLimits::NONE,
+            healing: HealingMode::default_for(driver),
             health: HealthPolicy::default_for(driver),
             hash_tags: true,
             plain_keys: false,
@@ -87,12 +121,15 @@ impl Policy {
         }
     }
 
-    /// Adapts the policy when the cluster's driver changes from `before` to `driver`. If the rollout limits or the
-    /// health checks are the old driver's defaults, they become the new driver's defaults. Customized ones are kept.
+    /// Adapts the policy when the cluster's driver changes from `before` to `driver`. Settings that have the old
+    /// driver's defaults get those of the new driver. Customized ones are kept.
     #[must_use]
     pub fn with_driver(mut self, before: DriverKind, driver: DriverKind) -> Self {
         if self.limits == before.default_limits() {
             self.limits = driver.default_limits();
+        }
+        if self.healing == HealingMode::default_for(before) {
+            self.healing = HealingMode::default_for(driver);
         }
         if self.health == HealthPolicy::default_for(before) {
             self.health = HealthPolicy::default_for(driver);

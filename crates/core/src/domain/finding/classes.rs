@@ -85,7 +85,7 @@ impl Finding {
             Self::NoReplica { .. } | Self::NoReachableReplica { .. } | Self::NoPersistence { .. } => {
                 (Code::LessDurable, Ack)
             }
-            Self::SlotLossBug { rolled_back, .. } => (Code::SlotLossBug, ack_if(!rolled_back.is_empty())),
+            Self::SlotLossBug { returning, .. } => (Code::SlotLossBug, ack_if(!returning.is_empty())),
 
             Self::AllReachable => (Code::Reachable, Note),
             Self::UnavailableReplicas(_) => (Code::Reachable, Warn),
@@ -124,7 +124,7 @@ impl Finding {
             Self::UnknownKeySizes { .. } | Self::BigKeys { .. } => (Code::BigKey, Ack),
             Self::SampleErrors(_) | Self::UnexplainedMemory(_) => (Code::Unsampled, Warn),
             Self::EnoughMemory => (Code::Memory, Note),
-            Self::UnknownMemory(_) | Self::LittleMemory { .. } => (Code::Memory, Warn),
+            Self::UnknownMemory(_) | Self::LittleMemory { .. } | Self::NearlyFull { .. } => (Code::Memory, Warn),
             Self::Eviction { .. } | Self::ReturningKeysEvict(_) => (Code::Memory, Ack),
             Self::OutOfMemory(_) | Self::ReplicaTooSmall { .. } => (Code::Memory, Fail),
 
@@ -139,6 +139,7 @@ impl Finding {
             Self::EmptiedNodesFollow { .. } => (Code::ReplicaMigration, Note),
 
             Self::StrayKeysOnSources(_) | Self::CollectedKeys(_) => (Code::StrayKeys, Ack),
+            Self::Fault(_) | Self::Restarted(_) | Self::GivenUp(_) => (Code::Fault, Note),
             Self::UncountedStrayKeys(_) | Self::StrayKeysOnReplica(_) | Self::StrayKeys { .. } => {
                 (Code::StrayKeys, Fail)
             }
@@ -189,7 +190,7 @@ impl Finding {
                 replicas.iter().cloned().map(Risk::UnreachableReplica).collect()
             }
             Self::NoPersistence { target, .. } => vec![Risk::NoPersistence(target.id.clone())],
-            Self::SlotLossBug { nodes, rolled_back } if !rolled_back.is_empty() => {
+            Self::SlotLossBug { nodes, returning } if !returning.is_empty() => {
                 nodes.iter().map(|node| Risk::SlotLossBug(node.id.clone())).collect()
             }
             Self::MissingModule { node, module, .. } => vec![Risk::MissingModule(node.id.clone(), module.clone())],

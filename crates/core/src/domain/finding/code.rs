@@ -66,7 +66,7 @@ finding_codes! {
         Unreachable = "unreachable",
         /// The server at a node's address has another ID or has left the cluster, or a second server has its ID.
         OtherNode = "other-node",
-        /// A node replies, but is neither healthy nor synchronizing. The leader's polls do not report this.
+        /// A node replies, but is neither healthy nor synchronizing.
         UnhealthyNode = "unhealthy-node",
         /// A replica has become the primary of its shard. The leader records that by itself.
         Failover = "failover",
@@ -108,7 +108,7 @@ finding_codes! {
         NotEmptied = "not-emptied",
         /// Warns that a load plan does not reach its tolerance.
         NotReached = "not-reached",
-        /// Warns that a shard ends above or below its share.
+        /// Warns that a plan which moves slots leaves a shard above or below its share.
         OffBalance = "off-balance",
         /// Lists the actions that a rollback does not undo.
         OneWay = "one-way",
@@ -150,7 +150,7 @@ finding_codes! {
         /// Warns that classic migration keeps a slot open for seconds. Commands that use several of its keys can fail
         /// meanwhile.
         CrowdedSlot = "crowded-slot",
-        /// Warns that a node could not load a full copy from the replica that the plan promotes.
+        /// Warns that a node could not load a full copy from the replica that the plan promotes, except in a roll.
         DataFormat = "data-format",
         /// Needs an acknowledgement if a repair deletes stray keys, or if Valkey deletes them in a promotion.
         DiscardKeys = "discard-keys",
@@ -158,6 +158,8 @@ finding_codes! {
         Distance = "distance",
         /// Fails if there is drift that affects the plan, and that the plan does not fix.
         Drift = "drift",
+        /// Names one thing that is wrong, and that the repair is about.
+        Fault = "fault",
         /// Needs an acknowledgement if a target lacks a replica or persistence that its source has, or if none of its
         /// replicas is reachable.
         LessDurable = "less-durable",
@@ -169,7 +171,8 @@ finding_codes! {
         /// Fails if a server cannot join or leave.
         Membership = "membership",
         /// Fails if the keys do not fit into a target or into a replica to promote. Needs an acknowledgement if a node
-        /// would evict keys, and warns if little memory remains.
+        /// would evict keys, and warns if little memory remains. `check` warns of a primary that will soon refuse
+        /// writes.
         Memory = "memory",
         /// Names the method. Fails if none works between a source and its target, and warns if a requirement could not
         /// be verified.
@@ -200,8 +203,8 @@ finding_codes! {
         /// Warns that a new server or a replica to promote has other ACL users, memory limits, events or persistence
         /// than the server whose keys it gets.
         ServerSettings = "server-settings",
-        /// Warns of Redis 7.0.13 to 7.0.15 and 7.2.0 to 7.2.3. Needs an acknowledgement to move slots that an abort has
-        /// rolled back there.
+        /// `check` warns of Redis 7.0.13 to 7.0.15 and 7.2.0 to 7.2.3. There, a plan needs an acknowledgement to move
+        /// slots that an abort has rolled back, or to take slots back from another owner.
         SlotLossBug = "slot-loss-bug",
         /// Needs an acknowledgement if the node that replaces a lost primary has missed writes.
         StaleReplica = "stale-replica",

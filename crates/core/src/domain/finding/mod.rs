@@ -188,10 +188,10 @@ pub enum Finding {
         source: Name,
         is_known: bool,
     },
-    /// `rolled_back` has the slots of the plan that an earlier abort returned to their source.
+    /// `returning` has the slots that a plan gives to a node which has owned or imported them before.
     SlotLossBug {
         nodes: Vec<Named<NodeId>>,
-        rolled_back: Vec<SlotRange>,
+        returning: Vec<SlotRange>,
     },
 
     // Whether the servers are ready for a plan.
@@ -360,6 +360,12 @@ pub enum Finding {
     },
 
     // Stray keys, and what a repair does.
+    /// Drift that a repair is to end.
+    Fault(Box<Finding>),
+    /// The server at this address has a new node ID.
+    Restarted(Name),
+    /// The request declares this node lost.
+    GivenUp(Name),
     UncountedStrayKeys(Name),
     StrayKeysOnSources(Vec<(Named<ShardId>, u64)>),
     StrayKeysOnReplica(Name),
@@ -390,6 +396,11 @@ pub enum Finding {
 
     // Risks that a cluster has without any plan.
     InMaintenance(Vec<Name>),
+    /// A primary that cannot evict enough keys. `can_rebalance` says whether the other shards have room for them.
+    NearlyFull {
+        usage: MemoryUsage,
+        can_rebalance: bool,
+    },
     Volatile(Vec<Name>),
     UnknownReplica {
         primary: Name,
@@ -526,10 +537,10 @@ pub enum Finding {
     },
 }
 
-/// How much memory a target would use after a plan.
+/// How much memory a primary uses, or would use after a plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemoryUsage {
-    /// The target's primary.
+    /// The primary.
     pub node: Name,
     /// The estimated use.
     pub bytes: u64,

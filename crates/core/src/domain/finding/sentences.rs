@@ -220,9 +220,9 @@ impl Display for Finding {
             Self::NoPersistence { target, source, is_known } => {
                 write!(f, "{target} has no {}persistence, unlike its source {source}", only_if(!is_known, "known "))
             }
-            Self::SlotLossBug { nodes, rolled_back } => {
-                if !rolled_back.is_empty() {
-                    write!(f, "this plan moves slots {}, which an earlier abort rolled back; ", list(rolled_back))?;
+            Self::SlotLossBug { nodes, returning } => {
+                if !returning.is_empty() {
+                    write!(f, "this plan returns slots {} to a node that has had them before; ", list(returning))?;
                 }
                 write!(f, "{}: {}", list(nodes), ServerVersion::SLOT_LOSS_WARNING)
             }
@@ -513,6 +513,17 @@ impl Display for Finding {
 
             // Risks that a cluster has without any plan.
             Self::InMaintenance(nodes) => write!(f, "in maintenance, and possibly stopped: {}", list(nodes)),
+            Self::Fault(finding) => finding.fmt(f),
+            Self::Restarted(node) => write!(f, "{node} has lost its node ID, and is no longer a member of the cluster"),
+            Self::GivenUp(node) => write!(f, "{node} is declared lost"),
+            Self::NearlyFull { usage, .. } => {
+                let (node, used, capacity) = (&usage.node, format_size(usage.bytes), format_size(usage.capacity_bytes));
+                if usage.is_host_memory {
+                    write!(f, "{node} uses {used} of the {capacity} that its host has, and has no maxmemory")
+                } else {
+                    write!(f, "{node} uses {used} of its maxmemory of {capacity}, at which it refuses writes")
+                }
+            }
             Self::Volatile(nodes) => write!(f, "a restart loses all keys of {}: persistence is off", list(nodes)),
             Self::UnknownReplica { primary, replicas, downstream } => write!(
                 f,

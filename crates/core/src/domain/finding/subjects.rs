@@ -100,6 +100,9 @@ impl Finding {
             }
             Self::ReplicaReads { sources, emptied, .. } => sources.iter().chain(emptied).cloned().collect(),
             Self::BlockingDrift(drift) => drift.iter().flat_map(Self::nodes).collect(),
+            Self::Fault(finding) => finding.nodes(),
+            Self::Restarted(node) | Self::GivenUp(node) => vec![node.clone()],
+            Self::NearlyFull { usage, .. } => vec![usage.node.clone()],
             Self::Recorded(check) => check.nodes.clone(),
             _ => Vec::new(),
         }
@@ -113,6 +116,8 @@ impl Finding {
             Self::Recorded(check) => check.remedy.as_deref().cloned(),
             Self::ShareMissed { .. } => Some(Remedy::Rebalance),
             Self::PrimariesConcentrated { can_spread: true, .. } => Some(Remedy::BalancePrimaries),
+            Self::NearlyFull { can_rebalance: true, .. } => Some(Remedy::RebalanceMemory),
+            Self::NearlyFull { can_rebalance: false, .. } => Some(Remedy::Treat(Condition::OutOfMemory)),
             Self::UnknownOwner(_) => Some(Remedy::Cover),
             Self::UnknownReplica { .. } => Some(Remedy::TakeBackReplica),
             Self::StrayKeysOnSources(_) | Self::KeysLostOnPromotion { can_repair: true, .. } => {

@@ -20,6 +20,8 @@ pub enum PlanState {
     Succeeded,
     /// Every action is done, but the rollout lost keys.
     CompletedWithDataLoss,
+    /// Every action is done, but a loss of keys cannot be excluded.
+    CompletedWithPossibleLoss,
     /// Rejected by a reviewer.
     Rejected,
     /// Withdrawn by an operator.
@@ -53,6 +55,8 @@ pub enum PlanVerb {
     Succeed,
     /// The rollout completed, but lost keys.
     CompleteWithDataLoss,
+    /// The rollout completed, but may have lost keys.
+    CompleteWithPossibleLoss,
     /// The rollout finished aborting.
     Abort,
     /// The rollout finished rolling back.
@@ -61,7 +65,7 @@ pub enum PlanVerb {
 
 impl PlanState {
     /// All valid transitions as `(from, verb, to)`.
-    pub const TRANSITIONS: [(Self, PlanVerb, Self); 14] = [
+    pub const TRANSITIONS: [(Self, PlanVerb, Self); 15] = [
         (Self::Proposed, PlanVerb::Approve, Self::Approved),
         (Self::Proposed, PlanVerb::Reject, Self::Rejected),
         (Self::Proposed, PlanVerb::Withdraw, Self::Withdrawn),
@@ -74,6 +78,7 @@ impl PlanState {
         (Self::Approved, PlanVerb::Start, Self::Running),
         (Self::Running, PlanVerb::Succeed, Self::Succeeded),
         (Self::Running, PlanVerb::CompleteWithDataLoss, Self::CompletedWithDataLoss),
+        (Self::Running, PlanVerb::CompleteWithPossibleLoss, Self::CompletedWithPossibleLoss),
         (Self::Running, PlanVerb::Abort, Self::Aborted),
         (Self::Running, PlanVerb::RollBack, Self::RolledBack),
     ];
@@ -82,6 +87,12 @@ impl PlanState {
     #[must_use]
     pub fn after(self, verb: PlanVerb) -> Option<Self> {
         Self::TRANSITIONS.iter().find(|(from, by, _)| (*from, *by) == (self, verb)).map(|(_, _, to)| *to)
+    }
+
+    /// Whether every action is done, with or without a loss of keys.
+    #[must_use]
+    pub const fn is_complete(self) -> bool {
+        matches!(self, Self::Succeeded | Self::CompletedWithDataLoss | Self::CompletedWithPossibleLoss)
     }
 
     /// Whether this is a terminal state.

@@ -38,6 +38,10 @@ pub enum Remedy {
         /// Whether a server with a new node ID may hold their keys, because it has taken the address of a member.
         may_have_successor: bool,
     },
+    /// Either start these replicas, or replace them with new servers. Their primaries are running.
+    Replace(Vec<Address>),
+    /// Give the shards of these primaries a replica each.
+    AddReplicas(Vec<Address>),
     /// Either start these nodes, or give them up in a repair that repeats the new addresses of the others.
     GiveUpLeftBehind(Vec<Address>),
     /// A repair plan takes back a replica that the nodes have forgotten.
@@ -48,6 +52,8 @@ pub enum Remedy {
     Remove(Vec<Address>),
     /// A plan evens out the slots.
     Rebalance,
+    /// A plan evens out the memory that the shards use.
+    RebalanceMemory,
     /// A plan spreads the primaries over the zones or hosts.
     BalancePrimaries,
     /// End this condition of a server.
@@ -144,6 +150,8 @@ pub enum Remedy {
     AwaitGossip,
     /// Wait until a full sync has ended.
     AwaitSync,
+    /// Wait until a server has written its data to disk.
+    AwaitSave,
     /// Wait until another tool has migrated the slot.
     AwaitOtherTool,
 

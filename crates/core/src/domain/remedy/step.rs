@@ -23,8 +23,20 @@ pub enum RemedyStep {
         /// The nodes to give up in the same plan.
         lost: Vec<Address>,
     },
+    /// Propose a plan that adds a new server for each of these dead replicas, and gives them up.
+    Replace {
+        /// The replicas.
+        lost: Vec<Address>,
+    },
+    /// Propose a plan that adds a new server to each of these shards.
+    AddReplicas {
+        /// The primaries of the shards.
+        primaries: Vec<Address>,
+    },
     /// Propose a plan that evens out the slots.
     Rebalance,
+    /// Propose a plan that evens out the memory.
+    RebalanceMemory,
     /// Propose a plan that spreads the primaries.
     BalancePrimaries,
     /// Replace the topology with that of the servers.
@@ -75,6 +87,9 @@ impl RemedyStep {
         match self {
             Self::Check => "check".to_owned(),
             Self::Rebalance
+            | Self::RebalanceMemory
+            | Self::Replace { .. }
+            | Self::AddReplicas { .. }
             | Self::BalancePrimaries
             | Self::Repair
             | Self::DiscardStrayKeys
@@ -96,17 +111,16 @@ impl RemedyStep {
     /// Returns the flags that `apply` shares with the command for a controller group, each after a space.
     #[must_use]
     pub fn flags(&self) -> String {
-        let give_up = |lost: &[Address]| {
-            let drains: Vec<String> = lost.iter().map(|node| format!(" --drain {node}")).collect();
-            if drains.is_empty() { String::new() } else { format!(" --lost{}", drains.concat()) }
-        };
         match self {
             Self::Rebalance => " --rebalance".to_owned(),
+            Self::RebalanceMemory => " --rebalance=memory".to_owned(),
+            Self::Replace { lost } => format!("{}{}", format_additions(lost), format_losses(lost)),
+            Self::AddReplicas { primaries } => format_additions(primaries),
             Self::BalancePrimaries => " --balance-primaries".to_owned(),
             Self::Repair => " --repair".to_owned(),
             Self::DiscardStrayKeys => " --repair --discard-stray-keys".to_owned(),
-            Self::GiveUp { lost } => format!(" --repair{}", give_up(lost)),
-            Self::TakeBack { lost } => format!(" --repair --add HOST:PORT{}", give_up(lost)),
+            Self::GiveUp { lost } => format!(" --repair{}", format_losses(lost)),
+            Self::TakeBack { lost } => format!(" --repair --add HOST:PORT{}", format_losses(lost)),
             Self::Resume { ack: Some(ack) } => format!(" --ack {ack}"),
             _ => String::new(),
         }
@@ -125,7 +139,12 @@ impl fmt::Display for RemedyStep {
             Self::TakeBack { lost } => {
                 write!(f, "propose a repair that drains {} as lost and adds the running server", join(lost))
             }
+            Self::Replace { lost } => {
+                write!(f, "propose a plan that adds a new replica in place of {}, and drains that as lost", join(lost))
+            }
+            Self::AddReplicas { primaries } => write!(f, "propose a plan that adds a replica of {}", join(primaries)),
             Self::Rebalance => f.write_str("propose a rebalance"),
+            Self::RebalanceMemory => f.write_str("propose a rebalance by memory"),
             Self::BalancePrimaries => f.write_str("propose a plan that balances the primaries"),
             Self::Import { seed } => write!(f, "adopt the cluster again from {seed} with the option `replace`"),
             Self::Remove { node } => write!(f, "drain {node}"),
@@ -144,4 +163,16 @@ impl fmt::Display for RemedyStep {
 fn join(nodes: &[Address]) -> String {
     let addresses: Vec<String> = nodes.iter().map(ToString::to_string).collect();
     addresses.join(", ")
+}
+
+/// Returns the flags that add a replica to the shard of each of `members`.
+fn format_additions(members: &[Address]) -> String {
+    let additions: Vec<String> = members.iter().map(|node| format!(" --add HOST:PORT,replica-of={node}")).collect();
+    additions.concat()
+}
+
+/// Returns the flags that drain `nodes` as lost.
+fn format_losses(nodes: &[Address]) -> String {
+    let drains: Vec<String> = nodes.iter().map(|node| format!(" --drain {node}")).collect();
+    if drains.is_empty() { String::new() } else { format!(" --lost{}", drains.concat()) }
 }

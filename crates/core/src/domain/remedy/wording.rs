@@ -69,6 +69,10 @@ impl Writer<'_> {
             Remedy::GiveUp { nodes, may_have_moved, may_have_successor } => {
                 self.describe_give_up(nodes, *may_have_moved, *may_have_successor)
             }
+            Remedy::Replace(nodes) => Self::describe_replacement(nodes),
+            Remedy::AddReplicas(primaries) => {
+                say("start an empty server, and ").and(Step::AddReplicas { primaries: primaries.clone() })
+            }
             Remedy::GiveUpLeftBehind(nodes) => say("start the unreachable nodes; if they are permanently lost, ")
                 .and(self.take_back(nodes))
                 .and(" with the same new addresses"),
@@ -81,6 +85,7 @@ impl Writer<'_> {
                 self.after_rollout(join(steps, ", then "))
             }
             Remedy::Rebalance => self.after_rollout(Step::Rebalance),
+            Remedy::RebalanceMemory => say("the other shards have room, so ").and(Step::RebalanceMemory),
             Remedy::BalancePrimaries => self.after_rollout(Step::BalancePrimaries),
             Remedy::Treat(condition) => describe_treatment(*condition),
             Remedy::StopDuplicate => {
@@ -154,6 +159,7 @@ impl Writer<'_> {
                 .and("and only then run CLUSTER SETSLOT with NODE on both nodes"),
             Remedy::AwaitGossip => say("wait for gossip"),
             Remedy::AwaitSync => say("wait for the sync to end"),
+            Remedy::AwaitSave => say("no action needed: wait for the save to end"),
             Remedy::AwaitOtherTool => say("let the tool that is migrating the slot finish"),
 
             Remedy::AbortAndCheck => self.abort_then(Step::Check),
@@ -244,6 +250,15 @@ impl Writer<'_> {
         if may_have_moved { sentence.and(self.describe_move()) } else { sentence }
     }
 
+    /// Both plans are urgent, so a rollout need not end first.
+    fn describe_replacement(nodes: &[Address]) -> Sentence {
+        let (subject, pronoun) = if nodes.len() == 1 { ("replica", "it is") } else { ("replicas", "they are") };
+        say(format!("start the unreachable {subject}; if {pronoun} permanently lost, start an empty server and "))
+            .and(Step::Replace { lost: nodes.to_vec() })
+            .and("; to continue with fewer copies instead, ")
+            .and(Step::GiveUp { lost: nodes.to_vec() })
+    }
+
     fn describe_move(&self) -> Sentence {
         say("; if nodes have moved, ").and(self.take_back(&[])).and(" with each new address")
     }
@@ -259,11 +274,7 @@ impl Writer<'_> {
         if !is_unreachable {
             return sentence;
         }
-        sentence
-            .and("; if the node is permanently lost, ")
-            .and_for_group("set the limit to none or ")
-            .and(self.abort())
-            .and(", because a node cannot be declared lost during a rollout")
+        sentence.and("; if the node is permanently lost, ").and_for_group("set the limit to none or ").and(self.abort())
     }
 
     fn describe_loss(&self, ack: &Ack, in_flight: Option<&Remedy>) -> Sentence {

@@ -83,6 +83,12 @@ impl DataLoss {
         self.reports.is_empty()
     }
 
+    /// Returns whether a report shows that keys are gone, and does not only suspect it.
+    #[must_use]
+    pub fn is_certain(&self) -> bool {
+        self.reports.iter().any(|report| report.evidence.code == CauseCode::DataLoss)
+    }
+
     /// Records a report that needs no acknowledgement. Those with the same evidence share one report.
     pub fn add_without_ack(&mut self, report: DataLossReport) {
         let DataLossReport { slots, evidence, keys, kind, .. } = report;

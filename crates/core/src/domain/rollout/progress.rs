@@ -35,6 +35,8 @@ pub enum RolloutState {
     Succeeded,
     /// Every action is done and verified, but keys were lost.
     CompletedWithDataLoss,
+    /// Every action is done and verified, but a loss of keys cannot be excluded.
+    CompletedWithPossibleLoss,
     /// Stopped early. Completed moves were kept.
     Aborted,
     /// All completed actions were reverted.
@@ -61,6 +63,8 @@ pub enum RolloutVerb {
     ReportDataLoss,
     /// Every action is done and verified, but keys were lost.
     CompleteWithDataLoss,
+    /// Every action is done and verified, but keys may have been lost.
+    CompleteWithPossibleLoss,
     /// The last action in flight ended after a pause.
     EndPause,
     /// The last action in flight ended after an abort.
@@ -74,7 +78,7 @@ impl RolloutState {
     pub const ALL: &[Self] = Self::VARIANTS;
 
     /// All valid transitions as `(from, verb, to)`.
-    pub const TRANSITIONS: [(Self, RolloutVerb, Self); 24] = [
+    pub const TRANSITIONS: [(Self, RolloutVerb, Self); 25] = [
         (Self::Running, RolloutVerb::Pause, Self::Pausing),
         (Self::Running, RolloutVerb::Block, Self::Blocked),
         (Self::Running, RolloutVerb::Abort, Self::Aborting),
@@ -99,6 +103,7 @@ impl RolloutState {
         (Self::Paused, RolloutVerb::ReportDataLoss, Self::Blocked),
         (Self::RollingBack, RolloutVerb::ReportDataLoss, Self::Blocked),
         (Self::Running, RolloutVerb::CompleteWithDataLoss, Self::CompletedWithDataLoss),
+        (Self::Running, RolloutVerb::CompleteWithPossibleLoss, Self::CompletedWithPossibleLoss),
     ];
 
     /// Returns the next state, or `None` if the transition is invalid.
@@ -107,10 +112,16 @@ impl RolloutState {
         Self::TRANSITIONS.iter().find(|(from, by, _)| (*from, *by) == (self, verb)).map(|(_, _, to)| *to)
     }
 
+    /// Whether every action is done, with or without a loss of keys.
+    #[must_use]
+    pub const fn is_complete(self) -> bool {
+        matches!(self, Self::Succeeded | Self::CompletedWithDataLoss | Self::CompletedWithPossibleLoss)
+    }
+
     /// Whether the rollout has ended.
     #[must_use]
     pub const fn is_final(self) -> bool {
-        matches!(self, Self::Succeeded | Self::CompletedWithDataLoss | Self::Aborted | Self::RolledBack)
+        self.is_complete() || matches!(self, Self::Aborted | Self::RolledBack)
     }
 
     /// Returns the name used in the API.

@@ -230,7 +230,7 @@ impl ConnectionPool {
             }
         });
         let mut connections = Vec::new();
-        for node in topology.nodes() {
+        for node in topology.nodes().filter(|node| !Address::from(*node).is_placeholder()) {
             connections.push(self.shared_at(Some(cluster), &node.host, node.port));
         }
         for error in join_all(connections).await.into_iter().filter_map(Result::err) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use slotkeeper_core::domain::Host;
+use slotkeeper_core::domain::{Address, Host};
 use tokio::net::{TcpStream, lookup_host};
 
 use super::error::ConnectionError;
@@ -41,6 +41,10 @@ pub(crate) async fn connect(
 /// Fails if the name does not resolve, or if `networks` allows none of its addresses.
 pub(crate) async fn resolve(networks: &Networks, host: &Host, port: u16) -> Result<Vec<SocketAddr>, ConnectionError> {
     let address = format_address(host, port);
+    // A resolver would take its time over a placeholder, or complete it with a search domain.
+    if (Address { host: host.clone(), port }).is_former() {
+        return Err(ConnectionError::Unreachable { address, reason: "the node has no address".to_owned() });
+    }
     let unreachable =
         |error: io::Error| ConnectionError::Unreachable { address: address.clone(), reason: error.to_string() };
     let mut allowed = Vec::new();
@@ -78,7 +82,7 @@ async fn connect_to_any(addresses: Vec<SocketAddr>) -> io::Result<(TcpStream, So
 
 /// Formats `host:port`, with brackets around an IPv6 host.
 pub(crate) fn format_address(host: &Host, port: u16) -> String {
-    if host.as_str().contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    Address { host: host.clone(), port }.to_string()
 }
 
 #[cfg(test)]

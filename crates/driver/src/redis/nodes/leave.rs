@@ -123,8 +123,8 @@ pub(in crate::redis) async fn start_removal<'a>(
                  directory if you use it again"
             ));
         }
-    } else if topology.nodes().all(|node| Address::from(node).to_former().as_ref() != Some(&address)) {
-        // Otherwise the server is a member under a new ID, and nothing is left to reset.
+    } else if topology.nodes().all(|node| node.id != *id || node.state != NodeState::Lost) {
+        // A lost node is not expected to be reset: it is dead, or its server is a member under a new ID.
         let reason = match &survey.nodes[id].report {
             // A server that knows no other node was reset by an earlier attempt.
             Ok(report) if has_expected_id(id, report) || report.node_count() == 1 => None,

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Finding, MethodChoice, NodeFacts, NodeId, PlanBody, Route, ServerVersion, Shard, Slot, SlotSet,
+    Finding, MethodChoice, Named, NodeFacts, NodeId, PlanBody, Route, ServerVersion, Shard, SlotSet,
 };
 
 use super::{Facts, name};
@@ -81,16 +81,30 @@ fn rollback(routes: &BTreeSet<Route>, facts: &Facts) -> Vec<Finding> {
     errors.into_iter().map(Finding::NoWayBack).collect()
 }
 
+/// Requires an acknowledgement if the plan can trigger the bug, which needs a slot that returns to a node.
 fn slot_loss_bug(body: &PlanBody, facts: &Facts) -> Option<Finding> {
-    if body.actions.iter().all(|action| action.kind.touched() == 0) {
+    let mut returning = SlotSet::new();
+    // The slots of a lost shard were not rolled back, and their keys are gone already.
+    let reassigned = body.reassigned_slots();
+    for slot in body.moved_slots().iter() {
+        if facts.aborted_slots.contains(slot) && !reassigned.contains_key(&slot) {
+            returning.insert(slot);
+        }
+    }
+    let repaired = body.repaired_slots();
+    for drift in facts.drift.iter().filter(|drift| matches!(drift.finding, Finding::ForeignClaim { .. })) {
+        for slot in drift.slots.iter().filter(|slot| repaired.contains(*slot)) {
+            returning.insert(slot);
+        }
+    }
+    if returning.is_empty() {
         return None;
     }
+    if_any(list_slot_loss_nodes(facts), |nodes| Finding::SlotLossBug { nodes, returning: returning.ranges() })
+}
+
+/// Returns the nodes whose release can drop a slot that returns to them.
+pub(in crate::review) fn list_slot_loss_nodes(facts: &Facts) -> Vec<Named<NodeId>> {
     let affected = facts.nodes.iter().filter(|(_, node)| node.release().is_some_and(ServerVersion::has_slot_loss_bug));
-    if_any(affected.map(|(id, node)| name(id, node)), |nodes| {
-        // The slots of a lost shard were not rolled back, and their keys are gone already.
-        let reassigned = body.reassigned_slots();
-        let is_at_risk = |slot: &Slot| facts.aborted_slots.contains(*slot) && !reassigned.contains_key(slot);
-        let rolled_back: SlotSet = body.moved_slots().iter().filter(is_at_risk).collect();
-        Finding::SlotLossBug { nodes, rolled_back: rolled_back.ranges() }
-    })
+    affected.map(|(id, node)| name(id, node)).collect()
 }

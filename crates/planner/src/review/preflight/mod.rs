@@ -14,6 +14,7 @@ use slotkeeper_core::domain::{
     Ack, ActionKind, Check, CheckLevel, Finding, Named, NodeFacts, NodeId, PlanBody, Shard, ShardId,
 };
 
+pub(super) use self::migration::list_slot_loss_nodes;
 pub(super) use self::promotions::find_lockout;
 pub(crate) use self::replicas::LAG_MAX_BYTES;
 pub(super) use self::servers::unknown_facts;

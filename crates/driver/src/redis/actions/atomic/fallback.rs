@@ -11,7 +11,7 @@ use super::{AtomicMigration, Interrupt, NextPoll, Observation, Outcome, PollStat
 use crate::redis::config::MethodSetting;
 use crate::redis::conn::reply::{command, field, text};
 use crate::redis::probe::NodeError;
-use crate::redis::protocol::atomic::{Dialect, SNAPSHOTTING, WAITING_TO_SNAPSHOT};
+use crate::redis::protocol::atomic::{Dialect, Next, SNAPSHOTTING, WAITING_TO_SNAPSHOT};
 
 /// The routes of a plan that have switched to classic migration. A new leader tries atomic migration again.
 pub(crate) type FailedRoutes = Mutex<BTreeSet<Route>>;
@@ -81,6 +81,13 @@ impl AtomicMigration<'_> {
             state.fork_blocked_at = Some(Instant::now());
         }
         state.fork_blocked_at.map_or(since, |at| at.max(since)).elapsed() >= limit
+    }
+
+    /// Returns whether the task waits for the source's child process. A server has only one at a time, and uses it for
+    /// saves, AOF rewrites and the snapshots of transfers.
+    pub(super) async fn awaits_save(&self, next: &Next, observed: &Observation) -> bool {
+        let awaits_fork = matches!(next, Next::Wait(status) if self.dialect.may_last(status));
+        awaits_fork && self.read_child(observed).await == Some(Child::Working)
     }
 
     async fn read_child(&self, observed: &Observation) -> Option<Child> {

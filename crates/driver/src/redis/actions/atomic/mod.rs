@@ -622,6 +622,11 @@ impl AtomicMigration<'_> {
         if let Some(lag) = &state.lag {
             return hints::report_wait(self.job, state.last_progress, || self.with_context(slots, lag));
         }
+        if state.last_progress.elapsed() >= REPORT_AFTER && self.awaits_save(next, observed).await {
+            let message = format!("the transfer waits for a background save of {}", observed.source.node);
+            let reason = Reason::new(message, Remedy::AwaitSave);
+            return hints::report_wait(self.job, state.last_progress, || self.with_context(slots, &reason));
+        }
         let reason = match next {
             Next::Wait(status) => format!("the task is not progressing: {status}"),
             Next::Settle => HAND_OVER_PENDING.to_owned(),

@@ -1,0 +1,131 @@
+//! Reduces one look at a cluster to its present problems, each with a remedy. Performs no I/O.
+
+use std::collections::BTreeMap;
+
+use slotkeeper_core::domain::{
+    Address, Check, Condition, Drift, Exposure, Finding, FindingCode, HealthStatus, NodeState, Remedy, Topology,
+    TopologyShard,
+};
+use slotkeeper_driver::nodes::Survey;
+use slotkeeper_planner as planner;
+
+use crate::controller::nodes::monitor::is_progressing;
+use crate::controller::{Cluster, ProblemSubject};
+
+/// What is wrong with a cluster at one moment.
+#[derive(Debug, Default)]
+pub struct Checkup {
+    /// The most urgent finding for each subject.
+    pub findings: BTreeMap<ProblemSubject, Check>,
+    /// Why the leader must not propose a plan now.
+    pub restraint: Option<Restraint>,
+}
+
+/// A reason for the leader to leave the servers alone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Restraint {
+    /// The leader does not reach most primaries. The fault may be in its own network.
+    PartialView,
+    /// Another tool has moved slots, and a repair would move them back.
+    ForeignReshard,
+    /// A repair would act on a node in maintenance.
+    Maintenance,
+}
+
+impl Checkup {
+    /// Judges a cluster by the results of its probes.
+    pub fn of_probes(cluster: &Cluster) -> Self {
+        let mut findings = BTreeMap::new();
+        for (id, health) in cluster.health.iter() {
+            let node = &cluster.nodes[id].value;
+            // A node that an operator has drained or given up is expected to stop.
+            let is_wanted = node.state == NodeState::Active || health.ejected || cluster.serves_slots(id);
+            if health.status != HealthStatus::Unhealthy || !is_wanted {
+                continue;
+            }
+            let text = format!("{node} fails its health checks: {}", health.error.as_deref().unwrap_or("no reply"));
+            let finding = Check {
+                nodes: vec![id.to_string()],
+                remedy: Some(Box::new(Remedy::Treat(Condition::Unreachable))),
+                ..Check::fail(FindingCode::Unreachable, text)
+            };
+            findings.insert(ProblemSubject::Node(id.clone()), finding);
+        }
+        Self { findings, restraint: None }
+    }
+
+    /// Judges a Redis cluster by a survey. `drift` includes the unhealthy nodes, and has the most urgent item first.
+    pub fn of_survey(cluster: &Cluster, topology: &Topology, survey: &Survey, drift: &[Drift]) -> Self {
+        let owners: Vec<&TopologyShard> =
+            topology.shards.iter().filter(|shard| topology.table.count_of(&shard.id) > 0).collect();
+        let mut primaries = BTreeMap::new();
+        for shard in &topology.shards {
+            if let Some(report) = survey.report(&shard.primary.id) {
+                primaries.insert(shard.primary.id.clone(), report.facts.clone());
+            }
+        }
+        let reached = owners.iter().filter(|shard| primaries.contains_key(&shard.primary.id)).count();
+        if let Some(first) = drift.first().filter(|_| !owners.is_empty() && 2 * reached <= owners.len()) {
+            let text = format!("the leader reaches only {reached} of {} primaries: {first}", owners.len());
+            let finding = Check { text, ..describe_drift(first) };
+            let findings = BTreeMap::from([(ProblemSubject::Cluster, finding)]);
+            return Self { findings, restraint: Some(Restraint::PartialView) };
+        }
+
+        let mut findings = BTreeMap::new();
+        for item in drift.iter().filter(|item| is_problem(cluster, item)) {
+            let subject = item.node.clone().map_or(ProblemSubject::Cluster, ProblemSubject::Node);
+            findings.entry(subject).or_insert_with(|| describe_drift(item));
+        }
+        for (shard, finding) in planner::find_full_shards(topology, &primaries) {
+            findings.insert(ProblemSubject::Memory(shard), finding.into());
+        }
+        for shard in list_unreplicated(&owners) {
+            let shards = vec![shard.primary.to_string()];
+            let finding = Check {
+                remedy: Some(Box::new(Remedy::AddReplicas(vec![Address::from(&shard.primary)]))),
+                ..Finding::Exposed { exposure: Exposure::NoReplica, shards, needs_ack: false }.into()
+            };
+            findings.insert(ProblemSubject::Redundancy(shard.id.clone()), finding);
+        }
+        Self { findings, restraint: find_restraint(cluster, drift) }
+    }
+}
+
+/// Returns why only a person may ask for a repair. A repair ends all drift at once, so one item is enough.
+pub fn find_restraint(cluster: &Cluster, drift: &[Drift]) -> Option<Restraint> {
+    for item in drift {
+        if matches!(item.finding, Finding::ForeignClaim { .. }) {
+            return Some(Restraint::ForeignReshard);
+        }
+        if item.remedy.is_repair() && item.node.as_ref().is_some_and(|node| cluster.is_reserved(node)) {
+            return Some(Restraint::Maintenance);
+        }
+    }
+    None
+}
+
+/// Returns whether `item` needs attention if it lasts.
+fn is_problem(cluster: &Cluster, item: &Drift) -> bool {
+    // Some node always lags behind the moves of a rollout.
+    if item.code() == FindingCode::Disagreement && is_progressing(cluster) {
+        return false;
+    }
+    // The memory of the node's shard is a problem of its own.
+    if item.remedy == Remedy::Treat(Condition::OutOfMemory) {
+        return false;
+    }
+    item.node.as_ref().is_none_or(|node| !cluster.may_be_down(node))
+}
+
+fn describe_drift(item: &Drift) -> Check {
+    Check { remedy: Some(Box::new(item.remedy.clone())), ..item.finding.clone().into() }
+}
+
+/// Returns the shards without a replica, unless the cluster is built without any. A dead replica still counts here,
+/// because its node has a problem of its own.
+fn list_unreplicated<'a>(owners: &[&'a TopologyShard]) -> Vec<&'a TopologyShard> {
+    let mut unreplicated = owners.to_vec();
+    unreplicated.retain(|shard| shard.replicas.iter().all(|replica| replica.state == NodeState::Lost));
+    if unreplicated.len() == owners.len() { Vec::new() } else { unreplicated }
+}

@@ -1,0 +1,269 @@
+//! Records the problems that last, and turns their remedies into requests. See decision 0027.
+//!
+//! | Step | Module |
+//! |---|---|
+//! | Find what is wrong now | `checkup` |
+//! | Wait for the grace period | `tracker` |
+//! | Record the problem, and propose or withdraw its remedy | this one |
+//! | Approve a plan that needs no person | `state::apply::healing` |
+//!
+//! The failover of a cache or a worker cannot wait for a grace period, so the `health` module proposes it.
+
+pub(super) mod checkup;
+mod tracker;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use slotkeeper_core::domain::{
+    ClusterName, FindingCode, Goal, HealingMode, LoadMetric, PlanState, Remedy, RolloutState, Tolerance,
+};
+use tokio::time::{Instant, sleep};
+use tracing::{info, warn};
+
+use self::checkup::{Checkup, Restraint};
+pub use self::tracker::Treatment;
+use self::tracker::{GRACE_PERIOD, ProblemTracker, Report};
+use super::{
+    Caller, Cluster, ControlError, Controller, LastingProblem, Op, Patch, PlanRecord, ProblemSubject, Repair, Request,
+    RequestKind, SteerVerb, Submission,
+};
+
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// The wait after the first attempt at a remedy. It doubles with each further one.
+const BACKOFF_MIN: Duration = Duration::from_secs(15);
+const BACKOFF_MAX: Duration = Duration::from_secs(30 * 60);
+const REASON_CHARS_MAX: usize = 240;
+
+/// Watches over one cluster. Runs on the leader for one Raft term.
+pub struct Healer {
+    controller: Controller,
+    cluster: ClusterName,
+    term: u64,
+    started: Instant,
+    tracker: ProblemTracker,
+    /// What the last attempt was for. `None` before the first attempt of this term.
+    attempted: Option<Situation>,
+    /// The wait that follows the last attempt. It starts when the plan of that attempt has ended.
+    backoff: Duration,
+    retry_at: Instant,
+    /// Since when the leader's own rollout has been blocked.
+    blocked_since: Option<Instant>,
+}
+
+/// What the leader's choice of a plan depends on. If this changes, an earlier plan or failure says nothing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Situation {
+    mode: HealingMode,
+    problems: BTreeSet<(ProblemSubject, FindingCode)>,
+}
+
+impl Situation {
+    fn of(cluster: &Cluster) -> Self {
+        let problems = cluster.problems.iter().map(|problem| (problem.subject.clone(), problem.finding.name));
+        Self { mode: cluster.policy.healing, problems: problems.collect() }
+    }
+}
+
+impl Healer {
+    /// Creates a healer that records problems only in `term`.
+    #[must_use]
+    pub fn new(controller: Controller, cluster: ClusterName, term: u64) -> Self {
+        let started = Instant::now();
+        Self {
+            controller,
+            cluster,
+            term,
+            started,
+            tracker: ProblemTracker::default(),
+            attempted: None,
+            backoff: Duration::ZERO,
+            retry_at: started,
+            blocked_since: None,
+        }
+    }
+
+    /// Runs until the cluster is deleted or the future is dropped.
+    pub async fn run(mut self) {
+        let mut last_error = None;
+        while let Ok(cluster) = self.controller.cluster(&self.cluster) {
+            let error = Box::pin(self.run_round(&cluster)).await.err().map(|error| error.to_string());
+            if let Some(message) = error.as_ref().filter(|_| error != last_error) {
+                warn!(cluster = %self.cluster, error = message, "could not heal the cluster; retrying");
+            }
+            last_error = error;
+            sleep(ROUND_INTERVAL).await;
+        }
+    }
+
+    async fn run_round(&mut self, cluster: &Cluster) -> Result<(), ControlError> {
+        let is_surveyed = cluster.driver.capabilities().observes_nodes && cluster.nodes.len() > cluster.unjoined.len();
+        let checkup = if is_surveyed {
+            let Some(checkup) = self.controller.observer().observed().checkup(&self.cluster) else { return Ok(()) };
+            checkup
+        } else {
+            Arc::new(Checkup::of_probes(cluster))
+        };
+        let Report { found, ended } = self.tracker.record(&checkup, &cluster.problems, self.started.elapsed());
+        if !found.is_empty() || !ended.is_empty() {
+            self.submit(None, Op::ReportProblems { cluster: self.cluster.clone(), found, ended }).await?;
+        }
+        if !is_surveyed || checkup.restraint == Some(Restraint::PartialView) {
+            return Ok(());
+        }
+
+        let cluster = self.controller.cluster(&self.cluster)?;
+        let Some(own) = find_own_plan(&cluster) else {
+            self.blocked_since = None;
+            return Box::pin(self.propose_if_due(&cluster, &checkup)).await;
+        };
+        // The wait before another attempt begins only when this one has ended.
+        self.retry_at = Instant::now() + self.backoff.max(BACKOFF_MIN);
+        if own.is_open() {
+            self.withdraw_if_outdated(&cluster, &checkup, own).await
+        } else {
+            self.abort_if_stuck(own).await
+        }
+    }
+
+    async fn propose_if_due(&mut self, cluster: &Cluster, checkup: &Checkup) -> Result<(), ControlError> {
+        if cluster.problems.is_empty() {
+            self.attempted = None;
+        }
+        if cluster.policy.healing == HealingMode::Report || checkup.restraint.is_some() {
+            return Ok(());
+        }
+        let Some((treatment, problem)) = self.choose_problem(cluster) else { return Ok(()) };
+        let situation = Situation::of(cluster);
+        if self.attempted.as_ref() != Some(&situation) {
+            self.backoff = BACKOFF_MIN;
+        } else if Instant::now() < self.retry_at {
+            return Ok(());
+        } else {
+            self.backoff = (2 * self.backoff).min(BACKOFF_MAX);
+        }
+        self.attempted = Some(situation);
+
+        let request = build_request(cluster, treatment, problem);
+        let reason: String = problem.finding.text.chars().take(REASON_CHARS_MAX).collect();
+        let submission = Submission { reason, ..Submission::new(request) };
+        let result = self.controller.requests().propose_remedy(&create_caller(None), cluster, &submission).await;
+        self.retry_at = Instant::now() + self.backoff;
+        if let Some(record) = result? {
+            info!(cluster = %self.cluster, plan = %record.plan.id, reason = submission.reason, "proposed a remedy");
+        }
+        Ok(())
+    }
+
+    /// Returns the problem with the most urgent treatment that is due.
+    fn choose_problem<'a>(&self, cluster: &'a Cluster) -> Option<(Treatment, &'a LastingProblem)> {
+        let mut due = Vec::new();
+        for problem in cluster.problems.iter().filter(|problem| !problem.is_declined) {
+            let treatment = self.tracker.find_due_treatment(&problem.subject, self.started.elapsed());
+            if let Some(treatment) = treatment.filter(|treatment| !is_left_to_others(cluster, *treatment)) {
+                due.push((treatment, problem));
+            }
+        }
+        due.into_iter().min_by_key(|(treatment, _)| *treatment)
+    }
+
+    /// Withdraws the leader's open plan if the leader would not propose it now.
+    async fn withdraw_if_outdated(
+        &mut self,
+        cluster: &Cluster,
+        checkup: &Checkup,
+        own: &PlanRecord,
+    ) -> Result<(), ControlError> {
+        let situation = Situation::of(cluster);
+        let has_changed = *self.attempted.get_or_insert_with(|| situation.clone()) != situation;
+        let has_remedy = cluster.problems.iter().any(|problem| Treatment::of(&problem.finding).is_some());
+        // A follow-up is about what the polls may not show, such as stray keys.
+        let is_follow_up = own.earlier.iter().any(|id| cluster.plans.get(id).is_some_and(|old| old.rollout.is_some()));
+        let reason = if cluster.policy.healing == HealingMode::Report {
+            "the cluster only reports its problems now"
+        } else if own.start_failure.is_some() {
+            "the plan could not start"
+        } else if checkup.restraint.is_some() {
+            "a repair would now undo a reshard or act on a node in maintenance"
+        } else if is_follow_up {
+            return Ok(());
+        } else if !has_remedy {
+            "its problem has ended, or needs another remedy"
+        } else if has_changed && own.state == PlanState::Proposed {
+            "the problems or the setting `healing` have changed"
+        } else {
+            return Ok(());
+        };
+        self.submit(Some(reason), Op::Withdraw { cluster: self.cluster.clone(), plan: own.plan.id.clone() }).await
+    }
+
+    /// Aborts a repair that stays blocked, for example because its server has crashed again. No person follows a plan
+    /// that the leader has approved, and the next attempt starts from what the servers say then.
+    async fn abort_if_stuck(&mut self, own: &PlanRecord) -> Result<(), ControlError> {
+        let is_unattended = own.request.is_repair() && own.approvals.iter().all(|approval| approval.by.is_system());
+        let is_stuck = own.rollout.as_ref().is_some_and(|rollout| {
+            rollout.state == RolloutState::Blocked && rollout.data_loss.is_empty() && !rollout.restored
+        });
+        if !is_unattended || !is_stuck {
+            self.blocked_since = None;
+            return Ok(());
+        }
+        if self.blocked_since.get_or_insert_with(Instant::now).elapsed() < GRACE_PERIOD {
+            return Ok(());
+        }
+        let plan = own.plan.id.clone();
+        let op = Op::Steer { cluster: self.cluster.clone(), plan, verb: SteerVerb::Abort, acks: BTreeSet::new() };
+        self.submit(Some("the repair stayed blocked"), op).await
+    }
+
+    async fn submit(&self, reason: Option<&str>, op: Op) -> Result<(), ControlError> {
+        self.controller.submit_in(self.term, &create_caller(reason), op).await.map(drop)
+    }
+}
+
+fn create_caller(reason: Option<&str>) -> Caller {
+    Caller { reason: reason.map(str::to_owned), ..Caller::system("healing") }
+}
+
+/// Returns the leader's plan whose request has not ended. The leader has one at a time.
+fn find_own_plan(cluster: &Cluster) -> Option<&Arc<PlanRecord>> {
+    let mut own = cluster.plans.values().filter(|record| record.plan.author.is_system());
+    own.find(|record| !record.state.is_final() || record.awaits_verdict())
+}
+
+/// Returns whether the work of a user may make `treatment` unnecessary.
+fn is_left_to_others(cluster: &Cluster, treatment: Treatment) -> bool {
+    // Only a repair is urgent. The other treatments would be planned for a cluster that is still changing.
+    if treatment != Treatment::Repair && cluster.has_rollout() {
+        return true;
+    }
+    for record in cluster.plans.values() {
+        let is_running = record.rollout.as_ref().is_some_and(|rollout| rollout.state == RolloutState::Running);
+        // A verdict mends what its rollout has left.
+        if record.awaits_verdict() || record.is_urgent && record.has_urgent_work() && (is_running || record.is_queued())
+        {
+            return true;
+        }
+    }
+    false
+}
+
+fn build_request(cluster: &Cluster, treatment: Treatment, problem: &LastingProblem) -> Request {
+    let kind = match treatment {
+        Treatment::Repair => RequestKind::Repair(Repair::default()),
+        Treatment::Removal => {
+            let mut drain = Vec::new();
+            if let Some(Remedy::Remove(addresses)) = problem.finding.remedy.as_deref() {
+                drain.extend(addresses.iter().filter_map(|address| cluster.find_at(address)).cloned());
+            }
+            RequestKind::Change(Patch { drain, ..Patch::default() })
+        }
+        Treatment::Rebalance => RequestKind::Rebalance {
+            patch: Patch::default(),
+            goal: Goal::BalanceLoad { metric: LoadMetric::Bytes, tolerance: Tolerance::LOAD_DEFAULT },
+            statistics_sha256: None,
+        },
+    };
+    Request { kind, limits: None }
+}

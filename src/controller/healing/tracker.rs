@@ -1,0 +1,204 @@
+//! Tells lasting problems from passing ones. Performs no I/O, and reads no clock.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use slotkeeper_core::domain::{Check, Remedy};
+
+use super::checkup::{Checkup, Restraint};
+use crate::controller::{LastingProblem, ProblemSubject};
+use crate::state::PROBLEMS_MAX;
+
+/// How long a finding must last to become a problem. With the default node timeout, Redis ends a failover in about 20 s.
+pub const GRACE_PERIOD: Duration = Duration::from_secs(30);
+/// How long a finding must be gone before its problem ends, so that a server which keeps crashing has only one.
+const RECOVERY_PERIOD: Duration = Duration::from_secs(10);
+/// How long another finding must last to replace that of a problem, so that one failed poll withdraws no plan.
+const CHANGE_PERIOD: Duration = Duration::from_secs(5);
+
+/// The kinds of request that the leader proposes, the most urgent first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Treatment {
+    /// A repair of all drift.
+    Repair,
+    /// The removal of nodes that are no longer in use.
+    Removal,
+    /// A rebalance by memory.
+    Rebalance,
+}
+
+impl Treatment {
+    /// Returns the request for the remedy of `finding`, unless that needs a server, a fact or a decision from a person.
+    #[must_use]
+    pub fn of(finding: &Check) -> Option<Self> {
+        match finding.remedy.as_deref()? {
+            remedy if remedy.is_repair() => Some(Self::Repair),
+            Remedy::Remove(_) => Some(Self::Removal),
+            Remedy::RebalanceMemory => Some(Self::Rebalance),
+            _ => None,
+        }
+    }
+}
+
+/// What the recorded problems lack.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Report {
+    /// The new problems, and those with another finding.
+    pub found: Vec<(ProblemSubject, Check)>,
+    pub ended: Vec<ProblemSubject>,
+}
+
+/// A finding that every checkup has had for some time.
+#[derive(Debug)]
+struct Streak {
+    since: Duration,
+    finding: Check,
+    /// Since when the finding has had this code and this remedy.
+    finding_since: Duration,
+    treatment: Option<Treatment>,
+    /// Since when the finding has called for this treatment.
+    treatment_since: Duration,
+}
+
+/// The history of one cluster's findings during one term. All times count from the same origin.
+#[derive(Debug, Default)]
+pub struct ProblemTracker {
+    streaks: BTreeMap<ProblemSubject, Streak>,
+    /// Since when no checkup has shown each recorded problem.
+    absent_since: BTreeMap<ProblemSubject, Duration>,
+}
+
+impl ProblemTracker {
+    /// Takes in a checkup, and returns how the `recorded` problems must change.
+    pub fn record(&mut self, checkup: &Checkup, recorded: &[LastingProblem], now: Duration) -> Report {
+        self.extend_streaks(checkup, now);
+        let mut report = Report::default();
+        let mut room = PROBLEMS_MAX.saturating_sub(recorded.len());
+        for (subject, finding) in &checkup.findings {
+            let streak = &self.streaks[subject];
+            let is_due = match recorded.iter().find(|problem| problem.subject == *subject) {
+                Some(known) => !is_same_kind(&known.finding, finding) && now >= streak.finding_since + CHANGE_PERIOD,
+                None if room > 0 && now >= streak.since + GRACE_PERIOD => {
+                    room -= 1;
+                    true
+                }
+                None => false,
+            };
+            if is_due {
+                report.found.push((subject.clone(), finding.clone()));
+            }
+        }
+
+        let former = std::mem::take(&mut self.absent_since);
+        // What the leader cannot see has not ended.
+        if checkup.restraint == Some(Restraint::PartialView) {
+            return report;
+        }
+        for problem in recorded.iter().filter(|problem| !checkup.findings.contains_key(&problem.subject)) {
+            let since = former.get(&problem.subject).copied().unwrap_or(now);
+            self.absent_since.insert(problem.subject.clone(), since);
+            if now >= since + RECOVERY_PERIOD {
+                report.ended.push(problem.subject.clone());
+            }
+        }
+        report
+    }
+
+    fn extend_streaks(&mut self, checkup: &Checkup, now: Duration) {
+        self.streaks.retain(|subject, _| checkup.findings.contains_key(subject));
+        for (subject, finding) in &checkup.findings {
+            let treatment = Treatment::of(finding);
+            let new =
+                Streak { since: now, finding: finding.clone(), finding_since: now, treatment, treatment_since: now };
+            let streak = self.streaks.entry(subject.clone()).or_insert(new);
+            if !is_same_kind(&streak.finding, finding) {
+                streak.finding = finding.clone();
+                streak.finding_since = now;
+            }
+            if streak.treatment != treatment {
+                streak.treatment = treatment;
+                streak.treatment_since = now;
+            }
+        }
+    }
+
+    /// Returns the treatment that the finding for `subject` has called for during a whole grace period.
+    pub fn find_due_treatment(&self, subject: &ProblemSubject, now: Duration) -> Option<Treatment> {
+        let streak = self.streaks.get(subject)?;
+        if now >= streak.treatment_since + GRACE_PERIOD { streak.treatment } else { None }
+    }
+}
+
+/// Compares two findings without their text, which can change with every survey, as an amount of memory does.
+fn is_same_kind(one: &Check, other: &Check) -> bool {
+    one.name == other.name && one.remedy == other.remedy
+}
+
+#[cfg(test)]
+mod tests {
+    use slotkeeper_core::domain::{FindingCode, Instant};
+
+    use super::*;
+
+    fn node() -> ProblemSubject {
+        ProblemSubject::Node("a".parse().unwrap())
+    }
+
+    fn find(remedy: Remedy) -> Checkup {
+        let finding = Check { remedy: Some(Box::new(remedy)), ..Check::fail(FindingCode::Unreachable, "a is down") };
+        Checkup { findings: BTreeMap::from([(node(), finding)]), restraint: None }
+    }
+
+    fn record(checkup: &Checkup) -> Vec<LastingProblem> {
+        let finding = checkup.findings[&node()].clone();
+        vec![LastingProblem {
+            subject: node(),
+            first_text: finding.text.clone(),
+            finding,
+            since: Instant(0),
+            is_declined: false,
+        }]
+    }
+
+    /// Returns the first of `seconds` at which `checkup` leads to a report.
+    fn find_first_report(
+        tracker: &mut ProblemTracker,
+        checkup: &Checkup,
+        recorded: &[LastingProblem],
+        mut seconds: std::ops::Range<u64>,
+    ) -> Option<u64> {
+        seconds.find(|second| tracker.record(checkup, recorded, Duration::from_secs(*second)) != Report::default())
+    }
+
+    #[test]
+    fn one_good_checkup_restarts_the_grace_period() {
+        let mut tracker = ProblemTracker::default();
+        let down = find(Remedy::ReachNode);
+        assert_eq!(find_first_report(&mut tracker, &down, &[], 0..29), None);
+        assert_eq!(find_first_report(&mut tracker, &Checkup::default(), &[], 29..30), None);
+        assert_eq!(find_first_report(&mut tracker, &down, &[], 30..99), Some(60));
+    }
+
+    #[test]
+    fn problem_ends_after_ten_seconds_in_which_the_leader_could_see_it() {
+        let mut tracker = ProblemTracker::default();
+        let down = find(Remedy::ReachNode);
+        let recorded = record(&down);
+        let blind = Checkup { restraint: Some(Restraint::PartialView), ..Checkup::default() };
+        assert_eq!(find_first_report(&mut tracker, &Checkup::default(), &recorded, 0..9), None);
+        assert_eq!(find_first_report(&mut tracker, &down, &recorded, 9..10), None);
+        assert_eq!(find_first_report(&mut tracker, &blind, &recorded, 10..100), None);
+        assert_eq!(find_first_report(&mut tracker, &Checkup::default(), &recorded, 100..200), Some(110));
+    }
+
+    #[test]
+    fn new_remedy_has_a_grace_period_of_its_own() {
+        let mut tracker = ProblemTracker::default();
+        let dead = find(Remedy::Replace(Vec::new()));
+        assert_eq!(find_first_report(&mut tracker, &dead, &record(&dead), 0..100), None);
+        assert_eq!(tracker.find_due_treatment(&node(), Duration::from_secs(100)), None);
+        assert_eq!(find_first_report(&mut tracker, &find(Remedy::Repair), &record(&dead), 100..110), Some(105));
+        let due = [129, 130].map(|second| tracker.find_due_treatment(&node(), Duration::from_secs(second)));
+        assert_eq!(due, [None, Some(Treatment::Repair)]);
+    }
+}

@@ -1,0 +1,48 @@
+//! While this member is the leader, runs one healer for each cluster.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use slotkeeper_core::domain::ClusterId;
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, JoinHandle, JoinSet};
+use tokio::time::sleep;
+
+use super::leadership::run_while_leader;
+use crate::controller::{Controller, Healer};
+
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Reports and heals problems while this member is the leader, until `stop` becomes true or its sender is dropped.
+#[must_use = "the handle is awaited at shutdown"]
+pub fn heal(controller: Controller, mut stop: watch::Receiver<bool>) -> JoinHandle<()> {
+    tokio::spawn(async move {
+        tokio::select! {
+            _ = stop.wait_for(|stop| *stop) => {}
+            () = run_while_leader(&controller, |term| run_term(&controller, term), || ()) => {}
+        }
+    })
+}
+
+async fn run_term(controller: &Controller, term: u64) {
+    let mut tasks = JoinSet::new();
+    let mut running = BTreeMap::<ClusterId, AbortHandle>::new();
+    loop {
+        let clusters = controller.clusters();
+        running.retain(|id, task| {
+            // A cluster that was created again under the same name gets a new healer.
+            if clusters.iter().all(|cluster| cluster.id != *id) {
+                task.abort();
+            }
+            !task.is_finished()
+        });
+        for cluster in clusters {
+            running.entry(cluster.id.clone()).or_insert_with(|| {
+                let healer = Healer::new(controller.clone(), cluster.name.clone(), term);
+                tasks.spawn(healer.run())
+            });
+        }
+        while tasks.try_join_next().is_some() {}
+        sleep(SCAN_INTERVAL).await;
+    }
+}

@@ -1,0 +1,148 @@
+//! Records lasting problems, and decides which plans the leader may approve. See decision 0027.
+
+use slotkeeper_core::domain::{
+    ActionKind, Actor, Check, FindingCode, HealingMode, Instant, NodeId, NodeRepair, NodeState, PlanId, PlanState,
+    Principal, Slot,
+};
+
+use super::{Context, Outcome};
+use crate::state::{Approval, AuditEvent, Cluster, Edit, LastingProblem, PROBLEMS_MAX, PlanRecord, ProblemSubject};
+
+/// Updates [`Cluster::problems`]. A repeated report changes nothing.
+pub(super) fn report_problems(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    found: &[(ProblemSubject, Check)],
+    ended: &[ProblemSubject],
+) -> Outcome {
+    let mut audit = Vec::new();
+    for problem in cluster.problems.extract_if(.., |problem| ended.contains(&problem.subject)) {
+        audit.push(AuditEvent::ProblemEnded { finding: problem.first_text });
+    }
+    for (subject, finding) in found {
+        let has_room = cluster.problems.len() < PROBLEMS_MAX;
+        match cluster.problems.iter_mut().find(|problem| problem.subject == *subject) {
+            Some(known) if known.finding != *finding => {
+                // The person has declined the remedy for the former finding, and not for this one.
+                known.is_declined &= known.finding.name == finding.name;
+                known.finding = finding.clone();
+                audit.push(AuditEvent::ProblemChanged);
+            }
+            None if has_room => {
+                audit.push(AuditEvent::ProblemBegan { finding: finding.text.clone() });
+                cluster.problems.push(LastingProblem {
+                    subject: subject.clone(),
+                    finding: finding.clone(),
+                    first_text: finding.text.clone(),
+                    since: context.now,
+                    is_declined: false,
+                });
+            }
+            _ => {}
+        }
+    }
+    Outcome { audit, ..Outcome::default() }
+}
+
+/// Notes that the submitter has closed or stopped plan `id`. If a person does that to a plan of the leader, the leader
+/// must not come back with the same remedy.
+pub(super) fn note_refusal(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) {
+    if context.by.principal.is_system() || !cluster.plans[id].plan.author.is_system() {
+        return;
+    }
+    for problem in &mut cluster.problems {
+        problem.is_declined = true;
+    }
+}
+
+/// Makes a new plan of the leader start on approval, because no operator is waiting to start it.
+pub(super) fn schedule_leader_plan(record: &mut PlanRecord) {
+    if let Principal::System { name } = &record.plan.author
+        && record.plan.list_failures().is_empty()
+    {
+        record.start_by = Some(Actor::system(name.as_str()));
+    }
+}
+
+/// Approves a new plan for Redis if no person has to see it. `cluster` does not have the changes of the plan.
+pub(super) fn approve_if_harmless(cluster: &Cluster, record: &mut PlanRecord, now: Instant) -> Option<AuditEvent> {
+    if record.state != PlanState::Proposed || !cluster.driver.capabilities().observes_nodes {
+        return None;
+    }
+    let is_automatic = cluster.policy.healing == HealingMode::Automatic;
+    let is_permitted = if record.derivation.mends {
+        // The reviewers have approved these members in these shards. A server with a new ID is more than they saw.
+        is_automatic || record.edits.is_empty()
+    } else {
+        is_automatic && record.plan.author.is_system()
+    };
+    if !is_permitted || needs_person(cluster, record) {
+        return None;
+    }
+    let leader = Actor::system("healing");
+    record.approvals.push(Approval { by: leader.principal.clone(), at: now, digest: record.digest });
+    record.state = PlanState::Approved;
+    record.start_by = Some(leader);
+    Some(AuditEvent::LeaderApproved)
+}
+
+/// Returns whether the plan takes a risk, or decides something that the leader cannot know.
+fn needs_person(cluster: &Cluster, record: &PlanRecord) -> bool {
+    let plan = &record.plan;
+    if plan.required_acks().next().is_some() || !plan.list_failures().is_empty() {
+        return true;
+    }
+    if !record.edits.iter().all(|edit| is_harmless_edit(cluster, record, edit)) {
+        return true;
+    }
+    for action in &plan.body.actions {
+        let acts_in_maintenance = action.kind.nodes().into_iter().any(|node| cluster.is_reserved(node));
+        if acts_in_maintenance || !is_harmless_action(cluster, record, &action.kind) {
+            return true;
+        }
+    }
+    false
+}
+
+fn is_harmless_edit(cluster: &Cluster, record: &PlanRecord, edit: &Edit) -> bool {
+    match edit {
+        // Someone has approved each address that a member has.
+        Edit::AddNode { address, .. } => cluster.find_at(address).is_some(),
+        Edit::SetState { node, to: NodeState::Lost, .. } => is_replaced(record, node) && !cluster.serves_slots(node),
+        Edit::SetState { .. }
+        | Edit::SetShard { .. }
+        | Edit::SetZone { .. }
+        | Edit::SetAddress { .. }
+        | Edit::RemoveNode { .. } => false,
+    }
+}
+
+fn is_harmless_action(cluster: &Cluster, record: &PlanRecord, action: &ActionKind) -> bool {
+    match action {
+        ActionKind::Join { .. } | ActionKind::MoveSlots { .. } => true,
+        // The removal of any other node erases its keys.
+        ActionKind::Remove { node } => is_replaced(record, node),
+        ActionKind::RepairNode { repair, .. } => matches!(repair, NodeRepair::Meet | NodeRepair::Reattach),
+        ActionKind::RepairSlot { slot, .. } => !may_undo_other_tool(cluster, record, *slot),
+        ActionKind::AssignSlots { .. } | ActionKind::Promote { .. } | ActionKind::SetReplicaOf { .. } => false,
+    }
+}
+
+/// Returns whether the plan has found another server at the address of `node`. That shows that the node is gone, which
+/// its silence alone never does.
+fn is_replaced(record: &PlanRecord, node: &NodeId) -> bool {
+    let mut members = record.plan.nodes.values().flatten();
+    members.any(|member| member.id == *node && member.address.is_former())
+}
+
+/// Returns whether the servers have opened or reassigned slots, and no rollout of this controller is moving `slot`.
+fn may_undo_other_tool(cluster: &Cluster, record: &PlanRecord, slot: Slot) -> bool {
+    if cluster.moving.iter().any(|moving| moving.range.contains(slot)) {
+        return false;
+    }
+    // A plan that mends does not record the drift that it has found.
+    let Some(expectation) = record.derivation.expectation.as_ref().filter(|_| !record.derivation.mends) else {
+        return true;
+    };
+    expectation.known_drift.iter().any(|(code, _)| FindingCode::affects_ownership(*code))
+}

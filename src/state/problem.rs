@@ -1,0 +1,37 @@
+//! The problems of a cluster that have outlasted the grace period. They are replicated, so that each is announced once,
+//! whichever member leads. See decision 0027.
+
+use serde::{Deserialize, Serialize};
+use slotkeeper_core::domain::{Check, Instant, NodeId, ShardId};
+
+/// Maximum number of problems per cluster. The outage of a zone would otherwise flood the webhook.
+pub const PROBLEMS_MAX: usize = 32;
+
+/// What a problem is about. A node that dies and then returns empty has one problem, although its finding changes.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ProblemSubject {
+    /// The cluster as a whole, or slots that no single node accounts for.
+    Cluster,
+    /// A node that is down, unhealthy or out of line with the topology.
+    Node(NodeId),
+    /// A shard that has no replica.
+    Redundancy(ShardId),
+    /// A shard that will soon refuse writes.
+    Memory(ShardId),
+}
+
+/// A problem that has lasted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastingProblem {
+    /// What the problem is about. A cluster has at most one problem for each subject.
+    pub subject: ProblemSubject,
+    /// The latest finding, with its remedy.
+    pub finding: Check,
+    /// The text of the finding with which the problem began, and by which people know it.
+    pub first_text: String,
+    /// When the leader recorded the problem, which is one grace period after it was first seen.
+    pub since: Instant,
+    /// Whether a person has closed or stopped the leader's plan for this finding. The leader does not repeat it then.
+    pub is_declined: bool,
+}

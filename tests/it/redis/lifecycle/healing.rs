@@ -1,0 +1,268 @@
+//! The leader announces lasting problems and proposes their remedies. Most of these tests wait for the grace period.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use super::outcomes::{start_with_webhook, wait_for_outcome};
+use super::{CLUSTER, Fixture, check};
+use crate::e2e::monitoring::accept_until;
+use crate::redis::client::slot_of;
+use crate::support::harness::eventually;
+use crate::support::mock_server::MockServer;
+
+const PRIMARY: usize = 0;
+const REPLICA: usize = 3;
+/// The slot of this key belongs to `PRIMARY`.
+const KEY: &str = "hello";
+/// Longer than the wait after which the leader repeats an attempt.
+const QUIET_TIME: Duration = Duration::from_secs(20);
+
+/// Starts three shards with a replica each, and writes `KEY`.
+async fn start(dir: &Path, policy: Value) -> (Fixture, MockServer) {
+    let (fixture, receiver) = start_with_webhook(dir, 3, 1).await;
+    fixture.member.patch(CLUSTER, json!({"policy": policy})).await.expect(200);
+    fixture.cluster.servers[PRIMARY].query(&["SET", KEY, "world"]);
+    eventually("the replica has the key", || async { count_keys(&fixture, REPLICA) == 1 }).await;
+    (fixture, receiver)
+}
+
+fn count_keys(fixture: &Fixture, index: usize) -> i64 {
+    fixture.cluster.servers[index].query(&["DBSIZE"]).number()
+}
+
+/// Restarts a server without any of its files, as a pod without a volume returns.
+fn restart_empty(fixture: &mut Fixture, index: usize) {
+    let server = &mut fixture.cluster.servers[index];
+    if server.is_running() {
+        server.kill_9();
+    }
+    std::fs::remove_file(server.dir.join("nodes.conf")).unwrap();
+    std::fs::remove_dir_all(server.dir.join("appendonlydir")).unwrap();
+    _ = std::fs::remove_file(server.dir.join("dump.rdb"));
+    server.restart();
+}
+
+/// Returns the next notification of type `kind`. Fails if one of another type comes first.
+async fn expect_next(receiver: &mut MockServer, kind: &str) -> Value {
+    let mut accepted = accept_until(receiver, kind).await;
+    assert_eq!(accepted.len(), 1, "{accepted:?}");
+    let (_, body) = accepted.remove(0);
+    assert!(!body["text"].as_str().unwrap().contains(".invalid"), "{body}");
+    body["data"].clone()
+}
+
+async fn list_plans(fixture: &Fixture) -> Vec<Value> {
+    fixture.member.get(&format!("{CLUSTER}/plans")).await.expect(200)["items"].as_array().unwrap().clone()
+}
+
+async fn read_plan(fixture: &Fixture, notification: &Value) -> Value {
+    fixture.member.get(&format!("{CLUSTER}/plans/{}", notification["plan"].as_str().unwrap())).await.expect(200)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn empty_replica_gets_a_plan_that_needs_an_approval_even_if_the_policy_asks_for_none() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut fixture, mut receiver) = start(dir.path(), json!({"approvals": 0})).await;
+    restart_empty(&mut fixture, REPLICA);
+
+    let began = expect_next(&mut receiver, "problem.began").await;
+    let review = expect_next(&mut receiver, "plan.awaiting_review").await;
+    assert_eq!((&review["author"], &review["reason"]), (&json!("system:healing"), &began["message"]));
+    let plan = read_plan(&fixture, &review).await;
+    assert_eq!((&plan["state"], &plan["starts_on_approval"]), (&json!("proposed"), &json!(true)));
+    assert_eq!(check(&plan, "fault")["nodes"], json!([fixture.cluster.servers[REPLICA].id()]));
+    let text = fixture.member.cli_ok(&["plan", "show", plan["id"].as_str().unwrap(), "--full"]);
+    assert!(!text.contains(".invalid"), "{text}");
+    assert_eq!(count_keys(&fixture, REPLICA), 0);
+
+    fixture.approve(&plan).await;
+    let mut rest = accept_until(&mut receiver, "problem.ended").await;
+    if rest.len() == 1 {
+        rest.extend(accept_until(&mut receiver, "request.finished").await);
+    }
+    rest.sort_by_key(|(_, body)| body["type"].to_string());
+    let [(_, ended), (_, finished)] = &rest[..] else { panic!("{rest:?}") };
+    assert_eq!(ended["data"]["problem"], began["problem"]);
+    assert_eq!((&finished["data"]["state"], &finished["data"]["request"]), (&json!("done"), &plan["id"]));
+    assert_eq!(count_keys(&fixture, REPLICA), 1);
+    let rollout = fixture.member.get(&format!("{}/rollout", plan["href"].as_str().unwrap())).await.expect(200);
+    assert!(rollout["warnings"].as_array().is_none_or(Vec::is_empty), "{rollout}");
+    assert!(!fixture.member.log_text().contains(".invalid"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_primary_that_returns_empty_is_healed_without_a_person() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut fixture, mut receiver) = start(dir.path(), json!({"healing": "automatic"})).await;
+    let [from, to] = [PRIMARY, REPLICA].map(|index| fixture.cluster.servers[index].address());
+    fixture.cluster.servers[PRIMARY].kill_9();
+    let failover = expect_next(&mut receiver, "failover").await;
+    assert_eq!((&failover["from"], &failover["to"]), (&json!(from), &json!(to)));
+    restart_empty(&mut fixture, PRIMARY);
+
+    expect_next(&mut receiver, "problem.began").await;
+    let accepted = accept_until(&mut receiver, "request.finished").await;
+    assert!(accepted.iter().all(|(_, body)| body["type"] != "plan.awaiting_review"), "{accepted:?}");
+    assert_eq!(accepted.last().unwrap().1["data"]["state"], "done");
+    assert_eq!(count_keys(&fixture, PRIMARY), 1);
+    fixture.wait_for_drift(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rejected_plan_is_not_proposed_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut fixture, mut receiver) = start(dir.path(), json!({})).await;
+    fixture.cluster.skip_final_check("the replica stays outside the cluster");
+    restart_empty(&mut fixture, REPLICA);
+    expect_next(&mut receiver, "problem.began").await;
+    let plan = read_plan(&fixture, &expect_next(&mut receiver, "plan.awaiting_review").await).await;
+    fixture.member.post(&format!("{}/rejection", plan["href"].as_str().unwrap()), json!({})).await.expect(200);
+    assert_eq!(expect_next(&mut receiver, "request.finished").await["state"], "rejected");
+
+    // A new leader has no memory of the attempt, and has to wait for the grace period again.
+    fixture.member.kill_9();
+    fixture.member.start();
+    fixture.member.ready().await;
+    sleep(2 * QUIET_TIME).await;
+    assert_eq!(list_plans(&fixture).await.len(), 1);
+    assert_eq!(fixture.member.get(CLUSTER).await.expect(200)["problems"].as_array().unwrap().len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn plan_with_a_risk_awaits_a_person_and_is_withdrawn_when_its_problem_ends() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut fixture, mut receiver) = start(dir.path(), json!({"healing": "automatic"})).await;
+    let replica = &mut fixture.cluster.servers[REPLICA];
+    let [identity, backup] = ["nodes.conf", "nodes.backup"].map(|name| replica.dir.join(name));
+    // The server keeps its key, which the repair would erase.
+    replica.terminate();
+    std::fs::rename(&identity, &backup).unwrap();
+    replica.restart();
+
+    expect_next(&mut receiver, "problem.began").await;
+    let review = expect_next(&mut receiver, "plan.awaiting_review").await;
+    assert!(review["required_acks"].as_array().unwrap().contains(&json!("new-identity")), "{review}");
+
+    let replica = &mut fixture.cluster.servers[REPLICA];
+    replica.terminate();
+    std::fs::rename(&backup, &identity).unwrap();
+    replica.restart();
+    let (_, finished) = accept_until(&mut receiver, "request.finished").await.pop().unwrap();
+    assert_eq!(finished["data"]["state"], "withdrawn");
+    assert_eq!(list_plans(&fixture).await.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_replica_is_never_given_up_and_one_request_replaces_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut fixture, mut receiver) = start(dir.path(), json!({"healing": "automatic"})).await;
+    fixture.cluster.servers[REPLICA].kill_9();
+    assert_eq!(expect_next(&mut receiver, "problem.began").await["code"], "unreachable");
+    sleep(QUIET_TIME).await;
+    assert_eq!(list_plans(&fixture).await, [] as [Value; 0]);
+    let report = fixture.member.get(&format!("{CLUSTER}/drift")).await.expect(200);
+    assert!(report["warnings"].as_array().unwrap().iter().any(|item| item["code"] == "single-node-shard"), "{report}");
+
+    let remedy = &report["drift"][0]["remedy"];
+    assert_eq!((&remedy["kind"], &remedy["choices"][0]["kind"]), (&json!("replace"), &json!("replace")));
+    let [request] = &remedy["choices"][0]["requests"].as_array().unwrap()[..] else { panic!("{remedy}") };
+    let new = fixture.cluster.add_server();
+    let body = request["body"].to_string().replace("HOST:PORT", &fixture.cluster.servers[new].address().to_string());
+    let plan = fixture.propose(serde_json::from_str(&body).unwrap()).await;
+    fixture.execute(&plan).await;
+    assert_eq!(wait_for_outcome(&fixture, &plan).await["status"], "done");
+    assert_eq!(count_keys(&fixture, new), 1);
+    fixture.wait_for_drift(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reshard_of_another_tool_is_announced_and_never_undone() {
+    let dir = tempfile::tempdir().unwrap();
+    let (fixture, mut receiver) = start(dir.path(), json!({"healing": "automatic"})).await;
+    let servers = &fixture.cluster.servers;
+    let (from, to) = (servers[PRIMARY].id(), servers[1].id());
+    let seed = servers[PRIMARY].address().to_string();
+    let reshard = ["--cluster-from", &from, "--cluster-to", &to, "--cluster-slots", "1", "--cluster-yes"];
+    let output = fixture.cluster.redis_cli(&[&["--cluster", "reshard", &seed][..], &reshard].concat());
+    assert!(output.status.success(), "{output:?}");
+
+    assert_eq!(expect_next(&mut receiver, "problem.began").await["code"], "foreign-claim");
+    sleep(QUIET_TIME).await;
+    assert_eq!(list_plans(&fixture).await, [] as [Value; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_in_maintenance_raises_no_problem_and_gets_no_plan() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut fixture, mut receiver) = start(dir.path(), json!({"healing": "automatic"})).await;
+    fixture.cluster.skip_final_check("the replica stays outside the cluster");
+    let address = fixture.cluster.servers[REPLICA].address().to_string();
+    fixture.member.cli_ok(&["maintenance", "begin", "--node", &address]);
+    restart_empty(&mut fixture, REPLICA);
+    sleep(2 * QUIET_TIME).await;
+    assert!(!receiver.has_request());
+    assert_eq!(list_plans(&fixture).await, [] as [Value; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nearly_full_shard_gets_a_rebalance_and_a_full_cache_raises_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let (fixture, mut receiver) = start(dir.path(), json!({})).await;
+    let servers = &fixture.cluster.servers;
+    let keys = (0..u32::MAX).map(|number| number.to_string()).filter(|key| slot_of(key.as_bytes()) < 5000);
+    for key in keys.take(200) {
+        servers[PRIMARY].query(&["SETRANGE", &key, "100000", "x"]);
+    }
+    let info = servers[PRIMARY].query(&["INFO", "memory"]).text();
+    let used_bytes: u64 = info.lines().find_map(|line| line.strip_prefix("used_memory:")).unwrap().parse().unwrap();
+    let max_bytes = (used_bytes * 102 / 100).to_string();
+    for server in servers {
+        server.query(&["CONFIG", "SET", "maxmemory", &max_bytes]);
+    }
+    let find_warning = || async {
+        let report = fixture.member.get(&format!("{CLUSTER}/drift")).await.expect(200);
+        report["warnings"].as_array().unwrap().iter().find(|warning| warning["code"] == "memory").cloned()
+    };
+    servers[PRIMARY].query(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
+    assert_eq!(find_warning().await, None);
+    // No key has an expiry, so this policy can evict nothing.
+    servers[PRIMARY].query(&["CONFIG", "SET", "maxmemory-policy", "volatile-lru"]);
+    assert!(find_warning().await.is_some());
+    servers[PRIMARY].query(&["CONFIG", "SET", "maxmemory-policy", "noeviction"]);
+    let warning = find_warning().await.unwrap();
+    assert_eq!(warning["nodes"], json!([servers[PRIMARY].id()]));
+    assert_eq!(warning["remedy"]["choices"][0]["requests"][0]["body"], json!({"rebalance": {"by": "memory"}}));
+
+    assert_eq!(expect_next(&mut receiver, "problem.began").await["code"], "memory");
+    let metrics = fixture.member.get("/metrics").await.expect(200);
+    assert!(metrics.as_str().unwrap().contains(r#"cluster_problems{cluster="default",kind="memory"} 1"#));
+    let plan = read_plan(&fixture, &expect_next(&mut receiver, "plan.awaiting_review").await).await;
+    fixture.approve(&plan).await;
+    accept_until(&mut receiver, "problem.ended").await;
+    assert_eq!(wait_for_outcome(&fixture, &plan).await["status"], "done");
+    assert_eq!(find_warning().await, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn paused_server_of_a_removal_is_no_drift_and_its_shard_lacks_a_replica_afterwards() {
+    let dir = tempfile::tempdir().unwrap();
+    let (fixture, mut receiver) = start(dir.path(), json!({})).await;
+    let replica = &fixture.cluster.servers[REPLICA];
+    // The removal pauses a server only if an application stays connected.
+    let _application = std::net::TcpStream::connect(replica.address()).unwrap();
+    let plan = fixture.propose(json!({"drain": [replica.address()]})).await;
+    let rollout = fixture.start(&plan).await;
+    let deadline = Instant::now() + Duration::from_secs(90);
+    while fixture.member.get(&rollout).await.expect(200)["state"] != "succeeded" {
+        let drift = fixture.drift().await;
+        assert!(drift.iter().all(|item| item["code"] != "unreachable"), "{drift:?}");
+        assert!(Instant::now() < deadline, "the removal does not end");
+    }
+    assert!(!fixture.member.log_text().contains("node is not healthy"));
+
+    let (_, began) = accept_until(&mut receiver, "problem.began").await.pop().unwrap();
+    assert_eq!(began["data"]["code"], "single-node-shard");
+}
