@@ -236,9 +236,8 @@ impl<'a> MaintenanceCall<'a> {
         } else {
             // An abort after the join leaves the old node.
             let joined = nodes.iter().filter(|id| cluster.has_joined(id));
-            let former = joined.filter_map(|id| Address::from(&cluster.nodes[id].value).to_former());
-            let old = former.filter_map(|at| cluster.nodes.at(&at.host, at.port)).filter(|id| nodes.contains(id));
-            (old.cloned().collect(), Vec::new())
+            let replaced = joined.filter_map(|id| cluster.find_replaced_at(&Address::from(&cluster.nodes[id].value)));
+            (replaced.filter(|id| nodes.contains(id)).cloned().collect(), Vec::new())
         };
         if remove.is_empty() {
             return Ok(None);

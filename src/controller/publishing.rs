@@ -67,7 +67,7 @@ async fn publish_and_rest(controller: &Controller, cluster: Arc<Cluster>) -> Clu
     let name = cluster.name.clone();
     let publisher = controller.publisher().clone();
     let rendering = off_thread(move || {
-        publisher.publish(&cluster.name, cluster.topology());
+        publisher.publish(&cluster.name, hide_replaced_replicas(cluster.topology()));
         // This task runs after those of the clients that were just woken. It does not wait for a client to read.
         let published_at = Instant::now();
         tokio::spawn(async move { published_at.elapsed() })
@@ -80,6 +80,14 @@ async fn publish_and_rest(controller: &Controller, cluster: Arc<Cluster>) -> Clu
         () = wait_for_urgent_change(controller, &name) => {}
     }
     name
+}
+
+/// Omits the replicas whose addresses other servers have taken. Clients would otherwise see their placeholders.
+fn hide_replaced_replicas(mut topology: Topology) -> Topology {
+    for shard in &mut topology.shards {
+        shard.replicas.retain(|replica| !Address::from(replica).is_former());
+    }
+    topology
 }
 
 /// Waits until the cluster is deleted or has a failover that is not published.

@@ -114,13 +114,17 @@ impl<'a> PlanFacts<'a> {
         let slots = self.record.map_or(0, |record| record.plan.body.touched());
         let size = if slots == 0 { String::new() } else { format!(" ({})", plural(slots, "slot")) };
         let mut message = self.begin("plan.awaiting_review", &format!("awaits review{size}"));
-        let acks = self.record.into_iter().flat_map(|record| record.plan.required_acks());
-        let acks: Vec<String> = acks.map(|ack| ack.to_string()).collect();
+        let acks = self.list_required_acks();
         if !acks.is_empty() {
             message.lines.push(format!("Risks to acknowledge: {}", acks.join(", ")));
         }
         message.data["required_acks"] = json!(acks);
         message
+    }
+
+    fn list_required_acks(&self) -> Vec<String> {
+        let Some(record) = self.record else { return Vec::new() };
+        record.plan.required_acks().map(|ack| ack.to_string()).collect()
     }
 
     fn announce_blockage(&self, cause: Option<&Cause>) -> Message {
@@ -155,6 +159,11 @@ impl<'a> PlanFacts<'a> {
         } else if end.verdict.is_none() {
             message.lines.extend(self.describe_closure());
         }
+        // A plan that gives up keys is done too, and readers must not take that for a recovery.
+        let acks = self.list_required_acks();
+        if end.verdict.is_some() && !acks.is_empty() {
+            message.lines.push(format!("Accepted risks: {}", acks.join(", ")));
+        }
         message
     }
 
@@ -180,10 +189,15 @@ fn announce_problem(problem: &LastingProblem, cluster: Option<&Cluster>) -> Mess
     let mut message = describe_problem("problem.began", "Problem", problem);
     let proposes = cluster.is_some_and(|cluster| cluster.policy.healing != HealingMode::Report);
     // The leader leaves the slots that another tool has moved to a person.
-    if proposes && Treatment::of(&problem.finding).is_some() && problem.finding.name != FindingCode::ForeignClaim {
-        message.lines.push("The leader tries to plan a remedy.".to_owned());
-    } else if let Some(hint) = message.data["hint"].as_str() {
+    let is_reshard = problem.finding.name == FindingCode::ForeignClaim;
+    if proposes && Treatment::of(&problem.finding).is_some() && !is_reshard {
+        message.lines.push("The leader tries to plan a remedy. If no plan follows, the hint is for you.".to_owned());
+    }
+    if let Some(hint) = message.data["hint"].as_str() {
         message.lines.push(format!("Hint: {hint}"));
+    }
+    if is_reshard {
+        message.lines.push("A repair moves the slots back. To keep them there, adopt the cluster again.".to_owned());
     }
     message
 }

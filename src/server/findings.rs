@@ -1,6 +1,6 @@
 //! Builds the API views of findings.
 
-use slotkeeper_core::domain::{Address, Check, CheckLevel, Drift, Plan, Remedy};
+use slotkeeper_core::domain::{Address, Check, CheckLevel, Drift, Plan, Remedy, RolloutState};
 use slotkeeper_core::wire::{FindingView, NodeNames, RemedyView};
 
 use crate::controller::Cluster;
@@ -48,7 +48,14 @@ impl<'a> Findings<'a> {
     /// Returns `None` if the cause is unknown, so that the remedy has nothing to say.
     fn view_remedy(&self, remedy: &Remedy) -> Option<RemedyView> {
         let rollout = self.cluster.first_rollout().and_then(|record| record.rollout.as_ref());
-        let view = RemedyView::new(remedy, &self.cluster.name, rollout.map(|rollout| (&rollout.plan, rollout.state)));
+        let obstacle = rollout.filter(|rollout| must_end_first(rollout.state, remedy));
+        let view = RemedyView::new(remedy, &self.cluster.name, obstacle.map(|rollout| (&rollout.plan, rollout.state)));
         if view.hint.is_empty() { None } else { Some(view) }
     }
+}
+
+/// Returns whether a rollout in `state` stands in the way of `remedy`. A sound rollout yields to a repair, and other
+/// plans wait behind it, so nobody should be told to abort hours of work for them.
+const fn must_end_first(state: RolloutState, remedy: &Remedy) -> bool {
+    matches!(remedy, Remedy::Import(_)) || matches!(state, RolloutState::Blocked | RolloutState::Aborting)
 }

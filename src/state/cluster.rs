@@ -408,6 +408,13 @@ impl Cluster {
         self.driver.capabilities().changes_membership && self.has_joined(node)
     }
 
+    /// Returns the node that has lost `address` to another server, and has not been removed yet.
+    #[must_use]
+    pub fn find_replaced_at(&self, address: &Address) -> Option<&NodeId> {
+        let former = address.to_former()?;
+        self.nodes.at(&former.host, former.port)
+    }
+
     /// Returns which of the source and target shards of action `id` have had a failover since the action started.
     #[must_use]
     pub fn failovers_during(&self, record: &PlanRecord, id: ActionId) -> BTreeSet<ShardId> {

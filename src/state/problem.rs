@@ -2,7 +2,7 @@
 //! whichever member leads. See decision 0027.
 
 use serde::{Deserialize, Serialize};
-use slotkeeper_core::domain::{Check, Instant, NodeId, ShardId};
+use slotkeeper_core::domain::{Check, Instant, NodeId, Remedy, ShardId};
 
 /// Maximum number of problems per cluster. The outage of a zone would otherwise flood the webhook.
 pub const PROBLEMS_MAX: usize = 32;
@@ -34,4 +34,12 @@ pub struct LastingProblem {
     pub since: Instant,
     /// Whether a person has closed or stopped the leader's plan for this finding. The leader does not repeat it then.
     pub is_declined: bool,
+}
+
+impl LastingProblem {
+    /// Returns whether the remedy is a repair, which would also end every other problem of that kind.
+    #[must_use]
+    pub fn calls_for_repair(&self) -> bool {
+        self.finding.remedy.as_deref().is_some_and(Remedy::is_repair)
+    }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use slotkeeper_core::domain::{
-    Address, Check, Condition, Drift, Exposure, Finding, FindingCode, HealthStatus, NodeState, Remedy, Topology,
+    Address, Check, Condition, Drift, Exposure, Finding, FindingCode, HealthStatus, Node, NodeState, Remedy, Topology,
     TopologyShard,
 };
 use slotkeeper_driver::nodes::Survey;
@@ -43,7 +43,10 @@ impl Checkup {
             if health.status != HealthStatus::Unhealthy || !is_wanted {
                 continue;
             }
-            let text = format!("{node} fails its health checks: {}", health.error.as_deref().unwrap_or("no reply"));
+            let mut text = format!("{node} fails its health checks: {}", health.error.as_deref().unwrap_or("no reply"));
+            if cluster.is_failover_suspended() {
+                text.push_str("; failover is suspended, because too many nodes are down at once");
+            }
             let finding = Check {
                 nodes: vec![id.to_string()],
                 remedy: Some(Box::new(Remedy::Treat(Condition::Unreachable))),
@@ -76,6 +79,11 @@ impl Checkup {
         for item in drift.iter().filter(|item| is_problem(cluster, item)) {
             let subject = item.node.clone().map_or(ProblemSubject::Cluster, ProblemSubject::Node);
             findings.entry(subject).or_insert_with(|| describe_drift(item));
+        }
+        for node in topology.nodes().filter(|node| is_replaced(node) && !cluster.may_be_down(&node.id)) {
+            if let Some(finding) = describe_replaced_node(cluster, node) {
+                findings.entry(ProblemSubject::Node(node.id.clone())).or_insert(finding);
+            }
         }
         for (shard, finding) in planner::find_full_shards(topology, &primaries) {
             findings.insert(ProblemSubject::Memory(shard), finding.into());
@@ -122,10 +130,28 @@ fn describe_drift(item: &Drift) -> Check {
     Check { remedy: Some(Box::new(item.remedy.clone())), ..item.finding.clone().into() }
 }
 
-/// Returns the shards without a replica, unless the cluster is built without any. A dead replica still counts here,
-/// because its node has a problem of its own.
+fn is_replaced(node: &Node) -> bool {
+    Address::from(node).is_former()
+}
+
+/// Returns the finding for a node that a repair has replaced. Such a node is lost and therefore shows no drift, but its
+/// problem ends only when the repair has removed it.
+fn describe_replaced_node(cluster: &Cluster, node: &Node) -> Option<Check> {
+    let subject = ProblemSubject::Node(node.id.clone());
+    let recorded = cluster.problems.iter().find(|problem| problem.subject == subject);
+    let is_being_replaced = cluster.list_rollouts().any(|record| record.changes_node(&node.id));
+    if is_being_replaced {
+        return recorded.map(|problem| problem.finding.clone());
+    }
+    let text = format!("{node} has yet to be removed, which is possible once all other nodes reply");
+    Some(Check { remedy: Some(Box::new(Remedy::Repair)), ..Check::fail(FindingCode::Membership, text) })
+}
+
+/// Returns the shards without a replica, unless the cluster is built without any. A dead or replaced replica still
+/// counts here, because its node has a problem of its own.
 fn list_unreplicated<'a>(owners: &[&'a TopologyShard]) -> Vec<&'a TopologyShard> {
     let mut unreplicated = owners.to_vec();
-    unreplicated.retain(|shard| shard.replicas.iter().all(|replica| replica.state == NodeState::Lost));
+    unreplicated
+        .retain(|shard| shard.replicas.iter().all(|replica| replica.state == NodeState::Lost && !is_replaced(replica)));
     if unreplicated.len() == owners.len() { Vec::new() } else { unreplicated }
 }

@@ -48,21 +48,24 @@ pub struct Healer {
     /// The wait that follows the last attempt. It starts when the plan of that attempt has ended.
     backoff: Duration,
     retry_at: Instant,
-    /// Since when the leader's own rollout has been blocked.
-    blocked_since: Option<Instant>,
+    /// Since when the leader's own plan has been unable to start, or its rollout has been blocked.
+    stuck_since: Option<Instant>,
 }
 
 /// What the leader's choice of a plan depends on. If this changes, an earlier plan or failure says nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Situation {
     mode: HealingMode,
-    problems: BTreeSet<(ProblemSubject, FindingCode)>,
+    problems: BTreeSet<(ProblemSubject, FindingCode, Option<Treatment>)>,
 }
 
 impl Situation {
     fn of(cluster: &Cluster) -> Self {
-        let problems = cluster.problems.iter().map(|problem| (problem.subject.clone(), problem.finding.name));
-        Self { mode: cluster.policy.healing, problems: problems.collect() }
+        let mut problems = BTreeSet::new();
+        for LastingProblem { subject, finding, .. } in &cluster.problems {
+            problems.insert((subject.clone(), finding.name, Treatment::of(finding)));
+        }
+        Self { mode: cluster.policy.healing, problems }
     }
 }
 
@@ -80,7 +83,7 @@ impl Healer {
             attempted: None,
             backoff: Duration::ZERO,
             retry_at: started,
-            blocked_since: None,
+            stuck_since: None,
         }
     }
 
@@ -115,7 +118,7 @@ impl Healer {
 
         let cluster = self.controller.cluster(&self.cluster)?;
         let Some(own) = find_own_plan(&cluster) else {
-            self.blocked_since = None;
+            self.stuck_since = None;
             return Box::pin(self.propose_if_due(&cluster, &checkup)).await;
         };
         // The wait before another attempt begins only when this one has ended.
@@ -146,7 +149,7 @@ impl Healer {
         self.attempted = Some(situation);
 
         let request = build_request(cluster, treatment, problem);
-        let reason: String = problem.finding.text.chars().take(REASON_CHARS_MAX).collect();
+        let reason = shorten_reason(&problem.finding.text);
         let submission = Submission { reason, ..Submission::new(request) };
         let result = self.controller.requests().propose_remedy(&create_caller(None), cluster, &submission).await;
         self.retry_at = Instant::now() + self.backoff;
@@ -180,9 +183,11 @@ impl Healer {
         let has_remedy = cluster.problems.iter().any(|problem| Treatment::of(&problem.finding).is_some());
         // A follow-up is about what the polls may not show, such as stray keys.
         let is_follow_up = own.earlier.iter().any(|id| cluster.plans.get(id).is_some_and(|old| old.rollout.is_some()));
+        // The servers may have changed for good. A new plan is then quicker than the usual retries of a start.
+        let cannot_start = self.has_been_stuck(own.start_delay.is_some()) || own.start_failure.is_some();
         let reason = if cluster.policy.healing == HealingMode::Report {
             "the cluster only reports its problems now"
-        } else if own.start_failure.is_some() {
+        } else if cannot_start {
             "the plan could not start"
         } else if checkup.restraint.is_some() {
             "a repair would now undo a reshard or act on a node in maintenance"
@@ -205,11 +210,7 @@ impl Healer {
         let is_stuck = own.rollout.as_ref().is_some_and(|rollout| {
             rollout.state == RolloutState::Blocked && rollout.data_loss.is_empty() && !rollout.restored
         });
-        if !is_unattended || !is_stuck {
-            self.blocked_since = None;
-            return Ok(());
-        }
-        if self.blocked_since.get_or_insert_with(Instant::now).elapsed() < GRACE_PERIOD {
+        if !self.has_been_stuck(is_unattended && is_stuck) {
             return Ok(());
         }
         let plan = own.plan.id.clone();
@@ -217,8 +218,24 @@ impl Healer {
         self.submit(Some("the repair stayed blocked"), op).await
     }
 
+    /// Notes whether the leader's plan is stuck now, and returns whether it has been for a whole grace period.
+    fn has_been_stuck(&mut self, is_stuck: bool) -> bool {
+        if !is_stuck {
+            self.stuck_since = None;
+            return false;
+        }
+        self.stuck_since.get_or_insert_with(Instant::now).elapsed() >= GRACE_PERIOD
+    }
+
     async fn submit(&self, reason: Option<&str>, op: Op) -> Result<(), ControlError> {
         self.controller.submit_in(self.term, &create_caller(reason), op).await.map(drop)
+    }
+}
+
+fn shorten_reason(text: &str) -> String {
+    match text.char_indices().nth(REASON_CHARS_MAX) {
+        Some((end, _)) => format!("{}...", &text[..end]),
+        None => text.to_owned(),
     }
 }
 

@@ -57,7 +57,9 @@ impl Nodes<'_> {
         let mut changes = Vec::new();
         let mut lost: Vec<NodeId> = Vec::new();
         for (old, new) in drift::find_new_identities(&topology, &survey) {
-            if !drains.contains(&give_up(&old)) {
+            // Only one replaced node can remember an address. This plan removes that, and its follow-up does the rest.
+            let has_predecessor = cluster.find_replaced_at(&Address::from(&cluster.nodes[&old].value)).is_some();
+            if !drains.contains(&give_up(&old)) && !has_predecessor {
                 changes.extend(replace(cluster, &old, new.clone())?);
                 returning.insert(new);
                 lost.push(old);
@@ -100,14 +102,28 @@ impl Nodes<'_> {
             changes.push(Change::UndrainNode { node: node.clone() });
             returning.insert(node.clone());
         }
-        if changes.is_empty() && drains.is_empty() && !needs_new_owners(&topology, &survey) {
+        // A silent node cannot forget another one, so no node can be removed until it replies or is given up.
+        let can_remove = !has_silent_node(&topology, &survey);
+        let has_overdue_removal = can_remove && topology.nodes().any(|node| Address::from(node).is_former());
+        if changes.is_empty() && drains.is_empty() && !has_overdue_removal && !needs_new_owners(&topology, &survey) {
             return Ok(None);
         }
+        // The leader gives up no silent node. It restores the copies now, and removes the replaced nodes later.
+        let postpones_removals = !can_remove && drains.is_empty() && caller.actor.principal.is_system();
         lost.extend(topology.nodes().filter(|node| node.state == NodeState::Lost).map(|node| node.id.clone()));
         changes.extend(lost.iter().map(give_up).filter(|change| !drains.contains(change)));
         changes.extend(drains);
-        Ok(Some(describe_recovery(make_room(cluster, changes), returning)))
+        let mut difference = describe_recovery(make_room(cluster, changes), returning);
+        if postpones_removals {
+            difference.node_actions.removals.clear();
+        }
+        Ok(Some(difference))
     }
+}
+
+/// Returns whether a node has not replied to `survey`, although it is not marked as lost.
+fn has_silent_node(topology: &Topology, survey: &Survey) -> bool {
+    topology.nodes().any(|node| node.state != NodeState::Lost && survey.report(&node.id).is_none())
 }
 
 /// Returns the difference that applies `changes`, and removes the nodes that they give up.

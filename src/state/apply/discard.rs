@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{NodeState, PlanId, PlanState, Shard, ShardId, ShardState, ShortfallCode};
+use slotkeeper_core::domain::{NodeId, NodeState, PlanId, PlanState, Shard, ShardId, ShardState, ShortfallCode};
 
 use super::{ChangeLog, nodes};
 use crate::state::{AuditEvent, Cluster, Edit, UndoLog, Verdict};
@@ -42,17 +42,36 @@ fn discard_edits(cluster: &mut Cluster, aborted: bool) -> Vec<Edit> {
     cluster.undo = UndoLog::default();
     let counts = cluster.table.shards().iter().zip(cluster.table.counts());
     let owners: BTreeSet<&ShardId> = counts.filter(|(_, count)| *count > 0).map(|(shard, _)| shard).collect();
-    changes.retain(|change| !has_taken_effect(cluster, change, &owners, aborted));
+    let unfinished = list_unfinished_replacements(cluster, &changes);
+    changes.retain(|change| unfinished.contains(change) || !has_taken_effect(cluster, change, &owners, aborted));
     // Undo in reverse order. Undoing a node's addition marks the node as draining, and must come last so that undoing
     // another change does not overwrite that state.
     for change in changes.iter().rev() {
         undo(cluster, change);
     }
-    // After an abort, keep the added nodes in the cluster, so that a later plan need not join them again.
-    if !aborted {
-        remove_added_nodes(cluster, &changes);
-    }
+    // After an abort, keep the other added nodes in the cluster, so that a later plan need not join them again.
+    remove_added_nodes(cluster, if aborted { &unfinished } else { &changes });
     changes
+}
+
+/// Returns the edits that replace a replica by a server at its address which has not joined. If they were kept, the
+/// replica would stay lost without an address. Nothing would then watch that address, or report the server there.
+fn list_unfinished_replacements(cluster: &Cluster, changes: &[Edit]) -> Vec<Edit> {
+    let mut unfinished = Vec::new();
+    for change in changes {
+        let Edit::AddNode { node, address, .. } = change else { continue };
+        let Some(replaced) = cluster.find_replaced_at(address) else { continue };
+        if cluster.has_joined(node) || cluster.is_primary(replaced) {
+            continue;
+        }
+        unfinished.push(change.clone());
+        unfinished.extend(find_state_change(changes, replaced).cloned());
+    }
+    unfinished
+}
+
+fn find_state_change<'a>(changes: &'a [Edit], id: &NodeId) -> Option<&'a Edit> {
+    changes.iter().find(|change| matches!(change, Edit::SetState { node, .. } if node == id))
 }
 
 /// Whether `change` must be kept, because undoing it would drop a copy of data or contradict the completed actions of

@@ -47,10 +47,13 @@ pub(super) fn report_problems(
 /// Notes that the submitter has closed or stopped plan `id`. If a person does that to a plan of the leader, the leader
 /// must not come back with the same remedy.
 pub(super) fn note_refusal(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) {
-    if context.by.principal.is_system() || !cluster.plans[id].plan.author.is_system() {
+    let record = &cluster.plans[id];
+    if context.by.principal.is_system() || !record.plan.author.is_system() {
         return;
     }
-    for problem in &mut cluster.problems {
+    // One repair is for all problems that call for a repair, and no other plan is for any of them.
+    let is_repair = record.request.is_repair();
+    for problem in cluster.problems.iter_mut().filter(|problem| problem.calls_for_repair() == is_repair) {
         problem.is_declined = true;
     }
 }
@@ -90,6 +93,11 @@ pub(super) fn approve_if_harmless(cluster: &Cluster, record: &mut PlanRecord, no
 fn needs_person(cluster: &Cluster, record: &PlanRecord) -> bool {
     let plan = &record.plan;
     if plan.required_acks().next().is_some() || !plan.list_failures().is_empty() {
+        return true;
+    }
+    // A repair ends all drift, so it would also do what a person has declined.
+    let is_repair = record.request.is_repair() || record.derivation.mends;
+    if is_repair && cluster.problems.iter().any(|problem| problem.is_declined && problem.calls_for_repair()) {
         return true;
     }
     if !record.edits.iter().all(|edit| is_harmless_edit(cluster, record, edit)) {

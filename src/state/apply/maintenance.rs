@@ -126,11 +126,11 @@ impl Cluster {
         let is_own = self.maintenance.iter().any(|maintenance| maintenance.plan == self.active);
         let Some(record) = self.active_plan().filter(|_| is_own).cloned() else { return };
         for new in record.derivation.changes.iter().flat_map(Change::new_nodes) {
-            let Some(old) = Address::from(new).to_former().and_then(|at| self.nodes.at(&at.host, at.port)) else {
+            let Some(old) = self.find_replaced_at(&Address::from(new)).cloned() else {
                 continue;
             };
             let sets = self.maintenance.iter_mut().flat_map(|entry| [&mut entry.nodes, &mut entry.former_primaries]);
-            for set in sets.filter(|set| set.contains(old)) {
+            for set in sets.filter(|set| set.contains(&old)) {
                 set.insert(new.id.clone());
             }
         }

@@ -181,7 +181,7 @@ pub(super) fn remove(
 
 /// Gives a vacated address back to the node from which a repair plan has taken it.
 fn return_address(cluster: &mut Cluster, address: Address) {
-    if let Some(id) = address.to_former().and_then(|former| cluster.nodes.at(&former.host, former.port).cloned()) {
+    if let Some(id) = cluster.find_replaced_at(&address).cloned() {
         let node = Node { host: address.host, port: address.port, ..cluster.nodes[&id].value.clone() };
         cluster.nodes.set(node);
     }

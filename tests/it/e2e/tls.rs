@@ -173,6 +173,7 @@ async fn invalid_replacement_is_logged_and_the_old_certificate_stays() {
     install(&tls, "server", &issue(&tls, "127.0.0.1", &[ServerAuth], 2100));
     let member = start_member(dir.path(), "data", &[]);
     member.ready().await;
+    assert_eq!(member.get("/v1/status").await.expect(200)["warnings"].as_array().map_or(0, Vec::len), 0);
     let certificate = |year| issue(&tls, "127.0.0.1", &[ServerAuth], year)[0].clone();
     for (replacement, error) in [
         (certificate(2200), "server.key: the key does not match"),
@@ -192,7 +193,10 @@ async fn invalid_replacement_is_logged_and_the_old_certificate_stays() {
     let in_two_days = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() + 2 * 86_400;
     eventually("the reload", || async { (expiry(&member, "api").await.abs_diff(in_two_days) < 600).then_some(()) })
         .await;
-    member.cli_ok(&["status"]);
+    let status = member.get("/v1/status").await.expect(200);
+    let warning = status["warnings"][0].as_str().expect("the certificate expires within 14 days");
+    let output = member.cli(&["status"]);
+    assert!(String::from_utf8_lossy(&output.stdout).contains(warning), "{output:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -140,7 +140,11 @@ fn op(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
         "configure" => {
             let current = state.clusters.get::<slotkeeper_core::domain::ClusterName>(&name());
             let driver = words.get("driver").map(|driver: String| driver_kind(&driver));
-            let policy = current.map(|cluster| policy(words, &cluster.policy));
+            let policy = current.map(|cluster| {
+                let mut base = cluster.policy.clone();
+                base.healing = base.clone().with_driver(cluster.driver, driver.unwrap_or(cluster.driver)).healing;
+                policy(words, &base)
+            });
             Op::ConfigureCluster { name: name(), if_match: words.get("if"), driver, policy }
         }
         "delete" => Op::DeleteCluster { name: name(), if_match: words.get("if") },

@@ -49,7 +49,7 @@ pub struct RemedyRequest {
 }
 
 impl RemedyView {
-    /// Converts a remedy. `rollout` has the plan and the state of the cluster's active rollout.
+    /// Converts a remedy. `rollout` has the plan and the state of a rollout that must end before the remedy can begin.
     #[must_use]
     pub fn new(remedy: &Remedy, cluster: &ClusterName, rollout: Option<(&PlanId, RolloutState)>) -> Self {
         let data = remedy.clone().during(rollout);

@@ -308,10 +308,15 @@ pub fn unhealthy_nodes(
             let Some(diagnosis) = diagnosis.filter(|diagnosis| !is_expected(node, diagnosis.condition)) else {
                 continue;
             };
+            // The treatment of a wrong identity is to look at the drift, which is at hand here.
+            let remedy = match found.iter().find(|drift| drift.node.as_ref() == Some(&node.id)) {
+                Some(drift) if diagnosis.condition == Condition::WrongIdentity => drift.remedy.clone(),
+                _ => Remedy::Treat(diagnosis.condition),
+            };
             unhealthy.push(Drift {
                 node: Some(node.id.clone()),
                 shard: Some(shard.id.clone()),
-                remedy: Remedy::Treat(diagnosis.condition),
+                remedy,
                 ..new_drift(Finding::Unhealthy { node: node.to_string(), detail: diagnosis.detail.clone() })
             });
         }

@@ -28,6 +28,7 @@ async fn foreign_claim_blocks_rollout_but_not_abort() {
     std::fs::remove_file(&hold).unwrap();
 
     let claimant = fixture.cluster.servers[third].address().to_string();
+    let blocked = fixture.wait_for_state(&path, "blocked").await;
     let drift = fixture.wait_for_drift(&["foreign-claim"]).await;
     let number: u64 = slot.parse().unwrap();
     assert_eq!(drift[0]["ranges"], json!([[number, number]]));
@@ -41,11 +42,6 @@ async fn foreign_claim_blocks_rollout_but_not_abort() {
     let output = String::from_utf8_lossy(&result.stdout).into_owned();
     assert_eq!(result.status.code(), Some(3), "{output}");
     assert!(output.contains(&claimant) && output.contains(&printed), "{output}");
-    let blocked = eventually("blocked", || async {
-        let rollout = fixture.member.get(&path).await.expect(200);
-        (rollout["state"] == "blocked").then_some(rollout)
-    })
-    .await;
     let cause = blocked["cause"]["message"].as_str().unwrap();
     assert!(
         cause.contains(&format!("slot {slot}: ")) && cause.contains(&format!("{claimant} owns the slot")),

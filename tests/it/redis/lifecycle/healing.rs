@@ -15,6 +15,7 @@ use crate::support::mock_server::MockServer;
 
 const PRIMARY: usize = 0;
 const REPLICA: usize = 3;
+const OTHER_REPLICA: usize = 4;
 /// The slot of this key belongs to `PRIMARY`.
 const KEY: &str = "hello";
 /// Longer than the wait after which the leader repeats an attempt.
@@ -104,10 +105,38 @@ async fn failed_primary_that_returns_empty_is_healed_without_a_person() {
     restart_empty(&mut fixture, PRIMARY);
 
     expect_next(&mut receiver, "problem.began").await;
-    let accepted = accept_until(&mut receiver, "request.finished").await;
-    assert!(accepted.iter().all(|(_, body)| body["type"] != "plan.awaiting_review"), "{accepted:?}");
-    assert_eq!(accepted.last().unwrap().1["data"]["state"], "done");
+    assert_eq!(accept_unattended_end(&mut receiver).await, "done");
     assert_eq!(count_keys(&fixture, PRIMARY), 1);
+    fixture.wait_for_drift(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_mends_a_replica_that_has_lost_its_role_during_the_rollout() {
+    const OTHER_PRIMARY: usize = 2;
+    let dir = tempfile::tempdir().unwrap();
+    let (fixture, _receiver) = start(dir.path(), json!({"healing": "report"})).await;
+    let servers = &fixture.cluster.servers;
+    let move_slots = json!({"ranges": [[6000, 6005]], "to": servers[OTHER_PRIMARY].id()});
+    let limits = json!({"slots_per_second": 1, "slots_per_move": 1});
+    let plan = fixture.propose(json!({"move_slots": move_slots, "limits": limits})).await;
+    let rollout = fixture.start(&plan).await;
+    fixture.member.post(&format!("{rollout}/pause"), json!({})).await.expect(200);
+    fixture.wait_for_state(&rollout, "paused").await;
+
+    // The server is now an empty primary without slots, like a former primary that has returned without a role.
+    let primary = &servers[PRIMARY];
+    servers[REPLICA].query(&["CLUSTER", "RESET"]);
+    servers[REPLICA].query(&["CLUSTER", "MEET", "127.0.0.1", &primary.port.to_string(), &primary.bus_port.to_string()]);
+    fixture.cluster.wait_for_agreement();
+    let drift = fixture.drift().await;
+    let requests = drift[0]["remedy"]["choices"][0]["requests"].as_array().unwrap();
+    assert_eq!(requests.len(), 1, "a sound rollout need not be aborted for a repair: {drift:?}");
+    fixture.member.post(&format!("{rollout}/resume"), json!({})).await.expect(200);
+
+    let outcome = wait_for_outcome(&fixture, &plan).await;
+    assert_eq!(outcome["status"], "done", "{outcome}");
+    assert_ne!(outcome["plan"]["id"], plan["id"]);
+    assert_eq!(count_keys(&fixture, REPLICA), 1);
     fixture.wait_for_drift(&[]).await;
 }
 
@@ -129,6 +158,86 @@ async fn rejected_plan_is_not_proposed_again() {
     sleep(2 * QUIET_TIME).await;
     assert_eq!(list_plans(&fixture).await.len(), 1);
     assert_eq!(fixture.member.get(CLUSTER).await.expect(200)["problems"].as_array().unwrap().len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn repair_that_includes_a_rejected_one_needs_a_person() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut fixture, mut receiver) = start(dir.path(), json!({})).await;
+    fixture.cluster.skip_final_check("the replicas stay outside the cluster");
+    restart_empty(&mut fixture, REPLICA);
+    expect_next(&mut receiver, "problem.began").await;
+    let plan = read_plan(&fixture, &expect_next(&mut receiver, "plan.awaiting_review").await).await;
+    fixture.member.post(&format!("{}/rejection", plan["href"].as_str().unwrap()), json!({})).await.expect(200);
+    expect_next(&mut receiver, "request.finished").await;
+
+    fixture.member.patch(CLUSTER, json!({"policy": {"healing": "automatic"}})).await.expect(200);
+    restart_empty(&mut fixture, OTHER_REPLICA);
+    expect_next(&mut receiver, "problem.began").await;
+    expect_next(&mut receiver, "plan.awaiting_review").await;
+    assert_eq!(count_keys(&fixture, REPLICA), 0);
+}
+
+/// Returns the state in which the next request ends. Fails if a plan asks for a review before that.
+async fn accept_unattended_end(receiver: &mut MockServer) -> Value {
+    let mut accepted = accept_until(receiver, "request.finished").await;
+    assert!(accepted.iter().all(|(_, body)| body["type"] != "plan.awaiting_review"), "{accepted:?}");
+    accepted.pop().unwrap().1["data"]["state"].take()
+}
+
+/// Empties the replica again while its repair waits for the sync. The peers may meet the new server meanwhile.
+async fn heal_after_second_loss(meets_peers: bool) {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut fixture, mut receiver) = start(dir.path(), json!({"healing": "automatic"})).await;
+    // The delay keeps the first join unfinished.
+    fixture.cluster.servers[PRIMARY].query(&["CONFIG", "SET", "repl-diskless-sync-delay", "3600"]);
+    restart_empty(&mut fixture, REPLICA);
+    expect_next(&mut receiver, "problem.began").await;
+    let read_role = || fixture.cluster.servers[REPLICA].query(&["ROLE"]).array().remove(0).text();
+    eventually("the repair joins the server", || async { read_role() == "slave" }).await;
+    assert!(!fixture.topology().await.to_string().contains(".invalid"));
+    restart_empty(&mut fixture, REPLICA);
+    let (primary, replica) = (&fixture.cluster.servers[PRIMARY], &fixture.cluster.servers[REPLICA]);
+    primary.query(&["CONFIG", "SET", "repl-diskless-sync-delay", "0"]);
+    if meets_peers {
+        primary.query(&["CLUSTER", "MEET", "127.0.0.1", &replica.port.to_string(), &replica.bus_port.to_string()]);
+    }
+
+    accept_until(&mut receiver, "request.blocked").await;
+    let accepted = accept_until(&mut receiver, "request.finished").await;
+    assert!(accepted.iter().all(|(_, body)| body["type"] != "problem.ended"), "{accepted:?}");
+    assert_eq!(accepted.last().unwrap().1["data"]["state"], "aborted");
+    assert_eq!(accept_unattended_end(&mut receiver).await, "done");
+    assert_eq!(count_keys(&fixture, REPLICA), 1);
+    fixture.wait_for_drift(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replica_that_returns_empty_again_during_its_repair_is_healed() {
+    heal_after_second_loss(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replica_that_returns_empty_again_is_healed_after_its_peers_have_met_it() {
+    heal_after_second_loss(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn empty_replica_is_healed_beside_a_dead_one_and_its_former_node_is_removed_later() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut fixture, mut receiver) = start(dir.path(), json!({"healing": "automatic"})).await;
+    fixture.cluster.servers[OTHER_REPLICA].kill_9();
+    restart_empty(&mut fixture, REPLICA);
+    assert_eq!(accept_unattended_end(&mut receiver).await, "done");
+    assert_eq!(count_keys(&fixture, REPLICA), 1);
+
+    // The address now has a replaced node, and a second one that must be replaced.
+    restart_empty(&mut fixture, REPLICA);
+    fixture.cluster.servers[OTHER_REPLICA].restart();
+    assert_eq!(accept_unattended_end(&mut receiver).await, "done");
+    assert_eq!(count_keys(&fixture, REPLICA), 1);
+    assert_eq!(fixture.cluster.view(PRIMARY).len(), 6);
+    fixture.wait_for_drift(&[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -95,6 +95,22 @@ async fn moves_are_not_merged_beyond_the_size_limit(flavor: Flavor) {
 }
 test_on!(moves_are_not_merged_beyond_the_size_limit: valkey; matrix: redis8);
 
+async fn transfer_that_waits_for_a_save_says_so(flavor: Flavor) {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = filled(dir.path(), flavor, 2, 0).await;
+    let source = &fixture.cluster.servers[0];
+    // The save of the source's 10,000 keys takes at least 20 s.
+    source.query(&["CONFIG", "SET", "rdb-key-save-delay", "2000"]);
+    source.query(&["BGSAVE"]);
+    source.query(&["CONFIG", "SET", "rdb-key-save-delay", "0"]);
+    let path = start_move(&fixture).await;
+    let rollout = wait_for(&fixture, &path, "the rollout waits", |rollout| !rollout["cause"].is_null()).await;
+    assert_eq!(rollout["cause"]["remedy_data"]["during"]["remedy"]["then"][0], "await-save", "{rollout}");
+    fixture.wait_for_success(&path).await;
+    assert_has_all_keys(&fixture.cluster);
+}
+test_on!(transfer_that_waits_for_a_save_says_so: valkey; matrix: redis8);
+
 async fn restart_controller(fixture: &mut Fixture, failpoint: &str, hold_file: &Path) {
     fixture.member.kill_9();
     fixture.member.set_env(FAILPOINT, format!("{failpoint}:hold={}", hold_file.display()));

@@ -139,8 +139,9 @@ fn begin(args: &BeginArgs, session: &Session) -> Result<(), CliError> {
         reason: args.reason.text()?,
     };
     let policy = if args.wait.is_some() { WaitPolicy::AnyObstacle } else { WaitPolicy::Switchovers };
-    let grant =
-        requests.begin(&request, policy, args.wait.unwrap_or(DEFAULT_WAIT)).map_err(|error| session.name_log(error))?;
+    let grant = requests
+        .begin(&request, policy, args.wait.unwrap_or(DEFAULT_WAIT), None)
+        .map_err(|error| session.name_log(error))?;
     let output = session.settings.output;
     if !output.is_human_readable() {
         return output.json(&grant);

@@ -63,12 +63,14 @@ impl<'a> Requests<'a> {
         Ok(Self { session, acks })
     }
 
-    /// Begins a maintenance, and prints the warnings of its switchover plan, which may have had no reviewer.
+    /// Begins a maintenance, and prints the warnings of its switchover plan, which may have had no reviewer. Omits those
+    /// with the code `omitted`.
     pub fn begin(
         &self,
         request: &MaintenanceBegin,
         policy: WaitPolicy,
         timeout: Duration,
+        omitted: Option<FindingCode>,
     ) -> Result<MaintenanceGrant, CliError> {
         let Session { api, settings, .. } = self.session;
         let send = async || api.cluster.begin_maintenance(request).await;
@@ -76,7 +78,10 @@ impl<'a> Requests<'a> {
         // Old plans are pruned, and the grant holds without its plan.
         let plan = grant.maintenance.plan.as_ref().and_then(|id| api.wait(api.cluster.plan(id).show()).ok());
         let checks = plan.iter().flat_map(|plan| &plan.checks);
-        for check in checks.filter(|check| check.level == CheckLevel::Warn && check.code != FindingCode::Roll) {
+        for check in checks.filter(|check| check.level == CheckLevel::Warn) {
+            if check.code == FindingCode::Roll || Some(check.code) == omitted {
+                continue;
+            }
             settings.output.note(&format!("warning: {}: {}", check.code, escape(&check.message)));
         }
         Ok(grant)

@@ -254,7 +254,9 @@ impl Roll<'_> {
         if earlier.is_none() {
             self.record_current(step, None)?;
         }
-        let running = requests.begin(&begin, WaitPolicy::AnyObstacle, timeout)?.run_ids;
+        // The roll upgrades the former primary next, so that node will not need a full copy in the newer format.
+        let omitted = Some(FindingCode::DataFormat);
+        let running = requests.begin(&begin, WaitPolicy::AnyObstacle, timeout, omitted)?.run_ids;
         // The restart of an earlier command can still come. A second command would let it hit a restored primary.
         let run_ids = if let Some(earlier) = earlier {
             report("the command is not run twice; restart the server yourself if it has not done that");

@@ -47,6 +47,8 @@ impl Finding {
             | Self::UnloadableCopy { node: (node, _), .. }
             | Self::UnknownReplica { primary: node, .. }
             | Self::ThirdPartyClaim { claimant: node, .. }
+            | Self::Restarted(node)
+            | Self::GivenUp(node)
             | Self::Failover { to: node, .. } => vec![node.clone()],
             Self::Emptied(nodes)
             | Self::OnlyPinsRemain(nodes)
@@ -101,7 +103,6 @@ impl Finding {
             Self::ReplicaReads { sources, emptied, .. } => sources.iter().chain(emptied).cloned().collect(),
             Self::BlockingDrift(drift) => drift.iter().flat_map(Self::nodes).collect(),
             Self::Fault(finding) => finding.nodes(),
-            Self::Restarted(node) | Self::GivenUp(node) => vec![node.clone()],
             Self::NearlyFull { usage, .. } => vec![usage.node.clone()],
             Self::Recorded(check) => check.nodes.clone(),
             _ => Vec::new(),

@@ -85,7 +85,9 @@ impl Writer<'_> {
                 self.after_rollout(join(steps, ", then "))
             }
             Remedy::Rebalance => self.after_rollout(Step::Rebalance),
-            Remedy::RebalanceMemory => say("the other shards have room, so ").and(Step::RebalanceMemory),
+            Remedy::RebalanceMemory => say("the other shards have room, so ")
+                .and(Step::RebalanceMemory)
+                .and("; if most of the data is in one slot, raise maxmemory instead"),
             Remedy::BalancePrimaries => self.after_rollout(Step::BalancePrimaries),
             Remedy::Treat(condition) => describe_treatment(*condition),
             Remedy::StopDuplicate => {
@@ -250,7 +252,7 @@ impl Writer<'_> {
         if may_have_moved { sentence.and(self.describe_move()) } else { sentence }
     }
 
-    /// Both plans are urgent, so a rollout need not end first.
+    /// Both plans go before a rollout, even one that is blocked.
     fn describe_replacement(nodes: &[Address]) -> Sentence {
         let (subject, pronoun) = if nodes.len() == 1 { ("replica", "it is") } else { ("replicas", "they are") };
         say(format!("start the unreachable {subject}; if {pronoun} permanently lost, start an empty server and "))
@@ -292,8 +294,8 @@ impl Writer<'_> {
         self.after_rollout(Step::TakeBack { lost: lost.to_vec() })
     }
 
-    /// Says how to end the active rollout before `steps`, because no plan or import can begin during a rollout. The
-    /// operator follows only one alternative of a remedy, so each alternative says this.
+    /// Says how to end the rollout that stands in the way of `steps`. The operator follows only one alternative of a
+    /// remedy, so each alternative says this.
     fn after_rollout(&self, steps: impl Into<Sentence>) -> Sentence {
         match self.plan {
             None => say(steps),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Finding, MethodChoice, Named, NodeFacts, NodeId, PlanBody, Route, ServerVersion, Shard, SlotSet,
+    ActionKind, Finding, MethodChoice, Named, NodeFacts, NodeId, PlanBody, Route, ServerVersion, Shard, SlotSet,
 };
 
 use super::{Facts, name};
@@ -15,7 +15,7 @@ pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     findings.extend(replica_reads(facts));
     findings.extend(subscribers(&routes, shards, facts));
     findings.extend(rollback(&routes, facts));
-    findings.extend(slot_loss_bug(body, facts));
+    findings.extend(slot_loss_bug(body, shards, facts));
     findings
 }
 
@@ -82,7 +82,7 @@ fn rollback(routes: &BTreeSet<Route>, facts: &Facts) -> Vec<Finding> {
 }
 
 /// Requires an acknowledgement if the plan can trigger the bug, which needs a slot that returns to a node.
-fn slot_loss_bug(body: &PlanBody, facts: &Facts) -> Option<Finding> {
+fn slot_loss_bug(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Finding> {
     let mut returning = SlotSet::new();
     // The slots of a lost shard were not rolled back, and their keys are gone already.
     let reassigned = body.reassigned_slots();
@@ -91,7 +91,16 @@ fn slot_loss_bug(body: &PlanBody, facts: &Facts) -> Option<Finding> {
             returning.insert(slot);
         }
     }
-    let repaired = body.repaired_slots();
+    // The node that deletes the keys is the one that takes the slot back.
+    let mut repaired = SlotSet::new();
+    for action in &body.actions {
+        let ActionKind::RepairSlot { slot, owner } = &action.kind else { continue };
+        let shard = shards.iter().find(|shard| shard.id == *owner);
+        let release = shard.and_then(|shard| facts.nodes.get(&shard.primary)?.release());
+        if release.is_none_or(ServerVersion::has_slot_loss_bug) {
+            repaired.insert(*slot);
+        }
+    }
     for drift in facts.drift.iter().filter(|drift| matches!(drift.finding, Finding::ForeignClaim { .. })) {
         for slot in drift.slots.iter().filter(|slot| repaired.contains(*slot)) {
             returning.insert(slot);

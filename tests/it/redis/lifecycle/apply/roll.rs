@@ -29,6 +29,7 @@ impl User {
         });
         let tally = counters.stop();
         assert!(tally.lost == 0 && tally.acknowledged > 100, "{tally:?}\n{output}");
+        assert!(!output.contains("data-format"), "a roll upgrades the former primary next:\n{output}");
         order.chunks_mut(3).for_each(<[usize]>::sort_unstable);
         assert_eq!(order, [3, 4, 5, 0, 1, 2]);
         assert_eq!(self.primaries(), [0, 1, 2]);

@@ -15,7 +15,8 @@ fn uneven_cluster_keeps_its_slots_until_a_rebalance() {
     assert_contains(&user.run("apply -f cluster.toml --yes --detailed-exitcode", 0), "682 slots above its share");
     let replica = user.add_server();
     let add = format!("apply --seed {seed} --add {replica},replica-of={small} --yes --detailed-exitcode");
-    assert_contains(&user.run(&add, 10), "rebalance");
+    let output = user.run(&add, 10);
+    assert!(!output.contains("off-balance"), "the plan moves no slot:\n{output}");
     user.run(&format!("{add} --state-dir empty"), 0);
     user.run(&format!("apply --seed {seed} --add {third} --yes --detailed-exitcode --state-dir unused"), 0);
     assert_eq!(user.layout(0), [(5120, 0), (5120, 1), (6144, 0)]);
