@@ -36,7 +36,7 @@ impl Checkup {
     /// Judges a cluster by the results of its probes.
     pub fn of_probes(cluster: &Cluster) -> Self {
         let mut findings = BTreeMap::new();
-        for (id, health) in cluster.health.iter() {
+        for (id, health) in &cluster.health {
             let node = &cluster.nodes[id].value;
             // A node that an operator has drained or given up is expected to stop.
             let is_wanted = node.state == NodeState::Active || health.ejected || cluster.serves_slots(id);

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Action, ActionKind, Base, FindingCode, Goal, Instant, Intent, Invalid, Limits, Node, NodeId, Plan, PlanBody,
-    PlanId, Rejection, SLOT_COUNT, Shard, ShardChange, ShardId, ShardMemory, ShardState, Slot, Statistics, Weight,
+    Action, ActionKind, Base, Check, FindingCode, Goal, Instant, Intent, Invalid, Limits, Node, NodeId, Plan, PlanBody,
+    PlanId, Principal, Rejection, SLOT_COUNT, Shard, ShardChange, ShardId, ShardMemory, ShardState, Slot, Statistics,
+    Weight,
 };
 use slotkeeper_driver::drift::COVERED_MAX;
 use slotkeeper_planner::{self as planner, AssemblyInput, EtaInput, Facts, Input, ReviewInput, Roles};
@@ -112,14 +113,7 @@ pub fn draft(
     }
     let predecessor = cluster.find_predecessor(task.previous.as_ref());
     let author = predecessor.map_or(&caller.actor.principal, |old| &old.plan.author).clone();
-    let approvals_required = if author.is_system() {
-        // No person has asked for this plan, so one must approve it unless the setting `healing` lets the leader.
-        cluster.policy.approvals.max(1)
-    } else if cluster.is_small_plan(&body) && !checks.iter().any(|check| check.needs_ack) {
-        0
-    } else {
-        cluster.policy.approvals
-    };
+    let approvals_required = count_required_approvals(cluster, &author, &body, &checks);
     let plan = Plan {
         id: new_plan_id(cluster, random),
         supersedes: task.superseded().cloned(),
@@ -140,6 +134,17 @@ pub fn draft(
     };
     check_size(&plan, cluster.nodes.len())?;
     Ok(Draft { plan: Some(plan), no_plan_reason: None })
+}
+
+fn count_required_approvals(cluster: &Cluster, author: &Principal, body: &PlanBody, checks: &[Check]) -> u8 {
+    if author.is_system() {
+        // No person has asked for this plan, so one must approve it unless the setting `healing` lets the leader.
+        cluster.policy.approvals.max(1)
+    } else if cluster.is_small_plan(body) && !checks.iter().any(|check| check.needs_ack) {
+        0
+    } else {
+        cluster.policy.approvals
+    }
 }
 
 /// Returns the shards as the planner sees them. One that an interrupted rollout has yet to join, or is about to remove

@@ -140,11 +140,7 @@ fn op(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
         "configure" => {
             let current = state.clusters.get::<slotkeeper_core::domain::ClusterName>(&name());
             let driver = words.get("driver").map(|driver: String| driver_kind(&driver));
-            let policy = current.map(|cluster| {
-                let mut base = cluster.policy.clone();
-                base.healing = base.clone().with_driver(cluster.driver, driver.unwrap_or(cluster.driver)).healing;
-                policy(words, &base)
-            });
+            let policy = current.map(|cluster| changed_policy(words, cluster, driver));
             Op::ConfigureCluster { name: name(), if_match: words.get("if"), driver, policy }
         }
         "delete" => Op::DeleteCluster { name: name(), if_match: words.get("if") },
@@ -538,4 +534,11 @@ fn observed_addresses(words: &[&str]) -> Vec<ObservedAddress> {
         ObservedAddress { node: id(parts[0]), revision: id(parts[1]), address: id(parts[2]), announced }
     };
     words.iter().map(parse).collect()
+}
+
+/// As in the API, a new driver brings its own default for `healing`, because that of another driver can be invalid.
+fn changed_policy(words: &Words<'_>, cluster: &Cluster, driver: Option<DriverKind>) -> Policy {
+    let mut base = cluster.policy.clone();
+    base.healing = base.clone().with_driver(cluster.driver, driver.unwrap_or(cluster.driver)).healing;
+    policy(words, &base)
 }

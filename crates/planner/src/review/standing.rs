@@ -33,7 +33,7 @@ pub fn standing_warnings(topology: &Topology, facts: &Facts, reserved: &BTreeSet
     }
     let by_id = topology.nodes().map(|node| (&node.id, node)).collect();
     let rules = RiskRules::new(&by_id, nodes, &layout);
-    let mut findings = Vec::from_iter(find_full_shards(topology, nodes).into_values());
+    let mut findings: Vec<Finding> = find_full_shards(topology, nodes).into_values().collect();
     for risk in ShardRisk::ALL {
         let affected: Vec<_> = layout.iter().filter(|shard| rules.reports(risk, shard)).collect();
         findings.extend(rules.describe(risk, &affected, false));
