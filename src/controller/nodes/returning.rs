@@ -57,9 +57,7 @@ impl Nodes<'_> {
         let mut changes = Vec::new();
         let mut lost: Vec<NodeId> = Vec::new();
         for (old, new) in drift::find_new_identities(&topology, &survey) {
-            // Only one replaced node can remember an address. This plan removes that, and its follow-up does the rest.
-            let has_predecessor = cluster.find_replaced_at(&Address::from(&cluster.nodes[&old].value)).is_some();
-            if !drains.contains(&give_up(&old)) && !has_predecessor {
+            if !drains.contains(&give_up(&old)) {
                 changes.extend(replace(cluster, &old, new.clone())?);
                 returning.insert(new);
                 lost.push(old);
@@ -196,8 +194,14 @@ fn give_up(node: &NodeId) -> Change {
 fn replace(cluster: &Cluster, old: &NodeId, new: NodeId) -> Result<Vec<Change>, Rejection> {
     let node = &cluster.nodes[old].value;
     let too_long = || Rejection::conflict(format!("cannot replace {node}: its host name is too long"));
+    let mut changes = Vec::new();
+    // Only one node can have the placeholder of an address. If an earlier repair has left one, its ID must name it.
+    if let Some(earlier) = cluster.find_replaced_at(&Address::from(node)) {
+        let placeholder = format!("{earlier}.invalid:{}", node.port).parse().map_err(|_| too_long())?;
+        changes.push(set_address(earlier, placeholder, true));
+    }
     // No client can be sent to a placeholder, so an operator may set it.
-    let mut changes = vec![set_address(old, Address::from(node).to_former().ok_or_else(too_long)?, true)];
+    changes.push(set_address(old, Address::from(node).to_former().ok_or_else(too_long)?, true));
     let shard = &cluster.shard_of(old).expect("every node is in a shard").value;
     changes.extend(add(cluster, shard, Node { id: new, state: NodeState::Active, ..node.clone() }));
     Ok(changes)

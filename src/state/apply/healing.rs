@@ -1,8 +1,8 @@
 //! Records lasting problems, and decides which plans the leader may approve. See decision 0027.
 
 use slotkeeper_core::domain::{
-    ActionKind, Actor, Check, FindingCode, HealingMode, Instant, NodeId, NodeRepair, NodeState, PlanId, PlanState,
-    Principal, Slot,
+    ActionKind, Actor, Address, Check, FindingCode, HealingMode, Instant, NodeId, NodeRepair, NodeState, PlanId,
+    PlanState, Principal, Slot,
 };
 
 use super::{Context, Outcome};
@@ -129,7 +129,7 @@ fn is_harmless_action(cluster: &Cluster, record: &PlanRecord, action: &ActionKin
     match action {
         ActionKind::Join { .. } | ActionKind::MoveSlots { .. } => true,
         // The removal of any other node erases its keys.
-        ActionKind::Remove { node } => is_replaced(record, node),
+        ActionKind::Remove { node } => is_replaced(record, node) || was_replaced_earlier(cluster, node),
         ActionKind::RepairNode { repair, .. } => matches!(repair, NodeRepair::Meet | NodeRepair::Reattach),
         ActionKind::RepairSlot { slot, .. } => !may_undo_other_tool(cluster, record, *slot),
         ActionKind::AssignSlots { .. } | ActionKind::Promote { .. } | ActionKind::SetReplicaOf { .. } => false,
@@ -141,6 +141,10 @@ fn is_harmless_action(cluster: &Cluster, record: &PlanRecord, action: &ActionKin
 fn is_replaced(record: &PlanRecord, node: &NodeId) -> bool {
     let mut members = record.plan.nodes.values().flatten();
     members.any(|member| member.id == *node && member.address.is_former())
+}
+
+fn was_replaced_earlier(cluster: &Cluster, node: &NodeId) -> bool {
+    cluster.nodes.get(node).is_some_and(|node| Address::from(&node.value).is_former())
 }
 
 /// Returns whether the servers have opened or reassigned slots, and no rollout of this controller is moving `slot`.
