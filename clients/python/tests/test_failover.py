@@ -111,7 +111,7 @@ def test_killed_node_is_ejected_and_reported(fleet):
         assert client.get(KEY) == b"value"
 
     assert [(plan["author"]["name"], plan["state"]) for plan in plans(fleet)] == [("failover", "succeeded")]
-    assert "approved by the failover policy" in get(fleet, "/v1/audit")
+    assert "approved by the leader" in get(fleet, "/v1/audit")
     assert f'address="{dead}",role="primary"}} 0' in get(fleet, "/metrics")
     for page in "/ui", "/ui/clusters/default":
         assert f"{dead} is unhealthy" in get(fleet, page)

@@ -20,6 +20,7 @@ const MAX_ROUNDS: usize = 8;
 const MAX_DEPTH: usize = 12;
 const MAX_REPEATS: usize = 3;
 const PAUSE: Duration = Duration::from_secs(4);
+const MAX_ROLLOUT_WAIT: Duration = Duration::from_secs(900);
 const MAX_WAIT: Duration = Duration::from_secs(90);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 /// `apply --seed` can wait for a server that never returns. The operator presses Ctrl-C after this time.
@@ -107,15 +108,21 @@ impl<'a> Healer<'a> {
         }
     }
 
-    /// Follows the advice of `check` until that exits with 0.
+    /// Follows the advice of `check` until that exits with 0, and no rollout runs.
     pub fn heal(&mut self) -> Result<()> {
         let mut rounds = 0;
         let mut waited = Duration::ZERO;
+        let began = Instant::now();
         loop {
             let started = Instant::now();
             let check = self.shell.run(&self.shell.compose(self.servers, "check")?, COMMAND_TIMEOUT)?;
             if check.status.success() {
-                return Ok(());
+                if !self.has_work_under_way()? {
+                    return Ok(());
+                }
+                ensure!(began.elapsed() < MAX_ROLLOUT_WAIT, "a rollout still runs after {MAX_ROLLOUT_WAIT:?}");
+                thread::sleep(PAUSE);
+                continue;
             }
             match self.choose(&check)? {
                 Choice::Run(sequence) => {
@@ -134,6 +141,17 @@ impl<'a> Healer<'a> {
                 Choice::Refuse => bail!("the only advice of `check` gives up a running server"),
             }
         }
+    }
+
+    /// Returns whether a group still changes the servers. A rollout continues after a repair, and its keys in transit
+    /// would look like stray ones.
+    fn has_work_under_way(&self) -> Result<bool> {
+        if !self.shell.has_group {
+            return Ok(false);
+        }
+        let plans = self.shell.run(&self.shell.compose(self.servers, "plan list")?, COMMAND_TIMEOUT)?;
+        let rollout = self.shell.run(&self.shell.compose(self.servers, "rollout show")?, COMMAND_TIMEOUT)?;
+        Ok(plans.text.contains("waits for the urgent plan") || rollout.text.contains(": running"))
     }
 
     /// Returns whether every command, or the advice that followed from it, has succeeded.
