@@ -101,7 +101,11 @@ pub(super) fn configure(
 ) -> Result<Outcome, Rejection> {
     check_revision("cluster", &cluster.name, cluster.revision, if_match)?;
     let new_driver = driver.unwrap_or(cluster.driver);
-    let new_policy = policy.unwrap_or(&cluster.policy).clone();
+    let mut new_policy = policy.unwrap_or(&cluster.policy).clone();
+    if policy.is_none() {
+        // The default of one driver can be invalid for another.
+        new_policy.healing = cluster.policy.clone().with_driver(cluster.driver, new_driver).healing;
+    }
     validate_policy(&new_policy, new_driver)?;
     let mut changes = Vec::new();
     if new_driver != cluster.driver {
