@@ -73,9 +73,9 @@ pub use crate::raft::{BOUNDS_US, Backup, CommitLatency, Freshness, LEADER_SILENC
 pub use crate::state::{
     Addition, Approval, AuditRecord, BoundsChange, Change, ClaimReport, Cluster, Credential, Departure, Derivation,
     DesiredNodes, DesiredShard, Edit, Expectation, Failover, FollowUp, Idempotency, LastingProblem, Layout, Op, Patch,
-    Place, PlanRecord, Precedence, Precondition, Previous, ProblemSubject, Receipt, Repair, Request, RequestEnd,
-    RequestKind, Resource, Source, StateChange, SteerVerb, Switchover, Token, Transition, UnresolvedRequest, Verdict,
-    Versioned,
+    Place, PlanRecord, Precedence, Precondition, Previous, ProblemSubject, Receipt, Repair, ReplicaMigration, Request,
+    RequestEnd, RequestKind, Resource, Source, StateChange, SteerVerb, Switchover, Token, Transition,
+    UnresolvedRequest, Verdict, Versioned,
 };
 use crate::state::{Command, State};
 

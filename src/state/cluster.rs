@@ -415,6 +415,13 @@ impl Cluster {
         self.nodes.at(&former.host, former.port)
     }
 
+    /// Whether `node` is draining, and has taken the address of another node. A repair adds such a node to a draining
+    /// shard, so that the shard's remaining slots keep all their copies.
+    #[must_use]
+    pub fn continues_drain(&self, node: &Node) -> bool {
+        node.state == NodeState::Draining && self.find_replaced_at(&Address::from(node)).is_some()
+    }
+
     /// Returns which of the source and target shards of action `id` have had a failover since the action started.
     #[must_use]
     pub fn failovers_during(&self, record: &PlanRecord, id: ActionId) -> BTreeSet<ShardId> {

@@ -15,7 +15,7 @@ use super::{Credential, Derivation, Precondition, ProblemSubject, Request, Sourc
 
 /// The lowest command version that this build supports. It also numbers the format of stores and backups, and the peer
 /// protocol. Raise it for an incompatible change to any of them: the data and members of other builds are then refused.
-pub const BASE_VERSION: u16 = 12;
+pub const BASE_VERSION: u16 = 13;
 
 /// The highest command version that this build supports. The behavior of a released version must never change.
 pub const COMMAND_VERSION: u16 = BASE_VERSION;
@@ -417,6 +417,14 @@ pub enum Op {
         /// The failovers, at most one per shard.
         failovers: Vec<Failover>,
     },
+    /// Record that the data nodes have moved replicas to other shards on their own. All are applied together, so
+    /// replicas may swap shards.
+    ObserveMigrations {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The replicas that have moved.
+        migrations: Vec<ReplicaMigration>,
+    },
     /// Record the new addresses at which the leader found data nodes. All are applied together, so two nodes may swap
     /// addresses.
     ObserveAddresses {
@@ -612,6 +620,17 @@ pub struct Failover {
     pub from: NodeId,
     /// The promoted replica.
     pub to: NodeId,
+}
+
+/// An unplanned move of a replica to another shard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaMigration {
+    /// The replica.
+    pub node: NodeId,
+    /// Its recorded shard.
+    pub from: ShardId,
+    /// Its new shard.
+    pub to: ShardId,
 }
 
 /// The current addresses of a data node.
@@ -875,7 +894,7 @@ impl Op {
             Self::Maintain { step: MaintenanceStep::Rejoin { .. } | MaintenanceStep::End { .. }, .. } => {
                 "maintenance.end"
             }
-            Self::Observe { .. } => "cluster.observe",
+            Self::Observe { .. } | Self::ObserveMigrations { .. } => "cluster.observe",
             Self::ObserveAddresses { .. } => "node.observe",
             Self::ReportHealth { .. } => "node.health",
             Self::ReportProblems { .. } => "cluster.problems",
@@ -947,6 +966,7 @@ impl Op {
             | Self::Complete { cluster, .. }
             | Self::Maintain { cluster, .. }
             | Self::ObserveAddresses { cluster, .. }
+            | Self::ObserveMigrations { cluster, .. }
             | Self::Observe { cluster, .. } => Some(cluster),
             Self::InTerm { what, .. } => what.cluster(),
             Self::Expire
@@ -1032,6 +1052,7 @@ impl Op {
             | Self::Retry { .. }
             | Self::Complete { .. }
             | Self::Observe { .. }
+            | Self::ObserveMigrations { .. }
             | Self::ObserveAddresses { .. }
             | Self::Expire
             | Self::SetTimeBack { .. }

@@ -32,7 +32,7 @@ pub use cluster::{
 };
 pub use command::{
     AuditOnlyOp, BASE_VERSION, COMMAND_VERSION, Change, ClaimReport, Command, Failover, HealthReport, Idempotency,
-    MaintenanceStep, MemberChange, ObservedAddress, Op, Place, Predecessor, StateVersion, SteerVerb,
+    MaintenanceStep, MemberChange, ObservedAddress, Op, Place, Predecessor, ReplicaMigration, StateVersion, SteerVerb,
 };
 pub use event::{Applied, Event, Receipt};
 pub use indexed::{IdempotencyCache, IdempotencyRecord, Nodes, Shards, Versioned};

@@ -193,7 +193,7 @@ pub struct Derivation {
     pub follows_rollout: bool,
     /// Whether the plan repairs what an earlier rollout of its request has left.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub mends: bool,
+    pub is_follow_up_repair: bool,
 }
 
 /// The plan from which a new one follows.

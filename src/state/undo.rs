@@ -153,14 +153,19 @@ impl Cluster {
     /// Records in the undo log how the nodes and shards differ from `before`. A value that was changed back to its
     /// original is dropped from the log.
     pub(super) fn record_undo(&mut self, before: &Self) {
-        let undo = &mut self.undo;
+        let mut undo = std::mem::take(&mut self.undo);
         for (id, old, new) in before.nodes.differences(&self.nodes, Arc::ptr_eq) {
             if old.is_none() {
                 undo.added.insert(id.clone(), ());
             } else if new.is_none() {
                 undo.added.remove(id);
             }
-            let old = old.map_or(NodeState::Active, |old| old.value.state);
+            let old = match (old, new) {
+                (Some(old), _) => old.value.state,
+                // The plan that adds this node does not drain it, so its rollback must not make it active.
+                (None, Some(new)) if self.continues_drain(&new.value) => NodeState::Draining,
+                (None, _) => NodeState::Active,
+            };
             keep_original(&mut undo.states, id, old, new.map(|new| &new.value.state));
         }
         for (id, old, new) in before.shards.differences(&self.shards, Arc::ptr_eq) {
@@ -168,6 +173,7 @@ impl Cluster {
             let new = new.map(|new| ShardSettings::from(&new.value));
             keep_original(&mut undo.settings, id, ShardSettings::from(&old.value), new.as_ref());
         }
+        self.undo = undo;
     }
 }
 

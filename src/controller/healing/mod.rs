@@ -257,7 +257,7 @@ fn is_left_to_others(cluster: &Cluster, treatment: Treatment) -> bool {
     }
     for record in cluster.plans.values() {
         let is_running = record.rollout.as_ref().is_some_and(|rollout| rollout.state == RolloutState::Running);
-        // A verdict mends what its rollout has left.
+        // A verdict repairs what its rollout has left.
         if record.awaits_verdict() || record.is_urgent && record.has_urgent_work() && (is_running || record.is_queued())
         {
             return true;

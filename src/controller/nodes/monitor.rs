@@ -1,4 +1,5 @@
-//! Monitors the nodes from the leader. Failovers and address changes are committed; other drift is only reported.
+//! Monitors the nodes from the leader. It records failovers, lasting replica migrations and address changes, and only
+//! reports other drift.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use super::status::{ClusterStatus, LoadSample, PollChange, StatusTracker};
 use super::{address, survey};
 use crate::controller::events::DriftCounts;
 use crate::controller::healing::checkup::Checkup;
-use crate::controller::{Caller, Cluster, ControlError, Controller, Failover, Observer, Op};
+use crate::controller::{Caller, Cluster, ControlError, Controller, Failover, Observer, Op, ReplicaMigration};
 use crate::raft::off_thread;
 
 /// While nothing changes, the leader reads the nodes' views once in `nodes / NODES_PER_SKIPPED_POLL` polls, because
@@ -161,29 +162,15 @@ impl<'a> Observer<'a> {
             drift.retain(|drift| !survey::is_planned_outage(&current, drift));
             unhealthy.retain(|drift| !survey::is_planned_outage(&current, drift));
             let checkup = Checkup::of_survey(&current, &topology, &survey, &[drift.clone(), unhealthy].concat());
-            (drift, checkup, drift::failovers(&topology, &survey, &expected_changes), survey)
+            let failovers = drift::failovers(&topology, &survey, &expected_changes);
+            let migrations = drift::replica_migrations(&topology, &survey, &expected_changes);
+            (drift, checkup, failovers, migrations, survey)
         });
         // `off_thread` fails only if its task is cancelled at shutdown, so the error can be ignored.
-        let Ok((drift, checkup, failovers, survey)) = compared.await else { return Ok(()) };
+        let Ok((drift, checkup, failovers, migrations, survey)) = compared.await else { return Ok(()) };
         self.observed.record_drift(&before, &drift, checkup);
-        let failovers: Vec<Failover> = failovers
-            .into_iter()
-            .map(|failover| Failover { shard: failover.shard, from: failover.from, to: failover.to })
-            .collect();
-        let caller = Caller::system("observer");
-        // Commit each failover separately. One may be rejected because it conflicts with a running rollout action, and
-        // that must not delay the others.
-        for failover in failovers {
-            let op = Op::Observe { cluster: cluster.clone(), failovers: vec![failover.clone()] };
-            let Failover { shard, from, to } = failover;
-            match self.controller.submit_in(term, &caller, Op::InTerm { term, what: Box::new(op) }).await {
-                Ok(_) => info!(%cluster, %shard, %from, %to, "recorded failover"),
-                Err(ControlError::Rejected(reason)) => {
-                    warn!(%cluster, %shard, %reason, "could not record failover; retrying");
-                }
-                Err(error) => return Err(error),
-            }
-        }
+        self.record_failovers(term, cluster, failovers).await?;
+        self.record_migrations(term, cluster, migrations).await?;
         if drift.iter().any(|drift| drift.code() == FindingCode::StaleAddress)
             && let Err(error) =
                 address::reconnect_during_rollout(self.controller, term, &inspector, &after, &survey).await
@@ -191,6 +178,56 @@ impl<'a> Observer<'a> {
             warn!(%cluster, %error, "could not reconnect the nodes; retrying");
         }
         address::follow_addresses(self.controller, term, inspector.nodes(), &before, survey).await
+    }
+
+    /// Commits each failover separately. One may be rejected because it conflicts with a running rollout action, and
+    /// that must not delay the others.
+    async fn record_failovers(
+        self,
+        term: u64,
+        cluster: &ClusterName,
+        failovers: Vec<drift::Failover>,
+    ) -> Result<(), ControlError> {
+        for drift::Failover { shard, from, to } in failovers {
+            let failover = Failover { shard: shard.clone(), from: from.clone(), to: to.clone() };
+            match self.submit(term, Op::Observe { cluster: cluster.clone(), failovers: vec![failover] }).await {
+                Ok(()) => info!(%cluster, %shard, %from, %to, "recorded failover"),
+                Err(ControlError::Rejected(reason)) => {
+                    warn!(%cluster, %shard, %reason, "could not record failover; retrying");
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    async fn record_migrations(
+        self,
+        term: u64,
+        cluster: &ClusterName,
+        found: Vec<drift::ReplicaMigration>,
+    ) -> Result<(), ControlError> {
+        if found.is_empty() {
+            return Ok(());
+        }
+        let mut migrations = Vec::new();
+        for drift::ReplicaMigration { node, from, to } in found {
+            migrations.push(ReplicaMigration { node, from, to });
+        }
+        let replicas = migrations.len();
+        match self.submit(term, Op::ObserveMigrations { cluster: cluster.clone(), migrations }).await {
+            Ok(()) => info!(%cluster, replicas, "recorded replica migration"),
+            Err(ControlError::Rejected(reason)) => {
+                warn!(%cluster, %reason, "could not record replica migration; retrying");
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    async fn submit(self, term: u64, op: Op) -> Result<(), ControlError> {
+        let op = Op::InTerm { term, what: Box::new(op) };
+        self.controller.submit_in(term, &Caller::system("observer"), op).await.map(drop)
     }
 
     fn record_statuses(self, cluster: &ClusterName, topology: &Topology, poll: &Survey) -> PollChange {

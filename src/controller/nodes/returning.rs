@@ -203,7 +203,10 @@ fn replace(cluster: &Cluster, old: &NodeId, new: NodeId) -> Result<Vec<Change>, 
     // No client can be sent to a placeholder, so an operator may set it.
     changes.push(set_address(old, Address::from(node).to_former().ok_or_else(too_long)?, true));
     let shard = &cluster.shard_of(old).expect("every node is in a shard").value;
-    changes.extend(add(cluster, shard, Node { id: new, state: NodeState::Active, ..node.clone() }));
+    // An active node would cancel the drain of its shard.
+    let is_draining = shard.state == ShardState::Draining && !cluster.is_lost(&shard.primary);
+    let state = if is_draining { NodeState::Draining } else { NodeState::Active };
+    changes.extend(add(cluster, shard, Node { id: new, state, ..node.clone() }));
     Ok(changes)
 }
 

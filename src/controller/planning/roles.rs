@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    ActionKind, HealthStatus, NodeId, NodeState, PlanBody, Rejection, Shard, ShardId, ShardState, plural,
+    ActionKind, Address, HealthStatus, NodeId, NodeState, PlanBody, Rejection, Shard, ShardId, ShardState, plural,
 };
 use slotkeeper_planner::{self as planner, Facts};
 
@@ -55,7 +55,8 @@ pub fn order_removals(
         let primary = promoted.get(&shard.id).copied().unwrap_or(&shard.primary);
         let slots = body.shards.iter().find(|change| change.id == shard.id).map_or(0, |change| change.after);
         // A repair moves only the slots of lost shards, so it leaves a half-drained shard as it is.
-        if slots > 0 && shard.state == ShardState::Draining && strategy.repairs() {
+        let is_replaced = Address::from(&cluster.nodes[node].value).is_former() && primary != node;
+        if slots > 0 && shard.state == ShardState::Draining && strategy.repairs() && !is_replaced {
             continue;
         }
         if primary != node {
@@ -89,14 +90,16 @@ pub fn joins(cluster: &Cluster) -> Vec<Vec<ActionKind>> {
     waves
 }
 
-/// Returns whether the next plan joins this unjoined node: it is active, or an active replica needs it as its primary.
-/// An interrupted rollout joins its nodes itself.
+/// Returns whether the next plan joins this unjoined node: it is active, an active replica needs it as its primary, or it
+/// replaces a node of a draining shard. An interrupted rollout joins its nodes itself.
 pub fn will_join(cluster: &Cluster, node: &NodeId) -> bool {
     if cluster.has_rollout() && !cluster.changes_node(node) {
         return false;
     }
     let shard = &cluster.shard_of(node).expect("every node is in a shard").value;
-    rank(cluster, node) == Rank::Active || shard.primary == *node && shard.state == ShardState::Active
+    let leads_active_shard = shard.primary == *node && shard.state == ShardState::Active;
+    let continues_drain = shard.state == ShardState::Draining && cluster.continues_drain(&cluster.nodes[node].value);
+    rank(cluster, node) == Rank::Active || leads_active_shard || continues_drain
 }
 
 /// Returns a promotion for each shard that has a replica in a better state than its primary (active is better than

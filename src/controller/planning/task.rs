@@ -67,7 +67,7 @@ pub struct Difference {
     pub rejoining: Vec<Address>,
     pub follow_up: Option<FollowUp>,
     /// If the task repairs what a rollout of the request has left, what that rollout was expected to achieve.
-    pub mends: Option<Expectation>,
+    pub unmet_expectation: Option<Expectation>,
     /// Warnings for the user.
     pub notes: Vec<String>,
 }

@@ -13,9 +13,9 @@ use crate::controller::{
 impl Attempt<'_> {
     /// Finds what remains to be done for the request, and selects how to plan it.
     pub(super) async fn derive_task(self, cluster: &Cluster) -> Result<Task, ControlError> {
-        if let Some(expectation) = self.find_expectation_to_mend(cluster) {
+        if let Some(expectation) = self.find_expectation_to_restore(cluster) {
             let (strategy, mut difference) = Box::pin(self.derive_repair(cluster, &Repair::default())).await?;
-            difference.mends = Some(expectation.clone());
+            difference.unmet_expectation = Some(expectation.clone());
             return Ok(self.create_task(cluster, strategy, difference)?);
         }
         let (strategy, difference) = match &self.submission.request.kind {
@@ -54,14 +54,18 @@ impl Attempt<'_> {
     }
 
     /// Returns what the request was expected to achieve, if its next plan repairs what its rollout has left.
-    fn find_expectation_to_mend(self, cluster: &Cluster) -> Option<&Expectation> {
+    fn find_expectation_to_restore(self, cluster: &Cluster) -> Option<&Expectation> {
         let (Previous::Finished(id) | Previous::Refreshed(id)) = self.submission.previous.as_ref()? else {
             return None;
         };
         let previous = cluster.plans.get(id)?;
         // A follow-up without work of its own can only be a repair.
-        let mends = if previous.awaits_verdict() { previous.follow_up().is_none() } else { previous.derivation.mends };
-        if mends { previous.derivation.expectation.as_ref() } else { None }
+        let is_repair = if previous.awaits_verdict() {
+            previous.follow_up().is_none()
+        } else {
+            previous.derivation.is_follow_up_repair
+        };
+        if is_repair { previous.derivation.expectation.as_ref() } else { None }
     }
 
     pub(super) fn create_task(
@@ -104,7 +108,7 @@ impl Attempt<'_> {
 
     /// Returns what the leader verifies after the rollout, or `None` if it has nothing to do then.
     pub(super) fn derive_expectation(cluster: &Cluster, difference: &Difference) -> Option<Expectation> {
-        if let Some(expectation) = &difference.mends {
+        if let Some(expectation) = &difference.unmet_expectation {
             // The repair replaces the nodes whose servers have new IDs.
             let mut expectation = expectation.clone();
             expectation.nodes.retain(|node| !difference.node_actions.removals.contains(node));

@@ -115,14 +115,16 @@ impl Attempt<'_> {
         if let Some(expectation) = &mut expectation
             && let Some(observations) = observations
         {
-            // What a plan is to mend must not become drift that the verdict tolerates.
-            let is_mending = task.difference.mends.is_some();
-            for drift in observations.facts.drift.iter().filter(|drift| !is_mending || !drift.remedy.is_repair()) {
+            // What a plan is to repair must not become drift that the verdict tolerates.
+            let is_follow_up_repair = task.difference.unmet_expectation.is_some();
+            for drift in
+                observations.facts.drift.iter().filter(|drift| !is_follow_up_repair || !drift.remedy.is_repair())
+            {
                 expectation.known_drift.insert((drift.code(), drift.node.clone()));
             }
         }
         Derivation {
-            mends: task.difference.mends.is_some(),
+            is_follow_up_repair: task.difference.unmet_expectation.is_some(),
             previous: task.previous,
             changes: task.difference.changes,
             expectation,

@@ -39,7 +39,7 @@ pub(super) enum Scope {
 pub(super) struct Assessment {
     pub shortfalls: Vec<Shortfall>,
     /// Whether a repair would end a shortfall, without undoing the work of another tool.
-    can_mend: bool,
+    can_repair: bool,
     /// How long the shortfalls may last before they are final.
     timeout: Duration,
 }
@@ -64,7 +64,7 @@ impl Requests<'_> {
         let started = Instant::now();
         let mut has_tried_repair = false;
         loop {
-            let Assessment { mut shortfalls, can_mend, timeout } =
+            let Assessment { mut shortfalls, can_repair, timeout } =
                 self.find_shortfalls(name, expectation, scope).await?;
             let is_late = started.elapsed() >= timeout;
             // A repair is tried early, and once more at the end, when a failover may have cleared its way.
@@ -72,7 +72,7 @@ impl Requests<'_> {
             let needs_follow_up = match record.follow_up() {
                 Some(FollowUp::Remainder) => true,
                 Some(FollowUp::Repair) => is_repair_due && !shortfalls.is_empty(),
-                None => is_repair_due && can_mend,
+                None => is_repair_due && can_repair,
             };
             if needs_follow_up {
                 has_tried_repair = true;
@@ -146,7 +146,7 @@ impl Requests<'_> {
                 shortfalls.push(ShortfallCode::NodeDown.with(message));
             }
         }
-        let mut can_mend = false;
+        let mut can_repair = false;
         for item in &drift {
             let is_harmful = match scope {
                 Scope::Remedy if is_repair => item.remedy.is_repair() || matches!(item.remedy, Remedy::Wait(_)),
@@ -158,12 +158,12 @@ impl Requests<'_> {
                 shortfalls.push(ShortfallCode::Drift.with(item.to_string()));
             }
             let is_expected_node = item.node.as_ref().is_some_and(|node| expectation.nodes.contains(node));
-            can_mend |= item.remedy == Remedy::Repair && (is_harmful || is_expected_node && !shortfalls.is_empty());
+            can_repair |= item.remedy == Remedy::Repair && (is_harmful || is_expected_node && !shortfalls.is_empty());
         }
-        can_mend &= find_restraint(&cluster, &drift).is_none();
+        can_repair &= find_restraint(&cluster, &drift).is_none();
         shortfalls.truncate(SHORTFALLS_MAX);
         let timeout = choose_timeout(&shortfalls, node_timeout);
-        Ok(Assessment { shortfalls, can_mend, timeout })
+        Ok(Assessment { shortfalls, can_repair, timeout })
     }
 }
 

@@ -147,7 +147,8 @@ pub(super) fn promote(
     });
 }
 
-fn move_replica(cluster: &mut Cluster, node: &NodeId, to: &ShardId) -> ShardId {
+/// Makes `node` a replica of the shard `to`, and returns its former shard.
+pub(super) fn move_replica(cluster: &mut Cluster, node: &NodeId, to: &ShardId) -> ShardId {
     let from = cluster.shard_of(node).expect("every node is in a shard").value.id.clone();
     cluster.unjoined.remove(node);
     edit_shard(cluster, &from, |value| value.replicas.retain(|replica| replica != node));

@@ -73,7 +73,7 @@ pub(super) fn approve_if_harmless(cluster: &Cluster, record: &mut PlanRecord, no
         return None;
     }
     let is_automatic = cluster.policy.healing == HealingMode::Automatic;
-    let is_permitted = if record.derivation.mends {
+    let is_permitted = if record.derivation.is_follow_up_repair {
         // The reviewers have approved these members in these shards. A server with a new ID is more than they saw.
         is_automatic || record.edits.is_empty()
     } else {
@@ -96,7 +96,7 @@ fn needs_person(cluster: &Cluster, record: &PlanRecord) -> bool {
         return true;
     }
     // A repair ends all drift, so it would also do what a person has declined.
-    let is_repair = record.request.is_repair() || record.derivation.mends;
+    let is_repair = record.request.is_repair() || record.derivation.is_follow_up_repair;
     if is_repair && cluster.problems.iter().any(|problem| problem.is_declined && problem.calls_for_repair()) {
         return true;
     }
@@ -152,8 +152,9 @@ fn may_undo_other_tool(cluster: &Cluster, record: &PlanRecord, slot: Slot) -> bo
     if cluster.moving.iter().any(|moving| moving.range.contains(slot)) {
         return false;
     }
-    // A plan that mends does not record the drift that it has found.
-    let Some(expectation) = record.derivation.expectation.as_ref().filter(|_| !record.derivation.mends) else {
+    // A follow-up repair does not record the drift that it has found.
+    let Some(expectation) = record.derivation.expectation.as_ref().filter(|_| !record.derivation.is_follow_up_repair)
+    else {
         return true;
     };
     expectation.known_drift.iter().any(|(code, _)| FindingCode::affects_ownership(*code))

@@ -264,6 +264,9 @@ impl State {
             Op::Observe { cluster, failovers } => {
                 self.update_cluster(context, cluster, |cluster| observe::observe(cluster, context.now, failovers))
             }
+            Op::ObserveMigrations { cluster, migrations } => {
+                self.update_cluster(context, cluster, |cluster| observe::record_migrations(cluster, migrations))
+            }
             Op::ObserveAddresses { cluster, addresses } => {
                 self.update_cluster(context, cluster, |cluster| observe::addresses(cluster, context, addresses))
             }

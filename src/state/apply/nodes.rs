@@ -14,7 +14,8 @@ pub(super) fn add(cluster: &mut Cluster, node: &Node, place: &Place, log: &mut C
         return Err(Rejection::Exists { what: "node".to_owned(), id: node.id.to_string() });
     }
     check_address(cluster, &node.id, &node.host, node.port)?;
-    if node.state != NodeState::Active {
+    let continues_drain = cluster.continues_drain(node);
+    if node.state != NodeState::Active && !continues_drain {
         return Err(Rejection::invalid("node.state", &"a new node must be active"));
     }
     let (shard, new_shard_weight) = match place {
@@ -31,7 +32,7 @@ pub(super) fn add(cluster: &mut Cluster, node: &Node, place: &Place, log: &mut C
         }
         Place::ReplicaOf { shard } => {
             let owner = shard_of(cluster, shard)?;
-            if owner.value.state == ShardState::Draining {
+            if owner.value.state == ShardState::Draining && !continues_drain {
                 return Err(Rejection::conflict(format!("cannot add a replica: shard {shard} is draining")));
             }
             let mut value = owner.value.clone();

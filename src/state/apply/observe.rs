@@ -1,13 +1,13 @@
-//! Recording failovers and address changes that happened without a plan.
+//! Recording failovers, replica migrations and address changes that happened without a plan.
 
 use std::collections::BTreeSet;
 
 use slotkeeper_core::domain::{Address, Instant, Node, NodeId, NodeState, Rejection, ShardState};
 
-use super::effect::promote;
+use super::effect::{move_replica, promote};
 use super::nodes::{check_port, set_node_state};
 use super::{Context, Outcome, check_revision, rollout};
-use crate::state::{AuditEvent, Cluster, Failover, ObservedAddress};
+use crate::state::{AuditEvent, Cluster, Failover, ObservedAddress, ReplicaMigration};
 
 /// Records all `failovers` atomically, so the epoch advances only once. Skips failovers that are already recorded.
 ///
@@ -51,6 +51,30 @@ pub(super) fn record_failovers(
     }
     let subject = if let [failover] = failovers { Some(failover.shard.to_string()) } else { None };
     Ok(Outcome { subject, audit, ..Outcome::default() })
+}
+
+/// Records all `migrations` atomically. Fails if the roles have changed since the leader observed them.
+pub(super) fn record_migrations(cluster: &mut Cluster, migrations: &[ReplicaMigration]) -> Result<Outcome, Rejection> {
+    check_observable(cluster)?;
+    let mut audit = Vec::new();
+    for ReplicaMigration { node, from, to } in migrations {
+        let home = cluster.shards.get(from).ok_or_else(|| Rejection::not_found("shard", from))?;
+        let target = cluster.shards.get(to).ok_or_else(|| Rejection::not_found("shard", to))?;
+        if !home.value.replicas.contains(node) || !cluster.has_joined(node) {
+            return Err(Rejection::conflict(format!("node {node} is not a replica of shard {from}")));
+        }
+        // A shard is draining if none of its nodes is active, so the move could begin or cancel a drain.
+        let involved = [node, &home.value.primary, &target.value.primary];
+        if let Some(drained) = involved.into_iter().find(|id| cluster.is_drained(id)) {
+            return Err(Rejection::conflict(format!("node {drained} is not active")));
+        }
+        if let Some(action) = in_flight_role_change(cluster, &involved) {
+            return Err(Rejection::conflict(format!("{action} is changing node roles in shard {from} or {to}")));
+        }
+        move_replica(cluster, node, to);
+        audit.push(AuditEvent::MigrationObserved { node: node.clone(), from: from.clone(), to: to.clone() });
+    }
+    Ok(Outcome { audit, ..Outcome::default() })
 }
 
 /// Records all `addresses` atomically, so the epoch advances only once. Fails if a node's record has changed since the

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    Action, ActionId, ActionKind, ActionState, Cause, CauseCode, NodeId, NodeRepair, PlanId, PlanState, Rejection,
-    Rollout, RolloutState, ShardId, ShardState, plural,
+    Action, ActionId, ActionKind, ActionState, Cause, CauseCode, NodeId, NodeRepair, NodeState, PlanId, PlanState,
+    Rejection, Rollout, RolloutState, ShardId, ShardState, plural,
 };
 
 use super::active::active_rollout_mut;
@@ -75,18 +75,28 @@ pub(super) fn predict_end(copy: &mut Cluster, id: &PlanId) {
 
 /// Drops the entries of the undo log that urgent work has overwritten, so that a rollback does not undo that work.
 fn prune_undo_log(cluster: &mut Cluster, record: &PlanRecord) {
-    let Cluster { undo, nodes, shards, .. } = cluster;
     let mut unchanged = BTreeSet::new();
     for edit in record.edits.iter() {
-        if let Edit::SetState { node, to, .. } = edit
-            && nodes.get(node).is_some_and(|node| node.value.state == *to)
-        {
-            unchanged.insert(node);
+        let Edit::SetState { node, from, to } = edit else { continue };
+        if cluster.nodes.get(node).is_some_and(|node| node.value.state == *to) {
+            unchanged.insert(node.clone());
+        } else if let Some(successor) = find_draining_successor(cluster, record, node) {
+            // If the drain is called off, the successor must return to service with the rest of its shard.
+            cluster.undo.states.insert(successor.clone(), *from);
+            unchanged.insert(successor);
         }
     }
+    let Cluster { undo, nodes, shards, .. } = cluster;
     undo.states.retain(|node, _| unchanged.contains(node));
     undo.added.retain(|node, ()| nodes.contains_key(node));
     undo.settings.retain(|shard, _| shards.contains_key(shard));
+}
+
+/// Returns the node that a repair has put in the place of `node`, which the plan of `record` drains.
+fn find_draining_successor(cluster: &Cluster, record: &PlanRecord, node: &NodeId) -> Option<NodeId> {
+    let planned = record.plan.nodes.values().flatten().find(|member| member.id == *node)?;
+    let successor = &cluster.nodes[cluster.find_at(&planned.address)?].value;
+    (successor.id != *node && successor.state == NodeState::Draining).then(|| successor.id.clone())
 }
 
 /// Stops expecting the nodes that urgent work has taken out of a shard which is still in service.

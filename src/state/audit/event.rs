@@ -43,6 +43,7 @@ pub enum AuditEvent {
     ShardConfigured { shard: ShardId, changes: Vec<SettingChange> },
     ShardDraining { shard: ShardId, slots: usize },
     ShardReactivated { shard: ShardId },
+    MigrationObserved { node: NodeId, from: ShardId, to: ShardId },
     FailoverObserved { shard: ShardId, from: NodeId, to: NodeId },
 
     MaintenanceRequested { target: MaintenanceTarget },

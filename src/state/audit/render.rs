@@ -62,6 +62,9 @@ impl Display for AuditEvent {
                 write!(f, "shard {shard} is draining ({})", plural(*slots, "slot"))
             }
             Self::ShardReactivated { shard } => write!(f, "shard {shard} is active again"),
+            Self::MigrationObserved { node, from, to } => {
+                write!(f, "replica {node} migrated from shard {from} to shard {to}")
+            }
             Self::FailoverObserved { shard, from, to } => write!(f, "shard {shard} failed over from {from} to {to}"),
 
             Self::MaintenanceRequested { target } => write!(f, "maintenance of {target} requested"),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use slotkeeper::state::{
     Change, ClaimReport, Cluster, Command, Derivation, Failover, HealthReport, Idempotency, MaintenanceStep,
-    ObservedAddress, Op, Place, Previous, Request, State, SteerVerb,
+    ObservedAddress, Op, Place, Previous, ReplicaMigration, Request, State, SteerVerb,
 };
 use slotkeeper_core::domain::{
     Ack, Action, ActionId, ActionKind, Actor, Base, Cause, CauseCode, Certificate, Check, CheckLevel, ClusterName,
@@ -73,7 +73,10 @@ pub fn actor(name: &str, role: Role) -> Actor {
 /// Parses a command. Every command accepts `by=NAME:ROLE[:TOKEN]`, `reason=A_B`, `key=K` and `version=N`.
 pub fn command(state: &State, line: &str, at: Instant) -> Command {
     let words = Words::of(line);
-    let system = matches!(words.word(0), "block" | "complete" | "observe" | "expire" | "health" | "eject" | "readmit");
+    let system = matches!(
+        words.word(0),
+        "block" | "complete" | "observe" | "migrations" | "expire" | "health" | "eject" | "readmit"
+    );
     let by = words.get::<String>("by").map_or_else(
         || if system { Actor::system("executor") } else { actor("root", Role::Admin) },
         |by| {
@@ -185,6 +188,14 @@ fn op(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
                 Failover { shard: id(parts[0]), from: id(parts[1]), to: id(parts[2]) }
             };
             Op::Observe { cluster: name(), failovers: words.bare[2..].iter().map(|word| failover(word)).collect() }
+        }
+        "migrations" => {
+            let migration = |word: &str| {
+                let parts: Vec<_> = word.split(':').collect();
+                ReplicaMigration { node: id(parts[0]), from: id(parts[1]), to: id(parts[2]) }
+            };
+            let migrations = words.bare[2..].iter().map(|word| migration(word)).collect();
+            Op::ObserveMigrations { cluster: name(), migrations }
         }
         "addresses" => Op::ObserveAddresses { cluster: name(), addresses: observed_addresses(&words.bare[2..]) },
         "expire" => Op::Expire,

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use slotkeeper_cluster_nodes::{Flag, NodeEntry, Role};
 use slotkeeper_core::domain::{
-    Address, Host, NodeId, NodeState, SLOT_COUNT, ShardId, Slot, SlotRange, SlotSet, Topology, TopologyShard,
-    is_redis_id, ranges_of,
+    Address, Host, NodeId, NodeState, SLOT_COUNT, ShardId, ShardState, Slot, SlotRange, SlotSet, Topology,
+    TopologyShard, is_redis_id, ranges_of,
 };
 
 use super::claims::Claims;
@@ -76,16 +76,31 @@ impl<'a> SurveyIndex<'a> {
         self.reading(node).is_none() && report.is_some_and(|report| report.has_no_peers() && !report.owns_slots_alone())
     }
 
-    /// Returns the new ID of the server at an active node's address, if it can take that node's place.
+    /// Returns the new ID of the server at the address of a needed node, if it can take that node's place.
     pub fn find_new_identity(&self, node: &NodeId) -> Option<&'a NodeId> {
         let reading = self.survey.report(node)?;
         let id = reading.own_id()?;
-        let is_active = || self.topology.nodes().any(|other| other.id == *node && other.state == NodeState::Active);
         (self.shard_of(id).is_none()
             && can_return(self.topology, reading)
             && self.connected_peers(node).is_empty()
-            && is_active())
+            && self.is_needed(node))
         .then_some(id)
+    }
+
+    /// Whether a node is active, or is a copy of the slots that its draining shard has yet to give away.
+    pub fn is_needed(&self, id: &NodeId) -> bool {
+        for shard in &self.topology.shards {
+            let Some(node) = shard.nodes().find(|node| node.id == *id) else { continue };
+            return match node.state {
+                NodeState::Active => true,
+                NodeState::Draining => {
+                    let is_replica = shard.primary.id != *id && shard.primary.state == NodeState::Draining;
+                    is_replica && shard.state == ShardState::Draining && self.topology.table.count_of(&shard.id) > 0
+                }
+                NodeState::Lost => false,
+            };
+        }
+        false
     }
 
     /// Whether every node of a shard is marked as lost.
@@ -250,15 +265,26 @@ impl<'a> SurveyIndex<'a> {
 
     /// Returns the shard's failover if the promoted replica and a majority of the primaries confirm it.
     pub fn failover(&self, shard: &TopologyShard) -> Option<Failover> {
+        let to = shard.replicas.iter().map(|node| &node.id).find(|node| self.is_confirmed_primary(node, shard))?;
+        Some(Failover { shard: shard.id.clone(), from: shard.primary.id.clone(), to: to.clone() })
+    }
+
+    /// Whether `node` has become the primary of `shard`, and has left no slot to the shard's recorded nodes.
+    pub fn has_taken_over(&self, node: &NodeId, shard: &TopologyShard) -> bool {
+        let has_slots = |entry: &NodeEntry| count_recorded_slots(entry, self.topology, &shard.id) > 0;
+        self.reading(node).and_then(Reading::own_entry).is_some_and(has_slots)
+            && !shard.nodes().any(|member| self.claims.has(&member.id))
+            && self.is_confirmed_primary(node, shard)
+    }
+
+    /// Whether `node` and a majority of the primaries say that it has replaced the recorded primary of `shard`.
+    fn is_confirmed_primary(&self, node: &NodeId, shard: &TopologyShard) -> bool {
+        if self.role(node) != Some(&Role::Master) {
+            return false;
+        }
         let old = &shard.primary.id;
-        let is_primary = |node: &&NodeId| self.role(node) == Some(&Role::Master);
-        let is_confirmed = |node: &&NodeId| {
-            let agreeing =
-                self.primaries().filter(|(_, reading)| self.shows_failover(reading, &shard.id, node, old)).count();
-            agreeing * 2 > self.voters()
-        };
-        let to = shard.replicas.iter().map(|node| &node.id).filter(is_primary).find(is_confirmed)?;
-        Some(Failover { shard: shard.id.clone(), from: old.clone(), to: to.clone() })
+        let agreeing = self.primaries().filter(|(_, reading)| self.shows_failover(reading, &shard.id, node, old));
+        agreeing.count() * 2 > self.voters()
     }
 
     /// Whether `node` is a recorded replica of `shard` that owns slots while the recorded primary owns others. That

@@ -1,5 +1,5 @@
 //! The diagnosis: finds the differences between the recorded topology and a survey of the nodes, each with a remedy.
-//! Performs no I/O. Only the results of [`failovers`] and [`address_updates`] are applied automatically.
+//! Performs no I/O. The leader records the results of [`failovers`], [`replica_migrations`] and [`address_updates`].
 //!
 //! A reachable node is trusted about which slots it owns. For an unreachable node, the slots are those that a majority
 //! of the primaries list for it.
@@ -9,6 +9,7 @@ mod claims;
 mod index;
 mod lost;
 mod members;
+mod migrations;
 mod open;
 mod owners;
 mod remedies;
@@ -30,6 +31,7 @@ pub(crate) use self::index::count_recorded_slots;
 pub use self::lost::{LostMoves, find_lost_moves};
 pub use self::members::can_return;
 pub(super) use self::members::{has_expected_id, live_shards, members};
+pub use self::migrations::{ReplicaMigration, replica_migrations};
 pub(crate) use self::repairs::is_taken_for_primary;
 pub use self::repairs::{find_new_identities, find_replaced_nodes, find_unmet, node_repairs};
 pub use self::stray_keys::COVERED_MAX;
@@ -242,10 +244,9 @@ fn choose_for_absent(index: &SurveyIndex<'_>, id: &NodeId) -> Remedy {
     if let Some(to) = peers.first().and_then(|peer| index.moved(id, peer)) {
         return Remedy::FollowMove { from: node.address.clone(), to };
     }
-    let is_active = || index.topology.nodes().any(|node| node.id == *id && node.state == NodeState::Active);
     match &node.report {
         // The peers notice the new ID with their next ping.
-        Ok(report) if report.has_no_peers() && !peers.is_empty() && is_active() => Remedy::Wait(Until::Gossip),
+        Ok(report) if report.has_no_peers() && !peers.is_empty() && index.is_needed(id) => Remedy::Wait(Until::Gossip),
         Ok(_) if index.has_departed(id) && !index.owns(id) => remove(index, id),
         Ok(report) if has_expected_id(id, report) => Remedy::StopDeparted,
         Ok(_) => remedies::give_up(&node.address, true),
@@ -465,6 +466,9 @@ fn membership(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Ve
         let is_in_use = || index.readings.iter().any(|(_, reading)| reading.depends_on(node));
         let remedy = if repairs::is_ghost(index, node) {
             Remedy::Forget
+        } else if index.members.keys().any(|member| index.find_new_identity(member) == Some(node)) {
+            // The peers have met the server that has returned at a member's address.
+            Remedy::Repair
         } else if index.claims.has(node) || !handshake && !index.connected_peers(node).is_empty() || is_in_use() {
             remedies::import(index)
         } else {

@@ -465,8 +465,10 @@ pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
                 format!("        --digest {}", plan.digest),
             ]
         }
-        PlanState::Approved => vec![format!("Next: slotkeeper{global_flags} plan start {id}")],
-        PlanState::Running => vec![format!("Next: slotkeeper{global_flags} rollout watch {id}")],
+        PlanState::Approved if !plan.starts_on_approval => {
+            vec![format!("Next: slotkeeper{global_flags} plan start {id}")]
+        }
+        PlanState::Approved | PlanState::Running => vec![format!("Next: slotkeeper{global_flags} rollout watch {id}")],
         PlanState::Superseded => {
             plan.superseded_by.iter().map(|other| format!("Next: slotkeeper{global_flags} plan show {other}")).collect()
         }

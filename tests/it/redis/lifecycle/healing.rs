@@ -10,6 +10,7 @@ use super::outcomes::{start_with_webhook, wait_for_outcome};
 use super::{CLUSTER, Fixture, check};
 use crate::e2e::monitoring::accept_until;
 use crate::redis::client::slot_of;
+use crate::redis::server::Server;
 use crate::support::harness::eventually;
 use crate::support::mock_server::MockServer;
 
@@ -77,6 +78,7 @@ async fn empty_replica_gets_a_plan_that_needs_an_approval_even_if_the_policy_ask
     assert_eq!(check(&plan, "fault")["nodes"], json!([fixture.cluster.servers[REPLICA].id()]));
     let text = fixture.member.cli_ok(&["plan", "show", plan["id"].as_str().unwrap(), "--full"]);
     assert!(!text.contains(".invalid"), "{text}");
+    assert!(!plan.to_string().contains(".invalid"), "{plan}");
     assert_eq!(count_keys(&fixture, REPLICA), 0);
 
     fixture.approve(&plan).await;
@@ -111,7 +113,7 @@ async fn failed_primary_that_returns_empty_is_healed_without_a_person() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn request_mends_a_replica_that_has_lost_its_role_during_the_rollout() {
+async fn request_repairs_a_replica_that_has_lost_its_role_during_the_rollout() {
     const OTHER_PRIMARY: usize = 2;
     let dir = tempfile::tempdir().unwrap();
     let (fixture, _receiver) = start(dir.path(), json!({"healing": "report"})).await;
@@ -137,6 +139,102 @@ async fn request_mends_a_replica_that_has_lost_its_role_during_the_rollout() {
     assert_eq!(outcome["status"], "done", "{outcome}");
     assert_ne!(outcome["plan"]["id"], plan["id"]);
     assert_eq!(count_keys(&fixture, REPLICA), 1);
+    fixture.wait_for_drift(&[]).await;
+}
+
+/// Returns the IDs of the nodes of the shard that has the server `index`, with the primary first.
+async fn list_shard_of(fixture: &Fixture, index: usize) -> Vec<String> {
+    let id = fixture.cluster.servers[index].id();
+    for shard in fixture.topology().await["shards"].as_array().unwrap() {
+        let nodes = std::iter::once(&shard["primary"]).chain(shard["replicas"].as_array().unwrap());
+        let ids: Vec<String> = nodes.map(|node| node["id"].as_str().unwrap().to_owned()).collect();
+        if ids.contains(&id) {
+            return ids;
+        }
+    }
+    Vec::new()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn swap_of_replicas_and_a_promotion_in_another_shard_are_recorded() {
+    const OTHER_PRIMARY: usize = 1;
+    const THIRD_PRIMARY: usize = 2;
+    let dir = tempfile::tempdir().unwrap();
+    let (fixture, mut receiver) = start(dir.path(), json!({"healing": "report"})).await;
+    let servers = &fixture.cluster.servers;
+    let ids: Vec<String> = servers.iter().map(Server::id).collect();
+
+    servers[REPLICA].query(&["CLUSTER", "REPLICATE", &ids[OTHER_PRIMARY]]);
+    servers[OTHER_REPLICA].query(&["CLUSTER", "REPLICATE", &ids[PRIMARY]]);
+    eventually("the swap is recorded", || async {
+        list_shard_of(&fixture, PRIMARY).await == [ids[PRIMARY].clone(), ids[OTHER_REPLICA].clone()]
+    })
+    .await;
+    assert_eq!(list_shard_of(&fixture, REPLICA).await, [ids[OTHER_PRIMARY].clone(), ids[REPLICA].clone()]);
+    fixture.wait_for_drift(&[]).await;
+
+    // The servers would otherwise give the shard that this replica leaves another one.
+    for server in servers {
+        server.query(&["CONFIG", "SET", "cluster-migration-barrier", "9"]);
+    }
+    servers[REPLICA].query(&["CLUSTER", "REPLICATE", &ids[THIRD_PRIMARY]]);
+    eventually("the replica has synchronized", || async {
+        servers[REPLICA].query(&["INFO", "replication"]).text().contains("master_link_status:up")
+    })
+    .await;
+    servers[REPLICA].query(&["CLUSTER", "FAILOVER", "TAKEOVER"]);
+    let (_, failover) = accept_until(&mut receiver, "failover").await.pop().unwrap();
+    assert_eq!(failover["data"]["to"], json!(servers[REPLICA].address()));
+    assert_eq!(list_shard_of(&fixture, THIRD_PRIMARY).await[0], ids[REPLICA]);
+    fixture.wait_for_drift(&[]).await;
+}
+
+/// Pauses a drain of the shard of `PRIMARY`, and empties its replica. Returns the plan and the path of its rollout when
+/// the leader has joined the replica again.
+async fn heal_during_drain(fixture: &mut Fixture, receiver: &mut MockServer) -> (Value, String) {
+    let shard = fixture.cluster.servers[PRIMARY].address();
+    let plan = fixture.propose(json!({"drain_shards": [shard], "limits": {"slots_per_second": 500}})).await;
+    let rollout = fixture.start(&plan).await;
+    fixture.member.post(&format!("{rollout}/pause"), json!({})).await.expect(200);
+    fixture.wait_for_state(&rollout, "paused").await;
+    accept_until(receiver, "plan.awaiting_review").await;
+
+    restart_empty(fixture, REPLICA);
+    assert_eq!(accept_unattended_end(receiver).await, "done");
+    assert_eq!(fixture.cluster.servers[REPLICA].query(&["ROLE"]).array().remove(0).text(), "slave");
+    assert_eq!(count_keys(fixture, REPLICA), count_keys(fixture, PRIMARY));
+    assert_eq!(list_shard_of(fixture, REPLICA).await.len(), 2);
+    (plan, rollout)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn empty_replica_of_a_draining_shard_is_healed_and_leaves_with_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut fixture, mut receiver) = start(dir.path(), json!({"healing": "automatic"})).await;
+    let (plan, rollout) = heal_during_drain(&mut fixture, &mut receiver).await;
+
+    fixture.member.post(&format!("{rollout}/resume"), json!({})).await.expect(200);
+    // The approval of the drain does not cover the removal of a node that did not exist then.
+    let (_, review) = accept_until(&mut receiver, "plan.awaiting_review").await.pop().unwrap();
+    fixture.execute(&read_plan(&fixture, &review["data"]).await).await;
+    let outcome = wait_for_outcome(&fixture, &plan).await;
+    assert_eq!(outcome["status"], "done", "{outcome}");
+    assert_eq!(fixture.cluster.view(OTHER_REPLICA).len(), 4);
+    assert_eq!(fixture.topology().await["shards"].as_array().unwrap().len(), 2);
+    fixture.cluster.skip_final_check("the drained servers have left the cluster");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn healed_replica_of_a_draining_shard_stays_if_the_drain_is_aborted() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut fixture, mut receiver) = start(dir.path(), json!({"healing": "automatic"})).await;
+    let (_, rollout) = heal_during_drain(&mut fixture, &mut receiver).await;
+
+    fixture.member.post(&format!("{rollout}/abort"), json!({})).await.expect(200);
+    fixture.wait_for_state(&rollout, "aborted").await;
+    let nodes = fixture.member.get(&format!("{CLUSTER}/nodes")).await.expect(200);
+    let states: Vec<&Value> = nodes["items"].as_array().unwrap().iter().map(|node| &node["state"]).collect();
+    assert_eq!(states, [&json!("active"); 6]);
     fixture.wait_for_drift(&[]).await;
 }
 
@@ -195,7 +293,10 @@ async fn heal_after_second_loss(meets_peers: bool) {
     expect_next(&mut receiver, "problem.began").await;
     let read_role = || fixture.cluster.servers[REPLICA].query(&["ROLE"]).array().remove(0).text();
     eventually("the repair joins the server", || async { read_role() == "slave" }).await;
-    assert!(!fixture.topology().await.to_string().contains(".invalid"));
+    for path in ["topology", "nodes", "shards", "plans", "drift"] {
+        let body = fixture.member.get(&format!("{CLUSTER}/{path}")).await.expect(200);
+        assert!(!body.to_string().contains(".invalid"), "{body}");
+    }
     restart_empty(&mut fixture, REPLICA);
     let (primary, replica) = (&fixture.cluster.servers[PRIMARY], &fixture.cluster.servers[REPLICA]);
     primary.query(&["CONFIG", "SET", "repl-diskless-sync-delay", "0"]);

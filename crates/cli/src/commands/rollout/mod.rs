@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 
 use clap::{Args, Subcommand};
 use slotkeeper_client::{ClientError, PlanHandle, Steer};
-use slotkeeper_core::domain::{Ack, CauseCode, PlanId, Remedy, Rollback, RolloutState};
+use slotkeeper_core::domain::{Ack, CauseCode, PlanId, PlanState, Remedy, Rollback, RolloutState};
 use slotkeeper_core::wire::plan::ActionKindView;
 use slotkeeper_core::wire::{
     ActionStatus, RolloutAction, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest, UnhealthyNode,
@@ -113,7 +113,14 @@ pub fn run(command: RolloutCommand, settings: &Settings) -> Result<(), CliError>
             let planned = if needs_plan { Addresses::of_plan(&api.call(handle.show())?) } else { Addresses::default() };
             show(&rollout, args.full, &api.name_servers(&settings.with_addresses(planned)))
         }
-        RolloutCommand::Watch(args) => watch(&api, &latest_handle(&api, args.plan)?, settings),
+        RolloutCommand::Watch(args) => {
+            let mut handle = latest_handle(&api, args.plan)?;
+            let plan = api.call(handle.show())?;
+            if plan.state == PlanState::Approved && plan.starts_on_approval {
+                handle = wait_for_start(&api, &handle, settings)?;
+            }
+            watch(&api, &handle, settings)
+        }
         RolloutCommand::Pause(args) if args.all => pause::all(&api, &args.one.body()?, settings),
         RolloutCommand::Pause(args) => steer(&api, args.one, Steer::Pause, settings),
         RolloutCommand::Resume(args) => steer(&api, args, Steer::Resume, settings),

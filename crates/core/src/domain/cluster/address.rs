@@ -12,8 +12,11 @@ const PLACEHOLDER_SUFFIX: &str = ".invalid";
 const FORMER_PREFIX: &str = "former.";
 /// A host name cannot contain colons, so the placeholder for an IPv6 address has an `x` for each.
 const FORMER_IPV6_PREFIX: &str = "former-ipv6.";
+/// Follows the former address of a replaced node, in texts and in JSON.
+const REPLACED_SUFFIX: &str = " (replaced)";
 
-/// A `host:port` pair. IPv6 hosts are displayed in brackets.
+/// A `host:port` pair. IPv6 hosts are displayed in brackets. The address that a node has lost to another one is written
+/// as `host:port (replaced)`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Address {
@@ -62,7 +65,7 @@ fn join_host_and_port(host: &str, port: u16) -> String {
 /// Formats an address for people. A placeholder becomes what is known of its node: the former address, or else the ID.
 pub(super) fn display(host: &Host, port: u16, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     if let Some(former) = find_former_host(host) {
-        return write!(f, "{} (replaced)", join_host_and_port(&former, port));
+        return write!(f, "{}{REPLACED_SUFFIX}", join_host_and_port(&former, port));
     }
     match host.as_str().strip_suffix(PLACEHOLDER_SUFFIX) {
         Some(id) if is_redis_id(id) => f.write_str(id),
@@ -113,13 +116,14 @@ impl TryFrom<String> for Address {
     type Error = Invalid;
 
     fn try_from(text: String) -> Result<Self, Invalid> {
-        text.parse()
+        let Some(former) = text.strip_suffix(REPLACED_SUFFIX) else { return text.parse() };
+        former.parse::<Self>()?.to_former().ok_or_else(|| Invalid::new("address", "the host name is too long"))
     }
 }
 
 impl From<Address> for String {
     fn from(value: Address) -> Self {
-        join_host_and_port(value.host.as_str(), value.port)
+        if value.is_former() { value.to_string() } else { join_host_and_port(value.host.as_str(), value.port) }
     }
 }
 
@@ -128,12 +132,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn placeholder_is_stored_but_never_shown() {
+    fn placeholder_is_never_shown() {
         for text in ["10.0.4.11:6379", "[2001:db8::7]:7000", "[::1]:1", "redis-0.example.test:6379"] {
             let former = text.parse::<Address>().unwrap().to_former().unwrap();
             assert!(former.is_placeholder() && former.is_former());
             assert_eq!(former.to_string(), format!("{text} (replaced)"));
-            assert_eq!(String::from(former.clone()).parse::<Address>().unwrap(), former);
+            let json = serde_json::to_value(&former).unwrap();
+            assert_eq!(json, format!("{text} (replaced)"));
+            assert_eq!(serde_json::from_value::<Address>(json).unwrap(), former);
         }
         let id = "a".repeat(40);
         let unknown: Address = format!("{id}.invalid:6379").parse().unwrap();

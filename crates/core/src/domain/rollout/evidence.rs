@@ -158,11 +158,11 @@ impl Evidence {
         self.memory.get(shard).copied().unwrap_or_default()
     }
 
-    /// Adds a checkpoint of `shard`, and drops the oldest if there are too many.
+    /// Adds a checkpoint of `shard`. If there are too many, drops the one that proves the least.
     pub fn add_checkpoint(&mut self, shard: &ShardId, now: Instant, checkpoint: Checkpoint) {
         let mut checkpoints = self.checkpoints.get(shard).map(|known| known.to_vec()).unwrap_or_default();
         if checkpoints.len() == CHECKPOINTS_MAX {
-            checkpoints.remove(0);
+            checkpoints.remove(find_redundant_checkpoint(&checkpoints).unwrap_or(0));
         }
         checkpoints.push((now, checkpoint));
         self.checkpoints.insert(shard.clone(), Arc::new(checkpoints));
@@ -272,6 +272,21 @@ impl Evidence {
     }
 }
 
+/// Returns the index of the oldest checkpoint that lies between two others of the same process and stream.
+///
+/// The first checkpoint of a process links it to the writes of its predecessor, and the last one shows what it has
+/// written to disk. Those in between add nothing, but with `appendfsync everysec` there is one for each move.
+fn find_redundant_checkpoint(checkpoints: &[(Instant, Checkpoint)]) -> Option<usize> {
+    for (index, window) in checkpoints.windows(3).enumerate() {
+        let [(_, before), (_, middle), (_, after)] = window else { continue };
+        let is_one_stream = before.replication_id == after.replication_id;
+        if is_one_stream && middle.continues(before) && after.continues(middle) {
+            return Some(index + 1);
+        }
+    }
+    None
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -351,6 +366,18 @@ mod tests {
         assert!(!evidence.needs_checkpoint(&shard(), &Checkpoint { offset: 140, ..between }));
         assert_eq!(unproven(&evidence, &back), [0; 0]);
         assert_eq!(evidence.checkpoint_at(&shard(), Instant(4)), None);
+    }
+
+    #[test]
+    fn proof_of_an_early_failover_outlasts_the_checkpoints_of_many_moves() {
+        let mut evidence = evidence(&[primary("a", "a", "r1", 100)]);
+        evidence.add_checkpoint(&shard(), Instant(1), promoted("b", "r2", ("r1", 100)));
+        let current = promoted("a", "r3", ("r2", 150));
+        for uptime_ms in 2..100 {
+            evidence.add_checkpoint(&shard(), Instant(uptime_ms), Checkpoint { uptime_ms, ..current.clone() });
+        }
+        assert_eq!(evidence.checkpoints_of(&shard()).unwrap().len(), CHECKPOINTS_MAX);
+        assert_eq!(unproven(&evidence, &Checkpoint { uptime_ms: 100, ..current }), [0; 0]);
     }
 
     #[test]

@@ -75,6 +75,28 @@ fn takeover_by_another_shard_is_not_a_failover() {
     let kinds: Vec<_> = found.iter().map(|(kind, slots, _)| (*kind, *slots)).collect();
     let elsewhere = (FindingCode::ReplicaElsewhere, 0);
     assert_eq!(kinds, [(FindingCode::ForeignClaim, 5462), elsewhere, elsewhere, elsewhere], "{found:#?}");
+    // It becomes a failover once R3 is on record in P2's shard.
+    assert_eq!(detected_migrations(&texts), [format!("{R3} {P3} {P2}")]);
+}
+
+/// Returns `NODE FROM TO` for each migration that must be recorded.
+fn detected_migrations(texts: &NodeOutputs) -> Vec<String> {
+    let topology = topology();
+    let found = replica_migrations(&topology, &texts.survey(&topology, &[]), &ExpectedChanges::default());
+    found.iter().map(|ReplicaMigration { node, from, to }| format!("{node} {from} {to}")).collect()
+}
+
+#[test]
+fn swap_of_replicas_is_recorded_but_a_stand_in_is_not() {
+    assert_eq!(detected_migrations(&NodeOutputs::of(HEALTHY)), [""; 0]);
+    let stand_in = HEALTHY.replace(&format!("slave {P3}"), &format!("slave {P2}"));
+    assert_eq!(detected_migrations(&NodeOutputs::of(&stand_in)), [""; 0]);
+
+    let swapped = HEALTHY.replace(&format!("slave {P2}"), "SWAPPED");
+    let swapped = swapped.replace(&format!("slave {P3}"), &format!("slave {P2}"));
+    let swapped = swapped.replace("SWAPPED", &format!("slave {P3}"));
+    let found: BTreeSet<String> = detected_migrations(&NodeOutputs::of(&swapped)).into_iter().collect();
+    assert_eq!(found, [format!("{R2} {P2} {P3}"), format!("{R3} {P3} {P2}")].into());
 }
 
 /// P1 was drained, automatically became a replica of P2, and was then promoted.

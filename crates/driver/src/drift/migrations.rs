@@ -1,0 +1,88 @@
+//! Finds the replicas that the servers have moved to other shards for good.
+//!
+//! With `cluster-allow-replica-migration yes`, which is the default, a replica leaves its primary for one that has no
+//! replica. A repair normally moves it back. In two cases it cannot, so the topology must follow the servers:
+//!
+//! - The replica has become the primary of the other shard.
+//! - Replicas have swapped shards. Each is then the only replica of its new primary, and a repair would leave those
+//!   primaries without a copy while their replicas synchronize.
+
+use slotkeeper_cluster_nodes::Role;
+use slotkeeper_core::domain::{Node, NodeId, NodeState, ShardId, Topology, TopologyShard};
+
+use super::ExpectedChanges;
+use super::index::SurveyIndex;
+use super::repairs::can_reattach;
+use crate::nodes::Survey;
+
+/// A replica that the servers have moved to another shard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplicaMigration {
+    /// The replica.
+    pub node: NodeId,
+    /// Its recorded shard.
+    pub from: ShardId,
+    /// The shard whose data it has now.
+    pub to: ShardId,
+}
+
+/// Returns migrations that no repair can undo, and that must be recorded together. A promotion in the new shard shows
+/// as a failover afterwards.
+#[must_use]
+pub fn replica_migrations(
+    topology: &Topology,
+    survey: &Survey,
+    expected_changes: &ExpectedChanges,
+) -> Vec<ReplicaMigration> {
+    let index = SurveyIndex::new(topology, survey);
+    let mut migrations = Vec::new();
+    // The nodes of a shard that is being drained must stay together, because its plan removes them.
+    for home in topology.shards.iter().filter(|shard| is_active(&shard.primary)) {
+        for replica in home.replicas.iter().filter(|replica| is_active(replica)) {
+            if expected_changes.roles.contains(&replica.id) || can_reattach(&index, home, &replica.id) {
+                continue;
+            }
+            let Some(actual) = find_actual_shard(&index, home, &replica.id) else { continue };
+            if is_active(&actual.primary) {
+                let (from, to) = (home.id.clone(), actual.id.clone());
+                migrations.push(ReplicaMigration { node: replica.id.clone(), from, to });
+            }
+        }
+    }
+    if let Some(swap) = find_swap(&migrations) {
+        return swap;
+    }
+    // Any other replica stands in for one that is down. A repair moves it back when that one has returned.
+    migrations.retain(|migration| index.role(&migration.node) == Some(&Role::Master));
+    migrations
+}
+
+fn is_active(node: &Node) -> bool {
+    node.state == NodeState::Active
+}
+
+/// Returns the shard other than `home` whose primary `node` follows or has replaced.
+fn find_actual_shard<'a>(index: &SurveyIndex<'a>, home: &TopologyShard, node: &NodeId) -> Option<&'a TopologyShard> {
+    let mut others = index.topology.shards.iter().filter(|shard| shard.id != home.id);
+    match index.role(node)? {
+        Role::ReplicaOf(primary) => others.find(|shard| shard.primary.id == *primary && index.claims.has(primary)),
+        Role::Master => others.find(|shard| index.has_taken_over(node, shard)),
+        _ => None,
+    }
+}
+
+/// Returns migrations that form a cycle of shards, and therefore leave each shard with as many replicas as it had.
+fn find_swap(migrations: &[ReplicaMigration]) -> Option<Vec<ReplicaMigration>> {
+    for first in migrations {
+        let mut cycle = vec![first.clone()];
+        let mut shard = &first.to;
+        while let Some(next) = migrations.iter().find(|next| next.from == *shard && !cycle.contains(next)) {
+            cycle.push(next.clone());
+            shard = &next.to;
+            if *shard == first.from {
+                return Some(cycle);
+            }
+        }
+    }
+    None
+}
