@@ -59,14 +59,28 @@ async fn check_shard(
 ) -> Result<NodeProbe, NodeError> {
     let mut primary = probe_primary(pool, query.topology.into(), shard, &shard.primary.id, &[]).await?;
     let Some(finished) = query.finished.get(&shard.id) else { return Ok(primary) };
+    // A server deletes its keys in a slot that another node takes. The slot has no owner if that node gives it up again,
+    // as a returning primary does that has won it through redis#12564. Replication would prove nothing about such keys.
+    let orphaned: SlotSet = finished.iter().filter(|slot| primary.owner(*slot).is_none()).collect();
+    if !orphaned.is_empty() && !primary.hides_unowned_keys() {
+        let arrivals: Vec<_> = query.evidence.arrivals_at(&shard.id).collect();
+        if let Some(mut count) = KeyCount::read(pool, query, &primary, &orphaned, &arrivals).await?
+            && is_mostly_lost(count.present, count.expected)
+        {
+            count.event = format!("{} lost its ownership", primary.node);
+            count.report(query);
+        }
+    }
+
+    let owned: SlotSet = finished.iter().filter(|slot| primary.owns(*slot)).collect();
     let reloaded = query.evidence.reloaded_arrivals(&shard.id, &primary.checkpoint);
-    if let Some(count) = KeyCount::read(pool, query, &primary, finished, &reloaded).await?
+    if let Some(count) = KeyCount::read(pool, query, &primary, &owned, &reloaded).await?
         && is_mostly_lost(count.present, count.expected)
     {
         count.report(query);
     }
     let unproven = query.evidence.unproven_arrivals(&shard.id, &primary.checkpoint);
-    let Some(count) = KeyCount::read(pool, query, &primary, finished, &unproven).await? else { return Ok(primary) };
+    let Some(count) = KeyCount::read(pool, query, &primary, &owned, &unproven).await? else { return Ok(primary) };
     // A loss hardly leaves every slot with the very count that it had. The committed checkpoint keeps this finding.
     let last = unproven.iter().map(|(_, arrival)| &arrival.checkpoint).max_by_key(|checkpoint| checkpoint.uptime_ms);
     match last.filter(|last| count.is_unchanged && primary.checkpoint.has_restarted_from_log(last)) {
@@ -115,17 +129,17 @@ struct KeyCount {
 }
 
 impl KeyCount {
-    /// Counts the keys of those slots of `arrivals` that are in `finished`, that `primary` owns and that no report
-    /// names yet. Returns `None` if there are no such slots.
+    /// Counts the keys of those slots of `arrivals` that are in `candidates`, and that no report names yet.
+    /// Returns `None` if there are no such slots.
     async fn read(
         pool: &ConnectionPool,
         query: &ShardQuery<'_>,
         primary: &NodeProbe,
-        finished: &SlotSet,
+        candidates: &SlotSet,
         arrivals: &[(ActionId, &Arrival)],
     ) -> Result<Option<Self>, NodeError> {
         let reported = query.progress.pending_lost_slots();
-        let is_counted = |slot: Slot| finished.contains(slot) && primary.owns(slot) && !reported.contains(slot);
+        let is_counted = |slot: Slot| candidates.contains(slot) && !reported.contains(slot);
         let mut first = None;
         let mut slots = Vec::new();
         let mut expected = Vec::new();

@@ -324,6 +324,24 @@ async fn failover_after_the_action_is_proven_lossless_despite_deletes(flavor: Fl
 }
 test_on!(failover_after_the_action_is_proven_lossless_despite_deletes: redis7, redis8; matrix: valkey);
 
+async fn moved_slot_without_an_owner_is_reported_if_its_keys_are_gone(flavor: Flavor) {
+    for (has_lost_keys, expected) in [(false, None), (true, Some(CauseCode::PossibleDataLoss))] {
+        let cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &[]);
+        fill(&cluster.servers[SOURCE], SLOT, 10);
+        let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(SLOT, SLOT)]);
+        let evidence = move_with_evidence(&cluster, &job).await;
+        let mut target = cluster.servers[TARGET].connect().unwrap();
+        if has_lost_keys {
+            let keys: Vec<Vec<u8>> = (1..10).map(|number| key_in(SLOT, number)).collect();
+            cmd("DEL").arg(keys).exec(&mut target).unwrap();
+        }
+        cmd("CLUSTER").arg("DELSLOTS").arg(SLOT).exec(&mut target).unwrap();
+        cluster.skip_final_check("the test leaves a slot without an owner");
+        assert_eq!(check_arrival(&cluster, &job, &evidence).await.1.map(|loss| loss.evidence.code), expected);
+    }
+}
+test_on!(moved_slot_without_an_owner_is_reported_if_its_keys_are_gone: redis7);
+
 async fn new_keys_do_not_hide_a_restart(flavor: Flavor) {
     let mut cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &[]);
     fill(&cluster.servers[SOURCE], SLOT, 10);
