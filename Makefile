@@ -144,11 +144,11 @@ test-service: python-client postgres build-service ## Test both examples under r
 	printf '%s\n' tables workers | xargs -P 2 -I EXAMPLE \
 	  $(PYTHON_CLIENT)/python tests/service/seeds.py EXAMPLE --jobs $(JOBS) $(ONLY)
 
-# .ci/run runs the same targets, except for test-matrix and test-upgrade, and with only a few seeds.
+# .ci/run runs the same targets, except for test-matrix, test-cache and test-upgrade, and with fewer seeds and cases.
 .PHONY: test-full
 test-full: export SLOTKEEPER_TEST_FULL := 1
 test-full: test test-redis test-matrix test-python test-generated-clients test-console test-monitoring test-fuzz
-test-full: test-field test-interruptions test-unattended test-repair test-service test-upgrade
+test-full: test-field test-interruptions test-unattended test-repair test-service test-cache test-upgrade
 test-full: ## The entire suite, with 300 simulation seeds and all property cases
 
 .PHONY: dist
@@ -184,9 +184,17 @@ bench-python: python-client ## Compare key routing in the Python client with pym
 bench-hung-node: python-client memcached build ## Compare the reads that the Python client and pymemcache serve with a hung node
 	$(PYTHON_CLIENT)/python benches/python_hung_node.py
 
-.PHONY: bench-overlap
-bench-overlap: python-client memcached build ## Count the cache misses of a scale-out for two workloads and four overlaps
-	PYTHONPATH=clients/python/tests $(PYTHON_CLIENT)/python benches/cache_overlap.py
+.PHONY: test-cache
+test-cache: export PYTHONPATH := clients/python/tests
+test-cache: python-client memcached redis-server build ## Test that caches keep their values in rolls and random changes (ONLY, JOBS)
+	$(PYTHON_CLIENT)/pytest -q -p no:cacheprovider tests/cache
+	$(PYTHON_CLIENT)/python tests/cache/seeds.py --jobs $(JOBS) $(ONLY)
+
+.PHONY: bench-cache
+bench-cache: python-client memcached ## Move a million cached values to a new server, and compare the misses with pymemcache's
+	$(if $(BINARY),,cargo build $(CARGO_FLAGS) --release)
+	SLOTKEEPER="$(abspath $(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/release/slotkeeper))" \
+	  PYTHONPATH=clients/python/tests $(PYTHON_CLIENT)/python benches/cache_values.py
 
 .PHONY: test-generated-clients
 test-generated-clients: build ## Lint the OpenAPI document and complete a rollout with five generated clients
@@ -283,7 +291,7 @@ fmt-check:
 
 .PHONY: lint-python
 lint-python: RUFF_ARGS := --no-cache --config clients/python/pyproject.toml clients demo deploy benches/python_*.py \
-  benches/cache_overlap.py benches/migration benches/fanout examples tests/service
+  benches/cache_values.py benches/migration benches/fanout examples tests/cache tests/service
 lint-python: python-client
 	$(PYTHON_CLIENT)/ruff format --check $(RUFF_ARGS)
 	$(PYTHON_CLIENT)/ruff check $(RUFF_ARGS)

@@ -182,6 +182,8 @@ async fn run_controller(
         controller.nodes().set_drivers(drivers.clone());
         tasks.push(executor::observe(controller.clone(), observe_every, stopping.clone()));
         tasks.push(executor::heal(controller.clone(), stopping.clone()));
+        let directory = config.data_dir.clone();
+        tasks.push(executor::move_values(controller.clone(), Arc::clone(&prober), directory, stopping.clone()));
         tasks.push(executor::check_health(controller.clone(), prober, stopping.clone()));
         tasks.push(executor::spawn(controller.clone(), drivers, stopping.clone()));
     }

@@ -21,6 +21,7 @@ mod resizes;
 mod runner;
 mod scheduler;
 mod shards;
+mod values;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -39,6 +40,7 @@ pub use self::health::check_health;
 pub use self::leadership::run_while_leader;
 pub use self::observer::observe;
 use self::runner::RolloutRunner;
+pub use self::values::move_values;
 use crate::controller::{Caller, ControlError, Controller, Op, keep_holds};
 
 /// The drivers of this controller by kind.

@@ -29,7 +29,7 @@ use super::scheduler::{
     ATTEMPTS_MAX, LocalProgress, OutageWait, Step, next_step, request_stops, route_of, surveys_max,
 };
 use super::shards::RolloutShards;
-use super::{Drivers, evictions, resizes};
+use super::{Drivers, evictions, resizes, values};
 use crate::controller::{Caller, Cluster, ControlError, Controller, Op, PlanRecord, SteerVerb, hold_if_busy};
 
 /// Base and maximum of the exponential backoff after a failed commit.
@@ -297,6 +297,9 @@ impl RolloutRunner {
         self.read_driver_reports(local);
         local.surveys_max = surveys_max(cluster.shards.len(), cluster.nodes.len());
         local.followed_primaries = list_followed_primaries(cluster, record);
+        if cluster.driver.capabilities().caches_values {
+            values::hold_for_values(cluster, record, local);
+        }
     }
 
     fn create_reporter(&self, record: &PlanRecord) -> ProgressReporter {
@@ -356,6 +359,10 @@ impl RolloutRunner {
         if !driver.is_executor_driven() {
             let is_idle = step == Step::Wait(None);
             return if is_idle { self.idle.next_step(cluster, record, now_ms, self.controller.now()) } else { step };
+        }
+        // The values of a cache are moved and counted outside the driver's calls.
+        if cluster.driver.capabilities().caches_values {
+            return step;
         }
         let total = self.progress.total();
         let is_due = match step {

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    Address, ClusterName, Condition, Exposure, FindingCode, HealthStatus, Instant, Maintenance, MaintenanceKey,
-    MaintenanceState, Moving, Node, NodeId, NodeState, NodeStatus, Plan, PlanId, Remedy, Rollout, RolloutState, Shard,
-    ShardId, Slot, SlotRange, Version, is_redis_id, opens_at,
+    Address, ClusterName, Condition, Exposure, FillState, FindingCode, HealthStatus, Instant, Maintenance,
+    MaintenanceKey, MaintenanceState, Moving, Node, NodeId, NodeState, NodeStatus, Plan, PlanId, Remedy, Rollout,
+    RolloutState, Shard, ShardId, Slot, SlotRange, Version, is_redis_id, opens_at,
 };
 use slotkeeper_core::wire::plan::{ApprovalView, EndedView, FreshnessView, PlanStatus};
 use slotkeeper_core::wire::{
@@ -75,7 +75,7 @@ pub fn maintenance(cluster: &Cluster, maintenance: &Maintenance) -> MaintenanceV
 fn cluster_health(cluster: &Cluster) -> ClusterHealthView {
     const NODES_SHOWN: usize = 10;
     let mut nodes: Vec<_> = cluster.nodes.keys().map(|id| (id, cluster.health_status(id))).collect();
-    nodes.retain(|(_, status)| *status != HealthStatus::Healthy);
+    nodes.retain(|(id, status)| *status != HealthStatus::Healthy && !cluster.may_be_down(id));
     nodes.sort_by_key(|(_, status)| *status != HealthStatus::Unhealthy);
     let mut problems = Vec::new();
     let failover_suspended = cluster.is_failover_suspended();
@@ -103,6 +103,13 @@ fn cluster_health(cluster: &Cluster) -> ClusterHealthView {
         let flush = if cluster.can_revive_values() { "flush it and " } else { "" };
         format!("node {node} is healthy but still lost; remove it, or {flush}return it to service")
     }));
+    let partial = cluster.nodes.values().filter(|node| cluster.fill_state(&node.value.id) == Some(FillState::Partial));
+    for node in partial.take(NODES_SHOWN) {
+        problems.push(format!(
+            "replica {} lacks values, for a reason in the leader's log; restart it to fill it again",
+            node.value
+        ));
+    }
     let is_idle = cluster.driver.capabilities().external_movers && !cluster.has_rollout();
     let detached = cluster.unjoined.keys().filter(|id| is_idle && !cluster.is_drained(id)).take(NODES_SHOWN);
     problems
@@ -128,6 +135,7 @@ pub fn node(cluster: &Cluster, id: &NodeId) -> Option<NodeView> {
         since: recorded.map(|health| health.since.into()),
         error: recorded.and_then(|health| health.error.clone()),
         outages: recorded.map_or(0, |health| health.outages),
+        values: if role == NodeRole::Replica { cluster.fill_state(&id) } else { None },
     });
     Some(NodeView {
         unjoined: !cluster.has_joined(&id),
@@ -332,7 +340,7 @@ pub fn rollout(
         slots_per_second_max: plan.limits.slots_per_second,
         eta_seconds,
         next_window_at,
-        overlap_ends_at: record.find_overlap_end().map(Into::into),
+        overlap_ends_at: record.find_known_overlap_end().map(Into::into),
         progress,
         actions,
     }

@@ -170,6 +170,9 @@ pub struct NodeHealth {
     pub outages: u8,
     /// Whether a failover marked the node as lost. If so, the leader proposes to return it to service when it recovers.
     pub ejected: bool,
+    /// The process that last replied. The leader reads it only from the memcached servers of shards with replicas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run_id: Option<String>,
 }
 
 /// A plan with its mutable lifecycle state.
@@ -524,6 +527,12 @@ impl PlanRecord {
         let rollout = self.rollout.as_ref().filter(|_| !self.plan.driver.capabilities().moves_data)?;
         let begun = rollout.in_flight().map(|id| rollout.actions[&id].since).max();
         begun.map(|begun| begun.plus_ms(self.plan.limits.overlap_ms)).max(rollout.overlap_ends_at)
+    }
+
+    /// Like [`Self::find_overlap_end`], but `None` while the overlap depends on how long the values take to move.
+    #[must_use]
+    pub fn find_known_overlap_end(&self) -> Option<Instant> {
+        if self.rollout.as_ref()?.unmoved_values.is_empty() { self.find_overlap_end() } else { None }
     }
 }
 

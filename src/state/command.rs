@@ -377,6 +377,40 @@ pub enum Op {
         /// The total since the rollout started.
         total: Migrated,
     },
+    /// Record that the leader has finished with the values of these slots of a cache.
+    EndValueMove {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The plan id.
+        plan: PlanId,
+        /// The slots whose values have all moved. Their overlap ends now.
+        moved: SlotSet,
+        /// The slots whose values the leader leaves to the clients. Their overlap lasts for its full time.
+        left: SlotSet,
+    },
+    /// Record that the leader has finished copying the values of a memcached shard to a replica.
+    EndFill {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The replica.
+        node: NodeId,
+        /// Its ownership number during the fill. If that has changed, the copies are void.
+        number: u64,
+        /// Whether the replica has the values now.
+        is_complete: bool,
+    },
+    /// Record which processes run the memcached servers. The replica of a primary that has restarted takes over.
+    ReportRunIds {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// Each address with the run ID of its server.
+        run_ids: Vec<(Address, String)>,
+    },
+    /// Return the memcached replicas to service that a failover has marked as lost, and that have recovered.
+    ReturnReplicas {
+        /// The cluster name.
+        cluster: ClusterName,
+    },
     /// Retry the failed actions and resume a blocked rollout, because its cause is gone. Has no effect if only an
     /// operator may resume the rollout.
     Retry {
@@ -573,6 +607,8 @@ pub enum MaintenanceStep {
     },
     /// Roll back the plan of a rejoin if it is blocked, so that another can replace it.
     UndoRejoin,
+    /// Let clients write to the memcached nodes again. The maintenance continues until the nodes are filled.
+    Refill,
     /// Return the nodes to service. With a plan, the maintenance ends when that plan does.
     End {
         /// The plan that restores the former primaries.
@@ -886,20 +922,22 @@ impl Op {
             Self::ReportDataLoss { .. } => "rollout.data_loss",
             Self::AddCheckpoints { .. } => "rollout.checkpoint",
             Self::SetClaim { .. } => "rollout.claim",
-            Self::SetMigrated { .. } | Self::SetTargetMemory { .. } => "rollout.progress",
+            Self::SetMigrated { .. } | Self::SetTargetMemory { .. } | Self::EndValueMove { .. } => "rollout.progress",
+            Self::EndFill { .. } => "node.fill",
+            Self::ObserveAddresses { .. } | Self::ReportRunIds { .. } => "node.observe",
             Self::Retry { .. } => "rollout.resume",
             Self::Complete { .. } => "rollout.complete",
             Self::Maintain { step: MaintenanceStep::UndoRejoin, .. } => "rollout.roll_back",
             Self::Maintain { step: MaintenanceStep::Begin { .. }, .. } => "maintenance.begin",
-            Self::Maintain { step: MaintenanceStep::Rejoin { .. } | MaintenanceStep::End { .. }, .. } => {
-                "maintenance.end"
-            }
+            Self::Maintain {
+                step: MaintenanceStep::Rejoin { .. } | MaintenanceStep::Refill | MaintenanceStep::End { .. },
+                ..
+            } => "maintenance.end",
             Self::Observe { .. } | Self::ObserveMigrations { .. } => "cluster.observe",
-            Self::ObserveAddresses { .. } => "node.observe",
             Self::ReportHealth { .. } => "node.health",
             Self::ReportProblems { .. } => "cluster.problems",
             Self::Eject { .. } => "node.eject",
-            Self::Readmit { .. } => "node.readmit",
+            Self::Readmit { .. } | Self::ReturnReplicas { .. } => "node.readmit",
             Self::Expire => "expire",
             Self::SetTimeBack { .. } => "group.set_time",
             Self::Member { change } => match change {
@@ -960,6 +998,10 @@ impl Op {
             | Self::AddCheckpoints { cluster, .. }
             | Self::SetClaim { cluster, .. }
             | Self::SetMigrated { cluster, .. }
+            | Self::EndValueMove { cluster, .. }
+            | Self::EndFill { cluster, .. }
+            | Self::ReportRunIds { cluster, .. }
+            | Self::ReturnReplicas { cluster }
             | Self::SetTargetMemory { cluster, .. }
             | Self::Retry { cluster, .. }
             | Self::Block { cluster, .. }
@@ -1048,6 +1090,10 @@ impl Op {
             | Self::AddCheckpoints { .. }
             | Self::SetClaim { .. }
             | Self::SetMigrated { .. }
+            | Self::EndValueMove { .. }
+            | Self::EndFill { .. }
+            | Self::ReportRunIds { .. }
+            | Self::ReturnReplicas { .. }
             | Self::SetTargetMemory { .. }
             | Self::Retry { .. }
             | Self::Complete { .. }

@@ -29,6 +29,7 @@ pub(crate) fn command(seconds: u64, op: Op) -> Command {
 pub(crate) fn policy(driver: DriverKind) -> Policy {
     let mut policy = Policy::default_for(driver);
     policy.health.probe = ProbeKind::Off;
+    policy.limits = driver.default_limits();
     policy.limits.overlap_ms = 0;
     policy
 }

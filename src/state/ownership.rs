@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    HealthStatus, Instant, KeyLayout, Moving, NodeId, NodeState, ProbeKind, Serving, Shard, ShardId, SharedMap,
-    SlotNumbers, SlotRange, SlotSet, ranges_of,
+    FillState, HealthStatus, Instant, KeyLayout, MaintenanceState, Moving, NodeId, NodeState, ProbeKind, Serving,
+    Shard, ShardId, SharedMap, SlotNumbers, SlotRange, SlotSet, ValueHandling, ranges_of,
 };
 
 use super::Cluster;
@@ -37,6 +37,8 @@ struct NodeOwnership {
     /// `None` while clients do not write to the node.
     number: Option<u64>,
     has_been_primary: bool,
+    /// Whether the node has its shard's values under `number`. This means nothing for Redis.
+    fill: FillState,
 }
 
 /// The overlap of a move that an abort, a rollback or a failover finished early.
@@ -64,6 +66,12 @@ impl Ownership {
         self.latest == 0
     }
 
+    pub(super) fn set_fill_state(&mut self, id: &NodeId, state: FillState) {
+        if let Some(node) = self.nodes.get_mut(id) {
+            node.fill = state;
+        }
+    }
+
     /// Gives `slots` a number that none of them has had. Reusing `latest` lets the moves of a rollout share one number,
     /// which keeps the topology small.
     fn renew(&mut self, slots: &SlotSet) {
@@ -85,6 +93,36 @@ impl Cluster {
         self.driver.capabilities().caches_values && self.policy.plain_keys
     }
 
+    /// Whether the leader copies the values of a shard to a replica that lacks them.
+    #[must_use]
+    pub const fn fills_replicas(&self) -> bool {
+        self.driver.capabilities().caches_values
+            && ValueHandling::fills_replicas(self.policy.plain_keys, self.policy.health.probe)
+    }
+
+    /// Returns whether a node has its shard's values. Returns `None` if clients do not write to the node, or if the
+    /// leader fills no replicas.
+    #[must_use]
+    pub fn fill_state(&self, id: &NodeId) -> Option<FillState> {
+        let node = self.ownership.nodes.get(id)?;
+        (node.number.is_some() && self.fills_replicas()).then_some(node.fill)
+    }
+
+    /// Whether the node is known to have the values of its shard.
+    #[must_use]
+    pub fn has_all_values(&self, id: &NodeId) -> bool {
+        self.fill_state(id) == Some(FillState::Complete)
+    }
+
+    /// Returns the ownership number of a replica that lacks values which its primary can provide.
+    #[must_use]
+    pub fn find_fill(&self, id: &NodeId) -> Option<u64> {
+        if self.fill_state(id)? != FillState::Filling || !self.is_in_service(&self.shard_of(id)?.value.primary) {
+            return None;
+        }
+        self.ownership.nodes.get(id)?.number
+    }
+
     /// Renews the numbers that the change from `before` requires, and ends the overlaps that it makes unsafe.
     pub(super) fn update_ownership(&mut self, before: &Self) {
         if self.driver.capabilities().moves_data {
@@ -101,7 +139,8 @@ impl Cluster {
         let has_same_nodes = self.nodes.differences(&before.nodes, Arc::ptr_eq).next().is_none()
             && self.shards.differences(&before.shards, Arc::ptr_eq).next().is_none()
             && self.unjoined.is_same(&before.unjoined)
-            && self.health.is_same(&before.health);
+            && self.health.is_same(&before.health)
+            && self.maintenance == before.maintenance;
         let primaries =
             if has_same_nodes && !changes_layout { PrimaryChanges::default() } else { self.number_nodes(before) };
 
@@ -167,11 +206,21 @@ impl Cluster {
         for shard in self.shards.values().map(|shard| &shard.value) {
             for id in shard.nodes().filter(|id| self.has_joined(id)) {
                 let old = before.ownership.nodes.get(id).copied().unwrap_or_default();
-                let kept = old.number.filter(|_| self.is_same_member(before, shard, id));
                 let is_primary = shard.primary == *id;
-                let number = (is_primary || self.is_in_service(id)).then(|| kept.unwrap_or(fresh));
-                nodes
-                    .insert(id.clone(), NodeOwnership { number, has_been_primary: old.has_been_primary || is_primary });
+                // The new number of a restarted replica makes the leader fill it again.
+                let is_same = self.is_same_member(before, shard, id) && (is_primary || !self.has_restarted(before, id));
+                let kept = if is_same { old.number } else { None };
+                let is_written = is_primary || self.is_in_service(id) && !self.may_be_stopped(id);
+                let number = is_written.then(|| kept.unwrap_or(fresh));
+                let fill = match kept {
+                    _ if is_primary => FillState::Complete,
+                    Some(_) => old.fill,
+                    // A shard that had no slots has no values to copy.
+                    None if before.table.count_of(&shard.id) == 0 => FillState::Complete,
+                    None => FillState::Filling,
+                };
+                let has_been_primary = old.has_been_primary || is_primary;
+                nodes.insert(id.clone(), NodeOwnership { number, has_been_primary, fill });
 
                 let stays_primary = kept.is_some() && before.shards[&shard.id].value.primary == *id;
                 if is_primary && !stays_primary {
@@ -194,6 +243,7 @@ impl Cluster {
     /// former Redis primary may not replicate.
     fn is_known_to_follow(&self, id: &NodeId) -> bool {
         self.policy.health.probe == ProbeKind::Memcached
+            || self.run_id(id).is_some()
             || self.manages_replication()
                 && self.nodes[id].value.state == NodeState::Active
                 && self.health_status(id) == HealthStatus::Healthy
@@ -203,6 +253,16 @@ impl Cluster {
     fn is_same_member(&self, before: &Self, shard: &Shard, id: &NodeId) -> bool {
         before.shard_of(id).is_some_and(|old| old.value.id == shard.id)
             && before.nodes[id].value.client_address() == self.nodes[id].value.client_address()
+    }
+
+    fn has_restarted(&self, before: &Self, id: &NodeId) -> bool {
+        before.run_id(id).zip(self.run_id(id)).is_some_and(|(old, new)| old != new)
+    }
+
+    /// Whether a maintenance allows the node to stop. Clients must not write to it then, or their writes would fail.
+    fn may_be_stopped(&self, id: &NodeId) -> bool {
+        let mut all = self.maintenance.iter();
+        all.any(|maintenance| maintenance.state == MaintenanceState::Granted && maintenance.nodes.contains(id))
     }
 
     fn is_in_service(&self, id: &NodeId) -> bool {

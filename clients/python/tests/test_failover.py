@@ -164,7 +164,8 @@ def test_no_node_is_ejected_when_all_probes_fail(fleet):
 @pytest.mark.parametrize("mode", ["automatic", "report"])
 @pytest.mark.parametrize("victim", [0, 3], ids=["source", "target"])
 def test_dead_node_takes_priority_over_a_rollout(fleet, victim, mode):
-    nodes, cache = start(fleet, "--overlap=1h")
+    # The rate limit keeps the rollout busy with its slots.
+    nodes, cache = start(fleet, "--overlap=1h", "--slots-per-second=64")
     fleet.configure(f"--healing={mode}")
     nodes.append(fleet.start_server("memcached"))
     scale_out = fleet.roll_out("plan", "create", "--add", nodes[3])
@@ -175,8 +176,13 @@ def test_dead_node_takes_priority_over_a_rollout(fleet, victim, mode):
         fleet.roll_out("plan", "create", "--drain", dead, "--lost")
     eventually(lambda: set(owners(cache)) == set(nodes))
     assert dead not in map(cache.topology.previous_node, range(16384))
-    eventually(lambda: fleet.cli("cluster", "show")["active_plan"] == scale_out)
-    assert fleet.cli("rollout", "show", scale_out)["state"] == "running"
+    if victim == 0:
+        eventually(lambda: fleet.cli("cluster", "show")["active_plan"] == scale_out)
+        assert fleet.cli("rollout", "show", scale_out)["state"] == "running"
+    else:
+        # Without its target, the rollout has neither slots nor values left to move.
+        eventually(lambda: fleet.has_succeeded(scale_out))
+        assert "values-left" in [warning["code"] for warning in fleet.cli("rollout", "show", scale_out)["warnings"]]
 
 
 def test_overlaps_between_healthy_nodes_survive_a_failover(fleet):

@@ -126,6 +126,7 @@ DRIVERS = {ServerKind.MEMCACHED: Memcached, ServerKind.REDIS: Redis}
 def run_client(index, kind, urls, token, shared, history_file):
     rng, view, history = random.Random(f"{SEED}-{index}"), SimpleNamespace(), []
     driver = DRIVERS[kind](view)
+    topologies = {}
     with TopologyCache(urls, token=token) as cache:
         cache.ready(TIMEOUT)
         while not shared.stop.value:
@@ -133,6 +134,7 @@ def run_client(index, kind, urls, token, shared, history_file):
             [command] = rng.choices(["read", "write", "delete", "touch"], [10, 6, 2, 1])
             # The view keeps one topology for the whole operation, so that the history has the one that was used.
             topology = view.topology = cache.topology
+            topologies[topology.version] = topology
             operation = Operation(key, command, topology.version, topology.locate(key, kind))
             if command == "write":
                 operation.value = driver.generate(key, rng)
@@ -150,7 +152,10 @@ def run_client(index, kind, urls, token, shared, history_file):
             history.append(operation)
             shared.epochs[index], shared.counts[index] = topology.version.epoch, len(history)
             time.sleep(0.001)
-    history_file.write_bytes(pickle.dumps(history))
+    placements = {}
+    for version, topology in topologies.items():
+        placements[version] = {str(key): topology.locate(str(key), kind) for key in range(KEYS)}
+    history_file.write_bytes(pickle.dumps((history, placements)))
 
 
 class Clients:
@@ -184,11 +189,16 @@ class Clients:
         eventually(poll)
 
     def stop(self):
-        """Returns the operations of all clients."""
+        """Returns the operations of all clients, and the placement of each key in each version that one has used."""
         self.shared.stop.value = True
         for process in self.processes:
             process.join(TIMEOUT)
-        return [operation for file in self.files for operation in pickle.loads(file.read_bytes())]
+        operations, placements = [], {}
+        for file in self.files:
+            history, seen = pickle.loads(file.read_bytes())
+            operations.extend(history)
+            placements.update(seen)
+        return operations, placements
 
 
 def nodes_of(locations):
@@ -212,23 +222,24 @@ def find_unreliable(history):
     ]
 
 
-def find_cold_starts(history):
-    """Returns the versions at which one key got a new owner that no client could move the value to.
+def find_cold_starts(key, placements):
+    """Returns the versions at which `key` got a new owner that nobody could move the value to.
 
-    This uses only the servers, and not the ownership numbers that are under test.
+    This uses only the servers, and not the ownership numbers that are under test. It includes the versions in which no
+    client has used the key, because the controller moves such values.
     """
-    placements = dict(sorted((operation.version, operation.placement) for operation in history))
     starts, owners = [], None
-    for version, placement in placements.items():
+    for version in sorted(placements):
+        placement = placements[version][key]
         if owners and not owners & nodes_of(placement.copies + placement.sources):
             starts.append(version)
         owners = nodes_of(placement.copies)
     return starts
 
 
-def check_key(history, victim, killed_at):
+def check_key(history, cold_starts, victim, killed_at):
     """Yields a finding for each read of one key. `history` is sorted by the start times."""
-    unreliable, cold_starts = find_unreliable(history), find_cold_starts(history)
+    unreliable = find_unreliable(history)
     changes = [operation for operation in history if operation.command in ("write", "delete")]
     for read in history:
         if read.command != "read" or read.failed:
@@ -268,7 +279,7 @@ def change_topology(fleet, kind, clients, primaries):
     clients.exercise()
     added = fleet.start_server(kind.value)
     # Without an overlap, the former owners keep all values. The drain then returns the slots to them.
-    for overlap, flag in ("0s", "--add"), ("200ms", "--drain"):
+    for overlap, flag in ("0s", "--add"), ("2s", "--drain"):
         fleet.configure(f"--overlap={overlap}")
         fleet.finish("plan", "create", flag, added)
         clients.exercise()
@@ -308,18 +319,18 @@ def test_clients_read_no_stale_or_altered_values(fleet, kind):
     victim, killed_at = change_topology(fleet, kind, clients, primaries)
 
     histories, findings = defaultdict(list), defaultdict(list)
-    for operation in sorted(clients.stop(), key=lambda operation: operation.start):
+    operations, placements = clients.stop()
+    for operation in sorted(operations, key=lambda operation: operation.start):
         histories[operation.key].append(operation)
-    for history in histories.values():
-        for finding, read in check_key(history, victim, killed_at):
+    for key, history in histories.items():
+        for finding, read in check_key(history, find_cold_starts(key, placements), victim, killed_at):
             findings[finding].append(read)
     counts = Counter({finding: len(reads) for finding, reads in findings.items()})
     print(f"seed {SEED}: {counts}")
     for violation in "altered", "earlier ownership", "overwritten", "lost":
-        assert not findings[violation], histories[findings[violation][0].key]
+        assert not findings[violation], (violation, histories[findings[violation][0].key])
     assert counts["hit"] > counts["unchecked"] and counts["moved"] > 10
 
-    operations = [operation for history in histories.values() for operation in history]
     for operation in filter(lambda operation: operation.failed, operations):
         is_affected = victim in nodes_of(operation.placement.copies + operation.placement.sources)
         assert is_affected and operation.end > killed_at or operation.end - operation.start > STALL_SECONDS, operation

@@ -3,6 +3,7 @@
 //! A driver knows nothing about Raft or scheduling. The executor commits the start of an action (the *intent*) to the
 //! Raft log before it calls the driver, and commits the outcome afterwards.
 
+pub mod cache;
 pub mod drift;
 pub mod health;
 pub mod hold;

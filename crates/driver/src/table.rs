@@ -1,4 +1,5 @@
-//! The drivers `cache` and `none`. The state machine changes the slot table, and no server needs a command.
+//! The drivers `cache` and `none`. The state machine changes the slot table, so an action needs no command. The
+//! [`cache`](crate::cache) module moves the values of many actions at once.
 
 use futures::future::{BoxFuture, ready};
 use slotkeeper_core::domain::{DriverKind, Topology};

@@ -40,7 +40,7 @@ impl Checkup {
             let node = &cluster.nodes[id].value;
             // A node that an operator has drained or given up is expected to stop.
             let is_wanted = node.state == NodeState::Active || health.ejected || cluster.serves_slots(id);
-            if health.status != HealthStatus::Unhealthy || !is_wanted {
+            if health.status != HealthStatus::Unhealthy || !is_wanted || cluster.may_be_down(id) {
                 continue;
             }
             let mut text = format!("{node} fails its health checks: {}", health.error.as_deref().unwrap_or("no reply"));

@@ -54,7 +54,10 @@ impl HealthChecker {
             let replication_errors = Box::pin(self.redirect_replicas()).await.unwrap_or_default();
             let results = Box::pin(self.probe_nodes(&cluster, replication_errors)).await;
             let now_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-            let error = Box::pin(self.handle_round(results, now_ms)).await.err().map(|error| error.to_string());
+            let passed = results.iter().filter(|(_, result)| result.is_ok()).map(|(node, _)| node.clone()).collect();
+            let mut outcome = Box::pin(self.handle_round(results, now_ms)).await;
+            outcome = outcome.and(Box::pin(self.notice_restarts(passed)).await);
+            let error = outcome.err().map(|error| error.to_string());
             if let Some(message) = error.as_ref().filter(|_| error != last_error) {
                 warn!(cluster = %self.cluster, error = message, "could not apply health check results; retrying");
             }
@@ -153,6 +156,10 @@ impl HealthChecker {
         if cluster.policy.healing == HealingMode::Report {
             return Ok(());
         }
+        if !cluster.list_recovered_replicas().is_empty() {
+            self.submit(&Caller::system("failover"), Op::ReturnReplicas { cluster: self.cluster.clone() }).await?;
+        }
+        let cluster = self.controller.cluster(&self.cluster)?;
         self.proposed.retain(|node| cluster.health_status(node) == HealthStatus::Unhealthy);
         let failed = self.tracker.failed_nodes(&cluster);
         if failed.iter().any(|node| self.needs_failover(&cluster, node)) {
@@ -162,6 +169,32 @@ impl HealthChecker {
         } else {
             self.withdraw_if_recovered(&cluster).await
         }
+    }
+
+    /// Records which processes run the memcached servers of shards with replicas. A restart can be too quick for a
+    /// probe to fail. `nodes` have just passed their probes.
+    async fn notice_restarts(&self, mut nodes: Vec<Node>) -> Result<(), ControlError> {
+        let cluster = self.controller.cluster(&self.cluster)?;
+        if !cluster.fills_replicas() {
+            return Ok(());
+        }
+        nodes.retain(|node| cluster.shard_of(&node.id).is_some_and(|shard| !shard.value.replicas.is_empty()));
+        let (prober, policy) = (&self.prober, &cluster.policy.health);
+        let read = |node: Node| async move { (prober.read_run_id(policy, &node).await, node) };
+        let results: Vec<_> = stream::iter(nodes).map(read).buffer_unordered(BATCH_SIZE).collect().await;
+        let mut run_ids = Vec::new();
+        for (run_id, node) in results {
+            let known = cluster.run_id(&node.id);
+            let Some(run_id) = run_id.filter(|run_id| known != Some(run_id)) else { continue };
+            if known.is_some() {
+                info!(cluster = %self.cluster, address = %node, "node has restarted");
+            }
+            run_ids.push((Address::from(&node), run_id));
+        }
+        if run_ids.is_empty() {
+            return Ok(());
+        }
+        self.submit(&Caller::system("health-check"), Op::ReportRunIds { cluster: self.cluster.clone(), run_ids }).await
     }
 
     /// Whether this failed node is a primary to which clients still send requests, or for which a rollout waits. If
@@ -257,15 +290,15 @@ impl HealthChecker {
         Ok(errors)
     }
 
-    /// Proposes a plan that returns recovered nodes to service. Skips shards with replicas, because flushing one node
-    /// could also empty the nodes that replicate from it.
+    /// Proposes a plan that returns recovered nodes to service. Skips Redis shards with replicas, because flushing one
+    /// node could also empty the nodes that replicate from it.
     async fn readmit(&self, cluster: &Cluster) -> Result<(), ControlError> {
         let can_return = |shard: &&Shard| {
             cluster
                 .health
                 .get(&shard.primary)
                 .is_some_and(|health| health.ejected && health.status == HealthStatus::Healthy)
-                && shard.replicas.is_empty()
+                && (shard.replicas.is_empty() || cluster.run_id(&shard.primary).is_some())
                 && self.tracker.failures(&cluster.nodes[&shard.primary].value) == 0
         };
         let shards = cluster.shards.values().map(|shard| &shard.value);

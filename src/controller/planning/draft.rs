@@ -97,6 +97,7 @@ pub fn draft(
         limits: &limits,
         reverts: task.strategy.reverted_plan().is_some(),
         plain_keys: cluster.policy.plain_keys,
+        probe: cluster.policy.health.probe,
         returning: &cluster.returning_nodes(),
         facts,
     });

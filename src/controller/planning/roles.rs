@@ -122,6 +122,7 @@ pub fn promotions(cluster: &Cluster, facts: Option<&Facts>, replica_moves: &[(No
                 let copy =
                     facts.and_then(|facts| facts.nodes.get(*node)).map(|node| (node.keys > Some(0), node.is_replica()));
                 let is_ready = catches_up && !has_disk_error(facts, node);
+                let is_ready = is_ready || cluster.has_all_values(node);
                 (rank(cluster, node), !cluster.is_reserved(node), is_healthy(node), is_ready, catches_up, copy, offset)
             };
             // A new replica gets its data from the primary when it joins. A cache needs no data.

@@ -193,6 +193,10 @@ impl Rollouts<'_> {
     pub fn estimate_remaining_seconds(self, record: &PlanRecord) -> Option<(u64, u64)> {
         let plan = &record.plan;
         let rollout = record.rollout.as_ref().filter(|rollout| is_advancing(rollout))?;
+        // Nothing tells how many values a cache has yet to move.
+        if !rollout.unmoved_values.is_empty() {
+            return None;
+        }
         let now = self.controller.now();
         let position = Position::read(record, rollout, now);
         let elapsed_ms = |id| match rollout.actions.get(&id) {

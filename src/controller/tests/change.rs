@@ -1,8 +1,8 @@
 //! Desired-state changes and their plans.
 
 use slotkeeper_core::domain::{
-    ActionKind, CheckLevel, Digest, Limits, NodeFacts, PlanState, ReplicaFacts, ReplicationRole, ShardState, Slot,
-    SlotTable,
+    ActionKind, CheckLevel, Digest, FindingCode, Limits, NodeFacts, PlanState, ReplicaFacts, ReplicationRole,
+    ShardState, Slot, SlotTable,
 };
 use slotkeeper_planner::Facts;
 
@@ -32,7 +32,9 @@ async fn proposal_is_one_entry_that_only_adds_a_plan() {
     assert_eq!(plan.expires_at, Instant(START_MS + 24 * 3600 * 1000));
     assert_eq!(plan.body.summary.eta_seconds.unwrap().0, 64, "4096 slots at 64 a second");
     assert_eq!((record.state, record.digest), (PlanState::Proposed, Digest::of_plan(plan)));
-    assert!(plan.checks.iter().all(|check| check.level == CheckLevel::Ok), "{:?}", plan.checks);
+    let warnings = plan.checks.iter().filter(|check| check.level != CheckLevel::Ok);
+    let warnings: Vec<_> = warnings.map(|check| check.name).collect();
+    assert_eq!(warnings, [FindingCode::CacheValues], "values cannot move without an overlap");
     let receipt = changed.receipt.unwrap();
     assert_eq!(
         (receipt.plan.as_ref(), receipt.node, receipt.shard),

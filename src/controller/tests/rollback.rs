@@ -81,6 +81,7 @@ fn reviewed_plan(cluster: &Cluster, kind: &ActionKind) -> Plan {
         limits: &plan.limits,
         reverts: false,
         plain_keys: cluster.policy.plain_keys,
+        probe: cluster.policy.health.probe,
         returning: &[],
         facts: None,
     });

@@ -127,7 +127,8 @@ pub fn next_step(
             return step;
         }
     }
-    if rollout.in_flight().next().is_none() {
+    let awaits_values = !rollout.unmoved_values.is_empty() || running && !local.filling.is_empty();
+    if rollout.in_flight().next().is_none() && !awaits_values {
         if running && let Some(step) = scheduler.complete_or_block(local, executor_driven, wakeup.0.is_some()) {
             // The end of the rollout removes the nodes from which clients read during an overlap.
             if let (Step::Complete, Some(end)) = (&step, rollout.overlap_ends_at.filter(|end| *end > now)) {
@@ -211,7 +212,11 @@ impl Scheduler<'_> {
                 return Some(Step::Stop(id, unmoved.clone()));
             }
             if local.executed.contains_key(&id) {
-                let overlap_ms = if self.rollout.finishes_early(id) { 0 } else { overlap_ms };
+                let finishes_early = self.rollout.finishes_early(id);
+                if !finishes_early && self.rollout.awaits_values(self.action(id)) {
+                    continue;
+                }
+                let overlap_ms = if finishes_early { 0 } else { overlap_ms };
                 let overlap_end_ms = local.in_flight_for(id, overlap_ms).unwrap_or(now_ms);
                 if overlap_end_ms <= now_ms { finish.push(id) } else { wakeup.at(overlap_end_ms) }
             } else if let Some(retry) = local.retries.get(&id).filter(|retry| retry.not_before_ms > now_ms) {
@@ -255,6 +260,10 @@ impl Scheduler<'_> {
                 continue;
             }
             let action = self.action(*id);
+            // A slot has only one previous owner, so its values must have arrived before a rollback moves it again.
+            if self.rollout.awaits_values(action) || local.held_promotions.contains(id) {
+                continue;
+            }
             let size = self.rollout.active_part(action).kind.touched();
             if !chosen.is_empty() && slots + size > BATCH_SLOTS_MAX {
                 break;

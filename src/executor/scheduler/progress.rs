@@ -75,6 +75,10 @@ pub struct LocalProgress {
     pub must_yield: bool,
     /// Whether that work closes the slots of a move that cannot finish, so that the move may be left as it is.
     pub yields_to_repair: bool,
+    /// The promotions in a cache that would lose values if they began now.
+    pub held_promotions: BTreeSet<ActionId>,
+    /// The replicas that the plan has added to a cache, and that are still being filled.
+    pub filling: BTreeSet<NodeId>,
     /// The limit on concurrent actions that query every primary.
     pub surveys_max: usize,
     /// The nodes to remove that are primaries and still have replicas.
@@ -148,6 +152,8 @@ impl LocalProgress {
             abort: None,
             must_yield: false,
             yields_to_repair: false,
+            held_promotions: BTreeSet::new(),
+            filling: BTreeSet::new(),
             surveys_max: limits::SURVEYS_MAX,
             followed_primaries: BTreeSet::new(),
             since_ms: BTreeMap::new(),

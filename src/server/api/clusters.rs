@@ -52,7 +52,7 @@ pub async fn create_cluster(
     // In development mode all callers share one principal, so a plan's author must be allowed to approve it.
     let mut policy = Policy { author_may_approve: app.config.insecure_dev, ..Policy::default_for(create.driver) };
     if let Some(patch) = &create.policy {
-        policy = patch.apply("policy", &policy)?;
+        policy = patch.apply("policy", create.driver, &policy)?;
     }
     let name = create.name.clone();
     let driver = create.driver;
@@ -98,9 +98,10 @@ pub async fn configure_cluster(
     let receipt = loop {
         app.controller.linearize().await?;
         let current = app.controller.cluster(&name)?;
-        let base = current.policy.clone().with_driver(current.driver, patch.driver.unwrap_or(current.driver));
+        let driver = patch.driver.unwrap_or(current.driver);
+        let base = current.policy.clone().with_driver(current.driver, driver);
         let policy = match &patch.policy {
-            Some(policy) => Some(policy.apply("policy", &base)?),
+            Some(policy) => Some(policy.apply("policy", driver, &base)?),
             // A driver change can also change the policy. Include the policy even if it is unchanged, so that a retry
             // after a successful request builds the same command.
             None => patch.driver.map(|_| base),

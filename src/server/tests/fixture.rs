@@ -88,7 +88,8 @@ impl Server {
         let (background, stopped) = watch::channel(false);
         drop(controller.spawn_background(stopped));
         // This server sends no probes.
-        let policy = Policy { health: HealthPolicy::default(), ..Policy::default_for(driver) };
+        let policy =
+            Policy { health: HealthPolicy::default(), limits: driver.default_limits(), ..Policy::default_for(driver) };
         let first = BootstrapConfig { cluster: Some((driver, policy)), admin_token: None };
         controller.member_admin().bootstrap(&first, |_| {}).await.expect("a local group starts");
         let caller = Caller::system("test");

@@ -355,7 +355,9 @@ async fn driver_change_updates_only_a_default_rate_limit() {
         let cluster = response.json();
         (cluster["policy"]["approvals"].clone(), cluster["policy"]["limits"]["slots_per_second"].clone())
     };
-    assert_eq!((json!(1), json!(64)), configure("if-match: \"r1\"", json!({"driver": "cache"})).await);
+    // A cache has a default rate limit only if the controller cannot move its values.
+    let plain_cache = json!({"driver": "cache", "policy": {"plain_keys": true}});
+    assert_eq!((json!(1), json!(64)), configure("if-match: \"r1\"", plain_cache).await);
     let both = json!({"driver": "redis", "policy": {"approvals": 2}});
     assert_eq!((json!(2), Value::Null), configure("if-match: \"r2\"", both).await);
     assert_eq!((json!(2), json!(64)), configure("if-match: \"r3\"", json!({"driver": "cache"})).await);

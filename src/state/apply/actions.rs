@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use slotkeeper_core::domain::{
     Action, ActionId, ActionKind, ActionProgress, ActionState, Address, Arrival, Cause, CauseCode, Epoch, Instant,
-    Migrated, NodeId, NodeState, PlanId, Rejection, Role, Rollout, RolloutState, ShardId, SlotSet, Version, opens_at,
-    plural,
+    Migrated, NodeId, NodeState, PlanId, Rejection, Role, Rollout, RolloutState, ShardId, SlotSet, ValueHandling,
+    Version, opens_at, plural,
 };
 
 use super::active::{active_rollout, active_rollout_mut, end_when_idle, rollout_outcome};
@@ -121,6 +121,8 @@ pub(super) fn begin(
             complete(cluster, context, id, action, direction)?;
             in_flight.release(action, direction);
             completed += 1;
+        } else {
+            expect_values(cluster, id, action)?;
         }
     }
     let batch = ActionBatch::new(&pending, direction == Direction::Reverse);
@@ -128,6 +130,19 @@ pub(super) fn begin(
         if completed == pending.len() { AuditEvent::ActionsFinished(batch) } else { AuditEvent::ActionsStarted(batch) };
     audit.insert(0, event);
     Ok(end_when_idle(cluster, context, id, audit))
+}
+
+/// Notes that the leader must move the values of a cache move that has just begun, if it can.
+fn expect_values(cluster: &mut Cluster, id: &PlanId, action: &Action) -> Result<(), Rejection> {
+    let overlap_ms = cluster.plans[id].plan.limits.overlap_ms;
+    let handling = ValueHandling::of(cluster.policy.plain_keys, cluster.policy.health.probe, overlap_ms);
+    if cluster.driver.capabilities().caches_values && handling == ValueHandling::Moved {
+        let unmoved = &mut active_rollout_mut(cluster, id)?.unmoved_values;
+        for range in action.kind.ranges() {
+            unmoved.insert_range(*range);
+        }
+    }
+    Ok(())
 }
 
 fn check_startable(rollout: &Rollout, action: ActionId, direction: Direction) -> Result<(), Rejection> {
@@ -258,7 +273,8 @@ pub(super) fn release(
 fn keep_overlap(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId, action: &Action) -> Result<(), Rejection> {
     let rollout = active_rollout(cluster, id, "finish")?;
     let until = rollout.actions[&action.id].since.plus_ms(cluster.plans[id].plan.limits.overlap_ms);
-    if !cluster.driver.capabilities().moves_data && until > context.now {
+    let is_needed = until > context.now || rollout.awaits_values(action);
+    if !cluster.driver.capabilities().moves_data && is_needed {
         let moves = cluster.moving.iter().filter(|moving| action.kind.ranges().contains(&moving.range));
         cluster.ownership.overlaps.extend(moves.map(|moving| Overlap { moving: moving.clone(), until }));
     }

@@ -21,7 +21,10 @@ pub(super) fn end_when_idle(
     let rollout = cluster.plans[id].rollout.as_ref().expect("the plan has a rollout");
     // The end of a rollback removes the nodes from which clients read during an overlap. The executor ends it later.
     let has_overlap = rollout.overlap_ends_at.is_some_and(|end| end > context.now);
-    let must_wait = cluster.is_interrupted(id) || rollout.state == RolloutState::RollingBack && has_overlap;
+    let is_rolling_back = rollout.state == RolloutState::RollingBack;
+    // The next plan could move the slots again, or remove the server that still has their values.
+    let has_unmoved_values = !rollout.unmoved_values.is_empty();
+    let must_wait = cluster.is_interrupted(id) || has_unmoved_values || is_rolling_back && has_overlap;
     if !cluster.driver.capabilities().observes_nodes
         && !must_wait
         && let Some(transition) = final_transition(rollout)

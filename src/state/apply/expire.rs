@@ -6,13 +6,18 @@ use slotkeeper_core::domain::{Instant, PlanVerb};
 use super::review::plan_outcome;
 use super::{Context, Outcome, actions};
 use crate::state::cluster::IDEMPOTENCY_TTL_MS;
-use crate::state::{AuditEvent, Cluster, State};
+use crate::state::{AuditEvent, Cluster, Overlap, State};
 
 impl Cluster {
     /// Whether `Op::Expire` would end an overlap or release a claim.
     #[must_use]
     pub fn has_expired_moves(&self, now: Instant) -> bool {
-        self.ownership.overlaps.iter().any(|overlap| overlap.until <= now) || !self.find_expired_claims(now).is_empty()
+        self.ownership.overlaps.iter().any(|overlap| self.has_expired(overlap, now))
+            || !self.find_expired_claims(now).is_empty()
+    }
+
+    fn has_expired(&self, overlap: &Overlap, now: Instant) -> bool {
+        overlap.until <= now && !self.awaits_values(overlap.moving.range)
     }
 }
 
@@ -40,8 +45,10 @@ impl State {
         if let Some(name) = due.map(|cluster| cluster.name.clone()).filter(|_| outcome.audit.is_empty()) {
             let expired = self.update_cluster(context, &name, |cluster| {
                 let mut outcome = actions::expire_claims(cluster, context)?;
-                let ended = cluster.ownership.overlaps.extract_if(.., |overlap| overlap.until <= now);
+                let mut overlaps = std::mem::take(&mut cluster.ownership.overlaps);
+                let ended = overlaps.extract_if(.., |overlap| cluster.has_expired(overlap, now));
                 let slots = ended.map(|overlap| overlap.moving.range.count()).sum();
+                cluster.ownership.overlaps = overlaps;
                 outcome.audit.extend((slots > 0).then_some(AuditEvent::OverlapEnded { slots }));
                 Ok(outcome)
             });

@@ -127,7 +127,8 @@ pub(super) fn report_health(
             old.filter(|old| old.status != HealthStatus::Healthy || context.now.since_ms(old.since) < STABLE_MS);
         let outages = recent.map_or(0, |old| old.outages).saturating_add(u8::from(status == HealthStatus::Unhealthy));
         let ejected = old.is_some_and(|old| old.ejected);
-        let health = NodeHealth { status, since: context.now, error: error.clone(), outages, ejected };
+        let run_id = old.and_then(|old| old.run_id.clone());
+        let health = NodeHealth { status, since: context.now, error: error.clone(), outages, ejected, run_id };
         cluster.health.insert(node.clone(), health);
         outcome.audit.push(AuditEvent::NodeHealthChanged { node, status, error });
     }

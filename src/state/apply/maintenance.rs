@@ -88,6 +88,10 @@ impl Cluster {
         let primary_of = |shard: &ShardId| Some(&self.shards.get(shard)?.value.primary);
         let conflict = body.actions.iter().find_map(|action| {
             let (needed, task) = match &action.kind {
+                // Without this promotion, the slots of a dead cache server would have no server at all.
+                ActionKind::Promote { from, .. } if self.is_lost(from) && self.driver.capabilities().caches_values => {
+                    return None;
+                }
                 ActionKind::Promote { to, .. } => ([Some(to), None], "be promoted"),
                 ActionKind::MoveSlots { from, to, .. } => ([primary_of(to), primary_of(from)], "move slots"),
                 ActionKind::AssignSlots { to, .. } => ([primary_of(to), None], "receive slots"),
@@ -181,6 +185,7 @@ pub(super) fn advance(
             return rollout::start(cluster, context, &plan);
         }
         MaintenanceStep::Rejoin { changes, plan } => rejoin(cluster, context, key, changes, plan)?,
+        MaintenanceStep::Refill => refill(cluster, context, key)?,
         MaintenanceStep::UndoRejoin => return undo_rejoin(cluster, context, key),
         MaintenanceStep::End { plan, forced } => end(cluster, context, key, plan.as_ref(), *forced)?,
     };
@@ -273,6 +278,15 @@ fn undo_rejoin(cluster: &mut Cluster, context: &Context<'_>, key: &MaintenanceKe
     });
     let Some(plan) = blocked.map(|record| record.plan.id.clone()) else { return Ok(Outcome::default()) };
     rollout::steer(cluster, context, &plan, SteerVerb::RollBack, &BTreeSet::new())
+}
+
+fn refill(cluster: &mut Cluster, context: &Context<'_>, key: &MaintenanceKey) -> Result<Outcome, Rejection> {
+    let granted = cluster.maintenance_of(key).filter(|maintenance| maintenance.state == MaintenanceState::Granted);
+    let Some(maintenance) = granted.cloned() else { return Ok(Outcome::default()) };
+    let mut outcome = withdraw_plan(cluster, context, key)?;
+    store(cluster, Maintenance { state: MaintenanceState::Restoring, plan: None, ..maintenance });
+    outcome.audit.push(AuditEvent::MaintenanceRefilling { target: key.target.clone() });
+    Ok(outcome)
 }
 
 fn end(

@@ -25,6 +25,7 @@ mod observe;
 mod policy;
 mod propose;
 mod remainder;
+mod restarts;
 mod review;
 mod roles;
 mod roll;
@@ -35,6 +36,7 @@ mod staleness;
 mod succession;
 mod tokens;
 mod turns;
+mod values;
 
 #[cfg(test)]
 mod tests;
@@ -251,6 +253,17 @@ impl State {
                 .update_cluster(context, cluster, |cluster| rollout::set_target_memory(cluster, plan, shard, *memory)),
             Op::SetMigrated { cluster, plan, total } => {
                 self.update_cluster(context, cluster, |cluster| rollout::set_migrated(cluster, plan, *total))
+            }
+            Op::EndValueMove { cluster, plan, moved, left } => {
+                self.update_cluster(context, cluster, |cluster| values::end_move(cluster, context, plan, moved, left))
+            }
+            Op::EndFill { cluster, node, number, is_complete } => self
+                .update_cluster(context, cluster, |cluster| Ok(values::end_fill(cluster, node, *number, *is_complete))),
+            Op::ReportRunIds { cluster, run_ids } => {
+                self.update_cluster(context, cluster, |cluster| Ok(restarts::report_run_ids(cluster, context, run_ids)))
+            }
+            Op::ReturnReplicas { cluster } => {
+                self.update_cluster(context, cluster, |cluster| Ok(restarts::return_replicas(cluster)))
             }
             Op::Retry { cluster, plan } => {
                 self.update_cluster(context, cluster, |cluster| rollout::retry(cluster, context, plan))

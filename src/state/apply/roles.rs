@@ -114,9 +114,10 @@ pub(super) fn role_change_blocker(
         ActionKind::Promote { shard, from, to } => {
             let (from, to) = if direction == Direction::Reverse { (to, from) } else { (from, to) };
             let current = &cluster.shards[shard].value;
-            // Allow the promotion to start if Redis has already failed over to `to` on its own.
-            if current.primary == *to && current.replicas.contains(from) && cluster.driver.capabilities().observes_nodes
-            {
+            // Allow the promotion to start if Redis has already failed over to `to` on its own, or if `to` has taken
+            // over from a memcached server that restarted.
+            let can_fail_over = cluster.driver.capabilities().observes_nodes || cluster.run_id(to).is_some();
+            if current.primary == *to && current.replicas.contains(from) && can_fail_over {
                 return None;
             }
             if current.primary != *from {

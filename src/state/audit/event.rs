@@ -35,6 +35,9 @@ pub enum AuditEvent {
     NodeStateChanged { node: NodeId, shard: ShardId, state: NodeState },
     NodeHealthChanged { node: NodeId, status: HealthStatus, error: Option<String> },
     NodeFlushed { node: NodeId },
+    RunIdRecorded { node: NodeId },
+    NodeRestarted { node: NodeId },
+    ReplicaFilled { node: NodeId, is_complete: bool },
     NodeRecovered { node: NodeId },
     NodeJoined { node: NodeId, address: Address },
     NodeLeft { node: NodeId, address: Address },
@@ -48,6 +51,7 @@ pub enum AuditEvent {
 
     MaintenanceRequested { target: MaintenanceTarget },
     MaintenanceGranted { target: MaintenanceTarget },
+    MaintenanceRefilling { target: MaintenanceTarget },
     MaintenanceEnded { target: MaintenanceTarget, forced: bool },
 
     PlanProposed(ProposedPlan),
@@ -95,6 +99,7 @@ pub enum AuditEvent {
     ClaimsRenewed { actions: Vec<ActionId> },
     ClaimExpired { action: ActionId, mover: Option<PrincipalId> },
     OverlapEnded { slots: usize },
+    ValuesMoved { slots: usize, left_slots: usize },
     ActionsFinished(ActionBatch),
     ActionStopped { action: ActionId, unmoved_slots: usize },
     ActionFailed { action: ActionId, slots: usize, reverting: bool, error: Cause },
@@ -135,6 +140,8 @@ impl AuditEvent {
                 | Self::MemoryMeasured { .. }
                 | Self::RolloutWaiting { .. }
                 | Self::OverlapEnded { .. }
+                | Self::ValuesMoved { .. }
+                | Self::RunIdRecorded { .. }
                 | Self::RequestFulfilled
                 | Self::ProblemChanged
         )

@@ -47,6 +47,14 @@ impl Display for AuditEvent {
                 write!(f, "node {node} is {}", status.as_str())?;
                 error.as_ref().map_or(Ok(()), |error| write!(f, ": {error}"))
             }
+            Self::RunIdRecorded { node } => write!(f, "the process of node {node} was recorded"),
+            Self::NodeRestarted { node } => write!(f, "node {node} restarted"),
+            Self::ReplicaFilled { node, is_complete: true } => write!(f, "replica {node} has its shard's values"),
+            Self::ReplicaFilled { node, is_complete: false } => write!(f, "replica {node} could not be filled"),
+            Self::MaintenanceRefilling { target } => write!(f, "{target} is back in service and is being filled"),
+            Self::ValuesMoved { slots, left_slots } => {
+                write!(f, "the values of {} moved, and those of {left_slots} were left", plural(*slots, "slot"))
+            }
             Self::NodeFlushed { node } => write!(f, "node {node} flushed"),
             Self::NodeRecovered { node } => write!(f, "node {node} is no longer marked lost"),
             Self::NodeJoined { node, address } => write!(f, "node {node} at {address} joined the cluster"),

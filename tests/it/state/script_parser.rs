@@ -133,7 +133,11 @@ fn op(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
     match words.word(0) {
         "create" => {
             let driver = words.get("driver").map_or(DriverKind::Cache, |driver: String| driver_kind(&driver));
-            let mut base = Policy { health: HealthPolicy::default(), ..Policy::default_for(driver) };
+            let mut base = Policy {
+                health: HealthPolicy::default(),
+                limits: driver.default_limits(),
+                ..Policy::default_for(driver)
+            };
             // A cache move is one command unless the script sets an overlap.
             base.limits.overlap_ms = 0;
             let policy = policy(words, &base);
@@ -182,21 +186,8 @@ fn op(state: &State, words: &Words<'_>, by: &Actor, at: Instant) -> Op {
         "block" => Op::Block { cluster: name(), plan: plan(), cause: Cause::new(CauseCode::ActionFailed, rest(3)) },
         "complete" => Op::Complete { cluster: name(), plan: plan() },
         "maintain" => maintain(state, words, by, at),
-        "observe" => {
-            let failover = |word: &str| {
-                let parts: Vec<_> = word.split(':').collect();
-                Failover { shard: id(parts[0]), from: id(parts[1]), to: id(parts[2]) }
-            };
-            Op::Observe { cluster: name(), failovers: words.bare[2..].iter().map(|word| failover(word)).collect() }
-        }
-        "migrations" => {
-            let migration = |word: &str| {
-                let parts: Vec<_> = word.split(':').collect();
-                ReplicaMigration { node: id(parts[0]), from: id(parts[1]), to: id(parts[2]) }
-            };
-            let migrations = words.bare[2..].iter().map(|word| migration(word)).collect();
-            Op::ObserveMigrations { cluster: name(), migrations }
-        }
+        "observe" => Op::Observe { cluster: name(), failovers: parse_failovers(&words.bare[2..]) },
+        "migrations" => Op::ObserveMigrations { cluster: name(), migrations: parse_migrations(&words.bare[2..]) },
         "addresses" => Op::ObserveAddresses { cluster: name(), addresses: observed_addresses(&words.bare[2..]) },
         "expire" => Op::Expire,
         "token" => Op::CreateToken {
@@ -552,4 +543,24 @@ fn changed_policy(words: &Words<'_>, cluster: &Cluster, driver: Option<DriverKin
     let mut base = cluster.policy.clone();
     base.healing = base.clone().with_driver(cluster.driver, driver.unwrap_or(cluster.driver)).healing;
     policy(words, &base)
+}
+
+/// Parses words of the form `SHARD:FROM:TO`.
+fn parse_failovers(words: &[&str]) -> Vec<Failover> {
+    let mut failovers = Vec::new();
+    for word in words {
+        let parts: Vec<_> = word.split(':').collect();
+        failovers.push(Failover { shard: id(parts[0]), from: id(parts[1]), to: id(parts[2]) });
+    }
+    failovers
+}
+
+/// Parses words of the form `NODE:FROM:TO`.
+fn parse_migrations(words: &[&str]) -> Vec<ReplicaMigration> {
+    let mut migrations = Vec::new();
+    for word in words {
+        let parts: Vec<_> = word.split(':').collect();
+        migrations.push(ReplicaMigration { node: id(parts[0]), from: id(parts[1]), to: id(parts[2]) });
+    }
+    migrations
 }

@@ -4,8 +4,10 @@ use std::num::NonZeroU16;
 
 use clap::{Args, Subcommand};
 use slotkeeper_core::domain::is_redis_id;
-use slotkeeper_core::domain::{Host, NodeState};
-use slotkeeper_core::wire::{DrainRequest, NodePatch, NodeRole, NodeStatusView, NodeView, PlanRequest, ServerView};
+use slotkeeper_core::domain::{FillState, Host, NodeState};
+use slotkeeper_core::wire::{
+    DrainRequest, NodeHealthView, NodePatch, NodeRole, NodeStatusView, NodeView, PlanRequest, ServerView,
+};
 use slotkeeper_render::format::{duration, iec};
 use slotkeeper_render::short_ids::ShortIds;
 
@@ -173,7 +175,7 @@ fn list(nodes: &[NodeView], settings: &Settings) -> Result<(), CliError> {
             state_name(node).to_owned(),
             zone_name(node),
         ];
-        cells.extend(has_health.then(|| node.health.as_ref().map_or("-", |health| health.status.as_str()).to_owned()));
+        cells.extend(has_health.then(|| node.health.as_ref().map_or_else(|| "-".to_owned(), describe_health)));
         if has_status {
             let status = node.status.as_ref();
             cells.push(status.map_or("-", |status| status.condition.as_str()).to_owned());
@@ -209,7 +211,9 @@ fn show(node: &NodeView, settings: &Settings) -> Result<(), CliError> {
     ];
     let explain =
         |name: &str, detail: Option<&String>| detail.map_or_else(|| name.to_owned(), |why| format!("{name}: {why}"));
-    rows.extend(node.health.as_ref().map(|health| ("health", explain(health.status.as_str(), health.error.as_ref()))));
+    rows.extend(
+        node.health.as_ref().map(|health| ("health", explain(&describe_health(health), health.error.as_ref()))),
+    );
     if let Some(status) = &node.status {
         if let Some(server) = &status.server {
             rows.push(("server", describe_server(server)));
@@ -222,6 +226,14 @@ fn show(node: &NodeView, settings: &Settings) -> Result<(), CliError> {
     let lines: Vec<String> = rows.iter().map(|(name, value)| format!("{name:<11}{}\n", escape(value))).collect();
     let hint = hints::line(node.status.as_ref().and_then(|status| status.condition.remedy()), settings);
     settings.output.text(&(lines.concat() + &hint))
+}
+
+/// Returns the status of the probes, and says if a memcached replica lacks values.
+fn describe_health(health: &NodeHealthView) -> String {
+    match health.values {
+        None | Some(FillState::Complete) => health.status.as_str().to_owned(),
+        Some(state) => format!("{}, {}", health.status.as_str(), state.as_str()),
+    }
 }
 
 #[cfg(test)]

@@ -13,7 +13,8 @@ pub struct CauseView {
     /// A stable code: `action-waiting`, `action-failed`, `action-incomplete`, `action-rejected`, `action-warning`,
     /// `unsafe-to-continue`, `mover-failed`, `no-mover`, `fencing-failed`, `verification-failed`, `slots-open`,
     /// `commit-rejected`, `driver-unavailable`, `backing-off`, `outage`, `target-full`, `keys-evicted`, `restored`,
-    /// `action-stalled`, `actions-obsolete`, `clients-remain`, `shutdown-failed`, `data-loss` or `possible-data-loss`.
+    /// `action-stalled`, `actions-obsolete`, `clients-remain`, `shutdown-failed`, `values-left`, `data-loss` or
+    /// `possible-data-loss`.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub code: CauseCode,
     /// The id of the affected action, such as `a-1`.

@@ -98,6 +98,10 @@ pub struct NodeHealthView {
     pub error: Option<String>,
     /// Number of recent outages. Each one after the first doubles how long the node must pass probes to become healthy.
     pub outages: u8,
+    /// For a memcached replica, whether it has its shard's values: `filling`, `complete` or `partial`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub values: Option<crate::domain::FillState>,
 }
 
 /// The results of a cluster's health checks.

@@ -7,7 +7,7 @@ use super::problem::FieldError;
 #[cfg(feature = "openapi")]
 use super::schema;
 use super::{HealthPolicyBody, HealthPolicyPatch};
-use crate::domain::{BackoffLimits, HealingMode, Limits, Pace, Policy, Window, double_option};
+use crate::domain::{BackoffLimits, DriverKind, HealingMode, Limits, Pace, Policy, Window, double_option};
 
 /// The review policy and rollout limits of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -217,16 +217,17 @@ impl LimitsPatch {
 }
 
 impl PolicyPatch {
-    /// Applies the patch to `base`. `path` locates the patch in the request, for error messages.
+    /// Applies the patch to `base`, the policy of a cluster with `driver`. A rate limit that has its default value
+    /// follows the default. `path` locates the patch in the request, for error messages.
     ///
     /// # Errors
     /// Returns [`FieldError`] if a resulting value is invalid.
-    pub fn apply(&self, path: &str, base: &Policy) -> Result<Policy, FieldError> {
+    pub fn apply(&self, path: &str, driver: DriverKind, base: &Policy) -> Result<Policy, FieldError> {
         let limits = match &self.limits {
             Some(limits) => limits.apply(&format!("{path}.limits"), &base.limits)?,
             None => base.limits.clone(),
         };
-        let policy = Policy {
+        let mut policy = Policy {
             approvals: self.approvals.unwrap_or(base.approvals),
             author_may_approve: self.author_may_approve.unwrap_or(base.author_may_approve),
             tokens_may_approve: self.tokens_may_approve.unwrap_or(base.tokens_may_approve),
@@ -245,6 +246,10 @@ impl PolicyPatch {
             plain_keys: self.plain_keys.unwrap_or(base.plain_keys),
             claim_timeout_ms: self.claim_timeout_ms.unwrap_or(base.claim_timeout_ms),
         };
+        let sets_rate = self.limits.as_ref().is_some_and(|limits| limits.slots_per_second.is_some());
+        if !sets_rate && base.limits.slots_per_second == base.default_limits(driver).slots_per_second {
+            policy.limits.slots_per_second = policy.default_limits(driver).slots_per_second;
+        }
         policy.validate().map_err(|invalid| FieldError::in_field(format!("{path}.{}", invalid.what), &invalid))?;
         Ok(policy)
     }
@@ -275,14 +280,13 @@ impl From<&Policy> for PolicyBody {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::DriverKind;
 
     #[test]
     fn patch_keeps_omitted_fields_and_clears_null_limits() {
         let base = Policy::default_for(DriverKind::Cache);
         let patch: PolicyPatch =
             serde_json::from_str(r#"{"approvals":2,"limits":{"slots_per_second":null,"slots_per_move":8}}"#).unwrap();
-        let policy = patch.apply("policy", &base).unwrap();
+        let policy = patch.apply("policy", DriverKind::Cache, &base).unwrap();
         assert_eq!((2, base.ttl_ms), (policy.approvals, policy.ttl_ms));
         assert_eq!((None, 8, 1024), {
             let limits = &policy.limits;
@@ -291,11 +295,28 @@ mod tests {
     }
 
     #[test]
+    fn default_rate_limit_of_a_cache_applies_only_while_its_values_are_not_moved() {
+        let mut policy = Policy::default_for(DriverKind::Cache);
+        for (patch, expected) in [
+            ("{}", None),
+            (r#"{"plain_keys":true}"#, Some(64)),
+            (r#"{"plain_keys":false}"#, None),
+            (r#"{"health":{"probe":"tcp"},"limits":{"slots_per_second":null}}"#, None),
+            (r#"{"approvals":2}"#, None),
+            (r#"{"limits":{"slots_per_second":8}}"#, Some(8)),
+            (r#"{"health":{"probe":"auto"}}"#, Some(8)),
+        ] {
+            policy = serde_json::from_str::<PolicyPatch>(patch).unwrap().apply("", DriverKind::Cache, &policy).unwrap();
+            assert_eq!(policy.limits.slots_per_second, expected, "{patch}");
+        }
+    }
+
+    #[test]
     fn invalid_patch_errors_name_the_field() {
         let base = Policy::default_for(DriverKind::Cache);
         let invalid_field = |json: &str| {
             let patch: PolicyPatch = serde_json::from_str(json).unwrap();
-            patch.apply("policy", &base).unwrap_err().field
+            patch.apply("policy", DriverKind::Cache, &base).unwrap_err().field
         };
         assert_eq!("policy.approvals", invalid_field(r#"{"approvals":3}"#));
         assert_eq!("policy.ttl", invalid_field(r#"{"ttl":"1ms"}"#));

@@ -2,7 +2,6 @@
 
 mod http;
 
-use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +14,8 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+pub use super::cache::Protocol;
+use super::cache::{CacheAccess, read_run_id};
 use super::redis::{Connection, ConnectionError, ErrorReply, Settings, tcp};
 
 const LINE_BYTES_MAX: u64 = 1024;
@@ -22,24 +23,6 @@ const ERROR_CHARS_MAX: usize = 200;
 /// Keys that nothing stores. They are in different slots, so every node of a Redis Cluster refuses to delete both.
 const UNUSED_KEYS: [&str; 2] = ["slotkeeper:probe:1", "slotkeeper:probe:2"];
 const OTHER_PROBES: &str = "a cache with a password or TLS needs the probe `redis`, or `tcp` for memcached";
-
-/// The protocol in which a cache server replies.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Protocol {
-    /// The text protocol of memcached.
-    Memcached,
-    /// The protocol of Redis and Valkey.
-    Redis,
-}
-
-impl fmt::Display for Protocol {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(match self {
-            Self::Memcached => "memcached",
-            Self::Redis => "Redis",
-        })
-    }
-}
 
 /// Whether a cache server accepts writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -171,6 +154,30 @@ impl Prober {
                 self.probe(policy, node).await.map(|()| None)
             }
         }
+    }
+
+    /// Returns a name for the process of a memcached server, which changes when the server restarts. Returns `None` if
+    /// the server does not reply in time, or is no memcached.
+    pub async fn read_run_id(&self, policy: &HealthPolicy, node: &Node) -> Option<String> {
+        let settings = self.0.load_full();
+        let result = timeout(Duration::from_millis(policy.timeout_ms), read_run_id(&settings, &node.into())).await;
+        result.ok().flatten()
+    }
+
+    /// Returns how to send commands to the servers of the cache that has `node`.
+    ///
+    /// # Errors
+    /// Fails if the probe cannot tell the protocol of `node`.
+    pub async fn find_access(&self, policy: &HealthPolicy, node: &Node) -> Result<CacheAccess, ProbeError> {
+        let Some(server) = self.probe_cache(policy, node).await? else {
+            return Err(ProbeError::Inconclusive(format!("the {} probe sends no commands", policy.probe.as_str())));
+        };
+        let mut settings = Settings::clone(&self.0.load());
+        if policy.probe == ProbeKind::Auto {
+            // Only the probe `redis` entrusts the servers with the controller's credentials.
+            settings = Settings { networks: settings.networks, ..Settings::default() };
+        }
+        Ok(CacheAccess::new(server.protocol, settings))
     }
 
     /// Deletes all values on a node.

@@ -64,12 +64,12 @@ pub use self::config::{
 pub use self::conn::connection::Connection;
 pub use self::conn::error::{ConnectionError, ErrorReply, Reply};
 pub use self::conn::pool::{ConnectionPool, PooledConnection};
-pub(super) use self::conn::{tcp, tls};
+pub(super) use self::conn::{reply, tcp, tls};
 pub use self::failpoints::Failpoints;
 use self::migration_state::MigrationState;
 pub use self::nodes::Servers;
 pub use self::probe::{NodeError, NodeProbe, Scope, member_ids, members, probe_primaries, probe_primary};
-use self::throttle::ByteRateLimiter;
+pub use self::throttle::ByteRateLimiter;
 use self::wait::{Interval, PollTimer};
 use crate::hold::{Hold, HoldRequest};
 use crate::memory::{Effort, Memory};

@@ -123,8 +123,14 @@ fn scale(weight: u64, available: Duration, cost: Duration) -> u64 {
 
 /// Limits the bytes per second of all jobs of a plan.
 #[derive(Debug)]
-pub(crate) struct ByteRateLimiter {
+pub struct ByteRateLimiter {
     free_at: Mutex<Instant>,
+}
+
+impl Default for ByteRateLimiter {
+    fn default() -> Self {
+        Self::new()
+    }
 }
 
 impl ByteRateLimiter {

@@ -9,8 +9,8 @@ mod statistics;
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    ActionKind, Address, Check, DriverKind, Finding, FindingCode, Goal, Limits, Name, Node, NodeFacts, NodeId, Pace,
-    PlanBody, ShardChange, ShardId, ShardState, Slot, SlotSet, is_redis_id,
+    ActionKind, Address, Check, DriverKind, Finding, FindingCode, Goal, Limits, Name, Node, NodeFacts, NodeId,
+    NodeState, Pace, PlanBody, ProbeKind, ShardChange, ShardId, ShardState, Slot, SlotSet, ValueHandling, is_redis_id,
 };
 
 use self::facts::Facts;
@@ -40,6 +40,8 @@ pub struct ReviewInput<'a> {
     pub reverts: bool,
     /// Whether the clients of a cache cluster store keys without ownership numbers.
     pub plain_keys: bool,
+    /// How the controller probes the nodes.
+    pub probe: ProbeKind,
     /// Cache nodes that were marked as lost and now return to service without being flushed, so they may hold stale
     /// values.
     pub returning: &'a [NodeId],
@@ -48,6 +50,12 @@ pub struct ReviewInput<'a> {
 }
 
 impl ReviewInput<'_> {
+    /// Returns what becomes of the values of the slots that move, or `None` if the cluster is no cache.
+    fn value_handling(&self) -> Option<ValueHandling> {
+        let is_cache = self.driver.capabilities().caches_values;
+        is_cache.then(|| ValueHandling::of(self.plain_keys, self.probe, self.limits.overlap_ms))
+    }
+
     /// Names a node by its address, unless people have chosen its ID.
     fn name_node(&self, id: &NodeId) -> Name {
         self.name(id.as_str(), Some(id))
@@ -73,6 +81,10 @@ pub fn checks(review: &ReviewInput<'_>) -> Vec<Check> {
     let ReviewInput { body, limits, driver, input, facts, .. } = *review;
     let eta = EtaInput { body, limits, driver, shards: input.shards, facts };
     let mut findings = vec![minimal(review)];
+    if body.has_moves() {
+        findings.extend(review.value_handling().map(Finding::CacheValues));
+    }
+    findings.extend(new_cache_replicas(review));
     findings.extend(cache_promotion(review));
     findings.push(driver_support(review));
     findings.extend(abandoned_keys(review));
@@ -144,15 +156,38 @@ fn minimal(review: &ReviewInput<'_>) -> Finding {
     }
 }
 
-/// Reports the cache replicas that the plan promotes.
+/// Says whether the new replicas of a cache get the existing values. Redis replicas copy them by themselves.
+fn new_cache_replicas(review: &ReviewInput<'_>) -> Option<Finding> {
+    if !review.driver.capabilities().caches_values || review.probe == ProbeKind::Redis {
+        return None;
+    }
+    let mut replicas = Vec::new();
+    for action in &review.body.actions {
+        if let ActionKind::Join { node, replica_of: Some(_) } | ActionKind::SetReplicaOf { node, .. } = &action.kind {
+            replicas.push(review.name_node(node));
+        }
+    }
+    if ValueHandling::fills_replicas(review.plain_keys, review.probe) {
+        if_any(replicas, Finding::FilledReplicas)
+    } else {
+        if_any(replicas, Finding::UnfilledReplicas)
+    }
+}
+
+/// Reports the cache replicas that the plan promotes, unless the controller first copies their primary's values to them.
 fn cache_promotion(review: &ReviewInput<'_>) -> Option<Finding> {
     if !review.driver.capabilities().caches_values {
         return None;
     }
-    let promoted = review.body.actions.iter().filter_map(|action| match &action.kind {
-        ActionKind::Promote { to, .. } => Some(review.name_node(to)),
-        _ => None,
-    });
+    let fills_replicas = ValueHandling::fills_replicas(review.plain_keys, review.probe);
+    let mut promoted = Vec::new();
+    for action in &review.body.actions {
+        let ActionKind::Promote { from, to, .. } = &action.kind else { continue };
+        let is_lost = review.nodes.get(from).is_some_and(|node| node.state == NodeState::Lost);
+        if is_lost || !fills_replicas {
+            promoted.push(review.name_node(to));
+        }
+    }
     if_any(promoted, Finding::CachePromotion)
 }
 
@@ -285,7 +320,8 @@ fn unenforced(review: &ReviewInput<'_>) -> Option<Finding> {
     let ReviewInput { driver, limits, .. } = *review;
     // The controller cannot limit the slot rate if external tools move the data, because they decide when to start.
     let slots_per_second = if driver.capabilities().external_movers { limits.slots_per_second } else { None };
-    let bytes_per_second = if driver.capabilities().counts_bytes { None } else { limits.bytes_per_second };
+    let counts_bytes = driver.capabilities().counts_bytes || review.value_handling() == Some(ValueHandling::Moved);
+    let bytes_per_second = if counts_bytes { None } else { limits.bytes_per_second };
     let ignores_any = slots_per_second.is_some() || bytes_per_second.is_some();
     ignores_any.then_some(Finding::UnenforcedLimits { driver, slots_per_second, bytes_per_second })
 }

@@ -111,6 +111,7 @@ impl Cluster {
             limits: &limits(),
             reverts: false,
             plain_keys: true,
+            probe: slotkeeper_core::domain::ProbeKind::Off,
             returning: &[],
             facts: None,
         };

@@ -146,9 +146,11 @@ impl Roll<'_> {
         self.session.require_no_holder()?;
         let requests = Requests::prepare(self.session, &self.args.acks.ack)?;
         let steps = self.plan_steps()?;
-        // The first switchover would find the same, but only after the replicas have restarted.
-        let warnings = api.call_while("checking the nodes", api.cluster.drift())?.warnings;
-        requests.require_acks(warnings.iter().filter(|warning| warning.code == FindingCode::Lockout))?;
+        if api.call(api.cluster.show())?.driver.capabilities().observes_nodes {
+            // The first switchover would find the same, but only after the replicas have restarted.
+            let warnings = api.call_while("checking the nodes", api.cluster.drift())?.warnings;
+            requests.require_acks(warnings.iter().filter(|warning| warning.code == FindingCode::Lockout))?;
+        }
         if settings.output.is_human_readable() {
             self.show(&steps)?;
         }

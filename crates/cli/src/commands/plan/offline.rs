@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
     ActionKind, Address, Base, DriverKind, FindingCode, Fingerprint, Goal, Intent, Limits, NodeId, NodeState, Plan,
-    PlanId, PlanNode, Principal, SLOT_COUNT, Shard, ShardId, ShardState, SlotMove, SlotTable, Statistics, Tolerance,
-    Weight,
+    PlanId, PlanNode, Principal, ProbeKind, SLOT_COUNT, Shard, ShardId, ShardState, SlotMove, SlotTable, Statistics,
+    Tolerance, Weight,
 };
 use slotkeeper_planner::{self as planner, AssemblyError, AssemblyInput, Input, OwnerHistory, ReviewInput};
 
@@ -263,6 +263,7 @@ impl DesiredCluster {
             limits,
             reverts: false,
             plain_keys: false,
+            probe: ProbeKind::Off,
             returning: &[],
         });
         checks.retain(|check| move_slots.is_none() || check.name != FindingCode::OffBalance);

@@ -102,7 +102,8 @@ impl DriverKind {
         self.into()
     }
 
-    /// Returns the limits that apply unless the operator overrides them.
+    /// Returns the limits that apply unless the operator overrides them. [`Policy`](super::Policy) lifts the rate limit
+    /// of most caches.
     #[must_use]
     pub const fn default_limits(self) -> Limits {
         match self {

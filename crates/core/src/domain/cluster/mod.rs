@@ -15,6 +15,7 @@ mod server_version;
 mod shard;
 mod status;
 mod topology;
+mod value_handling;
 mod zone_pattern;
 mod zones;
 
@@ -35,5 +36,6 @@ pub use server_version::{RdbVersion, ServerVersion};
 pub use shard::{Shard, ShardState, Weight};
 pub use status::{LoadFigures, NodeStatus, ServerFigures};
 pub use topology::{KeyLayout, Moving, Serving, Topology, TopologyShard};
+pub use value_handling::{FillState, ValueHandling};
 pub use zone_pattern::ZonePattern;
 pub use zones::Zones;

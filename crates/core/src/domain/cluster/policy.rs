@@ -7,6 +7,7 @@ use strum::IntoStaticStr;
 
 use crate::domain::{
     ActionKind, BackoffLimits, DriverKind, HealthPolicy, Invalid, Limits, NodeId, PlanBody, SLOT_COUNT, ShardId,
+    ValueHandling,
 };
 
 /// What the leader does about a problem that a plan can resolve.
@@ -104,7 +105,7 @@ impl Policy {
     /// limits and health checks.
     #[must_use]
     pub fn default_for(driver: DriverKind) -> Self {
-        Self {
+        let mut policy = Self {
             approvals: 1,
             author_may_approve: false,
             tokens_may_approve: true,
@@ -118,21 +119,38 @@ impl Policy {
             hash_tags: true,
             plain_keys: false,
             claim_timeout_ms: 10_000,
+        };
+        policy.limits = policy.default_limits(driver);
+        policy
+    }
+
+    /// Returns the driver's default limits under this policy. The rate limit of a cache only spreads its misses over
+    /// time, so a cache whose values the controller moves has none.
+    #[must_use]
+    pub fn default_limits(&self, driver: DriverKind) -> Limits {
+        let mut limits = driver.default_limits();
+        let handling = ValueHandling::of(self.plain_keys, self.health.probe, self.limits.overlap_ms);
+        if driver.capabilities().caches_values && handling == ValueHandling::Moved {
+            limits.slots_per_second = None;
         }
+        limits
     }
 
     /// Adapts the policy when the cluster's driver changes from `before` to `driver`. Settings that have the old
     /// driver's defaults get those of the new driver. Customized ones are kept.
     #[must_use]
     pub fn with_driver(mut self, before: DriverKind, driver: DriverKind) -> Self {
-        if self.limits == before.default_limits() {
-            self.limits = driver.default_limits();
-        }
+        let has_default_limits = self.limits == self.default_limits(before);
         if self.healing == HealingMode::default_for(before) {
             self.healing = HealingMode::default_for(driver);
         }
         if self.health == HealthPolicy::default_for(before) {
             self.health = HealthPolicy::default_for(driver);
+        }
+        if has_default_limits {
+            // The rate limit of a cache depends on its overlap, which must therefore be set first.
+            self.limits = driver.default_limits();
+            self.limits = self.default_limits(driver);
         }
         self
     }

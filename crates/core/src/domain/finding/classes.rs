@@ -1,6 +1,7 @@
 //! Gives each finding its code, its severity and the risks that an acknowledgement covers.
 
 use super::{Absence, Finding, FindingCode as Code, Risk};
+use crate::domain::ValueHandling;
 use crate::domain::{CheckLevel, Exposure};
 
 /// What a finding means for a plan, from the least to the most serious.
@@ -69,6 +70,8 @@ impl Finding {
             Self::CrowdedSlots { .. } => (Code::CrowdedSlot, Warn),
 
             Self::EmptyCache { .. } => (Code::DataLoss, Warn),
+            Self::CacheValues(ValueHandling::Moved) | Self::FilledReplicas(_) => (Code::CacheValues, Note),
+            Self::CacheValues(_) | Self::UnfilledReplicas(_) => (Code::CacheValues, Warn),
             Self::CachePromotion(_) => (Code::Promotion, Warn),
             Self::StaleAfterRevert | Self::StaleAfterOutage(_) => (Code::StaleCache, Ack),
             Self::PlainKeys(_) => (Code::StaleCache, Warn),

@@ -150,6 +150,11 @@ pub enum Finding {
         slots: usize,
         shards: Vec<Name>,
     },
+    CacheValues(super::ValueHandling),
+    /// The new replicas of a cache that the controller fills.
+    FilledReplicas(Vec<Name>),
+    /// The new replicas of a cache that it cannot fill.
+    UnfilledReplicas(Vec<Name>),
     CachePromotion(Vec<Name>),
     StaleAfterRevert,
     StaleAfterOutage(Vec<Name>),

@@ -4,8 +4,8 @@ use std::fmt::{self, Display, Formatter};
 
 use super::{Absence, Finding, MemoryUsage, MissedWrites, Name, Outage, Unready, WrongRole};
 use crate::domain::{
-    Diagnosis, Exposure, MIGRATE_BYTES_PER_MS, MigrationMethod, Pace, ServerVersion, SlotRange, format_size, inflect,
-    plural,
+    Diagnosis, Exposure, MIGRATE_BYTES_PER_MS, MigrationMethod, Pace, ServerVersion, SlotRange, ValueHandling,
+    format_size, inflect, plural,
 };
 
 /// A text lists at most this many names, peers, slot ranges and findings.
@@ -157,6 +157,28 @@ impl Display for Finding {
             Self::EmptyCache { slots, shards } => {
                 write!(f, "{slots} slots of {} start with an empty cache", list(shards))
             }
+            Self::CacheValues(ValueHandling::Moved) => f.write_str(
+                "the controller moves the values until a target evicts, except those of memcached keys above 239 bytes",
+            ),
+            Self::CacheValues(ValueHandling::PlainKeys) => f.write_str(
+                "the controller does not move plain keys; only values that a slotkeeper client uses during the overlap are kept",
+            ),
+            Self::CacheValues(ValueHandling::NoAccess(probe)) => write!(
+                f,
+                "with the probe `{}`, the controller moves no values; only those that clients use during the overlap are kept",
+                probe.as_str()
+            ),
+            Self::CacheValues(ValueHandling::NoOverlap) => {
+                f.write_str("the slots move without their values, because the overlap is 0")
+            }
+            Self::FilledReplicas(nodes) => {
+                write!(f, "on memcached, the controller copies the values of the shard to {}", list(nodes))
+            }
+            Self::UnfilledReplicas(nodes) => write!(
+                f,
+                "with plain keys or this probe, the controller copies no existing values to {}",
+                list(nodes)
+            ),
             Self::CachePromotion(nodes) => write!(
                 f,
                 "{} will serve only the values that they already have; a promotion has no overlap",

@@ -52,6 +52,8 @@ impl Finding {
             | Self::Failover { to: node, .. } => vec![node.clone()],
             Self::Emptied(nodes)
             | Self::OnlyPinsRemain(nodes)
+            | Self::FilledReplicas(nodes)
+            | Self::UnfilledReplicas(nodes)
             | Self::CachePromotion(nodes)
             | Self::StaleAfterOutage(nodes)
             | Self::PlainKeys(nodes)

@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 use strum::{IntoStaticStr, VariantArray};
 
 use crate::domain::{
-    Ack, ActionId, Address, ApprovalRules, Check, ClusterId, DriverKind, FindingCode, Fingerprint, Instant, Intent,
-    Limits, NodeId, PlanId, PlanMetrics, Principal, SLOT_COUNT, Shard, ShardId, ShardState, Slot, SlotRange, SlotSet,
-    Version, Weight, ranges_of,
+    Ack, ActionId, Address, ApprovalRules, Check, CheckLevel, ClusterId, DriverKind, FindingCode, Fingerprint, Instant,
+    Intent, Limits, NodeId, PlanId, PlanMetrics, Principal, SLOT_COUNT, Shard, ShardId, ShardState, Slot, SlotRange,
+    SlotSet, Version, Weight, ranges_of,
 };
 
 /// The cluster state from which a plan was computed.
@@ -491,7 +491,7 @@ impl Plan {
     /// Describes each check that has failed, as `NAME: TEXT`.
     #[must_use]
     pub fn list_failures(&self) -> Vec<String> {
-        let failing = self.checks.iter().filter(|check| check.level == crate::domain::CheckLevel::Fail);
+        let failing = self.checks.iter().filter(|check| check.level == CheckLevel::Fail);
         failing.map(|check| format!("{}: {}", check.name, check.text)).collect()
     }
 
@@ -499,7 +499,9 @@ impl Plan {
     #[must_use]
     pub fn migrates_keys(&self) -> bool {
         let abandons_keys = |action: &Action| matches!(action.kind, ActionKind::AssignSlots { from: Some(_), .. });
-        self.driver.capabilities().moves_data && !self.body.actions.iter().any(abandons_keys)
+        let keeps_values = |check: &Check| check.name == FindingCode::CacheValues && check.level == CheckLevel::Ok;
+        let can_migrate = self.driver.capabilities().moves_data || self.checks.iter().any(keeps_values);
+        can_migrate && !self.body.actions.iter().any(abandons_keys)
     }
 
     /// Whether the plan needs an acknowledgement that the approval of `reviewed` does not include.

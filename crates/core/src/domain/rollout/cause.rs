@@ -36,6 +36,8 @@ pub enum CauseCode {
     ActionWarning,
     /// Urgent work has changed the nodes or slots of some actions, which can no longer run or be rolled back.
     ActionsObsolete,
+    /// The controller has not moved or copied all values of a cache.
+    ValuesLeft,
     /// A removed server still had clients, which can fail until it stops.
     ClientsRemain,
     /// A removed server was not stopped, although the request asked for that.

@@ -246,6 +246,10 @@ pub struct Rollout {
     /// When the last overlap ends of the cache moves that have finished early, to let urgent work begin.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overlap_ends_at: Option<Instant>,
+    /// The slots of a cache whose values the leader has yet to move from their previous owner. Their overlap and the
+    /// rollout last until it has done that or has given up.
+    #[serde(default, skip_serializing_if = "SlotSet::is_empty")]
+    pub unmoved_values: SlotSet,
     /// Progress of every action that was begun.
     pub actions: RolloutActions,
 }
@@ -357,6 +361,7 @@ impl Rollout {
             migrated: Migrated::default(),
             obsolete: SharedMap::new(),
             overlap_ends_at: None,
+            unmoved_values: SlotSet::new(),
             actions: RolloutActions::default(),
         }
     }
@@ -381,6 +386,12 @@ impl Rollout {
     pub fn finishes_early(&self, action: ActionId) -> bool {
         self.state == RolloutState::Aborting
             || self.state == RolloutState::RollingBack && self.state_of(action) == Some(ActionState::Begun)
+    }
+
+    /// Returns whether the leader has yet to move the values of a slot of `action`.
+    #[must_use]
+    pub fn awaits_values(&self, action: &Action) -> bool {
+        action.kind.ranges().iter().any(|range| self.unmoved_values.overlaps(*range))
     }
 
     /// Returns the explanation to show to the operator of why the rollout is waiting, is blocked or needs attention.

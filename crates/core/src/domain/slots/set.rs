@@ -72,6 +72,12 @@ impl SlotSet {
         self.words.as_ref().is_some_and(|words| words[slot.index() / 64] >> (slot.index() % 64) & 1 == 1)
     }
 
+    /// Whether a slot of `range` is in the set.
+    #[must_use]
+    pub fn overlaps(&self, range: SlotRange) -> bool {
+        self.words.is_some() && range.slots().any(|slot| self.contains(slot))
+    }
+
     /// Whether every slot of this set is in `other`.
     #[must_use]
     pub fn is_subset(&self, other: &Self) -> bool {

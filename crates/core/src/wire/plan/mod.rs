@@ -105,8 +105,8 @@ pub struct PlanView {
     /// Driver that executes the plan.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::Driver))]
     pub driver: DriverKind,
-    /// Whether keys move with their slots. `false` with the `cache` driver, and if the plan reassigns the slots of a
-    /// lost shard.
+    /// Whether keys move with their slots. `false` if the plan reassigns the slots of a lost shard, or if the
+    /// controller cannot move the values of a cache.
     pub migrates_keys: bool,
     /// Whether the plan is still valid.
     pub freshness: FreshnessView,

@@ -63,7 +63,8 @@ impl Changes {
             [b"FUNCTION", ..] => (2, true),
             [b"MIGRATE", ..] => (3, false),
             [b"SCRIPT", ..] => (2, false),
-            [b"UNLINK", ..] => (1, false),
+            // A cache gets these for each value that moves.
+            [b"UNLINK" | b"RESTORE", ..] | [b"SET", _, _, b"NX", ..] => (1, false),
             _ => (1, true),
         };
         let mut text: Vec<Cow<'_, str>> = words.iter().take(shown).map(|word| String::from_utf8_lossy(word)).collect();
@@ -103,7 +104,7 @@ fn is_read_only(words: &[&[u8]]) -> bool {
                 || matches!(*verb, b"NODES" | b"INFO" | b"MYID" | b"SLOTS" | b"LINKS" | b"SLOT-STATS" | b"HELP")
         }
         [b"INFO" | b"PING" | b"ROLE" | b"TIME" | b"DBSIZE" | b"DUMP" | b"PTTL" | b"COMMAND"
-        | b"ASKING" | b"SELECT" | b"MULTI" | b"EXEC", ..]
+        | b"ASKING" | b"GET" | b"TYPE" | b"SCAN" | b"SELECT" | b"MULTI" | b"EXEC", ..]
         | [b"ACL", b"DRYRUN" | b"USERS" | b"WHOAMI", ..]
         | [b"CLIENT", b"ID" | b"LIST" | b"SETNAME", ..]
         | [b"CONFIG", b"GET", ..]

@@ -8,7 +8,7 @@ pub(super) mod last_keys;
 mod log;
 mod outages;
 pub(super) mod pool;
-pub(super) mod reply;
+pub(crate) mod reply;
 mod stream;
 pub(crate) mod tcp;
 pub(crate) mod tls;

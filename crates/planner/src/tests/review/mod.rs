@@ -64,6 +64,7 @@ fn review_nodes(cluster: &Cluster, body: &PlanBody, facts: &Facts, nodes: &BTree
         limits: &limits(),
         reverts: false,
         plain_keys: true,
+        probe: slotkeeper_core::domain::ProbeKind::Off,
         returning: &[],
         facts: Some(facts),
     };

@@ -172,6 +172,7 @@ fn unenforced_limits_are_listed() {
             limits: &limits,
             reverts: false,
             plain_keys: true,
+            probe: slotkeeper_core::domain::ProbeKind::Off,
             returning: &[],
             facts: None,
         };

@@ -3,6 +3,8 @@
 //! Each request takes the steps that are possible now, and succeeds only if its goal is reached. Otherwise the caller
 //! repeats it, at any member. No task runs between requests, so a leader change loses nothing.
 
+mod cache;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -154,7 +156,10 @@ impl<'a> MaintenanceCall<'a> {
     /// Returns the grant, or `None` if another step must follow.
     async fn step_to_begin(&self, duration_ms: Option<u64>) -> Result<Option<Grant>, ControlError> {
         let cluster = self.read_cluster().await?;
-        self.controller.nodes().require_inspector(&cluster)?;
+        let is_cache = cluster.driver.capabilities().caches_values;
+        if !is_cache {
+            self.controller.nodes().require_inspector(&cluster)?;
+        }
         let nodes = cluster.select_maintenance_nodes(&self.key)?;
         let is_restoring = cluster.maintenance_of(&self.key).is_some_and(is_restoring);
         if let Some(record) = self.find_usable_plan(&cluster).filter(|record| !is_restoring || record.rollout.is_some())
@@ -163,12 +168,15 @@ impl<'a> MaintenanceCall<'a> {
         }
         let hold = take_hold(self.controller, &cluster, None).await;
         let _hold = hold.map_err(|holder| refuse(Refusal { shard: None, reason: holder.to_string() }))?;
-        let observations = self.controller.nodes().observe_nodes(&cluster, Depth::Keys).await?;
-        let reserved = &cluster.reserved_nodes() | &nodes;
-        let roles = Roles { topology: &cluster.topology(), facts: Some(&observations.facts), reserved: &reserved };
-        let promotions = roles.evacuate(&nodes).map_err(refuse)?;
-        let plan =
-            self.plan(&cluster.at_interruption(), switch_over(Switchover::of(&promotions)), "begin", &observations)?;
+        let (switchover, observations) = if is_cache {
+            (Switchover::Shards(cache::evacuate(&cluster, &nodes)?), None)
+        } else {
+            let observations = self.controller.nodes().observe_nodes(&cluster, Depth::Keys).await?;
+            let reserved = &cluster.reserved_nodes() | &nodes;
+            let roles = Roles { topology: &cluster.topology(), facts: Some(&observations.facts), reserved: &reserved };
+            (Switchover::of(&roles.evacuate(&nodes).map_err(refuse)?), Some(observations))
+        };
+        let plan = self.plan(&cluster.at_interruption(), switch_over(switchover), "begin", observations.as_ref())?;
         let is_granted = plan.is_none();
         self.submit(MaintenanceStep::Begin { base: cluster.version(), duration_ms, plan }).await?;
         if !is_granted {
@@ -179,8 +187,14 @@ impl<'a> MaintenanceCall<'a> {
             // The nodes were checked while slots moved, so the next step checks them again.
             return self.wait_for_rollout(Cluster::must_yield).await.map(|()| None);
         }
-        let facts = nodes.iter().map(|node| observations.facts.nodes.get(node));
-        let run_ids = facts.map(|facts| facts.and_then(|facts| facts.run_id.clone()).unwrap_or_default()).collect();
+        let mut run_ids = Vec::new();
+        for node in &nodes {
+            let run_id = match &observations {
+                Some(observations) => observations.facts.nodes.get(node).and_then(|facts| facts.run_id.as_deref()),
+                None => cluster.run_id(node),
+            };
+            run_ids.push(run_id.unwrap_or_default().to_owned());
+        }
         let maintenance = cluster.maintenance_of(&self.key).cloned();
         let granted = maintenance.filter(|maintenance| maintenance.state == MaintenanceState::Granted);
         Ok(granted.map(|maintenance| Grant { cluster, maintenance, run_ids }))
@@ -202,21 +216,30 @@ impl<'a> MaintenanceCall<'a> {
         }
         let mut released = cluster.at_interruption();
         released.maintenance.retain(|other| other.key != self.key);
-        let observations = self.controller.nodes().observe_nodes(cluster, Depth::Full).await?;
         let reserved = released.reserved_nodes();
+        let nodes = &maintenance.nodes - &reserved;
         // The nodes of a maintenance that was never granted have not been stopped.
-        if maintenance.state == MaintenanceState::Granted {
-            let nodes = &maintenance.nodes - &reserved;
-            if let Some(step) = Box::pin(self.plan_rejoin(cluster, &nodes, &observations)).await? {
-                return self.submit(step).await;
+        let is_granted = maintenance.state == MaintenanceState::Granted;
+        let mut observations = None;
+        if !cluster.driver.capabilities().caches_values {
+            let observations = observations.insert(self.controller.nodes().observe_nodes(cluster, Depth::Full).await?);
+            if is_granted {
+                if let Some(step) = Box::pin(self.plan_rejoin(cluster, &nodes, observations)).await? {
+                    return self.submit(step).await;
+                }
+                let age_s = self.controller.now().since_ms(maintenance.began_at).div_ceil(1000);
+                check_returned(cluster, &nodes, observations, &options.run_ids, age_s)?;
             }
-            let age_s = self.controller.now().since_ms(maintenance.began_at).div_ceil(1000);
-            check_returned(cluster, &nodes, &observations, &options.run_ids, age_s)?;
+        } else if is_granted {
+            cache::check_returned(cluster, &nodes, &options.run_ids)?;
+            return self.submit(MaintenanceStep::Refill).await;
+        } else if is_restoring(maintenance) {
+            cache::check_filled(cluster, &nodes)?;
         }
         let former = maintenance.former_primaries.difference(&reserved).filter(|_| options.restore);
         let shards = former.filter_map(|node| Some((cluster.shard_of(node)?.value.id.clone(), Some(node.clone()))));
         let shards = shards.filter(|(shard, _)| cluster.table.count_of(shard) > 0).collect();
-        let plan = self.plan(&released, switch_over(Switchover::Shards(shards)), "end", &observations)?;
+        let plan = self.plan(&released, switch_over(Switchover::Shards(shards)), "end", observations.as_ref())?;
         self.submit(MaintenanceStep::End { plan, forced: false }).await
     }
 
@@ -248,7 +271,7 @@ impl<'a> MaintenanceCall<'a> {
         let Some(observations) = self.controller.nodes().observe_for_plan(&self.caller, cluster, &task).await else {
             return Ok(None);
         };
-        let plan = self.plan(&after, task, "end", &observations)?;
+        let plan = self.plan(&after, task, "end", Some(&observations))?;
         Ok(plan.map(|plan| MaintenanceStep::Rejoin { changes, plan }))
     }
 
@@ -265,7 +288,7 @@ impl<'a> MaintenanceCall<'a> {
         cluster: &Cluster,
         mut task: Task,
         verb: &str,
-        observations: &Observations,
+        observations: Option<&Observations>,
     ) -> Result<Option<Arc<Plan>>, ControlError> {
         let Self { controller, caller, key, .. } = self;
         let nodes = controller.cluster(self.name)?.select_maintenance_nodes(key)?;
@@ -281,7 +304,7 @@ impl<'a> MaintenanceCall<'a> {
         let reason = caller.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
         task.reason = format!("{verb} maintenance of {subject}{reason}");
         let random = &|| controller.random().bits();
-        let Some(mut plan) = draft(cluster, &task, caller, controller.now(), random, Some(observations))?.plan else {
+        let Some(mut plan) = draft(cluster, &task, caller, controller.now(), random, observations)?.plan else {
             return Ok(None);
         };
         if let Some(check) = plan.checks.iter().find(|check| check.level == CheckLevel::Fail) {
@@ -348,6 +371,10 @@ impl<'a> MaintenanceCall<'a> {
             // The next step starts the plan, unless the end of the moves has made it stale.
             PlanState::Approved if cluster.active.is_some() => {
                 return self.wait_for_rollout(|cluster| cluster.active.is_some()).await;
+            }
+            // The executor probes a cache server before it promotes it.
+            PlanState::Approved if cluster.driver.capabilities().caches_values => {
+                self.submit(MaintenanceStep::Start).await?;
             }
             PlanState::Approved => {
                 let preflight = self.controller.nodes().repeat_preflight(cluster, record).await;

@@ -1,0 +1,224 @@
+"""Tests that the controller moves the values which no client uses. tests/cache/ has the tests that take longer."""
+
+import socket
+import time
+from contextlib import closing
+
+import pytest
+
+from fleet import FAST_MOVES, ROOT, TIMEOUT, eventually, free_port
+from slotkeeper import Node, ServerKind
+from slotkeeper.memcached import MemcachedClient
+from slotkeeper.redis import RedisClient
+from test_failover import connect, owners, restart, start
+
+# The controller waits for the overlap before it moves values, unless the overlap is longer than 12 s.
+SHORT_OVERLAP = "--overlap=500ms"
+VALUES = {f"key:{number}": b"%d" % number for number in range(2000)}
+DAY_SECONDS = 24 * 3600
+
+
+def start_with_values(fleet, kind, *options):
+    """Starts three servers that have `VALUES`. Returns them, the topology cache and a client."""
+    nodes, cache = start(fleet, SHORT_OVERLAP, kind=kind)
+    if options:
+        fleet.configure(*options)
+    adapter = RedisClient(cache, socket_timeout=TIMEOUT) if kind == "redis" else MemcachedClient(cache, timeout=TIMEOUT)
+    client = fleet.enter_context(closing(adapter))
+    client.mset(VALUES) if kind == "redis" else client.set_many(VALUES)
+    return nodes, cache, client
+
+
+def read_values(client, keys=VALUES):
+    """Returns the values that `client` finds, without the keys that miss."""
+    if isinstance(client, MemcachedClient):
+        return client.get_many(keys)
+    return {key: value for key, value in zip(keys, client.mget(list(keys)), strict=True) if value is not None}
+
+
+def show_rollout(fleet, plan):
+    return fleet.cli("rollout", "show", plan)
+
+
+def list_warnings(fleet, plan):
+    """Returns the distinct codes of the rollout's warnings."""
+    return sorted({warning["code"] for warning in show_rollout(fleet, plan).get("warnings", [])})
+
+
+def find_check(fleet, plan, code):
+    return next(check for check in fleet.cli("plan", "show", plan)["checks"] if check["code"] == code)
+
+
+@pytest.mark.parametrize("kind", ["memcached", "redis"])
+def test_add_and_drain_keep_every_value_and_count_them(fleet, kind):
+    (first, *_), cache, client = start_with_values(fleet, kind)
+    added = fleet.start_server(kind)
+    plan = fleet.finish("plan", "create", "--add", added)
+    topology = fleet.catch_up(cache)
+    assert show_rollout(fleet, plan)["progress"]["keys_moved"] == sum(topology.route(key) == added for key in VALUES)
+    assert (find_check(fleet, plan, "cache-values")["level"], list_warnings(fleet, plan)) == ("ok", [])
+    assert fleet.cli("plan", "show", plan)["migrates_keys"]
+
+    fleet.finish("plan", "create", "--drain", first)
+    fleet.servers[first].kill()
+    fleet.catch_up(cache)
+    assert read_values(client) == VALUES
+
+
+def read_meta(node, stored):
+    """Returns the flags and the remaining TTL that a memcached server reports."""
+    with connect(node) as server:
+        _, flags, ttl = server.raw_command(b"mg %b f t" % stored).split()
+    return int(flags[1:]), int(ttl[1:])
+
+
+def test_memcached_value_keeps_its_bytes_flags_and_ttl(fleet):
+    (first, *others), cache, client = start_with_values(fleet, "memcached")
+    tag = next(key for key in VALUES if cache.route(key) == first)
+    # The lock of the second key needs a hashed name, and the TTL of the third is a Unix time on the wire.
+    ttls = {
+        f"{{{tag}}}%é".encode(): 0,
+        f"{{{tag}}}".ljust(239, "k").encode(): 600,
+        f"{{{tag}}}".encode(): 40 * DAY_SECONDS,
+    }
+    value = bytes(range(256)) * 2000 + b"\r\nEND\r\n"
+    unicode_client = fleet.enter_context(closing(MemcachedClient(cache, timeout=TIMEOUT, allow_unicode_keys=True)))
+    for key, ttl in ttls.items():
+        expire = int(time.time()) + ttl if ttl > 30 * DAY_SECONDS else ttl
+        unicode_client.set(key, value, expire, flags=0xFFFF_FFF0)
+    started = time.monotonic()
+    fleet.finish("plan", "create", "--drain", first)
+    topology = fleet.catch_up(cache)
+    for key, ttl in ttls.items():
+        node, stored = topology.locate(key, ServerKind.MEMCACHED).copies[0]
+        flags, remaining = read_meta(node, stored)
+        assert node in others and flags == 0xFFFF_FFF0
+        assert ttl - (time.monotonic() - started) - 3 <= remaining <= ttl + 2 if ttl else remaining == -1
+        assert unicode_client.get(key) == value
+
+
+def test_redis_value_keeps_its_type_ttl_and_database(fleet):
+    (first, *_), cache, _ = start_with_values(fleet, "redis")
+    client = fleet.enter_context(closing(RedisClient(cache, socket_timeout=TIMEOUT, db=3)))
+    key = next(key for key in VALUES if cache.route(key) == first)
+    client.hset(key, mapping={"a": 1, "b": 2})
+    client.expire(key, 600)
+    fleet.finish("plan", "create", "--drain", first)
+    fleet.catch_up(cache)
+    assert client.hgetall(key) == {b"a": b"1", b"b": b"2"}
+    assert 600 - TIMEOUT < client.ttl(key) <= 600
+
+
+def test_value_of_an_earlier_ownership_does_not_return(fleet):
+    _, cache, client = start_with_values(fleet, "memcached", "--overlap=0s", *FAST_MOVES)
+    added = fleet.start_server("memcached")
+    plan = fleet.finish("plan", "create", "--add", added)
+    assert find_check(fleet, plan, "cache-values")["level"] == "warn"
+    assert not fleet.cli("plan", "show", plan)["migrates_keys"]
+    topology = fleet.catch_up(cache)
+    kept = {key: value for key, value in VALUES.items() if topology.route(key) != added}
+    fleet.configure(SHORT_OVERLAP)
+    # The slots return to the servers that still have their old values, and then leave them again.
+    fleet.finish("plan", "create", "--drain", added)
+    fleet.finish("plan", "create", "--add", fleet.start_server("memcached"))
+    fleet.catch_up(cache)
+    assert read_values(client) == kept != VALUES
+
+
+@pytest.mark.parametrize("kind", ["memcached", "redis"])
+def test_pause_stops_the_values_and_an_abort_completes_them(fleet, kind):
+    _, cache, client = start_with_values(fleet, kind, "--bytes-per-second=10000")
+    added = fleet.start_server(kind)
+    plan = fleet.roll_out("plan", "create", "--add", added)
+
+    def count_arrivals():
+        with connect(added, kind) as server:
+            return server.dbsize() if kind == "redis" else server.stats()[b"curr_items"]
+
+    eventually(lambda: owners(cache).count(added) == 4096 and count_arrivals())
+    fleet.cli("rollout", "pause", plan)
+    time.sleep(1)
+    arrivals = count_arrivals()
+    time.sleep(1)
+    assert count_arrivals() == arrivals < sum(cache.route(key) == added for key in VALUES)
+    fleet.cli("rollout", "abort", plan)
+    eventually(lambda: show_rollout(fleet, plan)["state"] == "aborted")
+    assert not any(map(fleet.catch_up(cache).previous_node, range(16384)))
+    assert read_values(client) == VALUES
+
+
+def test_refused_scan_falls_back_to_the_overlap(fleet):
+    _, cache, client = start_with_values(fleet, "memcached")
+    secretive = fleet.start_server("memcached", "-X")
+    fleet.finish("plan", "create", "--add", secretive)
+    fleet.configure("--overlap=1h")
+    plan = fleet.roll_out("plan", "create", "--drain", secretive)
+    assert eventually(lambda: list_warnings(fleet, plan)) == ["values-left"]
+    assert eventually(lambda: show_rollout(fleet, plan).get("overlap_ends_at"))
+    fleet.catch_up(cache)
+    assert read_values(client) == VALUES
+
+
+@pytest.mark.parametrize("kind", ["memcached", "redis"])
+def test_target_that_evicts_gets_no_further_values(fleet, kind):
+    # Each source gets two actions, so the short overlap can split its values into two jobs at most.
+    nodes, cache, client = start_with_values(fleet, kind, "--slots-per-move=1024")
+    large = {f"large:{number}": bytes(20_000) for number in range(4000)}
+    for key, value in large.items():
+        client.set(key, value)
+    options = ["--maxmemory", "5mb", "--maxmemory-policy", "allkeys-lru"] if kind == "redis" else ["-m", "5"]
+    added = fleet.start_server(kind, *options)
+    plan = fleet.finish("plan", "create", "--add", added)
+    assert list_warnings(fleet, plan) == ["values-left"]
+    with connect(added, kind) as server:
+        evictions = server.info()["evicted_keys"] if kind == "redis" else server.stats()[b"evictions"]
+    assert evictions > 0
+    # Of 20 MB, the target gets the 5 MiB that fit. Each job then ends with its current batch of 1 MiB.
+    assert show_rollout(fleet, plan)["progress"]["bytes_moved"] <= (5 + 2 * len(nodes)) * 2**20
+
+
+def test_hashed_long_key_is_reported(fleet):
+    (first, *_), cache, client = start_with_values(fleet, "memcached")
+    tag = next(key for key in VALUES if cache.route(key) == first)
+    client.set(f"{{{tag}}}".ljust(240, "k"), b"value")
+    plan = fleet.finish("plan", "create", "--drain", first)
+    assert list_warnings(fleet, plan) == ["values-left"]
+    fleet.catch_up(cache)
+    assert read_values(client) == VALUES
+
+
+def test_server_of_another_cluster_is_not_scanned(fleet):
+    (first, *_), _, _ = start_with_values(fleet, "memcached")
+    fleet.cli("cluster", "create", "other", "--driver=cache", "--approvals=0")
+    fleet.cli("apply", "--cluster=other", "--add", f"localhost:{first.port}")
+    fleet.cli_options = ["--cluster=default"]
+    plan = fleet.finish("plan", "create", "--drain", first)
+    assert list_warnings(fleet, plan) == ["values-left"]
+    assert show_rollout(fleet, plan)["progress"]["keys_moved"] == 0
+
+
+@pytest.mark.parametrize("kind", ["memcached", "redis"])
+@pytest.mark.parametrize("side", ["source", "target"])
+def test_restart_during_the_move_is_reported(fleet, kind, side):
+    (first, second, _), _, _ = start_with_values(fleet, kind, "--healing=report", "--probe-interval=60s")
+    plan = fleet.roll_out("plan", "create", "--drain", first, "--overlap=5s")
+    # A server reports its uptime in whole seconds, and memcached adds two.
+    time.sleep(4)
+    victim = first if side == "source" else second
+    fleet.servers[victim].kill()
+    restart(fleet, victim)
+    eventually(lambda: fleet.has_succeeded(plan))
+    assert list_warnings(fleet, plan) == ["values-left"]
+
+
+def test_strings_move_to_an_older_redis(fleet):
+    _, cache, client = start_with_values(fleet, "redis")
+    newer = Node("127.0.0.1", free_port())
+    fleet.spawn(
+        "newer", ROOT / "target/tools/redis/bin/redis-server", "--port", newer.port, "--bind", newer.host, "--save", ""
+    )
+    eventually(lambda: socket.create_connection(newer)).close()
+    fleet.finish("plan", "create", "--add", newer)
+    assert list_warnings(fleet, fleet.finish("plan", "create", "--drain", newer)) == []
+    fleet.catch_up(cache)
+    assert read_values(client) == VALUES

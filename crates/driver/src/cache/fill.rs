@@ -1,0 +1,154 @@
+//! Copies the values of a memcached primary to its replica, while clients write to both.
+//!
+//! A client changes the primary first, and then the replica. A copy that arrives after both could bring back a deleted
+//! value. The job therefore stores each value provisionally, with a short TTL, and then reads the primary again. Only a
+//! value that is unchanged gets its real TTL. If the job ends in between, the provisional values expire.
+
+use std::time::Duration;
+
+use slotkeeper_client::{Routes, ServerKind};
+use slotkeeper_core::domain::Address;
+
+use super::job::{CacheAccess, Protocol, Selection, StoredKey, ValueJob, describe_skipped, parse_stored_key};
+use super::memcached::Memcached;
+use super::server::{CacheServer as _, Item, Storage, ValueError, Version};
+
+/// A job must begin later than this after its predecessor, or it would mistake provisional values for copies.
+const PROVISIONAL_TTL: Duration = Duration::from_secs(10);
+/// A further scan finds the keys that an earlier one has missed. Under constant writes, each scan finds a few.
+const SCANS_MAX: usize = 3;
+/// A replica of the same size as a full primary evicts just before it has all values.
+const FULL_PERCENT_MIN: u64 = 90;
+
+/// Copies the values that `replica` lacks from `primary`. Returns a description of the few that it had to leave out.
+///
+/// # Errors
+/// Fails if a server does not reply or refuses a command, or if the replica has no room for most of the values.
+pub async fn fill_replica(
+    job: &ValueJob,
+    access: &CacheAccess,
+    primary: &Address,
+    replica: &Address,
+) -> Result<Option<String>, ValueError> {
+    if access.protocol != Protocol::Memcached {
+        return Err(ValueError::Refused(format!("{primary} is {}, which must replicate by itself", access.protocol)));
+    }
+    let source = Memcached::connect(&access.settings, primary, 0).await?;
+    let target = Memcached::connect(&access.settings, replica, 0).await?;
+    let mut filler = Filler { job, primary, replica, source, target, rejection: None };
+    let evictions = filler.target.count_evictions().await?;
+    let mut skipped = 0;
+    for _ in 0..SCANS_MAX {
+        let routes = job.latest_routes();
+        let select = |stored: &[u8]| match parse_stored_key(stored) {
+            Some(StoredKey::Hashed(_)) => Selection::Hashed,
+            Some(StoredKey::Readable(_)) if locate(&routes, stored, primary, replica).is_some() => Selection::Take,
+            _ => Selection::Ignore,
+        };
+        let mut listing = job.scan(&mut filler.source, select).await?;
+        skipped = listing.skipped;
+        let total = listing.keys.remaining();
+        let mut copied = 0;
+        while let Some(batch) = job.next_batch(&mut listing.keys).await? {
+            copied += filler.copy_batch(&batch.keys).await?;
+            if filler.target.count_evictions().await? > evictions {
+                let error = ValueError::Evicting(replica.clone());
+                let is_full = (total - listing.keys.remaining()) * 100 >= total * FULL_PERCENT_MIN;
+                return if is_full { Ok(Some(error.to_string())) } else { Err(error) };
+            }
+        }
+        if copied == 0 {
+            break;
+        }
+    }
+    if let Some(reason) = filler.rejection {
+        return Err(ValueError::Refused(format!("{replica} rejected a value: {reason}")));
+    }
+    Ok((skipped > 0).then(|| describe_skipped(skipped)))
+}
+
+/// Returns the replica's stored key for a current stored key of the primary. The two have different numbers.
+fn locate(routes: &Routes, stored: &[u8], primary: &Address, replica: &Address) -> Option<Vec<u8>> {
+    let StoredKey::Readable(key) = parse_stored_key(stored)? else { return None };
+    let mut copies = routes.locate(key, ServerKind::Memcached, None)?.copies.into_iter();
+    let first = copies.next()?;
+    if first.address != *primary || first.key != stored {
+        return None;
+    }
+    copies.find(|copy| copy.address == *replica).map(|copy| copy.key)
+}
+
+struct Filler<'a> {
+    job: &'a ValueJob,
+    primary: &'a Address,
+    replica: &'a Address,
+    source: Memcached,
+    target: Memcached,
+    /// Why the replica did not accept a value.
+    rejection: Option<&'static str>,
+}
+
+/// A value that the replica lacks.
+struct MissingValue<'a> {
+    source_key: &'a [u8],
+    target_key: &'a [u8],
+    item: Item,
+}
+
+impl Filler<'_> {
+    /// Returns how many of the values it has copied.
+    async fn copy_batch(&mut self, keys: &[Vec<u8>]) -> Result<usize, ValueError> {
+        let routes = self.job.latest_routes();
+        let mut pairs = Vec::new();
+        for stored in keys {
+            pairs.extend(locate(&routes, stored, self.primary, self.replica).map(|key| (stored.as_slice(), key)));
+        }
+        let values = self.read_missing(&pairs).await?;
+
+        let items: Vec<(&[u8], &Item)> = values.iter().map(|value| (value.target_key, &value.item)).collect();
+        let results = self.target.add_briefly(&items, PROVISIONAL_TTL).await?;
+        let source_keys: Vec<&[u8]> = values.iter().map(|value| value.source_key).collect();
+        let current = self.source.read_versions(&source_keys).await?;
+
+        let mut confirmed: Vec<(&[u8], &Item, Version)> = Vec::new();
+        let mut outdated = Vec::new();
+        for ((value, storage), current) in values.iter().zip(results).zip(current) {
+            match storage {
+                Storage::Stored(version) if current == Some(value.item.version) => {
+                    confirmed.push((value.target_key, &value.item, version));
+                }
+                Storage::Stored(version) => outdated.push((value.target_key, version)),
+                Storage::Rejected(reason) => self.rejection = Some(reason),
+                Storage::Superseded => {}
+            }
+        }
+        self.target.delete(&outdated).await?;
+        // The versions keep this from overwriting what a client has written meanwhile.
+        let results = self.target.replace(&confirmed).await?;
+        for ((key, item, _), storage) in confirmed.iter().zip(results) {
+            if matches!(storage, Storage::Stored(_)) {
+                self.job.count_value(key.len() + item.data.len());
+            }
+        }
+        Ok(confirmed.len())
+    }
+
+    /// Reads the values that the replica lacks. Each pair has the stored keys on the primary and on the replica.
+    async fn read_missing<'k>(&mut self, pairs: &'k [(&[u8], Vec<u8>)]) -> Result<Vec<MissingValue<'k>>, ValueError> {
+        let target_keys: Vec<&[u8]> = pairs.iter().map(|(_, key)| key.as_slice()).collect();
+        let versions = self.target.read_versions(&target_keys).await?;
+        let mut missing = Vec::new();
+        for (pair, version) in pairs.iter().zip(versions) {
+            if version.is_none() {
+                missing.push(pair);
+            }
+        }
+        let source_keys: Vec<&[u8]> = missing.iter().map(|(key, _)| *key).collect();
+        let items = self.source.read(&source_keys).await?;
+        let mut values = Vec::new();
+        for ((source_key, target_key), item) in missing.into_iter().zip(items) {
+            values.extend(item.map(|item| MissingValue { source_key, target_key, item }));
+        }
+        Ok(values)
+    }
+}

@@ -1,0 +1,206 @@
+//! What every job on the values of a cache needs: the topology, the limits and the scan of a server.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use slotkeeper_client::{Routes, ServerKind};
+use tokio::sync::watch;
+
+use super::key_file::{Batch, KeyReader, KeyWriter};
+use super::server::{CALL_TIMEOUT, CacheServer, KeySink, VALUE_BYTES_MAX, ValueError};
+use crate::redis::{ByteRateLimiter, Settings};
+use crate::{Lease, MigrationCounters, StopSignal};
+
+/// Clients that change a key of the batch wait for its locks, so a batch must take only a few milliseconds.
+const BATCH_KEYS_MAX: usize = 256;
+const BATCH_BYTES_MAX: u64 = 1 << 20;
+/// Under a byte limit, a batch takes at most this share of a second's bytes.
+const BATCHES_PER_SECOND_MIN: u64 = 10;
+
+/// The protocol in which a cache server replies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    /// The text protocol of memcached.
+    Memcached,
+    /// The protocol of Redis and Valkey.
+    Redis,
+}
+
+impl Protocol {
+    pub(super) const fn server_kind(self) -> ServerKind {
+        match self {
+            Self::Memcached => ServerKind::Memcached,
+            Self::Redis => ServerKind::Redis,
+        }
+    }
+}
+
+impl fmt::Display for Protocol {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match self {
+            Self::Memcached => "memcached",
+            Self::Redis => "Redis",
+        })
+    }
+}
+
+/// How the controller connects to the servers of one cache.
+#[derive(Debug)]
+pub struct CacheAccess {
+    pub(super) protocol: Protocol,
+    pub(super) settings: Settings,
+}
+
+impl CacheAccess {
+    pub(crate) const fn new(protocol: Protocol, mut settings: Settings) -> Self {
+        settings.connect_timeout = CALL_TIMEOUT;
+        settings.call_timeout = CALL_TIMEOUT;
+        // Redis only estimates the size of a value, and the value can grow after the scan.
+        settings.reply_bytes = 4 * VALUE_BYTES_MAX;
+        Self { protocol, settings }
+    }
+}
+
+/// The surroundings of one move or fill.
+#[derive(Debug)]
+pub struct ValueJob {
+    /// The latest topology. The job reads it before each batch, as a client would.
+    pub routes: watch::Receiver<Arc<Routes>>,
+    /// The job sends no batch without this lease, because its topology may be outdated then.
+    pub lease: Lease,
+    /// Ends the job after its current batch, which releases its locks.
+    pub stop: StopSignal,
+    /// Shared by the jobs of a cluster.
+    pub limiter: Arc<ByteRateLimiter>,
+    /// The byte limit, if there is one.
+    pub bytes_per_second: Option<u64>,
+    /// Counts the values that the job has stored.
+    pub counters: Arc<MigrationCounters>,
+    /// Where the job keeps the keys of a scan.
+    pub directory: PathBuf,
+}
+
+/// The result of a scan.
+pub(super) struct Listing {
+    pub keys: KeyReader,
+    /// The number of values that may belong to the job, but that it cannot handle.
+    pub skipped: u64,
+}
+
+/// What a job does with a stored key.
+pub(super) enum Selection {
+    Take,
+    /// The key is a hash, so its slot is unknown.
+    Hashed,
+    Ignore,
+}
+
+struct Collector<'a, Select> {
+    select: Select,
+    writer: KeyWriter,
+    skipped: u64,
+    stop: &'a StopSignal,
+}
+
+impl<Select: Fn(&[u8]) -> Selection + Send + Sync> KeySink for Collector<'_, Select> {
+    fn wants(&mut self, key: &[u8]) -> bool {
+        let selection = (self.select)(key);
+        self.skipped += u64::from(matches!(selection, Selection::Hashed));
+        matches!(selection, Selection::Take)
+    }
+
+    async fn push(&mut self, key: &[u8], bytes: u64) -> Result<(), ValueError> {
+        if bytes > VALUE_BYTES_MAX {
+            self.skipped += 1;
+            return Ok(());
+        }
+        self.writer.push(key, bytes).await
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.stop.is_requested()
+    }
+}
+
+impl ValueJob {
+    pub(super) fn latest_routes(&self) -> Arc<Routes> {
+        Arc::clone(&self.routes.borrow())
+    }
+
+    /// Lists the keys on `server` that `select` takes.
+    pub(super) async fn scan(
+        &self,
+        server: &mut impl CacheServer,
+        select: impl Fn(&[u8]) -> Selection + Send + Sync,
+    ) -> Result<Listing, ValueError> {
+        if self.stop.is_requested() {
+            return Err(ValueError::Stopped);
+        }
+        let writer = KeyWriter::create(&self.directory)?;
+        let mut collector = Collector { select, writer, skipped: 0, stop: &self.stop };
+        server.scan(&mut collector).await?;
+        Ok(Listing { keys: collector.writer.finish().await?, skipped: collector.skipped })
+    }
+
+    /// Returns the next keys once the job may send their values.
+    pub(super) async fn next_batch(&self, keys: &mut KeyReader) -> Result<Option<Batch>, ValueError> {
+        let share = self.bytes_per_second.map_or(u64::MAX, |limit| limit.div_ceil(BATCHES_PER_SECOND_MIN));
+        let Some(batch) = keys.read_batch(BATCH_KEYS_MAX, share.min(BATCH_BYTES_MAX)).await? else { return Ok(None) };
+        let turn = async {
+            self.limiter.take(batch.bytes, self.bytes_per_second).await;
+            self.lease.held().await;
+        };
+        tokio::select! {
+            biased;
+            () = self.stop.wait() => Err(ValueError::Stopped),
+            () = turn => Ok(Some(batch)),
+        }
+    }
+
+    pub(super) fn count_value(&self, bytes: usize) {
+        self.counters.keys.fetch_add(1, Ordering::Relaxed);
+        self.counters.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+}
+
+/// The parts of a stored key that has an ownership number.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum StoredKey<'a> {
+    /// `NUMBER:KEY`, with the application's key.
+    Readable(&'a [u8]),
+    /// `NUMBER#HEX`, with the number.
+    Hashed(u64),
+}
+
+/// Returns `None` for locks, hot copies and the keys of other programs.
+pub(super) fn parse_stored_key(stored: &[u8]) -> Option<StoredKey<'_>> {
+    let digits = stored.iter().take_while(|byte| byte.is_ascii_digit()).count();
+    let number = std::str::from_utf8(&stored[..digits]).ok()?.parse().ok()?;
+    match &stored[digits..] {
+        [b':', key @ ..] => Some(StoredKey::Readable(key)),
+        [b'#', ..] => Some(StoredKey::Hashed(number)),
+        _ => None,
+    }
+}
+
+/// Describes the values that [`Listing::skipped`] counts.
+pub(super) fn describe_skipped(count: u64) -> String {
+    let mebibytes = VALUE_BYTES_MAX >> 20;
+    format!("the controller skipped values with a hashed long key or more than {mebibytes} MiB ({count} found)")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_numbered_keys_are_parsed() {
+        assert_eq!(parse_stored_key(b"1798637743:user:7"), Some(StoredKey::Readable(b"user:7")));
+        assert_eq!(parse_stored_key(b"1798637743#ab12"), Some(StoredKey::Hashed(1_798_637_743)));
+        for other in ["lock:1798637743:k", "hot:5:1798637743:k", "user:7", ":k", "17", "99999999999999999999999:k"] {
+            assert_eq!(parse_stored_key(other.as_bytes()), None, "{other}");
+        }
+    }
+}

@@ -1,0 +1,361 @@
+//! Moves the values of one previous owner, with the steps of "Move a value" in `docs/reference/cache-protocol.md`.
+//!
+//! A scan can miss a key, and a client can hold a key's lock. The job therefore scans until it finds nothing to move.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use slotkeeper_client::{Placement, Routes, ServerKind};
+use slotkeeper_core::domain::{Address, ShardId, SlotSet};
+use tokio::time::{Instant, timeout};
+
+use super::job::{CacheAccess, Protocol, Selection, StoredKey, ValueJob, describe_skipped, parse_stored_key};
+use super::memcached::Memcached;
+use super::redis::Redis;
+use super::server::{CacheServer, Item, LOCK_TTL, LOCK_USABLE, Storage, ValueError, Version};
+
+/// Two or three scans are usual. More find keys only if a client still writes to the previous owner.
+const SCANS_MAX: usize = 6;
+const UPTIME_RESOLUTION: Duration = Duration::from_secs(1);
+
+/// Slots whose previous owner may still have values.
+#[derive(Debug)]
+pub struct Remainder {
+    /// The slots.
+    pub slots: SlotSet,
+    /// Why their values were not all moved.
+    pub error: ValueError,
+}
+
+/// Moves the values of `slots` from `source`, their previous owner. Returns the slots that it could not complete.
+pub async fn move_values(job: &ValueJob, access: &CacheAccess, source: &Address, slots: &SlotSet) -> Vec<Remainder> {
+    let mut mover = Mover { job, access, source, slots, failed_targets: BTreeMap::new() };
+    let result = match access.protocol {
+        Protocol::Memcached => mover.move_all::<Memcached>().await,
+        Protocol::Redis => mover.move_all::<Redis>().await,
+    };
+    let routes = job.latest_routes();
+    let mut remainders = Vec::new();
+    let mut others = slots.clone();
+    for (shard, error) in mover.failed_targets {
+        let owned: SlotSet = slots.iter().filter(|slot| routes.topology().table.owner(*slot) == Some(&shard)).collect();
+        others = others.iter().filter(|slot| !owned.contains(*slot)).collect();
+        remainders.push(Remainder { slots: owned, error });
+    }
+    if let Err(error) = result {
+        remainders.push(Remainder { slots: others, error });
+    }
+    remainders.retain(|remainder| !remainder.slots.is_empty());
+    remainders
+}
+
+/// Returns whether the server at `address` has certainly started within the last `period`.
+///
+/// # Errors
+/// Fails if the server does not report its uptime.
+pub async fn has_restarted(access: &CacheAccess, address: &Address, period: Duration) -> Result<bool, ValueError> {
+    let uptime = match access.protocol {
+        Protocol::Memcached => Memcached::connect(&access.settings, address, 0).await?.read_uptime().await?,
+        Protocol::Redis => Redis::connect(&access.settings, address, 0).await?.read_uptime().await?,
+    };
+    Ok(uptime + UPTIME_RESOLUTION < period)
+}
+
+struct Mover<'a> {
+    job: &'a ValueJob,
+    access: &'a CacheAccess,
+    source: &'a Address,
+    slots: &'a SlotSet,
+    /// The shards that get no further values. The other targets continue.
+    failed_targets: BTreeMap<ShardId, ValueError>,
+}
+
+/// What became of the keys of one scan.
+#[derive(Debug, Default)]
+struct Tally {
+    moved: u64,
+    /// The keys whose lock another client had.
+    locked: u64,
+    skipped: u64,
+    /// Why a target did not accept a value.
+    rejection: Option<String>,
+}
+
+/// The server that made a batch fail.
+enum Fault {
+    Source(ValueError),
+    Target(ValueError),
+}
+
+/// The connections of a job to one database.
+struct Servers<'a, Server> {
+    access: &'a CacheAccess,
+    database: u32,
+    source: Server,
+    targets: BTreeMap<Address, Target<Server>>,
+}
+
+struct Target<Server> {
+    server: Server,
+    /// What the server had evicted before it got the first value.
+    evictions: u64,
+}
+
+/// A value whose lock the job holds.
+struct LockedValue<'a> {
+    placement: &'a Placement,
+    item: Item,
+    /// The versions under which the job has stored the value, in the order of the placement's copies.
+    stored: Vec<Option<Version>>,
+    is_rejected: bool,
+}
+
+impl Mover<'_> {
+    async fn move_all<Server: CacheServer>(&mut self) -> Result<(), ValueError> {
+        let settings = &self.access.settings;
+        let databases = Server::connect(settings, self.source, 0).await?.list_databases().await?;
+        let mut obstacle = None;
+        for database in databases {
+            let source = Server::connect(settings, self.source, database).await?;
+            let mut servers = Servers { access: self.access, database, source, targets: BTreeMap::new() };
+            let tally = self.move_database(&mut servers).await?;
+            if tally.skipped > 0 {
+                obstacle = Some(describe_skipped(tally.skipped));
+            }
+            obstacle = tally.rejection.or(obstacle);
+        }
+        obstacle.map_or(Ok(()), |message| Err(ValueError::Refused(message)))
+    }
+
+    /// Returns the tally of the last scan, which has found nothing that the job can move.
+    async fn move_database(&mut self, servers: &mut Servers<'_, impl CacheServer>) -> Result<Tally, ValueError> {
+        for _ in 0..SCANS_MAX {
+            let tally = self.scan_and_move(servers).await?;
+            if tally.moved == 0 && tally.locked == 0 {
+                return Ok(tally);
+            }
+            if tally.moved == 0 {
+                // The holders may have died, in which case their locks must expire.
+                _ = timeout(LOCK_TTL / 2, self.job.stop.wait()).await;
+            }
+        }
+        Err(ValueError::Refused(format!("a client with an outdated topology still writes to {}", self.source)))
+    }
+
+    async fn scan_and_move(&mut self, servers: &mut Servers<'_, impl CacheServer>) -> Result<Tally, ValueError> {
+        let routes = self.job.latest_routes();
+        let numbers = self.list_numbers(&routes);
+        let select = |stored: &[u8]| match parse_stored_key(stored) {
+            Some(StoredKey::Hashed(number)) if numbers.contains(&number) => Selection::Hashed,
+            Some(StoredKey::Readable(_)) if self.locate(&routes, stored).is_some() => Selection::Take,
+            _ => Selection::Ignore,
+        };
+        let mut listing = self.job.scan(&mut servers.source, select).await?;
+
+        let mut tally = Tally { skipped: listing.skipped, ..Tally::default() };
+        while self.has_target(&routes) {
+            let Some(batch) = self.job.next_batch(&mut listing.keys).await? else { break };
+            for (shard, placements) in self.group_by_target(&batch.keys) {
+                match servers.move_batch(self.job, &placements, &mut tally).await {
+                    Ok(()) => {}
+                    Err(Fault::Source(error)) => return Err(error),
+                    Err(Fault::Target(error)) => _ = self.failed_targets.insert(shard, error),
+                }
+            }
+        }
+        // Another scan would find no key to take.
+        if !self.has_target(&routes) {
+            return Ok(Tally::default());
+        }
+        Ok(tally)
+    }
+
+    /// Returns whether a shard still accepts values.
+    fn has_target(&self, routes: &Routes) -> bool {
+        if self.failed_targets.is_empty() {
+            return true;
+        }
+        let mut owners = self.slots.iter().filter_map(|slot| routes.shard(slot));
+        owners.any(|shard| !self.failed_targets.contains_key(&shard.id))
+    }
+
+    /// Returns the ownership numbers under which the source stores the values of the job's slots.
+    fn list_numbers(&self, routes: &Routes) -> BTreeSet<u64> {
+        let keys = &routes.topology().keys;
+        let mut numbers = BTreeSet::new();
+        if self.access.protocol.server_kind() == ServerKind::Memcached {
+            for slot in self.slots.iter() {
+                let node_number = routes.previous_node(slot).and_then(|node| keys.nodes.get(&node.id));
+                numbers.insert(keys.previous.get(slot).max(node_number.copied().unwrap_or(0)));
+            }
+        }
+        numbers
+    }
+
+    /// Returns the owner and the placement of a stored key that the job must move.
+    fn locate<'r>(&self, routes: &'r Routes, stored: &[u8]) -> Option<(&'r ShardId, Placement)> {
+        let StoredKey::Readable(key) = parse_stored_key(stored)? else { return None };
+        let slot = routes.slot_of(key);
+        let owner = &routes.shard(slot)?.id;
+        if !self.slots.contains(slot) || self.failed_targets.contains_key(owner) {
+            return None;
+        }
+        let placement = routes.locate(key, self.access.protocol.server_kind(), None)?;
+        // A key with another number is from an earlier ownership, and its value may be outdated.
+        let is_current = placement.sources.first().is_some_and(|at| at.address == *self.source && at.key == stored);
+        is_current.then_some((owner, placement))
+    }
+
+    fn group_by_target(&self, keys: &[Vec<u8>]) -> BTreeMap<ShardId, Vec<Placement>> {
+        let routes = self.job.latest_routes();
+        let mut groups: BTreeMap<ShardId, Vec<Placement>> = BTreeMap::new();
+        for stored in keys {
+            if let Some((owner, placement)) = self.locate(&routes, stored) {
+                groups.entry(owner.clone()).or_default().push(placement);
+            }
+        }
+        groups
+    }
+}
+
+impl<Server: CacheServer> Servers<'_, Server> {
+    async fn target(&mut self, address: &Address) -> Result<&mut Target<Server>, ValueError> {
+        match self.targets.entry(address.clone()) {
+            Entry::Occupied(known) => Ok(known.into_mut()),
+            Entry::Vacant(entry) => {
+                let mut server = Server::connect(&self.access.settings, address, self.database).await?;
+                let evictions = server.count_evictions().await?;
+                Ok(entry.insert(Target { server, evictions }))
+            }
+        }
+    }
+
+    /// Moves values that have the same owner.
+    async fn move_batch(&mut self, job: &ValueJob, placements: &[Placement], tally: &mut Tally) -> Result<(), Fault> {
+        let owner = &placements[0].copies[0].address;
+        let locks: Vec<&[u8]> = placements.iter().filter_map(|placement| placement.lock.as_deref()).collect();
+        let target = self.target(owner).await.map_err(Fault::Target)?;
+        let locked_at = Instant::now();
+        let versions = target.server.lock(&locks).await.map_err(Fault::Target)?;
+        let mut held_locks = Vec::new();
+        let mut held = Vec::new();
+        for ((placement, lock), version) in placements.iter().zip(locks).zip(versions) {
+            let Some(version) = version else {
+                tally.locked += 1;
+                continue;
+            };
+            held_locks.push((lock, version));
+            held.push(placement);
+        }
+
+        let result = self.move_locked(job, &held, locked_at, tally).await;
+        // An expired lock may belong to a client by now. And if the connection has failed, the owner can still run the
+        // job's last commands, so the locks must stay until they expire.
+        if let Some(target) = self.targets.get_mut(owner)
+            && locked_at.elapsed() < LOCK_TTL
+        {
+            target.server.delete(&held_locks).await.map_err(Fault::Target)?;
+        }
+        result?;
+
+        let target = self.target(owner).await.map_err(Fault::Target)?;
+        if target.server.count_evictions().await.map_err(Fault::Target)? > target.evictions {
+            return Err(Fault::Target(ValueError::Evicting(owner.clone())));
+        }
+        Ok(())
+    }
+
+    /// Performs the steps 3 to 5 of the protocol.
+    async fn move_locked(
+        &mut self,
+        job: &ValueJob,
+        placements: &[&Placement],
+        locked_at: Instant,
+        tally: &mut Tally,
+    ) -> Result<(), Fault> {
+        let keys: Vec<&[u8]> = placements.iter().map(|placement| placement.sources[0].key.as_slice()).collect();
+        let items = self.source.read(&keys).await.map_err(Fault::Source)?;
+        let mut values = Vec::new();
+        for (placement, item) in placements.iter().zip(items) {
+            if let Some(item) = item {
+                let stored = vec![None; placement.copies.len()];
+                values.push(LockedValue { placement, item, stored, is_rejected: false });
+            }
+        }
+        let Some(copies) = values.first().map(|value| value.placement.copies.len()) else { return Ok(()) };
+
+        self.store(&mut values, 0, locked_at, tally).await.map_err(Fault::Target)?;
+        // The owner has the values now, so the source must lose them even if a replica fails.
+        let mut replica_error = None;
+        for copy in 1..copies {
+            replica_error = self.store(&mut values, copy, locked_at, tally).await.err().or(replica_error);
+        }
+
+        values.retain(|value| !value.is_rejected);
+        let originals: Vec<(&[u8], Version)> =
+            values.iter().map(|value| (value.placement.sources[0].key.as_slice(), value.item.version)).collect();
+        let deleted = self.source.delete(&originals).await.map_err(Fault::Source)?;
+        let mut invalidated = Vec::new();
+        for (value, is_deleted) in values.into_iter().zip(deleted) {
+            tally.moved += 1;
+            if !is_deleted {
+                invalidated.push(value);
+            } else if value.stored[0].is_some() {
+                job.count_value(value.placement.copies[0].key.len() + value.item.data.len());
+            }
+        }
+        // A writer without the lock has changed or deleted these values since they were read.
+        for copy in 0..copies {
+            self.take_back(&invalidated, copy).await.map_err(Fault::Target)?;
+        }
+        replica_error.map_or(Ok(()), |error| Err(Fault::Target(error)))
+    }
+
+    /// Stores `values` on the server with the index `copy` in their preference list. A replica gets only those that the
+    /// owner has stored.
+    async fn store(
+        &mut self,
+        values: &mut [LockedValue<'_>],
+        copy: usize,
+        locked_at: Instant,
+        tally: &mut Tally,
+    ) -> Result<(), ValueError> {
+        let address = values[0].placement.copies[copy].address.clone();
+        let mut due: Vec<&mut LockedValue<'_>> =
+            values.iter_mut().filter(|value| copy == 0 || value.stored[0].is_some()).collect();
+        let items: Vec<(&[u8], &Item)> =
+            due.iter().map(|value| (value.placement.copies[copy].key.as_slice(), &value.item)).collect();
+        let target = self.target(&address).await?;
+        if locked_at.elapsed() >= LOCK_USABLE {
+            return Err(ValueError::Unavailable(format!("the move to {address} took too long for its locks")));
+        }
+        let result = target.server.add(&items).await;
+        let results = result.inspect_err(|_| _ = self.targets.remove(&address))?;
+        for (value, storage) in due.iter_mut().zip(results) {
+            match storage {
+                Storage::Stored(version) => value.stored[copy] = Some(version),
+                Storage::Rejected(reason) if copy == 0 => {
+                    value.is_rejected = true;
+                    tally.rejection = Some(format!("{address} rejected a value: {reason}"));
+                }
+                Storage::Rejected(_) | Storage::Superseded => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes what the job has stored of `values` on the server with the index `copy`.
+    async fn take_back(&mut self, values: &[LockedValue<'_>], copy: usize) -> Result<(), ValueError> {
+        let mut keys = Vec::new();
+        for value in values {
+            keys.extend(value.stored[copy].map(|version| (value.placement.copies[copy].key.as_slice(), version)));
+        }
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let address = &values[0].placement.copies[copy].address;
+        let result = self.target(address).await?.server.delete(&keys).await;
+        result.map(drop).inspect_err(|_| _ = self.targets.remove(address))
+    }
+}

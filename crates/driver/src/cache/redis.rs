@@ -1,0 +1,239 @@
+//! The commands that move the values of standalone Redis servers.
+
+use std::time::Duration;
+
+use redis::{Cmd, Value};
+use slotkeeper_core::domain::{Address, Condition};
+use tokio::sync::watch;
+
+use super::server::{CALL_TIMEOUT, CacheServer, Item, KeySink, LOCK_TTL, Storage, ValueError, Version};
+use crate::redis::reply::{bytes, command, field, list, number, text};
+use crate::redis::{Connection, ConnectionError, ErrorReply, Reply, Settings};
+
+/// One `SCAN` of this many keys blocks a server for less than a millisecond.
+const SCAN_COUNT: usize = 500;
+
+pub(super) struct Redis {
+    connection: Connection,
+    /// A connection fails once this sender is dropped.
+    _term: watch::Sender<bool>,
+}
+
+impl From<ConnectionError> for ValueError {
+    fn from(error: ConnectionError) -> Self {
+        match &error {
+            ConnectionError::Address { .. } | ConnectionError::Denied { .. } => Self::Refused(error.to_string()),
+            _ => Self::Unavailable(error.to_string()),
+        }
+    }
+}
+
+impl Redis {
+    async fn send(&self, commands: Vec<Cmd>) -> Result<Vec<Reply>, ValueError> {
+        Ok(self.connection.pipeline(commands, CALL_TIMEOUT).await?)
+    }
+
+    /// Sends one command, which errors call `name`.
+    async fn call(&self, name: &str, command: &Cmd) -> Result<Value, ValueError> {
+        let reply = self.connection.request(command, CALL_TIMEOUT).await?;
+        self.check(name, reply)
+    }
+
+    fn check(&self, name: &str, reply: Reply) -> Result<Value, ValueError> {
+        reply.map_err(|error| self.describe_error(name, &error))
+    }
+
+    /// Names only the code of the reply, because its text can quote a key.
+    fn describe_error(&self, name: &str, error: &ErrorReply) -> ValueError {
+        let message = format!("{} refuses {name} ({})", self.connection.address(), error.code());
+        // A replica that has just been promoted is read-only until the leader's `REPLICAOF` arrives.
+        if error.is_transient() || error.code() == "READONLY" {
+            ValueError::Unavailable(message)
+        } else {
+            ValueError::Refused(message)
+        }
+    }
+
+    fn invalid_reply(&self, name: &str) -> ValueError {
+        ValueError::Refused(format!("{} sent an unexpected reply to {name}", self.connection.address()))
+    }
+
+    async fn read_info(&self, section: &str) -> Result<String, ValueError> {
+        let reply = self.call("INFO", &command(&["INFO", section])).await?;
+        Ok(text(&reply).ok_or_else(|| self.invalid_reply("INFO"))?.to_owned())
+    }
+
+    async fn read_figure(&self, section: &str, name: &str) -> Result<u64, ValueError> {
+        let info = self.read_info(section).await?;
+        field(&info, name).and_then(|figure| figure.parse().ok()).ok_or_else(|| self.invalid_reply("INFO"))
+    }
+
+    /// Returns the command that reads each key. A string is read with `GET`, because an older server could not restore
+    /// the result of `DUMP`.
+    async fn choose_reads(&self, keys: &[&[u8]]) -> Result<Vec<&'static str>, ValueError> {
+        let commands = keys.iter().map(|key| with_key(&["TYPE"], key)).collect();
+        let mut reads = Vec::new();
+        for reply in self.send(commands).await? {
+            reads.push(if text(&self.check("TYPE", reply)?) == Some("string") { "GET" } else { "DUMP" });
+        }
+        Ok(reads)
+    }
+
+    /// Passes those of `keys` that still exist to `sink`, with their sizes.
+    async fn measure(&self, keys: &[&[u8]], sink: &mut impl KeySink) -> Result<(), ValueError> {
+        let commands = keys.iter().map(|key| with_key(&["MEMORY", "USAGE"], key)).collect();
+        for (key, reply) in keys.iter().zip(self.send(commands).await?) {
+            if let Some(size) = number(&self.check("MEMORY USAGE", reply)?) {
+                sink.push(key, size).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl CacheServer for Redis {
+    async fn connect(settings: &Settings, address: &Address, database: u32) -> Result<Self, ValueError> {
+        let (term, term_ended) = watch::channel(false);
+        let (credentials, _) = settings.access(&address.host, address.port);
+        let dial = Connection::dial(settings, credentials, (&address.host, address.port), term_ended);
+        let server = Self { connection: Box::pin(dial).await?, _term: term };
+        if database != 0 {
+            server.call("SELECT", redis::cmd("SELECT").arg(database)).await?;
+        }
+        Ok(server)
+    }
+
+    async fn list_databases(&mut self) -> Result<Vec<u32>, ValueError> {
+        let mut databases = Vec::new();
+        for line in self.read_info("keyspace").await?.lines() {
+            if let Some((number, _)) = line.strip_prefix("db").and_then(|rest| rest.split_once(':')) {
+                databases.push(number.parse().map_err(|_| self.invalid_reply("INFO"))?);
+            }
+        }
+        Ok(databases)
+    }
+
+    async fn scan(&mut self, sink: &mut impl KeySink) -> Result<(), ValueError> {
+        let mut cursor = b"0".to_vec();
+        loop {
+            if sink.is_stopped() {
+                return Err(ValueError::Stopped);
+            }
+            let page = self.call("SCAN", redis::cmd("SCAN").arg(&cursor).arg("COUNT").arg(SCAN_COUNT)).await?;
+            let Some([next, keys]) = list(&page) else { return Err(self.invalid_reply("SCAN")) };
+            let (Some(next), Some(keys)) = (bytes(next), list(keys)) else { return Err(self.invalid_reply("SCAN")) };
+            let wanted: Vec<&[u8]> = keys.iter().filter_map(bytes).filter(|key| sink.wants(key)).collect();
+            self.measure(&wanted, sink).await?;
+            if next == b"0" {
+                return Ok(());
+            }
+            cursor = next.to_vec();
+        }
+    }
+
+    async fn count_evictions(&mut self) -> Result<u64, ValueError> {
+        self.read_figure("stats", "evicted_keys").await
+    }
+
+    async fn read_uptime(&mut self) -> Result<Duration, ValueError> {
+        self.read_figure("server", "uptime_in_seconds").await.map(Duration::from_secs)
+    }
+
+    async fn lock(&mut self, locks: &[&[u8]]) -> Result<Vec<Option<Version>>, ValueError> {
+        let mut commands = Vec::new();
+        for lock in locks {
+            let mut command = with_key(&["SET"], lock);
+            command.arg(1).arg("NX").arg("EX").arg(LOCK_TTL.as_secs());
+            commands.push(command);
+        }
+        let mut versions = Vec::new();
+        for reply in self.send(commands).await? {
+            versions.push((self.check("SET", reply)? != Value::Nil).then_some(0));
+        }
+        Ok(versions)
+    }
+
+    async fn read(&mut self, keys: &[&[u8]]) -> Result<Vec<Option<Item>>, ValueError> {
+        let reads = self.choose_reads(keys).await?;
+        // One transaction per key lets the server's other clients run in between.
+        let mut commands = Vec::new();
+        for (key, read) in keys.iter().zip(&reads) {
+            commands.extend([
+                command(&["MULTI"]),
+                with_key(&[read], key),
+                with_key(&["PTTL"], key),
+                command(&["EXEC"]),
+            ]);
+        }
+        let mut replies = self.send(commands).await?.into_iter();
+        let mut items = Vec::new();
+        for read in reads {
+            let mut last = Value::Nil;
+            for (name, reply) in ["MULTI", read, "PTTL", "EXEC"].into_iter().zip(&mut replies) {
+                last = self.check(name, reply)?;
+            }
+            items.push(match list(&last) {
+                Some([Value::Nil, _]) => None,
+                Some([Value::BulkString(data), Value::Int(ttl_ms)]) => {
+                    // `PTTL` is -1 for a value that does not expire.
+                    let ttl = (*ttl_ms != -1).then(|| Duration::from_millis((*ttl_ms).max(1).unsigned_abs()));
+                    Some(Item { data: data.clone(), is_dump: read == "DUMP", flags: 0, ttl, version: 0 })
+                }
+                // A writer without the lock can have changed the key's type.
+                _ => {
+                    return Err(ValueError::Unavailable(format!("{} failed to run {read}", self.connection.address())));
+                }
+            });
+        }
+        Ok(items)
+    }
+
+    async fn add(&mut self, items: &[(&[u8], &Item)]) -> Result<Vec<Storage>, ValueError> {
+        let commands = items.iter().map(|(key, item)| build_add(key, item)).collect();
+        let mut results = Vec::new();
+        for reply in self.send(commands).await? {
+            results.push(match reply {
+                Ok(Value::Nil) => Storage::Superseded,
+                Ok(_) => Storage::Stored(0),
+                Err(error) if error.code() == "BUSYKEY" => Storage::Superseded,
+                Err(error) if error.condition() == Condition::OutOfMemory => Storage::Rejected("the server is full"),
+                Err(error) if error.text().contains("payload version") => {
+                    Storage::Rejected("only strings can move from a newer Redis to an older one")
+                }
+                Err(error) => return Err(self.describe_error("SET or RESTORE", &error)),
+            });
+        }
+        Ok(results)
+    }
+
+    async fn delete(&mut self, keys: &[(&[u8], Version)]) -> Result<Vec<bool>, ValueError> {
+        let commands = keys.iter().map(|(key, _)| with_key(&["UNLINK"], key)).collect();
+        let mut deleted = Vec::new();
+        for reply in self.send(commands).await? {
+            deleted.push(self.check("UNLINK", reply)? == Value::Int(1));
+        }
+        Ok(deleted)
+    }
+}
+
+/// Returns the command that stores `item` unless the key exists.
+fn build_add(key: &[u8], item: &Item) -> Cmd {
+    let ttl_ms = item.ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
+    if item.is_dump {
+        let mut restore = with_key(&["RESTORE"], key);
+        restore.arg(ttl_ms.unwrap_or(0)).arg(item.data.as_slice());
+        return restore;
+    }
+    let mut set = with_key(&["SET"], key);
+    set.arg(item.data.as_slice()).arg("NX");
+    if let Some(ttl_ms) = ttl_ms {
+        set.arg("PX").arg(ttl_ms);
+    }
+    set
+}
+
+fn with_key(words: &[&str], key: &[u8]) -> Cmd {
+    let mut command = command(words);
+    command.arg(key);
+    command
+}

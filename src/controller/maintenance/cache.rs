@@ -1,0 +1,103 @@
+//! Decides whether the nodes of a memcached fleet may be stopped, and whether they are back. Performs no I/O, because
+//! the leader's probes and fills keep the replicated state up to date.
+
+use std::collections::BTreeSet;
+
+use slotkeeper_core::domain::{FillState, HealthStatus, NodeId, Rejection, Shard, ShardId};
+
+use crate::controller::Cluster;
+
+/// Returns the switchovers after which `nodes` may be stopped.
+///
+/// # Errors
+/// Fails unless each of their shards keeps a healthy node outside maintenance that has all values.
+pub(super) fn evacuate(
+    cluster: &Cluster,
+    nodes: &BTreeSet<NodeId>,
+) -> Result<Vec<(ShardId, Option<NodeId>)>, Rejection> {
+    if !cluster.fills_replicas() {
+        let reason = "a maintenance in a cache needs memcached with the probe `auto` or `memcached`, and no plain keys";
+        return Err(Rejection::MaintenanceRefused { shard: None, reason: reason.to_owned() });
+    }
+    let mut switchovers = Vec::new();
+    for shard in cluster.shards.values().map(|shard| &shard.value) {
+        if cluster.table.count_of(&shard.id) == 0 || !shard.nodes().any(|id| nodes.contains(id)) {
+            continue;
+        }
+        if nodes.contains(&shard.primary) {
+            switchovers.push((shard.id.clone(), Some(choose_successor(cluster, shard, nodes)?)));
+        } else if cluster.health_status(&shard.primary) != HealthStatus::Healthy {
+            return Err(refuse(cluster, shard, "its primary is not healthy"));
+        }
+        // Without the present process on record, nothing would show later that the server has restarted.
+        let is_unread =
+            |id: &&NodeId| cluster.health_status(id) == HealthStatus::Healthy && cluster.run_id(id).is_none();
+        if let Some(unread) = shard.nodes().find(is_unread) {
+            return Err(wait_for(cluster, unread, "has not replied as a memcached server yet"));
+        }
+    }
+    Ok(switchovers)
+}
+
+fn choose_successor(cluster: &Cluster, shard: &Shard, nodes: &BTreeSet<NodeId>) -> Result<NodeId, Rejection> {
+    let mut staying = shard.clone();
+    staying.replicas.retain(|id| !nodes.contains(id));
+    if let Some(successor) = cluster.find_full_replica(&staying) {
+        return Ok(successor.clone());
+    }
+    if let Some(filling) = staying.replicas.iter().find(|id| cluster.find_fill(id).is_some()) {
+        return Err(wait_for(cluster, filling, "is being filled"));
+    }
+    let Some(replica) = staying.replicas.first() else { return Err(refuse(cluster, shard, "it has no other replica")) };
+    let problem = if cluster.is_reserved(replica) {
+        "is in maintenance"
+    } else if cluster.fill_state(replica) == Some(FillState::Partial) {
+        "could not be filled"
+    } else {
+        "is not healthy"
+    };
+    Err(refuse(cluster, shard, &format!("{} {problem}", cluster.nodes[replica].value)))
+}
+
+/// Checks that `nodes` are healthy, and that none has one of `run_ids`.
+pub(super) fn check_returned(cluster: &Cluster, nodes: &BTreeSet<NodeId>, run_ids: &[String]) -> Result<(), Rejection> {
+    for id in nodes {
+        if cluster.health_status(id) != HealthStatus::Healthy {
+            return Err(wait_for(cluster, id, "is not healthy"));
+        }
+        if cluster.run_id(id).is_some_and(|run_id| run_ids.iter().any(|old| old == run_id)) {
+            return Err(wait_for(cluster, id, "has not restarted"));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that `nodes` have the values of their shards again.
+pub(super) fn check_filled(cluster: &Cluster, nodes: &BTreeSet<NodeId>) -> Result<(), Rejection> {
+    for id in nodes {
+        match cluster.fill_state(id) {
+            Some(FillState::Complete) => {}
+            Some(FillState::Filling) => return Err(wait_for(cluster, id, "is being filled")),
+            Some(FillState::Partial) => {
+                let reason = format!(
+                    "{} could not be filled, for a reason in the leader's log; restart it, or force the end",
+                    cluster.nodes[id].value
+                );
+                return Err(Rejection::MaintenanceRefused { shard: None, reason });
+            }
+            None if cluster.is_lost(id) => {}
+            None => return Err(wait_for(cluster, id, "is not healthy")),
+        }
+    }
+    Ok(())
+}
+
+fn wait_for(cluster: &Cluster, node: &NodeId, state: &str) -> Rejection {
+    Rejection::MaintenancePending { plan: None, reason: format!("{} {state}", cluster.nodes[node].value) }
+}
+
+fn refuse(cluster: &Cluster, shard: &Shard, why: &str) -> Rejection {
+    let primary = &cluster.nodes[&shard.primary].value;
+    let reason = format!("the shard of {primary} would have no full copy outside maintenance: {why}");
+    Rejection::MaintenanceRefused { shard: Some(shard.id.to_string()), reason }
+}

@@ -1,0 +1,161 @@
+//! Runs one move or fill: waits for the clients, and retries while a server does not reply.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use slotkeeper_core::domain::{Address, Instant as WallTime, Node, SlotSet};
+use slotkeeper_driver::cache::{self, CacheAccess, Remainder, ValueError, ValueJob};
+use slotkeeper_driver::health::{ProbeError, Prober, contains_server};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout};
+
+use crate::controller::{Cluster, Controller};
+
+/// A client learns a new topology within this time, even if its controller is cut off from the leader. Until then, it
+/// can change a value without regard for the job's copy. See "Staleness" in `docs/reference/cache-protocol.md`.
+pub(super) const LEARNING_TIME: Duration = Duration::from_secs(12);
+/// A job gives up if no value has moved in this time since its first failure.
+const OUTAGE_MAX: Duration = Duration::from_secs(20);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// One job with all that it needs.
+pub(super) struct JobRunner {
+    pub controller: Controller,
+    pub prober: Arc<Prober>,
+    /// The cluster when the job was started.
+    pub cluster: Arc<Cluster>,
+    pub job: ValueJob,
+    /// Limits the concurrent jobs, and thereby the leader's memory and the load on the targets.
+    pub turns: Arc<Semaphore>,
+    /// When the failures began, and how many values had moved by then.
+    pub outage: Option<(Instant, u64)>,
+}
+
+/// How a move has fallen short.
+pub(super) struct MoveResult {
+    /// The slots that it could not complete.
+    pub remainders: Vec<Remainder>,
+    /// The servers that have lost their values in a restart.
+    pub restarted: Vec<Address>,
+}
+
+impl JobRunner {
+    /// Moves the values of `slots` from `source` after `delay`. The rollout has begun at `rollout_started`.
+    pub async fn move_values(
+        mut self,
+        source: Node,
+        slots: SlotSet,
+        delay: Duration,
+        rollout_started: WallTime,
+    ) -> MoveResult {
+        let remainders = self.move_with_retries(&source, slots.clone(), delay).await;
+        let mut restarted = Vec::new();
+        if !self.job.stop.is_requested() {
+            restarted = self.find_restarts(&source, &slots, rollout_started).await;
+        }
+        MoveResult { remainders, restarted }
+    }
+
+    /// Returns the source and the targets that have restarted during the rollout. A scan cannot tell a server that has
+    /// lost its values from one whose values have all moved.
+    async fn find_restarts(&self, source: &Node, slots: &SlotSet, rollout_started: WallTime) -> Vec<Address> {
+        // A server that does not reply has left a remainder, or shows up in the probes.
+        let Ok(access) = self.find_access(source).await else { return Vec::new() };
+        let routes = Arc::clone(&self.job.routes.borrow());
+        let mut servers: BTreeSet<Address> = BTreeSet::from([Address::from(source)]);
+        for owner in slots.iter().filter_map(|slot| routes.node(slot)) {
+            servers.insert(Address::from(owner.as_ref()));
+        }
+        let mut restarted = Vec::new();
+        for server in servers {
+            let period = Duration::from_millis(self.controller.now().since_ms(rollout_started));
+            if cache::has_restarted(&access, &server, period).await == Ok(true) {
+                restarted.push(server);
+            }
+        }
+        restarted
+    }
+
+    async fn move_with_retries(&mut self, source: &Node, mut slots: SlotSet, mut delay: Duration) -> Vec<Remainder> {
+        let mut given_up = Vec::new();
+        while !slots.is_empty() {
+            let remainders = self.try_move(source, &slots, delay).await;
+            let may_retry = self.may_retry();
+            slots = SlotSet::new();
+            for remainder in remainders {
+                if may_retry && matches!(remainder.error, ValueError::Unavailable(_)) {
+                    slots = slots.iter().chain(remainder.slots.iter()).collect();
+                } else {
+                    given_up.push(remainder);
+                }
+            }
+            delay = RETRY_INTERVAL;
+        }
+        given_up
+    }
+
+    async fn try_move(&self, source: &Node, slots: &SlotSet, delay: Duration) -> Vec<Remainder> {
+        let attempt = async {
+            self.sleep(delay).await?;
+            let _turn = self.turns.acquire().await;
+            let access = self.find_access(source).await?;
+            Ok(cache::move_values(&self.job, &access, &Address::from(source), slots).await)
+        };
+        attempt.await.unwrap_or_else(|error| vec![Remainder { slots: slots.clone(), error }])
+    }
+
+    /// Fills `replica`. Returns a description of the few values that it had to leave out.
+    pub async fn fill(mut self, primary: Node, replica: Node) -> Result<Option<String>, ValueError> {
+        loop {
+            match self.try_fill(&primary, &replica).await {
+                Err(ValueError::Unavailable(_)) if self.may_retry() => {}
+                result => return result,
+            }
+        }
+    }
+
+    async fn try_fill(&self, primary: &Node, replica: &Node) -> Result<Option<String>, ValueError> {
+        // The provisional values of an earlier attempt also expire in this time.
+        self.sleep(LEARNING_TIME).await?;
+        let _turn = self.turns.acquire().await;
+        let access = self.find_access(primary).await?;
+        cache::fill_replica(&self.job, &access, &Address::from(primary), &Address::from(replica)).await
+    }
+
+    async fn sleep(&self, duration: Duration) -> Result<(), ValueError> {
+        match timeout(duration, self.job.stop.wait()).await {
+            Ok(()) => Err(ValueError::Stopped),
+            Err(_) => Ok(()),
+        }
+    }
+
+    /// Notes a failed attempt, and returns whether another one is worthwhile.
+    fn may_retry(&mut self) -> bool {
+        let moved = self.job.counters.keys.load(Ordering::Relaxed);
+        self.outage.take_if(|(_, moved_before)| *moved_before < moved);
+        let (since, _) = self.outage.get_or_insert_with(|| (Instant::now(), moved));
+        since.elapsed() < OUTAGE_MAX
+    }
+
+    /// Returns how to reach the servers, if the job may read the values on `source`.
+    async fn find_access(&self, source: &Node) -> Result<CacheAccess, ValueError> {
+        let policy = &self.cluster.policy.health;
+        let describe = |error: ProbeError| match error {
+            ProbeError::Failed(reason) => ValueError::Unavailable(format!("{source} fails its probe: {reason}")),
+            ProbeError::Inconclusive(reason) => ValueError::Refused(format!("{source} cannot be used: {reason}")),
+        };
+        // Two clusters can have the same ownership numbers, so a scan could take the values of the other one.
+        let mut clusters = self.controller.clusters();
+        clusters.retain(|other| other.id != self.cluster.id && other.driver.capabilities().caches_values);
+        let others: Vec<&Node> =
+            clusters.iter().flat_map(|other| other.nodes.values()).map(|node| &node.value).collect();
+        if !others.is_empty()
+            && contains_server(policy, &others, source.host.as_str(), source.port).await.map_err(describe)?
+        {
+            return Err(ValueError::Refused(format!("{source} also belongs to another cluster")));
+        }
+        self.prober.find_access(policy, source).await.map_err(describe)
+    }
+}

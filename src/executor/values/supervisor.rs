@@ -1,0 +1,321 @@
+//! Starts a job for each piece of work in one cache, stops it when the work is paused or gone, and commits its result.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use slotkeeper_client::Routes;
+use slotkeeper_core::domain::{Cause, CauseCode, ClusterId, ClusterName, Migrated, PlanId, RolloutState, SlotSet};
+use slotkeeper_driver::cache::{Remainder, ValueError, ValueJob};
+use slotkeeper_driver::health::Prober;
+use slotkeeper_driver::redis::ByteRateLimiter;
+use slotkeeper_driver::{MigrationCounters, StopMode, StopSignal};
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+use tracing::{info, warn};
+
+use super::job::{JobRunner, LEARNING_TIME, MoveResult};
+use super::work::{Subject, Work, describe_stranding, list_work};
+use crate::controller::{Caller, Cluster, ControlError, Controller, Op};
+
+const ROUND_INTERVAL: Duration = Duration::from_millis(100);
+/// The minimum time between two commits of the number of moved values.
+const COUNT_INTERVAL: Duration = Duration::from_secs(2);
+const CONCURRENT_JOBS_MAX: usize = 4;
+/// An abort cannot be paused, so it must end by itself even under a low byte limit.
+const ABORT_TIME_MAX: Duration = Duration::from_secs(300);
+
+/// Runs on the leader for as long as one cache has work.
+pub(super) struct Supervisor {
+    controller: Controller,
+    prober: Arc<Prober>,
+    directory: PathBuf,
+    id: ClusterId,
+    name: ClusterName,
+    term: u64,
+    routes: watch::Sender<Arc<Routes>>,
+    limiter: Arc<ByteRateLimiter>,
+    turns: Arc<Semaphore>,
+    /// Since when each piece of work has been waiting for more slots.
+    waiting: BTreeMap<Subject, Instant>,
+    jobs: BTreeMap<Subject, JobHandle>,
+    tasks: JoinSet<(Subject, JobResult)>,
+    counted_at: Instant,
+}
+
+/// A job that runs, or whose result is not committed yet.
+struct JobHandle {
+    plan: Option<PlanId>,
+    slots: SlotSet,
+    stop: StopSignal,
+    counters: Arc<MigrationCounters>,
+    /// The part of `counters` that the rollout has on record.
+    committed: Migrated,
+    aborting_since: Option<Instant>,
+    result: Option<JobResult>,
+}
+
+enum JobResult {
+    Move(MoveResult),
+    Fill(Result<Option<String>, ValueError>),
+}
+
+impl JobHandle {
+    fn is_abort_overdue(&self) -> bool {
+        self.aborting_since.is_some_and(|since| since.elapsed() >= ABORT_TIME_MAX)
+    }
+}
+
+impl Supervisor {
+    pub fn new(controller: Controller, prober: Arc<Prober>, directory: &Path, cluster: &Cluster, term: u64) -> Self {
+        Self {
+            controller,
+            prober,
+            directory: directory.to_owned(),
+            id: cluster.id.clone(),
+            name: cluster.name.clone(),
+            term,
+            routes: watch::Sender::new(Arc::new(Routes::new(cluster.topology()))),
+            limiter: Arc::default(),
+            turns: Arc::new(Semaphore::new(CONCURRENT_JOBS_MAX)),
+            waiting: BTreeMap::new(),
+            jobs: BTreeMap::new(),
+            tasks: JoinSet::new(),
+            counted_at: Instant::now(),
+        }
+    }
+
+    /// Runs until the cluster has no work left, or the future is dropped.
+    pub async fn run(mut self) {
+        // A new leader may not have applied all that its predecessor has committed.
+        if self.controller.linearize().await.is_err() {
+            return;
+        }
+        while let Some(cluster) = self.controller.cluster(&self.name).ok().filter(|cluster| cluster.id == self.id) {
+            let work = list_work(&cluster);
+            if work.is_empty() && self.jobs.is_empty() {
+                return;
+            }
+            if self.routes.borrow().version() != cluster.version() {
+                self.routes.send_replace(Arc::new(Routes::new(cluster.topology())));
+            }
+            self.stop_jobs(&work);
+            self.start_jobs(&cluster, &work);
+            if let Err(error) = self.commit_results().await {
+                warn!(cluster = %self.name, %error, "could not record the progress of the cache's values; retrying");
+            }
+            sleep(ROUND_INTERVAL).await;
+        }
+    }
+
+    fn stop_jobs(&mut self, work: &BTreeMap<Subject, Work>) {
+        let now = self.controller.now();
+        for (subject, job) in &mut self.jobs {
+            let work = work.get(subject);
+            if work.and_then(Work::rollout).is_some_and(|rollout| rollout.state == RolloutState::Aborting) {
+                job.aborting_since.get_or_insert_with(Instant::now);
+            }
+            if work.is_none_or(|work| work.is_paused(now)) || job.is_abort_overdue() {
+                job.stop.request(StopMode::CancelTransfer);
+            }
+        }
+    }
+
+    fn start_jobs(&mut self, cluster: &Arc<Cluster>, work: &BTreeMap<Subject, Work>) {
+        self.waiting.retain(|subject, _| work.contains_key(subject));
+        for (subject, work) in work {
+            if self.jobs.contains_key(subject) || work.is_paused(self.controller.now()) {
+                continue;
+            }
+            let limits = work.record.as_ref().map_or(&cluster.policy.limits, |record| &record.plan.limits);
+            let overlap = Duration::from_millis(limits.overlap_ms);
+            // The other moves may be waiting for these, because of a concurrency limit or a time window.
+            let waited = self.waiting.entry(subject.clone()).or_insert_with(Instant::now).elapsed();
+            if work.will_grow && waited < overlap {
+                continue;
+            }
+            self.waiting.remove(subject);
+            self.start_job(cluster, subject.clone(), work, limits.bytes_per_second, overlap.min(LEARNING_TIME));
+        }
+    }
+
+    fn start_job(
+        &mut self,
+        cluster: &Arc<Cluster>,
+        subject: Subject,
+        work: &Work,
+        bytes_per_second: Option<u64>,
+        delay: Duration,
+    ) {
+        let mut handle = JobHandle {
+            plan: work.record.as_ref().map(|record| record.plan.id.clone()),
+            slots: work.slots.clone(),
+            stop: StopSignal::default(),
+            counters: Arc::default(),
+            committed: Migrated::default(),
+            aborting_since: None,
+            result: None,
+        };
+        let job = ValueJob {
+            routes: self.routes.subscribe(),
+            lease: self.controller.rollouts().lease(self.term),
+            stop: handle.stop.clone(),
+            limiter: Arc::clone(&self.limiter),
+            bytes_per_second,
+            counters: Arc::clone(&handle.counters),
+            directory: self.directory.clone(),
+        };
+        let runner = JobRunner {
+            controller: self.controller.clone(),
+            prober: Arc::clone(&self.prober),
+            cluster: Arc::clone(cluster),
+            job,
+            turns: Arc::clone(&self.turns),
+            outage: None,
+        };
+        let (key, slots) = (subject.clone(), work.slots.clone());
+        match &subject {
+            Subject::Move { source, .. } => {
+                let source = cluster.nodes[&cluster.shards[source].value.primary].value.clone();
+                info!(cluster = %self.name, %source, slots = slots.len(), "moving values");
+                let started = work.rollout().expect("a move belongs to a rollout").started_at;
+                self.tasks.spawn(async move {
+                    (key, JobResult::Move(runner.move_values(source, slots, delay, started).await))
+                });
+            }
+            Subject::Stranded { .. } => {
+                let error = ValueError::Refused(describe_stranding(work));
+                let result = MoveResult { remainders: vec![Remainder { slots, error }], restarted: Vec::new() };
+                handle.result = Some(JobResult::Move(result));
+            }
+            Subject::Fill { replica, primary, .. } => {
+                let [primary, replica] = [primary, replica].map(|id| cluster.nodes[id].value.clone());
+                info!(cluster = %self.name, %primary, %replica, "filling replica");
+                self.tasks.spawn(async move { (key, JobResult::Fill(runner.fill(primary, replica).await)) });
+            }
+        }
+        self.jobs.insert(subject, handle);
+    }
+
+    /// Commits the counts if they are due, and the result of each job that has ended.
+    async fn commit_results(&mut self) -> Result<(), ControlError> {
+        while let Some(ended) = self.tasks.try_join_next() {
+            let (subject, result) = ended.expect("a job does not panic");
+            self.jobs.get_mut(&subject).expect("a job keeps its handle until it has ended").result = Some(result);
+        }
+        let is_count_due = self.counted_at.elapsed() >= COUNT_INTERVAL;
+        if is_count_due {
+            self.counted_at = Instant::now();
+        }
+        let subjects: Vec<Subject> = self.jobs.keys().cloned().collect();
+        for subject in subjects {
+            let has_ended = self.jobs[&subject].result.is_some();
+            // The count comes first, because the result can end the rollout.
+            if is_count_due || has_ended {
+                self.commit_count(&subject).await?;
+            }
+            if has_ended {
+                for op in self.describe_result(&subject) {
+                    self.submit(op).await?;
+                }
+                self.jobs.remove(&subject);
+            }
+        }
+        Ok(())
+    }
+
+    async fn commit_count(&mut self, subject: &Subject) -> Result<(), ControlError> {
+        let job = &self.jobs[subject];
+        let keys = job.counters.keys.load(Ordering::Relaxed);
+        let bytes = job.counters.bytes.load(Ordering::Relaxed);
+        let added = Migrated { keys: keys - job.committed.keys, bytes: bytes - job.committed.bytes };
+        let cluster = self.controller.cluster(&self.name)?;
+        let rollout = job.plan.as_ref().and_then(|plan| cluster.plans.get(plan)?.rollout.as_ref());
+        if let Some(rollout) = rollout.filter(|_| added.keys > 0) {
+            let total =
+                Migrated { keys: rollout.migrated.keys + added.keys, bytes: rollout.migrated.bytes + added.bytes };
+            self.submit(Op::SetMigrated { cluster: self.name.clone(), plan: rollout.plan.clone(), total }).await?;
+        }
+        let metrics = self.controller.counters().migration(&self.name);
+        metrics.keys.fetch_add(added.keys, Ordering::Relaxed);
+        metrics.bytes.fetch_add(added.bytes, Ordering::Relaxed);
+        self.jobs.get_mut(subject).expect("the job exists").committed = Migrated { keys, bytes };
+        Ok(())
+    }
+
+    /// Returns the commands that record the result of a job: its warnings, and then its end.
+    fn describe_result(&self, subject: &Subject) -> Vec<Op> {
+        let job = &self.jobs[subject];
+        let cluster = self.name.clone();
+        let mut warnings = Vec::new();
+        let end = match (&job.result, subject) {
+            (Some(JobResult::Move(result)), Subject::Move { plan, .. } | Subject::Stranded { plan }) => {
+                let (moved, left) = self.sort_slots(subject, &result.remainders, &mut warnings);
+                for server in &result.restarted {
+                    warnings.push(format!("{server} restarted during the rollout, and lost the values that it had"));
+                }
+                Some(Op::EndValueMove { cluster, plan: plan.clone(), moved, left })
+            }
+            (Some(JobResult::Fill(Err(ValueError::Stopped))), _) => None,
+            (Some(JobResult::Fill(result)), Subject::Fill { replica, number, .. }) => {
+                match result {
+                    Ok(None) => info!(cluster = %self.name, %replica, "filled replica"),
+                    Ok(Some(reason)) => warnings.push(format!("replica {replica} lacks a few values: {reason}")),
+                    Err(error) => warnings.push(format!("replica {replica} could not be filled: {error}")),
+                }
+                Some(Op::EndFill { cluster, node: replica.clone(), number: *number, is_complete: result.is_ok() })
+            }
+            _ => unreachable!("a job that has ended has a result of its own kind"),
+        };
+        let mut ops = Vec::new();
+        for message in warnings {
+            warn!(cluster = %self.name, warning = message, "some values of the cache were left behind");
+            if let Some(plan) = &job.plan {
+                let warning = Cause::new(CauseCode::ValuesLeft, message);
+                ops.push(Op::Warn { cluster: self.name.clone(), plan: plan.clone(), warning });
+            }
+        }
+        ops.extend(end);
+        ops
+    }
+
+    /// Returns the slots of a move whose values have moved, and those whose values are left to the clients. The slots
+    /// of a job that was stopped are in neither set, so that a later job takes them.
+    fn sort_slots(
+        &self,
+        subject: &Subject,
+        remainders: &[Remainder],
+        warnings: &mut Vec<String>,
+    ) -> (SlotSet, SlotSet) {
+        let job = &self.jobs[subject];
+        let routes = Arc::clone(&self.routes.borrow());
+        // The job no longer sees the keys of a slot whose overlap has ended. Such a slot is reported as stranded.
+        let mut moved: SlotSet = job.slots.iter().filter(|slot| routes.previous_node(*slot).is_some()).collect();
+        let mut left = SlotSet::new();
+        for Remainder { slots, error } in remainders {
+            for slot in slots.iter() {
+                moved.remove(slot);
+            }
+            let reason = match error {
+                ValueError::Stopped if job.is_abort_overdue() => "the abort could not wait for them".to_owned(),
+                ValueError::Stopped => continue,
+                error => error.to_string(),
+            };
+            left = left.iter().chain(slots.iter()).collect();
+            warnings.push(format!("not all values were moved: {reason}"));
+        }
+        (moved, left)
+    }
+
+    /// Commits `op` in this term. A rejection means that the rollout has ended, which leaves nothing to record.
+    async fn submit(&self, op: Op) -> Result<(), ControlError> {
+        let op = Op::InTerm { term: self.term, what: Box::new(op) };
+        match self.controller.submit_in(self.term, &Caller::system("executor"), op).await {
+            Ok(_) | Err(ControlError::Rejected(_)) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Finds the work on the values of a cache in its replicated state, and what must wait for it. Performs no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use slotkeeper_core::domain::{
+    ActionKind, ActionState, Cause, CauseCode, FillState, Instant, NodeId, PlanId, Rollout, RolloutState, ShardId,
+    SlotSet, opens_at,
+};
+
+use crate::controller::{Cluster, PlanRecord};
+use crate::executor::scheduler::{LocalProgress, route_of};
+
+/// Names the work of one job.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Subject {
+    /// The values that a rollout has left on the primary of `source`.
+    Move { plan: PlanId, source: ShardId },
+    /// Values that nobody may move any more, because a failure has ended their overlap.
+    Stranded { plan: PlanId },
+    /// The values that `replica` lacks under its ownership `number`.
+    Fill { replica: NodeId, number: u64, primary: NodeId },
+}
+
+/// Work that the state asks for.
+#[derive(Clone, Debug)]
+pub(super) struct Work {
+    /// The slots of a move.
+    pub slots: SlotSet,
+    /// The plan whose limits and pauses apply. The fill of a replica that has restarted has none.
+    pub record: Option<Arc<PlanRecord>>,
+    /// Whether more slots are about to leave the same server. One scan should cover them too.
+    pub will_grow: bool,
+}
+
+impl Work {
+    pub fn rollout(&self) -> Option<&Rollout> {
+        self.record.as_ref()?.rollout.as_ref()
+    }
+
+    /// Whether an operator or a time window holds the work back. Replicas are urgent, and so ignore the windows.
+    pub fn is_paused(&self, now: Instant) -> bool {
+        let (Some(record), Some(rollout)) = (&self.record, self.rollout()) else { return false };
+        match rollout.state {
+            _ if rollout.restored => true,
+            RolloutState::Pausing | RolloutState::Paused => true,
+            _ if rollout.is_ending() || self.slots.is_empty() => false,
+            _ => opens_at(record.windows(), now).is_some(),
+        }
+    }
+}
+
+pub(super) fn list_work(cluster: &Cluster) -> BTreeMap<Subject, Work> {
+    let mut work = BTreeMap::new();
+    for record in cluster.list_rollouts() {
+        add_moves(cluster, record, &mut work);
+    }
+    if !cluster.fills_replicas() {
+        return work;
+    }
+    for shard in cluster.shards.values().map(|shard| &shard.value) {
+        for replica in &shard.replicas {
+            let Some(number) = cluster.find_fill(replica) else { continue };
+            let record = cluster.list_rollouts().find(|record| record.involves_node(replica)).cloned();
+            let subject = Subject::Fill { replica: replica.clone(), number, primary: shard.primary.clone() };
+            work.insert(subject, Work { slots: SlotSet::new(), record, will_grow: false });
+        }
+    }
+    work
+}
+
+fn add_moves(cluster: &Cluster, record: &Arc<PlanRecord>, work: &mut BTreeMap<Subject, Work>) {
+    let Some(rollout) = record.rollout.as_ref().filter(|rollout| !rollout.unmoved_values.is_empty()) else { return };
+    let plan = &record.plan.id;
+    let mut stranded = rollout.unmoved_values.clone();
+    let mut sources: BTreeMap<ShardId, SlotSet> = BTreeMap::new();
+    for moving in cluster.published_moves() {
+        for slot in moving.range.slots() {
+            if stranded.remove(slot) {
+                sources.entry(moving.from.clone()).or_default().insert(slot);
+            }
+        }
+    }
+    for (source, slots) in sources {
+        let will_grow = !cluster.is_interrupted(plan) && has_queued_move(record, rollout, &source);
+        work.insert(
+            Subject::Move { plan: plan.clone(), source },
+            Work { slots, record: Some(Arc::clone(record)), will_grow },
+        );
+    }
+    if !stranded.is_empty() {
+        let record = Some(Arc::clone(record));
+        work.insert(Subject::Stranded { plan: plan.clone() }, Work { slots: stranded, record, will_grow: false });
+    }
+}
+
+/// Explains why the overlap of stranded slots has ended, with their previous owners as the plan knew them.
+pub(super) fn describe_stranding(work: &Work) -> String {
+    let mut sources = BTreeSet::new();
+    if let (Some(record), Some(rollout)) = (&work.record, work.rollout()) {
+        for action in &record.plan.body.actions {
+            let is_reverted =
+                matches!(rollout.state_of(action.id), Some(ActionState::Reverting | ActionState::Reverted));
+            let Some((from, _)) = route_of(action, is_reverted) else { continue };
+            if action.kind.ranges().iter().any(|range| work.slots.overlaps(*range)) {
+                let primary = record.plan.nodes.get(&from).and_then(|members| members.first());
+                sources.extend(primary.map(|primary| primary.address.to_string()));
+            }
+        }
+    }
+    let sources = Vec::from_iter(sources).join(" and ");
+    format!("the overlap with {sources} ended early, because that server or the new owner failed")
+}
+
+fn has_queued_move(record: &PlanRecord, rollout: &Rollout, source: &ShardId) -> bool {
+    let is_reverting = match rollout.state {
+        RolloutState::Running => false,
+        RolloutState::RollingBack => true,
+        _ => return false,
+    };
+    let mut queued = record.plan.body.actions.iter().filter(|action| rollout.is_queued(action.id));
+    queued.any(|action| route_of(action, is_reverting).is_some_and(|(from, _)| from == *source))
+}
+
+/// Tells the scheduler which promotions of `record` must wait for values, and whether its end must.
+pub(in crate::executor) fn hold_for_values(cluster: &Cluster, record: &PlanRecord, local: &mut LocalProgress) {
+    local.held_promotions.clear();
+    local.filling.clear();
+    let Some(rollout) = &record.rollout else { return };
+    for action in &record.plan.body.actions {
+        let reason = match &action.kind {
+            ActionKind::Promote { shard, from, to } if rollout.is_queued(action.id) => {
+                let successor = if rollout.is_ending() { from } else { to };
+                if let Some(cause) =
+                    refuse_partial_successor(cluster, shard, successor).filter(|_| !rollout.is_ending())
+                {
+                    local.held_promotions.insert(action.id);
+                    local.block = Some(cause.for_action(action.id));
+                    continue;
+                }
+                let reason = describe_fill(cluster, successor).or_else(|| describe_unmoved_values(cluster, shard));
+                if reason.is_some() {
+                    local.held_promotions.insert(action.id);
+                }
+                reason
+            }
+            ActionKind::Join { node, .. } | ActionKind::SetReplicaOf { node, .. } if !rollout.is_ending() => {
+                let reason = describe_fill(cluster, node);
+                if reason.is_some() {
+                    local.filling.insert(node.clone());
+                }
+                reason
+            }
+            _ => None,
+        };
+        if let (None, Some(reason)) = (&local.waiting, reason) {
+            local.waiting = Some(Cause::new(CauseCode::ActionWaiting, reason).for_action(action.id));
+        }
+    }
+    let is_paused = matches!(rollout.state, RolloutState::Pausing | RolloutState::Paused);
+    if local.waiting.is_none() && !rollout.unmoved_values.is_empty() && !is_paused {
+        let message = "the slots have their new owners, and the controller has yet to move the remaining values";
+        local.waiting = Some(Cause::new(CauseCode::ActionWaiting, message));
+    }
+}
+
+/// Returns why a memcached replica must not replace a primary that has the values which it lacks.
+fn refuse_partial_successor(cluster: &Cluster, shard: &ShardId, successor: &NodeId) -> Option<Cause> {
+    let primary = &cluster.shards.get(shard)?.value.primary;
+    let is_partial = cluster.fill_state(successor) == Some(FillState::Partial) && cluster.run_id(successor).is_some();
+    if !is_partial || cluster.is_lost(primary) {
+        return None;
+    }
+    let [successor, primary] = [successor, primary].map(|id| &cluster.nodes[id].value);
+    let message = format!(
+        "{successor} could not be filled, so its promotion would lose values; restart it and resume the rollout, abort \
+         the rollout, or drain {primary} as lost to give up the values"
+    );
+    Some(Cause { needs_decision: true, ..Cause::new(CauseCode::ValuesLeft, message) })
+}
+
+fn describe_fill(cluster: &Cluster, replica: &NodeId) -> Option<String> {
+    cluster.find_fill(replica)?;
+    Some(format!("{} is being filled with the values of its shard", cluster.nodes[replica].value))
+}
+
+/// A promotion ends the overlaps in which the former primary is the previous owner.
+fn describe_unmoved_values(cluster: &Cluster, shard: &ShardId) -> Option<String> {
+    let primary = &cluster.nodes[&cluster.shards.get(shard)?.value.primary].value;
+    let moves = cluster.published_moves();
+    let is_source = moves.iter().any(|moving| moving.from == *shard && cluster.awaits_values(moving.range));
+    is_source.then(|| format!("{primary} still has values that a rollout must move first"))
+}
