@@ -743,7 +743,7 @@ class OtherSetups(Case):
                 self.assertIn(difference, view)
         browser.get(self.url(f"{plans}/{old}"))
         self.assertEqual(browser.text("h1"), "Add 10.0.1.5:6379")
-        self.assertIn("Keys are not migrated", browser.text("#keys"))
+        self.assertIn("does not move or copy all values", browser.text("#keys"))
         self.assertNotIn("203.0.113.66", browser.text("main") + cli("plan", "show", old, *flags).stdout)
         items = self.api(plans)["items"]
         self.assertEqual([item["title"] for item in items], ["Add 10.0.1.6:6379", "Add 10.0.1.5:6379"])

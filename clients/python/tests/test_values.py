@@ -73,7 +73,7 @@ def read_meta(node, stored):
 
 
 def test_memcached_value_keeps_its_bytes_flags_and_ttl(fleet):
-    (first, *others), cache, client = start_with_values(fleet, "memcached")
+    (first, *others), cache, client = start_with_values(fleet, "memcached", *FAST_MOVES)
     tag = next(key for key in VALUES if cache.route(key) == first)
     # The lock of the second key needs a hashed name, and the TTL of the third is a Unix time on the wire.
     ttls = {
@@ -98,7 +98,7 @@ def test_memcached_value_keeps_its_bytes_flags_and_ttl(fleet):
 
 
 def test_redis_value_keeps_its_type_ttl_and_database(fleet):
-    (first, *_), cache, _ = start_with_values(fleet, "redis")
+    (first, *_), cache, _ = start_with_values(fleet, "redis", *FAST_MOVES)
     client = fleet.enter_context(closing(RedisClient(cache, socket_timeout=TIMEOUT, db=3)))
     key = next(key for key in VALUES if cache.route(key) == first)
     client.hset(key, mapping={"a": 1, "b": 2})
@@ -178,7 +178,7 @@ def test_target_that_evicts_gets_no_further_values(fleet, kind):
 
 
 def test_hashed_long_key_is_reported(fleet):
-    (first, *_), cache, client = start_with_values(fleet, "memcached")
+    (first, *_), cache, client = start_with_values(fleet, "memcached", *FAST_MOVES)
     tag = next(key for key in VALUES if cache.route(key) == first)
     client.set(f"{{{tag}}}".ljust(240, "k"), b"value")
     plan = fleet.finish("plan", "create", "--drain", first)
@@ -188,7 +188,7 @@ def test_hashed_long_key_is_reported(fleet):
 
 
 def test_server_of_another_cluster_is_not_scanned(fleet):
-    (first, *_), _, _ = start_with_values(fleet, "memcached")
+    (first, *_), _, _ = start_with_values(fleet, "memcached", *FAST_MOVES)
     fleet.cli("cluster", "create", "other", "--driver=cache", "--approvals=0")
     fleet.cli("apply", "--cluster=other", "--add", f"localhost:{first.port}")
     fleet.cli_options = ["--cluster=default"]
@@ -212,7 +212,7 @@ def test_restart_during_the_move_is_reported(fleet, kind, side):
 
 
 def test_strings_move_to_an_older_redis(fleet):
-    _, cache, client = start_with_values(fleet, "redis")
+    _, cache, client = start_with_values(fleet, "redis", *FAST_MOVES)
     newer = Node("127.0.0.1", free_port())
     fleet.spawn(
         "newer", ROOT / "target/tools/redis/bin/redis-server", "--port", newer.port, "--bind", newer.host, "--save", ""

@@ -214,6 +214,7 @@ async fn empty_replica_of_a_draining_shard_is_healed_and_leaves_with_it() {
     let (plan, rollout) = heal_during_drain(&mut fixture, &mut receiver).await;
 
     fixture.member.post(&format!("{rollout}/resume"), json!({})).await.expect(200);
+    fixture.wait_for_success(&rollout).await;
     // The approval of the drain does not cover the removal of a node that did not exist then.
     let (_, review) = accept_until(&mut receiver, "plan.awaiting_review").await.pop().unwrap();
     fixture.execute(&read_plan(&fixture, &review["data"]).await).await;
