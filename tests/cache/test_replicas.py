@@ -187,7 +187,7 @@ def test_roll_keeps_every_value(fleet):
     requests, restarted, expected = fleet.directory / "restarts", [], dict(VALUES)
     requests.touch()
     roll = fleet.spawn("roll", *fleet.command("maintenance", "roll", "--exec", f"echo {{port}} >> {requests}"))
-    with changing_values(cache, expected):
+    with changing_values(cache, expected) as errors:
         while len(restarted) < 6:
             [port] = eventually(lambda: requests.read_text().split()[len(restarted) :], "the next restart")
             [node] = [node for node in primaries + replicas if node.port == int(port)]
@@ -198,6 +198,7 @@ def test_roll_keeps_every_value(fleet):
             restarted.append(node)
         assert roll.child.wait(TIMEOUT) == 0, roll.log.read_text()
         fleet.catch_up(cache)
+    assert errors == []
     assert set(restarted) == set(primaries + replicas)
     assert read_afresh(cache) == expected
     for primary in primaries:

@@ -419,7 +419,7 @@ def test_hung_server_costs_one_timeout(own_cluster, monkeypatch, options):
     assert [connection.server for connection in used].count(own_cluster.nodes[1]) == 1
 
 
-def test_restarted_server_fails_one_request_whatever_the_pool_size(own_cluster):
+def test_restarted_server_fails_no_request_on_a_pooled_connection(own_cluster):
     own_cluster.publish([0])
     client = own_cluster.client()
     pool = client._server(own_cluster.nodes[0])._pool.client_pool
@@ -429,9 +429,8 @@ def test_restarted_server_fails_one_request_whatever_the_pool_size(own_cluster):
     own_cluster.kill(0)
     own_cluster.fleet.servers[own_cluster.nodes[0]].start()
     eventually(own_cluster.old.version)
-    with pytest.raises((OSError, MemcacheServerError)):
-        client.get("k")
     assert client.set("k", 1)
+    assert client.incr("k", 1) == 2
 
 
 def test_breaker_delay_grows_only_after_a_failed_trial(monkeypatch):

@@ -1,12 +1,15 @@
 """One memcached server behind a circuit breaker. Values are bytes and flags, which no serializer touches."""
 
+import select
+import socket
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar
 
-from pymemcache.client.base import PooledClient
+from pymemcache.client.base import Client, PooledClient
 from pymemcache.exceptions import MemcacheError, MemcacheUnexpectedCloseError
+from pymemcache.pool import ObjectPool
 
 from ._breaker import Breaker
 from ._topology import Node
@@ -55,6 +58,31 @@ class _ItemSerde:
 
     def deserialize(self, key: bytes, data: bytes, flags: int) -> Item:
         return Item(data, flags)
+
+
+class _CheckedPool(ObjectPool):  # type: ignore[misc]
+    """A pool that replaces a connection which the server has closed, for example in a restart.
+
+    The check comes before the request. Afterwards it would be too late, because the server may have executed the
+    request, and a command such as `incr` must not run twice.
+    """
+
+    def get(self) -> Client:
+        client = super().get()
+        # A server sends nothing on an idle connection, except for the end of the stream.
+        if client.sock is not None and _is_readable(client.sock):
+            client.close()  # The next command connects again.
+        return client
+
+
+def _is_readable(connection: socket.socket) -> bool:
+    # `select` fails for a descriptor above 1023, but Windows and eventlet have no `poll`.
+    if not hasattr(select, "poll"):
+        readable, _, _ = select.select([connection], [], [], 0)
+        return bool(readable)
+    poller = select.poll()
+    poller.register(connection, select.POLLIN)
+    return bool(poller.poll(0))
 
 
 class Server:
@@ -108,5 +136,8 @@ class Server:
         self._pool.close()
 
     def _reset_pool(self) -> None:
-        self._pool = PooledClient(tuple(self.node), serde=_ItemSerde(), default_noreply=False, **self._options)
+        pool = PooledClient(tuple(self.node), serde=_ItemSerde(), default_noreply=False, **self._options)
+        # `PooledClient` has no parameter for the class of its pool.
+        pool.client_pool.__class__ = _CheckedPool
+        self._pool = pool
         self._is_new = True
