@@ -13,4 +13,5 @@ mod redis;
 mod rollout;
 mod simulation;
 mod state;
+mod stored_format;
 mod support;

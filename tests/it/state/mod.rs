@@ -4,4 +4,4 @@ mod limits;
 mod ownership;
 mod properties;
 pub mod script_parser;
-mod scripts;
+pub mod scripts;

@@ -210,8 +210,8 @@ fn progress(rollout: &Rollout) -> String {
     text
 }
 
-/// Runs a script and returns it with the actual output.
-fn run_script(script: &str) -> String {
+/// Runs a script. Returns it with the actual output, and the commands that it has submitted.
+fn run_script(script: &str) -> (String, Vec<Command>) {
     let mut runner = ScriptRunner::new();
     let mut actual = String::new();
     for line in script.lines() {
@@ -226,20 +226,34 @@ fn run_script(script: &str) -> String {
         }
     }
     runner.assert_replay_matches();
-    actual
+    (actual, runner.log)
 }
 
-#[test]
-fn scripts_produce_expected_output() {
+fn list_scripts() -> Vec<PathBuf> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
     let mut scripts: Vec<PathBuf> = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
     scripts.retain(|path| path.extension().is_some_and(|extension| extension == "txt"));
     scripts.sort();
     assert!(scripts.len() >= 8, "the scripts are missing");
+    scripts
+}
+
+/// Returns the file name and the commands of each script.
+pub fn list_script_logs() -> Vec<(String, Vec<Command>)> {
+    let mut logs = Vec::new();
+    for path in list_scripts() {
+        let (_, commands) = run_script(&std::fs::read_to_string(&path).unwrap());
+        logs.push((path.file_name().unwrap().to_string_lossy().into_owned(), commands));
+    }
+    logs
+}
+
+#[test]
+fn scripts_produce_expected_output() {
     let bless = std::env::var_os("SLOTKEEPER_BLESS").is_some();
-    for path in scripts {
+    for path in list_scripts() {
         let expected = std::fs::read_to_string(&path).unwrap();
-        let actual = run_script(&expected);
+        let (actual, _) = run_script(&expected);
         if bless {
             std::fs::write(&path, &actual).unwrap();
         }

@@ -1,0 +1,242 @@
+//! Fails if a stored format changes while its version does not. See `docs/decisions/0004-versions.md`.
+//!
+//! Two files in `tests/fixtures/format/` record the format:
+//!
+//! - `declarations.txt` has the database schema and the declaration of every stored type. It shows a new or renamed
+//!   field even if no test sets that field.
+//! - `log.jsonl.gz` has commands as the first build of this version wrote them, with the hashes of their results. It
+//!   shows a change to a hand-written encoding, or to the rules that apply a command.
+//!
+//! The first line of each file is its version. `make bless` rewrites a file only if that version has been raised.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{Read as _, Write as _};
+use std::path::{Path, PathBuf};
+
+use flate2::Compression;
+use flate2::read::GzDecoder;
+use flate2::write::GzEncoder;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use slotkeeper::state::{BASE_VERSION, COMMAND_VERSION, Command, State};
+
+use crate::state::scripts::list_script_logs;
+
+/// The directories whose types can be stored.
+const SOURCE_DIRS: &[&str] = &["src/state", "src/raft", "crates/core/src/domain"];
+
+/// The types that the store writes itself. The test follows their fields to find all other stored types.
+const ROOT_TYPES: &[&str] =
+    &["AuditRecord", "BootHistory", "Command", "Envelope", "Header", "Identity", "Marker", "State"];
+
+/// Types that may gain a variant without a new version, because older members keep an unknown one as a `NewerName`.
+const OPEN_TYPES: &[&str] = &["CauseCode"];
+
+/// One script of `tests/scripts/`, as a member would store it.
+#[derive(Serialize, Deserialize)]
+struct RecordedLog {
+    script: String,
+    entries: Vec<RecordedEntry>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct RecordedEntry {
+    command: Box<RawValue>,
+    /// The start of the state's hash after the command. The state includes the hash of the last audit record.
+    state_hash: String,
+}
+
+fn resolve(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(path)
+}
+
+/// Returns whether `make bless` is running and may replace `recorded`, which needs a first line other than `heading`.
+fn may_replace(recorded: &str, heading: &str) -> bool {
+    std::env::var_os("SLOTKEEPER_BLESS").is_some() && recorded.lines().next() != Some(heading)
+}
+
+/// Lists the files below `dir` in a fixed order.
+fn list_files(dir: &Path) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            files.extend(list_files(&path));
+        } else {
+            files.push(path);
+        }
+    }
+    files.sort();
+    files
+}
+
+fn split_words(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|letter: char| !letter.is_alphanumeric() && letter != '_').filter(|word| !word.is_empty())
+}
+
+/// Removes the comments, the visibility and the attributes of other crates from a declaration.
+fn strip_declaration(item: &str) -> String {
+    let mut stripped = String::new();
+    let mut is_in_other_attribute = false;
+    for line in item.lines() {
+        let code = line.trim_start();
+        if is_in_other_attribute || (code.starts_with("#[") && !code.starts_with("#[serde")) {
+            is_in_other_attribute = !code.ends_with(']');
+        } else if !code.is_empty() && !code.starts_with("//") {
+            stripped += &line.replace("pub(crate) ", "").replace("pub(super) ", "").replace("pub ", "");
+            stripped.push('\n');
+        }
+    }
+    stripped
+}
+
+/// Returns the name and the declaration of each type in `source` that derives a serde trait. This relies on rustfmt,
+/// which starts the first and the last line of an item in the first column.
+fn find_declarations(source: &str) -> Vec<(String, String)> {
+    let mut declarations = Vec::new();
+    let mut item = String::new();
+    for line in source.lines() {
+        item += line;
+        item.push('\n');
+        let ends_item = !line.starts_with([' ', '/']) && line.ends_with(['}', ';']);
+        if !ends_item {
+            continue;
+        }
+        let derives_serde = item.lines().any(|line| line.starts_with("#[derive(") && line.contains("erialize"));
+        if derives_serde {
+            let declaration = strip_declaration(&item);
+            let name = split_words(&declaration).skip_while(|word| !matches!(*word, "struct" | "enum")).nth(1);
+            declarations.push((name.unwrap().to_owned(), declaration.clone()));
+        }
+        item.clear();
+    }
+    declarations
+}
+
+/// Returns the database schema, followed by the stored types in alphabetical order.
+fn describe_format() -> String {
+    let mut declarations: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for dir in SOURCE_DIRS {
+        for path in list_files(&resolve(dir)) {
+            for (name, declaration) in find_declarations(&fs::read_to_string(path).unwrap()) {
+                declarations.entry(name).or_default().push(declaration);
+            }
+        }
+    }
+
+    let mut stored = BTreeSet::new();
+    let mut pending = ROOT_TYPES.to_vec();
+    while let Some(name) = pending.pop() {
+        if OPEN_TYPES.contains(&name) || !stored.insert(name) {
+            continue;
+        }
+        for declaration in &declarations[name] {
+            pending.extend(split_words(declaration).filter(|word| declarations.contains_key(*word)));
+        }
+    }
+
+    let mut text = String::new();
+    for path in list_files(&resolve("migrations")) {
+        for line in fs::read_to_string(path).unwrap().lines() {
+            let statement = line.split("--").next().unwrap().trim_end();
+            if !statement.is_empty() {
+                text += statement;
+                text.push('\n');
+            }
+        }
+    }
+    for name in stored {
+        text.push('\n');
+        text += &declarations[name].join("\n");
+    }
+    text
+}
+
+#[test]
+fn stored_types_change_only_with_the_command_version() {
+    let path = resolve("tests/fixtures/format/declarations.txt");
+    let heading = format!("COMMAND_VERSION {COMMAND_VERSION}");
+    let present = format!("{heading}\n\n{}", describe_format());
+    if may_replace(&fs::read_to_string(&path).unwrap_or_default(), &heading) {
+        fs::write(&path, &present).unwrap();
+    }
+
+    let recorded = fs::read_to_string(&path).unwrap();
+    for (index, (present_line, recorded_line)) in present.lines().zip(recorded.lines()).enumerate() {
+        assert_eq!(
+            present_line,
+            recorded_line,
+            "the stored types differ from line {} of {}. Raise the version and run `make bless`. If only the name of \
+             a Rust type has changed, delete the file instead of raising the version.",
+            index + 1,
+            path.display()
+        );
+    }
+    assert_eq!(present.lines().count(), recorded.lines().count());
+}
+
+#[test]
+fn declaration_keeps_only_what_decides_the_encoding() {
+    let source = "use a::B;\n\n/// Ends with a brace: {}\n#[derive(Clone, Serialize)]\n#[cfg_attr(\n    x,\n)]\n\
+                  #[serde(tag = \"kind\")]\npub struct Kept {\n    /// A comment.\n    #[serde(default)]\n    \
+                  pub(crate) count: u8,\n}\n\n#[derive(Clone)]\nstruct Ignored;\n";
+    let expected = "#[serde(tag = \"kind\")]\nstruct Kept {\n    #[serde(default)]\n    count: u8,\n}\n";
+    assert_eq!(find_declarations(source), [("Kept".to_owned(), expected.to_owned())]);
+}
+
+/// Applies `command`, and returns enough of the state's hash to notice a change.
+fn apply_and_hash(state: &mut State, command: &Command) -> String {
+    state.apply(command);
+    state.hash()[..16].to_owned()
+}
+
+fn read_log_file(path: &Path) -> std::io::Result<String> {
+    let mut text = String::new();
+    GzDecoder::new(File::open(path)?).read_to_string(&mut text)?;
+    Ok(text)
+}
+
+fn write_log_file(path: &Path, heading: &str) {
+    let mut file = GzEncoder::new(File::create(path).unwrap(), Compression::best());
+    writeln!(file, "{heading}").unwrap();
+    for (script, commands) in list_script_logs() {
+        let mut state = State::default();
+        let mut entries = Vec::new();
+        for command in commands {
+            let state_hash = apply_and_hash(&mut state, &command);
+            entries.push(RecordedEntry { command: serde_json::value::to_raw_value(&command).unwrap(), state_hash });
+        }
+        writeln!(file, "{}", serde_json::to_string(&RecordedLog { script, entries }).unwrap()).unwrap();
+    }
+    file.finish().unwrap();
+}
+
+#[test]
+fn recorded_log_gives_the_same_states_until_the_base_version_changes() {
+    let path = resolve("tests/fixtures/format/log.jsonl.gz");
+    let heading = format!("BASE_VERSION {BASE_VERSION}");
+    if may_replace(&read_log_file(&path).unwrap_or_default(), &heading) {
+        write_log_file(&path, &heading);
+    }
+
+    let recorded = read_log_file(&path).unwrap();
+    let (recorded_heading, logs) = recorded.split_once('\n').unwrap();
+    assert_eq!(recorded_heading, heading, "the version has changed; run `make bless`");
+    assert!(!logs.is_empty());
+    for line in logs.lines() {
+        let log: RecordedLog = serde_json::from_str(line).unwrap();
+        let mut state = State::default();
+        for entry in &log.entries {
+            let stored = entry.command.get();
+            let advice =
+                format!("raise the version and run `make bless`; the command is from {}: {stored}", log.script);
+            let command: Command = match serde_json::from_str(stored) {
+                Ok(command) => command,
+                Err(error) => panic!("a stored command cannot be read: {error}; {advice}"),
+            };
+            assert_eq!(serde_json::to_string(&command).unwrap(), stored, "the encoding has changed; {advice}");
+            assert_eq!(apply_and_hash(&mut state, &command), entry.state_hash, "the state differs; {advice}");
+        }
+    }
+}
