@@ -131,8 +131,10 @@ fn describe_format() -> String {
         if OPEN_TYPES.contains(&name) || !stored.insert(name) {
             continue;
         }
-        for declaration in &declarations[name] {
-            pending.extend(split_words(declaration).filter(|word| declarations.contains_key(*word)));
+        for line in declarations[name].iter().flat_map(|declaration| declaration.lines()) {
+            // The first word names a field or a variant, and a variant can have the name of an unrelated type.
+            let words = split_words(line).skip(1);
+            pending.extend(words.filter(|word| declarations.contains_key(*word)));
         }
     }
 
