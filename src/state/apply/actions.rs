@@ -1,20 +1,36 @@
-//! Starting, finishing, stopping and failing actions. The executor may repeat a start or a finish.
+//! Records the progress of *actions*. An action is one step of a plan, such as moving a batch of slots.
+//!
+//! The leader's executor commits the beginning of an action before it touches a server, and the result afterwards. With
+//! the `manual` driver, external programs called *movers* do that instead; see `claims`. A new leader may repeat a
+//! begin or a finish, so a repetition is accepted and changes nothing.
+//!
+//! ```text
+//! pending ── begin ──► Begun ── finish ──► Done ── begin ──► Reverting ── finish ──► Reverted
+//! ```
+//!
+//! The second half happens only in a rollback. An action is *in flight* while it is `Begun` or `Reverting`. It can then
+//! also fail, or stop with only some of its slots moved. `effect` applies each step to the slot table and the shards.
+//!
+//! A cache differs in two ways. Its slots change their owner when the action begins. During the *overlap* that follows,
+//! clients that miss on the new owner also try the previous one, while the leader moves the remaining values.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    Action, ActionId, ActionKind, ActionProgress, ActionState, Address, Arrival, Cause, CauseCode, Epoch, Instant,
-    Migrated, NodeId, NodeState, PlanId, Rejection, Role, Rollout, RolloutState, ShardId, SlotSet, ValueHandling,
-    Version, opens_at, plural,
+    Action, ActionId, ActionKind, ActionProgress, ActionState, Address, Arrival, Cause, CauseCode, Epoch, NodeId,
+    NodeState, PlanId, Rejection, Role, Rollout, RolloutState, ShardId, SlotSet, ValueHandling, Version, opens_at,
+    plural,
 };
 
-use super::active::{active_rollout, active_rollout_mut, end_when_idle, rollout_outcome};
+use super::active::{active_rollout, active_rollout_mut, end_when_idle};
 use super::effect::{Direction, apply_failure, apply_start, apply_stop, apply_success};
-use super::roles::{is_overtaken, membership_blocker, role_change_blocker};
+use super::roles::{find_blocker, is_overtaken};
 use super::staleness::invalid_plan_state;
 use super::{Context, Outcome, TEXT_MAX_BYTES, nodes};
-use crate::state::{ActionBatch, AuditEvent, ClaimReport, Cluster, Overlap};
+use crate::state::{ActionBatch, AuditEvent, Cluster, Overlap};
+
+const MINUTE_MS: u64 = 60_000;
 
 /// Starts several slot moves between the same two shards as one job, which the driver transfers together. Rejects moves
 /// that have already started, so that a job in flight never gains or loses slots.
@@ -46,62 +62,50 @@ pub(super) fn begin(
     ids: &[ActionId],
     job: Option<ActionId>,
 ) -> Result<Outcome, Rejection> {
-    use ActionState as S;
     let (actions, rollout) = resolve(cluster, context, id, ids, "begin")?;
     // A rollout that was restored from a backup accepts no starts until it is resumed. This includes repeated starts,
     // because an action recorded as in flight may have finished after the backup was taken.
     if rollout.restored {
         return Err(reject(actions[0].id, "the rollout was restored and not resumed".to_owned()));
     }
-    let rolling_back = rollout.state == RolloutState::RollingBack;
-    // The executor may repeat any start after a leader change. For a mover, each start is a new claim.
     let has_movers = cluster.driver.capabilities().external_movers;
-    let already_started: &[S] = match (rolling_back, has_movers) {
-        (false, false) => &[S::Begun, S::Done],
-        (true, false) => &[S::Reverting, S::Reverted],
-        (_, true) => &[],
+    // The executor may repeat any start after a leader change. For a mover, each start is a new claim.
+    let already_started: &[ActionState] = if has_movers {
+        &[]
+    } else if rollout.state == RolloutState::RollingBack {
+        &[ActionState::Reverting, ActionState::Reverted]
+    } else {
+        &[ActionState::Begun, ActionState::Done]
     };
-    let pending: Vec<_> = actions.iter().filter(|a| !is_in(rollout, a.id, already_started)).collect();
+    let pending: Vec<_> = actions.iter().filter(|action| !is_in(rollout, action.id, already_started)).collect();
     if pending.is_empty() {
         return Ok(unchanged(id));
     }
-    let rollout = active_rollout(cluster, id, "begin")?;
-    let direction = match rollout.state {
-        RolloutState::Running => Direction::Forward,
-        RolloutState::RollingBack => Direction::Reverse,
-        state => return Err(reject(pending[0].id, format!("the rollout is {}", state.as_str()))),
-    };
-    if cluster.is_interrupted(id) || cluster.must_yield() {
-        return Err(reject(pending[0].id, "the rollout yields to urgent work".to_owned()));
-    }
-    pending.iter().try_for_each(|action| check_startable(rollout, action.id, direction))?;
-    // Rollbacks ignore time windows.
-    if direction == Direction::Forward
-        && let Some(opens) = opens_at(cluster.plans[id].windows(), context.now)
-    {
-        let minutes = usize::try_from(opens.since_ms(context.now).div_ceil(60_000)).expect("a week at most");
-        let reason = format!("outside of the plan's time windows; they open in {}", plural(minutes, "minute"));
-        return Err(reject(pending[0].id, reason));
-    }
+    let direction = check_may_begin(cluster, context, id, &pending)?;
+
     let overlap_ms = cluster.plans[id].plan.limits.overlap_ms;
     let mut in_flight = InFlightCounts::of(cluster, id);
+    // The fencing number of a claim is the topology version after this command. A new claim always raises the epoch.
+    let fence = has_movers.then(|| Version { epoch: Epoch(cluster.epoch.0 + 1), ..cluster.version() });
+    if has_movers {
+        // A claim shows that the rollout goes on. Only the error of an interrupted attempt stays visible.
+        active_rollout_mut(cluster, id)?.cause.take_if(|cause| cause.code != CauseCode::ActionWaiting);
+    }
     let mut completed = 0;
     let mut audit = Vec::new();
-    let fence = has_movers.then(|| Version { epoch: Epoch(cluster.epoch.0 + 1), ..cluster.version() });
-    active_rollout_mut(cluster, id)?.cause.take_if(|cause| has_movers && cause.code != CauseCode::ActionWaiting);
     for action in &pending {
         if is_overtaken(cluster, &action.kind, direction) {
-            let state = if direction == Direction::Reverse { S::Reverted } else { S::Done };
-            update(cluster, context, id, action.id, state, |progress| progress.error = None)?;
+            set_progress(cluster, context, id, action.id, direction.finished_state(), |progress| {
+                progress.error = None;
+            })?;
             active_rollout_mut(cluster, id)?.cause.take_if(|cause| cause.action == Some(action.id));
             completed += 1;
             continue;
         }
+        // Blockers are checked inside the loop, because the earlier actions of this batch can add or remove them.
         let record = &cluster.plans[id];
         let rollout = record.rollout.as_ref().expect("`resolve` checked that the plan has a rollout");
-        let blocker = membership_blocker(cluster, &action.kind, direction)
-            .or_else(|| role_change_blocker(cluster, &record.plan.body, rollout, action, direction));
-        if let Some(reason) = blocker {
+        if let Some(reason) = find_blocker(cluster, &record.plan.body, rollout, action, direction) {
             return Err(reject(action.id, reason));
         }
         let merged_into = job.filter(|job| *job != action.id);
@@ -109,9 +113,10 @@ pub(super) fn begin(
             in_flight.admit(action, direction)?;
         }
         let is_immediate = apply_start(cluster, action, direction, overlap_ms);
-        let state = if direction == Direction::Reverse { S::Reverting } else { S::Begun };
-        update(cluster, context, id, action.id, state, |progress| {
-            progress.attempts += u32::from(direction == Direction::Forward);
+        set_progress(cluster, context, id, action.id, direction.in_flight_state(), |progress| {
+            if direction == Direction::Forward {
+                progress.attempts += 1;
+            }
             progress.by = Some(context.by.principal.id());
             progress.merged_into = merged_into;
             progress.fence = fence;
@@ -122,9 +127,10 @@ pub(super) fn begin(
             in_flight.release(action, direction);
             completed += 1;
         } else {
-            expect_values(cluster, id, action)?;
+            mark_values_unmoved(cluster, id, action)?;
         }
     }
+
     let batch = ActionBatch::new(&pending, direction == Direction::Reverse);
     let event =
         if completed == pending.len() { AuditEvent::ActionsFinished(batch) } else { AuditEvent::ActionsStarted(batch) };
@@ -132,8 +138,39 @@ pub(super) fn begin(
     Ok(end_when_idle(cluster, context, id, audit))
 }
 
-/// Notes that the leader must move the values of a cache move that has just begun, if it can.
-fn expect_values(cluster: &mut Cluster, id: &PlanId, action: &Action) -> Result<(), Rejection> {
+/// Checks that the rollout may begin the `pending` actions now, and returns the direction in which they run.
+fn check_may_begin(
+    cluster: &Cluster,
+    context: &Context<'_>,
+    id: &PlanId,
+    pending: &[&Action],
+) -> Result<Direction, Rejection> {
+    let rollout = active_rollout(cluster, id, "begin")?;
+    let first = pending[0].id;
+    let direction = match rollout.state {
+        RolloutState::Running => Direction::Forward,
+        RolloutState::RollingBack => Direction::Reverse,
+        state => return Err(reject(first, format!("the rollout is {}", state.as_str()))),
+    };
+    if cluster.is_interrupted(id) || cluster.must_yield() {
+        return Err(reject(first, "the rollout yields to urgent work".to_owned()));
+    }
+    for action in pending {
+        check_startable(rollout, action.id, direction)?;
+    }
+    // Rollbacks ignore time windows.
+    if direction == Direction::Forward
+        && let Some(opens) = opens_at(cluster.plans[id].windows(), context.now)
+    {
+        let minutes = usize::try_from(opens.since_ms(context.now).div_ceil(MINUTE_MS)).expect("a week at most");
+        let reason = format!("outside of the plan's time windows; they open in {}", plural(minutes, "minute"));
+        return Err(reject(first, reason));
+    }
+    Ok(direction)
+}
+
+/// Notes that the leader must move the values of a cache move that has just begun, if the cluster's settings let it.
+fn mark_values_unmoved(cluster: &mut Cluster, id: &PlanId, action: &Action) -> Result<(), Rejection> {
     let overlap_ms = cluster.plans[id].plan.limits.overlap_ms;
     let handling = ValueHandling::of(cluster.policy.plain_keys, cluster.policy.health.probe, overlap_ms);
     if cluster.driver.capabilities().caches_values && handling == ValueHandling::Moved {
@@ -145,6 +182,7 @@ fn expect_values(cluster: &mut Cluster, id: &PlanId, action: &Action) -> Result<
     Ok(())
 }
 
+/// Checks that the state of one action allows it to begin in `direction`.
 fn check_startable(rollout: &Rollout, action: ActionId, direction: Direction) -> Result<(), Rejection> {
     use ActionState as S;
     let reason = match (direction, rollout.state_of(action)) {
@@ -160,116 +198,8 @@ fn check_startable(rollout: &Rollout, action: ActionId, direction: Direction) ->
     Err(reject(action, reason.to_owned()))
 }
 
-/// Applies the report of a mover, unless the claim with the number `fence` has ended.
-pub(super) fn report_claim(
-    cluster: &mut Cluster,
-    context: &Context<'_>,
-    id: &PlanId,
-    action: ActionId,
-    fence: Option<Version>,
-    copied: Migrated,
-    report: &ClaimReport,
-) -> Result<Outcome, Rejection> {
-    let (actions, rollout) = resolve(cluster, context, id, &[action], "report")?;
-    if fence.is_none() && context.by.role == Role::Mover {
-        return Err(Rejection::invalid("fence", &"a mover must send the fencing number of its claim"));
-    }
-    let claim = rollout.actions.get(&action).filter(|claim| claim.state.is_in_flight());
-    let claim = claim.cloned().ok_or_else(|| reject(action, "not in flight".to_owned()))?;
-    // A claim from before a restore may have ended since the backup.
-    if let Some(fence) = fence.filter(|fence| claim.fence != Some(*fence) || fence.generation != cluster.generation) {
-        return Err(reject(action, format!("the claim {fence} has ended")));
-    }
-    let rollout = active_rollout_mut(cluster, id)?;
-    rollout.migrated.keys = rollout.migrated.keys.saturating_add(copied.keys);
-    rollout.migrated.bytes = rollout.migrated.bytes.saturating_add(copied.bytes);
-    let has_news = copied.keys > 0 || *report != ClaimReport::Working;
-    rollout.cause.take_if(|cause| has_news && cause.code == CauseCode::ActionWaiting && cause.action == Some(action));
-    match report {
-        ClaimReport::Working => {
-            rollout.actions.insert(action, ActionProgress { since: context.now, ..claim });
-            Ok(rollout_outcome(cluster, id, vec![AuditEvent::ClaimsRenewed { actions: vec![action] }]))
-        }
-        ClaimReport::Done { undone } => finish(cluster, context, id, &[action], *undone, &[]),
-        ClaimReport::Failed(error) => {
-            fail(cluster, context, id, action, &Cause::new(CauseCode::MoverFailed, error.as_str()))
-        }
-        ClaimReport::Interrupted(error) => {
-            let cause =
-                Cause::new(CauseCode::ActionWaiting, error.as_str()).truncated(TEXT_MAX_BYTES).for_action(action);
-            let cause = Some(rollout.cause.get_or_insert(cause).clone());
-            release(cluster, context, id, &actions[0])?;
-            Ok(end_when_idle(cluster, context, id, vec![AuditEvent::RolloutWaiting { cause }]))
-        }
-    }
-}
-
-impl Cluster {
-    /// Returns why no remaining action of the active rollout can begin, or `None` if one can.
-    #[must_use]
-    pub fn find_claim_obstacle(&self) -> Option<String> {
-        let record = self.active_plan()?;
-        let (body, rollout) = (&record.plan.body, record.rollout.as_ref()?);
-        let (direction, state) = match rollout.state {
-            RolloutState::RollingBack => (Direction::Reverse, Some(ActionState::Done)),
-            _ => (Direction::Forward, None),
-        };
-        let is_left = |action: &&Action| rollout.state_of(action.id) == state && !rollout.is_obsolete(action.id);
-        let obstacles = body.actions.iter().filter(is_left).map(|action| {
-            let reason = membership_blocker(self, &action.kind, direction)
-                .or_else(|| role_change_blocker(self, body, rollout, action, direction))?;
-            (!is_overtaken(self, &action.kind, direction)).then(|| format!("{} cannot begin: {reason}", action.id))
-        });
-        obstacles.collect::<Option<Vec<_>>>()?.into_iter().next()
-    }
-
-    /// Returns the actions in flight whose mover has not renewed its claim in time.
-    #[must_use]
-    pub fn find_expired_claims(&self, now: Instant) -> Vec<ActionId> {
-        let rollout = self.active_plan().and_then(|record| record.rollout.as_ref());
-        let Some(rollout) = rollout.filter(|rollout| !rollout.restored && self.driver.capabilities().external_movers)
-        else {
-            return Vec::new();
-        };
-        rollout
-            .in_flight()
-            .filter(|id| now.since_ms(rollout.actions[id].since) >= self.policy.claim_timeout_ms)
-            .collect()
-    }
-}
-
-/// Releases the expired claims, so that any mover can begin their actions again.
-pub(super) fn expire_claims(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
-    let expired = cluster.find_expired_claims(context.now);
-    let Some(plan) = cluster.active_plan().map(|record| Arc::clone(&record.plan)) else {
-        return Ok(Outcome::default());
-    };
-    let mut audit = Vec::new();
-    for action in expired.iter().filter_map(|id| plan.body.action(*id)) {
-        audit.push(release(cluster, context, &plan.id, action)?);
-    }
-    Ok(if audit.is_empty() { Outcome::default() } else { end_when_idle(cluster, context, &plan.id, audit) })
-}
-
-/// Ends the claim on an action in flight, and returns the action to its state before the claim.
-pub(super) fn release(
-    cluster: &mut Cluster,
-    context: &Context<'_>,
-    id: &PlanId,
-    action: &Action,
-) -> Result<AuditEvent, Rejection> {
-    let claim = active_rollout(cluster, id, "release")?.actions[&action.id].clone();
-    if claim.state == ActionState::Reverting {
-        apply_failure(cluster, action, Direction::Reverse);
-        update(cluster, context, id, action.id, ActionState::Done, |_| ())?;
-    } else {
-        apply_failure(cluster, action, Direction::Forward);
-        active_rollout_mut(cluster, id)?.actions.remove(action.id);
-    }
-    Ok(AuditEvent::ClaimExpired { action: action.id, mover: claim.by })
-}
-
-/// Lets the overlap of a cache move in flight outlast its action.
+/// Lets the overlap of a cache move continue although its action is about to finish. Finishing removes the slots from
+/// `Cluster::moving`, and clients would then stop looking for values on the previous owner.
 fn keep_overlap(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId, action: &Action) -> Result<(), Rejection> {
     let rollout = active_rollout(cluster, id, "finish")?;
     let until = rollout.actions[&action.id].since.plus_ms(cluster.plans[id].plan.limits.overlap_ms);
@@ -281,8 +211,8 @@ fn keep_overlap(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId, actio
     Ok(())
 }
 
-/// Finishes the actions in flight if the active rollout moves no data. Their slots have their new owners already, and
-/// their overlaps continue.
+/// Finishes the actions in flight, to make way for urgent work. Does nothing if the driver moves data. With the other
+/// drivers, the slots have their new owners already, and their overlaps continue.
 pub(super) fn finish_early(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
     let Some(record) = cluster.active_plan().cloned() else { return Ok(Outcome::default()) };
     let id = &record.plan.id;
@@ -292,16 +222,18 @@ pub(super) fn finish_early(cluster: &mut Cluster, context: &Context<'_>) -> Resu
         return Ok(Outcome::default());
     }
     for action in in_flight.iter().filter_map(|action| record.plan.body.action(*action)) {
-        // `finish` keeps the other overlaps.
+        // During an abort or a rollback, `finish` keeps the overlap itself, and it must not be stored twice.
         if !rollout.finishes_early(action.id) {
             keep_overlap(cluster, context, id, action)?;
         }
     }
-    // The end of the rollout removes the drained nodes, from which clients read until then.
+    // The rollout must not end before its overlaps do. Its end removes the drained nodes, which clients still read.
     active_rollout_mut(cluster, id)?.overlap_ends_at = record.find_overlap_end();
     finish(cluster, context, id, &in_flight, None, &[])
 }
 
+/// Marks actions in flight, and those that were merged into them, as done or reverted. `arrivals` says how many keys
+/// each move has delivered, so that any later leader can detect their loss.
 pub(super) fn finish(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -310,51 +242,67 @@ pub(super) fn finish(
     undone: Option<bool>,
     arrivals: &[(ActionId, Arrival)],
 ) -> Result<Outcome, Rejection> {
-    use ActionState as S;
     let (actions, rollout) = resolve(cluster, context, id, &with_merged(cluster, id, ids), "finish")?;
-    // `undone` says whether the caller reverted the action or executed it. Check this against the action's state, so
-    // that a delayed report of the execution cannot mark the revert as finished, or vice versa.
     for action in &actions {
-        let reason = match (undone, rollout.state_of(action.id)) {
-            (Some(false), Some(S::Reverting)) => "reported as completed, but it is already being reverted",
-            (Some(false), Some(S::Reverted)) => "reported as completed, but it was already reverted",
-            (Some(true), Some(S::Begun)) => "reported as reverted, but it is still being executed",
-            (Some(true), Some(S::Done)) => "reported as reverted, but no revert was started",
-            _ => continue,
-        };
-        return Err(reject(action.id, reason.to_owned()));
+        check_reported_direction(rollout, action.id, undone)?;
     }
-    let pending: Vec<_> = actions.iter().filter(|a| !is_in(rollout, a.id, &[S::Done, S::Reverted])).collect();
+    let already_finished = [ActionState::Done, ActionState::Reverted];
+    let pending: Vec<_> = actions.iter().filter(|action| !is_in(rollout, action.id, &already_finished)).collect();
     if pending.is_empty() {
         return Ok(unchanged(id));
     }
     let rollout = active_rollout(cluster, id, "finish")?;
     let mut steps = Vec::new();
-    for action in &pending {
-        match rollout.state_of(action.id) {
-            Some(S::Begun) => steps.push((*action, Direction::Forward)),
-            Some(S::Reverting) => steps.push((*action, Direction::Reverse)),
-            _ => return Err(reject(action.id, "not in flight".to_owned())),
+    for action in pending {
+        steps.push((action, direction_in_flight(rollout, action.id)?));
+    }
+
+    // The events come first, because a removed node has no address once its action is complete.
+    let mut audit = Vec::new();
+    for direction in [Direction::Forward, Direction::Reverse] {
+        let batch: Vec<_> = steps.iter().filter(|(_, own)| *own == direction).map(|(action, _)| *action).collect();
+        if !batch.is_empty() {
+            audit.push(AuditEvent::ActionsFinished(ActionBatch::new(&batch, direction == Direction::Reverse)));
         }
     }
-    let members: Vec<_> =
-        steps.iter().filter_map(|(action, direction)| membership_event(cluster, action, *direction)).collect();
     for (action, direction) in &steps {
+        audit.extend(membership_event(cluster, action, *direction));
+    }
+
+    for (action, direction) in steps {
         if active_rollout(cluster, id, "finish")?.finishes_early(action.id) {
             keep_overlap(cluster, context, id, action)?;
         }
-        complete(cluster, context, id, action, *direction)?;
+        complete(cluster, context, id, action, direction)?;
         record_arrival(active_rollout_mut(cluster, id)?, action, arrivals);
     }
-    let audit = [Direction::Forward, Direction::Reverse].into_iter().filter_map(|direction| {
-        let actions: Vec<_> = steps.iter().filter(|outcome| outcome.1 == direction).map(|outcome| outcome.0).collect();
-        (!actions.is_empty())
-            .then(|| AuditEvent::ActionsFinished(ActionBatch::new(&actions, direction == Direction::Reverse)))
-    });
-    Ok(end_when_idle(cluster, context, id, audit.chain(members).collect()))
+    Ok(end_when_idle(cluster, context, id, audit))
 }
 
-/// Records the evidence for `part`, whose slots have just changed their owner.
+/// Checks `undone`, which says whether the caller has reverted the action or executed it, against the action's state.
+/// Otherwise a delayed report of the execution could mark the revert as finished, or vice versa.
+fn check_reported_direction(rollout: &Rollout, action: ActionId, undone: Option<bool>) -> Result<(), Rejection> {
+    use ActionState as S;
+    let reason = match (undone, rollout.state_of(action)) {
+        (Some(false), Some(S::Reverting)) => "reported as completed, but it is already being reverted",
+        (Some(false), Some(S::Reverted)) => "reported as completed, but it was already reverted",
+        (Some(true), Some(S::Begun)) => "reported as reverted, but it is still being executed",
+        (Some(true), Some(S::Done)) => "reported as reverted, but no revert was started",
+        _ => return Ok(()),
+    };
+    Err(reject(action, reason.to_owned()))
+}
+
+/// Returns the direction in which an action is running. Fails if it is not in flight.
+fn direction_in_flight(rollout: &Rollout, action: ActionId) -> Result<Direction, Rejection> {
+    match rollout.state_of(action) {
+        Some(ActionState::Begun) => Ok(Direction::Forward),
+        Some(ActionState::Reverting) => Ok(Direction::Reverse),
+        _ => Err(reject(action, "not in flight".to_owned())),
+    }
+}
+
+/// Records the keys that have arrived in the slots of `part`, which have just changed their owner.
 fn record_arrival(rollout: &mut Rollout, part: &Action, arrivals: &[(ActionId, Arrival)]) {
     let arrival = arrivals.iter().find(|(id, _)| *id == part.id).map(|(_, arrival)| arrival);
     if let (Some(arrival), ActionKind::MoveSlots { .. }) = (arrival, &part.kind) {
@@ -378,11 +326,7 @@ pub(super) fn stop(
         if !cluster.driver.capabilities().observes_nodes || !matches!(part.kind, ActionKind::MoveSlots { .. }) {
             return Err(reject(part.id, "only a move between two servers can stop part of the way".to_owned()));
         }
-        let direction = match active_rollout(cluster, id, "stop")?.state_of(part.id) {
-            Some(ActionState::Begun) => Direction::Forward,
-            Some(ActionState::Reverting) => Direction::Reverse,
-            _ => return Err(reject(part.id, "not in flight".to_owned())),
-        };
+        let direction = direction_in_flight(active_rollout(cluster, id, "stop")?, part.id)?;
         let arrived = part.filter_slots(|slot| !unmoved.contains(slot));
         apply_stop(cluster, part, &arrived, direction);
         record_arrival(active_rollout_mut(cluster, id)?, &arrived, arrivals);
@@ -414,7 +358,7 @@ fn set_state_from_owners(
         active_rollout_mut(cluster, id)?.actions.remove(action);
         return Ok(());
     };
-    update(cluster, context, id, action, state, |progress| {
+    set_progress(cluster, context, id, action, state, |progress| {
         progress.moved = moved;
         progress.error = None;
     })
@@ -434,6 +378,7 @@ fn membership_event(cluster: &Cluster, action: &Action, direction: Direction) ->
     }
 }
 
+/// Records the failure of an action in flight, and of those that were merged into it.
 pub(super) fn fail(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -442,8 +387,10 @@ pub(super) fn fail(
     error: &Cause,
 ) -> Result<Outcome, Rejection> {
     let (actions, _) = resolve(cluster, context, id, &with_merged(cluster, id, &[action]), "fail")?;
-    let events =
-        actions.iter().map(|action| fail_one(cluster, context, id, action, error)).collect::<Result<_, _>>()?;
+    let mut events = Vec::new();
+    for action in &actions {
+        events.push(fail_one(cluster, context, id, action, error)?);
+    }
     Ok(end_when_idle(cluster, context, id, events))
 }
 
@@ -455,21 +402,21 @@ fn fail_one(
     error: &Cause,
 ) -> Result<AuditEvent, Rejection> {
     let rollout = active_rollout(cluster, id, "fail")?;
-    let (direction, state) = match rollout.state_of(action.id) {
-        Some(ActionState::Begun) => (Direction::Forward, ActionState::Failed),
-        Some(ActionState::Reverting) if rollout.actions[&action.id].moved.is_empty() => {
-            (Direction::Reverse, ActionState::Done)
-        }
-        Some(ActionState::Reverting) => (Direction::Reverse, ActionState::Stopped),
-        _ => return Err(reject(action.id, "not in flight".to_owned())),
+    let direction = direction_in_flight(rollout, action.id)?;
+    let state = match direction {
+        Direction::Forward => ActionState::Failed,
+        // After a failed revert, the action is as it was before: done, or stopped with some of its slots moved.
+        Direction::Reverse if rollout.actions[&action.id].moved.is_empty() => ActionState::Done,
+        Direction::Reverse => ActionState::Stopped,
     };
-    // A repair returns the slots of an incomplete move with their keys. The claim would make that look like a loss.
+    // The evidence says which keys the target of the move has. A repair returns the slots of an incomplete move to the
+    // source with their keys, which would then look lost.
     if error.code == CauseCode::ActionIncomplete && rollout.state != RolloutState::Aborting {
         active_rollout_mut(cluster, id)?.evidence.claims.remove(&action.id);
     }
     apply_failure(cluster, action, direction);
     let error = error.truncated(TEXT_MAX_BYTES).for_action(action.id);
-    update(cluster, context, id, action.id, state, |progress| progress.error = Some(error.clone()))?;
+    set_progress(cluster, context, id, action.id, state, |progress| progress.error = Some(error.clone()))?;
     Ok(AuditEvent::ActionFailed {
         action: action.id,
         slots: action.kind.touched(),
@@ -478,14 +425,15 @@ fn fail_one(
     })
 }
 
+/// Returns `ids` together with the actions that were merged into them.
 fn with_merged(cluster: &Cluster, id: &PlanId, ids: &[ActionId]) -> Vec<ActionId> {
     let rollout = cluster.plans.get(id).and_then(|record| record.rollout.as_ref());
     rollout.map_or_else(|| ids.to_vec(), |rollout| rollout.with_merged(ids))
 }
 
-/// When a rollout without data starts, completes the actions for slots that no node serves: assignments, and
-/// promotions that replace a lost primary. They ignore limits and time windows, because a delay would only prolong the
-/// outage.
+/// Completes the actions for slots that no node serves: assignments, and promotions that replace a lost primary. It
+/// runs at the start of a rollout whose driver moves no data. These actions ignore limits and time windows, because a
+/// delay would only prolong the outage.
 pub(super) fn restore_service(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -504,7 +452,7 @@ pub(super) fn restore_service(
     let urgent: Vec<_> = plan.body.actions.iter().filter(is_urgent).collect();
     for action in &urgent {
         apply_success(cluster, action, Direction::Forward, None);
-        update(cluster, context, id, action.id, ActionState::Done, |progress| {
+        set_progress(cluster, context, id, action.id, ActionState::Done, |progress| {
             progress.attempts = 1;
             progress.by = Some(context.by.principal.id());
         })?;
@@ -514,7 +462,7 @@ pub(super) fn restore_service(
 
 /// Looks up the actions and their rollout, which may have ended, and checks that the caller may operate on them. Of a
 /// move that has stopped earlier, returns only the [active part](Rollout::active_part).
-fn resolve<'a>(
+pub(super) fn resolve<'a>(
     cluster: &'a Cluster,
     context: &Context<'_>,
     id: &PlanId,
@@ -534,11 +482,15 @@ fn resolve<'a>(
     // Reject a start if another caller already has the action in flight, because the data would be moved twice. A mover
     // (an external program that moves data) may finish or fail only its own actions. An admin may finish or fail an
     // action that a mover abandoned.
-    let own_only = verb == "begin" || context.by.role == Role::Mover;
-    for (id, progress) in ids.iter().filter_map(|id| Some((id, rollout.actions.get(id)?))) {
-        let other = progress.by.as_ref().filter(|by| **by != context.by.principal.id());
-        if let (true, true, Some(other)) = (own_only, progress.state.is_in_flight(), other) {
-            return Err(reject(*id, format!("already started by {other}")));
+    if verb == "begin" || context.by.role == Role::Mover {
+        for id in ids {
+            if let Some(progress) = rollout.actions.get(id)
+                && progress.state.is_in_flight()
+                && let Some(other) = &progress.by
+                && *other != context.by.principal.id()
+            {
+                return Err(reject(*id, format!("already started by {other}")));
+            }
         }
     }
     let mut actions = Vec::new();
@@ -562,8 +514,7 @@ fn complete(
         nodes::remove_departed(cluster, node)?;
     }
     let came_from = apply_success(cluster, action, direction, came_from.as_ref());
-    let state = if direction == Direction::Reverse { ActionState::Reverted } else { ActionState::Done };
-    update(cluster, context, id, action.id, state, |progress| {
+    set_progress(cluster, context, id, action.id, direction.finished_state(), |progress| {
         progress.came_from = came_from;
         progress.moved = SlotSet::new();
         progress.error = None;
@@ -571,7 +522,7 @@ fn complete(
 }
 
 /// Sets an action's state and applies `change` to its progress.
-pub(super) fn update(
+pub(super) fn set_progress(
     cluster: &mut Cluster,
     context: &Context<'_>,
     plan: &PlanId,
@@ -581,6 +532,7 @@ pub(super) fn update(
 ) -> Result<(), Rejection> {
     let actions = &mut active_rollout_mut(cluster, plan)?.actions;
     let mut progress = actions.get(&action).cloned().unwrap_or_else(|| new_progress(context));
+    // These two fields apply only while the action is in flight. `begin` sets them again in `change`.
     progress.merged_into = None;
     progress.fence = None;
     change(&mut progress);
@@ -609,10 +561,9 @@ impl InFlightCounts {
             per_target: limits.moves_per_target,
         };
         let rollout = record.rollout.as_ref().expect("`resolve` checked that the plan has a rollout");
-        for (state, direction) in
-            [(ActionState::Begun, Direction::Forward), (ActionState::Reverting, Direction::Reverse)]
-        {
-            let states = [state];
+        for direction in [Direction::Forward, Direction::Reverse] {
+            let states = [direction.in_flight_state()];
+            // Merged actions count once, under the ID of their job.
             let jobs = rollout.in_state(&states).filter(|id| rollout.job_of(*id) == *id);
             for action in jobs.filter_map(|id| record.plan.body.action(id)) {
                 in_flight.count(action, direction, 1);
@@ -625,16 +576,17 @@ impl InFlightCounts {
     fn admit(&mut self, action: &Action, direction: Direction) -> Result<(), Rejection> {
         self.count(action, direction, 1);
         let (source, target) = direction.endpoints(&action.kind);
-        let over = |counts: &BTreeMap<ShardId, u32>, shard: Option<&ShardId>, limit| {
-            shard.filter(|shard| counts.get(*shard).is_some_and(|&now| now > limit)).cloned()
-        };
-        if let Some(shard) = over(&self.leaving, source, self.per_source) {
+        if let Some(shard) = source
+            && self.leaving[shard] > self.per_source
+        {
             return Err(reject(
                 action.id,
                 format!("source shard {shard} already has {} in flight", plural(self.per_source as usize, "action")),
             ));
         }
-        if let Some(shard) = over(&self.entering, target, self.per_target) {
+        if let Some(shard) = target
+            && self.entering[shard] > self.per_target
+        {
             return Err(reject(
                 action.id,
                 format!("target shard {shard} already has {} in flight", plural(self.per_target as usize, "action")),
@@ -651,8 +603,8 @@ impl InFlightCounts {
         let (source, target) = direction.endpoints(&action.kind);
         for (counts, shard) in [(&mut self.leaving, source), (&mut self.entering, target)] {
             if let Some(shard) = shard {
-                let now = counts.entry(shard.clone()).or_default();
-                *now = now.saturating_add_signed(by);
+                let count = counts.entry(shard.clone()).or_default();
+                *count = count.saturating_add_signed(by);
             }
         }
     }
@@ -683,6 +635,6 @@ fn unchanged(id: &PlanId) -> Outcome {
     outcome
 }
 
-fn reject(action: ActionId, reason: String) -> Rejection {
+pub(super) fn reject(action: ActionId, reason: String) -> Rejection {
     Rejection::ActionRefused { action: action.to_string(), reason }
 }

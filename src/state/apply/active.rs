@@ -1,4 +1,8 @@
-//! Finds and ends a cluster's active rollout. Both `rollout` and `actions` build on these steps.
+//! Helpers that look up a rollout and end it. A *rollout* is the execution of an approved plan.
+//!
+//! A pause, an abort and a rollback do not take effect at once, because actions can still be running on the servers.
+//! The rollout first enters `Pausing`, `Aborting` or `RollingBack`. Each handler that could finish the last piece of
+//! work therefore ends with [`end_when_idle`], which moves the rollout on to its next state.
 
 use slotkeeper_core::domain::{Evidence, PlanId, PlanState, PlanVerb, Rejection, Rollout, RolloutState, RolloutVerb};
 
@@ -8,9 +12,7 @@ use super::staleness::invalid_plan_state;
 use super::{Context, Outcome};
 use crate::state::{AuditEvent, Cluster, Event, PlanRecord};
 
-/// Completes a pause, an abort or a rollback that has no work left. With a driver that can query nodes, an abort or a
-/// rollback stays active: the executor verifies the nodes first and then ends it. An interrupted rollout ends only when
-/// it has its turn again.
+/// Completes a pause, an abort or a rollback that has no work left, and builds the outcome of the command.
 pub(super) fn end_when_idle(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -19,14 +21,7 @@ pub(super) fn end_when_idle(
 ) -> Outcome {
     end_pause_when_idle(cluster, id);
     let rollout = cluster.plans[id].rollout.as_ref().expect("the plan has a rollout");
-    // The end of a rollback removes the nodes from which clients read during an overlap. The executor ends it later.
-    let has_overlap = rollout.overlap_ends_at.is_some_and(|end| end > context.now);
-    let is_rolling_back = rollout.state == RolloutState::RollingBack;
-    // The next plan could move the slots again, or remove the server that still has their values.
-    let has_unmoved_values = !rollout.unmoved_values.is_empty();
-    let must_wait = cluster.is_interrupted(id) || has_unmoved_values || is_rolling_back && has_overlap;
-    if !cluster.driver.capabilities().observes_nodes
-        && !must_wait
+    if !must_end_later(cluster, context, id, rollout)
         && let Some(transition) = final_transition(rollout)
     {
         audit.extend(finish_rollout(cluster, context, id, transition));
@@ -34,6 +29,27 @@ pub(super) fn end_when_idle(
     rollout_outcome(cluster, id, audit)
 }
 
+/// Returns whether an abort or a rollback must stay unfinished even if it has no action left.
+fn must_end_later(cluster: &Cluster, context: &Context<'_>, id: &PlanId, rollout: &Rollout) -> bool {
+    // The leader first verifies the Redis nodes, and then ends the rollout with `Op::Complete`.
+    if cluster.driver.capabilities().observes_nodes {
+        return true;
+    }
+    // A rollout that was set aside for urgent work ends when it has its turn again.
+    if cluster.is_interrupted(id) {
+        return true;
+    }
+    // The leader is still moving cached values. The next plan could move their slots again, or remove their server.
+    if !rollout.unmoved_values.is_empty() {
+        return true;
+    }
+    // The end of a rollback removes the nodes that the plan has added. Cache clients read from them until the overlap,
+    // the time after a move in which they also try the previous owner, is over.
+    let has_overlap = rollout.overlap_ends_at.is_some_and(|end| end > context.now);
+    rollout.state == RolloutState::RollingBack && has_overlap
+}
+
+/// Takes a rollout from `Pausing` to `Paused` once no data is moving.
 fn end_pause_when_idle(cluster: &mut Cluster, id: &PlanId) {
     let rollout = cluster.plans[id].rollout.as_ref().expect("the plan has a rollout");
     let Some(paused) = rollout.state.after(RolloutVerb::EndPause) else { return };
@@ -43,7 +59,8 @@ fn end_pause_when_idle(cluster: &mut Cluster, id: &PlanId) {
     }
 }
 
-/// Returns the transition that ends an abort or rollback, if no work is left.
+/// If an abort or a rollback has no work left, returns the transitions that end the rollout and its plan, and the audit
+/// event for that.
 pub(super) fn final_transition(rollout: &Rollout) -> Option<(RolloutVerb, PlanVerb, AuditEvent)> {
     let idle = rollout.in_flight().next().is_none();
     let undone = !rollout.has_revertible();
@@ -56,6 +73,8 @@ pub(super) fn final_transition(rollout: &Rollout) -> Option<(RolloutVerb, PlanVe
     }
 }
 
+/// Ends the rollout and its plan with the given transitions, and keeps or discards the plan's changes to nodes and
+/// shards.
 pub(super) fn finish_rollout(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -101,6 +120,7 @@ pub(super) fn rollout_outcome(cluster: &Cluster, id: &PlanId, audit: Vec<AuditEv
     let mut outcome = plan_outcome(cluster, id, audit);
     let state = cluster.plans[id].rollout.as_ref().expect("the plan has a rollout").state;
     let changed = Event::RolloutChanged { cluster: cluster.name.clone(), plan: id.clone(), state };
+    // The plan stays `Running` until its rollout ends, so `PlanChanged` is left out until then.
     if state.is_final() {
         outcome.events.push(changed);
     } else {

@@ -1,14 +1,24 @@
-//! Atomic changes to a cluster's desired state.
+//! Handles `Op::Change`, which applies changes to nodes and shards at once, without a plan or a review. Examples are a
+//! new zone for a node, and the removal of a drained node that needs no action on any server.
+//!
+//! Such a change can arrive during a *rollout*, the execution of a plan. There are three cases:
+//!
+//! - A harmless change, such as a new zone, applies and leaves the rollout alone.
+//! - A drain or a removal applies if its node is dead or not part of any rollout. The active rollout then skips the
+//!   actions that have become impossible.
+//! - Any other change is rejected until the rollouts have ended.
+//!
+//! The file also lets the controller try changes on a copy of the cluster.
 
-use slotkeeper_core::domain::{NodeId, Permission, Rejection};
+use slotkeeper_core::domain::{NodeId, Permission, Rejection, ShardId};
 
 use super::edit::apply_changes;
 use super::{ChangeLog, Context, Outcome, actions, remainder};
 use crate::state::{Change, Cluster, PlanRecord, Receipt};
 
 impl Cluster {
-    /// Returns a copy of the cluster with `changes` applied, for use as planner input. Its undo log has their effect
-    /// and no other, because an active rollout is set aside. Its epoch is unchanged.
+    /// Returns a copy of the cluster with `changes` applied, for use as planner input. An active rollout is set aside
+    /// in the copy, so its undo log shows the effect of `changes` and nothing else. Its epoch is unchanged.
     ///
     /// # Errors
     /// Fails if the changes do not apply.
@@ -30,7 +40,7 @@ impl Cluster {
     fn is_harmless(&self, change: &Change) -> bool {
         match change {
             Change::SetNode { host: None, port: None, .. } => true,
-            // Plans refer to nodes by id, and such a driver checks the id at each address.
+            // Plans refer to nodes by ID, and the Redis driver checks the ID of the server at each address.
             Change::SetNode { .. } => self.driver.capabilities().observes_nodes,
             _ => false,
         }
@@ -59,19 +69,24 @@ pub(super) fn change(cluster: &mut Cluster, context: &Context<'_>, changes: &[Ch
     }
     let mut outcome = Outcome::default();
     let affects_rollout = !changes.iter().all(|change| cluster.is_harmless(change));
+    // `adapt` below fails if an action in flight has become impossible. Cache moves can simply finish first.
     if affects_rollout {
         let finished = actions::finish_early(cluster, context)?;
         outcome.audit = finished.audit;
         outcome.events = finished.events;
     }
 
-    // The changes are final, so they must not enter the undo log of a rollout.
+    // The changes are final. If they entered the undo log of the rollout, its rollback would undo them.
     let undo = std::mem::take(&mut cluster.undo);
     let log = apply_changes(cluster, changes)?;
+    // Only the result shows whether a whole shard was added, drained or resized. That changes how many slots each shard
+    // should own, on which the plan of the rollout is based.
     if cluster.changes_shares() {
         cluster.ensure_no_rollout()?;
     }
     cluster.undo = undo;
+
+    // The audit record names a node or a shard only if the command has a single change.
     outcome.subject = match (changes, &log) {
         ([_], ChangeLog { node: Some(node), .. }) => Some(node.to_string()),
         ([_], ChangeLog { shard: Some(shard), .. }) => Some(shard.to_string()),
@@ -85,7 +100,7 @@ pub(super) fn change(cluster: &mut Cluster, context: &Context<'_>, changes: &[Ch
     Ok(outcome)
 }
 
-/// Removes `nodes`, and adds them to [`Cluster::departed`].
+/// Removes `nodes`, and remembers them in [`Cluster::departed`], so that a repetition of the request still knows them.
 pub(super) fn remove_drained(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -114,11 +129,8 @@ pub(super) fn authorize_addresses(
     }
     for node in changes.iter().filter_map(|change| unverified_move(cluster, change)) {
         let Some(shard) = cluster.shards.containing(node) else { continue };
-        let is_target = || {
-            let mut actions = cluster.open_plans().flat_map(|open| &open.plan.body.actions);
-            actions.any(|action| action.kind.target() == Some(shard))
-        };
-        if cluster.table.count_of(shard) > 0 || cluster.has_rollout() || is_target() {
+        let serves_slots = cluster.table.count_of(shard) > 0;
+        if serves_slots || cluster.has_rollout() || is_target_of_open_plan(cluster, shard) {
             let action = format!(
                 "change the address of node {node}: its shard serves or is about to serve slots, and the driver could \
                  not verify that the new address is the same server; propose a plan that adds the new address and \
@@ -128,6 +140,11 @@ pub(super) fn authorize_addresses(
         }
     }
     Ok(())
+}
+
+fn is_target_of_open_plan(cluster: &Cluster, shard: &ShardId) -> bool {
+    let mut actions = cluster.open_plans().flat_map(|open| &open.plan.body.actions);
+    actions.any(|action| action.kind.target() == Some(shard))
 }
 
 /// If `change` sets a new host or port that the driver has not verified, returns the id of the affected node.

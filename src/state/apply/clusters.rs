@@ -1,11 +1,15 @@
-//! Creating, configuring and deleting clusters.
+//! Handles the commands that create, configure and delete a cluster.
+//!
+//! A cluster has two settings. Its *driver* says what kind of nodes it has and who moves their data: `redis`, `cache`,
+//! `manual` (the user's own service) or `none` (only a slot table). Its *policy* has the review rules, the limits of
+//! rollouts and the health checks. Not every policy suits every driver, so the two are always validated together.
 
 use std::sync::Arc;
 
 use serde_json::json;
 use slotkeeper_core::domain::{
-    BackoffLimits, ClusterId, ClusterName, DriverKind, Epoch, Generation, HealingMode, Policy, Rejection, SharedMap,
-    SlotTable,
+    Address, BackoffLimits, ClusterId, ClusterName, DriverKind, Epoch, Generation, HealingMode, Policy, Rejection,
+    SharedMap, SlotTable,
 };
 
 use super::{Context, Outcome, check_revision};
@@ -33,6 +37,8 @@ impl State {
             return Err(Rejection::LimitExceeded { what: "clusters".to_owned(), limit: CLUSTERS_MAX as u64 });
         }
         validate_policy(policy, driver)?;
+        // The generation is the first part of the topology version. It exceeds that of every earlier cluster, so
+        // clients that remember a deleted cluster of this name accept the new topology.
         let generation = Generation((self.generation_high.0 + 1).max(context.now.unix_seconds()));
         let mut cluster = Cluster {
             id: id.clone(),
@@ -63,6 +69,7 @@ impl State {
             rolls: SharedMap::default(),
             problems: Vec::new(),
         };
+        // This gives the slots of a `cache` or `none` cluster their first ownership numbers.
         cluster.update_ownership(&cluster.clone());
         invariants::assert_cluster(&cluster);
         self.generation_high = generation;
@@ -85,7 +92,8 @@ impl State {
         let audit = vec![AuditEvent::ClusterDeleted { shards: cluster.shards.len(), epoch: cluster.epoch }];
         let receipt = Receipt { version: Some(cluster.version()), ..Receipt::default() };
         self.revision_high = self.revision_high.max(cluster.revision).max(cluster.highest_revision());
-        // Ownership numbers start at the generation, and a later cluster may use the same servers.
+        // Cache clients put ownership numbers into their keys, and those of a new cluster start at its generation. If
+        // it used the same servers and repeated a number, its clients would find this cluster's values.
         self.generation_high = self.generation_high.max(Generation(cluster.ownership.latest));
         self.clusters.remove(name);
         let events = vec![Event::ClusterDeleted { cluster: name.clone() }];
@@ -93,6 +101,13 @@ impl State {
     }
 }
 
+/// Audits that the controller is about to send its Redis credentials to a server outside the cluster.
+pub(super) fn note_authentication(address: &Address) -> Outcome {
+    let audit = vec![AuditEvent::AuthenticationAllowed { address: address.clone() }];
+    Outcome { subject: Some(address.to_string()), audit, ..Outcome::default() }
+}
+
+/// Changes the driver, the policy or both.
 pub(super) fn configure(
     cluster: &mut Cluster,
     if_match: Option<u64>,
@@ -103,35 +118,13 @@ pub(super) fn configure(
     let new_driver = driver.unwrap_or(cluster.driver);
     let mut new_policy = policy.unwrap_or(&cluster.policy).clone();
     if policy.is_none() {
-        // The default of one driver can be invalid for another.
+        // The default healing mode of one driver can be invalid for another, so it follows the driver.
         new_policy.healing = cluster.policy.clone().with_driver(cluster.driver, new_driver).healing;
     }
     validate_policy(&new_policy, new_driver)?;
     let mut changes = Vec::new();
     if new_driver != cluster.driver {
-        ensure_no_plan(cluster, "the driver")?;
-        // Slots would move without their data, or the numbers with which workers fence would fall.
-        let changes_fencing = new_driver.capabilities().fences_owners != cluster.driver.capabilities().fences_owners;
-        if changes_fencing && !cluster.nodes.is_empty() {
-            let name = &cluster.name;
-            return Err(Rejection::conflict(format!(
-                "cluster {name} has nodes, so its driver cannot change to or from none"
-            )));
-        }
-        if let Some(node) = cluster.unjoined.keys().next() {
-            let node = &cluster.nodes[node].value;
-            let reason = format!("the driver cannot change while node {node} has not joined: remove it first");
-            return Err(Rejection::conflict(reason));
-        }
-        // Later plans would reassign slots, leave their data behind, and report success.
-        let stops_moving_data = cluster.driver.capabilities().moves_data && !new_driver.capabilities().moves_data;
-        if stops_moving_data && cluster.table.range_count() > 0 {
-            return Err(Rejection::conflict(format!(
-                "cluster {} has assigned slots, so its driver cannot change to {}, which moves no data",
-                cluster.name,
-                new_driver.as_str()
-            )));
-        }
+        check_driver_change(cluster, new_driver)?;
         changes.push(SettingChange::new("driver", cluster.driver.as_str(), new_driver.as_str()));
     }
     if new_policy.hash_tags != cluster.policy.hash_tags {
@@ -141,7 +134,9 @@ pub(super) fn configure(
         ensure_no_plan(cluster, "plain_keys")?;
     }
     changes.extend(policy_changes(&cluster.policy, &new_policy));
-    cluster.revision += u64::from(!changes.is_empty());
+    if !changes.is_empty() {
+        cluster.revision += 1;
+    }
     cluster.driver = new_driver;
     cluster.policy = new_policy;
     let audit = vec![AuditEvent::ClusterConfigured { changes }];
@@ -150,6 +145,34 @@ pub(super) fn configure(
         receipt: Receipt { revision: Some(cluster.revision), ..Receipt::default() },
         ..Outcome::default()
     })
+}
+
+fn check_driver_change(cluster: &Cluster, new_driver: DriverKind) -> Result<(), Rejection> {
+    ensure_no_plan(cluster, "the driver")?;
+    let name = &cluster.name;
+    let old = cluster.driver.capabilities();
+    let new = new_driver.capabilities();
+    // After a change to `none`, slots would move without their data. After a change from it, the ownership numbers
+    // would fall, and a database that refuses lower numbers would refuse the rightful owner.
+    if new.fences_owners != old.fences_owners && !cluster.nodes.is_empty() {
+        return Err(Rejection::conflict(format!(
+            "cluster {name} has nodes, so its driver cannot change to or from none"
+        )));
+    }
+    if let Some(node) = cluster.unjoined.keys().next() {
+        let node = &cluster.nodes[node].value;
+        let reason = format!("the driver cannot change while node {node} has not joined: remove it first");
+        return Err(Rejection::conflict(reason));
+    }
+    // Later plans would reassign slots, leave their data behind, and report success.
+    let stops_moving_data = old.moves_data && !new.moves_data;
+    if stops_moving_data && cluster.table.range_count() > 0 {
+        return Err(Rejection::conflict(format!(
+            "cluster {name} has assigned slots, so its driver cannot change to {}, which moves no data",
+            new_driver.as_str()
+        )));
+    }
+    Ok(())
 }
 
 /// Rejects a change of `setting` while a plan that was reviewed under its old value is unfinished.
@@ -168,6 +191,7 @@ fn check_backoff_support(policy: &Policy, driver: DriverKind) -> Result<(), Reje
     Err(Rejection::invalid("policy", &reason))
 }
 
+/// Lists the settings that differ, for the audit record.
 fn policy_changes(before: &Policy, after: &Policy) -> Vec<SettingChange> {
     let fields = |policy: &Policy| {
         let limits = &policy.limits;
@@ -208,6 +232,7 @@ fn policy_changes(before: &Policy, after: &Policy) -> Vec<SettingChange> {
     pairs.map(|((name, old), (_, new))| SettingChange::new(name, old, new)).collect()
 }
 
+/// Checks that the policy is valid, and that `driver` supports all of its settings.
 fn validate_policy(policy: &Policy, driver: DriverKind) -> Result<(), Rejection> {
     if policy.health.is_enabled() && driver.capabilities().observes_nodes {
         return Err(Rejection::invalid("policy.health.probe", &"must be off with the redis driver"));

@@ -1,4 +1,13 @@
-//! Keeps or discards the changes of a plan when its rollout ends. Nothing here can fail, so a rollout can always end.
+//! Keeps or discards a plan's changes to nodes and shards when its rollout ends.
+//!
+//! The start of a plan applies its *edits*: it adds nodes, marks others as draining, or changes the weight of shards.
+//! The *undo log* keeps the values that they replaced. [`close_undo_log`] empties that log in one of three ways:
+//!
+//! - After a success, the edits stay, and the drained nodes that the plan was to remove are removed.
+//! - After a rollback, the edits are undone, unless that would drop a copy of data.
+//! - After an abort, the finished actions stay in effect, so the edits on which they rely stay too. The rest is undone.
+//!
+//! Nothing here can fail, so a rollout can always end.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,26 +22,37 @@ pub(super) fn close_undo_log(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEve
     let state = cluster.plans[id].state;
     if state.is_complete() {
         cluster.undo = UndoLog::default();
-        let mut log = ChangeLog::default();
-        let mut leaving = cluster.plans[id].plan.intent.remove.clone();
-        // A failover can have swapped the roles. A node that slots or replicas still depend on stays.
-        leaving.sort_by_key(|node| cluster.is_primary(node));
-        leaving.retain(|node| nodes::remove(cluster, node, None, &mut log).is_err());
-        let staying = leaving.iter().find_map(|node| cluster.nodes.get(node));
-        if let Some(node) = staying
-            && cluster.driver.capabilities().external_movers
-            && cluster.plans[id].follow_up().is_none()
-        {
-            let message = format!("{} stays, because another node of its shard has failed; drain it again", node.value);
-            let verdict = Verdict::Ended(vec![ShortfallCode::Drift.with(message)]);
-            cluster.record_mut(id).expect("the plan exists").verdict = Some(verdict);
-        }
-        return log.audit;
+        return remove_drained_nodes(cluster, id);
     }
     let changes = discard_edits(cluster, state == PlanState::Aborted);
     let audit = changes.iter().map(|change| AuditEvent::ChangeDiscarded { change: change.clone() }).collect();
     cluster.record_mut(id).expect("the plan exists").discarded = Arc::new(changes);
     audit
+}
+
+/// Removes the nodes that leave with the success of plan `id`, without an action of their own.
+fn remove_drained_nodes(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEvent> {
+    let mut log = ChangeLog::default();
+    let mut leaving = cluster.plans[id].plan.intent.remove.clone();
+    // Replicas must go before their primaries, and a failover can have swapped the roles since the plan was made.
+    leaving.sort_by_key(|node| cluster.is_primary(node));
+    let mut staying = Vec::new();
+    for node in leaving {
+        // The removal is refused if slots or replicas still depend on the node.
+        if nodes::remove(cluster, &node, None, &mut log).is_err() {
+            staying.push(node);
+        }
+    }
+    // If no follow-up plan will remove such a node, the user must learn that the request is not fulfilled.
+    if let Some(node) = staying.iter().find_map(|node| cluster.nodes.get(node))
+        && cluster.driver.capabilities().external_movers
+        && cluster.plans[id].follow_up().is_none()
+    {
+        let message = format!("{} stays, because another node of its shard has failed; drain it again", node.value);
+        let verdict = Verdict::Ended(vec![ShortfallCode::Drift.with(message)]);
+        cluster.record_mut(id).expect("the plan exists").verdict = Some(verdict);
+    }
+    log.audit
 }
 
 /// Undoes the edits that have not taken effect yet and returns them. Changes that have taken effect are kept
@@ -54,8 +74,9 @@ fn discard_edits(cluster: &mut Cluster, aborted: bool) -> Vec<Edit> {
     changes
 }
 
-/// Returns the edits that replace a replica by a server at its address which has not joined. If they were kept, the
-/// replica would stay lost without an address. Nothing would then watch that address, or report the server there.
+/// Returns the edits of each unfinished replacement: the plan has marked a replica as lost and given its address to a
+/// new node, which has not joined yet. If these edits were kept, the replica would stay lost without an address.
+/// Nothing would then watch that address, or report the server there.
 fn list_unfinished_replacements(cluster: &Cluster, changes: &[Edit]) -> Vec<Edit> {
     let mut unfinished = Vec::new();
     for change in changes {
@@ -78,6 +99,7 @@ fn find_state_change<'a>(changes: &'a [Edit], id: &NodeId) -> Option<&'a Edit> {
 /// an aborted rollout. `owners` holds the shards that own at least one slot.
 fn has_taken_effect(cluster: &Cluster, change: &Edit, owners: &BTreeSet<&ShardId>, aborted: bool) -> bool {
     match change {
+        // A node that has joined a shard with slots holds a copy of them. A rollback drops only a new cache replica.
         Edit::AddNode { node, shard, .. } => {
             let is_cache_replica =
                 !cluster.driver.capabilities().moves_data && cluster.shards[shard].value.primary != *node;
@@ -87,12 +109,15 @@ fn has_taken_effect(cluster: &Cluster, change: &Edit, owners: &BTreeSet<&ShardId
             let shard = &cluster.shard_of(node).expect("every node is in a shard").value;
             let is_replaced = shard.state == ShardState::Active && shard.primary != *node;
             match to {
+                // The node has returned to service, and holds slots now.
                 NodeState::Active => owners.contains(&shard.id) && cluster.has_joined(node),
+                // The drain is complete: other nodes serve the shard, or the shard has given away all its slots.
                 NodeState::Draining => is_replaced || !owners.contains(&shard.id),
                 NodeState::Lost => true,
             }
         }
         Edit::SetState { .. } | Edit::SetShard { .. } => false,
+        // The undo log does not record these, so they are always final.
         Edit::SetZone { .. } | Edit::SetAddress { .. } | Edit::RemoveNode { .. } => true,
     }
 }
@@ -119,12 +144,18 @@ fn undo(cluster: &mut Cluster, change: &Edit) {
 /// Removes the added nodes, replicas first. An added node that is now the primary of a pre-existing replica is kept in
 /// the draining state.
 fn remove_added_nodes(cluster: &mut Cluster, changes: &[Edit]) {
-    let added = changes.iter().filter_map(|change| match change {
-        Edit::AddNode { node, shard, .. } => Some((cluster.shards[shard].value.primary == *node, node)),
-        _ => None,
-    });
-    for (_, id) in added.collect::<BTreeSet<_>>() {
-        // Its join was obsolete, so the server is still a member of the cluster.
+    let mut replicas = BTreeSet::new();
+    let mut primaries = BTreeSet::new();
+    for change in changes {
+        let Edit::AddNode { node, shard, .. } = change else { continue };
+        if cluster.shards[shard].value.primary == *node {
+            primaries.insert(node);
+        } else {
+            replicas.insert(node);
+        }
+    }
+    for id in replicas.into_iter().chain(primaries) {
+        // If the rollback had to skip the node's join, the server is still a member of the Redis cluster, and stays.
         if !cluster.needs_plan_to_remove(id) {
             _ = nodes::remove(cluster, id, None, &mut ChangeLog::default());
         }

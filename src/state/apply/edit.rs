@@ -1,4 +1,8 @@
-//! Applies a list of changes, and checks their combined result.
+//! Applies a list of [`Change`]s to the nodes and shards of a cluster, and checks their combined result.
+//!
+//! All changes take this path: those that apply at once, those that the start of a plan applies, and those that are
+//! only tried on a copy of the cluster. `nodes` and `import` implement the single changes. The values that they replace
+//! go into the *undo log*, from which an abort or a rollback of the plan restores them.
 
 use slotkeeper_core::domain::{Rejection, SLOT_COUNT, Shard, ShardState};
 
@@ -23,6 +27,7 @@ pub(super) fn apply_changes(cluster: &mut Cluster, changes: &[Change]) -> Result
             }
             Change::AddNode { node, place } => {
                 nodes::add(cluster, node, place, &mut log)?;
+                // The node is wanted again, so drift detection must not report it as a removed node that has returned.
                 cluster.removed.retain(|removed| *removed != node.id);
             }
             Change::SetNode { node, if_match, host, port, zone, verified: _ } => {
@@ -83,7 +88,7 @@ fn check_weights(cluster: &Cluster, changes: &[Change]) -> Result<(), Rejection>
 }
 
 fn check_some_active(cluster: &Cluster) -> Result<(), Rejection> {
-    if active(cluster).next().is_some() {
+    if active_shards(cluster).next().is_some() {
         return Ok(());
     }
     match SLOT_COUNT - cluster.table.unassigned_count() {
@@ -93,13 +98,13 @@ fn check_some_active(cluster: &Cluster) -> Result<(), Rejection> {
 }
 
 fn check_some_weight(cluster: &Cluster) -> Result<(), Rejection> {
-    let mut weights = active(cluster).map(|shard| shard.weight.get()).peekable();
+    let mut weights = active_shards(cluster).map(|shard| shard.weight.get()).peekable();
     if weights.peek().is_some() && weights.all(|weight| weight == 0) {
         return Err(Rejection::invalid("weight", &"the weights of all active shards would be zero"));
     }
     Ok(())
 }
 
-fn active(cluster: &Cluster) -> impl Iterator<Item = &Shard> {
+fn active_shards(cluster: &Cluster) -> impl Iterator<Item = &Shard> {
     cluster.shards.values().map(|shard| &shard.value).filter(|shard| shard.state == ShardState::Active)
 }

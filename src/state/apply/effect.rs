@@ -1,9 +1,17 @@
-//! How an action changes slot owners, node roles and `Cluster::moving`, the list of slot ranges being migrated.
+//! Applies one step of an action (its start, success, failure or stop) to the slot table and the shards. The handlers
+//! in `actions` call these functions after their checks, and `remainder` calls them on a copy to predict a rollout's
+//! end.
 //!
-//! If the driver moves data, the source serves a moving range and ownership changes when the action finishes. Otherwise
-//! ownership changes when the action starts, and the target serves the range while it is still listed as moving.
+//! `Cluster::moving` lists the slot ranges that are being migrated. Who serves them depends on the driver:
+//!
+//! - If the driver moves data (`redis` and `manual`), the source serves a moving range, and the owner changes when the
+//!   action finishes.
+//! - Otherwise (`cache` and `none`), the owner changes when the action starts. The range stays listed as moving for the
+//!   *overlap*, in which cache clients can still fetch values from the previous owner.
 
-use slotkeeper_core::domain::{Action, ActionKind, Instant, Moving, NodeId, Serving, Shard, ShardId, SlotRange};
+use slotkeeper_core::domain::{
+    Action, ActionKind, ActionState, Instant, Moving, NodeId, Serving, Shard, ShardId, SlotRange,
+};
 
 use super::nodes::{add_tombstone, sync_shard_state};
 use crate::state::Cluster;
@@ -25,6 +33,22 @@ impl Direction {
             Self::Reverse => (kind.target(), kind.source()),
         }
     }
+
+    /// Returns the state of an action that is running in this direction.
+    pub(super) const fn in_flight_state(self) -> ActionState {
+        match self {
+            Self::Forward => ActionState::Begun,
+            Self::Reverse => ActionState::Reverting,
+        }
+    }
+
+    /// Returns the state of an action that has finished in this direction.
+    pub(super) const fn finished_state(self) -> ActionState {
+        match self {
+            Self::Forward => ActionState::Done,
+            Self::Reverse => ActionState::Reverted,
+        }
+    }
 }
 
 /// Applies the start of an action. Returns `true` if the action can finish immediately.
@@ -34,7 +58,10 @@ pub(super) fn apply_start(cluster: &mut Cluster, action: &Action, direction: Dir
     // Only `MoveSlots` adds its ranges to `cluster.moving`. With `AssignSlots`, there is no previous owner that clients
     // could read from.
     let is_move = matches!(action.kind, ActionKind::MoveSlots { .. });
-    if let (ActionKind::SetReplicaOf { node, .. }, true) = (&action.kind, cluster.driver.capabilities().external_movers)
+    // With the `manual` driver, a replica is emptied before it follows another shard. It is no copy of either shard
+    // meanwhile, so it leaves the published topology.
+    if let ActionKind::SetReplicaOf { node, .. } = &action.kind
+        && cluster.driver.capabilities().external_movers
     {
         cluster.unjoined.insert(node.clone(), ());
     }
@@ -44,7 +71,7 @@ pub(super) fn apply_start(cluster: &mut Cluster, action: &Action, direction: Dir
             return true;
         }
     }
-    if let (true, Some(from), Some(to)) = (is_move, from, to) {
+    if is_move && let (Some(from), Some(to)) = (from, to) {
         let serving = if assign_at_start { Serving::To } else { Serving::From };
         for &range in action.kind.ranges() {
             let at = cluster.moving.partition_point(|moving| moving.range <= range);
@@ -63,7 +90,8 @@ pub(super) fn apply_success(
     came_from: Option<&ShardId>,
 ) -> Option<ShardId> {
     clear_moving(cluster, action);
-    assign(cluster, action.kind.ranges(), direction.endpoints(&action.kind).1);
+    let (_, target) = direction.endpoints(&action.kind);
+    assign(cluster, action.kind.ranges(), target);
     match &action.kind {
         ActionKind::Join { node, .. } => {
             if direction == Direction::Forward {
@@ -104,13 +132,15 @@ pub(super) fn apply_success(
 /// Restores the slot owners after a failed action.
 pub(super) fn apply_failure(cluster: &mut Cluster, action: &Action, direction: Direction) {
     clear_moving(cluster, action);
-    assign(cluster, action.kind.ranges(), direction.endpoints(&action.kind).0);
+    let (source, _) = direction.endpoints(&action.kind);
+    assign(cluster, action.kind.ranges(), source);
 }
 
 /// Ends a move of which only the part `arrived` has changed its owner.
 pub(super) fn apply_stop(cluster: &mut Cluster, action: &Action, arrived: &Action, direction: Direction) {
     clear_moving(cluster, action);
-    assign(cluster, arrived.kind.ranges(), direction.endpoints(&action.kind).1);
+    let (_, target) = direction.endpoints(&action.kind);
+    assign(cluster, arrived.kind.ranges(), target);
 }
 
 fn clear_moving(cluster: &mut Cluster, action: &Action) {

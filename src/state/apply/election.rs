@@ -1,9 +1,13 @@
-//! Records the primary that the servers of a `manual` cluster have elected. See decision 0021.
+//! Handles `Op::ReportElection`, which records a new primary in a cluster with the `manual` driver. See decision 0021.
+//!
+//! Such a cluster is the user's own service. It elects its primaries itself and reports the result, because the
+//! controller cannot know which replica is current. The actions of its plans are executed by external programs, the
+//! *movers*, each of which holds a *claim* on its action.
 
 use slotkeeper_core::domain::{ActionKind, Rejection, Rollout, ShardId};
 
 use super::active::end_when_idle;
-use super::{Context, Outcome, actions, observe, rollout};
+use super::{Context, Outcome, claims, observe, rollout};
 use crate::state::{Cluster, Failover};
 
 /// Makes the elected replica the primary of its shard, also during a rollout.
@@ -14,6 +18,7 @@ pub(super) fn record(cluster: &mut Cluster, context: &Context<'_>, failover: &Fa
     if cluster.shards.get(&failover.shard).is_some_and(|shard| shard.value.primary == failover.to) {
         return Ok(Outcome::default());
     }
+    // The claims end first, because a failover is refused while an action in flight changes one of its nodes.
     let mut outcome = restart_actions(cluster, context, &failover.shard)?;
     outcome.append(observe::record_failovers(cluster, context.now, std::slice::from_ref(failover))?);
     Ok(outcome)
@@ -28,7 +33,7 @@ fn restart_actions(cluster: &mut Cluster, context: &Context<'_>, shard: &ShardId
     let in_flight = record.rollout.iter().flat_map(Rollout::in_flight);
     for action in in_flight.filter_map(|id| record.plan.body.action(id)) {
         if involves(cluster, &action.kind, shard) {
-            audit.push(actions::release(cluster, context, id, action)?);
+            audit.push(claims::release(cluster, context, id, action)?);
         }
     }
     if !audit.is_empty() {

@@ -1,10 +1,17 @@
-//! Expiry of open plans, overlaps, claims and idempotency keys, and corrections of the time. Expired tokens remain
-//! listed until the leader revokes them.
+//! Handles the passing of time. The state machine has no clock, so the leader submits `Op::Expire` when something is
+//! due:
+//!
+//! - an idempotency key;
+//! - a plan that has not started in time;
+//! - an *overlap*, the time after a cache move in which clients also read from the previous owner;
+//! - a *claim*, the lease that an external program holds on an action of the `manual` driver.
+//!
+//! Expired tokens remain listed until the leader revokes them.
 
 use slotkeeper_core::domain::{Instant, PlanVerb};
 
 use super::review::plan_outcome;
-use super::{Context, Outcome, actions};
+use super::{Context, Outcome, claims};
 use crate::state::cluster::IDEMPOTENCY_TTL_MS;
 use crate::state::{AuditEvent, Cluster, Overlap, State};
 
@@ -16,12 +23,15 @@ impl Cluster {
             || !self.find_expired_claims(now).is_empty()
     }
 
+    /// Whether the overlap's time is up. It lasts longer while the leader is still moving the values of its slots.
     fn has_expired(&self, overlap: &Overlap, now: Instant) -> bool {
         overlap.until <= now && !self.awaits_values(overlap.moving.range)
     }
 }
 
 impl State {
+    /// Moves the state's time back. Other commands only advance it, so one from a member whose clock is far ahead would
+    /// otherwise leave it in the future.
     pub(super) fn set_time_back(&mut self, to: Instant) -> Outcome {
         let by_ms = self.now.since_ms(to);
         if by_ms == 0 {
@@ -39,33 +49,31 @@ impl State {
             let key = key.clone();
             self.idempotency.remove(&key);
         }
-        let mut outcome = self.expire_plans(context);
-        // An audit record has one cluster, so the other clusters wait for the next command.
-        let due = self.clusters.values().find(|cluster| cluster.has_expired_moves(now));
-        if let Some(name) = due.map(|cluster| cluster.name.clone()).filter(|_| outcome.audit.is_empty()) {
-            let expired = self.update_cluster(context, &name, |cluster| {
-                let mut outcome = actions::expire_claims(cluster, context)?;
-                let mut overlaps = std::mem::take(&mut cluster.ownership.overlaps);
-                let ended = overlaps.extract_if(.., |overlap| cluster.has_expired(overlap, now));
-                let slots = ended.map(|overlap| overlap.moving.range.count()).sum();
-                cluster.ownership.overlaps = overlaps;
-                outcome.audit.extend((slots > 0).then_some(AuditEvent::OverlapEnded { slots }));
-                Ok(outcome)
-            });
-            outcome = expired.expect("the cluster and its rollout exist");
+        // An audit record names one cluster. Moves therefore expire only if no plan has, and only in one cluster. The
+        // others wait for the next command.
+        let outcome = self.expire_plans(context);
+        if !outcome.audit.is_empty() {
+            return outcome;
         }
-        outcome
+        let Some(due) = self.clusters.values().find(|cluster| cluster.has_expired_moves(now)) else { return outcome };
+        let name = due.name.clone();
+        let expired = self.update_cluster(context, &name, |cluster| {
+            let mut outcome = claims::expire_claims(cluster, context)?;
+            outcome.audit.extend(expire_overlaps(cluster, now));
+            Ok(outcome)
+        });
+        expired.expect("the cluster and its rollout exist")
     }
 
     fn expire_plans(&mut self, context: &Context<'_>) -> Outcome {
         let now = self.now;
         let mut outcome = Outcome::default();
-        let open =
-            self.clusters.iter().flat_map(|(name, cluster)| cluster.open_plans().map(move |open| (name, &open.plan)));
-        let expired: Vec<_> = open
-            .filter(|(_, plan)| plan.expires_at <= now)
-            .map(|(name, plan)| (name.clone(), plan.id.clone()))
-            .collect();
+        let mut expired = Vec::new();
+        for (name, cluster) in &self.clusters {
+            for record in cluster.open_plans().filter(|record| record.plan.expires_at <= now) {
+                expired.push((name.clone(), record.plan.id.clone()));
+            }
+        }
         for (name, id) in &expired {
             let ended = self.update_cluster(context, name, |cluster| {
                 let record = cluster.record_mut(id)?;
@@ -83,4 +91,13 @@ impl State {
         }
         outcome
     }
+}
+
+/// Removes the overlaps that have expired, and returns an event if there were any.
+fn expire_overlaps(cluster: &mut Cluster, now: Instant) -> Option<AuditEvent> {
+    let mut overlaps = std::mem::take(&mut cluster.ownership.overlaps);
+    let ended = overlaps.extract_if(.., |overlap| cluster.has_expired(overlap, now));
+    let slots = ended.map(|overlap| overlap.moving.range.count()).sum();
+    cluster.ownership.overlaps = overlaps;
+    (slots > 0).then_some(AuditEvent::OverlapEnded { slots })
 }

@@ -1,11 +1,21 @@
-//! Health checks: recording each node's health, ejecting dead nodes (marking them as lost) and
-//! returning recovered nodes to service. See `docs/decisions/0020-caches.md`.
+//! Records the health of nodes, and fails over from dead ones. This applies to caches and other nodes that have no
+//! failover of their own, and not to Redis Cluster. See `docs/decisions/0020-caches.md`.
+//!
+//! The leader probes the nodes, and submits three commands:
+//!
+//! 1. `Op::ReportHealth` records that a node has become healthy or unhealthy.
+//! 2. `Op::Eject` *ejects* unhealthy nodes: it proposes a plan that marks them as lost and has other nodes serve their
+//!    slots.
+//! 3. `Op::Readmit` proposes a plan that returns ejected nodes to service once they have recovered.
+//!
+//! If the policy's `healing` is `automatic`, the same command can also approve and start the plan. A failover then
+//! takes a single log entry, so a leader change cannot leave it half done. Otherwise the plan waits for a person.
 
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    ActionKind, ActionState, Address, HealingMode, HealthStatus, NodeId, NodeState, Plan, PlanId, PlanState, ProbeKind,
-    Rejection, SharedMap,
+    ActionKind, ActionState, Address, HealingMode, HealthStatus, Instant, Node, NodeId, NodeState, Plan, PlanId,
+    PlanState, ProbeKind, Rejection, SharedMap,
 };
 
 use super::{Context, Outcome, active, change, propose, review, rollout, turns};
@@ -34,15 +44,20 @@ impl Cluster {
                 let state = self.nodes[id].value.state;
                 let is_unhealthy = self.health_status(id) == HealthStatus::Unhealthy;
                 let serves_slots = shard.value.primary == *id && slots > 0;
-                if !serves_slots && (state != NodeState::Active || is_unhealthy) {
+                let is_out_of_service = !serves_slots && (state != NodeState::Active || is_unhealthy);
+                if is_out_of_service {
                     continue;
                 }
                 total += 1;
-                down += usize::from(state == NodeState::Lost || is_unhealthy || is_failing(id));
+                if state == NodeState::Lost || is_unhealthy || is_failing(id) {
+                    down += 1;
+                }
             }
         }
-        down > 0 && down == total
-            || down > 1 && down * 100 > total * usize::from(self.policy.health.max_ejected_percent)
+        let are_all_down = down > 0 && down == total;
+        // A single failure never counts against the percentage, or a small cluster could not fail over at all.
+        let exceeds_percent = down > 1 && down * 100 > total * usize::from(self.policy.health.max_ejected_percent);
+        are_all_down || exceeds_percent
     }
 
     /// Whether the leader checks and changes the replication of the nodes, which it does only for Redis caches.
@@ -53,7 +68,8 @@ impl Cluster {
             && self.driver.capabilities().caches_values
     }
 
-    /// Whether failover is enabled but suspended because too many nodes are down (see `exceeds_ejection_limit`).
+    /// Whether failover is enabled but suspended because too many nodes are down (see `exceeds_ejection_limit`). The
+    /// leader may itself be cut off then, and would eject nodes that are healthy.
     #[must_use]
     pub fn is_failover_suspended(&self) -> bool {
         self.policy.health.is_enabled()
@@ -76,7 +92,10 @@ impl Cluster {
     /// If plan `id` is a failover, has the leader return its nodes to service once they recover.
     pub(super) fn mark_ejected(&mut self, id: &PlanId) {
         let record = &self.plans[id];
-        for edit in record.edits.iter().filter(|_| record.plan.author.is_system()) {
+        if !record.plan.author.is_system() {
+            return;
+        }
+        for edit in record.edits.iter() {
             if let Edit::SetState { node, from: NodeState::Active, to: NodeState::Lost } = edit
                 && let Some(health) = self.health.get_mut(node)
             {
@@ -94,19 +113,28 @@ impl Cluster {
             return;
         }
         for (id, old, new) in before.nodes.differences(&self.nodes, Arc::ptr_eq) {
-            // Only an active replica's link is checked, so the health of a returning one says nothing about its link.
-            let returns = old
-                .zip(new)
-                .is_some_and(|(old, new)| old.value.state != NodeState::Active && new.value.state == NodeState::Active);
-            let is_replica = self.shard_of(id).is_some_and(|shard| shard.value.primary != *id);
-            let is_outdated = returns && is_replica && self.manages_replication();
-            match (old, new, self.health.get_mut(id).filter(|_| !is_outdated)) {
-                (Some(old), Some(new), Some(health)) if Address::from(&old.value) == Address::from(&new.value) => {
-                    health.ejected &= new.value.state == NodeState::Lost;
-                }
-                _ => _ = self.health.remove(id),
+            if let (Some(old), Some(new)) = (old, new)
+                && !self.invalidates_health(&old.value, &new.value)
+                && let Some(health) = self.health.get_mut(id)
+            {
+                // A node that is no longer lost needs no return to service.
+                health.ejected &= new.value.state == NodeState::Lost;
+            } else {
+                self.health.remove(id);
             }
         }
+    }
+
+    /// Returns whether the earlier probes of a node say nothing about it after its change from `old` to `new`.
+    fn invalidates_health(&self, old: &Node, new: &Node) -> bool {
+        if Address::from(old) != Address::from(new) {
+            return true;
+        }
+        // The probe checks the replication link only of active replicas. One that returns to service can therefore have
+        // been healthy without following its primary.
+        let returns_to_service = old.state != NodeState::Active && new.state == NodeState::Active;
+        let is_replica = self.shard_of(&new.id).is_some_and(|shard| shard.value.primary != new.id);
+        returns_to_service && is_replica && self.manages_replication()
     }
 }
 
@@ -123,22 +151,30 @@ pub(super) fn report_health(
         if !cluster.policy.health.is_enabled() || !is_current || old.is_some_and(|old| old.status == status) {
             continue;
         }
-        let recent =
-            old.filter(|old| old.status != HealthStatus::Healthy || context.now.since_ms(old.since) < STABLE_MS);
-        let outages = recent.map_or(0, |old| old.outages).saturating_add(u8::from(status == HealthStatus::Unhealthy));
+        let mut outages = old.map_or(0, |old| count_recent_outages(old, context.now));
+        if status == HealthStatus::Unhealthy {
+            outages = outages.saturating_add(1);
+        }
         let ejected = old.is_some_and(|old| old.ejected);
         let run_id = old.and_then(|old| old.run_id.clone());
         let health = NodeHealth { status, since: context.now, error: error.clone(), outages, ejected, run_id };
         cluster.health.insert(node.clone(), health);
         outcome.audit.push(AuditEvent::NodeHealthChanged { node, status, error });
     }
-    // Movers may have given up on a node that is back.
+    // With the `manual` driver, actions may have failed because a node was down. They are retried when one is back.
     let has_recovery = !outcome.audit.is_empty() && reports.iter().any(|report| report.status == HealthStatus::Healthy);
-    if let Some(plan) = cluster.active.clone().filter(|_| has_recovery && cluster.driver.capabilities().external_movers)
+    if has_recovery
+        && cluster.driver.capabilities().external_movers
+        && let Some(plan) = cluster.active.clone()
     {
         outcome.append(rollout::retry(cluster, context, &plan)?);
     }
     Ok(outcome)
+}
+
+fn count_recent_outages(health: &NodeHealth, now: Instant) -> u8 {
+    let is_stable = health.status == HealthStatus::Healthy && now.since_ms(health.since) >= STABLE_MS;
+    if is_stable { 0 } else { health.outages }
 }
 
 /// Proposes `plan`, which marks unhealthy nodes as lost. With automatic failover, also approves the plan and runs it.
@@ -156,35 +192,50 @@ pub(super) fn eject(
     if cluster.is_failover_suspended() {
         return Err(Rejection::conflict("failover is suspended: too many nodes are down at once".to_owned()));
     }
-    // `ejected` tells which nodes return to service once they recover. It excludes nodes that a rollout was
-    // draining. If this failover cancels a plan that was returning nodes to service, it includes those nodes too.
-    let is_active = |id: &NodeId| cluster.nodes[id].value.state == NodeState::Active;
-    let mut ejected: Vec<_> = nodes.iter().map(|id| (id.clone(), is_active(id))).collect();
-    ejected.retain(|(id, _)| cluster.nodes[id].value.state != NodeState::Lost);
-    let running = cluster.list_rollouts().filter(|record| record.plan.author.is_system());
-    for edit in running.chain(cluster.open_failover()).flat_map(|record| record.edits.iter()) {
-        if let Edit::SetState { node, from: NodeState::Lost, .. } = edit {
-            ejected.push((node.clone(), true));
-        }
-    }
+    // This is decided now, because the steps below change the states of the nodes.
+    let later_returns = decide_later_returns(cluster, nodes);
 
     let mut outcome = withdraw_failover(cluster, context)?;
     if !nodes.is_empty() {
         let changes: Vec<_> = nodes.iter().map(|node| Change::DrainNode { node: node.clone(), lost: true }).collect();
         outcome.append(match plan {
             Some(plan) => propose::propose_own(cluster, context, changes, plan)?,
+            // The nodes serve no slots, so marking them as lost needs no action.
             None => change::change(cluster, context, &changes)?,
         });
     }
-    if let Some(plan) = plan.filter(|_| cluster.policy.healing == HealingMode::Automatic) {
+    if let Some(plan) = plan
+        && cluster.policy.healing == HealingMode::Automatic
+    {
         outcome.append(fail_over_at_once(cluster, context, plan)?);
     }
-    for (id, returns) in &ejected {
+    for (id, returns) in &later_returns {
         if let (Some(node), Some(health)) = (cluster.nodes.get(id), cluster.health.get_mut(id)) {
             health.ejected = *returns && node.value.state == NodeState::Lost;
         }
     }
     Ok(outcome)
+}
+
+/// Lists the nodes that an ejection of `nodes` affects, each with whether it should return to service once it recovers.
+fn decide_later_returns(cluster: &Cluster, nodes: &[NodeId]) -> Vec<(NodeId, bool)> {
+    let mut returns = Vec::new();
+    for id in nodes {
+        match cluster.nodes[id].value.state {
+            NodeState::Active => returns.push((id.clone(), true)),
+            // Someone is taking this node out of service, and its recovery must not undo that.
+            NodeState::Draining => returns.push((id.clone(), false)),
+            NodeState::Lost => {}
+        }
+    }
+    // The ejection can cancel a plan of the leader that was returning other nodes. They must get another chance.
+    let running = cluster.list_rollouts().filter(|record| record.plan.author.is_system());
+    for edit in running.chain(cluster.open_failover()).flat_map(|record| record.edits.iter()) {
+        if let Edit::SetState { node, from: NodeState::Lost, .. } = edit {
+            returns.push((node.clone(), true));
+        }
+    }
+    returns
 }
 
 /// Proposes `plan`, which reactivates the recovered nodes of a failover and gives them slots again. With
@@ -206,22 +257,30 @@ pub(super) fn readmit(
     }
     let changes: Vec<_> = nodes.iter().map(|node| Change::UndrainNode { node: node.clone() }).collect();
     outcome.append(propose::propose_own(cluster, context, changes, plan)?);
-    // A return that is rejected must not be proposed again.
+    // The leader proposes a return only once. Otherwise it would repeat a plan that a person has rejected.
     for node in nodes {
         cluster.health.get_mut(node).expect("the node is healthy").ejected = false;
     }
-    let only_returns = plan.body.actions.iter().all(|action| match &action.kind {
-        ActionKind::Join { node, .. } => nodes.contains(node),
-        kind => kind.target().is_some_and(|to| nodes.contains(&cluster.shards[to].value.primary)),
-    });
-    let is_safe = (flushed || !cluster.can_revive_values()) && plan.checks.iter().all(|check| !check.needs_ack);
-    if is_safe && only_returns && cluster.policy.healing == HealingMode::Automatic {
+    if cluster.policy.healing == HealingMode::Automatic && is_harmless_return(cluster, nodes, plan, flushed) {
         outcome.append(approve(cluster, context, &plan.id)?);
         outcome.append(rollout::start(cluster, context, &plan.id)?);
     }
     Ok(outcome)
 }
 
+/// Returns whether `plan` takes no risk, and does nothing but give `nodes` their work back.
+fn is_harmless_return(cluster: &Cluster, nodes: &[NodeId], plan: &Plan, flushed: bool) -> bool {
+    let may_serve_old_values = cluster.can_revive_values() && !flushed;
+    if may_serve_old_values || plan.checks.iter().any(|check| check.needs_ack) {
+        return false;
+    }
+    plan.body.actions.iter().all(|action| match &action.kind {
+        ActionKind::Join { node, .. } => nodes.contains(node),
+        kind => kind.target().is_some_and(|to| nodes.contains(&cluster.shards[to].value.primary)),
+    })
+}
+
+/// Checks that failover is enabled, and that `nodes` still have the health for which the leader has made its decision.
 fn check_status(cluster: &Cluster, nodes: &[NodeId], is_expected: fn(HealthStatus) -> bool) -> Result<(), Rejection> {
     if !cluster.policy.health.is_enabled() || cluster.policy.healing == HealingMode::Report {
         return Err(Rejection::conflict(format!("failover is disabled in cluster {}", cluster.name)));

@@ -1,4 +1,16 @@
-//! Records lasting problems, and decides which plans the leader may approve. See decision 0027.
+//! The state machine's part of *healing*, in which the leader repairs a cluster by itself. See decision 0027.
+//!
+//! 1. The leader reports each finding that has lasted for 30 s, such as a dead node. [`report_problems`] records it as
+//!    a *problem*.
+//! 2. The leader proposes a plan as the *remedy*. `propose` calls [`schedule_leader_plan`], so that it starts on
+//!    approval.
+//! 3. `propose` also calls [`approve_if_harmless`], which approves the plan if the policy allows that and the plan does
+//!    only things that are known to be harmless. Any other plan waits for a person.
+//! 4. If a person rejects or stops the plan, [`note_refusal`] marks the problem as *declined*, and the leader does not
+//!    repeat the remedy.
+//!
+//! A *repair* is the remedy that ends all *drift*, which is any difference between the servers and the recorded
+//! topology.
 
 use slotkeeper_core::domain::{
     ActionKind, Actor, Address, Check, FindingCode, HealingMode, Instant, NodeId, NodeRepair, NodeState, PlanId,
@@ -23,7 +35,7 @@ pub(super) fn report_problems(
         let has_room = cluster.problems.len() < PROBLEMS_MAX;
         match cluster.problems.iter_mut().find(|problem| problem.subject == *subject) {
             Some(known) if known.finding != *finding => {
-                // The person has declined the remedy for the former finding, and not for this one.
+                // A refusal applies to the remedy of one kind of finding. Another kind has another remedy.
                 known.is_declined &= known.finding.name == finding.name;
                 known.finding = finding.clone();
                 audit.push(AuditEvent::ProblemChanged);
@@ -51,7 +63,8 @@ pub(super) fn note_refusal(cluster: &mut Cluster, context: &Context<'_>, id: &Pl
     if context.by.principal.is_system() || !record.plan.author.is_system() {
         return;
     }
-    // One repair is for all problems that call for a repair, and no other plan is for any of them.
+    // A repair addresses all problems that call for one, so refusing it declines them all. Any other plan of the leader
+    // concerns only the other problems.
     let is_repair = record.request.is_repair();
     for problem in cluster.problems.iter_mut().filter(|problem| problem.calls_for_repair() == is_repair) {
         problem.is_declined = true;
@@ -74,7 +87,8 @@ pub(super) fn approve_if_harmless(cluster: &Cluster, record: &mut PlanRecord, no
     }
     let is_automatic = cluster.policy.healing == HealingMode::Automatic;
     let is_permitted = if record.derivation.is_follow_up_repair {
-        // The reviewers have approved these members in these shards. A server with a new ID is more than they saw.
+        // The plan repairs what an approved rollout has left. If it changes no node or shard, it only restores what the
+        // reviewers have approved, and needs no second review under any policy.
         is_automatic || record.edits.is_empty()
     } else {
         is_automatic && record.plan.author.is_system()
@@ -114,8 +128,9 @@ fn needs_person(cluster: &Cluster, record: &PlanRecord) -> bool {
 
 fn is_harmless_edit(cluster: &Cluster, record: &PlanRecord, edit: &Edit) -> bool {
     match edit {
-        // Someone has approved each address that a member has.
+        // The new node takes the address of a member, and someone has approved that address earlier.
         Edit::AddNode { address, .. } => cluster.find_at(address).is_some(),
+        // Giving up the primary of a shard with slots could lose data.
         Edit::SetState { node, to: NodeState::Lost, .. } => is_replaced(record, node) && !cluster.serves_slots(node),
         Edit::SetState { .. }
         | Edit::SetShard { .. }
@@ -143,19 +158,21 @@ fn is_replaced(record: &PlanRecord, node: &NodeId) -> bool {
     members.any(|member| member.id == *node && member.address.is_former())
 }
 
+/// Returns whether an earlier plan has given the address of `node` to another server, and left it a placeholder.
 fn was_replaced_earlier(cluster: &Cluster, node: &NodeId) -> bool {
     cluster.nodes.get(node).is_some_and(|node| Address::from(&node.value).is_former())
 }
 
-/// Returns whether the servers have opened or reassigned slots, and no rollout of this controller is moving `slot`.
+/// Returns whether repairing `slot` could undo the work of another tool, such as a migration with `redis-cli`.
 fn may_undo_other_tool(cluster: &Cluster, record: &PlanRecord, slot: Slot) -> bool {
+    // A rollout of this controller has opened the slot.
     if cluster.moving.iter().any(|moving| moving.range.contains(slot)) {
         return false;
     }
-    // A follow-up repair does not record the drift that it has found.
-    let Some(expectation) = record.derivation.expectation.as_ref().filter(|_| !record.derivation.is_follow_up_repair)
-    else {
+    // A follow-up repair does not record the drift that it has found, so its cause is unknown.
+    if record.derivation.is_follow_up_repair {
         return true;
-    };
+    }
+    let Some(expectation) = &record.derivation.expectation else { return true };
     expectation.known_drift.iter().any(|(code, _)| FindingCode::affects_ownership(*code))
 }

@@ -1,4 +1,9 @@
-//! Importing the topology of an existing cluster.
+//! Implements `Change::Import`, which replaces all nodes, shards and slot owners of a cluster in one step. Users call
+//! this *adopting* a cluster: the topology comes from running servers or from a file, and no data moves.
+//!
+//! The import validates the whole topology, because it bypasses the checks of the single changes. Each node and shard
+//! has a *revision*, which the API uses as its `ETag`. Those that existed before keep their revision if they are
+//! unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -8,7 +13,7 @@ use slotkeeper_core::domain::{
 };
 
 use super::ChangeLog;
-use super::nodes::{check_port, check_shard_settings};
+use super::nodes::{check_port, check_shard_settings, has_active_node};
 use crate::state::{AuditEvent, Cluster, Nodes, Shards, Versioned};
 
 /// Sets the cluster's nodes, shards and slot table. The cluster must be empty, or its current version must equal
@@ -21,26 +26,56 @@ pub(super) fn import(
     replaces: Option<Version>,
     log: &mut ChangeLog,
 ) -> Result<(), Rejection> {
-    let before = clear(cluster, replaces)?;
+    let (old_nodes, old_shards) = clear(cluster, replaces)?;
     if shards.is_empty() {
         return Err(Rejection::invalid("shards", &"must not be empty"));
     }
+    insert_nodes(cluster, nodes, &old_nodes)?;
+    insert_shards(cluster, shards, table)?;
+    if !cluster.shards.keys().eq(table.shards()) {
+        return Err(Rejection::invalid("table", &"must list the same shards as `shards`"));
+    }
+    cluster.table = table.clone();
+    // Invalidate ETags that were issued before the import.
+    cluster.revision += 1;
+    carry_over_revisions(cluster, &old_nodes, &old_shards);
+    // Every imported node is a member, even if it was removed earlier or had not joined yet.
+    cluster.removed.retain(|removed| !cluster.nodes.contains_key(removed));
+    cluster.unjoined = SharedMap::new();
+    let unassigned = table.unassigned_count();
+    log.audit.push(AuditEvent::ClusterImported { shards: shards.len(), nodes: nodes.len(), unassigned, replaces });
+    Ok(())
+}
+
+/// Adds `nodes`, whose IDs and addresses must be unique. `old_nodes` are those from before the import.
+fn insert_nodes(cluster: &mut Cluster, nodes: &[Node], old_nodes: &Nodes) -> Result<(), Rejection> {
     let mut addresses = BTreeSet::new();
     for node in nodes {
         check_port(&node.id, node.port)?;
         if !addresses.insert((&node.host, node.port)) {
             return Err(Rejection::Exists { what: "address".to_owned(), id: node.to_string() });
         }
-        // Keep publishing the node's previously announced address until the leader reads it from the server again.
-        let old = before.0.at(&node.host, node.port).filter(|id| **id == node.id);
-        let announced = old.and_then(|id| before.0[id].value.announced.clone());
-        // A node that is down for maintenance is not lost.
-        let kept = before.0.get(&node.id).filter(|_| node.state == NodeState::Lost && cluster.is_reserved(&node.id));
-        let state = kept.map_or(node.state, |old| old.value.state);
-        if cluster.nodes.insert(Versioned::above(cluster.revision_high, Node { announced, state, ..node.clone() })) {
+        let mut imported = Node { announced: None, ..node.clone() };
+        if let Some(old) = old_nodes.get(&node.id) {
+            // Keep publishing the node's previously announced address until the leader reads it from the server again.
+            if old_nodes.at(&node.host, node.port) == Some(&node.id) {
+                imported.announced.clone_from(&old.value.announced);
+            }
+            // A node that is down for maintenance is not lost.
+            if node.state == NodeState::Lost && cluster.is_reserved(&node.id) {
+                imported.state = old.value.state;
+            }
+        }
+        let is_duplicate = cluster.nodes.insert(Versioned::above(cluster.revision_high, imported));
+        if is_duplicate {
             return Err(Rejection::Exists { what: "node".to_owned(), id: node.id.to_string() });
         }
     }
+    Ok(())
+}
+
+/// Adds `shards`, and checks that each node is in exactly one of them.
+fn insert_shards(cluster: &mut Cluster, shards: &[Shard], table: &SlotTable) -> Result<(), Rejection> {
     let mut placed: BTreeMap<NodeId, ShardId> = BTreeMap::new();
     for shard in shards {
         let shard = normalize_shard(cluster, shard, table)?;
@@ -51,23 +86,14 @@ pub(super) fn import(
             }
         }
         let id = shard.id.clone();
-        if cluster.shards.insert(Versioned::above(cluster.revision_high, shard)) {
+        let is_duplicate = cluster.shards.insert(Versioned::above(cluster.revision_high, shard));
+        if is_duplicate {
             return Err(Rejection::Exists { what: "shard".to_owned(), id: id.to_string() });
         }
     }
     if let Some(node) = cluster.nodes.keys().find(|id| !placed.contains_key(*id)) {
         return Err(Rejection::invalid("nodes", &format!("node {node} is in no shard")));
     }
-    if !cluster.shards.keys().eq(table.shards()) {
-        return Err(Rejection::invalid("table", &"must list the same shards as `shards`"));
-    }
-    cluster.table = table.clone();
-    // Invalidate ETags that were issued before the import.
-    cluster.revision += 1;
-    carry_over_revisions(cluster, &before);
-    cluster.unjoined = SharedMap::new();
-    let unassigned = table.unassigned_count();
-    log.audit.push(AuditEvent::ClusterImported { shards: shards.len(), nodes: nodes.len(), unassigned, replaces });
     Ok(())
 }
 
@@ -81,11 +107,15 @@ fn clear(cluster: &mut Cluster, replaces: Option<Version>) -> Result<(Nodes, Sha
             format!("cluster {name} already has {}; adoption requires an empty cluster", plural(shards, "shard"));
         return Err(Rejection::conflict(reason));
     }
-    if let Some(version) = replaces.filter(|version| *version != current) {
+    if let Some(version) = replaces
+        && version != current
+    {
         let reason = format!("cluster {name} is at version {current}, expected {version}; retry the adoption");
         return Err(Rejection::conflict(reason));
     }
-    if let Some(open) = cluster.plans.values().find(|record| !record.state.is_final()).filter(|_| shards > 0) {
+    if shards > 0
+        && let Some(open) = cluster.plans.values().find(|record| !record.state.is_final())
+    {
         let plan = &open.plan.id;
         let state = open.state.as_str();
         let reason = format!("the table cannot be replaced while plan {plan} is {state}: withdraw it first");
@@ -98,21 +128,19 @@ fn clear(cluster: &mut Cluster, replaces: Option<Version>) -> Result<(Nodes, Sha
 
 /// Carries over the revisions of nodes and shards that existed before the import, so that an old `ETag` matches only if
 /// the import left the resource unchanged.
-fn carry_over_revisions(cluster: &mut Cluster, (nodes, shards): &(Nodes, Shards)) {
-    for old in nodes.values() {
+fn carry_over_revisions(cluster: &mut Cluster, old_nodes: &Nodes, old_shards: &Shards) {
+    for old in old_nodes.values() {
         if let Some(current) = cluster.nodes.get(&old.value.id).map(|current| current.value.clone()) {
             let revision = old.revision;
             cluster.nodes.insert(old.after(current.clone()).unwrap_or(Versioned { revision, value: current }));
         }
     }
-    for old in shards.values() {
+    for old in old_shards.values() {
         if let Some(current) = cluster.shards.get(&old.value.id).map(|current| current.value.clone()) {
             let revision = old.revision;
             cluster.shards.insert(old.after(current.clone()).unwrap_or(Versioned { revision, value: current }));
         }
     }
-    let nodes = &cluster.nodes;
-    cluster.removed.retain(|removed| !nodes.contains_key(removed));
 }
 
 /// Validates a shard and makes its state consistent with its nodes: it is draining if and only if no node is active.
@@ -120,15 +148,13 @@ fn normalize_shard(cluster: &mut Cluster, shard: &Shard, table: &SlotTable) -> R
     let mut shard = shard.clone();
     shard.replicas.sort();
     check_shard_settings(&shard, table)?;
-    let mut active = 0;
     for id in shard.nodes() {
         let mut node = cluster.nodes.get(id).ok_or_else(|| Rejection::not_found("node", id))?.value.clone();
         if shard.state == ShardState::Draining && node.state == NodeState::Active {
             node.state = NodeState::Draining;
-            cluster.nodes.insert(Versioned::above(cluster.revision_high, node.clone()));
+            cluster.nodes.insert(Versioned::above(cluster.revision_high, node));
         }
-        active += usize::from(node.state == NodeState::Active);
     }
-    shard.state = if active == 0 { ShardState::Draining } else { ShardState::Active };
+    shard.state = if has_active_node(cluster, &shard) { ShardState::Active } else { ShardState::Draining };
     Ok(shard)
 }

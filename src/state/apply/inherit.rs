@@ -1,5 +1,11 @@
-//! What a plan takes over from the previous plan of its request: the scheduled start, and the approvals if
-//! the reviewers would see nothing new.
+//! Decides what a new plan takes over from the previous plan of the same request. `propose` calls [`inherit`] in two
+//! cases:
+//!
+//! - A *refresh* replaces an open plan that has become stale, for example through a failover.
+//! - A *follow-up* does what a plan that has succeeded left undone.
+//!
+//! In both cases the new plan keeps the *scheduled start*: the user's wish that the leader start it once it is
+//! approved. A refresh also keeps the approvals, if the reviewers would see nothing new in it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,19 +25,23 @@ pub(super) fn inherit(new: &mut PlanRecord, old: &PlanRecord, now: Instant) -> O
     if new.earlier.len() > EARLIER_PLANS_MAX {
         new.earlier.remove(1);
     }
-    let is_valid = old.is_open() && now < old.plan.expires_at;
+
+    // Nothing that anyone has agreed to outlives the expiry of an open plan.
+    let is_follow_up = !old.is_open();
+    let is_refresh_in_time = old.is_open() && now < old.plan.expires_at;
     let failures = new.plan.list_failures();
-    if old.start_by.is_some() && (is_valid || !old.is_open()) {
+    if old.start_by.is_some() && (is_refresh_in_time || is_follow_up) {
         match failures.first() {
             None => new.start_by.clone_from(&old.start_by),
             Some(failure) => new.start_failure = Some(failure.clone()),
         }
     }
-    if is_valid && is_covered_by(new, old) {
+    if is_refresh_in_time && is_covered_by(new, old) {
         new.approvals = select_approvals(&new.plan, &old.approvals);
     }
-    // A refresh must not prolong anyone's consent.
-    if is_valid && (new.start_by.is_some() || !new.approvals.is_empty()) {
+    // The new plan expires with the old one. Repeated refreshes could otherwise keep an approval or a scheduled start
+    // valid forever.
+    if is_refresh_in_time && (new.start_by.is_some() || !new.approvals.is_empty()) {
         Arc::make_mut(&mut new.plan).expires_at = new.plan.expires_at.min(old.plan.expires_at);
     }
     if new.approvals.is_empty() {
@@ -47,20 +57,19 @@ pub(super) fn inherit(new: &mut PlanRecord, old: &PlanRecord, now: Instant) -> O
 /// Returns whether the same slots move between the same shards, the same servers join, leave or change their roles, the
 /// limits are no looser, and no new risk needs an acknowledgement.
 fn is_covered_by(new: &PlanRecord, reviewed: &PlanRecord) -> bool {
-    let has_same_edits = new.edits == reviewed.edits;
-    let has_covered_actions = has_same_actions(&new.plan, &reviewed.plan)
-        || reviewed.is_urgent && ends_same_outage(&new.plan, &reviewed.plan);
+    if new.edits != reviewed.edits {
+        return false;
+    }
+    let was_urgent = reviewed.is_urgent;
     let (new, old) = (&*new.plan, &*reviewed.plan);
-    has_same_edits
-        && has_covered_actions
-        && new.base.version.generation == old.base.version.generation
-        && new.list_removals().collect::<BTreeSet<_>>() == old.list_removals().collect()
-        && has_same_servers(new, old)
+    let has_covered_actions = has_same_actions(new, old) || (was_urgent && ends_same_outage(new, old));
+    // A restore from a backup raises the generation.
+    let has_same_cluster = new.base.version.generation == old.base.version.generation && has_same_servers(new, old);
+    let has_same_intent = new.list_removals().collect::<BTreeSet<_>>() == old.list_removals().collect()
         && new.intent.shutdown == old.intent.shutdown
-        && new.intent.roll == old.intent.roll
-        && new.limits.within(&old.limits) == new.limits
-        && new.limits.overlap_ms >= old.limits.overlap_ms
-        && !new.has_risks_beyond(old)
+        && new.intent.roll == old.intent.roll;
+    let is_as_strict = new.limits.within(&old.limits) == new.limits && new.limits.overlap_ms >= old.limits.overlap_ms;
+    has_covered_actions && has_same_cluster && has_same_intent && is_as_strict && !new.has_risks_beyond(old)
 }
 
 fn has_same_actions(new: &Plan, old: &Plan) -> bool {
@@ -80,6 +89,7 @@ fn ends_same_outage(new: &Plan, old: &Plan) -> bool {
         && list_node_actions(new).is_subset(&list_node_actions(old))
 }
 
+/// Returns the former and the new shard of each action that assigns slots without moving their data.
 fn list_assignment_routes(plan: &Plan) -> impl Iterator<Item = (Option<&ShardId>, &ShardId)> {
     plan.body.actions.iter().filter_map(|action| match &action.kind {
         ActionKind::AssignSlots { from, to, .. } => Some((from.as_ref(), to)),
@@ -87,7 +97,7 @@ fn list_assignment_routes(plan: &Plan) -> impl Iterator<Item = (Option<&ShardId>
     })
 }
 
-/// Returns the actions that move no slots. Their order depends on which nodes are primaries.
+/// Returns the actions that move no slots. They are a set, because a failover can change their order.
 fn list_node_actions(plan: &Plan) -> BTreeSet<&ActionKind> {
     plan.body.actions.iter().map(|action| &action.kind).filter(|kind| kind.ranges().is_empty()).collect()
 }

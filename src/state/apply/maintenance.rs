@@ -1,4 +1,12 @@
-//! Maintenance: reserves nodes so that they can be stopped.
+//! Handles `Op::Maintain`. A *maintenance* reserves some nodes, so that an operator or a script may stop them. See
+//! decision 0016.
+//!
+//! The caller repeats its request until it succeeds, and each repetition submits the next possible step:
+//!
+//! 1. `Requested`: the nodes are reserved. If one of them is a primary, a *switchover* plan first promotes a replica.
+//! 2. `Granted`: the nodes may be stopped. A server that comes back with a new node ID *rejoins* through another plan.
+//! 3. `Restoring`: a plan gives the former primaries their role back, or the leader copies the cached values back to
+//!    the memcached nodes. The maintenance ends after that.
 //!
 //! The controller checks the live nodes. This module decides between concurrent requests with one rule: the primary of
 //! every shard that a request affects is outside all maintenance, or the request's plan promotes such a node.
@@ -24,13 +32,17 @@ impl Cluster {
         self.maintenance.iter().find(|maintenance| maintenance.key == *key)
     }
 
-    /// Returns the target under which `target` is in maintenance. A node that has rejoined keeps that of its old ID.
+    /// Returns the target that identifies the maintenance of `target`. If a server has rejoined with a new node ID, its
+    /// maintenance is still stored under the old one.
     #[must_use]
     pub fn resolve_maintenance_target(&self, target: MaintenanceTarget) -> MaintenanceTarget {
         let MaintenanceTarget::Node(id) = &target else { return target };
-        let mut all = self.maintenance.iter();
-        let own = all.find(|other| matches!(other.key.target, MaintenanceTarget::Node(_)) && other.nodes.contains(id));
-        own.map_or(target, |maintenance| maintenance.key.target.clone())
+        for maintenance in &self.maintenance {
+            if matches!(maintenance.key.target, MaintenanceTarget::Node(_)) && maintenance.nodes.contains(id) {
+                return maintenance.key.target.clone();
+            }
+        }
+        target
     }
 
     /// Returns the plan of the maintenance that has this key, if that plan is open or running.
@@ -45,7 +57,7 @@ impl Cluster {
         self.maintenance.iter().flat_map(Maintenance::reserved_nodes).cloned().collect()
     }
 
-    /// Whether the node is in any maintenance.
+    /// Whether the node is in a maintenance that is requested or granted.
     #[must_use]
     pub fn is_reserved(&self, node: &NodeId) -> bool {
         let is_reserving = |maintenance: &&Maintenance| maintenance.state != MaintenanceState::Restoring;
@@ -59,7 +71,8 @@ impl Cluster {
             .is_some_and(|shard| shard.value.primary == *node && self.table.count_of(&shard.value.id) > 0)
     }
 
-    /// Whether an outage of the node is no cause for alarm. The servers can still elect a node that is in maintenance.
+    /// Whether an outage of the node is no cause for alarm. That holds for a node in maintenance, unless the servers
+    /// have elected it as a primary meanwhile.
     #[must_use]
     pub fn may_be_down(&self, node: &NodeId) -> bool {
         self.is_reserved(node) && !self.serves_slots(node)
@@ -79,63 +92,76 @@ impl Cluster {
         if nodes.is_empty() { Err(Rejection::not_found(target.kind(), &target.name())) } else { Ok(nodes) }
     }
 
-    /// Describes an action of a plan that relies on a node in maintenance, or takes away a copy that a grant relies on.
+    /// Describes an action of a plan that needs a node in maintenance, or that takes another copy out of such a node's
+    /// shard.
     #[must_use]
     pub fn find_maintenance_conflict(&self, body: &PlanBody) -> Option<String> {
         if self.maintenance.is_empty() {
             return None;
         }
-        let primary_of = |shard: &ShardId| Some(&self.shards.get(shard)?.value.primary);
-        let conflict = body.actions.iter().find_map(|action| {
-            let (needed, task) = match &action.kind {
-                // Without this promotion, the slots of a dead cache server would have no server at all.
-                ActionKind::Promote { from, .. } if self.is_lost(from) && self.driver.capabilities().caches_values => {
-                    return None;
-                }
-                ActionKind::Promote { to, .. } => ([Some(to), None], "be promoted"),
-                ActionKind::MoveSlots { from, to, .. } => ([primary_of(to), primary_of(from)], "move slots"),
-                ActionKind::AssignSlots { to, .. } => ([primary_of(to), None], "receive slots"),
-                ActionKind::SetReplicaOf { node, shard } => ([Some(node), primary_of(shard)], "change its replication"),
-                ActionKind::Join { replica_of, .. } => {
-                    ([replica_of.as_ref().and_then(primary_of), None], "get a replica")
-                }
-                ActionKind::Remove { .. } | ActionKind::RepairSlot { .. } | ActionKind::RepairNode { .. } => {
-                    return None;
-                }
-            };
-            let node = needed.into_iter().flatten().find(|node| self.is_reserved(node))?;
-            Some(format!("{} is in maintenance and cannot {task}", self.nodes[node].value))
-        });
+        let conflict = body.actions.iter().find_map(|action| self.find_needed_reserved_node(&action.kind));
         conflict.or_else(|| self.find_withdrawn_copy(body))
+    }
+
+    /// Describes a node that `action` needs, but that is in maintenance and may therefore be down.
+    fn find_needed_reserved_node(&self, action: &ActionKind) -> Option<String> {
+        let primary_of = |shard: &ShardId| Some(&self.shards.get(shard)?.value.primary);
+        let (needed, task) = match action {
+            // Without this promotion, the slots of a dead cache server would have no server at all.
+            ActionKind::Promote { from, .. } if self.is_lost(from) && self.driver.capabilities().caches_values => {
+                return None;
+            }
+            ActionKind::Promote { to, .. } => ([Some(to), None], "be promoted"),
+            ActionKind::MoveSlots { from, to, .. } => ([primary_of(to), primary_of(from)], "move slots"),
+            ActionKind::AssignSlots { to, .. } => ([primary_of(to), None], "receive slots"),
+            ActionKind::SetReplicaOf { node, shard } => ([Some(node), primary_of(shard)], "change its replication"),
+            ActionKind::Join { replica_of, .. } => ([replica_of.as_ref().and_then(primary_of), None], "get a replica"),
+            ActionKind::Remove { .. } | ActionKind::RepairSlot { .. } | ActionKind::RepairNode { .. } => return None,
+        };
+        let node = needed.into_iter().flatten().find(|node| self.is_reserved(node))?;
+        Some(format!("{} is in maintenance and cannot {task}", self.nodes[node].value))
     }
 
     /// Describes a node that the plan takes out of a shard while another node of that shard stays in maintenance.
     fn find_withdrawn_copy(&self, body: &PlanBody) -> Option<String> {
-        let stays_reserved = |id: &&NodeId| self.is_reserved(id) && body.removed_nodes().all(|node| node != *id);
-        body.actions.iter().find_map(|action| {
-            let (ActionKind::Remove { node } | ActionKind::SetReplicaOf { node, .. }) = &action.kind else {
-                return None;
+        for action in &body.actions {
+            let (node, new_shard) = match &action.kind {
+                ActionKind::Remove { node } => (node, None),
+                ActionKind::SetReplicaOf { node, shard } => (node, Some(shard)),
+                _ => continue,
             };
-            let shard = &self.shard_of(node)?.value;
-            let leaves = !matches!(&action.kind, ActionKind::SetReplicaOf { shard: id, .. } if *id == shard.id);
+            let Some(shard) = self.shard_of(node).map(|shard| &shard.value) else { continue };
+            let stays_in_shard = new_shard == Some(&shard.id);
             let copy = &self.nodes[node].value;
-            let is_needed = leaves && copy.state != NodeState::Lost && !self.is_reserved(node);
-            let reserved = shard.nodes().find(stays_reserved).filter(|_| is_needed)?;
-            Some(format!("{copy} cannot leave its shard while {} is in maintenance", self.nodes[reserved].value))
-        })
+            // No maintenance relies on a node that is lost or in maintenance itself.
+            if stays_in_shard || copy.state == NodeState::Lost || self.is_reserved(node) {
+                continue;
+            }
+            for other in shard.nodes() {
+                if self.is_reserved(other) && body.removed_nodes().all(|removed| removed != other) {
+                    let reserved = &self.nodes[other].value;
+                    return Some(format!("{copy} cannot leave its shard while {reserved} is in maintenance"));
+                }
+            }
+        }
+        None
     }
 
-    /// Gives each node that the running plan of a maintenance joins the place of the old node, in every maintenance.
+    /// If the running plan takes a server back under a new node ID, adds that ID wherever a maintenance has the old
+    /// one. Otherwise the server would leave its maintenance when the plan removes the old node.
     fn reserve_rejoining_nodes(&mut self) {
-        let is_own = self.maintenance.iter().any(|maintenance| maintenance.plan == self.active);
-        let Some(record) = self.active_plan().filter(|_| is_own).cloned() else { return };
+        let Some(record) = self.active_plan().cloned() else { return };
+        if !self.is_for_maintenance(&record.plan.id) {
+            return;
+        }
         for new in record.derivation.changes.iter().flat_map(Change::new_nodes) {
-            let Some(old) = self.find_replaced_at(&Address::from(new)).cloned() else {
-                continue;
-            };
-            let sets = self.maintenance.iter_mut().flat_map(|entry| [&mut entry.nodes, &mut entry.former_primaries]);
-            for set in sets.filter(|set| set.contains(&old)) {
-                set.insert(new.id.clone());
+            let Some(old) = self.find_replaced_at(&Address::from(new)).cloned() else { continue };
+            for maintenance in &mut self.maintenance {
+                for nodes in [&mut maintenance.nodes, &mut maintenance.former_primaries] {
+                    if nodes.contains(&old) {
+                        nodes.insert(new.id.clone());
+                    }
+                }
             }
         }
     }
@@ -149,20 +175,23 @@ impl Cluster {
             maintenance.nodes.retain(|node| self.nodes.contains_key(node));
             maintenance.former_primaries.retain(|node| self.nodes.contains_key(node));
             let plan = maintenance.plan.as_ref().and_then(|id| self.plans.get(id)).map(|record| record.state);
-            let is_over = match (maintenance.state, plan.filter(|state| state.is_final())) {
+            let final_plan_state = plan.filter(|state| state.is_final());
+            let is_over = match (maintenance.state, final_plan_state) {
                 (MaintenanceState::Requested, Some(state)) => state != PlanState::Succeeded,
                 (MaintenanceState::Restoring, Some(_)) => true,
                 _ => false,
             };
             let has_ended = is_over || maintenance.nodes.is_empty();
-            let target = maintenance.key.target.clone();
-            events.extend(has_ended.then_some(AuditEvent::MaintenanceEnded { target, forced: false }));
+            if has_ended {
+                events.push(AuditEvent::MaintenanceEnded { target: maintenance.key.target.clone(), forced: false });
+            }
             !has_ended
         });
         events
     }
 }
 
+/// Applies one step to the maintenance with this key. The key consists of the target and the principal that began it.
 pub(super) fn advance(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -192,6 +221,8 @@ pub(super) fn advance(
     Ok(Outcome { subject: Some(key.target.name().to_owned()), ..outcome })
 }
 
+/// Creates a maintenance or repeats its request. Without a `plan`, also grants it. `base` is the topology version for
+/// which the controller has checked the live nodes.
 fn begin(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -203,7 +234,8 @@ fn begin(
     if duration_ms.is_some_and(|duration_ms| !(1..=DURATION_MAX_MS).contains(&duration_ms)) {
         return Err(Rejection::invalid("duration", &"must be between 1ms and 365d"));
     }
-    // Slots can move meanwhile. `check_primaries` sees their present owners.
+    // That check is void if a node or a shard has changed since. Slots may have moved, because `check_primaries` below
+    // sees their present owners.
     if base.generation != cluster.generation || !(cluster.members_epoch..=cluster.epoch).contains(&base.epoch) {
         let changes = vec!["the topology changed while the nodes were checked".to_owned()];
         return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes });
@@ -222,17 +254,23 @@ fn begin(
         began_at: context.now,
         due_at: context.now.plus_ms(Maintenance::DEFAULT_DURATION_MS),
     });
-    // A node that the servers have elected during the maintenance is no former primary.
+    // Only the nodes that this request adds can become former primaries. If the servers have elected one of the others
+    // during the maintenance, its end must not give that node the role again.
     let added = nodes.difference(&maintenance.nodes);
     maintenance.former_primaries.extend(added.filter(|node| cluster.serves_slots(node)).cloned());
     maintenance.nodes = nodes;
-    maintenance.due_at = duration_ms.map_or(maintenance.due_at, |duration_ms| context.now.plus_ms(duration_ms));
-    maintenance.plan = plan.map(|plan| plan.id.clone()).or(maintenance.plan);
-    maintenance.state = match (plan, maintenance.state) {
-        (None, _) | (_, MaintenanceState::Granted) => MaintenanceState::Granted,
-        _ => MaintenanceState::Requested,
-    };
+    if let Some(duration_ms) = duration_ms {
+        maintenance.due_at = context.now.plus_ms(duration_ms);
+    }
+    if let Some(plan) = plan {
+        maintenance.plan = Some(plan.id.clone());
+    }
+    // A grant is never taken back, because the nodes may already be stopped.
+    let is_granted = plan.is_none() || maintenance.state == MaintenanceState::Granted;
+    maintenance.state = if is_granted { MaintenanceState::Granted } else { MaintenanceState::Requested };
     let is_changed = before.as_ref() != Some(&maintenance);
+
+    // The maintenance is stored first, so that the check counts its own nodes as reserved.
     store(cluster, maintenance.clone());
     check_primaries(cluster, &maintenance.nodes, plan.map(|plan| &plan.body))?;
     let target = key.target.clone();
@@ -245,6 +283,7 @@ fn begin(
     Ok(outcome)
 }
 
+/// Runs a plan that takes the servers which have lost their node IDs back as replicas.
 fn rejoin(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -254,6 +293,7 @@ fn rejoin(
 ) -> Result<Outcome, Rejection> {
     let granted = cluster.maintenance_of(key).filter(|maintenance| maintenance.state == MaintenanceState::Granted);
     let maintenance = granted.cloned().ok_or_else(|| Rejection::not_found("granted maintenance of", &key.target))?;
+    // The role `maintainer` may not propose plans in general, so this plan must do nothing else.
     let is_own_replica = |id: &NodeId| maintenance.nodes.contains(id) && !cluster.is_primary(id);
     let mut added = changes.iter().flat_map(Change::new_nodes);
     let keeps_addresses = added.all(|node| cluster.nodes.at(&node.host, node.port).is_some_and(is_own_replica));
@@ -271,15 +311,20 @@ fn rejoin(
     Ok(outcome)
 }
 
+/// Rolls back the plan of a rejoin if it is blocked, so that another can replace it.
 fn undo_rejoin(cluster: &mut Cluster, context: &Context<'_>, key: &MaintenanceKey) -> Result<Outcome, Rejection> {
-    let record = cluster.maintenance_plan(key).filter(|record| !record.plan.intent.switchover);
-    let blocked = record.filter(|record| {
-        record.rollout.as_ref().is_some_and(|rollout| rollout.state == RolloutState::Blocked && !rollout.restored)
-    });
-    let Some(plan) = blocked.map(|record| record.plan.id.clone()) else { return Ok(Outcome::default()) };
+    let Some(record) = cluster.maintenance_plan(key) else { return Ok(Outcome::default()) };
+    let Some(rollout) = &record.rollout else { return Ok(Outcome::default()) };
+    let is_rejoin = !record.plan.intent.switchover;
+    // After a restore from a backup, only an operator may decide how a rollout goes on.
+    if !is_rejoin || rollout.state != RolloutState::Blocked || rollout.restored {
+        return Ok(Outcome::default());
+    }
+    let plan = record.plan.id.clone();
     rollout::steer(cluster, context, &plan, SteerVerb::RollBack, &BTreeSet::new())
 }
 
+/// Lets clients write to the memcached nodes again. The maintenance lasts until the leader has copied the values back.
 fn refill(cluster: &mut Cluster, context: &Context<'_>, key: &MaintenanceKey) -> Result<Outcome, Rejection> {
     let granted = cluster.maintenance_of(key).filter(|maintenance| maintenance.state == MaintenanceState::Granted);
     let Some(maintenance) = granted.cloned() else { return Ok(Outcome::default()) };
@@ -289,6 +334,7 @@ fn refill(cluster: &mut Cluster, context: &Context<'_>, key: &MaintenanceKey) ->
     Ok(outcome)
 }
 
+/// Ends the maintenance. With a `plan`, which restores the former primaries, it ends only when that plan does.
 fn end(
     cluster: &mut Cluster,
     context: &Context<'_>,

@@ -1,4 +1,11 @@
-//! Raft member ids, join tokens and executor fencing.
+//! Handles the commands about the Raft group itself, whose controllers are its *members*.
+//!
+//! Raft's own log entries change the set of voters. The state machine keeps what Raft does not:
+//!
+//! - It allocates member IDs, and never reuses one.
+//! - It *invites* a new member with a join token, which is revoked when the member becomes a voter or is removed.
+//! - It records the term of the newest leader, so that it can reject late commands from the *executor* (the task that
+//!   runs plans) of a former leader.
 
 use std::collections::BTreeSet;
 
@@ -25,6 +32,7 @@ impl State {
                 self.end_invitation(*member);
                 Ok(outcome(*member, vec![AuditEvent::MemberPromoted { member: *member }]))
             }
+            // A repeated removal succeeds without an audit record.
             MemberChange::Remove { member, .. } if self.members.removed.contains(member) => {
                 Ok(outcome(*member, Vec::new()))
             }
@@ -37,6 +45,7 @@ impl State {
         }
     }
 
+    /// Allocates the next member ID, and stores its join token.
     fn add_member(&mut self, context: &Context<'_>, change: &MemberChange) -> Result<Outcome, Rejection> {
         let MemberChange::Add { address, above, token, secret_sha256, expires_at } = change else {
             unreachable!("only called for MemberChange::Add")

@@ -1,13 +1,23 @@
-//! Applies commands to the state.
+//! Applies commands to the state. Every member calls [`State::apply`] for each committed entry of the Raft log.
 //!
-//! Each command is authorized, checked against the idempotency cache and dispatched to its handler. On success, this
-//! module advances the epoch, checks the invariants and appends an audit record.
+//! A command passes through these steps:
+//!
+//! 1. Its version, its authorization and its `If-Match` precondition are checked. A retry with a known idempotency key
+//!    gets the saved response and ends here.
+//! 2. `dispatch` calls the handler of the operation. The handlers are in the submodules, grouped by topic.
+//! 3. If the handler has changed a cluster, `update_cluster` derives all that follows from the change, such as the next
+//!    *epoch* (the version of the topology that clients see), and checks the invariants.
+//! 4. An audit record is appended.
+//!
+//! Most operations concern a *plan*, which is a reviewed list of *actions* such as slot moves, or its execution, the
+//! *rollout*.
 //!
 //! Handlers work on a copy of the cluster, so a rejected command changes nothing except [`State::now`].
 
 mod actions;
 mod active;
 mod change;
+mod claims;
 mod clusters;
 mod discard;
 mod edit;
@@ -67,11 +77,15 @@ struct Context<'a> {
 /// The result of a successful command handler.
 #[derive(Default)]
 struct Outcome {
+    /// The cluster that the audit record names.
     cluster: Option<ClusterName>,
+    /// The ID of the plan, node, shard, token or member that the audit record names.
     subject: Option<String>,
     /// Events for the audit record. Empty if the command had no effect, in which case no record is written.
     audit: Vec<AuditEvent>,
+    /// The response to the submitter.
     receipt: Receipt,
+    /// Notifications for the other components of this process.
     events: Vec<Event>,
 }
 
@@ -113,6 +127,8 @@ impl State {
         if !(BASE_VERSION..=COMMAND_VERSION).contains(&command.version) {
             return Err(Rejection::UnknownVersion { version: command.version });
         }
+        // Handlers and the audit record see the role that permits this operation, which can be lower than the
+        // submitter's highest role.
         let by = Actor { role: self.authorize(&command.by, &command.op)?, ..command.by.clone() };
         if command.reason.as_ref().is_some_and(|reason| reason.len() > TEXT_MAX_BYTES) {
             return Err(Rejection::invalid("reason", &format!("is longer than {TEXT_MAX_BYTES} bytes")));
@@ -120,20 +136,25 @@ impl State {
         if let Some(receipt) = self.cached_receipt(command)? {
             return Ok(Applied { outcome: Ok(receipt), events: Vec::new(), audit: None });
         }
+        // This check follows the cache lookup, because the first attempt of a retried request has changed the revision.
         if let Some(precondition) = &command.precondition
             && let Some(cluster) = command.op.cluster().and_then(|name| self.clusters.get(name))
         {
             precondition.check(cluster)?;
         }
+
         let context = Context { now: self.now, by: &by, reason: command.reason.as_deref() };
         let outcome = self.dispatch(&context, &command.op)?;
         self.version = self.version.max(StateVersion(command.version));
         self.cache_receipt(command, &outcome.receipt);
         invariants::assert_bounds_after(self, outcome.cluster.as_ref());
-        // Progress would push decisions out of the bounded audit log.
-        let is_recorded = outcome.audit.iter().any(|event| !event.is_progress());
-        let audit = is_recorded.then(|| {
-            self.audit_head.append(AuditRecord {
+
+        // The audit log is bounded. Records of mere progress would push the records of decisions out of it.
+        let audit = if outcome.audit.iter().all(AuditEvent::is_progress) {
+            None
+        } else {
+            // `append` fills in the sequence number and both hashes.
+            Some(self.audit_head.append(AuditRecord {
                 seq: 0,
                 at: self.now,
                 by,
@@ -145,34 +166,17 @@ impl State {
                 version: outcome.receipt.version,
                 previous: String::new(),
                 hash: String::new(),
-            })
-        });
+            }))
+        };
         Ok(Applied { outcome: Ok(outcome.receipt), events: outcome.events, audit })
     }
 
-    #[expect(clippy::too_many_lines, reason = "one match arm per operation")]
+    /// Calls the handler of `op`. The operations that are listed here need the whole state. Every other one changes a
+    /// single existing cluster.
     fn dispatch(&mut self, context: &Context<'_>, op: &Op) -> Result<Outcome, Rejection> {
         match op {
             Op::CreateCluster { name, id, driver, policy } => self.create_cluster(context, name, id, *driver, policy),
-            Op::ConfigureCluster { name, if_match, driver, policy } => self.update_cluster(context, name, |cluster| {
-                clusters::configure(cluster, *if_match, *driver, policy.as_ref())
-            }),
             Op::DeleteCluster { name, if_match } => self.delete_cluster(name, *if_match),
-            Op::Change { cluster, changes } => {
-                self.update_cluster(context, cluster, |cluster| change::change(cluster, context, changes))
-            }
-            Op::Propose { cluster, request, derivation, plan } => self.update_cluster(context, cluster, |cluster| {
-                propose::propose(cluster, context, request, derivation, plan)
-            }),
-            Op::RemoveDrained { cluster, nodes } => {
-                self.update_cluster(context, cluster, |cluster| change::remove_drained(cluster, context, nodes))
-            }
-            Op::Approve { cluster, plan, digest, acks } => {
-                self.update_cluster(context, cluster, |cluster| review::approve(cluster, context, plan, *digest, acks))
-            }
-            Op::Conclude { cluster, plan, shortfalls } => {
-                self.update_cluster(context, cluster, |cluster| review::conclude(cluster, context, plan, shortfalls))
-            }
             Op::ImportTopology { cluster, predecessor, nodes, shards, table } => {
                 let import = Change::Import {
                     nodes: nodes.clone(),
@@ -182,118 +186,6 @@ impl State {
                 };
                 self.import_topology(context, cluster, predecessor, import)
             }
-            Op::Authenticate { cluster, address } => self.update_cluster(context, cluster, |_| {
-                let audit = vec![AuditEvent::AuthenticationAllowed { address: address.clone() }];
-                Ok(Outcome { subject: Some(address.to_string()), audit, ..Outcome::default() })
-            }),
-            Op::Reject { cluster, plan } => self.update_cluster(context, cluster, |cluster| {
-                review::end(cluster, context, plan, review::Decision::Rejected)
-            }),
-            Op::ScheduleStart { cluster, plan, failure } => self.update_cluster(context, cluster, |cluster| {
-                review::schedule_start(cluster, context, plan, failure.as_deref())
-            }),
-            Op::DelayStart { cluster, plan, reason } => {
-                self.update_cluster(context, cluster, |cluster| review::delay_start(cluster, plan, reason))
-            }
-            Op::Withdraw { cluster, plan } => self.update_cluster(context, cluster, |cluster| {
-                review::end(cluster, context, plan, review::Decision::Withdrawn)
-            }),
-            Op::Start { cluster, plan } => {
-                self.update_cluster(context, cluster, |cluster| rollout::start(cluster, context, plan))
-            }
-            Op::Steer { cluster, plan, verb, acks } => {
-                self.update_cluster(context, cluster, |cluster| rollout::steer(cluster, context, plan, *verb, acks))
-            }
-            Op::Throttle { cluster, plan, slots_per_second } => {
-                self.update_cluster(context, cluster, |cluster| rollout::throttle(cluster, plan, *slots_per_second))
-            }
-            Op::Begin { cluster, plan, actions } => {
-                self.update_cluster(context, cluster, |cluster| actions::begin(cluster, context, plan, actions, None))
-            }
-            Op::BeginMerged { cluster, plan, actions } => {
-                self.update_cluster(context, cluster, |cluster| actions::begin_merged(cluster, context, plan, actions))
-            }
-            Op::Finish { cluster, plan, actions, undone, arrivals } => {
-                self.update_cluster(context, cluster, |cluster| {
-                    actions::finish(cluster, context, plan, actions, *undone, arrivals)
-                })
-            }
-            Op::Stop { cluster, plan, action, unmoved, arrivals } => self.update_cluster(context, cluster, |cluster| {
-                actions::stop(cluster, context, plan, *action, unmoved, arrivals)
-            }),
-            Op::Fail { cluster, plan, action, error } => {
-                self.update_cluster(context, cluster, |cluster| actions::fail(cluster, context, plan, *action, error))
-            }
-            Op::ReportClaim { cluster, plan, action, fence, copied, report } => {
-                self.update_cluster(context, cluster, |cluster| {
-                    actions::report_claim(cluster, context, plan, *action, *fence, *copied, report)
-                })
-            }
-            Op::ReportElection { cluster, failover } => {
-                self.update_cluster(context, cluster, |cluster| election::record(cluster, context, failover))
-            }
-            Op::Block { cluster, plan, cause } => {
-                self.update_cluster(context, cluster, |cluster| rollout::block(cluster, plan, cause))
-            }
-            Op::SetCause { cluster, plan, cause } => {
-                self.update_cluster(context, cluster, |cluster| rollout::set_cause(cluster, plan, cause.as_ref()))
-            }
-            Op::Warn { cluster, plan, warning } => {
-                self.update_cluster(context, cluster, |cluster| rollout::warn(cluster, plan, warning))
-            }
-            Op::ReportDataLoss { cluster, plan, report } => {
-                self.update_cluster(context, cluster, |cluster| rollout::report_data_loss(cluster, plan, report))
-            }
-            Op::SetClaim { cluster, plan, action, claim } => self
-                .update_cluster(context, cluster, |cluster| rollout::set_claim(cluster, plan, *action, claim.as_ref())),
-            Op::AddCheckpoints { cluster, plan, checkpoints } => self.update_cluster(context, cluster, |cluster| {
-                rollout::add_checkpoints(cluster, context, plan, checkpoints)
-            }),
-            Op::SetTargetMemory { cluster, plan, shard, memory } => self
-                .update_cluster(context, cluster, |cluster| rollout::set_target_memory(cluster, plan, shard, *memory)),
-            Op::SetMigrated { cluster, plan, total } => {
-                self.update_cluster(context, cluster, |cluster| rollout::set_migrated(cluster, plan, *total))
-            }
-            Op::EndValueMove { cluster, plan, moved, left } => {
-                self.update_cluster(context, cluster, |cluster| values::end_move(cluster, context, plan, moved, left))
-            }
-            Op::EndFill { cluster, node, number, is_complete } => self
-                .update_cluster(context, cluster, |cluster| Ok(values::end_fill(cluster, node, *number, *is_complete))),
-            Op::ReportRunIds { cluster, run_ids } => {
-                self.update_cluster(context, cluster, |cluster| Ok(restarts::report_run_ids(cluster, context, run_ids)))
-            }
-            Op::ReturnReplicas { cluster } => {
-                self.update_cluster(context, cluster, |cluster| Ok(restarts::return_replicas(cluster)))
-            }
-            Op::Retry { cluster, plan } => {
-                self.update_cluster(context, cluster, |cluster| rollout::retry(cluster, context, plan))
-            }
-            Op::Complete { cluster, plan } => {
-                self.update_cluster(context, cluster, |cluster| rollout::complete(cluster, context, plan))
-            }
-            Op::Maintain { cluster, key, step } => {
-                self.update_cluster(context, cluster, |cluster| maintenance::advance(cluster, context, key, step))
-            }
-            Op::Observe { cluster, failovers } => {
-                self.update_cluster(context, cluster, |cluster| observe::observe(cluster, context.now, failovers))
-            }
-            Op::ObserveMigrations { cluster, migrations } => {
-                self.update_cluster(context, cluster, |cluster| observe::record_migrations(cluster, migrations))
-            }
-            Op::ObserveAddresses { cluster, addresses } => {
-                self.update_cluster(context, cluster, |cluster| observe::addresses(cluster, context, addresses))
-            }
-            Op::ReportHealth { cluster, reports } => {
-                self.update_cluster(context, cluster, |cluster| failover::report_health(cluster, context, reports))
-            }
-            Op::ReportProblems { cluster, found, ended } => self.update_cluster(context, cluster, |cluster| {
-                Ok(healing::report_problems(cluster, context, found, ended))
-            }),
-            Op::Eject { cluster, nodes, plan } => {
-                self.update_cluster(context, cluster, |cluster| failover::eject(cluster, context, nodes, plan.as_ref()))
-            }
-            Op::Readmit { cluster, nodes, plan, flushed } => self
-                .update_cluster(context, cluster, |cluster| failover::readmit(cluster, context, nodes, plan, *flushed)),
             Op::Expire => Ok(self.expire(context)),
             Op::SetTimeBack { to } => Ok(self.set_time_back(*to)),
             Op::Member { change } => self.change_members(context, change),
@@ -316,10 +208,17 @@ impl State {
                 self.create_token(id, program, *role, clusters, secret_sha256, *expires_at)
             }
             Op::RevokeToken { id, may_be_last } => self.revoke_token(context, id, *may_be_last),
+            _ => {
+                let name = op.cluster().expect("every other operation names a cluster");
+                self.update_cluster(context, name, |cluster| dispatch_in_cluster(cluster, context, op))
+            }
         }
     }
 
-    /// Runs `operation` on a copy of the cluster and stores the copy on success.
+    /// Runs `operation` on a copy of the cluster, derives what follows from its changes, and stores the copy.
+    ///
+    /// The copy is dropped if `operation` fails or returns no audit event. A handler must therefore report every change
+    /// with an event.
     fn update_cluster(
         &mut self,
         context: &Context<'_>,
@@ -334,6 +233,8 @@ impl State {
             outcome.receipt.version = Some(before.version());
             return Ok(outcome);
         }
+
+        // The end of a maintenance can let a waiting rollout continue, so it is settled before the turns.
         outcome.audit.extend(after.prune_maintenance());
         let turns = turns::take_turns(&mut after, context)?;
         if !turns.audit.is_empty() {
@@ -342,6 +243,9 @@ impl State {
             // The plan of a maintenance may just have ended.
             outcome.audit.extend(after.prune_maintenance());
         }
+
+        // The remaining steps compare the final cluster with `before`, so no handler has to remember them. Their order
+        // matters: ownership numbers depend on the health records, and the epoch depends on the ownership numbers.
         after.prune_health(before);
         after.update_ownership(before);
         after.bump_plan_revisions(before);
@@ -353,6 +257,7 @@ impl State {
             outcome.events.insert(0, Event::TopologyChanged { cluster: name.clone(), version: after.version() });
         }
         outcome.receipt.version = Some(after.version());
+
         invariants::assert_cluster_after(before, &after);
         self.transitions.record(before, &after, context.now, &context.by.principal);
         *before = Arc::new(after);
@@ -362,28 +267,35 @@ impl State {
     /// Repeats the API's authorization, because the token may have been revoked after the command was submitted.
     /// Returns the most powerful role whose grant permits all of `op`. The API knows only the route.
     fn authorize(&self, by: &Actor, op: &Op) -> Result<Role, Rejection> {
-        let forbidden = |action: String| Err(Rejection::Forbidden { role: by.role.to_string(), action });
-        let is_permitted =
-            |role: Role| op.permission().map_or(by.principal.is_system(), |permission| role.may(permission));
-        if !is_permitted(by.role) {
-            return forbidden(op.name().to_owned());
+        let forbidden = |action: String| Rejection::Forbidden { role: by.role.to_string(), action };
+        if !is_permitted(by, by.role, op) {
+            return Err(forbidden(op.name().to_owned()));
         }
-        let Some(id) = by.token.as_ref().filter(|_| !self.is_scheduled_start(by, op)) else { return Ok(by.role) };
+        let Some(id) = &by.token else { return Ok(by.role) };
+        // A review can last longer than the session of the person who has scheduled the start.
+        if self.is_scheduled_start(by, op) {
+            return Ok(by.role);
+        }
         let Some(token) = self.tokens.get(id).filter(|token| token.is_valid_for(by, self.now)) else {
-            return forbidden(format!("{}: token {id} is revoked or expired", op.name()));
+            return Err(forbidden(format!("{}: token {id} is revoked or expired", op.name())));
         };
-        // Each grant is checked alone. The role of one with the clusters of another would permit what neither does.
-        let mut refusal = None;
-        for grant in token.grants.as_slice().iter().filter(|grant| grant.role <= by.role && is_permitted(grant.role)) {
+        // A grant is a role for a set of clusters. Each is checked alone, because the role of one grant combined with
+        // the clusters of another would permit what neither does.
+        let mut first_refusal = None;
+        for grant in token.grants.as_slice() {
+            if grant.role > by.role || !is_permitted(by, grant.role, op) {
+                continue;
+            }
             match self.check_scope(grant, op) {
                 Ok(()) => return Ok(grant.role),
-                Err(rejection) => refusal = refusal.or(Some(rejection)),
+                Err(rejection) => first_refusal = first_refusal.or(Some(rejection)),
             }
         }
-        refusal.map_or_else(|| forbidden(op.name().to_owned()), Err)
+        Err(first_refusal.unwrap_or_else(|| forbidden(op.name().to_owned())))
     }
 
-    /// Returns whether `op` is a start that was authorized when `by` asked for it. A revocation would have cancelled it.
+    /// Returns whether `op` starts a plan that `by` has earlier set to start on approval. That request was authorized
+    /// then, and revoking the token would have cancelled it.
     fn is_scheduled_start(&self, by: &Actor, op: &Op) -> bool {
         let Op::Start { cluster, plan } = op else { return false };
         let record = self.clusters.get(cluster).and_then(|cluster| cluster.plans.get(plan));
@@ -411,6 +323,7 @@ impl State {
         }
     }
 
+    /// Saves the receipt for retries, if the command has an idempotency key.
     fn cache_receipt(&mut self, command: &Command, receipt: &Receipt) {
         let Some(idempotency) = &command.idempotency else { return };
         if self.idempotency.len() >= IDEMPOTENCY_KEYS_MAX {
@@ -424,6 +337,100 @@ impl State {
     }
 }
 
+/// Calls the handler of an operation that changes one existing cluster.
+fn dispatch_in_cluster(cluster: &mut Cluster, context: &Context<'_>, op: &Op) -> Result<Outcome, Rejection> {
+    match op {
+        // Requests that take effect without a plan.
+        Op::ConfigureCluster { if_match, driver, policy, .. } => {
+            clusters::configure(cluster, *if_match, *driver, policy.as_ref())
+        }
+        Op::Change { changes, .. } => change::change(cluster, context, changes),
+        Op::RemoveDrained { nodes, .. } => change::remove_drained(cluster, context, nodes),
+        Op::Authenticate { address, .. } => Ok(clusters::note_authentication(address)),
+
+        // Plans and their review.
+        Op::Propose { request, derivation, plan, .. } => propose::propose(cluster, context, request, derivation, plan),
+        Op::Approve { plan, digest, acks, .. } => review::approve(cluster, context, plan, *digest, acks),
+        Op::Reject { plan, .. } => review::end(cluster, context, plan, review::Decision::Rejected),
+        Op::Withdraw { plan, .. } => review::end(cluster, context, plan, review::Decision::Withdrawn),
+        Op::ScheduleStart { plan, failure, .. } => review::schedule_start(cluster, context, plan, failure.as_deref()),
+        Op::DelayStart { plan, reason, .. } => review::delay_start(cluster, plan, reason),
+        Op::Conclude { plan, shortfalls, .. } => review::conclude(cluster, context, plan, shortfalls),
+        Op::Maintain { key, step, .. } => maintenance::advance(cluster, context, key, step),
+
+        // The state of a rollout.
+        Op::Start { plan, .. } => rollout::start(cluster, context, plan),
+        Op::Steer { plan, verb, acks, .. } => rollout::steer(cluster, context, plan, *verb, acks),
+        Op::Throttle { plan, slots_per_second, .. } => rollout::throttle(cluster, plan, *slots_per_second),
+        Op::Block { plan, cause, .. } => rollout::block(cluster, plan, cause),
+        Op::Retry { plan, .. } => rollout::retry(cluster, context, plan),
+        Op::Complete { plan, .. } => rollout::complete(cluster, context, plan),
+
+        // The actions of a rollout.
+        Op::Begin { plan, actions, .. } => actions::begin(cluster, context, plan, actions, None),
+        Op::BeginMerged { plan, actions, .. } => actions::begin_merged(cluster, context, plan, actions),
+        Op::Finish { plan, actions, undone, arrivals, .. } => {
+            actions::finish(cluster, context, plan, actions, *undone, arrivals)
+        }
+        Op::Stop { plan, action, unmoved, arrivals, .. } => {
+            actions::stop(cluster, context, plan, *action, unmoved, arrivals)
+        }
+        Op::Fail { plan, action, error, .. } => actions::fail(cluster, context, plan, *action, error),
+        Op::ReportClaim { plan, action, fence, copied, report, .. } => {
+            claims::report_claim(cluster, context, plan, *action, *fence, *copied, report)
+        }
+
+        // What the leader records during a rollout.
+        Op::SetCause { plan, cause, .. } => rollout::set_cause(cluster, plan, cause.as_ref()),
+        Op::Warn { plan, warning, .. } => rollout::warn(cluster, plan, warning),
+        Op::ReportDataLoss { plan, report, .. } => rollout::report_data_loss(cluster, plan, report),
+        Op::SetClaim { plan, action, claim, .. } => rollout::set_claim(cluster, plan, *action, claim.as_ref()),
+        Op::AddCheckpoints { plan, checkpoints, .. } => rollout::add_checkpoints(cluster, context, plan, checkpoints),
+        Op::SetTargetMemory { plan, shard, memory, .. } => rollout::set_target_memory(cluster, plan, shard, *memory),
+        Op::SetMigrated { plan, total, .. } => rollout::set_migrated(cluster, plan, *total),
+        Op::EndValueMove { plan, moved, left, .. } => values::end_move(cluster, context, plan, moved, left),
+
+        // What has happened to the servers without a plan, and the leader's reactions.
+        Op::Observe { failovers, .. } => observe::record_redis_failovers(cluster, context.now, failovers),
+        Op::ObserveMigrations { migrations, .. } => observe::record_migrations(cluster, migrations),
+        Op::ObserveAddresses { addresses, .. } => observe::record_addresses(cluster, context, addresses),
+        Op::ReportElection { failover, .. } => election::record(cluster, context, failover),
+        Op::ReportRunIds { run_ids, .. } => Ok(restarts::report_run_ids(cluster, context, run_ids)),
+        Op::ReportHealth { reports, .. } => failover::report_health(cluster, context, reports),
+        Op::ReportProblems { found, ended, .. } => Ok(healing::report_problems(cluster, context, found, ended)),
+        Op::Eject { nodes, plan, .. } => failover::eject(cluster, context, nodes, plan.as_ref()),
+        Op::Readmit { nodes, plan, flushed, .. } => failover::readmit(cluster, context, nodes, plan, *flushed),
+        Op::ReturnReplicas { .. } => Ok(restarts::return_replicas(cluster)),
+        Op::EndFill { node, number, is_complete, .. } => Ok(values::end_fill(cluster, node, *number, *is_complete)),
+
+        // These are listed one by one, so that a new operation without a handler does not compile.
+        Op::CreateCluster { .. }
+        | Op::DeleteCluster { .. }
+        | Op::ImportTopology { .. }
+        | Op::Expire
+        | Op::SetTimeBack { .. }
+        | Op::Member { .. }
+        | Op::Note { .. }
+        | Op::AdvanceWebhook { .. }
+        | Op::Lead { .. }
+        | Op::InTerm { .. }
+        | Op::SignIn { .. }
+        | Op::SignOut { .. }
+        | Op::CreateToken { .. }
+        | Op::RevokeToken { .. } => unreachable!("`State::dispatch` handles this operation"),
+    }
+}
+
+/// Returns whether `by` may submit `op` when acting in `role`.
+fn is_permitted(by: &Actor, role: Role, op: &Op) -> bool {
+    match op.permission() {
+        Some(permission) => role.may(permission),
+        // Only the controller itself may submit such an operation.
+        None => by.principal.is_system(),
+    }
+}
+
+/// Rejects a command whose `If-Match` header differs from the `actual` revision of the resource.
 pub(super) fn check_revision(
     what: &str,
     id: &dyn std::fmt::Display,
@@ -449,9 +456,12 @@ impl Cluster {
 
     /// Increments the revision of each plan record that differs from `before`.
     fn bump_plan_revisions(&mut self, before: &Self) {
-        let changed = before.plans.differences(&self.plans, Arc::ptr_eq);
-        let changed: Vec<_> =
-            changed.filter_map(|(id, old, new)| Some((id.clone(), old.and(new).and(old)?.revision))).collect();
+        let mut changed = Vec::new();
+        for (id, old, new) in before.plans.differences(&self.plans, Arc::ptr_eq) {
+            if let (Some(old), Some(_)) = (old, new) {
+                changed.push((id.clone(), old.revision));
+            }
+        }
         for (id, revision) in changed {
             self.record_mut(&id).expect("the plan exists in both versions").revision = revision + 1;
         }
@@ -491,9 +501,11 @@ impl Cluster {
         }
         let mut old: Vec<_> = before.plans.values().filter(|record| record.state.is_final()).collect();
         old.sort_by_key(|record| {
-            // A long rollout ends after many plans that are newer, and its author has yet to read the outcome.
+            let is_kept_longer = record.state != PlanState::Superseded;
+            // A plan that has run ages from its end. Otherwise a long rollout would be the oldest plan when it ends,
+            // and could be deleted before its author has read the outcome.
             let ended_at = record.rollout.as_ref().and_then(|rollout| rollout.ended_at);
-            (record.state != PlanState::Superseded, ended_at.unwrap_or(record.plan.created_at), record.sequence)
+            (is_kept_longer, ended_at.unwrap_or(record.plan.created_at), record.sequence)
         });
         for id in old.iter().take(surplus).map(|record| &record.plan.id) {
             self.plans.remove(id);

@@ -1,4 +1,11 @@
-//! Changes to individual nodes and shards. A shard is draining if and only if none of its nodes is active.
+//! Implements the changes to single nodes and shards. `edit::apply_changes` calls one function for each [`Change`], and
+//! the function writes its audit events to the `ChangeLog`.
+//!
+//! A node is *active*, *draining* (it is being taken out of service) or *lost* (it is dead, so no data is moved from
+//! it). A shard is draining if and only if none of its nodes is active, so every change of a node's state also updates
+//! its shard.
+//!
+//! A new node can be *unjoined*: it is recorded, but clients do not see it until a `Join` action of a plan has run.
 
 use slotkeeper_core::domain::{
     Address, Host, Node, NodeId, NodeState, Rejection, SLOT_COUNT, Shard, ShardId, ShardState, SlotSet, SlotTable,
@@ -9,11 +16,13 @@ use super::{ChangeLog, check_revision};
 use crate::state::cluster::REMOVED_MAX;
 use crate::state::{AuditEvent, Change, Cluster, Place, SettingChange, Versioned};
 
+/// Adds a node, as the primary of a new shard or as a replica.
 pub(super) fn add(cluster: &mut Cluster, node: &Node, place: &Place, log: &mut ChangeLog) -> Result<(), Rejection> {
     if cluster.nodes.contains_key(&node.id) {
         return Err(Rejection::Exists { what: "node".to_owned(), id: node.id.to_string() });
     }
     check_address(cluster, &node.id, &node.host, node.port)?;
+    // The replacement for a dead replica of a draining shard is the only node that may be added as draining.
     let continues_drain = cluster.continues_drain(node);
     if node.state != NodeState::Active && !continues_drain {
         return Err(Rejection::invalid("node.state", &"a new node must be active"));
@@ -25,6 +34,8 @@ pub(super) fn add(cluster: &mut Cluster, node: &Node, place: &Place, log: &mut C
             }
             let value = Shard::new(shard.clone(), node.id.clone(), *weight);
             cluster.shards.insert(Versioned::above(cluster.revision_high, value));
+            // The table cannot hold more shards than that. The caller then rejects the command for exceeding
+            // `SHARDS_MAX`.
             if cluster.table.shards().len() < SLOT_COUNT {
                 cluster.table.insert_shard(shard.clone());
             }
@@ -51,15 +62,28 @@ pub(super) fn add(cluster: &mut Cluster, node: &Node, place: &Place, log: &mut C
     });
     set_subject(log, Some(&node.id), Some(shard), added.revision);
     cluster.nodes.insert(added);
-    // A cache failover can give a shard's slots to a replica without a review, so the replica itself needs one.
-    let capabilities = cluster.driver.capabilities();
-    let needs_copy = capabilities.external_movers && new_shard_weight.is_none();
-    if needs_copy || capabilities.changes_membership || !capabilities.moves_data && cluster.table.count_of(shard) > 0 {
+    if needs_join_action(cluster, shard, place) {
         cluster.unjoined.insert(node.id.clone(), ());
     }
     Ok(())
 }
 
+/// Returns whether a new node of `shard` stays hidden from clients until a plan has joined it.
+fn needs_join_action(cluster: &Cluster, shard: &ShardId, place: &Place) -> bool {
+    let capabilities = cluster.driver.capabilities();
+    // A Redis server must meet the other members of its cluster.
+    if capabilities.changes_membership {
+        return true;
+    }
+    // With the `manual` driver, a replica first needs a copy of its shard's data.
+    if capabilities.external_movers && matches!(place, Place::ReplicaOf { .. }) {
+        return true;
+    }
+    // A cache failover can give a shard's slots to a replica without a review, so the replica itself needs one.
+    !capabilities.moves_data && cluster.table.count_of(shard) > 0
+}
+
+/// Changes the address or the zone of a node. An argument that is `None` keeps its value.
 pub(super) fn set(
     cluster: &mut Cluster,
     id: &NodeId,
@@ -105,9 +129,11 @@ pub(super) fn drain(cluster: &mut Cluster, id: &NodeId, lost: bool, log: &mut Ch
     Ok(())
 }
 
+/// Returns a draining or lost node to service.
 pub(super) fn undrain(cluster: &mut Cluster, id: &NodeId, log: &mut ChangeLog) -> Result<(), Rejection> {
-    // With plain keys, a replica that a failover marked as lost may hold outdated values. Only plans carry the
-    // `stale-cache` warning, and undraining a replica creates no plan.
+    // A cache replica that a failover has marked as lost has missed writes. If clients store keys without a version
+    // number, its outdated values could be read again. Only plans carry the `stale-cache` warning about that, and
+    // undraining a replica creates no plan.
     if cluster.can_revive_values()
         && cluster.health.get(id).is_some_and(|health| health.ejected)
         && let Some(shard) = cluster.shard_of(id).map(|shard| &shard.value)
@@ -138,39 +164,19 @@ pub(super) fn remove(
     log: &mut ChangeLog,
 ) -> Result<(), Rejection> {
     check_revision("node", id, node_of(cluster, id)?.revision, if_match)?;
-    let in_use = |reason: String| Err(Rejection::InUse { what: "node".to_owned(), id: id.to_string(), reason });
-    let drain_first = "drain it instead";
     let shard = cluster.shard_of(id).expect("every node is in a shard").value.clone();
-    let slots = cluster.table.count_of(&shard.id) as usize;
-    let name = &shard.id;
-    let owned = plural(slots, "slot");
-    if shard.primary != *id {
-        let mut remaining = shard.clone();
-        remaining.replicas.retain(|replica| replica != id);
-        if shard.state == ShardState::Active && !has_active_node(cluster, &remaining) {
-            return in_use(format!("it is the last active node of shard {name}"));
-        }
-        if slots > 0 && cluster.has_joined(id) && !remaining.nodes().any(|node| cluster.may_hold_data(node)) {
-            return in_use(format!(
-                "every other node of shard {name}, which owns {owned}, is lost; propose a plan that promotes it first"
-            ));
-        }
-        cluster.shards.set(remaining);
-    } else if !shard.replicas.is_empty() {
-        // Do not suggest a drain if the shard is already drained: there is no active replica to promote.
-        let is_drained = shard.state == ShardState::Draining && slots == 0;
-        let hint = if is_drained { "remove its replicas first" } else { drain_first };
-        return in_use(format!("it is the primary of shard {name}; {hint}"));
-    } else if slots > 0 {
-        return in_use(format!("its shard {name} owns {owned}; {drain_first}"));
-    } else {
-        cluster.remove_shard(&shard.id);
+    let mut remaining = shard.clone();
+    remaining.replicas.retain(|replica| replica != id);
+    if let Some(reason) = find_removal_obstacle(cluster, id, &remaining) {
+        return Err(Rejection::InUse { what: "node".to_owned(), id: id.to_string(), reason });
     }
-    log.audit.push(AuditEvent::NodeRemoved {
-        node: id.clone(),
-        shard: shard.id.clone(),
-        shard_removed: shard.primary == *id,
-    });
+    let shard_removed = shard.primary == *id;
+    if shard_removed {
+        cluster.remove_shard(&shard.id);
+    } else {
+        cluster.shards.set(remaining);
+    }
+    log.audit.push(AuditEvent::NodeRemoved { node: id.clone(), shard: shard.id.clone(), shard_removed });
     let address = Address::from(&cluster.nodes[id].value);
     cluster.remove_node(id);
     return_address(cluster, address);
@@ -180,7 +186,37 @@ pub(super) fn remove(
     Ok(())
 }
 
-/// Gives a vacated address back to the node from which a repair plan has taken it.
+/// Describes what still depends on node `id`. `shard` is its shard, without the node if that is a replica.
+fn find_removal_obstacle(cluster: &Cluster, id: &NodeId, shard: &Shard) -> Option<String> {
+    let drain_first = "drain it instead";
+    let slots = cluster.table.count_of(&shard.id) as usize;
+    let name = &shard.id;
+    let owned = plural(slots, "slot");
+    if shard.primary != *id {
+        if shard.state == ShardState::Active && !has_active_node(cluster, shard) {
+            return Some(format!("it is the last active node of shard {name}"));
+        }
+        if slots > 0 && cluster.has_joined(id) && !shard.nodes().any(|node| cluster.may_hold_data(node)) {
+            return Some(format!(
+                "every other node of shard {name}, which owns {owned}, is lost; propose a plan that promotes it first"
+            ));
+        }
+        return None;
+    }
+    if !shard.replicas.is_empty() {
+        // Do not suggest a drain if the shard is already drained: there is no active replica to promote.
+        let is_drained = shard.state == ShardState::Draining && slots == 0;
+        let hint = if is_drained { "remove its replicas first" } else { drain_first };
+        return Some(format!("it is the primary of shard {name}; {hint}"));
+    }
+    if slots > 0 {
+        return Some(format!("its shard {name} owns {owned}; {drain_first}"));
+    }
+    None
+}
+
+/// Gives the address of a removed node back to the node that it was meant to replace, if any. Two nodes cannot share an
+/// address, so the repair plan that added the replacement has moved the old node to a placeholder address.
 fn return_address(cluster: &mut Cluster, address: Address) {
     if let Some(id) = cluster.find_replaced_at(&address).cloned() {
         let node = Node { host: address.host, port: address.port, ..cluster.nodes[&id].value.clone() };
@@ -215,6 +251,7 @@ pub(super) fn add_tombstone(cluster: &mut Cluster, node: &NodeId) {
     cluster.removed.drain(..surplus);
 }
 
+/// Changes the weight, the slot limits or the pinned slots of a shard.
 pub(super) fn set_shard(cluster: &mut Cluster, change: &Change, log: &mut ChangeLog) -> Result<(), Rejection> {
     let Change::SetShard { shard: id, if_match, weight, min_slots, max_slots, pinned } = change else {
         unreachable!("only called for Change::SetShard")
@@ -351,6 +388,7 @@ fn shard_state_event(cluster: &Cluster, id: &ShardId) -> AuditEvent {
     }
 }
 
+/// Notes which node or shard the change has modified, and its new revision, for the response.
 fn set_subject(log: &mut ChangeLog, node: Option<&NodeId>, shard: Option<&ShardId>, revision: u64) {
     log.node = node.cloned();
     log.shard = shard.cloned();

@@ -1,4 +1,9 @@
-//! Recording failovers, replica migrations and address changes that happened without a plan.
+//! Records what a Redis cluster has changed without a plan: failovers, replicas that have migrated to another shard,
+//! and new addresses.
+//!
+//! The leader polls the nodes and submits these commands, so that the published topology follows the servers. An
+//! observation can be outdated by the time it is applied. Each handler therefore checks that the state is still the one
+//! that the leader saw, and rejects the whole command if it is not.
 
 use std::collections::BTreeSet;
 
@@ -12,11 +17,16 @@ use crate::state::{AuditEvent, Cluster, Failover, ObservedAddress, ReplicaMigrat
 /// Records all `failovers` atomically, so the epoch advances only once. Skips failovers that are already recorded.
 ///
 /// Fails if an in-flight action changes the role of an affected node. In-flight slot moves do not prevent a failover.
-pub(super) fn observe(cluster: &mut Cluster, now: Instant, failovers: &[Failover]) -> Result<Outcome, Rejection> {
+pub(super) fn record_redis_failovers(
+    cluster: &mut Cluster,
+    now: Instant,
+    failovers: &[Failover],
+) -> Result<Outcome, Rejection> {
     check_observable(cluster)?;
     record_failovers(cluster, now, failovers)
 }
 
+/// Like [`record_redis_failovers`], but for any driver.
 pub(super) fn record_failovers(
     cluster: &mut Cluster,
     now: Instant,
@@ -79,7 +89,7 @@ pub(super) fn record_migrations(cluster: &mut Cluster, migrations: &[ReplicaMigr
 
 /// Records all `addresses` atomically, so the epoch advances only once. Fails if a node's record has changed since the
 /// leader observed its address.
-pub(super) fn addresses(
+pub(super) fn record_addresses(
     cluster: &mut Cluster,
     context: &Context<'_>,
     addresses: &[ObservedAddress],
@@ -100,15 +110,16 @@ pub(super) fn addresses(
         }
         cluster.nodes.set(new);
     }
+    // Duplicates are checked only now, because two nodes may have swapped their addresses.
     let mut taken = BTreeSet::new();
     if let Some(node) = cluster.nodes.values().find(|node| !taken.insert(Address::from(&node.value))) {
         return Err(Rejection::Exists { what: "address".to_owned(), id: node.value.to_string() });
     }
     let has_moved = audit.iter().any(|event| matches!(event, AuditEvent::NodeMoved { .. }));
     // The old address may have caused the rollout's failures.
-    let retry = match cluster.active.clone().filter(|_| has_moved) {
-        Some(plan) => rollout::retry(cluster, context, &plan)?,
-        None => Outcome::default(),
+    let retry = match cluster.active.clone() {
+        Some(plan) if has_moved => rollout::retry(cluster, context, &plan)?,
+        _ => Outcome::default(),
     };
     audit.extend(retry.audit);
     let subject = if let [observed] = addresses { Some(observed.node.to_string()) } else { None };

@@ -1,8 +1,15 @@
-//! Checks a plan against the cluster policy when it is proposed, approved and started.
+//! Checks a plan against the *policy* of its cluster: the settings that say how many approvals a plan needs, and how
+//! fast it may move slots.
+//!
+//! A plan carries its own review rules and limits, which may be stricter than the policy but never looser. The check
+//! runs when the plan is proposed, approved and started, because the policy can change in between.
 
 use slotkeeper_core::domain::{CheckLevel, Limits, Plan, PlanBody, Rejection, are_within};
 
 use crate::state::Cluster;
+
+/// The most approvals that a plan can require.
+const APPROVALS_MAX: u8 = 2;
 
 impl Cluster {
     /// Returns whether the policy finds a plan small enough to need no approval.
@@ -21,9 +28,11 @@ pub(super) fn check_policy(cluster: &Cluster, plan: &Plan) -> Result<bool, Rejec
         policy.limits.slots_per_move
     };
     check_limits(&plan.limits, &Limits { slots_per_move, ..policy.limits.clone() })?;
-    let clean = plan.checks.iter().all(|check| !check.needs_ack && check.level != CheckLevel::Fail);
-    let small = cluster.is_small_plan(&plan.body) && !plan.checks.iter().any(|check| check.needs_ack);
-    if plan.approvals_required > 2 || (plan.approvals_required < policy.approvals && !small) {
+
+    let has_risk_to_acknowledge = plan.checks.iter().any(|check| check.needs_ack);
+    let is_exempt_as_small = cluster.is_small_plan(&plan.body) && !has_risk_to_acknowledge;
+    let requires_too_few = plan.approvals_required < policy.approvals && !is_exempt_as_small;
+    if plan.approvals_required > APPROVALS_MAX || requires_too_few {
         let reason = format!("is {}, but the policy requires {}", plan.approvals_required, policy.approvals);
         return Err(Rejection::invalid("approvals_required", &reason));
     }
@@ -33,10 +42,19 @@ pub(super) fn check_policy(cluster: &Cluster, plan: &Plan) -> Result<bool, Rejec
     if plan.tokens_may_approve && !policy.tokens_may_approve {
         return Err(Rejection::invalid("tokens_may_approve", &"the policy does not allow it"));
     }
-    // A plan of the leader starts on approval, so only the setting `healing` may waive its review.
-    Ok(clean && !plan.author.is_system() && (plan.approvals_required == 0 || small))
+
+    // The leader's own plans start as soon as they are approved. If the policy's exemptions applied to them, the leader
+    // would change the cluster unattended. Only the setting `healing` may allow that.
+    if plan.author.is_system() {
+        return Ok(false);
+    }
+    if has_risk_to_acknowledge || plan.checks.iter().any(|check| check.level == CheckLevel::Fail) {
+        return Ok(false);
+    }
+    Ok(plan.approvals_required == 0 || is_exempt_as_small)
 }
 
+/// Checks that no limit of a plan is looser than that of the policy.
 fn check_limits(limits: &Limits, policy: &Limits) -> Result<(), Rejection> {
     let field = |name: &str| format!("limits.{name}");
     limits.validate().map_err(|invalid| Rejection::invalid(&field(invalid.what), &invalid.reason))?;
@@ -48,7 +66,10 @@ fn check_limits(limits: &Limits, policy: &Limits) -> Result<(), Rejection> {
         ("bytes_per_second", limits.bytes_per_second, policy.bytes_per_second),
     ];
     for (name, requested, limit) in bounds {
-        if let Some(limit) = limit.filter(|&limit| requested.is_none_or(|requested| requested > limit)) {
+        // `None` means that there is no limit.
+        if let Some(limit) = limit
+            && requested.is_none_or(|requested| requested > limit)
+        {
             return Err(Rejection::invalid(&field(name), &format!("exceeds the policy limit of {limit}")));
         }
     }

@@ -1,4 +1,15 @@
-//! Proposing plans. These checks do not trust the planner and apply to every plan.
+//! Handles `Op::Propose`, which stores a new plan for review. The plan changes nothing until it starts.
+//!
+//! The command has three parts. The *request* is what the user asked for. The *derivation* has the changes to nodes and
+//! shards that the start will apply, and names the previous plan of the request, if any. The *plan* lists the actions.
+//!
+//! [`propose`] takes these steps:
+//!
+//! 1. It applies the changes to a copy of the cluster, and checks that the plan can run there. The checks do not trust
+//!    the planner.
+//! 2. It checks the plan against the cluster's policy, and decides whether a person must approve it.
+//! 3. It closes the previous plan, from which the new one can inherit approvals.
+//! 4. It stores the plan beside the other *open* ones, which are those that have not started or ended.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,16 +43,18 @@ pub(super) fn propose(
     let mut planned = before.clone();
     let log = apply_changes(&mut planned, &derivation.changes)?;
     let mut record = PlanRecord::new(&before, &planned, Arc::clone(plan), Arc::clone(request), Arc::clone(derivation));
+    // During a rollout, a plan must either interrupt it or be made for the cluster that it will leave.
     if !record.is_urgent && !derivation.follows_rollout {
         cluster.ensure_no_rollout()?;
     }
+    // The running rollout keeps moving slots, so the slot owners of an urgent plan are checked only at its start.
     if cluster.ignores_slot_owners(&record) {
         planned.restore_assigned_slots(plan);
     }
     check_plan(&planned, context, plan)?;
+
     let auto_approved = check_policy(cluster, plan)?;
-    let state = if auto_approved { PlanState::Approved } else { PlanState::Proposed };
-    record.state = state;
+    record.state = if auto_approved { PlanState::Approved } else { PlanState::Proposed };
     check_author(cluster, context, &record)?;
     let mut outcome = Outcome::default();
     outcome.audit.push(AuditEvent::PlanProposed(ProposedPlan {
@@ -59,6 +72,8 @@ pub(super) fn propose(
     }
     healing::schedule_leader_plan(&mut record);
     outcome.audit.extend(healing::approve_if_harmless(cluster, &mut record, context.now));
+
+    // The previous plan is closed first, so that it does not count against the limit or hold on to its node IDs.
     let closed = close_previous(cluster, &record)?;
     outcome.events.extend(closed.map(|id| cluster.plan_changed(&id)));
     check_other_plans(cluster, &record)?;
@@ -70,7 +85,8 @@ pub(super) fn propose(
     Ok(outcome)
 }
 
-/// Like [`propose`], for the plan of a failover or a maintenance.
+/// Like [`propose`], for the plan of a failover or a maintenance. No user has written a request for it, so one is
+/// derived from the plan.
 pub(super) fn propose_own(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -111,27 +127,25 @@ fn check_plan(cluster: &Cluster, context: &Context<'_>, plan: &Plan) -> Result<(
 /// Checks that a new plan can wait beside the open ones.
 fn check_other_plans(cluster: &Cluster, new: &PlanRecord) -> Result<(), Rejection> {
     let author = &new.plan.author;
-    let own = || cluster.open_plans().filter(|open| open.plan.author.is(author));
-    if own().count() >= OPEN_PLANS_MAX {
+    let own_plans: Vec<_> = cluster.open_plans().filter(|open| open.plan.author.is(author)).collect();
+    if own_plans.len() >= OPEN_PLANS_MAX {
         return Err(Rejection::LimitExceeded { what: format!("open plans of {author}"), limit: OPEN_PLANS_MAX as u64 });
     }
-    let is_twin = |open: &&Arc<PlanRecord>| {
-        open.request == new.request
-            && open.derivation.previous == new.derivation.previous
-            && open.plan.base == new.plan.base
-            && open.plan.body.actions == new.plan.body.actions
-    };
-    if let Some(twin) = own().find(is_twin) {
-        let changes = vec![format!("plan {} was proposed first for the same request", twin.plan.id)];
+    if let Some(duplicate) = own_plans.iter().find(|open| is_duplicate(open, new)) {
+        let changes = vec![format!("plan {} was proposed first for the same request", duplicate.plan.id)];
         return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes });
     }
-    // A generated ID must stay free for its plan. The ID of a Redis server is the same under all of its addresses.
+    // A Redis server reports its own ID, which is the same under all of its addresses.
     if cluster.driver.capabilities().observes_nodes {
         return Ok(());
     }
+    // Other nodes get their IDs from the request or the controller. Two plans must not give one ID to different
+    // servers.
     let planned: BTreeMap<_, _> = cluster.list_planned_nodes().map(|(plan, node)| (&node.id, (plan, node))).collect();
     for node in new.derivation.changes.iter().flat_map(Change::new_nodes) {
-        if let Some((plan, other)) = planned.get(&node.id).filter(|(_, other)| Address::from(*other) != node.into()) {
+        if let Some((plan, other)) = planned.get(&node.id)
+            && Address::from(*other) != Address::from(node)
+        {
             return Err(Rejection::conflict(format!(
                 "cannot add {node} as {}: plan {plan} gives that ID to {other}",
                 node.id
@@ -139,6 +153,14 @@ fn check_other_plans(cluster: &Cluster, new: &PlanRecord) -> Result<(), Rejectio
         }
     }
     Ok(())
+}
+
+/// Returns whether both plans do the same for the same request, as happens when it is sent twice at the same time.
+fn is_duplicate(open: &PlanRecord, new: &PlanRecord) -> bool {
+    open.request == new.request
+        && open.derivation.previous == new.derivation.previous
+        && open.plan.base == new.plan.base
+        && open.plan.body.actions == new.plan.body.actions
 }
 
 /// Ends the plan from which `new` follows, and returns its ID. An aborted plan stays as it is.
@@ -164,59 +186,83 @@ fn close_previous(cluster: &mut Cluster, new: &PlanRecord) -> Result<Option<Plan
 
 /// Checks the plan's structure: consecutive action ids, action sizes, no repeated slots and one wave per action.
 fn check_actions(plan: &Plan) -> Result<(), Rejection> {
-    let invalid = |field: &str, reason: String| Err(Rejection::invalid(&format!("plan.{field}"), &reason));
     let actions = &plan.body.actions;
     if actions.is_empty() {
-        return invalid("actions", "must not be empty".to_owned());
+        return Err(invalid_actions("must not be empty"));
     }
-    let mut moved = SlotSet::new();
-    let mut keys = BTreeSet::new();
+    let mut seen_slots = SlotSet::new();
+    let mut seen_keys = BTreeSet::new();
     for (number, action) in (1..).zip(actions) {
         if action.id.0 != number {
-            return invalid("actions", format!("expected a-{number}, found {}", action.id));
+            return Err(invalid_actions(&format!("expected a-{number}, found {}", action.id)));
         }
-        if action.kind.slots() > plan.limits.slots_per_move as usize {
-            let id = action.id;
-            let slots = action.kind.slots();
-            let limit = plan.limits.slots_per_move;
-            return invalid("actions", format!("{id} moves {slots} slots, but slots_per_move is {limit}"));
-        }
-        if action.kind.source().is_some() && action.kind.source() == action.kind.target() {
-            return invalid("actions", format!("{} has the same source and target", action.id));
-        }
-        let in_order = action.kind.ranges().is_sorted_by(|a, b| a.last() < b.first());
-        let once = action.kind.ranges().iter().flat_map(|range| range.slots()).all(|slot| moved.insert(slot));
-        if !in_order || !once {
-            return invalid("actions", format!("{} repeats a slot or has unsorted ranges", action.id));
-        }
+        check_action_slots(plan, action, &mut seen_slots)?;
+        // Two actions with the same key would change the same thing twice.
         let key = match &action.kind {
             ActionKind::Join { node, .. } | ActionKind::Remove { node } => format!("membership {node}"),
             ActionKind::Promote { shard, .. } => format!("promote {shard}"),
             ActionKind::SetReplicaOf { node, .. } => format!("replica {node}"),
             ActionKind::RepairSlot { slot, .. } => format!("repair {slot}"),
             ActionKind::RepairNode { node, repair } => format!("{} {node}", repair.as_str()),
-            kind if kind.slots() == 0 => return invalid("actions", format!("{} moves no slot", action.id)),
+            kind if kind.slots() == 0 => return Err(invalid_actions(&format!("{} moves no slot", action.id))),
             _ => continue,
         };
-        if !keys.insert(key) {
-            return invalid("actions", format!("{} duplicates an earlier action", action.id));
+        if !seen_keys.insert(key) {
+            return Err(invalid_actions(&format!("{} duplicates an earlier action", action.id)));
         }
     }
-    // A repair and an assignment could give an unassigned slot different owners.
-    let covering = actions.iter().filter(|action| action.kind.source().is_none());
-    let covered: SlotSet = covering.flat_map(|action| action.kind.ranges()).flat_map(|range| range.slots()).collect();
-    let repairs_moved_slot =
-        |action: &&Action| matches!(&action.kind, ActionKind::RepairSlot { slot, .. } if covered.contains(*slot));
-    if let Some(action) = actions.iter().find(repairs_moved_slot) {
-        return invalid("actions", format!("{} repairs a slot that the plan moves", action.id));
+    check_slot_repairs(actions)?;
+    check_waves(plan)
+}
+
+/// Checks the slots of one action, and adds them to `seen_slots`, which has those of the earlier actions.
+fn check_action_slots(plan: &Plan, action: &Action, seen_slots: &mut SlotSet) -> Result<(), Rejection> {
+    let id = action.id;
+    let slots = action.kind.slots();
+    let limit = plan.limits.slots_per_move;
+    if slots > limit as usize {
+        return Err(invalid_actions(&format!("{id} moves {slots} slots, but slots_per_move is {limit}")));
     }
-    let mut wave_counts: BTreeMap<u32, u32> = BTreeMap::new();
-    plan.body.waves.iter().flatten().for_each(|id| *wave_counts.entry(id.0).or_default() += 1);
-    let each_once = wave_counts.len() == actions.len() && wave_counts.values().all(|&times| times == 1);
-    if !each_once || wave_counts.keys().ne(actions.iter().map(|action| &action.id.0)) {
-        return invalid("waves", "the waves do not list each action exactly once".to_owned());
+    if action.kind.source().is_some() && action.kind.source() == action.kind.target() {
+        return Err(invalid_actions(&format!("{id} has the same source and target")));
+    }
+    let ranges = action.kind.ranges();
+    let is_sorted = ranges.is_sorted_by(|a, b| a.last() < b.first());
+    let has_only_new_slots = ranges.iter().flat_map(|range| range.slots()).all(|slot| seen_slots.insert(slot));
+    if !is_sorted || !has_only_new_slots {
+        return Err(invalid_actions(&format!("{id} repeats a slot or has unsorted ranges")));
     }
     Ok(())
+}
+
+/// Checks that no unassigned slot has both an assignment and a repair, which could give it different owners.
+fn check_slot_repairs(actions: &[Action]) -> Result<(), Rejection> {
+    let without_source = actions.iter().filter(|action| action.kind.source().is_none());
+    let assigned: SlotSet =
+        without_source.flat_map(|action| action.kind.ranges()).flat_map(|range| range.slots()).collect();
+    for action in actions {
+        if let ActionKind::RepairSlot { slot, .. } = &action.kind
+            && assigned.contains(*slot)
+        {
+            return Err(invalid_actions(&format!("{} repairs a slot that the plan moves", action.id)));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that each action is in exactly one wave. A wave is a group of actions that can run concurrently.
+fn check_waves(plan: &Plan) -> Result<(), Rejection> {
+    let mut listed: Vec<_> = plan.body.waves.iter().flatten().map(|id| id.0).collect();
+    listed.sort_unstable();
+    // The caller has checked that the actions are numbered in ascending order.
+    if listed.into_iter().ne(plan.body.actions.iter().map(|action| action.id.0)) {
+        return Err(Rejection::invalid("plan.waves", &"the waves do not list each action exactly once"));
+    }
+    Ok(())
+}
+
+fn invalid_actions(reason: &str) -> Rejection {
+    Rejection::invalid("plan.actions", &reason)
 }
 
 /// Checks that the author has asked for the changes of the plan. A submitter who named someone else could approve
@@ -228,8 +274,10 @@ fn check_author(cluster: &Cluster, context: &Context<'_>, new: &PlanRecord) -> R
     }
     let predecessor = cluster.find_predecessor(previous).filter(|old| old.request == new.request);
     let author = match (previous, predecessor) {
+        // A refresh or a follow-up of the same request keeps its author, whoever submits it.
         (_, Some(old)) => &old.plan.author,
         (Some(Previous::Refreshed(id) | Previous::Amended(id) | Previous::Finished(id)), None) => {
+            // Anyone may plan the request of an aborted plan again, but only its author may replace an open plan.
             if cluster.record(id)?.state != PlanState::Aborted {
                 cluster.check_amendment(id, context.by)?;
             }

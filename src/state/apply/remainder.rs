@@ -1,8 +1,18 @@
-//! Finds out what remains of a rollout after urgent work has changed the cluster, and how that rollout will end.
+//! Finds out what remains of a rollout after urgent work has changed the cluster, and how that rollout will end. A
+//! *rollout* is the execution of a plan's actions. Urgent work, such as a failover, can interrupt it. See decision
+//! 0026.
 //!
 //! Actions name shards, so a change of replicas or primaries leaves most of them valid. The others become *obsolete*:
-//! the rollout skips them, and a follow-up plan does what its request still needs. No action is ever added or changed,
-//! so the approval of the plan covers all that runs.
+//! the rollout skips them, a rollback leaves them out, and a follow-up plan does what the request still needs. No
+//! action is ever added or changed, so the approval of the plan covers all that runs.
+//!
+//! Both entry points simulate the actions on a copy of the cluster:
+//!
+//! - [`adapt`] marks the obsolete actions. It runs when an interrupted rollout continues, and after a change without a
+//!   plan.
+//! - [`predict_end`] gives the cluster on which a plan that waits behind the rollout will start.
+//!
+//! The *undo log* has the node states and shard settings that a rollback of the plan would restore.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -37,14 +47,16 @@ pub(super) fn adapt(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
     if before.in_flight().any(|action| obsolete.contains(&action)) {
         return Err(cluster.refuse_during(&record));
     }
+    // An obsolete action counts as done, so that the rollout can complete.
     for action in &obsolete {
-        actions::update(cluster, context, id, *action, ActionState::Done, |progress| progress.error = None)?;
+        actions::set_progress(cluster, context, id, *action, ActionState::Done, |progress| progress.error = None)?;
         let rollout = active_rollout_mut(cluster, id)?;
         rollout.obsolete.insert(*action, ());
         rollout.evidence.claims.remove(action);
     }
     let skips_work = obsolete.iter().any(|action| before.state_of(*action) != Some(ActionState::Done));
-    // The leader and a maintenance find out by themselves what their plans have left undone.
+    // A user's request is planned again after the rollout, to do the skipped work. The leader and a maintenance find
+    // out by themselves what their plans have left undone.
     if skips_work && !record.plan.author.is_system() && !cluster.is_for_maintenance(id) {
         let derivation = Arc::make_mut(&mut cluster.record_mut(id)?.derivation);
         derivation.expectation.get_or_insert_default().follow_up.get_or_insert(FollowUp::Remainder);
@@ -75,6 +87,7 @@ pub(super) fn predict_end(copy: &mut Cluster, id: &PlanId) {
 
 /// Drops the entries of the undo log that urgent work has overwritten, so that a rollback does not undo that work.
 fn prune_undo_log(cluster: &mut Cluster, record: &PlanRecord) {
+    // The nodes that still have the state which the plan has given them.
     let mut unchanged = BTreeSet::new();
     for edit in record.edits.iter() {
         let Edit::SetState { node, from, to } = edit else { continue };
@@ -99,7 +112,8 @@ fn find_draining_successor(cluster: &Cluster, record: &PlanRecord, node: &NodeId
     (successor.id != *node && successor.state == NodeState::Draining).then(|| successor.id.clone())
 }
 
-/// Stops expecting the nodes that urgent work has taken out of a shard which is still in service.
+/// After the rollout, the leader verifies that the plan's expected nodes are running. This drops the nodes that urgent
+/// work has taken out of a shard which is still in service, so that their absence does not fail the request.
 fn forget_replaced_nodes(cluster: &mut Cluster, id: &PlanId) -> Result<(), Rejection> {
     let record = &cluster.plans[id];
     let Some(expectation) = &record.derivation.expectation else { return Ok(()) };
@@ -135,7 +149,7 @@ fn run_remaining_actions(copy: &mut Cluster, record: &PlanRecord) -> BTreeSet<Ac
             impossible.insert(action.id);
         }
     }
-    // A failover can have swapped the roles since the plan has ordered its removals.
+    // Replicas must go before their primaries, and a failover can have swapped the roles since the plan was made.
     removals.sort_by_key(|(_, node)| copy.is_primary(node));
     for (action, node) in removals {
         let before = copy.clone();
@@ -154,6 +168,7 @@ fn revert_actions(copy: &mut Cluster, record: &PlanRecord) {
     let irreversible = list_irreversible(copy, record);
     for action in record.plan.body.actions.iter().rev() {
         let is_in_flight = rollout.state_of(action.id).is_some_and(ActionState::is_in_flight);
+        // A move in flight may already have changed the owner of its slots.
         let is_in_effect = match action.kind {
             ActionKind::MoveSlots { .. } => rollout.is_revertible(action.id) || is_in_flight,
             _ => rollout.is_revertible(action.id),
@@ -167,7 +182,8 @@ fn revert_actions(copy: &mut Cluster, record: &PlanRecord) {
 /// Returns the actions whose effect is gone or cannot be undone.
 fn list_irreversible(cluster: &Cluster, record: &PlanRecord) -> BTreeSet<ActionId> {
     let rollout = record.rollout.as_ref().expect("the active plan has a rollout");
-    // Such a rollout refuses a rollback anyway, and its own removals would make all its moves seem irreversible.
+    // A rollout that has removed a node cannot be rolled back anyway. Its moves are not checked for that, because its
+    // own removal of their source would make them all seem irreversible.
     let mut actions = record.plan.body.actions.iter();
     let has_removed =
         actions.any(|action| matches!(action.kind, ActionKind::Remove { .. }) && rollout.is_revertible(action.id));
@@ -177,13 +193,15 @@ fn list_irreversible(cluster: &Cluster, record: &PlanRecord) -> BTreeSet<ActionI
             continue;
         }
         let may_be_reverted = rollout.is_revertible(action.id) && !has_removed;
-        if !has_expected_owners(cluster, rollout, action) || may_be_reverted && !can_revert(cluster, record, action) {
+        let is_effect_gone = !has_expected_owners(cluster, rollout, action);
+        if is_effect_gone || (may_be_reverted && !can_revert(cluster, record, action)) {
             irreversible.insert(action.id);
         }
     }
     irreversible
 }
 
+/// Returns whether the nodes, shards and slots that `action` names are still as it needs them.
 fn can_run(cluster: &Cluster, rollout: &Rollout, action: &Action) -> bool {
     match &action.kind {
         ActionKind::MoveSlots { from, to, .. } => {
@@ -203,11 +221,14 @@ fn can_run(cluster: &Cluster, rollout: &Rollout, action: &Action) -> bool {
         ActionKind::RepairSlot { slot, owner } => {
             is_in_service(cluster, owner) && cluster.table.owner(*slot).is_none_or(|present| present == owner)
         }
-        ActionKind::RepairNode { node, repair } => cluster.nodes.contains_key(node) != (*repair == NodeRepair::Forget),
+        // The servers may forget only a node that is not in the topology.
+        ActionKind::RepairNode { node, repair: NodeRepair::Forget } => !cluster.nodes.contains_key(node),
+        ActionKind::RepairNode { node, .. } => cluster.nodes.contains_key(node),
         ActionKind::Remove { node } => can_leave(cluster, node),
     }
 }
 
+/// Returns whether a rollback could still undo `action`.
 fn can_revert(cluster: &Cluster, record: &PlanRecord, action: &Action) -> bool {
     let rollout = record.rollout.as_ref().expect("the active plan has a rollout");
     match &action.kind {
@@ -217,10 +238,13 @@ fn can_revert(cluster: &Cluster, record: &PlanRecord, action: &Action) -> bool {
         }
         ActionKind::Join { node, .. } => {
             let Some(shard) = cluster.shard_of(node).map(|shard| &shard.value) else { return false };
-            // A primary cannot leave the replicas that another plan has given to its shard.
+            if cluster.is_lost(node) {
+                return false;
+            }
+            // A primary cannot leave if another plan has given replicas to its shard.
             let planned = record.plan.nodes.get(&shard.id).map_or(&[][..], Vec::as_slice);
             let has_other_replica = shard.replicas.iter().any(|id| planned.iter().all(|known| known.id != *id));
-            !(cluster.is_lost(node) || shard.primary == *node && has_other_replica)
+            shard.primary != *node || !has_other_replica
         }
         ActionKind::Promote { shard, from, to } => can_promote(cluster, shard, to, from),
         ActionKind::SetReplicaOf { node, shard } => {
@@ -243,7 +267,7 @@ fn is_in_service(cluster: &Cluster, shard: &ShardId) -> bool {
 fn has_expected_owners(cluster: &Cluster, rollout: &Rollout, action: &Action) -> bool {
     let progress = rollout.actions.get(&action.id);
     let state = progress.map(|progress| progress.state);
-    // The slots of a cache change their owner when the action begins.
+    // Either shard can own the slots of an action in flight, because those of a cache change their owner at its start.
     if state.is_some_and(ActionState::is_in_flight) {
         return true;
     }
@@ -260,12 +284,14 @@ fn can_promote(cluster: &Cluster, shard: &ShardId, from: &NodeId, to: &NodeId) -
     shard.primary == *from && shard.replicas.contains(to) && !cluster.is_lost(to)
 }
 
+/// Returns whether `node` is a live replica, and `shard` has a node that it could follow.
 fn can_follow(cluster: &Cluster, node: &NodeId, shard: &ShardId) -> bool {
     let is_replica = cluster.nodes.contains_key(node) && !cluster.is_primary(node);
     is_replica && !cluster.is_lost(node) && is_in_service(cluster, shard)
 }
 
-/// Returns whether the node is drained, and is no copy of slots that its shard has failed to give away.
+/// Returns whether the node is drained and can be removed. A live node must stay while its draining shard still has
+/// slots.
 fn can_leave(cluster: &Cluster, node: &NodeId) -> bool {
     let Some(shard) = cluster.shard_of(node).map(|shard| &shard.value) else { return false };
     let keeps_slots = shard.state == ShardState::Draining && cluster.table.count_of(&shard.id) > 0;

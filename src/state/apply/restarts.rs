@@ -1,6 +1,13 @@
-//! Restarts of the memcached servers of a shard with replicas. See decision 0020.
+//! Handles restarts of the memcached servers of a shard with replicas. See decision 0020.
 //!
-//! Clients write to every node of such a shard, so a change of its roles needs no command and loses nothing.
+//! A memcached server that restarts is healthy again at once, but empty. The leader's probes therefore read a *run ID*,
+//! which identifies the server's process, and report it with `Op::ReportRunIds`. If it has changed:
+//!
+//! - A replica is *filled* again: the leader copies the shard's values to it.
+//! - A primary gives its role to a replica that still has the values.
+//!
+//! memcached does not replicate, so clients write to every node of the shard. A change of roles thus needs no command
+//! to a server, and loses nothing.
 
 use slotkeeper_core::domain::{Address, HealthStatus, NodeId, NodeState, Shard};
 
@@ -17,7 +24,7 @@ impl Cluster {
     }
 
     /// Returns the replicas that a failover has marked as lost, and that can return without a plan. They get a new
-    /// ownership number, so their old values are never read.
+    /// ownership number, which clients put into their keys, so their old values are never read.
     #[must_use]
     pub fn list_recovered_replicas(&self) -> Vec<NodeId> {
         let mut recovered = Vec::new();
@@ -27,7 +34,8 @@ impl Cluster {
         for (id, health) in &self.health {
             let shard = &self.shard_of(id).expect("every node is in a shard").value;
             let has_recovered = health.ejected && health.status == HealthStatus::Healthy && health.run_id.is_some();
-            // A rollback of a plan that is still running would restore the states that the plan has found.
+            // If the running plan has changed a node of this shard, its rollback would restore the node states that it
+            // has found. The replica waits until that plan has ended.
             if has_recovered && !self.is_drained(&shard.primary) && !self.changes_nodes_of(shard) {
                 recovered.push(id.clone());
             }
@@ -35,7 +43,7 @@ impl Cluster {
         recovered
     }
 
-    /// Returns a replica that has all values of `shard`, and that can serve them now.
+    /// Returns a replica that has all values of `shard`, and that can serve them now. Prefers one that is not drained.
     #[must_use]
     pub fn find_full_replica<'a>(&self, shard: &'a Shard) -> Option<&'a NodeId> {
         let is_ready = |id: &&NodeId| {
@@ -45,7 +53,8 @@ impl Cluster {
     }
 }
 
-/// Records the processes of the servers. A replica whose process has changed gets a new number, and is filled again.
+/// Records the run IDs of the servers, and replaces each primary that has restarted. `Cluster::update_ownership` later
+/// sees the changed run ID of a replica, and has it filled again.
 pub(super) fn report_run_ids(cluster: &mut Cluster, context: &Context<'_>, run_ids: &[(Address, String)]) -> Outcome {
     let mut audit = Vec::new();
     let mut restarted = Vec::new();
@@ -61,22 +70,32 @@ pub(super) fn report_run_ids(cluster: &mut Cluster, context: &Context<'_>, run_i
             Some(_) => {}
         }
     }
+    // A miss on the primary is final for a client, so an empty primary would hide the values of its replicas.
     for node in &restarted {
         let mut shard = cluster.shard_of(node).expect("every node is in a shard").value.clone();
+        if shard.primary != *node {
+            continue;
+        }
+        // A replica that has restarted too is as empty as the primary.
         shard.replicas.retain(|replica| !restarted.contains(replica));
-        // A miss on the primary is final for a client, so an empty primary would hide the values of its replicas.
-        // A replica that is still being filled has more of them than the primary.
-        let successor = cluster.find_full_replica(&shard).or_else(|| {
-            let is_serving = |id: &&NodeId| cluster.fill_state(id).is_some() && !cluster.is_reserved(id);
-            shard.replicas.iter().filter(is_serving).min_by_key(|id| cluster.find_fill(id))
-        });
-        if let Some(successor) = successor.filter(|_| shard.primary == *node) {
+        if let Some(successor) = find_successor(cluster, &shard) {
             promote(cluster, &shard.id, node, successor, Some(context.now));
             let (from, to) = (node.clone(), successor.clone());
             audit.push(AuditEvent::FailoverObserved { shard: shard.id.clone(), from, to });
         }
     }
     Outcome { audit, ..Outcome::default() }
+}
+
+/// Chooses the replica of `shard` that takes over from its empty primary.
+fn find_successor<'a>(cluster: &Cluster, shard: &'a Shard) -> Option<&'a NodeId> {
+    if let Some(full) = cluster.find_full_replica(shard) {
+        return Some(full);
+    }
+    // Any replica to which clients write has more values than the primary. One whose fill has ended is preferred, and
+    // then the one with the lowest ownership number, whose fill began first.
+    let is_written = |id: &&NodeId| cluster.fill_state(id).is_some() && !cluster.is_reserved(id);
+    shard.replicas.iter().filter(is_written).min_by_key(|id| cluster.find_fill(id))
 }
 
 /// Returns the nodes of [`Cluster::list_recovered_replicas`] to service.

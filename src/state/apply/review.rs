@@ -1,4 +1,9 @@
-//! Approving, rejecting and withdrawing plans.
+//! Handles the review of a plan: its approval, rejection or withdrawal, and its start on approval. It also records the
+//! *verdict*, the leader's judgement of whether the plan has fulfilled the user's request.
+//!
+//! An approval names the *digest* (the hash) of the plan, so that what runs is what the reviewer saw. It also lists
+//! *acks*, the acknowledgements of the risks that the plan's checks have named. The plan is approved once it has the
+//! required number of approvals.
 
 use std::collections::BTreeSet;
 
@@ -10,6 +15,7 @@ use super::staleness::{check_startable, invalid_plan_state};
 use super::{Context, Outcome, healing};
 use crate::state::{Approval, AuditEvent, Cluster, PlanClosure, PlanRecord, Receipt, Verdict};
 
+/// Maximum stored length of the reason why a start has failed or is delayed.
 const FAILURE_CHARS_MAX: usize = 1024;
 
 /// The decision that closes a plan.
@@ -19,6 +25,7 @@ pub(super) enum Decision {
     Withdrawn,
 }
 
+/// Adds the approval of the submitter to a proposed plan.
 pub(super) fn approve(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -36,6 +43,7 @@ pub(super) fn approve(
     let plan = &record.plan;
     check_approver(record, &context.by.principal)?;
     check_startable(cluster, record, context.now, "approve")?;
+    // A second approver need not repeat the acks of the first.
     let mut all_acks = record.acks.clone();
     all_acks.extend(acks.iter().cloned());
     check_acks(plan, &all_acks)?;
@@ -52,6 +60,7 @@ pub(super) fn approve(
     Ok(plan_outcome(cluster, id, vec![event]))
 }
 
+/// Checks that the plan's review rules allow `approver` to give its next approval.
 fn check_approver(record: &PlanRecord, approver: &Principal) -> Result<(), Rejection> {
     let earlier = record.approvals.iter().map(|approval| &approval.by);
     let Err(ineligibility) = record.plan.approval_rules().check(approver, earlier) else { return Ok(()) };
@@ -65,7 +74,7 @@ fn check_approver(record: &PlanRecord, approver: &Principal) -> Result<(), Rejec
     Err(Rejection::ApprovalRefused { plan, who, reason })
 }
 
-/// Returns those of `approvals` that count for `plan`.
+/// Returns those of `approvals`, which were given for an earlier plan, that the review rules of `plan` also accept.
 pub(super) fn select_approvals(plan: &Plan, approvals: &[Approval]) -> Vec<Approval> {
     let counts = |approval: &&Approval| plan.approval_rules().check(&approval.by, []).is_ok();
     approvals.iter().filter(counts).cloned().collect()
@@ -85,11 +94,13 @@ pub(super) fn check_acks(plan: &Plan, acks: &BTreeSet<Ack>) -> Result<(), Reject
     }
 }
 
+/// Returns whether an approver of `plan` may give `ack`.
 pub(super) fn applies_to(ack: &Ack, plan: &Plan) -> bool {
     *ack == Ack::HiddenKeys || matches!(ack, Ack::Check(name) if plan.has_check(*name))
 }
 
-/// Records the verdict on a request. Withdraws its plan if that is still open.
+/// Records the verdict on a request, which is fulfilled if there are no `shortfalls`. If the plan has not run, it is no
+/// longer needed and is withdrawn.
 pub(super) fn conclude(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -137,8 +148,9 @@ pub(super) fn schedule_start(
     failure: Option<&str>,
 ) -> Result<Outcome, Rejection> {
     let record = cluster.record_mut(id)?;
-    // After the start, a revocation still cancels the start of a follow-up.
-    if !record.is_open() && (failure.is_none() || record.start_by.is_none()) {
+    // Once the plan has started, `start_by` applies to its follow-up plan. Revoking a token must still cancel that.
+    let cancels_start = failure.is_some() && record.start_by.is_some();
+    if !record.is_open() && !cancels_start {
         return Err(invalid_plan_state(id, record.state, "start"));
     }
     record.start_by = failure.is_none().then(|| context.by.clone());

@@ -1,4 +1,14 @@
-//! Preconditions of actions that change the roles or the membership of nodes.
+//! Checks whether an action fits the roles that the nodes have: primary, replica, or not yet joined. A node has
+//! *joined* once a plan has made it a member of the cluster. Until then it is recorded, but clients do not see it.
+//!
+//! There are two checks:
+//!
+//! - Before a plan starts, `staleness` replays its promotions and replica moves with a [`RoleSimulator`].
+//! - Before each action begins, `actions` calls [`find_blocker`]. A failover can change the roles at any time, and the
+//!   result of an action must be applicable when it finishes.
+//!
+//! With the `manual` driver, external programs called *movers* execute the actions in an order of their own choice, so
+//! that driver has a few more rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -86,10 +96,22 @@ impl<'a> RoleSimulator<'a> {
     }
 }
 
+/// Returns the reason why `action` cannot begin now, or `None` if it can.
+pub(super) fn find_blocker(
+    cluster: &Cluster,
+    body: &PlanBody,
+    rollout: &Rollout,
+    action: &Action,
+    direction: Direction,
+) -> Option<String> {
+    membership_blocker(cluster, &action.kind, direction)
+        .or_else(|| role_change_blocker(cluster, body, rollout, action, direction))
+}
+
 /// Returns the reason why a promotion or replica move cannot start, or `None` if it can. It cannot start if its nodes
 /// have unexpected roles or another in-flight action involves one of them. Checking this at the start ensures that the
 /// action's result can be applied when it finishes.
-pub(super) fn role_change_blocker(
+fn role_change_blocker(
     cluster: &Cluster,
     body: &PlanBody,
     rollout: &Rollout,
@@ -109,7 +131,6 @@ pub(super) fn role_change_blocker(
             return Some(format!("must wait for {}, which also changes node {node}", other.id));
         }
     }
-    let shard_of = |node: &NodeId| cluster.shard_of(node).map(|shard| &shard.value);
     match &action.kind {
         ActionKind::Promote { shard, from, to } => {
             let (from, to) = if direction == Direction::Reverse { (to, from) } else { (from, to) };
@@ -126,19 +147,22 @@ pub(super) fn role_change_blocker(
             (!current.replicas.contains(to)).then(|| format!("node {to} is not a replica of shard {shard}"))
         }
         ActionKind::SetReplicaOf { node, shard } => {
-            let current = shard_of(node)?;
+            let current = &cluster.shard_of(node)?.value;
             if current.primary == *node {
                 return Some(format!("node {node} is the primary of shard {} now", current.id));
             }
-            let expected_in_shard = direction == Direction::Reverse;
-            ((current.id == *shard) != expected_in_shard)
-                .then(|| format!("node {node} is a replica of shard {} now", current.id))
+            let is_where_expected = match direction {
+                Direction::Forward => current.id != *shard,
+                Direction::Reverse => current.id == *shard,
+            };
+            if is_where_expected { None } else { Some(format!("node {node} is a replica of shard {} now", current.id)) }
         }
         _ => None,
     }
 }
 
-/// Movers choose their own order, but a shard gets its replicas before its slots, and a rollback takes the slots first.
+/// Returns an action that movers must finish before `action`. A shard gets its replicas before its slots, and a
+/// rollback takes the slots away before the replicas, so that the slots never have fewer copies than planned.
 fn find_predecessor<'a>(
     cluster: &Cluster,
     body: &'a PlanBody,
@@ -150,42 +174,49 @@ fn find_predecessor<'a>(
     if !cluster.driver.capabilities().external_movers {
         return None;
     }
-    let protects = |join: &Action, slots: &Action| match &join.kind {
-        ActionKind::Join { node, replica_of: Some(shard) } => {
-            slots.kind.target() == Some(shard) && !cluster.is_drained(node)
-        }
-        _ => false,
-    };
+
     body.actions.iter().find(|other| match direction {
-        Direction::Forward => protects(other, action) && rollout.state_of(other.id) != Some(Done),
+        Direction::Forward => adds_replica_for(cluster, other, action) && rollout.state_of(other.id) != Some(Done),
         Direction::Reverse => {
-            protects(action, other) && matches!(rollout.state_of(other.id), Some(Begun | Done | Reverting))
+            adds_replica_for(cluster, action, other)
+                && matches!(rollout.state_of(other.id), Some(Begun | Done | Reverting))
         }
     })
 }
 
+/// Returns whether `join` adds an active replica to the shard that receives the slots of `transfer`.
+fn adds_replica_for(cluster: &Cluster, join: &Action, transfer: &Action) -> bool {
+    let ActionKind::Join { node, replica_of: Some(shard) } = &join.kind else { return false };
+    transfer.kind.target() == Some(shard) && !cluster.is_drained(node)
+}
+
 /// Returns whether a failover in a `manual` cluster has left a mover nothing to do for an action.
 pub(super) fn is_overtaken(cluster: &Cluster, kind: &ActionKind, direction: Direction) -> bool {
-    cluster.driver.capabilities().external_movers
-        && match (kind, direction) {
-            (ActionKind::Promote { shard, to, .. }, Direction::Forward) => cluster.shards[shard].value.primary == *to,
-            (ActionKind::Promote { shard, from, .. }, Direction::Reverse) => {
-                cluster.shards[shard].value.primary == *from || cluster.nodes[from].value.state == NodeState::Lost
-            }
-            (ActionKind::Join { node, .. }, Direction::Reverse) => cluster.is_primary(node),
-            _ => false,
+    if !cluster.driver.capabilities().external_movers {
+        return false;
+    }
+    match (kind, direction) {
+        (ActionKind::Promote { shard, to, .. }, Direction::Forward) => cluster.shards[shard].value.primary == *to,
+        // The former primary has its role back already, or is lost and cannot take it.
+        (ActionKind::Promote { shard, from, .. }, Direction::Reverse) => {
+            cluster.shards[shard].value.primary == *from || cluster.nodes[from].value.state == NodeState::Lost
         }
+        // The node that has joined is a primary now, so no mover takes it out again.
+        (ActionKind::Join { node, .. }, Direction::Reverse) => cluster.is_primary(node),
+        _ => false,
+    }
 }
 
 /// Returns the reason why an action cannot start because of which nodes have joined, or `None` if it can. This ensures
 /// that no slot and no member of the cluster depends on a node that is outside it.
-pub(super) fn membership_blocker(cluster: &Cluster, kind: &ActionKind, direction: Direction) -> Option<String> {
+fn membership_blocker(cluster: &Cluster, kind: &ActionKind, direction: Direction) -> Option<String> {
     let primary_of = |shard: &ShardId| Some(&cluster.shards.get(shard)?.value.primary);
-    let needed = match (kind, direction) {
+    let must_have_joined = match (kind, direction) {
         (ActionKind::Remove { node }, Direction::Forward) => {
             return cluster.check_removals([node]).err().map(|rejection| rejection.to_string());
         }
         (ActionKind::Remove { .. }, Direction::Reverse) => Vec::new(),
+        // A primary cannot leave again while slots or replicas depend on it.
         (ActionKind::Join { node, .. }, Direction::Reverse) => {
             let shard = &cluster.shard_of(node)?.value;
             let is_needed =
@@ -194,15 +225,16 @@ pub(super) fn membership_blocker(cluster: &Cluster, kind: &ActionKind, direction
                 .then(|| format!("node {node} is the primary of shard {} now", shard.id));
         }
         (ActionKind::Join { replica_of, .. }, Direction::Forward) => replica_of.iter().filter_map(primary_of).collect(),
-        // The mover empties the node, which may have the last copy of its shard.
+        // The mover empties the node. If its primary is lost, that could erase the last copy of the shard.
         (ActionKind::SetReplicaOf { node, .. }, _) if cluster.driver.capabilities().external_movers => {
             let primary = &cluster.shard_of(node)?.value.primary;
             return (!cluster.may_hold_data(primary)).then(|| format!("the primary of node {node} is lost"));
         }
         (ActionKind::SetReplicaOf { node, shard }, _) => primary_of(shard).into_iter().chain([node]).collect(),
         (ActionKind::RepairSlot { owner, .. }, _) => primary_of(owner).into_iter().collect(),
+        // Any other action needs the primary of its target shard, and the nodes that it names.
         _ => kind.target().and_then(primary_of).into_iter().chain(kind.nodes()).collect::<Vec<_>>(),
     };
-    let unjoined = needed.into_iter().find(|node| cluster.unjoined.contains_key(*node))?;
+    let unjoined = must_have_joined.into_iter().find(|node| cluster.unjoined.contains_key(*node))?;
     Some(format!("node {unjoined} has not joined"))
 }

@@ -1,10 +1,17 @@
 //! Extends the approval of a roll's first plan to its later ones. See `docs/decisions/0016-maintenance.md`.
+//!
+//! A *roll* restarts every node of a cluster, one maintenance after another. Before a primary may stop, a *switchover*
+//! plan promotes its replica, and another one restores it afterwards. Nobody wants to review each of these plans, so:
+//!
+//! 1. When the first reviewed plan of a roll starts, [`record_start`] stores its approvals in `Cluster::rolls`.
+//! 2. When a maintenance proposes a later plan, [`approve_if_covered`] copies them to it, provided that it stays within
+//!    what the reviewers agreed to: the same servers, two switchovers per shard, and no new risk.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    Action, ActionKind, CheckLevel, Instant, NodeId, Plan, PlanId, PlanNode, PlanState, Rejection, ShardId,
+    Action, ActionKind, CheckLevel, Instant, NodeId, Plan, PlanId, PlanState, Rejection, ShardId,
 };
 
 use super::review::select_approvals;
@@ -17,12 +24,15 @@ impl ApprovedRoll {
     /// Whether `plan` is the next step of this roll. A switchover that was rejected or undone ends the roll.
     fn is_continued_by(&self, cluster: &Cluster, plan: &Plan, now: Instant) -> bool {
         let Some(latest) = cluster.plans.get(&self.latest) else { return false };
+        let is_same_roll = plan.intent.roll == self.reviewed.intent.roll;
+        // A restore from a backup raises the generation, and may have lost the count of the switchovers.
+        let is_approval_valid =
+            now < self.reviewed.expires_at && cluster.generation == self.reviewed.base.version.generation;
+        if !is_same_roll || !is_approval_valid || latest.state != PlanState::Succeeded {
+            return false;
+        }
         let mut later = cluster.plans.values().filter(|record| record.sequence > latest.sequence);
-        plan.intent.roll == self.reviewed.intent.roll
-            && now < self.reviewed.expires_at
-            && cluster.generation == self.reviewed.base.version.generation
-            && latest.state == PlanState::Succeeded
-            && !later.any(|record| record.state == PlanState::Rejected && record.plan.intent.roll == plan.intent.roll)
+        !later.any(|record| record.state == PlanState::Rejected && record.plan.intent.roll == plan.intent.roll)
     }
 
     /// Whether the approvals satisfy the present policy, and `plan` has no risk that needs an acknowledgement.
@@ -34,21 +44,24 @@ impl ApprovedRoll {
     /// Whether `action` of `plan` is one of the remaining switchovers between servers that the reviewers saw in its shard,
     /// or takes such a server back under a new ID.
     fn covers(&self, plan: &Plan, action: &Action) -> bool {
-        let is_reviewed = |shard: &ShardId, id: &NodeId| {
-            let present = plan.nodes.get(shard).into_iter().flatten().find(|node| node.id == *id);
-            let is_same = |node: &PlanNode| node.id == *id || present.is_some_and(|now| now.address == node.address);
-            self.reviewed.nodes.get(shard).into_iter().flatten().any(is_same)
-        };
         match &action.kind {
             ActionKind::Promote { shard, from, to } => {
-                is_reviewed(shard, from)
-                    && is_reviewed(shard, to)
+                self.has_reviewed(plan, shard, from)
+                    && self.has_reviewed(plan, shard, to)
                     && self.switchovers.get(shard).is_none_or(|count| *count < SWITCHOVERS_PER_SHARD)
             }
-            ActionKind::Join { node, replica_of: Some(shard) } => is_reviewed(shard, node),
+            ActionKind::Join { node, replica_of: Some(shard) } => self.has_reviewed(plan, shard, node),
             ActionKind::Remove { node } => self.reviewed.nodes.values().flatten().any(|seen| seen.id == *node),
             _ => false,
         }
+    }
+
+    /// Whether the reviewers saw node `id` of `plan` in `shard`. A server can get a new ID when it restarts, so the
+    /// same address counts too.
+    fn has_reviewed(&self, plan: &Plan, shard: &ShardId, id: &NodeId) -> bool {
+        let present = plan.nodes.get(shard).into_iter().flatten().find(|node| node.id == *id);
+        let mut reviewed = self.reviewed.nodes.get(shard).into_iter().flatten();
+        reviewed.any(|seen| seen.id == *id || present.is_some_and(|node| node.address == seen.address))
     }
 }
 
@@ -80,18 +93,20 @@ pub(super) fn record_start(cluster: &mut Cluster, id: &PlanId, now: Instant) {
     if plan.intent.roll.is_none() || record.approvals.is_empty() {
         return;
     }
-    // An approval names a digest, so only inherited approvals are equal.
-    let earlier = cluster
-        .rolls
-        .remove(&plan.author.id())
-        .filter(|roll| record.approvals.iter().all(|one| roll.approvals.contains(one)));
-    let (reviewed, mut switchovers): (_, BTreeMap<ShardId, u8>) =
-        earlier.map_or_else(|| (Arc::clone(plan), BTreeMap::new()), |roll| (roll.reviewed, roll.switchovers));
+    let (reviewed, mut switchovers) = match cluster.rolls.remove(&plan.author.id()) {
+        // An approval names the digest of the plan that was reviewed. Equal approvals were therefore copied from the
+        // roll.
+        Some(roll) if record.approvals.iter().all(|approval| roll.approvals.contains(approval)) => {
+            (roll.reviewed, roll.switchovers)
+        }
+        _ => (Arc::clone(plan), BTreeMap::new()),
+    };
     for action in &plan.body.actions {
         if let ActionKind::Promote { shard, .. } = &action.kind {
             *switchovers.entry(shard.clone()).or_default() += 1;
         }
     }
+    // No command ends a roll, so the expired ones are dropped here.
     for (author, roll) in &cluster.rolls.clone() {
         if roll.reviewed.expires_at <= now {
             cluster.rolls.remove(author);

@@ -1,11 +1,22 @@
-//! The rollout lifecycle: start, operator controls, blocking and completion.
+//! The handlers that change a rollout as a whole. A *rollout* is the execution of an approved plan. `actions` handles
+//! its single steps.
+//!
+//! - [`start`] applies the plan's changes to nodes and shards, and creates the rollout.
+//! - Operators pause, resume, abort or roll it back with [`steer`], and slow it down with [`throttle`].
+//! - The leader's executor reports obstacles with [`block`] and [`set_cause`], and continues with [`retry`]. A *cause*
+//!   tells operators why the rollout waits.
+//! - The executor also records *evidence*, such as the keys that a target holds, from which any later leader can detect
+//!   lost keys.
+//! - [`complete`] ends the rollout after the executor has verified the result.
+//!
+//! An *ack* is an operator's acknowledgement of a named risk. Some commands are rejected without one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    Ack, Action, ActionId, ActionKind, ActionState, Arrival, Cause, CauseCode, Checkpoint, DataLossReport, FindingCode,
-    Migrated, NodeId, PlanId, PlanVerb, Rejection, Rollout, RolloutState, RolloutVerb, ShardId, TargetMemory,
+    Ack, ActionId, ActionKind, ActionState, Arrival, Cause, CauseCode, Checkpoint, DataLossReport, FindingCode,
+    Migrated, NodeId, Plan, PlanId, PlanVerb, Rejection, Rollout, RolloutState, RolloutVerb, ShardId, TargetMemory,
 };
 
 use super::active::{
@@ -24,6 +35,7 @@ const STALE_CACHE: Ack = Ack::Check(FindingCode::StaleCache);
 /// Maximum number of warnings stored on a rollout. The audit log has all of them.
 const WARNINGS_MAX: usize = 16;
 
+/// Starts the rollout of an approved plan. This is the first command with which the plan changes the cluster.
 pub(super) fn start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
     let record = cluster.record(id)?;
     let state = record.state.after(PlanVerb::Start).ok_or_else(|| invalid_plan_state(id, record.state, "start"))?;
@@ -33,11 +45,13 @@ pub(super) fn start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
         let reason = "it was approved automatically, but the policy now requires an approval";
         return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes: vec![reason.to_owned()] });
     }
+
     let derivation = Arc::clone(&record.derivation);
     let mut audit = apply_changes(cluster, &derivation.changes)?.audit;
     cluster.mark_ejected(id);
     let record = cluster.record_mut(id)?;
     record.state = state;
+    // From here on, `start_by` says in whose name the leader starts a follow-up plan, if the request needs one.
     record.start_by = derivation.starts_follow_up.then(|| context.by.clone());
     record.start_delay = None;
     record.rollout = Some(Rollout::new(id.clone(), context.by.principal.clone(), context.now));
@@ -69,6 +83,7 @@ pub(super) fn abort_at_once(cluster: &mut Cluster, context: &Context<'_>) -> Res
     Ok(outcome)
 }
 
+/// Pauses, resumes, aborts or rolls back a rollout at the request of an operator.
 pub(super) fn steer(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -84,47 +99,35 @@ pub(super) fn steer(
     };
     let rollout = active_rollout(cluster, id, name)?;
     let action_acks = resolve_action_acks(cluster, acks)?;
-    // Accept a resume that answers an action even if the rollout is not blocked, because an abort or a rollback can
-    // also be waiting for that answer.
-    let unchanged = (verb == RolloutVerb::Resume && !action_acks.is_empty()).then_some(rollout.state);
-    let state = next_state(rollout, verb).or(unchanged).ok_or_else(|| invalid_rollout_state(rollout, name))?;
-    let body = &cluster.plans[id].plan.body;
-    let removes = |action: &Action| matches!(action.kind, ActionKind::Remove { .. });
-    let has_begun = |action: &Action| rollout.state_of(action.id).is_some() && !rollout.is_obsolete(action.id);
-    let has_removed = body.actions.iter().any(|action| removes(action) && has_begun(action));
-    if verb == RolloutVerb::RollBack && has_removed && !body.is_removal() {
-        return Err(Rejection::conflict(format!(
-            "cannot roll back plan {id}: it has begun to remove the drained nodes; let the rollout finish, or abort it"
-        )));
+    let state = match next_state(rollout, verb) {
+        Some(state) => state,
+        // A resume also delivers the acks for which an action in flight waits. That can happen in any state, even
+        // during an abort or a rollback, so such a resume is accepted and leaves the state as it is.
+        None if verb == RolloutVerb::Resume && !action_acks.is_empty() => rollout.state,
+        None => return Err(invalid_rollout_state(rollout, name)),
+    };
+    if verb == RolloutVerb::RollBack {
+        check_rollback(cluster, id, rollout, acks)?;
     }
-    let assigns = |action: &Action| matches!(action.kind, ActionKind::AssignSlots { .. });
-    let has_assigned = body.actions.iter().any(|action| assigns(action) && has_begun(action));
-    if verb == RolloutVerb::RollBack && has_assigned && cluster.driver.capabilities().external_movers {
-        return Err(Rejection::conflict(format!(
-            "cannot roll back plan {id}: no node could take the data that was written to the assigned slots; let the \
-             rollout finish, or abort it"
-        )));
-    }
-    let has_progress =
-        rollout.in_state(&[ActionState::Begun, ActionState::Done, ActionState::Reverting]).next().is_some();
-    let exposes_stale_cache = has_progress && cluster.can_revive_values();
-    if verb == RolloutVerb::RollBack && exposes_stale_cache && !acks.contains(&STALE_CACHE) {
-        let missing = vec![STALE_CACHE];
-        return Err(Rejection::AcknowledgementMissing { plan: id.to_string(), missing });
-    }
+    // After a report of lost keys, no more slots move until an operator has acknowledged the loss.
     let moves_slots = matches!(state, RolloutState::Running | RolloutState::RollingBack);
-    if let Some(ack) = rollout.data_loss.required_ack().filter(|ack| moves_slots && !acks.contains(ack)) {
+    if moves_slots
+        && let Some(ack) = rollout.data_loss.required_ack()
+        && !acks.contains(&ack)
+    {
         return Err(Rejection::AcknowledgementMissing { plan: id.to_string(), missing: vec![ack] });
     }
+
     let rollout = active_rollout_mut(cluster, id)?;
     if moves_slots {
         rollout.data_loss.acknowledged = rollout.data_loss.reports.len();
     }
-    rollout.reason = match verb {
+    match verb {
+        RolloutVerb::Resume if state == RolloutState::Running => rollout.reason = None,
         // A resumed abort or rollback keeps its original reason.
-        RolloutVerb::Resume => rollout.reason.take().filter(|_| state != RolloutState::Running),
-        _ => context.reason.map(str::to_owned),
-    };
+        RolloutVerb::Resume => {}
+        _ => rollout.reason = context.reason.map(str::to_owned),
+    }
     rollout.state = state;
     rollout.cause = None;
     rollout.rollback_interrupted = false;
@@ -133,6 +136,7 @@ pub(super) fn steer(
         // Retry failed actions. Their errors remain in the audit log.
         rollout.actions.forget_failed();
     }
+
     let in_flight = rollout.in_flight().count();
     let mut events = vec![AuditEvent::RolloutControlled { command, in_flight }];
     for (ack, event) in action_acks {
@@ -143,6 +147,37 @@ pub(super) fn steer(
         super::healing::note_refusal(cluster, context, id);
     }
     Ok(end_when_idle(cluster, context, id, events))
+}
+
+/// Checks that what the rollout has done so far can be undone, and that the operator accepts the risk of that.
+fn check_rollback(cluster: &Cluster, id: &PlanId, rollout: &Rollout, acks: &BTreeSet<Ack>) -> Result<(), Rejection> {
+    let body = &cluster.plans[id].plan.body;
+    let mut has_removed = false;
+    let mut has_assigned = false;
+    for action in &body.actions {
+        if rollout.state_of(action.id).is_some() && !rollout.is_obsolete(action.id) {
+            has_removed |= matches!(action.kind, ActionKind::Remove { .. });
+            has_assigned |= matches!(action.kind, ActionKind::AssignSlots { .. });
+        }
+    }
+    // Slots cannot return to a removed node. A plan that only removes nodes has no slots to return.
+    if has_removed && !body.is_removal() {
+        return Err(Rejection::conflict(format!(
+            "cannot roll back plan {id}: it has begun to remove the drained nodes; let the rollout finish, or abort it"
+        )));
+    }
+    if has_assigned && cluster.driver.capabilities().external_movers {
+        return Err(Rejection::conflict(format!(
+            "cannot roll back plan {id}: no node could take the data that was written to the assigned slots; let the \
+             rollout finish, or abort it"
+        )));
+    }
+    let has_progress =
+        rollout.in_state(&[ActionState::Begun, ActionState::Done, ActionState::Reverting]).next().is_some();
+    if has_progress && cluster.can_revive_values() && !acks.contains(&STALE_CACHE) {
+        return Err(Rejection::AcknowledgementMissing { plan: id.to_string(), missing: vec![STALE_CACHE] });
+    }
+    Ok(())
 }
 
 /// Retries failed actions and resumes a blocked rollout. Does nothing after a pause, a restore from backup or
@@ -169,6 +204,7 @@ pub(super) fn retry(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
     }
 }
 
+/// Records how far the writes of each receiving shard have come, as evidence for the detection of lost keys.
 pub(super) fn add_checkpoints(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -185,6 +221,8 @@ pub(super) fn add_checkpoints(
     Ok(rollout_outcome(cluster, id, audit))
 }
 
+/// Records or clears the slots and keys that the Redis target of a move in flight claims as its own. This is evidence,
+/// and has nothing to do with the claim of a mover on an action.
 pub(super) fn set_claim(
     cluster: &mut Cluster,
     id: &PlanId,
@@ -221,21 +259,15 @@ pub(super) fn set_migrated(cluster: &mut Cluster, id: &PlanId, total: Migrated) 
     Ok(rollout_outcome(cluster, id, vec![AuditEvent::KeysMigrated { keys: total.keys, bytes: total.bytes }]))
 }
 
-/// Returns the acknowledgements that answer an action, with their audit events. A node id may be an unambiguous prefix.
+/// Returns those of `acks` for which an action in flight can wait, each with its audit event and a complete node ID.
 fn resolve_action_acks(cluster: &Cluster, acks: &BTreeSet<Ack>) -> Result<Vec<(Ack, AuditEvent)>, Rejection> {
-    let resolve = |prefix: &NodeId| {
-        let mut matches = cluster.nodes.keys().filter(|node| node.as_str().starts_with(prefix.as_str()));
-        match (matches.next(), matches.next()) {
-            (Some(node), None) => Ok(node.clone()),
-            _ => Err(Rejection::invalid("acks", &format!("expected the id of one node, got {prefix}"))),
-        }
-    };
     let mut resolved = Vec::new();
     for ack in acks.iter().filter(|ack| ack.answers_action()) {
-        let Some(node) = ack.node().map(resolve).transpose()? else {
+        let Some(prefix) = ack.node() else {
             resolved.push((ack.clone(), AuditEvent::RiskAcknowledged { ack: ack.clone() }));
             continue;
         };
+        let node = resolve_node_prefix(cluster, prefix)?;
         resolved.push(match ack {
             Ack::DiscardValues(_) => (Ack::DiscardValues(node.clone()), AuditEvent::ValueLossAcknowledged { node }),
             _ => (Ack::LostNode(node.clone()), AuditEvent::NodeLossAcknowledged { node }),
@@ -244,16 +276,27 @@ fn resolve_action_acks(cluster: &Cluster, acks: &BTreeSet<Ack>) -> Result<Vec<(A
     Ok(resolved)
 }
 
-/// Returns the rollout's state after the operator command `verb`, or `None` if the command is not allowed now. If
-/// restoring a backup suspended an abort or rollback, the operator can continue it by resuming or by repeating the
-/// original command.
+/// Returns the only node whose ID starts with `prefix`.
+fn resolve_node_prefix(cluster: &Cluster, prefix: &NodeId) -> Result<NodeId, Rejection> {
+    let mut matches = cluster.nodes.keys().filter(|node| node.as_str().starts_with(prefix.as_str()));
+    match (matches.next(), matches.next()) {
+        (Some(node), None) => Ok(node.clone()),
+        _ => Err(Rejection::invalid("acks", &format!("expected the id of one node, got {prefix}"))),
+    }
+}
+
+/// Returns the rollout's state after the operator command `verb`, or `None` if the command is not allowed now.
 fn next_state(rollout: &Rollout, verb: RolloutVerb) -> Option<RolloutState> {
+    // A report of lost keys has blocked a rollback. Resuming must continue that rollback, and not the plan.
     if rollout.rollback_interrupted && verb == RolloutVerb::Resume {
         return Some(RolloutState::RollingBack);
     }
+    // An operator must be able to keep a blocked rollout from resuming by itself.
     if verb == RolloutVerb::Pause && resumes_by_itself(rollout) {
         return Some(RolloutState::Pausing);
     }
+    // A restore from a backup suspends an abort or a rollback. The operator continues it by resuming, or by repeating
+    // the original command.
     let continues = match rollout.state {
         RolloutState::Aborting => matches!(verb, RolloutVerb::Resume | RolloutVerb::Abort),
         RolloutState::RollingBack => matches!(verb, RolloutVerb::Resume | RolloutVerb::RollBack),
@@ -271,6 +314,7 @@ fn resumes_by_itself(rollout: &Rollout) -> bool {
     rollout.cause.as_ref().is_some_and(|cause| matches!(cause.code, ActionIncomplete | FencingFailed | Outage))
 }
 
+/// Sets a rate in slots per second that is at most the plan's approved limit. `None` returns to that limit.
 pub(super) fn throttle(cluster: &mut Cluster, id: &PlanId, rate: Option<u32>) -> Result<Outcome, Rejection> {
     active_rollout(cluster, id, "throttle")?;
     let limit = cluster.plans[id].plan.limits.slots_per_second;
@@ -278,7 +322,9 @@ pub(super) fn throttle(cluster: &mut Cluster, id: &PlanId, rate: Option<u32>) ->
         if rate == 0 {
             return Err(Rejection::invalid("slots_per_second", &"must be at least 1; pause the rollout instead"));
         }
-        if let Some(limit) = limit.filter(|&limit| rate > limit) {
+        if let Some(limit) = limit
+            && rate > limit
+        {
             let reason = format!("{rate} exceeds the approved limit of {limit}");
             return Err(Rejection::invalid("slots_per_second", &reason));
         }
@@ -291,14 +337,16 @@ pub(super) fn throttle(cluster: &mut Cluster, id: &PlanId, rate: Option<u32>) ->
     Ok(rollout_outcome(cluster, id, vec![event]))
 }
 
+/// Records that the executor cannot make progress, and why.
 pub(super) fn block(cluster: &mut Cluster, id: &PlanId, cause: &Cause) -> Result<Outcome, Rejection> {
     let rollout = active_rollout(cluster, id, "block")?;
-    // A rollout that is aborting or rolling back does not become `Blocked`. Only its `cause` is updated.
-    let ends = matches!(rollout.state, RolloutState::Aborting | RolloutState::RollingBack);
-    // The actions in flight continue while a rollout is blocked, and can meet another obstacle.
-    let is_update = rollout.state == RolloutState::Blocked && cause.code == CauseCode::ActionIncomplete;
-    let state = if ends || is_update { Some(rollout.state) } else { rollout.state.after(RolloutVerb::Block) };
-    let state = state.ok_or_else(|| invalid_rollout_state(rollout, "block"))?;
+    let state = match rollout.state {
+        // An abort or a rollback keeps its state. Only its cause is updated.
+        RolloutState::Aborting | RolloutState::RollingBack => rollout.state,
+        // The actions in flight continue while a rollout is blocked, and can meet another obstacle.
+        RolloutState::Blocked if cause.code == CauseCode::ActionIncomplete => rollout.state,
+        state => state.after(RolloutVerb::Block).ok_or_else(|| invalid_rollout_state(rollout, "block"))?,
+    };
     let rollout = active_rollout_mut(cluster, id)?;
     rollout.state = state;
     let cause = cause.truncated(TEXT_MAX_BYTES);
@@ -341,6 +389,7 @@ pub(super) fn report_data_loss(
         rollout.data_loss.add_without_ack(report);
         return Ok(rollout_outcome(cluster, id, vec![event]));
     }
+    // With the old key counts, the next check would find the same loss again.
     rollout.evidence.forget_keys(&report.slots);
     rollout.data_loss.reports.push(report);
     rollout.rollback_interrupted |= rollout.state == RolloutState::RollingBack;
@@ -369,6 +418,7 @@ pub(super) fn complete(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId
     if cluster.is_interrupted(id) {
         return Err(Rejection::conflict(format!("cannot complete plan {id}: its rollout has yielded to urgent work")));
     }
+    // An abort or a rollback ends here. The rest of the function is for a rollout that has run to its end.
     if let Some(transition) = final_transition(rollout) {
         let audit = finish_rollout(cluster, context, id, transition);
         return Ok(rollout_outcome(cluster, id, audit));
@@ -377,25 +427,9 @@ pub(super) fn complete(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId
         return Err(invalid_rollout_state(rollout, "complete"));
     }
     let plan = &cluster.plans[id].plan;
-    let actions = &plan.body.actions;
-    let open = actions.iter().filter(|action| rollout.state_of(action.id) != Some(ActionState::Done)).count();
-    if open > 0 {
-        let all = actions.len();
-        return Err(Rejection::conflict(format!("{open} of {all} actions of plan {id} are not done")));
-    }
-    for action in actions.iter().filter(|action| !rollout.is_obsolete(action.id)) {
-        let find_mismatch = |to| {
-            let mut slots = action.kind.ranges().iter().flat_map(|range| range.slots());
-            slots.find(|slot| cluster.table.owner(*slot) != Some(to))
-        };
-        if let Some(slot) = action.kind.target().and_then(find_mismatch) {
-            return Err(Rejection::conflict(format!(
-                "slot {slot} is not owned by the target of {} in plan {id}",
-                action.id
-            )));
-        }
-    }
-    let event = AuditEvent::RolloutCompleted { actions: actions.len(), data_loss: rollout.data_loss.is_certain() };
+    check_all_done(cluster, plan, rollout)?;
+    let actions = plan.body.actions.len();
+    let event = AuditEvent::RolloutCompleted { actions, data_loss: rollout.data_loss.is_certain() };
     let transition = if rollout.data_loss.is_empty() {
         (RolloutVerb::Succeed, PlanVerb::Succeed, event)
     } else if rollout.data_loss.is_certain() {
@@ -405,4 +439,27 @@ pub(super) fn complete(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId
     };
     let audit = finish_rollout(cluster, context, id, transition);
     Ok(rollout_outcome(cluster, id, audit))
+}
+
+/// Checks that every action is done, and that its slots belong to its target.
+fn check_all_done(cluster: &Cluster, plan: &Plan, rollout: &Rollout) -> Result<(), Rejection> {
+    let id = &plan.id;
+    let actions = &plan.body.actions;
+    let open = actions.iter().filter(|action| rollout.state_of(action.id) != Some(ActionState::Done)).count();
+    if open > 0 {
+        let all = actions.len();
+        return Err(Rejection::conflict(format!("{open} of {all} actions of plan {id} are not done")));
+    }
+    // An obsolete action was skipped, because an urgent plan has changed its slots or nodes.
+    for action in actions.iter().filter(|action| !rollout.is_obsolete(action.id)) {
+        let Some(target) = action.kind.target() else { continue };
+        let mut slots = action.kind.ranges().iter().flat_map(|range| range.slots());
+        if let Some(slot) = slots.find(|slot| cluster.table.owner(*slot) != Some(target)) {
+            return Err(Rejection::conflict(format!(
+                "slot {slot} is not owned by the target of {} in plan {id}",
+                action.id
+            )));
+        }
+    }
+    Ok(())
 }

@@ -1,19 +1,18 @@
-//! Enforces the cluster scope of a role.
+//! Enforces the *scope* of a grant: a token can have its role for only some clusters. `State::authorize` calls
+//! [`State::check_scope`] for each command of a token.
 //!
-//! The Redis driver uses the same credentials for all clusters. A role that is limited to some clusters may therefore
-//! add only servers whose identity the driver has verified and that belong to no other cluster.
+//! It is not enough to compare the cluster's name. The controller uses the same Redis credentials for all clusters, so
+//! a scoped user who could enter any address could make it change or erase another tenant's servers. A scoped role may
+//! therefore add only servers whose identity the driver has verified, and that belong to no other cluster.
 
-use std::sync::Arc;
-
-use slotkeeper_core::domain::{Grant, Node, Policy, ProbeKind, Rejection};
+use slotkeeper_core::domain::{Grant, Policy, ProbeKind, Rejection};
 
 use super::change::unverified_move;
 use crate::state::{Change, Cluster, Op, State};
 
 impl State {
-    /// Restricts a grant that is limited to some clusters.
-    /// Rejects operations that affect the whole controller group, a
-    /// cluster outside the scope, or the servers of such a cluster.
+    /// Rejects an operation that affects the whole controller group, a cluster outside the scope of `grant`, or the
+    /// servers of such a cluster.
     pub(super) fn check_scope(&self, grant: &Grant, op: &Op) -> Result<(), Rejection> {
         let Grant { role, clusters: scope } = grant;
         let forbidden = |action: &str| {
@@ -23,16 +22,20 @@ impl State {
         if !scope.allows_resource(op.cluster()) {
             return forbidden(op.name());
         }
-        if let Some(action) = self.find_unverified_servers(op).filter(|_| !scope.is_all()) {
+        if !scope.is_all()
+            && let Some(action) = self.find_unverified_servers(op)
+        {
             return forbidden(action);
         }
-        let is_protected =
-            |other: &&Arc<Cluster>| !scope.allows(&other.name) && other.driver.capabilities().observes_nodes;
-        for other in self.clusters.values().filter(is_protected) {
-            let is_taken =
-                |node: &&Node| other.nodes.contains_key(&node.id) || other.nodes.at(&node.host, node.port).is_some();
-            if let Some(node) = op.changes().iter().flat_map(Change::new_nodes).find(is_taken) {
-                return forbidden(&format!("add server {node}, which belongs to another cluster"));
+        for other in self.clusters.values() {
+            let is_foreign_redis_cluster = !scope.allows(&other.name) && other.driver.capabilities().observes_nodes;
+            if !is_foreign_redis_cluster {
+                continue;
+            }
+            for node in op.changes().iter().flat_map(Change::new_nodes) {
+                if other.nodes.contains_key(&node.id) || other.nodes.at(&node.host, node.port).is_some() {
+                    return forbidden(&format!("add server {node}, which belongs to another cluster"));
+                }
             }
         }
         Ok(())
@@ -40,39 +43,51 @@ impl State {
 
     /// Describes the part of `op` that would make a driver connect to servers that it has not verified.
     fn find_unverified_servers(&self, op: &Op) -> Option<&'static str> {
-        if let Op::CreateCluster { name, policy, .. } | Op::ConfigureCluster { name, policy: Some(policy), .. } = op {
-            let access = |policy: &Policy| (policy.health.probe == ProbeKind::Redis, policy.health.flush_on_return);
-            let (had_credentials, had_flush) =
-                self.clusters.get(name).map(|old| access(&old.policy)).unwrap_or_default();
-            let (credentials, flush) = access(policy);
-            if credentials && !had_credentials || flush && !had_flush {
-                return Some("enable the redis probe or flush_on_return");
-            }
+        let existing = self.clusters.get(op.cluster()?);
+        if let Op::CreateCluster { policy, .. } | Op::ConfigureCluster { policy: Some(policy), .. } = op
+            && widens_server_access(existing.map(|cluster| &cluster.policy), policy)
+        {
+            return Some("enable the redis probe or flush_on_return");
         }
-        let cluster = self.clusters.get(op.cluster()?);
         // With `flush_on_return`, the leader erases a cache node's data when the node recovers. A cache server has no
         // identity to verify, so anyone who can choose an address could have an unrelated server erased.
-        if let Some(cluster) = cluster.filter(|cluster| cluster.policy.health.flush_on_return)
-            && op
-                .changes()
-                .iter()
-                .any(|change| !change.new_nodes().is_empty() || unverified_move(cluster, change).is_some())
+        if let Some(cluster) = existing
+            && cluster.policy.health.flush_on_return
+            && op.changes().iter().any(|change| chooses_address(cluster, change))
         {
             return Some("choose node addresses while flush_on_return is enabled");
         }
-        let cluster = cluster.filter(|cluster| cluster.driver.capabilities().observes_nodes);
-        match (op, cluster) {
-            (Op::ImportTopology { .. }, _) => Some("adopt the topology of another group"),
-            // Drivers other than `redis` accept nodes without verifying them. After a switch to `redis`, the controller
-            // would connect to those unverified servers.
-            (Op::CreateCluster { driver, .. } | Op::ConfigureCluster { driver: Some(driver), .. }, None) => {
-                driver.capabilities().observes_nodes.then_some("select the redis driver")
-            }
-            (_, Some(cluster)) => op.changes().iter().find_map(|change| match change {
+        if matches!(op, Op::ImportTopology { .. }) {
+            return Some("adopt the topology of another group");
+        }
+        if let Some(cluster) = existing
+            && cluster.driver.capabilities().observes_nodes
+        {
+            return op.changes().iter().find_map(|change| match change {
                 Change::Import { .. } => Some("adopt Redis servers"),
                 _ => unverified_move(cluster, change).map(|_| "set an address that the driver could not verify"),
-            }),
-            _ => None,
+            });
         }
+        // Drivers other than `redis` accept nodes without verifying them. After a switch to `redis`, the controller
+        // would connect to those unverified servers.
+        if let Op::CreateCluster { driver, .. } | Op::ConfigureCluster { driver: Some(driver), .. } = op
+            && driver.capabilities().observes_nodes
+        {
+            return Some("select the redis driver");
+        }
+        None
     }
+}
+
+/// Returns whether the `new` policy makes the leader send its credentials to the nodes or erase them, and `old` did
+/// not.
+fn widens_server_access(old: Option<&Policy>, new: &Policy) -> bool {
+    let sent_credentials = old.is_some_and(|old| old.health.probe == ProbeKind::Redis);
+    let erased_nodes = old.is_some_and(|old| old.health.flush_on_return);
+    (new.health.probe == ProbeKind::Redis && !sent_credentials) || (new.health.flush_on_return && !erased_nodes)
+}
+
+/// Returns whether `change` adds a node, or gives one an unverified address.
+fn chooses_address(cluster: &Cluster, change: &Change) -> bool {
+    !change.new_nodes().is_empty() || unverified_move(cluster, change).is_some()
 }

@@ -1,4 +1,8 @@
-//! Signing in and out.
+//! Handles signing in and out. A *session* is a token that a sign-in has created. It belongs to an *account*, which is
+//! a person or an API token.
+//!
+//! The controller verifies the credential before it submits `Op::SignIn`. This file stores the session, and keeps the
+//! number of sessions and sign-ins within the limits in `state::sessions`.
 
 use std::sync::Arc;
 
@@ -21,6 +25,7 @@ impl State {
         Ok(())
     }
 
+    /// Creates the session `id` with the principal and the grants of `credential`.
     pub(super) fn sign_in(
         &mut self,
         id: &TokenId,
@@ -31,8 +36,9 @@ impl State {
     ) -> Result<Outcome, Rejection> {
         let account = credential.account();
         self.check_sign_in_limit(&account, self.now)?;
-        let (principal, grants, end) = match credential {
+        let (principal, grants, credential_ends_at) = match credential {
             Credential::Token(id) => {
+                // A session is no credential. It could otherwise create sessions under another account than its own.
                 let token = self.tokens.get(id).filter(|token| token.session_of.is_none() && token.is_valid(self.now));
                 let token = token.ok_or_else(|| Rejection::not_found("token", id))?;
                 (token.principal.clone(), token.grants.clone(), token.expires_at)
@@ -48,7 +54,7 @@ impl State {
             grants: grants.clone(),
             secret_sha256: secret_sha256.to_owned(),
             created_at: self.now,
-            expires_at: Some(end.map_or(expires_at, |end| end.min(expires_at))),
+            expires_at: Some(credential_ends_at.map_or(expires_at, |end| end.min(expires_at))),
             session_of: Some(account.clone()),
         })?;
         self.limit_sessions(id, SESSIONS_PER_ACCOUNT_MAX, |owner| *owner == account);
@@ -70,10 +76,13 @@ impl State {
     /// Removes the expired sessions of the accounts that `is_counted` selects, and then their oldest until `max`
     /// remain, including `new`.
     fn limit_sessions(&mut self, new: &TokenId, max: usize, is_counted: impl Fn(&AccountId) -> bool) {
-        let others = self.tokens.values().filter(|token| token.id != *new);
-        let others = others.filter(|token| token.session_of.as_ref().is_some_and(&is_counted));
-        let mut others: Vec<_> =
-            others.map(|token| (token.is_valid(self.now), token.created_at, token.id.clone())).collect();
+        let mut others = Vec::new();
+        for token in self.tokens.values() {
+            if token.id != *new && token.session_of.as_ref().is_some_and(&is_counted) {
+                others.push((token.is_valid(self.now), token.created_at, token.id.clone()));
+            }
+        }
+        // The expired sessions come first, and then the valid ones from the oldest on.
         others.sort_unstable();
         let surplus = (others.len() + 1).saturating_sub(max);
         for (rank, (is_valid, _, id)) in others.iter().enumerate() {
@@ -83,10 +92,15 @@ impl State {
         }
     }
 
+    /// Counts a sign-in against the account's daily limit. If there are too many accounts, a new one replaces the
+    /// oldest.
     fn count_sign_in(&mut self, id: &AccountId) {
         let now = self.now;
-        let counted = self.accounts.get(id).filter(|account| account.count_sign_ins(now) > 0);
-        let (counted_since, sign_ins) = counted.map_or((now, 0), |account| (account.counted_since, account.sign_ins));
+        let (counted_since, sign_ins) = match self.accounts.get(id) {
+            Some(account) if account.count_sign_ins(now) > 0 => (account.counted_since, account.sign_ins),
+            // A new day of counting begins.
+            _ => (now, 0),
+        };
         if !self.accounts.contains_key(id) && self.accounts.len() >= ACCOUNTS_MAX {
             let oldest = self.accounts.iter().min_by_key(|(_, account)| account.counted_since);
             if let Some(oldest) = oldest.map(|(id, _)| id.clone()) {

@@ -1,6 +1,15 @@
-//! Detects plans that were invalidated by later changes to the cluster.
+//! Decides whether a plan that has not started is *stale*: the cluster has changed so that the plan may no longer do
+//! what its reviewers saw. A stale plan cannot be approved or started, and must be planned again.
 //!
-//! The reasons why a plan is stale are computed on demand and never stored.
+//! [`Cluster::stale_reasons`] applies the plan's changes to a copy of the cluster, and compares the result with what
+//! the plan has recorded:
+//!
+//! 1. The shards and the owners of the moved slots, by a hash called the *fingerprint*, and the needs of each action.
+//! 2. The members of each shard.
+//! 3. The slot count of each shard.
+//! 4. The *edits*, which are the effects of the plan's changes on nodes and shards.
+//!
+//! The first comparison that finds a difference ends the search. The reasons are computed on demand and never stored.
 
 use slotkeeper_core::domain::{
     Action, ActionKind, Address, Fingerprint, Instant, NodeId, NodeRepair, Plan, PlanId, PlanNode, PlanState,
@@ -20,6 +29,7 @@ impl Cluster {
     #[must_use]
     pub fn stale_reasons(&self, record: &PlanRecord) -> Vec<String> {
         let plan = &record.plan;
+        // An urgent plan interrupts the unfinished rollouts. Any other plan starts on the cluster that they will leave.
         let before = self.basis(!record.is_urgent);
         let mut planned = match before.with_changes(&record.derivation.changes) {
             Ok(planned) => planned,
@@ -31,16 +41,18 @@ impl Cluster {
         }
         let mut changes = planned.base_changes(plan);
         if changes.is_empty() {
-            changes.extend(planned.find_other_members(plan));
+            changes.extend(planned.find_member_change(plan));
         }
         if changes.is_empty() && !ignores_owners {
-            changes.extend(planned.find_other_count(record));
+            changes.extend(planned.find_slot_count_change(record));
         }
         if changes.is_empty() {
-            changes.extend(planned.find_other_edit(&before, record));
+            changes.extend(planned.find_edit_change(&before, record));
         }
         // A stricter policy also applies to plans that were proposed earlier.
-        changes.extend(check_policy(self, plan).err().map(|reason| format!("the policy is stricter now: {reason}")));
+        if let Err(reason) = check_policy(self, plan) {
+            changes.push(format!("the policy is stricter now: {reason}"));
+        }
         changes
     }
 
@@ -61,22 +73,29 @@ impl Cluster {
         }
     }
 
-    /// Describes a node that has joined or left a shard. The checks of the plan have counted the former copies.
-    fn find_other_members(&self, plan: &Plan) -> Option<String> {
-        plan.nodes.iter().find_map(|(id, known)| {
-            let left = known.iter().find(|node| self.shards.containing(&node.id) != Some(id));
-            let joined = self.shards.get(id)?.value.nodes().find(|id| known.iter().all(|node| node.id != **id));
-            let left = left.map(|node| format!("{} has left shard {id}", node.address));
-            left.or_else(|| Some(format!("{} has joined shard {id}", self.nodes[joined?].value)))
-        })
+    /// Describes a node that has joined or left a shard. The plan's safety checks have counted the copies that each
+    /// shard had then.
+    fn find_member_change(&self, plan: &Plan) -> Option<String> {
+        for (id, planned) in &plan.nodes {
+            let Some(shard) = self.shards.get(id) else { continue };
+            if let Some(left) = planned.iter().find(|node| self.shards.containing(&node.id) != Some(id)) {
+                return Some(format!("{} has left shard {id}", left.address));
+            }
+            if let Some(joined) = shard.value.nodes().find(|member| planned.iter().all(|node| node.id != **member)) {
+                return Some(format!("{} has joined shard {id}", self.nodes[joined].value));
+            }
+        }
+        None
     }
 
-    /// Describes a shard whose slot count another plan has changed. A drain would leave new slots behind.
-    fn find_other_count(&self, record: &PlanRecord) -> Option<String> {
+    /// Describes a shard whose slot count another plan has changed. A drain, for example, would leave the new slots
+    /// behind.
+    fn find_slot_count_change(&self, record: &PlanRecord) -> Option<String> {
         let plan = &record.plan;
         if !plan.implements_desired_state() {
             return None;
         }
+        // An urgent plan without moves does not balance the shards, so only those that it empties matter.
         let depends_on_all = !record.is_urgent || plan.body.has_moves();
         for (shard, count) in plan.body.shards.iter().zip(self.table.counts()) {
             let is_emptied = shard.state == ShardState::Draining && shard.after == 0;
@@ -88,12 +107,17 @@ impl Cluster {
     }
 
     /// Describes a node or shard on which the changes of a plan no longer have the effect that its reviewers saw.
-    fn find_other_edit(&self, before: &Self, record: &PlanRecord) -> Option<String> {
-        let edits = Some(self.list_edits_since(before)).filter(|edits| *edits != *record.edits)?;
-        let new = edits.iter().find(|edit| !record.edits.contains(edit));
-        let done = || record.edits.iter().find(|edit| !edits.contains(edit));
-        new.map(|edit| format!("the request would now {edit}"))
-            .or_else(|| Some(format!("there is no need to {} any more", done()?)))
+    fn find_edit_change(&self, before: &Self, record: &PlanRecord) -> Option<String> {
+        let edits = self.list_edits_since(before);
+        // This usual case avoids the quadratic searches below.
+        if edits == *record.edits {
+            return None;
+        }
+        if let Some(new) = edits.iter().find(|edit| !record.edits.contains(edit)) {
+            return Some(format!("the request would now {new}"));
+        }
+        let unnecessary = record.edits.iter().find(|edit| !edits.contains(edit))?;
+        Some(format!("there is no need to {unnecessary} any more"))
     }
 
     /// Describes the changes to shards and slots that invalidate `plan`.
@@ -105,8 +129,8 @@ impl Cluster {
             )];
         }
         let moved = plan.body.moved_slots();
-        let same = self.fingerprint(&moved) == plan.base.fingerprint;
-        let mut changes = if same { Vec::new() } else { self.shard_changes(plan) };
+        let has_same_fingerprint = self.fingerprint(&moved) == plan.base.fingerprint;
+        let mut changes = if has_same_fingerprint { Vec::new() } else { self.shard_changes(plan) };
         changes.extend(plan.body.shards.iter().filter_map(|planned| self.changed_bounds(planned)));
         changes.extend(self.action_conflicts(plan));
         changes.extend(self.find_maintenance_conflict(&plan.body));
@@ -118,7 +142,8 @@ impl Cluster {
         if plan.driver != self.driver {
             changes.push(format!("the driver changed from {} to {}", plan.driver.as_str(), self.driver.as_str()));
         }
-        if !same && changes.is_empty() {
+        // Another fingerprint makes the plan stale even if no comparison above has found the cause.
+        if !has_same_fingerprint && changes.is_empty() {
             changes.push("a shard's primary or the set of shards has changed".to_owned());
         }
         changes.truncate(REASONS_MAX);
@@ -132,29 +157,31 @@ impl Cluster {
         Fingerprint::of(&self.table, self.shards.values().map(|shard| &shard.value), moved)
     }
 
+    /// Describes how the shards differ from those in the plan, to explain why the fingerprint has changed.
     fn shard_changes(&self, plan: &Plan) -> Vec<String> {
         let mut changes = Vec::new();
         for planned in &plan.body.shards {
             let id = &planned.id;
-            match self.shards.get(id).map(|shard| &shard.value) {
-                None => changes.push(format!("shard {id} was removed")),
-                Some(now) => {
-                    let primary = plan.nodes.get(id).and_then(|nodes| nodes.first());
-                    if let Some(old) = primary.filter(|old| old.id != now.primary) {
-                        let new = &self.nodes[&now.primary].value;
-                        changes.push(format!("{new} has replaced {} as the primary of its shard", old.address));
-                    }
-                    if now.weight != planned.weight {
-                        let planned = planned.weight.get();
-                        let now = now.weight.get();
-                        changes.push(format!("the weight of shard {id} changed from {planned} to {now}"));
-                    }
-                    if now.state != planned.state {
-                        let draining = now.state == ShardState::Draining;
-                        let now = if draining { "is draining now" } else { "is no longer draining" };
-                        changes.push(format!("shard {id} {now}"));
-                    }
-                }
+            let Some(current) = self.shards.get(id).map(|shard| &shard.value) else {
+                changes.push(format!("shard {id} was removed"));
+                continue;
+            };
+            // A plan lists the primary of each shard first.
+            if let Some(old) = plan.nodes.get(id).and_then(|nodes| nodes.first())
+                && old.id != current.primary
+            {
+                let new = &self.nodes[&current.primary].value;
+                changes.push(format!("{new} has replaced {} as the primary of its shard", old.address));
+            }
+            if current.weight != planned.weight {
+                let planned = planned.weight.get();
+                let now = current.weight.get();
+                changes.push(format!("the weight of shard {id} changed from {planned} to {now}"));
+            }
+            if current.state != planned.state {
+                let draining = current.state == ShardState::Draining;
+                let now = if draining { "is draining now" } else { "is no longer draining" };
+                changes.push(format!("shard {id} {now}"));
             }
         }
         let known = |id: &ShardId| plan.body.shards.binary_search_by(|planned| planned.id.cmp(id)).is_ok();
@@ -201,19 +228,26 @@ impl Cluster {
     fn action_conflicts(&self, plan: &Plan) -> Vec<String> {
         let changes_role =
             |action: &Action| matches!(action.kind, ActionKind::Promote { .. } | ActionKind::SetReplicaOf { .. });
-        let needed = plan.body.actions.iter().any(changes_role);
-        let mut roles = needed.then(|| RoleSimulator::of(self));
+        // The simulator indexes every node, so it is built only for a plan that needs it.
+        let mut roles = plan.body.actions.iter().any(changes_role).then(|| RoleSimulator::of(self));
         let reassigned = plan.body.reassigned_slots();
-        let follows_assignment = |action: &Action| match &action.kind {
-            ActionKind::RepairSlot { slot, owner } => reassigned.get(slot) == Some(&owner),
-            _ => false,
-        };
-        let actions = plan.body.actions.iter().filter(|action| !follows_assignment(action));
-        actions.filter_map(|action| self.action_conflict(action, roles.as_mut())).collect()
+        let mut conflicts = Vec::new();
+        for action in &plan.body.actions {
+            // Such a repair expects the owner that the plan itself assigns, and not the present one.
+            if let ActionKind::RepairSlot { slot, owner } = &action.kind
+                && reassigned.get(slot) == Some(&owner)
+            {
+                continue;
+            }
+            if let Some(reason) = self.action_conflict(action, roles.as_mut()) {
+                let id = action.id;
+                conflicts.push(format!("{id}: {reason}"));
+            }
+        }
+        conflicts
     }
 
     fn action_conflict<'a>(&'a self, action: &'a Action, roles: Option<&mut RoleSimulator<'a>>) -> Option<String> {
-        let id = action.id;
         match &action.kind {
             ActionKind::Join { node, replica_of } => self.join_conflict(node, replica_of.as_ref()),
             ActionKind::Remove { node } => (!self.has_joined(node)).then(|| format!("node {node} is not a member")),
@@ -239,7 +273,6 @@ impl Cluster {
             ActionKind::RepairSlot { slot, .. } if self.table.owner(*slot).is_none() => None,
             ActionKind::RepairSlot { slot, owner } => self.owner_conflict(&[SlotRange::single(*slot)], Some(owner)),
         }
-        .map(|reason| format!("{id}: {reason}"))
     }
 
     fn join_conflict(&self, node: &NodeId, replica_of: Option<&ShardId>) -> Option<String> {
@@ -249,8 +282,11 @@ impl Cluster {
         if self.has_joined(node) {
             return Some(format!("node {node} has already joined"));
         }
-        let has_role = replica_of == (shard.primary != *node).then_some(&shard.id);
-        (!has_role).then(|| format!("node {node} has another role, in shard {}", shard.id))
+        let follows = if shard.primary == *node { None } else { Some(&shard.id) };
+        if follows != replica_of {
+            return Some(format!("node {node} has another role, in shard {}", shard.id));
+        }
+        None
     }
 
     fn target_conflict(&self, to: &ShardId) -> Option<String> {

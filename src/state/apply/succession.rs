@@ -1,4 +1,13 @@
-//! Continuing a cluster of another group from its exported topology. See `docs/decisions/0004-versions.md`.
+//! Handles `Op::ImportTopology`, which moves a cluster from one controller group to another, for example across an
+//! incompatible upgrade. See `docs/decisions/0004-versions.md`.
+//!
+//! The user exports the topology of the old cluster, the *predecessor*, and imports it into an empty cluster here.
+//! Clients accept a topology only if it has the same cluster ID and a higher version. The new cluster therefore takes
+//! over the ID, and gets a higher *generation*, which is the first part of the version and normally a Unix time in
+//! seconds.
+//!
+//! The generation is also where *ownership numbers* start. Cache clients put the number of a slot into its keys, so a
+//! number that is used twice would expose old values.
 
 use slotkeeper_core::domain::{ClusterName, Generation, Rejection};
 

@@ -1,10 +1,17 @@
-//! Creating and revoking tokens. Only the hash of a secret is stored.
+//! Handles the commands that create and revoke API tokens. Only the hash of a secret is stored.
+//!
+//! A token has *grants*, each of which is a role for some or all clusters. A *session* is stored as a token too, and
+//! has `session_of` set. Revoking a token also ends its sessions, and cancels the plan starts that were scheduled with
+//! it.
 
 use slotkeeper_core::domain::{Actor, ClusterScope, Grants, Instant, Permission, Principal, Rejection, Role, TokenId};
 
 use super::{Context, Outcome, review};
 use crate::state::cluster::{CLUSTERS_MAX, TOKENS_MAX};
 use crate::state::{AccountId, AuditEvent, Event, Receipt, State, Token};
+
+/// The length of a SHA-256 hash in hex digits.
+const SHA256_HEX_DIGITS: usize = 64;
 
 impl State {
     pub(super) fn create_token(
@@ -48,7 +55,8 @@ impl State {
         if self.tokens.contains_key(&token.id) {
             return Err(Rejection::Exists { what: "token".to_owned(), id: token.id.to_string() });
         }
-        if secret_sha256.len() != 64 || !secret_sha256.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f')) {
+        let is_lower_hex = secret_sha256.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+        if secret_sha256.len() != SHA256_HEX_DIGITS || !is_lower_hex {
             return Err(Rejection::invalid("secret_sha256", &"is not 64 lower-case hex digits"));
         }
         let count = self.tokens.values().filter(|token| token.session_of.is_none()).count();
@@ -59,6 +67,7 @@ impl State {
         Ok(())
     }
 
+    /// Deletes a token or a session. Unless `may_be_last` is set, refuses if that would lock out the administrators.
     pub(super) fn revoke_token(
         &mut self,
         context: &Context<'_>,
@@ -66,45 +75,62 @@ impl State {
         may_be_last: bool,
     ) -> Result<Outcome, Rejection> {
         let token = self.tokens.get(id).cloned().ok_or_else(|| Rejection::not_found("token", id))?;
-        // Only admin tokens for all clusters count when checking for the last admin token. An admin token that is
-        // limited to some clusters cannot create replacement tokens.
-        let is_valid_admin = |token: &Token| {
-            token.grants.scope(Permission::Administer).is_all()
-                && token.is_valid(self.now)
-                && token.session_of.is_none()
-        };
-        let is_permanent_admin = |token: &Token| is_valid_admin(token) && token.expires_at.is_none();
-        let others = |kind: &dyn Fn(&Token) -> bool| self.tokens.values().any(|other| other.id != *id && kind(other));
-        // Protect the last non-expiring admin token even if expiring ones remain. Administrators would be locked out
-        // once those expire.
-        let is_last = (is_permanent_admin(&token) && !others(&is_permanent_admin))
-            || (is_valid_admin(&token) && !others(&is_valid_admin));
-        if !may_be_last && is_last {
+        if !may_be_last && self.is_last_admin_token(&token) {
             return Err(Rejection::LastAdminToken { token: id.to_string() });
         }
-        let is_purge = context.by.principal.is_system() && !token.is_valid(self.now);
+        // The leader also revokes tokens merely to clear away expired ones. A start that was scheduled with such a
+        // token stays, because a review may last longer than the session of the plan's author.
+        let is_cleanup = context.by.principal.is_system() && !token.is_valid(self.now);
         self.tokens.remove(id);
-        // Revoking one session signs its account out everywhere.
+        // Revoking a token ends its sessions, and revoking one session signs its account out everywhere.
         let account = token.session_of.unwrap_or_else(|| id.into());
         self.tokens.retain(|_, token| token.session_of.as_ref() != Some(&account));
         self.accounts.remove(&AccountId::from(id));
-        let events = if is_purge { Vec::new() } else { self.cancel_starts(context, &token.principal) };
+        let events = if is_cleanup { Vec::new() } else { self.cancel_starts(context, &token.principal) };
         Ok(Outcome {
             events,
             ..outcome(id, AuditEvent::TokenRevoked { principal: token.principal, grants: token.grants })
         })
     }
 
+    /// Returns whether the administrators would be locked out without `token`, now or when the other tokens expire.
+    fn is_last_admin_token(&self, token: &Token) -> bool {
+        if !self.is_admin_token(token) {
+            return false;
+        }
+        let mut others = self.tokens.values().filter(|other| other.id != token.id && self.is_admin_token(other));
+        if token.expires_at.is_none() {
+            // Only another token that never expires can take the place of this one.
+            !others.any(|other| other.expires_at.is_none())
+        } else {
+            others.next().is_none()
+        }
+    }
+
+    /// Returns whether `token` is valid, is no session, and may administer all clusters. An admin token that is limited
+    /// to some clusters cannot create replacement tokens.
+    fn is_admin_token(&self, token: &Token) -> bool {
+        token.grants.scope(Permission::Administer).is_all() && token.is_valid(self.now) && token.session_of.is_none()
+    }
+
+    /// Returns whether `actor` has used a token or a session that is gone or expired.
+    fn has_lost_access(&self, actor: &Actor) -> bool {
+        let Some(id) = &actor.token else { return false };
+        !self.tokens.get(id).is_some_and(|token| token.is_valid(self.now))
+    }
+
     /// Cancels the starts that `principal` has scheduled with a token or a session that is no longer valid.
     fn cancel_starts(&mut self, context: &Context<'_>, principal: &Principal) -> Vec<Event> {
-        let is_valid = |id: &TokenId| self.tokens.get(id).is_some_and(|token| token.is_valid(self.now));
-        let is_revoked = |by: &Actor| by.principal.is(principal) && !by.token.as_ref().is_none_or(is_valid);
         let mut cancelled = Vec::new();
         for cluster in self.clusters.values() {
-            let unfinished =
-                cluster.plans.values().filter(|record| !record.state.is_final() || record.awaits_verdict());
-            let records = unfinished.filter(|record| record.start_by.as_ref().is_some_and(is_revoked));
-            cancelled.extend(records.map(|record| (cluster.name.clone(), record.plan.id.clone())));
+            for record in cluster.plans.values() {
+                let Some(starter) = &record.start_by else { continue };
+                // Until the leader has judged the result of a plan, it can start a follow-up in the same name.
+                let may_lead_to_start = !record.state.is_final() || record.awaits_verdict();
+                if may_lead_to_start && starter.principal.is(principal) && self.has_lost_access(starter) {
+                    cancelled.push((cluster.name.clone(), record.plan.id.clone()));
+                }
+            }
         }
         let failure = format!("the access of {principal} was revoked");
         let mut events = Vec::new();

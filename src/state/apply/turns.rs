@@ -1,4 +1,15 @@
-//! Interrupts the active rollout for urgent work, and continues it afterwards. `state::turns` decides when.
+//! Interrupts the active rollout for urgent work, and continues it afterwards. See decision 0026.
+//!
+//! A *rollout* is the execution of a plan, and only one may act on a cluster at a time: it *has the turn*. An *urgent*
+//! plan, such as a failover, does not wait for hours behind a rebalance. [`take_turns`] runs after every command that
+//! has changed a cluster, and `state::turns` tells it which work goes first:
+//!
+//! 1. When urgent work is ready, the active rollout begins no more actions.
+//! 2. When its last action has stopped, it is set aside on the stack `Cluster::interrupted`. Its *undo log*, which has
+//!    the values that a rollback would restore, goes with it.
+//! 3. When nothing goes before it any more, it becomes active again, and skips the actions that have become impossible.
+//!
+//! The same steps, applied to a copy, predict the cluster that a new plan will find when it starts.
 
 use slotkeeper_core::domain::{PlanId, Rejection, RolloutState};
 
@@ -26,12 +37,14 @@ pub(super) fn take_turns(cluster: &mut Cluster, context: &Context<'_>) -> Result
 /// Sets the active rollout aside, unless data is still moving.
 fn interrupt(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
     let mut outcome = actions::finish_early(cluster, context)?;
+    // Finishing the last actions of an abort or a rollback can have ended the rollout.
     let Some(id) = cluster.active.clone() else { return Ok(outcome) };
     let rollout = active_rollout(cluster, &id, "interrupt")?;
     if rollout.in_flight().next().is_some() {
         return Ok(outcome);
     }
-    // Nobody keeps the cause of a wait up to date until the rollout continues.
+    // The cause says what the rollout waits for, and nobody would update it during the interruption. A blocked rollout
+    // keeps its cause, which decides later whether it may resume by itself.
     if rollout.state != RolloutState::Blocked {
         active_rollout_mut(cluster, &id)?.cause = None;
     }
@@ -40,6 +53,7 @@ fn interrupt(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Re
     Ok(outcome)
 }
 
+/// Makes the last interrupted rollout active again, and adapts it to what the urgent work has changed.
 fn continue_next(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
     let id = cluster.take_interrupted().expect("the caller has found an interrupted rollout");
     let mut audit = vec![AuditEvent::RolloutContinued { plan: id.clone() }];
@@ -73,7 +87,8 @@ impl Cluster {
         copy
     }
 
-    /// Returns the cluster for which a plan is made, and against which it is checked.
+    /// Returns the cluster for which a plan is made, and against which it is checked. `follows_rollouts` is true if the
+    /// plan waits for the unfinished rollouts, and false if it interrupts them.
     #[must_use]
     pub fn basis(&self, follows_rollouts: bool) -> Self {
         if follows_rollouts { self.after_rollouts() } else { self.at_interruption() }

@@ -1,4 +1,11 @@
-//! The progress of the values of a cache: those of moved slots, and those of new replicas. See decision 0020.
+//! Records the leader's progress in copying the values of a cache. See decision 0020. There are two such jobs:
+//!
+//! - A *value move* follows a slot move. A cache slot changes its owner at once, and the leader then brings over the
+//!   values that clients have not fetched. Until it is done, the slots are in `Rollout::unmoved_values`, and their
+//!   *overlap* lasts: the time in which clients that miss also try the previous owner.
+//! - A *fill* copies the values of a memcached shard to a replica that lacks them.
+//!
+//! The leader submits `Op::EndValueMove` or `Op::EndFill` when a job ends.
 
 use std::sync::Arc;
 
@@ -19,7 +26,8 @@ impl Cluster {
     }
 }
 
-/// Ends the leader's work on the values of the slots `moved` and `left`. Slots that have no such work are ignored.
+/// Ends the leader's work on some slots. The values of `moved` have all arrived, so their overlap ends now. Those of
+/// `left` are left to the clients, so their overlap lasts for its full time. Slots that have no such work are ignored.
 pub(super) fn end_move(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -35,7 +43,8 @@ pub(super) fn end_move(
     }
     let mut audit = vec![AuditEvent::ValuesMoved { slots: moved.len(), left_slots: left.len() }];
 
-    // The slots still count as unmoved here, so that the end of their actions cannot end an abort yet.
+    // The slots stay in `unmoved_values` until the end of this function. Otherwise, finishing their actions could end
+    // an aborted rollout before the steps below have run.
     let finished = list_actions_within(cluster, id, &moved);
     if !finished.is_empty() {
         audit.extend(actions::finish(cluster, context, id, &finished, None, &[])?.audit);
@@ -47,6 +56,7 @@ pub(super) fn end_move(
     for slot in moved.iter().chain(left.iter()) {
         rollout.unmoved_values.remove(slot);
     }
+    // The rollout need not wait for the overlaps that have just ended. `None` is the minimum if no overlap is left.
     rollout.overlap_ends_at = rollout.overlap_ends_at.min(last_overlap_end);
     Ok(end_when_idle(cluster, context, id, audit))
 }
@@ -76,7 +86,8 @@ fn end_overlaps(cluster: &mut Cluster, slots: &SlotSet) {
     cluster.ownership.overlaps = remaining;
 }
 
-/// Records the result of a fill, unless the replica has left its preference list or has restarted since it began.
+/// Records the result of a fill. `number` is the replica's ownership number during the fill. A replica gets a new
+/// number when it has missed writes or restarted, and a report with the old one is then ignored.
 pub(super) fn end_fill(cluster: &mut Cluster, node: &NodeId, number: u64, is_complete: bool) -> Outcome {
     if cluster.find_fill(node) != Some(number) {
         return Outcome::default();

@@ -1,0 +1,147 @@
+//! The claims of *movers*: the external programs that execute the actions of a cluster with the `manual` driver. See
+//! decision 0021.
+//!
+//! 1. A mover begins an action (`actions::begin`), and thereby *claims* it. The claim gets a *fencing number*, with
+//!    which the data nodes can refuse a mover that had an earlier claim.
+//! 2. The mover renews the claim with progress reports, and ends it with a report of success or failure.
+//! 3. If the reports stop, the leader submits `Op::Expire`. The claim is then released, and any mover can begin the
+//!    action again.
+
+use std::sync::Arc;
+
+use slotkeeper_core::domain::{
+    Action, ActionId, ActionProgress, ActionState, Cause, CauseCode, Instant, Migrated, PlanId, Rejection, Role,
+    RolloutState, Version,
+};
+
+use super::actions::{fail, finish, reject, resolve, set_progress};
+use super::active::{active_rollout, active_rollout_mut, end_when_idle, rollout_outcome};
+use super::effect::{Direction, apply_failure};
+use super::roles::{find_blocker, is_overtaken};
+use super::{Context, Outcome, TEXT_MAX_BYTES};
+use crate::state::{AuditEvent, ClaimReport, Cluster};
+
+/// Applies the report of a mover, unless the claim with the number `fence` has ended.
+pub(super) fn report_claim(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    id: &PlanId,
+    action: ActionId,
+    fence: Option<Version>,
+    copied: Migrated,
+    report: &ClaimReport,
+) -> Result<Outcome, Rejection> {
+    let (actions, rollout) = resolve(cluster, context, id, &[action], "report")?;
+    if fence.is_none() && context.by.role == Role::Mover {
+        return Err(Rejection::invalid("fence", &"a mover must send the fencing number of its claim"));
+    }
+    let claim = rollout.actions.get(&action).filter(|claim| claim.state.is_in_flight());
+    let claim = claim.cloned().ok_or_else(|| reject(action, "not in flight".to_owned()))?;
+    if let Some(fence) = fence {
+        // A restore from a backup raises the generation. A claim in the backup may have ended since it was taken.
+        let predates_restore = fence.generation != cluster.generation;
+        if claim.fence != Some(fence) || predates_restore {
+            return Err(reject(action, format!("the claim {fence} has ended")));
+        }
+    }
+
+    let rollout = active_rollout_mut(cluster, id)?;
+    rollout.migrated.keys = rollout.migrated.keys.saturating_add(copied.keys);
+    rollout.migrated.bytes = rollout.migrated.bytes.saturating_add(copied.bytes);
+    // The error of an interrupted attempt stays visible until a later attempt copies something or ends.
+    if copied.keys > 0 || *report != ClaimReport::Working {
+        rollout.cause.take_if(|cause| cause.code == CauseCode::ActionWaiting && cause.action == Some(action));
+    }
+    match report {
+        ClaimReport::Working => {
+            rollout.actions.insert(action, ActionProgress { since: context.now, ..claim });
+            Ok(rollout_outcome(cluster, id, vec![AuditEvent::ClaimsRenewed { actions: vec![action] }]))
+        }
+        ClaimReport::Done { undone } => finish(cluster, context, id, &[action], *undone, &[]),
+        ClaimReport::Failed(error) => {
+            fail(cluster, context, id, action, &Cause::new(CauseCode::MoverFailed, error.as_str()))
+        }
+        ClaimReport::Interrupted(error) => {
+            let cause =
+                Cause::new(CauseCode::ActionWaiting, error.as_str()).truncated(TEXT_MAX_BYTES).for_action(action);
+            // A rollout shows one cause. If it already has one, that stays.
+            let cause = Some(rollout.cause.get_or_insert(cause).clone());
+            release(cluster, context, id, &actions[0])?;
+            Ok(end_when_idle(cluster, context, id, vec![AuditEvent::RolloutWaiting { cause }]))
+        }
+    }
+}
+
+impl Cluster {
+    /// Returns why no remaining action of the active rollout can begin, or `None` if one can.
+    #[must_use]
+    pub fn find_claim_obstacle(&self) -> Option<String> {
+        let record = self.active_plan()?;
+        let body = &record.plan.body;
+        let rollout = record.rollout.as_ref()?;
+        let (direction, claimable_state) = match rollout.state {
+            RolloutState::RollingBack => (Direction::Reverse, Some(ActionState::Done)),
+            _ => (Direction::Forward, None),
+        };
+        let mut first_obstacle = None;
+        for action in &body.actions {
+            if rollout.state_of(action.id) != claimable_state || rollout.is_obsolete(action.id) {
+                continue;
+            }
+            // One action without a blocker is enough for the rollout to go on.
+            let reason = find_blocker(self, body, rollout, action, direction)?;
+            // An overtaken action finishes as soon as it is claimed, whatever blocks it.
+            if is_overtaken(self, &action.kind, direction) {
+                return None;
+            }
+            first_obstacle.get_or_insert_with(|| format!("{} cannot begin: {reason}", action.id));
+        }
+        first_obstacle
+    }
+
+    /// Returns the actions in flight whose mover has not renewed its claim in time.
+    #[must_use]
+    pub fn find_expired_claims(&self, now: Instant) -> Vec<ActionId> {
+        let Some(rollout) = self.active_plan().and_then(|record| record.rollout.as_ref()) else { return Vec::new() };
+        // After a restore from a backup, the rollout stays as it is until an operator has reviewed it.
+        if rollout.restored || !self.driver.capabilities().external_movers {
+            return Vec::new();
+        }
+        rollout
+            .in_flight()
+            .filter(|id| now.since_ms(rollout.actions[id].since) >= self.policy.claim_timeout_ms)
+            .collect()
+    }
+}
+
+/// Releases the expired claims, so that any mover can begin their actions again.
+pub(super) fn expire_claims(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
+    let expired = cluster.find_expired_claims(context.now);
+    let Some(plan) = cluster.active_plan().map(|record| Arc::clone(&record.plan)) else {
+        return Ok(Outcome::default());
+    };
+    let mut audit = Vec::new();
+    for action in expired.iter().filter_map(|id| plan.body.action(*id)) {
+        audit.push(release(cluster, context, &plan.id, action)?);
+    }
+    Ok(if audit.is_empty() { Outcome::default() } else { end_when_idle(cluster, context, &plan.id, audit) })
+}
+
+/// Ends the claim on an action in flight, and returns the action to its state before the claim.
+pub(super) fn release(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    id: &PlanId,
+    action: &Action,
+) -> Result<AuditEvent, Rejection> {
+    let claim = active_rollout(cluster, id, "release")?.actions[&action.id].clone();
+    if claim.state == ActionState::Reverting {
+        apply_failure(cluster, action, Direction::Reverse);
+        set_progress(cluster, context, id, action.id, ActionState::Done, |_| ())?;
+    } else {
+        apply_failure(cluster, action, Direction::Forward);
+        // An action without an entry is pending.
+        active_rollout_mut(cluster, id)?.actions.remove(action.id);
+    }
+    Ok(AuditEvent::ClaimExpired { action: action.id, mover: claim.by })
+}
