@@ -1,4 +1,16 @@
-//! The data types of the replicated state. The `apply` module modifies them.
+//! The data types of the replicated state, and queries on them. Only the `apply` module and a restore modify them.
+//!
+//! [`State`] is the root, and has a [`Cluster`] for each managed cluster. A cluster consists of *shards* (a primary
+//! node and its replicas), a *slot table* that gives the shard of each slot, and its plans.
+//!
+//! A user's *request* becomes a *plan*, an immutable list of actions. Its [`PlanRecord`] has everything that changes:
+//!
+//! 1. The plan is *open* while it is proposed or approved. It has no effect on the cluster yet.
+//! 2. Its start creates a *rollout*, which executes the actions.
+//! 3. After the rollout, the leader gives a [`Verdict`] on whether the request is fulfilled.
+//!
+//! A request can have several plans. A *refresh* replaces an open plan that has become stale, and a *follow-up* does
+//! what a finished plan has left undone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -104,19 +116,19 @@ pub struct Cluster {
     pub table: SlotTable,
     /// The slot ranges that are being migrated, sorted and without overlaps.
     pub moving: Vec<Moving>,
-    /// The ownership numbers of a cache cluster.
+    /// The ownership numbers of a `cache` or `none` cluster. The number of a slot rises when it gets a new owner.
     #[serde(default, skip_serializing_if = "Ownership::is_unused")]
     pub ownership: Ownership,
     /// Plans by id, including finished ones.
     pub plans: SharedMap<PlanId, Arc<PlanRecord>>,
     /// Number of plans ever proposed: the next record's `sequence`.
     pub plans_proposed: u64,
-    /// The plan whose rollout has its turn. No other may act on the nodes.
+    /// The plan whose rollout may act on the nodes. Only one may at a time.
     pub active: Option<PlanId>,
     /// The rollouts that have yielded to urgent work. The last one continues first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub interrupted: Vec<Interruption>,
-    /// The values that the changes of the running plan have replaced.
+    /// The node states and shard settings from before the active plan, which its abort or rollback restores.
     pub undo: UndoLog,
     /// New Redis nodes, new cache replicas of shards with slots, and replicas of a `manual` cluster that lack a copy.
     /// They join when a plan runs. Until then, they own no slots and are not in [`Self::topology`].
@@ -135,7 +147,7 @@ pub struct Cluster {
     /// The last nodes that a drain has removed without a plan, each with its former shard, latest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub departed: Vec<(ShardId, PlanNode)>,
-    /// The latest approved roll of each principal.
+    /// The latest approved roll of each principal. A roll restarts every node, one maintenance after another.
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub rolls: SharedMap<PrincipalId, ApprovedRoll>,
     /// The problems that have outlasted the grace period, oldest first.
@@ -190,7 +202,7 @@ pub struct PlanRecord {
     pub request: Arc<Request>,
     /// What the controller has derived from the request for this plan.
     pub derivation: Arc<Derivation>,
-    /// The effect of the derived changes at the time of the proposal.
+    /// How the changes in `derivation` affect the nodes and shards, as of the proposal. Reviewers see this list.
     pub edits: Arc<Vec<Edit>>,
     /// Whether the plan goes before other rollouts. See [`Cluster::is_urgent`].
     pub is_urgent: bool,
@@ -306,7 +318,8 @@ impl Cluster {
         self.plans.values().filter(|record| record.is_open())
     }
 
-    /// Returns the plan whose request a new plan carries on, and whose author it therefore keeps.
+    /// Returns the plan of which a new plan is the refresh or the follow-up. The new plan keeps the author of that
+    /// plan.
     #[must_use]
     pub fn find_predecessor(&self, previous: Option<&Previous>) -> Option<&Arc<PlanRecord>> {
         match previous? {
@@ -326,8 +339,11 @@ impl Cluster {
     /// Returns the plan that has taken the place of plan `id` in refreshes, or else `id`.
     #[must_use]
     pub fn follow_refreshes<'a>(&'a self, id: &'a PlanId) -> &'a PlanId {
-        let has_run = self.plans.get(id).is_some_and(|record| record.rollout.is_some());
-        self.find_latest(id).filter(|_| !has_run).map_or(id, |latest| &latest.plan.id)
+        // The later plans of one that has run are follow-ups, and do not take its place.
+        if self.plans.get(id).is_some_and(|record| record.rollout.is_some()) {
+            return id;
+        }
+        self.find_latest(id).map_or(id, |latest| &latest.plan.id)
     }
 
     /// Returns the nodes that the open plans add, each with its plan.
@@ -370,26 +386,33 @@ impl Cluster {
 
     /// Returns the nodes that drains and the retained plans have removed, each with its former shard, latest plan first.
     pub fn list_departed(&self) -> impl Iterator<Item = (&ShardId, &PlanNode)> {
-        let has_removals = |record: &&Arc<PlanRecord>| record.plan.list_removals().next().is_some();
-        let mut records: Vec<_> =
-            self.plans.values().filter(|record| record.rollout.is_some()).filter(has_removals).collect();
+        let started = self.plans.values().filter(|record| record.rollout.is_some());
+        let mut records: Vec<_> = started.filter(|record| record.plan.list_removals().next().is_some()).collect();
         records.sort_by_key(|record| std::cmp::Reverse(record.sequence));
+        let planned = records.into_iter().flat_map(|record| self.list_removed_by(record));
         let unplanned = self.departed.iter().filter(|(_, node)| !self.nodes.contains_key(&node.id));
-        let planned = records.into_iter().flat_map(|record| {
-            let mut removed: BTreeSet<_> =
-                record.plan.list_removals().filter(|id| !self.nodes.contains_key(*id)).collect();
-            // An import also drops a dead node. If its removal never began, its shard can still have slots.
-            for action in &record.plan.body.actions {
-                if let ActionKind::Remove { node } = &action.kind
-                    && record.rollout.as_ref().is_some_and(|rollout| rollout.is_pending(action.id))
-                {
-                    removed.remove(node);
-                }
-            }
-            let nodes = record.plan.nodes.iter().flat_map(|(shard, nodes)| nodes.iter().map(move |node| (shard, node)));
-            nodes.filter(move |(_, node)| removed.contains(&node.id))
-        });
         planned.chain(unplanned.map(|(shard, node)| (shard, node)))
+    }
+
+    /// Returns the nodes that the plan of `record` has removed, each with its former shard.
+    fn list_removed_by<'a>(&self, record: &'a PlanRecord) -> Vec<(&'a ShardId, &'a PlanNode)> {
+        let mut removed: BTreeSet<_> = record.plan.list_removals().filter(|id| !self.nodes.contains_key(*id)).collect();
+        // A node whose removal never began is gone for another reason: an import has dropped it because it was dead. It
+        // was not drained, and its shard can still have slots.
+        for action in &record.plan.body.actions {
+            if let ActionKind::Remove { node } = &action.kind
+                && record.rollout.as_ref().is_some_and(|rollout| rollout.is_pending(action.id))
+            {
+                removed.remove(node);
+            }
+        }
+        let mut departed = Vec::new();
+        for (shard, nodes) in &record.plan.nodes {
+            for node in nodes.iter().filter(|node| removed.contains(&node.id)) {
+                departed.push((shard, node));
+            }
+        }
+        departed
     }
 
     /// Whether both states have the same nodes and shards, apart from their revisions.
@@ -411,7 +434,8 @@ impl Cluster {
         self.driver.capabilities().changes_membership && self.has_joined(node)
     }
 
-    /// Returns the node that has lost `address` to another server, and has not been removed yet.
+    /// Returns the node that has lost `address` to another server, and has not been removed yet. Two nodes cannot share
+    /// an address, so such a node is stored under a placeholder that is derived from it.
     #[must_use]
     pub fn find_replaced_at(&self, address: &Address) -> Option<&NodeId> {
         let former = address.to_former()?;
@@ -428,12 +452,18 @@ impl Cluster {
     /// Returns which of the source and target shards of action `id` have had a failover since the action started.
     #[must_use]
     pub fn failovers_during(&self, record: &PlanRecord, id: ActionId) -> BTreeSet<ShardId> {
-        let begun = record.rollout.as_ref().and_then(|rollout| Some(rollout.actions.get(&id)?.since));
-        let Some((action, begun)) = record.plan.body.action(id).zip(begun) else { return BTreeSet::new() };
-        let failed_over = |id: &&ShardId| {
-            self.shards.get(*id).is_some_and(|shard| shard.value.failed_over_at.is_some_and(|at| at >= begun))
+        let mut shards = BTreeSet::new();
+        let Some(action) = record.plan.body.action(id) else { return shards };
+        let Some(progress) = record.rollout.as_ref().and_then(|rollout| rollout.actions.get(&id)) else {
+            return shards;
         };
-        [action.kind.source(), action.kind.target()].into_iter().flatten().filter(failed_over).cloned().collect()
+        for shard in [action.kind.source(), action.kind.target()].into_iter().flatten() {
+            let failed_over_at = self.shards.get(shard).and_then(|shard| shard.value.failed_over_at);
+            if failed_over_at.is_some_and(|at| at >= progress.since) {
+                shards.insert(shard.clone());
+            }
+        }
+        shards
     }
 
     /// If action `id` is a promotion, returns when a retained plan last replaced the shard's present primary.
@@ -441,19 +471,24 @@ impl Cluster {
     pub fn find_last_replacement(&self, record: &PlanRecord, id: ActionId) -> Option<Instant> {
         let ActionKind::Promote { shard, .. } = &record.plan.body.action(id)?.kind else { return None };
         let primary = &self.shards.get(shard)?.value.primary;
-        let actions = self.plans.values().flat_map(|record| {
-            record.plan.body.actions.iter().filter_map(|action| {
-                let ActionKind::Promote { from, to, .. } = &action.kind else { return None };
-                let progress = record.rollout.as_ref()?.actions.get(&action.id)?;
+        let mut latest = None;
+        for other in self.plans.values() {
+            let Some(rollout) = &other.rollout else { continue };
+            for action in &other.plan.body.actions {
+                let ActionKind::Promote { from, to, .. } = &action.kind else { continue };
+                let Some(progress) = rollout.actions.get(&action.id) else { continue };
                 let was_replaced = match progress.state {
                     ActionState::Done => from == primary,
+                    // The promotion has replaced `from`, and its rollback has replaced `to`.
                     ActionState::Reverted => from == primary || to == primary,
                     _ => false,
                 };
-                was_replaced.then_some(progress.since)
-            })
-        });
-        actions.max()
+                if was_replaced {
+                    latest = latest.max(Some(progress.since));
+                }
+            }
+        }
+        latest
     }
 }
 
@@ -521,12 +556,17 @@ impl PlanRecord {
         self.state == PlanState::Approved && self.start_by.is_some()
     }
 
-    /// Returns when the last overlap of the rollout's cache moves ends.
+    /// Returns when the last overlap of the rollout's cache moves ends. An overlap is the time after a move in which
+    /// clients also read from the previous owner.
     #[must_use]
     pub fn find_overlap_end(&self) -> Option<Instant> {
-        let rollout = self.rollout.as_ref().filter(|_| !self.plan.driver.capabilities().moves_data)?;
-        let begun = rollout.in_flight().map(|id| rollout.actions[&id].since).max();
-        begun.map(|begun| begun.plus_ms(self.plan.limits.overlap_ms)).max(rollout.overlap_ends_at)
+        if self.plan.driver.capabilities().moves_data {
+            return None;
+        }
+        let rollout = self.rollout.as_ref()?;
+        let last_begun_at = rollout.in_flight().map(|id| rollout.actions[&id].since).max();
+        let end_of_moves_in_flight = last_begun_at.map(|at| at.plus_ms(self.plan.limits.overlap_ms));
+        end_of_moves_in_flight.max(rollout.overlap_ends_at)
     }
 
     /// Like [`Self::find_overlap_end`], but `None` while the overlap depends on how long the values take to move.

@@ -1,4 +1,17 @@
-//! Commands of the state machine. Each carries its time, principal and generated ids, so applying it is deterministic.
+//! The commands of the state machine. Each is one entry of the Raft log.
+//!
+//! A [`Command`] wraps an operation, [`Op`], with its time and its submitter. It also carries any generated IDs, so
+//! applying it is deterministic. The controller builds the commands, and `apply` has their handlers.
+//!
+//! The operations use these terms:
+//!
+//! - A *plan* is a reviewed list of *actions*, such as slot moves. Its execution is a *rollout*.
+//! - The *executor* runs rollouts on the Raft leader. With the `manual` driver, external programs called *movers*
+//!   execute the actions instead, and hold a *claim* on each.
+//! - In a cache, the *overlap* is the time after a move in which clients also read from the previous owner.
+//! - A *maintenance* reserves nodes, so that they may be stopped.
+//!
+//! These types are stored in the log. `docs/decisions/0004-versions.md` says how to add to them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -483,8 +496,8 @@ pub enum Op {
         /// The problems that are gone.
         ended: Vec<ProblemSubject>,
     },
-    /// Fail over unhealthy cache nodes, as far as the cluster's policy allows. First aborts the rollout, and
-    /// withdraws the leader's earlier proposal.
+    /// Fail over unhealthy cache nodes, as far as the cluster's policy allows. Withdraws the leader's earlier proposal.
+    /// A running rollout yields to the new plan.
     Eject {
         /// The cluster name.
         cluster: ClusterName,
@@ -1055,6 +1068,7 @@ impl Op {
             | Self::Note { .. }
             | Self::CreateToken { .. }
             | Self::RevokeToken { .. } => Some(Permission::Administer),
+            // An import replaces the whole slot table, so an operation that contains one needs more than usual.
             _ if self.changes().iter().any(|change| matches!(change, Change::Import { .. })) => {
                 Some(Permission::Administer)
             }

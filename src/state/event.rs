@@ -1,4 +1,8 @@
-//! The output of applying a command.
+//! The output of applying a command. Each part of [`Applied`] has another receiver:
+//!
+//! - The [`Receipt`] or the rejection goes back to the submitter.
+//! - The [`Event`]s notify the other components of each member, for example so that they publish a new topology.
+//! - The audit record goes to the audit log.
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{

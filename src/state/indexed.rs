@@ -1,6 +1,9 @@
-//! Collections with secondary indexes: nodes by address, shards by node and idempotency records by age.
+//! The collections of the state that have a secondary index: nodes by address, shards by node and idempotency records
+//! by age. Each dereferences to its main map for reading.
 //!
-//! The indexes are rebuilt on deserialization. All mutation goes through this module, which keeps them consistent.
+//! All mutation goes through this module, which keeps the indexes consistent. They are not serialized, but rebuilt on
+//! deserialization. The maps are `SharedMap`s, whose clones share their unchanged entries, because each command works
+//! on a copy of its cluster.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -63,7 +66,7 @@ pub struct Shards {
     by_node: SharedMap<NodeId, ShardId>,
 }
 
-/// Idempotency records, keyed by `principal/key`.
+/// Idempotency records, keyed by `principal/cluster/key`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(from = "RecordMap", into = "RecordMap")]
 pub struct IdempotencyCache {

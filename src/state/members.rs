@@ -1,4 +1,8 @@
-//! Membership history that Raft does not keep: allocated ids, pending invitations and removed members.
+//! The history of the Raft group's members, which Raft itself does not keep: allocated IDs, pending invitations and
+//! removed members. A *member* is one controller process of the group.
+//!
+//! An admin adds a member by *inviting* it, which allocates its ID and a token with which it joins. `apply::members`
+//! has the handlers.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,11 @@
-//! The replicated state machine. The same command sequence produces byte-identical state on every member.
+//! The replicated state machine. It holds the clusters, plans, rollouts and tokens, and the same sequence of commands
+//! produces byte-identical state on every member of the Raft group.
+//!
+//! The Raft layer passes each committed [`Command`] to [`State::apply`]. To read this module, start with these files:
+//!
+//! - `cluster` has the data, and `command` lists the operations on it.
+//! - `apply` has the handler of each operation.
+//! - `invariants` says what must hold after every command.
 //!
 //! This module performs no I/O, uses no clock or randomness, and imports only `domain`.
 

@@ -1,7 +1,17 @@
 //! The ownership numbers of `cache` and `none` clusters, and the overlaps of a cache. See decisions 0020 and 0025.
 //!
-//! Both are derived from the difference between the cluster before and after each command, so no command can give a
-//! server a slot without a new number.
+//! The servers of such a cluster know nothing of slots, so a slot can return to a server that still has its old values.
+//! Each slot therefore has an *ownership number*, which changes with its owner. Cache clients put it into their keys,
+//! and never find a value from an earlier ownership. The workers of a `none` cluster use it as a fencing token.
+//!
+//! - A node has a number too. It changes when the node may have missed writes.
+//! - An *overlap* is the time after a move in which a client that misses also tries the previous owner, with the slot's
+//!   previous number.
+//! - A *fill* is the leader's copying of a shard's values to a memcached replica that has a new number.
+//! - A cluster with *plain keys* stores its keys without numbers.
+//!
+//! No handler sets these numbers. After each command, `update_ownership` derives them from the difference between the
+//! cluster before and after, so no command can give a server a slot without a new number.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,6 +34,7 @@ const NUMBERS_PER_GENERATION: u64 = 1_000_000;
 pub struct Ownership {
     /// No slot has ever had a higher number, and every node has a lower one.
     pub latest: u64,
+    /// The present number of each slot.
     slots: SlotNumbers,
     /// The former number of each slot whose previous owner clients may read.
     previous: SlotNumbers,
@@ -36,6 +47,7 @@ pub struct Ownership {
 struct NodeOwnership {
     /// `None` while clients do not write to the node.
     number: Option<u64>,
+    /// Whether the node is or was a primary. A former Redis primary may not replicate from its successor.
     has_been_primary: bool,
     /// Whether the node has its shard's values under `number`. This means nothing for Redis.
     fill: FillState,
@@ -76,10 +88,11 @@ impl Ownership {
     /// which keeps the topology small.
     fn renew(&mut self, slots: &SlotSet) {
         let ranges = slots.ranges();
-        let mut runs = ranges.iter().flat_map(|range| self.slots.runs_in(*range));
-        let is_taken = runs.any(|(_, number)| number == self.latest);
-        drop(runs);
-        self.latest += u64::from(is_taken);
+        let is_taken =
+            ranges.iter().flat_map(|range| self.slots.runs_in(*range)).any(|(_, number)| number == self.latest);
+        if is_taken {
+            self.latest += 1;
+        }
         for range in ranges {
             self.slots.set(range, self.latest);
         }
@@ -129,21 +142,23 @@ impl Cluster {
             self.ownership = Ownership { latest: self.ownership.latest, ..Ownership::default() };
             return;
         }
+        // In a new cluster, or when clients must hash or store their keys differently, all slots start afresh.
         let changes_layout = self.ownership.slots.is_empty()
             || self.driver != before.driver
             || self.policy.hash_tags != before.policy.hash_tags
             || self.policy.plain_keys != before.policy.plain_keys;
-        // The generation is a Unix time. It skips the numbers that were used after the backup of a restored cluster.
-        let floor = self.generation.0.max(self.ownership.latest + u64::from(changes_layout));
-        self.ownership.latest = floor;
-        let has_same_nodes = self.nodes.differences(&before.nodes, Arc::ptr_eq).next().is_none()
-            && self.shards.differences(&before.shards, Arc::ptr_eq).next().is_none()
-            && self.unjoined.is_same(&before.unjoined)
-            && self.health.is_same(&before.health)
-            && self.maintenance == before.maintenance;
-        let primaries =
-            if has_same_nodes && !changes_layout { PrimaryChanges::default() } else { self.number_nodes(before) };
+        if changes_layout {
+            self.ownership.latest += 1;
+        }
+        // A restore from a backup raises the generation to the Unix time. Starting there skips the numbers that were
+        // used after the backup.
+        self.ownership.latest = self.ownership.latest.max(self.generation.0);
+        // Numbering visits every node, so it is skipped for the many commands that only move slots.
+        let needs_numbering = changes_layout || !self.has_same_node_records(before);
+        let primaries = if needs_numbering { self.number_nodes(before) } else { PrimaryChanges::default() };
 
+        // Two kinds of slots get a new number. The values of a moved slot stay readable on its previous owner, under
+        // its previous number. Those of an emptied slot cannot be trusted, so it gets no previous number (0).
         let moved = self.table.changed_since(&before.table);
         let mut emptied = SlotSet::new();
         if changes_layout {
@@ -163,32 +178,43 @@ impl Cluster {
         }
         self.ownership.renew(&renewed);
         if self.driver.capabilities().fences_owners {
-            // Without overlaps, no slot can return to a former number.
+            // A fencing token must only rise. Without overlaps, no slot can return to a former number.
             self.ownership.overlaps.clear();
             return;
         }
         if !changes_layout && !renewed.is_empty() {
-            self.undo_overlaps(before, &primaries.replaced);
+            self.restore_returned_numbers(before, &primaries.replaced);
         }
         self.prune_overlaps(&renewed, &primaries.replaced, &previous);
     }
 
-    /// Gives slots their former number if they go back to their previous owner during the overlap. Clients have removed
-    /// every changed key from that server, so its remaining values are current. They have not done so on its memcached
-    /// replicas.
-    fn undo_overlaps(&mut self, before: &Self, replaced: &BTreeSet<ShardId>) {
-        let is_current = |moving: &Moving| {
-            self.is_readable(moving, replaced)
-                && (self.shards[&moving.from].value.replicas.is_empty() || self.policy.health.probe == ProbeKind::Redis)
-        };
-        let mut returned = Vec::new();
-        for moving in before.published_moves().iter().filter(|moving| is_current(moving)) {
-            let runs = self.table.runs_in(moving.range).filter(|(owner, _)| *owner == Some(&moving.from));
-            returned.extend(runs.map(|(_, range)| (range, before.ownership.previous.get(range.first()))));
-        }
-        // `renew` has already raised `latest` above the number that these slots give up.
-        for (range, number) in returned {
-            self.ownership.slots.set(range, number);
+    /// Whether nothing has changed since `before` on which the numbers of the nodes depend.
+    fn has_same_node_records(&self, before: &Self) -> bool {
+        self.nodes.differences(&before.nodes, Arc::ptr_eq).next().is_none()
+            && self.shards.differences(&before.shards, Arc::ptr_eq).next().is_none()
+            && self.unjoined.is_same(&before.unjoined)
+            && self.health.is_same(&before.health)
+            && self.maintenance == before.maintenance
+    }
+
+    /// Gives slots their former number if they go back to their previous owner during the overlap, as in a rollback.
+    /// Clients have removed every changed key from that server, so its remaining values are current.
+    fn restore_returned_numbers(&mut self, before: &Self, replaced: &BTreeSet<ShardId>) {
+        for moving in before.published_moves() {
+            if !self.is_readable(&moving, replaced) {
+                continue;
+            }
+            // Clients have removed those keys only from the primary, and only Redis passes that on to its replicas.
+            let has_replicas = !self.shards[&moving.from].value.replicas.is_empty();
+            if has_replicas && self.policy.health.probe != ProbeKind::Redis {
+                continue;
+            }
+            for (owner, range) in self.table.runs_in(moving.range) {
+                // `renew` has already raised `latest` above the number that these slots give up.
+                if owner == Some(&moving.from) {
+                    self.ownership.slots.set(range, before.ownership.previous.get(range.first()));
+                }
+            }
         }
     }
 
@@ -198,7 +224,7 @@ impl Cluster {
             && self.shards.get(&moving.from).is_some_and(|shard| self.is_in_service(&shard.value.primary))
     }
 
-    /// Gives a new number to each node that enters a preference list.
+    /// Gives a new number to each node to which clients begin to write, and returns how the primaries have changed.
     fn number_nodes(&mut self, before: &Self) -> PrimaryChanges {
         let fresh = self.ownership.latest + 1;
         let mut changes = PrimaryChanges::default();
@@ -206,32 +232,28 @@ impl Cluster {
         for shard in self.shards.values().map(|shard| &shard.value) {
             for id in shard.nodes().filter(|id| self.has_joined(id)) {
                 let old = before.ownership.nodes.get(id).copied().unwrap_or_default();
-                let is_primary = shard.primary == *id;
-                // The new number of a restarted replica makes the leader fill it again.
-                let is_same = self.is_same_member(before, shard, id) && (is_primary || !self.has_restarted(before, id));
-                let kept = if is_same { old.number } else { None };
-                let is_written = is_primary || self.is_in_service(id) && !self.may_be_stopped(id);
-                let number = is_written.then(|| kept.unwrap_or(fresh));
-                let fill = match kept {
-                    _ if is_primary => FillState::Complete,
-                    Some(_) => old.fill,
-                    // A shard that had no slots has no values to copy.
-                    None if before.table.count_of(&shard.id) == 0 => FillState::Complete,
-                    None => FillState::Filling,
-                };
-                let has_been_primary = old.has_been_primary || is_primary;
-                nodes.insert(id.clone(), NodeOwnership { number, has_been_primary, fill });
+                // At another address or in another shard, the node does not have the values of its old number.
+                let kept = if self.is_same_member(before, shard, id) { old.number } else { None };
+                if shard.primary != *id {
+                    let old = NodeOwnership { number: kept, ..old };
+                    nodes.insert(id.clone(), self.number_replica(before, shard, id, old, fresh));
+                    continue;
+                }
+                let number = Some(kept.unwrap_or(fresh));
+                nodes.insert(id.clone(), NodeOwnership { number, has_been_primary: true, fill: FillState::Complete });
 
                 let stays_primary = kept.is_some() && before.shards[&shard.id].value.primary == *id;
-                if is_primary && !stays_primary {
-                    changes.replaced.insert(shard.id.clone());
-                    let has_missed_writes = kept.is_none() || old.has_been_primary && !before.is_known_to_follow(id);
-                    if has_missed_writes || self.driver.capabilities().fences_owners {
-                        changes.outdated.insert(shard.id.clone());
-                    }
+                if stays_primary {
+                    continue;
+                }
+                changes.replaced.insert(shard.id.clone());
+                let has_missed_writes = kept.is_none() || (old.has_been_primary && !before.is_known_to_follow(id));
+                if has_missed_writes || self.driver.capabilities().fences_owners {
+                    changes.outdated.insert(shard.id.clone());
                 }
             }
         }
+        // `latest` must stay above the number of every node.
         if nodes.values().any(|node| node.number == Some(fresh)) {
             self.ownership.latest = fresh + 1;
         }
@@ -239,14 +261,39 @@ impl Cluster {
         changes
     }
 
+    /// Returns the new record of replica `id`. It gets the number `fresh` if it cannot keep that of `old`.
+    fn number_replica(
+        &self,
+        before: &Self,
+        shard: &Shard,
+        id: &NodeId,
+        old: NodeOwnership,
+        fresh: u64,
+    ) -> NodeOwnership {
+        // A replica that has restarted is empty. Its new number makes the leader fill it again.
+        let kept = if self.has_restarted(before, id) { None } else { old.number };
+        let is_written = self.is_in_service(id) && !self.may_be_stopped(id);
+        let number = if is_written { Some(kept.unwrap_or(fresh)) } else { None };
+        let fill = match kept {
+            Some(_) => old.fill,
+            // A shard that had no slots has no values to copy.
+            None if before.table.count_of(&shard.id) == 0 => FillState::Complete,
+            None => FillState::Filling,
+        };
+        NodeOwnership { number, fill, ..old }
+    }
+
     /// Whether the probes show that a replica receives its shard's writes. Clients write to every memcached node, but a
     /// former Redis primary may not replicate.
     fn is_known_to_follow(&self, id: &NodeId) -> bool {
-        self.policy.health.probe == ProbeKind::Memcached
-            || self.run_id(id).is_some()
-            || self.manages_replication()
-                && self.nodes[id].value.state == NodeState::Active
-                && self.health_status(id) == HealthStatus::Healthy
+        // Only a memcached server has a run ID on record.
+        if self.policy.health.probe == ProbeKind::Memcached || self.run_id(id).is_some() {
+            return true;
+        }
+        // The probe of an active Redis replica also checks its link to the primary.
+        self.manages_replication()
+            && self.nodes[id].value.state == NodeState::Active
+            && self.health_status(id) == HealthStatus::Healthy
     }
 
     /// Whether the node had the same address and shard in `before`.
@@ -269,7 +316,8 @@ impl Cluster {
         self.nodes[id].value.state != NodeState::Lost && self.health_status(id) != HealthStatus::Unhealthy
     }
 
-    /// Keeps the overlaps that are readable. One that has ended never resumes, because its entry in `previous` is gone.
+    /// Ends the overlaps whose previous owner is no longer readable, or whose slots were `renewed` again. Keeps the
+    /// `previous` numbers only of the remaining overlaps, so one that has ended can never resume.
     fn prune_overlaps(&mut self, renewed: &SlotSet, replaced: &BTreeSet<ShardId>, previous: &SlotNumbers) {
         let is_readable = |moving: &Moving| self.is_readable(moving, replaced);
         let mut overlaps = Vec::new();
@@ -285,27 +333,29 @@ impl Cluster {
         self.ownership.overlaps = overlaps;
     }
 
-    /// Returns the moving ranges as clients see them. Each overlap has one previous number, and adjacent ones are
-    /// merged.
+    /// Returns the moving ranges as clients see them. In a cache, these are the overlaps. They are split where the
+    /// previous number changes, and adjacent ones that agree are merged.
     #[must_use]
     pub fn published_moves(&self) -> Vec<Moving> {
         if self.driver.capabilities().moves_data {
             return self.moving.clone();
         }
         let previous = &self.ownership.previous;
-        let mut all: Vec<_> = self.moving.iter().chain(self.ownership.overlaps.iter().map(|o| &o.moving)).collect();
+        let mut all: Vec<_> =
+            self.moving.iter().chain(self.ownership.overlaps.iter().map(|overlap| &overlap.moving)).collect();
         all.sort_by_key(|moving| moving.range);
         let mut moves: Vec<Moving> = Vec::new();
         for moving in all {
             for (range, number) in previous.runs_in(moving.range) {
-                let continues = |last: &&mut Moving| {
-                    last.range.last().index() + 1 == range.first().index()
-                        && (&last.from, &last.to, previous.get(last.range.last())) == (&moving.from, &moving.to, number)
-                };
-                match moves.last_mut().filter(continues) {
-                    Some(last) => last.range = SlotRange::new(last.range.first(), range.last()).unwrap_or(range),
-                    None => moves.push(Moving { range, serving: Serving::To, ..moving.clone() }),
+                if let Some(last) = moves.last_mut() {
+                    let is_adjacent = last.range.last().index() + 1 == range.first().index();
+                    let has_same_shards = last.from == moving.from && last.to == moving.to;
+                    if is_adjacent && has_same_shards && previous.get(last.range.last()) == number {
+                        last.range = SlotRange::new(last.range.first(), range.last()).unwrap_or(range);
+                        continue;
+                    }
                 }
+                moves.push(Moving { range, serving: Serving::To, ..moving.clone() });
             }
         }
         moves
@@ -327,7 +377,8 @@ impl Cluster {
     /// Returns how clients hash and store keys.
     pub(super) fn key_layout(&self) -> KeyLayout {
         let hash_tags = self.policy.hash_tags;
-        // The other clients of a cluster with plain keys write only to primaries, so its replicas are not copies.
+        // With plain keys, clients without slotkeeper can share the cache. They write only to primaries, so no node is
+        // published as a copy.
         if self.policy.plain_keys {
             return KeyLayout { hash_tags, ..KeyLayout::default() };
         }

@@ -1,4 +1,8 @@
-//! Makes a command depend on the revision of a resource, for `If-Match`.
+//! Makes a command depend on the revision of a resource, for optimistic concurrency control.
+//!
+//! The API returns the revision of a cluster, node, shard or plan as its `ETag`. If a request has an `If-Match` header,
+//! its command carries a [`Precondition`]. The state machine checks that when it applies the command, so no other write
+//! can come in between.
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{NodeId, PlanId, Rejection, ShardId};
@@ -38,6 +42,7 @@ impl Precondition {
         let (what, id, actual) = match &self.resource {
             Resource::Cluster => ("cluster", cluster.name.as_str(), Some(cluster.revision)),
             Resource::Node(id) => {
+                // A node that a drain has removed still counts as known, with the revision 0.
                 let departed = || cluster.departed.iter().any(|(_, node)| node.id == *id).then_some(0);
                 ("node", id.as_str(), cluster.nodes.get(id).map(|node| node.revision).or_else(departed))
             }

@@ -1,5 +1,12 @@
-//! What a user asks of a cluster. Each plan keeps its request, so that the controller can plan it again and judge its
-//! result. See decision 0006.
+//! What a user asks of a cluster. See decision 0006.
+//!
+//! A [`Request`] describes a wish, such as "these servers should be members". The controller compares it with the
+//! cluster, and derives a [`Derivation`] (the changes to nodes and shards that are still needed) and a *plan* (the
+//! actions that move the slots). Each plan keeps its request, so that the controller can plan it again and judge its
+//! result.
+//!
+//! To *drain* a node is to move its work to other nodes. *Drift* is a difference between the servers and the recorded
+//! topology, and a *repair* ends it.
 //!
 //! The type parameters `N` and `S` say how a request names existing nodes and shards. It arrives with IDs or addresses,
 //! and the controller resolves them to IDs once. A server that the cluster *should have* keeps its address, because it

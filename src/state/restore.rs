@@ -1,4 +1,13 @@
-//! Prepares a state for use in a new Raft group after disaster recovery.
+//! Prepares a state for use in a new Raft group after disaster recovery. The state comes from a backup, or from the
+//! data directory of a surviving member.
+//!
+//! The old group may have gone on after that state was saved, so [`State::restore`] does not trust what it says about
+//! work in progress:
+//!
+//! 1. It raises each cluster's *generation*, the first part of the topology version. Clients would otherwise ignore the
+//!    restored topology, because they have seen a later one.
+//! 2. It suspends the unfinished rollouts until an operator resumes them.
+//! 3. It cancels the starts that were scheduled for approved plans.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -44,21 +53,7 @@ impl State {
             });
             cluster.generation = raised;
             self.generation_high = self.generation_high.max(raised);
-            let running: Vec<_> = cluster.list_rollouts().map(|record| record.plan.id.clone()).collect();
-            for id in &running {
-                let record = Arc::make_mut(cluster.plans.get_mut(id).expect("the plan is running"));
-                let rollout = record.rollout.as_mut().expect("a running plan has a rollout");
-                // Pause a running rollout. One that is aborting or rolling back keeps its state, but the `restored`
-                // flag suspends it until an operator resumes it.
-                if matches!(rollout.state, RolloutState::Running | RolloutState::Pausing) {
-                    rollout.state = RolloutState::Paused;
-                }
-                rollout.restored = true;
-                rollout.cause = None;
-                record.revision += 1;
-                events
-                    .push(AuditEvent::RolloutSuspended { cluster: cluster.name.clone(), plan: record.plan.id.clone() });
-            }
+            events.extend(suspend_rollouts(cluster));
             cancel_starts(cluster);
             invariants::assert_cluster(cluster);
         }
@@ -81,6 +76,26 @@ impl State {
             hash: String::new(),
         })
     }
+}
+
+/// Keeps the unfinished rollouts from acting until an operator resumes them.
+fn suspend_rollouts(cluster: &mut Cluster) -> Vec<AuditEvent> {
+    let mut events = Vec::new();
+    let running: Vec<_> = cluster.list_rollouts().map(|record| record.plan.id.clone()).collect();
+    for id in running {
+        let record = Arc::make_mut(cluster.plans.get_mut(&id).expect("the plan is running"));
+        let rollout = record.rollout.as_mut().expect("a running plan has a rollout");
+        // Pause a running rollout. One that is aborting or rolling back keeps its state, but the `restored` flag
+        // suspends it until an operator resumes it.
+        if matches!(rollout.state, RolloutState::Running | RolloutState::Pausing) {
+            rollout.state = RolloutState::Paused;
+        }
+        rollout.restored = true;
+        rollout.cause = None;
+        record.revision += 1;
+        events.push(AuditEvent::RolloutSuspended { cluster: cluster.name.clone(), plan: id });
+    }
+    events
 }
 
 /// Cancels the scheduled starts. Their plans may have run or been withdrawn since the backup.

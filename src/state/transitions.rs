@@ -1,5 +1,11 @@
-//! The recent state changes of plans, rollouts, problems and primaries. The `monitor` module logs them and sends them to
-//! the webhook. See decision record 0001 in `docs/decisions/`.
+//! A queue of the recent state changes of plans, rollouts, problems and primaries, called *transitions*. The `monitor`
+//! module logs them and sends them to the webhook. See decision 0001.
+//!
+//! No handler writes to the queue. After each command, `Transitions::record` compares the cluster before and after it.
+//! The queue and the webhook's position in it are replicated, so a new leader continues where the old one stopped.
+//!
+//! One *request* of a user can lead to several plans: a *refresh* replaces a stale plan, and a *follow-up* does what a
+//! finished one has left. The request ends with its last plan and the leader's *verdict* on the result.
 
 use std::sync::Arc;
 
@@ -104,17 +110,25 @@ impl Transitions {
     /// Returns the oldest retained transition with a sequence number above `seq`.
     #[must_use]
     pub fn next_after(&self, seq: u64) -> Option<Arc<Transition>> {
-        self.entries.get(&seq.max(self.last_seq.saturating_sub(RETAINED)).checked_add(1)?).cloned()
+        let last_dropped = self.last_seq.saturating_sub(RETAINED);
+        let next = seq.max(last_dropped).checked_add(1)?;
+        self.entries.get(&next).cloned()
     }
 
     /// Returns the sequence number to pass to `next_after` to read the retained transitions from `time` onward.
     /// Skips those that only appear to be later because the time was set back after them.
     #[must_use]
     pub fn seq_before(&self, time: Instant) -> u64 {
-        let before_all = self.entries.values().next().map_or(self.last_seq, |first| first.seq - 1);
-        self.entries.values().filter(|entry| entry.at < time).fold(before_all, |_, entry| entry.seq)
+        let mut seq = self.entries.values().next().map_or(self.last_seq, |first| first.seq - 1);
+        for entry in self.entries.values() {
+            if entry.at < time {
+                seq = entry.seq;
+            }
+        }
+        seq
     }
 
+    /// Moves the cursor forward to `seq`, but never back or past the last transition.
     pub(super) fn advance_webhook(&mut self, seq: u64) {
         self.webhook_cursor = self.webhook_cursor.max(Some(seq.min(self.last_seq)));
     }
@@ -145,7 +159,7 @@ fn list_failovers(before: &Cluster, after: &Cluster) -> Vec<StateChange> {
     for (shard, old, new) in before.shards.differences(&after.shards, Arc::ptr_eq) {
         let (Some(old), Some(new)) = (old, new) else { continue };
         let (old, new) = (&old.value, &new.value);
-        // A promotion by a plan does not set this time.
+        // A promotion by a plan also changes the primary, but only a failover sets `failed_over_at`.
         if new.primary != old.primary && new.failed_over_at.is_some() && new.failed_over_at != old.failed_over_at {
             let from = Address::from(&before.nodes[&old.primary].value);
             let to = Address::from(&after.nodes[&new.primary].value);
@@ -204,6 +218,7 @@ fn is_settled(record: &PlanRecord) -> bool {
 fn find_end(cluster: &Cluster, record: &PlanRecord) -> Option<RequestEnd> {
     let plan = &record.plan.id;
     let successor = record.superseded_by.as_ref().and_then(|id| cluster.plans.get(id));
+    // A refresh lists this plan among its earlier ones. A plan for another request does not, so this request ends.
     if successor.is_some_and(|successor| successor.earlier.contains(plan)) {
         return None;
     }

@@ -1,7 +1,17 @@
-//! Decides which work goes first. One rollout acts at a time, and it yields to urgent work. See decision 0026.
+//! Decides which work goes first in a cluster. See decision 0026.
 //!
-//! Nothing here is stored as a request to stop or to continue. After every command, `apply::turns` compares the active
-//! rollout with the work that waits, so a leader can fail between any two steps.
+//! A *rollout* is the execution of a plan, and can take hours. Only one may act at a time: it is *active*, or *has the
+//! turn*. It *yields* its turn to two kinds of work, and is *interrupted* until they have ended:
+//!
+//! - An *urgent* plan, which restores service or redundancy or changes a primary, once it is *ready*: approved, and
+//!   waiting only for its turn.
+//! - A *maintenance* that may stop a node of a shard which the rollout has yet to change.
+//!
+//! This file has only queries, and nothing is stored as a request to stop or to continue. After every command,
+//! `apply::turns` asks [`Cluster::find_precedence`] again and acts on the answer, so a leader can fail between any two
+//! steps.
+//!
+//! Several queries read the *undo log*, which lists the nodes and shards that a plan has added or changed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -40,14 +50,16 @@ impl Cluster {
     /// of the plan, as after [`Self::with_changes`].
     #[must_use]
     pub fn is_urgent(&self, body: &PlanBody) -> bool {
-        // The slots that such a plan assigns are not served now, whatever else it does.
+        // An assignment gives an owner to slots that nobody serves. That ends an outage, whatever else the plan does.
         if body.has_assignments() {
             return true;
         }
+        // A plan that rebalances is ordinary work, even if it also adds a replica.
         if body.has_moves() || self.changes_shares() {
             return false;
         }
         body.actions.iter().any(|action| match &action.kind {
+            // A replica adds redundancy only to a shard that is already in service.
             ActionKind::Join { replica_of: Some(shard), .. } => {
                 self.shards.get(shard).is_some_and(|shard| self.has_joined(&shard.value.primary))
             }
@@ -63,7 +75,8 @@ impl Cluster {
         })
     }
 
-    /// Returns whether the edits in the undo log add, drain or resize a shard. The loss of a primary does not count.
+    /// Returns whether the edits in the undo log change the share of the slots that a shard should own: they add, drain
+    /// or resize a shard. The loss of a primary does not count.
     #[must_use]
     pub fn changes_shares(&self) -> bool {
         if !self.undo.settings.is_empty() {
@@ -137,6 +150,7 @@ impl Cluster {
         })
     }
 
+    /// Rejects a command that must wait until all rollouts, active or interrupted, have ended.
     pub(crate) fn ensure_no_rollout(&self) -> Result<(), Rejection> {
         self.first_rollout().map_or(Ok(()), |record| Err(self.refuse_during(record)))
     }
@@ -155,11 +169,15 @@ impl Cluster {
     pub fn list_waiting_plans(&self) -> Vec<&Arc<PlanRecord>> {
         let mut waiting: Vec<_> = self.open_plans().collect();
         waiting.sort_by_key(|open| {
-            // The next urgent plan may be the one that removes the obstacle.
-            let lets_others_pass = open.is_urgent && open.start_delay.is_some();
-            // A refresh changes the sequence number, but not the expiry time.
+            // Each of these flags sends a plan behind those that lack it. The earlier flags weigh more.
+            let is_not_ready = !self.is_ready(open);
+            let is_ordinary = !open.is_urgent;
+            // An urgent plan that cannot start lets the next one pass, which may be the one that removes the obstacle.
+            let is_delayed = open.is_urgent && open.start_delay.is_some();
+            let is_no_repair = !open.request.is_repair();
+            // Otherwise the oldest goes first. A refresh changes the sequence number, but not the expiry time.
             let age = (open.plan.expires_at, open.sequence);
-            (!self.is_ready(open), !open.is_urgent, lets_others_pass, !open.request.is_repair(), age)
+            (is_not_ready, is_ordinary, is_delayed, is_no_repair, age)
         });
         waiting
     }
@@ -167,7 +185,7 @@ impl Cluster {
     /// Returns whether the plan is approved, and the leader or its maintenance starts it.
     #[must_use]
     pub fn is_ready(&self, record: &PlanRecord) -> bool {
-        record.is_queued() || record.state == PlanState::Approved && self.is_for_maintenance(&record.plan.id)
+        record.is_queued() || (record.state == PlanState::Approved && self.is_for_maintenance(&record.plan.id))
     }
 
     /// Returns whether plan `id` is the latest plan of a maintenance.
@@ -191,20 +209,26 @@ impl Cluster {
     #[must_use]
     pub fn find_precedence(&self, record: &PlanRecord) -> Option<Precedence<'_>> {
         let is_interrupted = self.is_interrupted(&record.plan.id);
-        if is_interrupted && let Some(first) = self.first_rollout().filter(|first| first.plan.id != record.plan.id) {
+        // An interrupted rollout waits for the active one, and for those that were interrupted after it.
+        if is_interrupted
+            && let Some(first) = self.first_rollout()
+            && first.plan.id != record.plan.id
+        {
             return Some(Precedence::Plan(first));
         }
         let is_urgent = record.has_urgent_work();
         match record.rollout.as_ref()?.state {
             // An abort ends by itself within a minute.
             RolloutState::Aborting => return None,
+            // Urgent work yields only while it is paused or blocked. The next urgent plan may then remove its obstacle.
             RolloutState::Running | RolloutState::RollingBack if is_urgent => return None,
             _ => {}
         }
         if let Some(ready) = self.list_ready_urgent_plans().min_by_key(|ready| ready.sequence) {
             return Some(Precedence::Plan(ready));
         }
-        // The verdict needs a cluster at rest, and its follow-up can be urgent too.
+        // After an urgent rollout, the leader checks the servers for its verdict. No slots may be moving then, and the
+        // check can lead to another urgent plan.
         if is_interrupted && let Some(done) = self.plans.values().find(|done| done.is_urgent && done.awaits_verdict()) {
             return Some(Precedence::Plan(done));
         }
@@ -220,6 +244,7 @@ impl Cluster {
         let started_at = record.rollout.as_ref()?.started_at;
         for maintenance in &self.maintenance {
             let plan = self.maintenance_plan(&maintenance.key);
+            // A maintenance whose switchover still waits for a reviewer is not about to stop anything.
             let awaits_review = plan.is_some_and(|plan| plan.state == PlanState::Proposed);
             let may_stop_nodes = maintenance.state == MaintenanceState::Granted || !awaits_review;
             let is_own = maintenance.plan.as_ref() == Some(&record.plan.id);
@@ -249,7 +274,7 @@ impl Cluster {
             if !is_left {
                 continue;
             }
-            // A server joins or leaves with the help of all others.
+            // All servers take part when one joins or leaves, so every shard is affected.
             if action.kind.changes_membership() {
                 return self.shards.keys().collect();
             }
@@ -278,7 +303,8 @@ impl Cluster {
         acks
     }
 
-    /// Returns whether the active rollout yields to a plan that closes the slots which a stuck move leaves open.
+    /// Returns whether the active rollout yields to a plan that repairs or assigns slots. The executor may then give up
+    /// on a stuck move, because that plan closes the slots which the move leaves open.
     #[must_use]
     pub fn yields_to_repair(&self) -> bool {
         let mut ready = self.list_ready_urgent_plans();

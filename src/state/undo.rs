@@ -1,7 +1,11 @@
-//! The undo log of a rollout.
+//! The undo log of a rollout, which is the execution of a plan.
 //!
-//! The start of a rollout applies the changes of its plan, and the undo log keeps the values that they replaced. An
-//! abort or a rollback restores them. Without a rollout, the log is empty.
+//! Besides its actions, a plan has *changes*: it adds nodes, drains others, or changes the settings of shards. The
+//! start of the rollout applies them, and the undo log keeps the values that they replaced. An abort or a rollback
+//! restores those; see `apply::discard`. Without a rollout, the log is empty.
+//!
+//! The log also answers what a plan changes. The controller applies the changes to a copy of the cluster, and reads
+//! their net effect from the copy's log as a list of [`Edit`]s. Reviewers see that list.
 
 use std::sync::Arc;
 
@@ -15,8 +19,11 @@ use super::{Cluster, PlanRecord};
 /// The values that the changes of a plan replaced. Every entry refers to an existing node or shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UndoLog {
+    /// The nodes that the plan has added.
     pub(super) added: SharedMap<NodeId, ()>,
+    /// The former state of each node whose state the plan has changed.
     pub(super) states: SharedMap<NodeId, NodeState>,
+    /// The former settings of each shard whose settings the plan has changed.
     pub(super) settings: SharedMap<ShardId, ShardSettings>,
 }
 
@@ -160,13 +167,14 @@ impl Cluster {
             } else if new.is_none() {
                 undo.added.remove(id);
             }
-            let old = match (old, new) {
+            let original_state = match (old, new) {
                 (Some(old), _) => old.value.state,
-                // The plan that adds this node does not drain it, so its rollback must not make it active.
+                // This node replaces one that was draining already. The plan that adds it did not begin the drain, so
+                // its rollback must not make the node active.
                 (None, Some(new)) if self.continues_drain(&new.value) => NodeState::Draining,
                 (None, _) => NodeState::Active,
             };
-            keep_original(&mut undo.states, id, old, new.map(|new| &new.value.state));
+            keep_original(&mut undo.states, id, original_state, new.map(|new| &new.value.state));
         }
         for (id, old, new) in before.shards.differences(&self.shards, Arc::ptr_eq) {
             let Some(old) = old else { continue };

@@ -1,4 +1,8 @@
-//! Values derived from the state: the client-visible topology and the state hash.
+//! Values that are derived from the state: the topology and the state hash.
+//!
+//! The *topology* is what clients see of a cluster: the slot table, the shards and their addresses. It leaves out the
+//! nodes that a plan has added but not yet *joined*. Its version contains the *epoch*, which `update_epoch` raises
+//! after each command that changes the topology, and which wakes the clients that wait for it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -47,11 +51,7 @@ impl Cluster {
     /// Sets the epoch to that of `before`, plus one if the topology changed or a claim needs a fencing number. Returns
     /// whether the epoch changed.
     pub(super) fn update_epoch(&mut self, before: &Self) -> bool {
-        let rollout = self.active_plan().and_then(|record| record.rollout.as_ref());
-        let has_new_claim = rollout
-            .filter(|_| self.driver.capabilities().external_movers)
-            .is_some_and(|rollout| rollout.in_flight().any(|id| rollout.actions[&id].fence > Some(before.version())));
-        let changed = has_new_claim || !self.has_same_topology(before);
+        let changed = self.has_new_claim(before) || !self.has_same_topology(before);
         self.epoch = Epoch(before.epoch.0 + u64::from(changed));
         let has_same_members = self.nodes.is_same(&before.nodes)
             && self.shards.is_same(&before.shards)
@@ -62,13 +62,30 @@ impl Cluster {
         changed
     }
 
+    /// Whether an external program has just claimed an action of the `manual` driver. The fencing number of that claim
+    /// is the next topology version, so the epoch must rise even if clients see no difference.
+    fn has_new_claim(&self, before: &Self) -> bool {
+        if !self.driver.capabilities().external_movers {
+            return false;
+        }
+        let Some(rollout) = self.active_plan().and_then(|record| record.rollout.as_ref()) else { return false };
+        rollout.in_flight().any(|id| rollout.actions[&id].fence > Some(before.version()))
+    }
+
     /// Whether both clusters have the same client-visible topology, ignoring the epoch.
     fn has_same_topology(&self, other: &Self) -> bool {
+        if self.has_same_records(other) {
+            return true;
+        }
+        // The records differ, but clients do not see all of them. Only then is it worth building both topologies.
         let has_unjoined = !self.unjoined.is_empty() || !other.unjoined.is_empty();
-        // An action can finish after its overlap has ended, and not all of `ownership` is published.
-        let has_hidden_state = has_unjoined || !self.ownership.is_unused() && self.table == other.table;
-        self.has_same_records(other)
-            || has_hidden_state && Topology { version: other.version(), ..self.topology() } == other.topology()
+        // Not all of `ownership` is published, and a cache move can leave `moving` after clients have stopped seeing
+        // it.
+        let may_differ_in_hidden_ownership = !self.ownership.is_unused() && self.table == other.table;
+        if !has_unjoined && !may_differ_in_hidden_ownership {
+            return false;
+        }
+        Topology { version: other.version(), ..self.topology() } == other.topology()
     }
 
     /// Whether the fields from which a topology is built are equal. This runs for every command, so it compares them

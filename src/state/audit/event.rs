@@ -1,4 +1,5 @@
-//! Typed audit events.
+//! Typed audit events. A command handler returns one for each effect, and the events of a command form one record of
+//! the audit log. `render.rs` turns them into text when the log is read.
 //!
 //! Each audit record's hash covers its serialized events, so do not rename variants or fields. A field added after a
 //! release must be skipped during serialization when it has its default value, so that old hashes stay valid. Strings
@@ -18,6 +19,9 @@ use slotkeeper_core::domain::{
 };
 
 use crate::state::{Edit, ShardSettings, Source, SteerVerb};
+
+/// Maximum number of action IDs that an [`ActionBatch`] lists.
+const BATCH_IDS_MAX: usize = 16;
 
 /// One effect of a command. The `Display` implementation renders it for operators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -214,7 +218,7 @@ impl ActionBatch {
         Self {
             actions: actions.len(),
             slots: actions.iter().map(|action| action.kind.touched()).sum(),
-            first_ids: actions.iter().take(16).map(|action| action.id).collect(),
+            first_ids: actions.iter().take(BATCH_IDS_MAX).map(|action| action.id).collect(),
             reverting,
         }
     }

@@ -1,4 +1,7 @@
-//! Messages for audit events. This text is never stored, so it can be changed freely.
+//! Turns audit events into the messages that operators read in the audit log, with one match arm per event.
+//!
+//! The log stores only the typed events, and their text is rendered on each read. It can therefore be changed freely,
+//! without breaking the hashes that chain the records.
 
 use std::fmt::{self, Display, Formatter};
 

@@ -1,16 +1,22 @@
-//! Incremental invariant checks, which examine only what a command changed. A property test verifies that they agree
-//! with the full check.
+//! Incremental invariant checks, which run after every command that changes a cluster.
+//!
+//! The full check in the parent module visits every node, plan and slot, which is too slow for each command of a large
+//! cluster. The functions here assume that the invariants held before the command, and examine only what it has
+//! changed. The maps of a cluster share their unchanged entries between versions, so `differences` finds the changed
+//! ones quickly. After an unusual change, a function falls back to the full check of its part.
+//!
+//! A property test verifies that both checks agree. Only the full check examines the undo log and the unjoined nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{Action, ActionId, Node, NodeId, Rollout, Shard, Slot, SlotSet, UNASSIGNED};
+use slotkeeper_core::domain::{Action, ActionId, Node, NodeId, Rollout, Slot, SlotSet, UNASSIGNED};
 
 use super::{
     assert_action, assert_actions, assert_counts, assert_moving, assert_moving_count, assert_node, assert_plan_counts,
     assert_plans, assert_record, assert_served, assert_shard, assert_table, moving_range_count,
 };
-use crate::state::{Cluster, PlanRecord, Versioned};
+use crate::state::{Cluster, PlanRecord};
 
 /// Checks the invariants of `after`, assuming that they hold for `before`.
 pub(in super::super) fn assert_changes(before: &Cluster, after: &Cluster) {
@@ -28,11 +34,13 @@ pub(in super::super) fn assert_changes(before: &Cluster, after: &Cluster) {
     }
 }
 
+/// Checks that each slot whose owner has changed is unassigned or has an existing owner.
 fn assert_table_changes(before: &Cluster, after: &Cluster) {
     let mut shards = before.shards.differences(&after.shards, Arc::ptr_eq);
     let same_shards = after.table.has_shards_of(&before.table)
         && after.table.owners().len() == before.table.owners().len()
         && shards.all(|(_, old, new)| old.is_some() && new.is_some());
+    // The table stores owners as positions in its list of shards, so a change of that list affects every slot.
     if !same_shards {
         return assert_table(after);
     }
@@ -50,38 +58,42 @@ fn assert_shard_changes(before: &Cluster, after: &Cluster) {
     let name = &after.name;
     let shards: Vec<_> = before.shards.differences(&after.shards, Arc::ptr_eq).collect();
     let nodes: Vec<_> = before.nodes.differences(&after.nodes, Arc::ptr_eq).collect();
-    let members = |shard: &Arc<Versioned<Shard>>| shard.value.nodes().cloned().collect::<Vec<_>>();
-    let previous_members: BTreeSet<NodeId> = shards.iter().filter_map(|(_, old, _)| *old).flat_map(members).collect();
+
+    // The nodes that the changed shards had before the command, and those that they have now.
+    let old_shards = shards.iter().filter_map(|(_, old, _)| *old);
+    let previous_members: BTreeSet<&NodeId> = old_shards.flat_map(|shard| shard.value.nodes()).collect();
     let mut placed = BTreeSet::new();
-    for (id, shard) in shards.iter().filter_map(|(id, _, new)| Some((id, (*new)?))) {
+    for (id, _, new) in &shards {
+        let Some(shard) = new else { continue };
         for node in shard.value.nodes() {
+            // An old node that was in none of the changed shards is still in an unchanged one.
             let stays_elsewhere = !previous_members.contains(node) && before.nodes.contains_key(node);
             assert!(placed.insert(node) && !stays_elsewhere, "node {node} of {name} is in two shards");
         }
         assert_shard(after, id, &shard.value);
     }
-    for node in previous_members.iter().filter(|node| !placed.contains(node)) {
-        assert!(!after.nodes.contains_key(node), "node {node} of {name} is in no shard");
+    for node in previous_members.difference(&placed) {
+        assert!(!after.nodes.contains_key(*node), "node {node} of {name} is in no shard");
     }
-    for (id, old, new) in &nodes {
-        match new {
-            None => assert!(previous_members.contains(*id), "node {id} of a shard of {name} does not exist"),
-            Some(node) => {
-                assert_node(after, id, &node.value);
-                assert!(old.is_some() || placed.contains(*id), "node {id} of {name} is in no shard");
-                if old.is_some_and(|old| old.value.state != node.value.state)
-                    && let Some(shard) = after.shard_of(id)
-                {
-                    assert_shard(after, &shard.value.id, &shard.value);
-                }
-            }
+
+    let mut changed_nodes = Vec::new();
+    for (id, old, new) in nodes {
+        let Some(node) = new else {
+            // The shard of a removed node must have changed too, or it would still list the node.
+            assert!(previous_members.contains(id), "node {id} of a shard of {name} does not exist");
+            continue;
+        };
+        assert_node(after, id, &node.value);
+        assert!(old.is_some() || placed.contains(id), "node {id} of {name} is in no shard");
+        // The state of a shard depends on the states of its nodes.
+        if old.is_some_and(|old| old.value.state != node.value.state)
+            && let Some(shard) = after.shard_of(id)
+        {
+            assert_shard(after, &shard.value.id, &shard.value);
         }
+        changed_nodes.push((id, &node.value));
     }
-    assert_address_changes(
-        before,
-        after,
-        &nodes.iter().filter_map(|(id, _, new)| Some((*id, &new.as_ref()?.value))).collect::<Vec<_>>(),
-    );
+    assert_address_changes(before, after, &changed_nodes);
 }
 
 /// Checks that none of the `changed` nodes shares its address with another node.
@@ -90,6 +102,7 @@ fn assert_address_changes(before: &Cluster, after: &Cluster, changed: &[(&NodeId
     for (id, node) in changed {
         let shared = || format!("two nodes of {} share the address {node}", after.name);
         assert!(taken.insert((&node.host, node.port)), "{}", shared());
+        // If another node had this address before the command, that node must have moved or been removed.
         if let Some(other) = before.nodes.at(&node.host, node.port).filter(|other| other != id) {
             let stays = after.nodes.get(other).is_some_and(|o| o.value.host == node.host && o.value.port == node.port);
             assert!(!stays, "{}", shared());
@@ -98,13 +111,16 @@ fn assert_address_changes(before: &Cluster, after: &Cluster, changed: &[(&NodeId
 }
 
 fn assert_plan_changes(before: &Cluster, after: &Cluster) {
+    // Every sequence number must be below this counter, so a decrease affects the unchanged records too.
     if after.plans_proposed < before.plans_proposed {
         return assert_plans(after);
     }
-    for (id, record) in before.plans.differences(&after.plans, Arc::ptr_eq).filter_map(|(id, _, new)| Some((id, new?)))
-    {
-        assert_record(after, id, record);
+    for (id, _, new) in before.plans.differences(&after.plans, Arc::ptr_eq) {
+        if let Some(record) = new {
+            assert_record(after, id, record);
+        }
     }
+    // A record must agree with `active`, so the former and the new active plan are checked even if they are unchanged.
     if after.active != before.active {
         for id in [&before.active, &after.active].into_iter().flatten() {
             if let Some(record) = after.plans.get(id) {
@@ -139,7 +155,9 @@ fn rollout_diff<'a>(before: &'a Cluster, after: &'a Cluster) -> Option<RolloutDi
 }
 
 impl RolloutDiff<'_> {
+    /// Checks the slot owners and the moving ranges against the actions whose state has changed.
     fn assert_changes(&self, before: &Cluster, after: &Cluster) {
+        // The slots of the changed actions, and the number of moving ranges that they should leave.
         let mut touched = SlotSet::new();
         let mut expected = before.moving.len();
         for action in self.changed() {
@@ -149,14 +167,17 @@ impl RolloutDiff<'_> {
             expected = expected.saturating_sub(moving_range_count(self.before, action));
         }
         let moved: Vec<Slot> = after.table.differing_slots(&before.table).collect();
+        // A slot outside the changed actions has a new owner. It could belong to any other action.
         if !moved.iter().all(|slot| touched.contains(*slot)) {
             assert_actions(after, self.record);
         }
         for moving in &after.moving {
             let known = before.moving.binary_search_by_key(&moving.range, |moving| moving.range);
             let is_new = known.ok().is_none_or(|at| before.moving[at] != *moving);
+            // `moved` is sorted, so only its first slot from the start of the range on has to be tested.
             let next = moved.partition_point(|slot| *slot < moving.range.first());
-            if is_new || moved.get(next).is_some_and(|slot| moving.range.contains(*slot)) {
+            let has_new_owner = moved.get(next).is_some_and(|slot| moving.range.contains(*slot));
+            if is_new || has_new_owner {
                 assert_served(after, moving);
             }
         }

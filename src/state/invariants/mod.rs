@@ -1,4 +1,12 @@
-//! Invariants of the replicated state. A violation is a bug and panics before the corrupt state is persisted.
+//! Invariants of the replicated state. A violation is a bug in a command handler, and panics before the corrupt state
+//! is persisted or acknowledged.
+//!
+//! The main invariants of a cluster are:
+//!
+//! - Every node is in exactly one shard, and has an address of its own.
+//! - Every slot is unassigned or owned by an existing shard.
+//! - Only the *active* plan has actions in flight, and `Cluster::moving` lists exactly the slots that they move.
+//! - The slots of each action of that plan belong to its source or its target, as the action's state says.
 //!
 //! The full check runs on loaded snapshots and, in test builds, after every command. Release builds check only what a
 //! command changed; see `incremental`.
@@ -173,6 +181,7 @@ fn assert_plans(cluster: &Cluster) {
     assert_plan_counts(cluster);
 }
 
+/// Checks that the states of a plan, its rollout and `Cluster::active` agree.
 fn assert_record(cluster: &Cluster, id: &PlanId, record: &PlanRecord) {
     let name = &cluster.name;
     let state = record.state.as_str();
@@ -218,14 +227,14 @@ fn assert_plan_counts(cluster: &Cluster) {
 /// table, and that their number matches the actions in flight.
 fn assert_moving(cluster: &Cluster) {
     cluster.moving.iter().for_each(|moving| assert_served(cluster, moving));
-    let in_flight = |record: &PlanRecord, rollout: &Rollout| {
-        let actions = rollout.in_flight().filter_map(|id| record.plan.body.action(id));
-        actions.map(|action| moving_range_count(rollout, action)).sum()
-    };
-    let expected: usize = cluster
-        .active_plan()
-        .and_then(|record| record.rollout.as_ref().map(|rollout| in_flight(record, rollout)))
-        .unwrap_or(0);
+    let mut expected = 0;
+    if let Some(record) = cluster.active_plan()
+        && let Some(rollout) = &record.rollout
+    {
+        for action in rollout.in_flight().filter_map(|id| record.plan.body.action(id)) {
+            expected += moving_range_count(rollout, action);
+        }
+    }
     assert_moving_count(cluster, expected);
 }
 
@@ -261,9 +270,11 @@ fn assert_actions(cluster: &Cluster, record: &PlanRecord) {
 }
 
 fn assert_action(cluster: &Cluster, rollout: &Rollout, action: &Action) {
+    // An urgent plan has changed the slots or nodes of an obsolete action, so its state says nothing about their owner.
     if rollout.is_obsolete(action.id) {
         return;
     }
+    // A move that has stopped part of the way has slots on both shards.
     if let Some(progress) = rollout.actions.get(&action.id)
         && !progress.moved.is_empty()
     {
@@ -273,6 +284,7 @@ fn assert_action(cluster: &Cluster, rollout: &Rollout, action: &Action) {
         assert_owner(cluster, rollout, &unmoved, action.kind.source());
         return;
     }
+    // Without data to move, slots change their owner when the action begins, and return when its revert begins.
     let assign_at_start = !cluster.driver.capabilities().moves_data;
     let at_target = match rollout.state_of(action.id) {
         None | Some(ActionState::Stopped | ActionState::Failed | ActionState::Reverted) => false,
