@@ -32,8 +32,7 @@ pub struct HealthChecker {
     cluster: ClusterName,
     term: u64,
     tracker: HealthTracker,
-    /// Unhealthy nodes for which a failover plan was already proposed. If a reviewer rejects that plan, it is not
-    /// proposed again during the same outage.
+    /// Unhealthy nodes for which this leader has proposed a failover. It asks for a review only once per outage.
     proposed: BTreeSet<NodeId>,
 }
 
@@ -161,7 +160,9 @@ impl HealthChecker {
         }
         let cluster = self.controller.cluster(&self.cluster)?;
         self.proposed.retain(|node| cluster.health_status(node) == HealthStatus::Unhealthy);
-        let failed = self.tracker.failed_nodes(&cluster);
+        let mut failed = self.tracker.failed_nodes(&cluster);
+        // A person's refusal holds for the whole outage, also after a change of the leader or of the setting `healing`.
+        failed.retain(|node| !cluster.health.get(node).is_some_and(|health| health.is_declined));
         if failed.iter().any(|node| self.needs_failover(&cluster, node)) {
             self.eject(&cluster, &failed).await
         } else if cluster.is_idle() {

@@ -144,6 +144,29 @@ async fn proposal_is_withdrawn_on_recovery_and_not_repeated_after_rejection() {
 }
 
 #[tokio::test]
+async fn rejected_ejection_is_remembered_until_the_node_recovers() {
+    let mut fleet = Fleet::new(HealingMode::Propose).await;
+    let plan = fleet.probe(3, &["node-a"]).await.open_failover().unwrap().plan.id.clone();
+    fleet.fixture.submit(Op::Reject { cluster: main(), plan }).await.unwrap();
+
+    let policy = Some(Policy { healing: HealingMode::Automatic, ..fleet.fixture.cluster().policy.clone() });
+    fleet.fixture.submit(Op::ConfigureCluster { name: main(), if_match: None, driver: None, policy }).await.unwrap();
+    let after = fleet.probe(5, &["node-a"]).await;
+    assert_eq!((after.table.counts(), after.plans.len()), (vec![5461, 5462, 5461], 1));
+
+    // A new leader has only the replicated state.
+    let term = fleet.fixture.controller.leading().borrow().unwrap();
+    let prober = Arc::new(Prober::new(Settings::default()));
+    fleet.checker = HealthChecker::new(fleet.fixture.controller.clone(), prober, main(), term);
+    let after = fleet.probe(5, &["node-a"]).await;
+    assert_eq!((after.table.counts(), after.plans.len()), (vec![5461, 5462, 5461], 1));
+
+    // The next outage is another problem.
+    assert_eq!(fleet.probe(11, &[]).await.health_status(&id("node-a")), HealthStatus::Healthy);
+    assert_eq!(fleet.probe(3, &["node-a"]).await.table.counts(), [0, 8192, 8192]);
+}
+
+#[tokio::test]
 async fn recovered_node_returns_without_a_flush_or_an_acknowledgement() {
     let mut fleet = Fleet::new(HealingMode::Automatic).await;
     fleet.probe(3, &["node-a"]).await;

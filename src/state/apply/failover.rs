@@ -157,7 +157,8 @@ pub(super) fn report_health(
         }
         let ejected = old.is_some_and(|old| old.ejected);
         let run_id = old.and_then(|old| old.run_id.clone());
-        let health = NodeHealth { status, since: context.now, error: error.clone(), outages, ejected, run_id };
+        let since = context.now;
+        let health = NodeHealth { status, since, error: error.clone(), outages, ejected, is_declined: false, run_id };
         cluster.health.insert(node.clone(), health);
         outcome.audit.push(AuditEvent::NodeHealthChanged { node, status, error });
     }

@@ -69,6 +69,15 @@ pub(super) fn note_refusal(cluster: &mut Cluster, context: &Context<'_>, id: &Pl
     for problem in cluster.problems.iter_mut().filter(|problem| problem.calls_for_repair() == is_repair) {
         problem.is_declined = true;
     }
+    // The leader proposes an ejection before the outage is old enough to be a problem, so the node's health record
+    // keeps this refusal.
+    for edit in record.edits.iter() {
+        if let Edit::SetState { node, to: NodeState::Lost, .. } = edit
+            && let Some(health) = cluster.health.get_mut(node)
+        {
+            health.is_declined = true;
+        }
+    }
 }
 
 /// Makes a new plan of the leader start on approval, because no operator is waiting to start it.
