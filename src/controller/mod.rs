@@ -20,6 +20,7 @@ mod clock;
 mod consensus;
 mod error;
 mod events;
+mod expected;
 mod healing;
 mod health;
 mod ids;

@@ -10,9 +10,10 @@ use slotkeeper_driver::drift;
 use slotkeeper_driver::nodes::{Depth, Survey};
 use tracing::{info, warn};
 
+use super::address;
 use super::status::{ClusterStatus, LoadSample, PollChange, StatusTracker};
-use super::{address, survey};
 use crate::controller::events::DriftCounts;
+use crate::controller::expected::{expected_changes_between, is_planned_outage, is_progressing};
 use crate::controller::healing::checkup::Checkup;
 use crate::controller::{Caller, Cluster, ControlError, Controller, Failover, Observer, Op, ReplicaMigration};
 use crate::raft::off_thread;
@@ -154,13 +155,13 @@ impl<'a> Observer<'a> {
         self.record_statuses(cluster, &polled, &survey);
         let Ok(after) = self.controller.cluster(cluster) else { return Ok(()) };
         let topology = after.topology();
-        let expected_changes = survey::expected_changes_between(&before, &after);
+        let expected_changes = expected_changes_between(&before, &after);
         let current = Arc::clone(&after);
         let compared = off_thread(move || {
             let mut drift = drift::drift(&topology, &survey, &expected_changes);
             let mut unhealthy = drift::unhealthy_nodes(&topology, &survey, &expected_changes, &drift);
-            drift.retain(|drift| !survey::is_planned_outage(&current, drift));
-            unhealthy.retain(|drift| !survey::is_planned_outage(&current, drift));
+            drift.retain(|drift| !is_planned_outage(&current, drift));
+            unhealthy.retain(|drift| !is_planned_outage(&current, drift));
             let checkup = Checkup::of_survey(&current, &topology, &survey, &[drift.clone(), unhealthy].concat());
             let failovers = drift::failovers(&topology, &survey, &expected_changes);
             let migrations = drift::replica_migrations(&topology, &survey, &expected_changes);
@@ -235,14 +236,6 @@ impl<'a> Observer<'a> {
         let Ok(current) = self.controller.cluster(cluster) else { return PollChange::Nothing };
         self.observed.0.lock().entry(cluster.clone()).or_default().statuses.record(&current, topology, poll, now)
     }
-}
-
-/// Returns whether a rollout runs without an obstacle. It then changes the views all the time, and checks them itself.
-pub(in crate::controller) fn is_progressing(cluster: &Cluster) -> bool {
-    let rollout = cluster.active_plan().and_then(|record| record.rollout.as_ref());
-    rollout.is_some_and(|rollout| {
-        matches!(rollout.state, RolloutState::Running | RolloutState::RollingBack) && rollout.cause.is_none()
-    })
 }
 
 /// Counts the lasting drift of every cluster. Omits clusters that this leader has not surveyed twice yet, so that a

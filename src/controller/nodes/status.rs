@@ -13,7 +13,7 @@ use slotkeeper_driver::nodes::Survey;
 use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 
-use super::survey::is_leaving;
+use crate::controller::expected::is_leaving;
 use crate::controller::{Cluster, Controller, Observer};
 
 /// How long a read waits for the leader before it reports the statuses as unknown.

@@ -1,14 +1,14 @@
 //! Collects live node data for preflight checks, drift reports and repair plans.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join3;
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    Action, ActionKind, CauseCode, Check, ClusterName, Condition, Drift, DriverKind, Finding, FindingCode, Goal,
-    Instant, LoadMetric, NodeFacts, NodeId, NodeState, PlanBody, Rejection, Rollout, RolloutState, Sample, ShardId,
+    ActionKind, CauseCode, Check, ClusterName, Condition, Drift, DriverKind, Finding, FindingCode, Goal,
+    Instant, LoadMetric, NodeFacts, NodeId, NodeState, PlanBody, Rejection, RolloutState, Sample,
     Slot, SlotSet, Statistics, Topology, Version,
 };
 use slotkeeper_driver::drift::{self, ExpectedChanges};
@@ -19,6 +19,7 @@ use tokio::time::{self, sleep};
 
 use super::hold::{Lingering, take_hold};
 use super::{migration, slot_stats};
+use crate::controller::expected::{expected_changes, expected_changes_between, is_planned_outage};
 use crate::controller::planning::draft::{self, Observations};
 use crate::controller::planning::recovery::{NodeFindings, has_lost_primary};
 use crate::controller::planning::roles::will_join;
@@ -421,103 +422,12 @@ async fn compare_off_thread<T: Send + 'static>(compare: impl FnOnce() -> T + Sen
     off_thread(compare).await.expect("the drift comparison task runs to completion")
 }
 
-/// Returns whether `drift` is what a node causes while it is in maintenance or leaves the cluster.
-pub(in crate::controller) fn is_planned_outage(cluster: &Cluster, drift: &Drift) -> bool {
-    let Some(node) = &drift.node else { return false };
-    if !matches!(drift.code(), FindingCode::Unreachable | FindingCode::UnhealthyNode | FindingCode::MarkedFailed) {
-        return false;
-    }
-    // The removal may have ended while the nodes were being queried.
-    cluster.may_be_down(node) || !cluster.nodes.contains_key(node) || is_leaving(cluster, node)
-}
-
-/// Returns whether a rollout is removing the node without an obstacle. It then resets the server, and pauses it for a
-/// few seconds so that its clients leave.
-pub(in crate::controller) fn is_leaving(cluster: &Cluster, node: &NodeId) -> bool {
-    let rollout = cluster.active_plan().and_then(|record| record.rollout.as_ref());
-    if rollout.is_none_or(|rollout| rollout.state == RolloutState::Blocked) {
-        return false;
-    }
-    in_flight(cluster).any(|action| matches!(&action.kind, ActionKind::Remove { node: removed } if removed == node))
-}
-
+/// Returns whether drift of this kind can mean that a node has not yet heard of a recent change from its peers.
 const fn may_be_gossip_delay(kind: FindingCode) -> bool {
     matches!(
         kind,
         FindingCode::Disagreement | FindingCode::Failover | FindingCode::ClusterDown | FindingCode::MarkedFailed
     )
-}
-
-/// Returns what drift detection should tolerate: the slots and node roles that running actions are changing, and the
-/// nodes that were removed.
-fn expected_changes(cluster: &Cluster) -> ExpectedChanges {
-    let collected = in_flight(cluster).filter_map(|action| match &action.kind {
-        ActionKind::RepairNode { node, repair } if repair.clears_keys() => Some(node.clone()),
-        _ => None,
-    });
-    ExpectedChanges {
-        collected: collected.collect(),
-        busy: busy(cluster),
-        stopped: cluster.reserved_nodes().into_iter().filter(|node| cluster.may_be_down(node)).collect(),
-        removed: cluster.removed.iter().cloned().collect(),
-        roles: in_flight(cluster).flat_map(|action| action.kind.nodes()).cloned().collect(),
-        membership: changing_members(cluster).cloned().collect(),
-    }
-}
-
-/// Returns the nodes that are joining or leaving now.
-fn changing_members(cluster: &Cluster) -> impl Iterator<Item = &NodeId> {
-    in_flight(cluster).filter(|action| action.kind.changes_membership()).flat_map(|action| action.kind.nodes())
-}
-
-/// Like [`expected_changes`], but also tolerates the slot owners and node roles that changed between `before` and
-/// `after`, the cluster's states before and after the nodes were queried.
-pub(in crate::controller) fn expected_changes_between(before: &Cluster, after: &Cluster) -> ExpectedChanges {
-    let mut expected_changes = expected_changes(after);
-    for (slot, shards) in busy(before) {
-        expected_changes.busy.entry(slot).or_default().extend(shards);
-    }
-    for slot in before.table.differing_slots(&after.table) {
-        let owners = [before, after].into_iter().filter_map(|cluster| cluster.table.owner(slot).cloned());
-        expected_changes.busy.entry(slot).or_default().extend(owners);
-    }
-    expected_changes.roles.extend(in_flight(before).flat_map(|action| action.kind.nodes()).cloned());
-    expected_changes.membership.extend(changing_members(before).cloned());
-    let previous = node_roles(before);
-    let changed = node_roles(after)
-        .into_iter()
-        .filter(|(node, place)| previous.get(node).is_some_and(|previous| previous != place));
-    expected_changes.roles.extend(changed.map(|(node, _)| node.clone()));
-    expected_changes
-}
-
-/// Returns each node's shard and whether the node is its primary.
-fn node_roles(cluster: &Cluster) -> BTreeMap<&NodeId, (&ShardId, bool)> {
-    let shards = cluster.shards.values().map(|shard| &shard.value);
-    shards.flat_map(|shard| shard.nodes().map(move |node| (node, (&shard.id, shard.primary == *node)))).collect()
-}
-
-fn in_flight(cluster: &Cluster) -> impl Iterator<Item = &Action> {
-    cluster.active_plan().into_iter().flat_map(|record| {
-        let ids = record.rollout.iter().flat_map(Rollout::in_flight);
-        ids.filter_map(move |id| record.plan.body.action(id))
-    })
-}
-
-/// Returns the slots of the actions in flight, with the shards that may currently claim each.
-fn busy(cluster: &Cluster) -> BTreeMap<Slot, BTreeSet<ShardId>> {
-    let mut busy = BTreeMap::new();
-    for action in in_flight(cluster) {
-        let shards: BTreeSet<ShardId> = action.kind.source().into_iter().chain(action.kind.target()).cloned().collect();
-        for slot in action.kind.ranges().iter().flat_map(|range| range.slots()) {
-            busy.insert(slot, shards.clone());
-        }
-        if let ActionKind::RepairSlot { slot, .. } = &action.kind {
-            // Any shard may claim a slot that is being repaired.
-            busy.insert(*slot, cluster.shards.keys().cloned().collect());
-        }
-    }
-    busy
 }
 
 /// Converts a sample to per-slot statistics. Returns `None` if any server could not be sampled.
@@ -551,6 +461,3 @@ fn node_facts(cluster: &Cluster, id: &NodeId, node: &NodeSurvey, runs: impl Fn(&
         ..facts.clone()
     }
 }
-
-#[cfg(test)]
-mod tests;

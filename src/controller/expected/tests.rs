@@ -1,10 +1,12 @@
 //! Role changes made by a rollout are not drift.
 
-use slotkeeper_core::domain::{ActionId, Host, Node};
+use std::sync::Arc;
+
+use slotkeeper_core::domain::{ActionId, ClusterName, DriverKind, Host, Node, NodeState};
 
 use super::*;
 use crate::state::fixture::{command, create, id, import, plan};
-use crate::state::{Op, Place, State};
+use crate::state::{Change, Op, Place, State};
 
 fn apply(state: &mut State, op: Op) -> Arc<Cluster> {
     state.apply(&command(0, op)).outcome.unwrap();
