@@ -1,4 +1,12 @@
-//! Reduces one look at a cluster to its present problems, each with a remedy. Performs no I/O.
+//! Reduces one look at a cluster to a list of what is wrong now. Performs no I/O.
+//!
+//! The result is a [`Checkup`]. It has at most one *finding* (a fault and its remedy) per *subject*: a node, the memory
+//! or the redundancy of a shard, or the cluster as a whole. The healer turns the findings that last into problems, and
+//! proposes plans for them.
+//!
+//! A Redis cluster is judged after each *survey*, in which the leader reads every node's view of the cluster. Most of
+//! its findings are *drift*, that is, differences between those views and the recorded topology. A *repair* is the plan
+//! that ends all drift. Caches and workers are judged by the recorded results of their health probes.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +46,8 @@ impl Checkup {
         let mut findings = BTreeMap::new();
         for (id, health) in &cluster.health {
             let node = &cluster.nodes[id].value;
-            // A node that an operator has drained or given up is expected to stop.
+            // A node that an operator has drained or given up is expected to stop. One that the leader has taken out of
+            // service (`ejected`) is expected to come back.
             let is_wanted = node.state == NodeState::Active || health.ejected || cluster.serves_slots(id);
             if health.status != HealthStatus::Unhealthy || !is_wanted || cluster.may_be_down(id) {
                 continue;
@@ -61,14 +70,18 @@ impl Checkup {
     pub fn of_survey(cluster: &Cluster, topology: &Topology, survey: &Survey, drift: &[Drift]) -> Self {
         let owners: Vec<&TopologyShard> =
             topology.shards.iter().filter(|shard| topology.table.count_of(&shard.id) > 0).collect();
-        let mut primaries = BTreeMap::new();
+        let mut primary_facts = BTreeMap::new();
         for shard in &topology.shards {
             if let Some(report) = survey.report(&shard.primary.id) {
-                primaries.insert(shard.primary.id.clone(), report.facts.clone());
+                primary_facts.insert(shard.primary.id.clone(), report.facts.clone());
             }
         }
-        let reached = owners.iter().filter(|shard| primaries.contains_key(&shard.primary.id)).count();
-        if let Some(first) = drift.first().filter(|_| !owners.is_empty() && 2 * reached <= owners.len()) {
+
+        // A leader that reaches at most half of the primaries may itself be cut off. It reports only that, instead of
+        // one finding for each node.
+        let reached = owners.iter().filter(|shard| primary_facts.contains_key(&shard.primary.id)).count();
+        let is_view_partial = !owners.is_empty() && 2 * reached <= owners.len();
+        if is_view_partial && let Some(first) = drift.first() {
             let text = format!("the leader reaches only {reached} of {} primaries: {first}", owners.len());
             let finding = Check { text, ..describe_drift(first) };
             let findings = BTreeMap::from([(ProblemSubject::Cluster, finding)]);
@@ -78,6 +91,7 @@ impl Checkup {
         let mut findings = BTreeMap::new();
         for item in drift.iter().filter(|item| is_problem(cluster, item)) {
             let subject = item.node.clone().map_or(ProblemSubject::Cluster, ProblemSubject::Node);
+            // The first item of a subject is its most urgent one.
             findings.entry(subject).or_insert_with(|| describe_drift(item));
         }
         for node in topology.nodes().filter(|node| is_replaced(node) && !cluster.may_be_down(&node.id)) {
@@ -85,7 +99,7 @@ impl Checkup {
                 findings.entry(ProblemSubject::Node(node.id.clone())).or_insert(finding);
             }
         }
-        for (shard, finding) in planner::find_full_shards(topology, &primaries) {
+        for (shard, finding) in planner::find_full_shards(topology, &primary_facts) {
             findings.insert(ProblemSubject::Memory(shard), finding.into());
         }
         for shard in list_unreplicated(&owners) {
@@ -115,14 +129,15 @@ pub fn find_restraint(cluster: &Cluster, drift: &[Drift]) -> Option<Restraint> {
 
 /// Returns whether `item` needs attention if it lasts.
 fn is_problem(cluster: &Cluster, item: &Drift) -> bool {
-    // Some node always lags behind the moves of a rollout.
+    // While a rollout moves slots, some node has always not yet heard of the latest new owner.
     if item.code() == FindingCode::Disagreement && is_progressing(cluster) {
         return false;
     }
-    // The memory of the node's shard is a problem of its own.
+    // A full shard is reported under the subject `Memory`, and not a second time for its node.
     if item.remedy == Remedy::Treat(Condition::OutOfMemory) {
         return false;
     }
+    // A node in maintenance is expected to be down.
     item.node.as_ref().is_none_or(|node| !cluster.may_be_down(node))
 }
 
@@ -130,6 +145,8 @@ fn describe_drift(item: &Drift) -> Check {
     Check { remedy: Some(Box::new(item.remedy.clone())), ..item.finding.clone().into() }
 }
 
+/// Returns whether a repair has given the address of `node` to another server. The node then has a placeholder address
+/// until it is removed.
 fn is_replaced(node: &Node) -> bool {
     Address::from(node).is_former()
 }
@@ -140,6 +157,7 @@ fn describe_replaced_node(cluster: &Cluster, node: &Node) -> Option<Check> {
     let subject = ProblemSubject::Node(node.id.clone());
     let recorded = cluster.problems.iter().find(|problem| problem.subject == subject);
     let is_being_replaced = cluster.list_rollouts().any(|record| record.changes_node(&node.id));
+    // The problem keeps its finding while the rollout that replaces the node is still at work.
     if is_being_replaced {
         return recorded.map(|problem| problem.finding.clone());
     }
@@ -150,8 +168,12 @@ fn describe_replaced_node(cluster: &Cluster, node: &Node) -> Option<Check> {
 /// Returns the shards without a replica, unless the cluster is built without any. A dead or replaced replica still
 /// counts here, because its node has a problem of its own.
 fn list_unreplicated<'a>(owners: &[&'a TopologyShard]) -> Vec<&'a TopologyShard> {
-    let mut unreplicated = owners.to_vec();
-    unreplicated
-        .retain(|shard| shard.replicas.iter().all(|replica| replica.state == NodeState::Lost && !is_replaced(replica)));
+    let mut unreplicated = Vec::new();
+    for &shard in owners {
+        let has_replica = shard.replicas.iter().any(|replica| replica.state != NodeState::Lost || is_replaced(replica));
+        if !has_replica {
+            unreplicated.push(shard);
+        }
+    }
     if unreplicated.len() == owners.len() { Vec::new() } else { unreplicated }
 }

@@ -1,13 +1,22 @@
-//! Records the problems that last, and turns their remedies into requests. See decision 0027.
+//! Records the problems of a cluster that last, and proposes plans that end them.
 //!
-//! | Step | Module |
-//! |---|---|
-//! | Find what is wrong now | `checkup` |
-//! | Wait for the grace period | `tracker` |
-//! | Record the problem, and propose or withdraw its remedy | this one |
-//! | Approve a plan that needs no person | `state::apply::healing` |
+//! A *finding* is a fault that the leader sees now, such as an unreachable node. It has a *remedy*, which says what to
+//! do about it. A finding that lasts for a grace period of 30 s becomes a *problem* in the replicated state. If the
+//! leader can ask for the remedy by itself, that request is its *treatment*: a repair, a removal or a rebalance.
 //!
-//! The failover of a cache or a worker cannot wait for a grace period, so the `health` module proposes it.
+//! The executor runs one [`Healer`] per cluster while this member is the Raft leader. Once per second, it takes these
+//! steps:
+//!
+//! 1. Get the present findings (`checkup`).
+//! 2. Commit the problems that have begun or ended (`tracker`).
+//! 3. If the leader has no unfinished plan, propose one for the most urgent problem. Repeated attempts back off.
+//! 4. Otherwise, withdraw that plan if it is outdated, or abort its rollout if it stays blocked.
+//!
+//! The cluster's setting `healing` decides what follows. With `report` the leader proposes nothing, with `propose` a
+//! person must approve, and with `automatic` the state machine approves harmless plans (`state::apply::healing`).
+//!
+//! Steps 3 and 4 apply only to Redis Cluster. The failover of a cache or a worker cannot wait for a grace period, so
+//! the `health` module proposes it. See `docs/decisions/0027-healing.md`.
 
 pub(super) mod checkup;
 mod tracker;
@@ -92,7 +101,10 @@ impl Healer {
         let mut last_error = None;
         while let Ok(cluster) = self.controller.cluster(&self.cluster) {
             let error = Box::pin(self.run_round(&cluster)).await.err().map(|error| error.to_string());
-            if let Some(message) = error.as_ref().filter(|_| error != last_error) {
+            // An error that repeats in every round is logged only once.
+            if let Some(message) = &error
+                && error != last_error
+            {
                 warn!(cluster = %self.cluster, error = message, "could not heal the cluster; retrying");
             }
             last_error = error;
@@ -101,7 +113,9 @@ impl Healer {
     }
 
     async fn run_round(&mut self, cluster: &Cluster) -> Result<(), ControlError> {
-        let is_surveyed = cluster.driver.capabilities().observes_nodes && cluster.nodes.len() > cluster.unjoined.len();
+        // The leader surveys the nodes of a Redis cluster in another task. Other clusters have only health probes.
+        let has_joined_nodes = cluster.nodes.len() > cluster.unjoined.len();
+        let is_surveyed = cluster.driver.capabilities().observes_nodes && has_joined_nodes;
         let checkup = if is_surveyed {
             let Some(checkup) = self.controller.observer().observed().checkup(&self.cluster) else { return Ok(()) };
             checkup
@@ -112,6 +126,7 @@ impl Healer {
         if !found.is_empty() || !ended.is_empty() {
             self.submit(None, Op::ReportProblems { cluster: self.cluster.clone(), found, ended }).await?;
         }
+        // A leader that misses most primaries may itself be cut off, so it neither proposes nor ends a plan.
         if !is_surveyed || checkup.restraint == Some(Restraint::PartialView) {
             return Ok(());
         }
@@ -130,6 +145,7 @@ impl Healer {
         }
     }
 
+    /// Proposes the treatment of the most urgent problem, unless the wait after the last attempt has not ended.
     async fn propose_if_due(&mut self, cluster: &Cluster, checkup: &Checkup) -> Result<(), ControlError> {
         if cluster.problems.is_empty() {
             self.attempted = None;
@@ -139,19 +155,18 @@ impl Healer {
         }
         let Some((treatment, problem)) = self.choose_problem(cluster) else { return Ok(()) };
         let situation = Situation::of(cluster);
-        if self.attempted.as_ref() != Some(&situation) {
-            self.backoff = BACKOFF_MIN;
-        } else if Instant::now() < self.retry_at {
+        let is_repeat = self.attempted.as_ref() == Some(&situation);
+        if is_repeat && Instant::now() < self.retry_at {
             return Ok(());
-        } else {
-            self.backoff = (2 * self.backoff).min(BACKOFF_MAX);
         }
+        self.backoff = if is_repeat { (2 * self.backoff).min(BACKOFF_MAX) } else { BACKOFF_MIN };
         self.attempted = Some(situation);
 
         let request = build_request(cluster, treatment, problem);
         let reason = shorten_reason(&problem.finding.text);
         let submission = Submission { reason, ..Submission::new(request) };
         let result = self.controller.requests().propose_remedy(&create_caller(None), cluster, &submission).await;
+        // An attempt that has failed must back off too, so this comes before the error is returned.
         self.retry_at = Instant::now() + self.backoff;
         if let Some(record) = result? {
             info!(cluster = %self.cluster, plan = %record.plan.id, reason = submission.reason, "proposed a remedy");
@@ -159,12 +174,13 @@ impl Healer {
         Ok(())
     }
 
-    /// Returns the problem with the most urgent treatment that is due.
+    /// Returns the problem with the most urgent treatment that is due. Skips those whose plan a person has declined.
     fn choose_problem<'a>(&self, cluster: &'a Cluster) -> Option<(Treatment, &'a LastingProblem)> {
         let mut due = Vec::new();
         for problem in cluster.problems.iter().filter(|problem| !problem.is_declined) {
-            let treatment = self.tracker.find_due_treatment(&problem.subject, self.started.elapsed());
-            if let Some(treatment) = treatment.filter(|treatment| !is_left_to_others(cluster, *treatment)) {
+            if let Some(treatment) = self.tracker.find_due_treatment(&problem.subject, self.started.elapsed())
+                && !is_left_to_others(cluster, treatment)
+            {
                 due.push((treatment, problem));
             }
         }
@@ -179,9 +195,11 @@ impl Healer {
         own: &PlanRecord,
     ) -> Result<(), ControlError> {
         let situation = Situation::of(cluster);
+        // A new leader does not know what its predecessor proposed the plan for, and assumes the present situation.
         let has_changed = *self.attempted.get_or_insert_with(|| situation.clone()) != situation;
         let has_remedy = cluster.problems.iter().any(|problem| Treatment::of(&problem.finding).is_some());
-        // A follow-up is about what the polls may not show, such as stray keys.
+        // A follow-up plan finishes what an earlier rollout of the same request has left. That can be something that
+        // the leader's polls do not show, such as keys on the wrong node, so it stays even if no problem is recorded.
         let is_follow_up = own.earlier.iter().any(|id| cluster.plans.get(id).is_some_and(|old| old.rollout.is_some()));
         // The servers may have changed for good. A new plan is then quicker than the usual retries of a start.
         let cannot_start = self.has_been_stuck(own.start_delay.is_some()) || own.start_failure.is_some();
@@ -207,6 +225,7 @@ impl Healer {
     /// that the leader has approved, and the next attempt starts from what the servers say then.
     async fn abort_if_stuck(&mut self, own: &PlanRecord) -> Result<(), ControlError> {
         let is_unattended = own.request.is_repair() && own.approvals.iter().all(|approval| approval.by.is_system());
+        // After a loss of data or a restore from a backup, a person must decide how the rollout goes on.
         let is_stuck = own.rollout.as_ref().is_some_and(|rollout| {
             rollout.state == RolloutState::Blocked && rollout.data_loss.is_empty() && !rollout.restored
         });
@@ -256,10 +275,13 @@ fn is_left_to_others(cluster: &Cluster, treatment: Treatment) -> bool {
         return true;
     }
     for record in cluster.plans.values() {
+        // The verdict is the leader's check after a rollout. It repairs what that rollout has left.
+        if record.awaits_verdict() {
+            return true;
+        }
+        // An urgent plan restores service or redundancy, so it may be about the same problem.
         let is_running = record.rollout.as_ref().is_some_and(|rollout| rollout.state == RolloutState::Running);
-        // A verdict repairs what its rollout has left.
-        if record.awaits_verdict() || record.is_urgent && record.has_urgent_work() && (is_running || record.is_queued())
-        {
+        if record.has_urgent_work() && (is_running || record.is_queued()) {
             return true;
         }
     }

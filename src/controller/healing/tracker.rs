@@ -1,4 +1,15 @@
 //! Tells lasting problems from passing ones. Performs no I/O, and reads no clock.
+//!
+//! Once per second, the leader's healer passes in a *checkup*: the faults (*findings*) that the cluster has now, at
+//! most one per *subject*, such as a node. The tracker compares it with the *problems* that the replicated state has
+//! recorded, and says what to commit:
+//!
+//! - A subject that has had some finding for [`GRACE_PERIOD`] becomes a problem.
+//! - A problem takes on another finding once that has lasted for [`CHANGE_PERIOD`].
+//! - A problem ends once its subject has had no finding for [`RECOVERY_PERIOD`].
+//!
+//! It also says when a [`Treatment`] is due, which is the plan that the leader proposes for a problem. The timers are
+//! only in the leader's memory, so a new leader starts them anew.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +20,8 @@ use super::checkup::{Checkup, Restraint};
 use crate::controller::{LastingProblem, ProblemSubject};
 use crate::state::PROBLEMS_MAX;
 
-/// How long a finding must last to become a problem. With the default node timeout, Redis ends a failover in about 20 s.
+/// How long a finding must last to become a problem. With the default node timeout, Redis ends a failover in about 20
+/// s.
 pub const GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// How long a finding must be gone before its problem ends, so that a server which keeps crashing has only one.
 const RECOVERY_PERIOD: Duration = Duration::from_secs(10);
@@ -40,17 +52,19 @@ impl Treatment {
     }
 }
 
-/// What the recorded problems lack.
+/// The changes to commit to the recorded problems.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// The new problems, and those with another finding.
     pub found: Vec<(ProblemSubject, Check)>,
+    /// The problems that are over.
     pub ended: Vec<ProblemSubject>,
 }
 
-/// A finding that every checkup has had for some time.
+/// The time for which every checkup has had a finding for one subject.
 #[derive(Debug)]
 struct Streak {
+    /// Since when the subject has had any finding.
     since: Duration,
     finding: Check,
     /// Since when the finding has had this code and this remedy.
@@ -72,7 +86,17 @@ impl ProblemTracker {
     /// Takes in a checkup, and returns how the `recorded` problems must change.
     pub fn record(&mut self, checkup: &Checkup, recorded: &[LastingProblem], now: Duration) -> Report {
         self.extend_streaks(checkup, now);
-        let mut report = Report::default();
+        Report { found: self.list_found(checkup, recorded, now), ended: self.track_absent(checkup, recorded, now) }
+    }
+
+    /// Returns the findings that have lasted long enough to become a problem, or to replace the finding of one.
+    fn list_found(
+        &self,
+        checkup: &Checkup,
+        recorded: &[LastingProblem],
+        now: Duration,
+    ) -> Vec<(ProblemSubject, Check)> {
+        let mut found = Vec::new();
         let mut room = PROBLEMS_MAX.saturating_sub(recorded.len());
         for (subject, finding) in &checkup.findings {
             let streak = &self.streaks[subject];
@@ -85,23 +109,28 @@ impl ProblemTracker {
                 None => false,
             };
             if is_due {
-                report.found.push((subject.clone(), finding.clone()));
+                found.push((subject.clone(), finding.clone()));
             }
         }
+        found
+    }
 
-        let former = std::mem::take(&mut self.absent_since);
-        // What the leader cannot see has not ended.
+    /// Notes which recorded problems the checkup lacks, and returns those that have been absent for long enough to end.
+    fn track_absent(&mut self, checkup: &Checkup, recorded: &[LastingProblem], now: Duration) -> Vec<ProblemSubject> {
+        let previously_absent = std::mem::take(&mut self.absent_since);
+        let mut ended = Vec::new();
+        // While the leader misses most primaries, the lack of a finding does not show that a problem is over.
         if checkup.restraint == Some(Restraint::PartialView) {
-            return report;
+            return ended;
         }
         for problem in recorded.iter().filter(|problem| !checkup.findings.contains_key(&problem.subject)) {
-            let since = former.get(&problem.subject).copied().unwrap_or(now);
+            let since = previously_absent.get(&problem.subject).copied().unwrap_or(now);
             self.absent_since.insert(problem.subject.clone(), since);
             if now >= since + RECOVERY_PERIOD {
-                report.ended.push(problem.subject.clone());
+                ended.push(problem.subject.clone());
             }
         }
-        report
+        ended
     }
 
     fn extend_streaks(&mut self, checkup: &Checkup, now: Duration) {

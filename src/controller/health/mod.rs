@@ -1,5 +1,18 @@
-//! Checks the health of nodes, and plans their failover and return. See decisions 0020 and 0025.
+//! Checks the health of cache servers and workers, and takes the dead ones out of service.
+//!
+//! Unlike Redis Cluster, such servers have no failover of their own, so the Raft leader performs it. The executor runs
+//! one [`HealthChecker`] per cluster while this member leads. Each round has these steps:
+//!
+//! 1. Complete the promotions of Redis caches: send `REPLICAOF` to the servers that still follow a former primary.
+//! 2. *Probe* every node, which means to send it one small request.
+//! 3. Commit the changes of health that `tracker` derives from consecutive probes.
+//! 4. Let `failover` propose a plan that *ejects* dead primaries, or that returns recovered ones to service.
+//! 5. Record which memcached servers have restarted.
+//!
+//! An ejected node is marked as *lost*: clients no longer use it, and a replica or the other shards take its slots. See
+//! decisions 0020 and 0025 in `docs/decisions/`.
 
+mod failover;
 mod tracker;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,23 +20,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
-use slotkeeper_core::domain::{
-    Address, ClusterName, Goal, HealingMode, HealthStatus, Node, NodeId, NodeState, Plan, Shard, ShardId, ShardState,
-    Version,
-};
-use slotkeeper_driver::health::{ProbeError, Prober, contains_server};
+use slotkeeper_core::domain::{Address, ClusterName, HealthStatus, Node, NodeId, NodeState, Shard, ShardId, Version};
+use slotkeeper_driver::health::{ProbeError, Prober};
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
 use self::tracker::HealthTracker;
 use super::nodes::fitness::{Role, check_servers};
-use super::planning::draft::draft;
-use super::planning::task::{Strategy, Task};
-use super::{Caller, Change, Cluster, ControlError, Controller, Op};
-use crate::state::{Edit, UndoLog};
+use super::{Caller, Cluster, ControlError, Controller, Op};
+use crate::state::Edit;
 
 /// Maximum number of concurrent probes per cluster. Also the maximum number of status changes in one log entry.
 const BATCH_SIZE: usize = 256;
+
+/// A node with the result of its probe.
+type ProbedNode = (Node, Result<(), ProbeError>);
 
 /// Probes the nodes of one cluster and fails over the unhealthy ones. Runs on the leader for one Raft term.
 pub struct HealthChecker {
@@ -53,11 +64,15 @@ impl HealthChecker {
             let replication_errors = Box::pin(self.redirect_replicas()).await.unwrap_or_default();
             let results = Box::pin(self.probe_nodes(&cluster, replication_errors)).await;
             let now_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-            let passed = results.iter().filter(|(_, result)| result.is_ok()).map(|(node, _)| node.clone()).collect();
-            let mut outcome = Box::pin(self.handle_round(results, now_ms)).await;
-            outcome = outcome.and(Box::pin(self.notice_restarts(passed)).await);
-            let error = outcome.err().map(|error| error.to_string());
-            if let Some(message) = error.as_ref().filter(|_| error != last_error) {
+            let passed = list_passed(&results).cloned().collect();
+            let round_outcome = Box::pin(self.handle_round(results, now_ms)).await;
+            let restarts_outcome = Box::pin(self.notice_restarts(passed)).await;
+
+            // An error that repeats in every round is logged only once.
+            let error = round_outcome.and(restarts_outcome).err().map(|error| error.to_string());
+            if let Some(message) = &error
+                && error != last_error
+            {
                 warn!(cluster = %self.cluster, error = message, "could not apply health check results; retrying");
             }
             last_error = error;
@@ -65,8 +80,9 @@ impl HealthChecker {
         }
     }
 
-    /// Redirects the replicas as soon as a topology follows `version`, because a promoted replica rejects writes until
-    /// then. The next round of probes repeats a failed attempt and records its errors.
+    /// Waits for the next round at `deadline`. Meanwhile, redirects the replicas as soon as the topology differs from
+    /// `version`, because a promoted replica rejects writes until then. The next round repeats a failed attempt and
+    /// records its errors.
     async fn complete_promotions_until(&self, deadline: Instant, mut version: Version) {
         let mut applied = self.controller.applied();
         while let Ok(cluster) = self.controller.cluster(&self.cluster) {
@@ -82,59 +98,67 @@ impl HealthChecker {
         }
     }
 
-    /// Probes every node once. A node that passes its probe still fails with its entry in `errors`, or if it is a
-    /// Redis replica that has missed writes. The health of such a replica is unknown, so a failover does not promote
-    /// it.
-    async fn probe_nodes(
-        &self,
-        cluster: &Cluster,
-        mut errors: BTreeMap<NodeId, ProbeError>,
-    ) -> Vec<(Node, Result<(), ProbeError>)> {
-        let policy = &cluster.policy.health;
-        let prober = &self.prober;
-        let nodes: Vec<Node> = cluster.nodes.values().map(|node| node.value.clone()).collect();
-        let primary_of = |node: &Node| &cluster.shard_of(&node.id).expect("every node is in a shard").value.primary;
+    /// Probes every node once. `errors` has the nodes on which a promotion could not be completed.
+    ///
+    /// Such a node gets an inconclusive result even if it replies, and so does a Redis replica that may have missed
+    /// writes. Its health then becomes unknown, so a failover does not promote it.
+    async fn probe_nodes(&self, cluster: &Cluster, mut errors: BTreeMap<NodeId, ProbeError>) -> Vec<ProbedNode> {
         // Check the replication links first. A primary that replies afterwards was running while the link was down.
-        let is_candidate = |node: &&Node| {
-            node.state == NodeState::Active && *primary_of(node) != node.id && self.tracker.failures(node) == 0
-        };
-        let replicas: Vec<Node> =
-            nodes.iter().filter(|_| cluster.manages_replication()).filter(is_candidate).cloned().collect();
-        let check = |node: Node| async move {
-            let primary = &cluster.nodes[primary_of(&node)].value;
-            prober.check_replication(policy, &node, primary).await.err().map(|error| (node, error))
-        };
-        let links: Vec<_> = stream::iter(replicas).map(check).buffer_unordered(BATCH_SIZE).collect().await;
+        let broken_links = self.find_broken_links(cluster).await;
 
-        let mut servers: Vec<_> = nodes.iter().map(|node| (node, Role::of(cluster, node))).collect();
-        // The first server sets the protocol of a cache, so it should be one that has been running all along.
+        let mut servers: Vec<_> =
+            cluster.nodes.values().map(|node| (&node.value, Role::of(cluster, &node.value))).collect();
+        // All servers of a cache must speak the protocol of the first one that passes. That should be a server that
+        // has been running all along, so healthy servers go first, and then those with the fewest failed probes.
         servers.sort_by_key(|(node, _)| {
-            (cluster.health_status(&node.id) != HealthStatus::Healthy, self.tracker.failures(node))
+            let is_suspect = cluster.health_status(&node.id) != HealthStatus::Healthy;
+            (is_suspect, self.tracker.failures(node))
         });
-        let results = check_servers(prober, cluster, servers, None).await;
+        let results = check_servers(&self.prober, cluster, servers, None).await;
         let mut results: Vec<_> = results.into_iter().map(|(node, result)| (node.clone(), result)).collect();
-        let passed: BTreeSet<&NodeId> =
-            results.iter().filter(|(_, result)| result.is_ok()).map(|(node, _)| &node.id).collect();
-        for (replica, error) in links.into_iter().flatten() {
+
+        let passed: BTreeSet<&NodeId> = list_passed(&results).map(|node| &node.id).collect();
+        for (replica, error) in broken_links {
             // All links go down when the primary fails. A replica that was healthy until then has missed nothing.
-            if passed.contains(primary_of(&replica)) || cluster.health_status(&replica.id) != HealthStatus::Healthy {
+            let is_primary_running = passed.contains(&primary_of(cluster, replica).id);
+            let was_healthy = cluster.health_status(&replica.id) == HealthStatus::Healthy;
+            if is_primary_running || !was_healthy {
                 let message = format!("the replica may have missed writes and cannot be promoted: {error}");
-                errors.entry(replica.id).or_insert(ProbeError::Inconclusive(message));
+                errors.entry(replica.id.clone()).or_insert(ProbeError::Inconclusive(message));
             }
         }
-        for (node, result) in results.iter_mut().filter(|(_, result)| !matches!(result, Err(ProbeError::Failed(_)))) {
-            if let Some(error) = errors.remove(&node.id) {
+        for (node, result) in &mut results {
+            // Only a failed probe counts towards a failover, so an inconclusive error must not replace it.
+            let has_failed = matches!(result, Err(ProbeError::Failed(_)));
+            if !has_failed && let Some(error) = errors.remove(&node.id) {
                 *result = Err(error);
             }
         }
         results
     }
 
-    pub(super) async fn handle_round(
-        &mut self,
-        results: Vec<(Node, Result<(), ProbeError>)>,
-        now_ms: u64,
-    ) -> Result<(), ControlError> {
+    /// Returns the active Redis replicas that do not replicate from their primaries now, each with the reason. Skips
+    /// the replicas that have failed their last probe.
+    async fn find_broken_links<'c>(&self, cluster: &'c Cluster) -> Vec<(&'c Node, ProbeError)> {
+        if !cluster.manages_replication() {
+            return Vec::new();
+        }
+        let mut checks = Vec::new();
+        for node in cluster.nodes.values().map(|node| &node.value) {
+            let primary = primary_of(cluster, node);
+            if node.state == NodeState::Active && primary.id != node.id && self.tracker.failures(node) == 0 {
+                checks.push(async move {
+                    let error = self.prober.check_replication(&cluster.policy.health, node, primary).await.err()?;
+                    Some((node, error))
+                });
+            }
+        }
+        let results: Vec<_> = stream::iter(checks).buffer_unordered(BATCH_SIZE).collect().await;
+        results.into_iter().flatten().collect()
+    }
+
+    /// Commits the changes of health that one round of probes shows, and then acts on them.
+    pub(super) async fn handle_round(&mut self, results: Vec<ProbedNode>, now_ms: u64) -> Result<(), ControlError> {
         let before = self.controller.cluster(&self.cluster)?;
         let reports = self.tracker.record(&before, results, now_ms);
         for reports in reports.chunks(BATCH_SIZE) {
@@ -151,38 +175,23 @@ impl HealthChecker {
                 }
             }
         }
-        let cluster = self.controller.cluster(&self.cluster)?;
-        if cluster.policy.healing == HealingMode::Report {
-            return Ok(());
-        }
-        if !cluster.list_recovered_replicas().is_empty() {
-            self.submit(&Caller::system("failover"), Op::ReturnReplicas { cluster: self.cluster.clone() }).await?;
-        }
-        let cluster = self.controller.cluster(&self.cluster)?;
-        self.proposed.retain(|node| cluster.health_status(node) == HealthStatus::Unhealthy);
-        let mut failed = self.tracker.failed_nodes(&cluster);
-        // A person's refusal holds for the whole outage, also after a change of the leader or of the setting `healing`.
-        failed.retain(|node| !cluster.health.get(node).is_some_and(|health| health.is_declined));
-        if failed.iter().any(|node| self.needs_failover(&cluster, node)) {
-            self.eject(&cluster, &failed).await
-        } else if cluster.is_idle() {
-            self.readmit(&cluster).await
-        } else {
-            self.withdraw_if_recovered(&cluster).await
-        }
+        self.fail_over_or_return().await
     }
 
-    /// Records which processes run the memcached servers of shards with replicas. A restart can be too quick for a
-    /// probe to fail. `nodes` have just passed their probes.
+    /// Records the run ID, which identifies the process, of the memcached servers of shards with replicas. A restart
+    /// empties a server, and can be too quick for a probe to fail. `nodes` have just passed their probes.
     async fn notice_restarts(&self, mut nodes: Vec<Node>) -> Result<(), ControlError> {
         let cluster = self.controller.cluster(&self.cluster)?;
         if !cluster.fills_replicas() {
             return Ok(());
         }
         nodes.retain(|node| cluster.shard_of(&node.id).is_some_and(|shard| !shard.value.replicas.is_empty()));
-        let (prober, policy) = (&self.prober, &cluster.policy.health);
-        let read = |node: Node| async move { (prober.read_run_id(policy, &node).await, node) };
-        let results: Vec<_> = stream::iter(nodes).map(read).buffer_unordered(BATCH_SIZE).collect().await;
+        let mut reads = Vec::new();
+        for node in nodes {
+            let policy = &cluster.policy.health;
+            reads.push(async move { (self.prober.read_run_id(policy, &node).await, node) });
+        }
+        let results: Vec<_> = stream::iter(reads).buffer_unordered(BATCH_SIZE).collect().await;
         let mut run_ids = Vec::new();
         for (run_id, node) in results {
             let known = cluster.run_id(&node.id);
@@ -198,73 +207,29 @@ impl HealthChecker {
         self.submit(&Caller::system("health-check"), Op::ReportRunIds { cluster: self.cluster.clone(), run_ids }).await
     }
 
-    /// Whether this failed node is a primary to which clients still send requests, or for which a rollout waits. If
-    /// failovers need a review, a node whose failover was already proposed is excluded.
-    fn needs_failover(&self, cluster: &Cluster, node: &NodeId) -> bool {
-        let shard = &cluster.shard_of(node).expect("every node is in a shard").value;
-        if shard.primary != *node {
-            return false;
-        }
-        let has_slots = cluster.table.count_of(&shard.id) > 0;
-        if cluster.policy.healing == HealingMode::Automatic {
-            // A rollout whose target has died before its first move would keep all later requests waiting.
-            let mut actions = cluster.list_rollouts().flat_map(|record| &record.plan.body.actions);
-            let is_target = actions.any(|action| action.kind.target() == Some(&shard.id));
-            return has_slots || is_target && shard.state == ShardState::Active;
-        }
-        let is_proposed = self.proposed.contains(node)
-            || cluster.open_failover().is_some_and(|open| open.changes_node(node))
-            || cluster.nodes[node].value.state == NodeState::Lost;
-        has_slots && !is_proposed
-    }
-
-    async fn eject(&mut self, cluster: &Cluster, failed: &BTreeSet<NodeId>) -> Result<(), ControlError> {
-        let caller =
-            failover_caller("failover of", cluster, failed.iter().filter(|id| self.needs_failover(cluster, id)));
-        let op = self.plan_ejection(&caller, cluster, failed)?;
-        self.submit(&caller, op).await?;
-        self.proposed.extend(failed.iter().cloned());
-        Ok(())
-    }
-
-    /// Builds the operation that marks each failed primary as lost. Its replicas that are not healthy are marked too,
-    /// so that the plan does not promote them.
-    fn plan_ejection(&self, caller: &Caller, cluster: &Cluster, failed: &BTreeSet<NodeId>) -> Result<Op, ControlError> {
-        let base = cluster.at_interruption();
-        let is_affected = |shard: &&Shard| {
-            failed.contains(&shard.primary) && (shard.state == ShardState::Active || base.table.count_of(&shard.id) > 0)
-        };
-        let nodes = base.shards.values().map(|shard| &shard.value).filter(is_affected).flat_map(Shard::nodes);
-        let nodes: Vec<_> = nodes.filter(|id| base.health_status(id) != HealthStatus::Healthy).cloned().collect();
-        let changes: Vec<_> = nodes.iter().map(|node| Change::DrainNode { node: node.clone(), lost: true }).collect();
-        let plan = self.plan(caller, &base.with_changes(&changes)?, &changes, Some(Goal::DrainOnly))?;
-        Ok(Op::Eject { cluster: self.cluster.clone(), plan: plan.filter(|_| !nodes.is_empty()), nodes })
-    }
-
     /// Sends `REPLICAOF` to Redis servers that still replicate from a lost or draining node after a promotion, because
     /// a replica rejects writes and deletes. Runs before every round of probes, so that a new leader completes an
     /// interrupted promotion. Returns the errors to record in each node's health.
     async fn redirect_replicas(&self) -> Result<BTreeMap<NodeId, ProbeError>, ControlError> {
         let cluster = self.controller.cluster(&self.cluster)?;
-        let policy = &cluster.policy.health;
         let mut errors = BTreeMap::new();
         if !cluster.manages_replication() {
             return Ok(errors);
         }
         let edits = cluster.list_edits();
-        let is_new = |id: &NodeId| edits.iter().any(|edit| matches!(edit, Edit::AddNode { node, .. } if node == id));
         let shards: Vec<&Shard> = cluster.shards.values().map(|shard| &shard.value).collect();
         let departed = list_departed_servers(&cluster);
         for shard in shards {
-            let (mut leaving, remaining): (Vec<&Node>, Vec<&Node>) = shard
-                .nodes()
-                .filter(|id| !is_new(id))
-                .map(|id| &cluster.nodes[id].value)
-                .partition(|node| node.id != shard.primary && node.state != NodeState::Active);
-            leaving.extend(departed.iter().filter(|(id, _)| **id == shard.id).map(|(_, node)| node));
+            let (mut leaving, remaining) = split_leaving_nodes(&cluster, shard, &edits);
+            for (former_shard, node) in &departed {
+                if **former_shard == shard.id {
+                    leaving.push(node);
+                }
+            }
             let primary = &cluster.nodes[&shard.primary].value;
-            let is_serving = primary.state != NodeState::Lost && self.tracker.failures(primary) == 0;
-            if leaving.is_empty() || !remaining.contains(&primary) || !is_serving {
+            let is_primary_new = !remaining.contains(&primary);
+            let is_primary_serving = primary.state != NodeState::Lost && self.tracker.failures(primary) == 0;
+            if leaving.is_empty() || is_primary_new || !is_primary_serving {
                 continue;
             }
             // Confirm that the shard is unchanged in the latest committed state. Otherwise, a deposed leader could
@@ -277,7 +242,7 @@ impl HealthChecker {
                 if self.tracker.failures(node) > 0 {
                     continue;
                 }
-                match self.prober.redirect_replica(policy, node, primary, &leaving).await {
+                match self.prober.redirect_replica(&cluster.policy.health, node, primary, &leaving).await {
                     Ok(true) => info!(cluster = %self.cluster, %node, %primary, "changed the replication source"),
                     Ok(false) => {}
                     Err(error) => {
@@ -291,128 +256,54 @@ impl HealthChecker {
         Ok(errors)
     }
 
-    /// Proposes a plan that returns recovered nodes to service. Skips Redis shards with replicas, because flushing one
-    /// node could also empty the nodes that replicate from it.
-    async fn readmit(&self, cluster: &Cluster) -> Result<(), ControlError> {
-        let can_return = |shard: &&Shard| {
-            cluster
-                .health
-                .get(&shard.primary)
-                .is_some_and(|health| health.ejected && health.status == HealthStatus::Healthy)
-                && (shard.replicas.is_empty() || cluster.run_id(&shard.primary).is_some())
-                && self.tracker.failures(&cluster.nodes[&shard.primary].value) == 0
-        };
-        let shards = cluster.shards.values().map(|shard| &shard.value);
-        let nodes: Vec<_> = shards.filter(can_return).map(|shard| shard.primary.clone()).collect();
-        if nodes.is_empty() {
-            return Ok(());
-        }
-        let caller = failover_caller("return of", cluster, nodes.iter());
-        let changes: Vec<_> = nodes.iter().map(|node| Change::UndrainNode { node: node.clone() }).collect();
-        let mut after = cluster.with_changes(&changes)?;
-        let Some(mut plan) = self.plan(&caller, &after, &changes, None)? else { return Ok(()) };
-        let may_flush = cluster.policy.health.flush_on_return && self.are_exclusive(cluster, &nodes).await;
-        // Confirm that the topology is still current. Otherwise, a deposed leader could flush a node that the new
-        // leader has already returned to service.
-        self.controller.linearize().await?;
-        if self.controller.cluster(&self.cluster)?.version() != cluster.version() {
-            return Ok(());
-        }
-        let flushed = may_flush && self.flush(cluster, &nodes).await;
-        if flushed {
-            // Flushed nodes have no stale values, so plan again without the `stale-cache` warning. The planner warns
-            // about the returning nodes that it finds in `undo`, so clear `undo` in this copy of the cluster.
-            after.undo = UndoLog::default();
-            plan = self.plan(&caller, &after, &changes, None)?.unwrap_or(plan);
-        }
-        self.submit(&caller, Op::Readmit { cluster: self.cluster.clone(), nodes, plan, flushed }).await
-    }
-
-    /// Returns `true` if no other node, in any cluster, refers to the same server as one of `nodes`. This is checked
-    /// before a flush, because a node's address may have been given to another server during its outage.
-    async fn are_exclusive(&self, cluster: &Cluster, nodes: &[NodeId]) -> bool {
-        let clusters = self.controller.clusters();
-        for id in nodes {
-            let node = &cluster.nodes[id].value;
-            let mut others = Vec::new();
-            for owner in &clusters {
-                let members = owner.nodes.values().map(|other| &other.value);
-                others.extend(members.filter(|other| owner.id != cluster.id || other.id != *id));
-                others.extend(owner.list_planned_nodes().map(|(_, planned)| planned));
-            }
-            let error = match contains_server(&cluster.policy.health, &others, node.host.as_str(), node.port).await {
-                Ok(false) => continue,
-                Ok(true) => "another node uses the same server".to_owned(),
-                Err(error) => error.to_string(),
-            };
-            warn!(cluster = %self.cluster, node = %id, error, "did not flush node; reusing it needs plan approval");
-            return false;
-        }
-        true
-    }
-
-    async fn flush(&self, cluster: &Cluster, nodes: &[NodeId]) -> bool {
-        for node in nodes {
-            if let Err(error) = self.prober.flush(&cluster.policy.health, &cluster.nodes[node].value).await {
-                warn!(cluster = %self.cluster, %node, %error, "could not flush node; reusing it needs plan approval");
-                return false;
-            }
-        }
-        true
-    }
-
-    /// Withdraws a proposed failover whose nodes have all recovered.
-    async fn withdraw_if_recovered(&self, cluster: &Cluster) -> Result<(), ControlError> {
-        let Some(open) = cluster.open_failover() else {
-            return Ok(());
-        };
-        let has_recovered = |change: &Edit| match change {
-            Edit::SetState { node, to: NodeState::Lost, .. } => cluster.health_status(node) == HealthStatus::Healthy,
-            _ => false,
-        };
-        if !open.edits.iter().all(has_recovered) {
-            return Ok(());
-        }
-        let caller = Caller { reason: Some("the nodes have recovered".to_owned()), ..Caller::system("failover") };
-        self.submit(&caller, Op::Withdraw { cluster: self.cluster.clone(), plan: open.plan.id.clone() }).await
-    }
-
-    fn plan(
-        &self,
-        caller: &Caller,
-        after: &Cluster,
-        changes: &[Change],
-        goal: Option<Goal>,
-    ) -> Result<Option<Arc<Plan>>, ControlError> {
-        let mut task = Task::new(goal.map_or(Strategy::Resize, Strategy::Rebalance), changes.to_vec());
-        task.reason = caller.reason.clone().unwrap_or_default();
-        let now = self.controller.now();
-        let random = &|| self.controller.random().bits();
-        Ok(draft(after, &task, caller, now, random, None)?.plan.map(Arc::new))
-    }
-
+    /// Commits `op`, unless this checker's term has ended.
     async fn submit(&self, caller: &Caller, op: Op) -> Result<(), ControlError> {
         let op = Op::InTerm { term: self.term, what: Box::new(op) };
         self.controller.submit_in(self.term, caller, op).await.map(drop)
     }
 }
 
+fn list_passed(results: &[ProbedNode]) -> impl Iterator<Item = &Node> {
+    results.iter().filter(|(_, result)| result.is_ok()).map(|(node, _)| node)
+}
+
+fn primary_of<'c>(cluster: &'c Cluster, node: &Node) -> &'c Node {
+    let shard = &cluster.shard_of(&node.id).expect("every node is in a shard").value;
+    &cluster.nodes[&shard.primary].value
+}
+
+/// Returns the lost and draining replicas of `shard`, and then its other nodes. Both lists omit the nodes that the
+/// running rollout adds with its `edits`.
+fn split_leaving_nodes<'c>(cluster: &'c Cluster, shard: &Shard, edits: &[Edit]) -> (Vec<&'c Node>, Vec<&'c Node>) {
+    let mut leaving = Vec::new();
+    let mut remaining = Vec::new();
+    for id in shard.nodes() {
+        let is_new = edits.iter().any(|edit| matches!(edit, Edit::AddNode { node, .. } if node == id));
+        if is_new {
+            continue;
+        }
+        let node = &cluster.nodes[id].value;
+        if node.id != shard.primary && node.state != NodeState::Active {
+            leaving.push(node);
+        } else {
+            remaining.push(node);
+        }
+    }
+    (leaving, remaining)
+}
+
 /// Returns the servers that drains have removed, each with its former shard. A plan can promote a replica and remove
 /// the former primary between two rounds of probes.
 fn list_departed_servers(cluster: &Cluster) -> Vec<(&ShardId, Node)> {
-    let gone = cluster.list_departed().filter(|(_, node)| cluster.find_at(&node.address).is_none());
-    gone.map(|(shard, node)| {
-        let Address { host, port } = node.address.clone();
-        (shard, Node { id: node.id.clone(), host, port, zone: None, state: NodeState::Draining, announced: None })
-    })
-    .collect()
-}
-
-/// Returns a caller with a reason such as `failover of 10.0.0.1:11211 and 2 more`.
-fn failover_caller<'a>(prefix: &str, cluster: &Cluster, mut nodes: impl Iterator<Item = &'a NodeId>) -> Caller {
-    let reason = nodes.next().map(|first| match nodes.count() {
-        0 => format!("{prefix} {}", cluster.nodes[first].value),
-        more => format!("{prefix} {} and {more} more", cluster.nodes[first].value),
-    });
-    Caller { reason, ..Caller::system("failover") }
+    let mut servers = Vec::new();
+    for (shard, node) in cluster.list_departed() {
+        let is_address_reused = cluster.find_at(&node.address).is_some();
+        if !is_address_reused {
+            let Address { host, port } = node.address.clone();
+            let server =
+                Node { id: node.id.clone(), host, port, zone: None, state: NodeState::Draining, announced: None };
+            servers.push((shard, server));
+        }
+    }
+    servers
 }

@@ -1,4 +1,14 @@
-//! Derives node health from consecutive probe results. Performs no I/O.
+//! Derives the health of cache servers and workers from consecutive probe results. Performs no I/O.
+//!
+//! The leader's health checker passes in the results of each round of probes. One result changes little, because a
+//! single lost packet must not cause a failover:
+//!
+//! - A node is unhealthy after as many failed probes in a row as the policy's `failures` says.
+//! - It is healthy again once it has passed all probes for its recovery time, which grows if the node keeps failing.
+//! - Its health is unknown after an inconclusive probe, such as one with a wrong password.
+//!
+//! The tracker also says which nodes may be *ejected*, that is, taken out of service. It lives in the leader's memory,
+//! so a new leader starts to count anew.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +29,7 @@ pub(super) struct HealthTracker {
     rounds_within_limit: u8,
 }
 
+/// The latest run of equal probe results of one server.
 #[derive(Clone, Copy)]
 enum Streak {
     Passing { since_ms: u64 },
@@ -39,22 +50,16 @@ impl HealthTracker {
         for (node, result) in results {
             let address = Address::from(&node);
             let recorded = cluster.health.get(&node.id);
-            let streak = match (&result, previous.get(&address).copied()) {
-                (Err(ProbeError::Inconclusive(_)), _) => None,
-                (Ok(()), passing @ Some(Streak::Passing { .. })) => passing,
-                (Ok(()), _) => Some(Streak::Passing { since_ms: now_ms }),
-                (Err(_), Some(Streak::Failing { probes })) => {
-                    Some(Streak::Failing { probes: probes.saturating_add(1) })
-                }
-                (Err(_), _) => Some(Streak::Failing { probes: 1 }),
-            };
-            self.streaks.extend(streak.map(|streak| (address.clone(), streak)));
-            let doublings = recorded.and_then(|health| health.outages.checked_sub(1));
-            let recovery_ms = doublings.map_or(0, |doublings| policy.recovery_ms << doublings.min(DOUBLINGS_MAX));
+            let streak = extend_streak(previous.get(&address).copied(), &result, now_ms);
+            if let Some(streak) = streak {
+                self.streaks.insert(address.clone(), streak);
+            }
+            let recovery_ms = recovery_time_ms(policy.recovery_ms, recorded.map_or(0, |health| health.outages));
             let status = match streak {
                 None => HealthStatus::Unknown,
                 Some(Streak::Passing { since_ms }) if now_ms >= since_ms + recovery_ms => HealthStatus::Healthy,
                 Some(Streak::Failing { probes }) if probes >= policy.failures => HealthStatus::Unhealthy,
+                // The streak is still too short to change the recorded status.
                 Some(_) => continue,
             };
             if recorded.is_none_or(|health| health.status != status) {
@@ -72,13 +77,36 @@ impl HealthTracker {
 
     /// Returns the nodes that have failed enough consecutive probes to be taken out of service.
     pub fn failed_nodes(&self, cluster: &Cluster) -> BTreeSet<NodeId> {
-        let has_failed =
-            |node: &&Node| self.failures(node).min(self.rounds_within_limit) >= cluster.policy.health.failures;
-        cluster.nodes.values().map(|node| &node.value).filter(has_failed).map(|node| node.id.clone()).collect()
+        let required = cluster.policy.health.failures;
+        if self.rounds_within_limit < required {
+            return BTreeSet::new();
+        }
+        let nodes = cluster.nodes.values().map(|node| &node.value);
+        nodes.filter(|node| self.failures(node) >= required).map(|node| node.id.clone()).collect()
     }
 
     /// Returns the node's number of consecutive failed probes.
     pub fn failures(&self, node: &Node) -> u8 {
         if let Some(Streak::Failing { probes }) = self.streaks.get(&Address::from(node)) { *probes } else { 0 }
     }
+}
+
+/// Returns the streak after one more probe. An inconclusive probe ends a streak and starts none.
+fn extend_streak(previous: Option<Streak>, result: &Result<(), ProbeError>, now_ms: u64) -> Option<Streak> {
+    match (result, previous) {
+        (Err(ProbeError::Inconclusive(_)), _) => None,
+        (Ok(()), Some(Streak::Passing { .. })) => previous,
+        (Ok(()), _) => Some(Streak::Passing { since_ms: now_ms }),
+        (Err(_), Some(Streak::Failing { probes })) => Some(Streak::Failing { probes: probes.saturating_add(1) }),
+        (Err(_), _) => Some(Streak::Failing { probes: 1 }),
+    }
+}
+
+/// Returns how long a node with this number of recent outages must pass its probes to count as healthy.
+fn recovery_time_ms(base_ms: u64, outages: u8) -> u64 {
+    if outages == 0 {
+        return 0;
+    }
+    let doublings = (outages - 1).min(DOUBLINGS_MAX);
+    base_ms << doublings
 }
