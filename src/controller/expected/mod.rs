@@ -6,6 +6,7 @@
 //! to tolerate, so that planned work raises no alarm.
 //!
 //! An action of a plan is *in flight* from the commit of its start until the commit of its outcome.
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{Action, ActionKind, Drift, FindingCode, NodeId, Rollout, RolloutState, ShardId, Slot};
@@ -38,7 +39,8 @@ pub(super) fn is_leaving(cluster: &Cluster, node: &NodeId) -> bool {
     if rollout.is_none_or(|rollout| rollout.state == RolloutState::Blocked) {
         return false;
     }
-    actions_in_flight(cluster).any(|action| matches!(&action.kind, ActionKind::Remove { node: removed } if removed == node))
+    actions_in_flight(cluster)
+        .any(|action| matches!(&action.kind, ActionKind::Remove { node: removed } if removed == node))
 }
 
 /// Returns what drift detection should tolerate: the slots and node roles that running actions are changing, and the

@@ -1,5 +1,16 @@
-//! Records the new addresses of nodes that have moved, and verifies and audits the addresses that operators
-//! name.
+//! Handles the changes of a Redis node's address, and guards connections to addresses that users name.
+//!
+//! A node can come back at another address, for example after its pod has restarted. After each *survey*, in which the
+//! leader reads every node's view of the cluster, `monitor` calls:
+//!
+//! - [`follow_addresses`], which records the new addresses in the topology, and
+//! - [`reconnect_during_rollout`], which tells the node's peers where it is.
+//!
+//! An address in a request is not trusted, because the controller sends the Redis password to it, and later sends
+//! clients there. Requests therefore call:
+//!
+//! - [`authorize_connection`] before they connect to such an address, and
+//! - [`verify_address`] if an operator sets the address of an existing node.
 
 use std::sync::Arc;
 
@@ -62,7 +73,9 @@ pub(super) async fn reconnect_during_rollout(
     cluster: &Cluster,
     survey: &Survey,
 ) -> Result<(), ControlError> {
-    if cluster.active_plan().and_then(|record| record.rollout.as_ref()).is_none_or(|rollout| rollout.restored) {
+    // A rollout that was restored from a backup must not act until an operator resumes it.
+    let rollout = cluster.active_plan().and_then(|record| record.rollout.as_ref());
+    if rollout.is_none_or(|rollout| rollout.restored) {
         return Ok(());
     }
     let topology = cluster.topology();
@@ -70,6 +83,8 @@ pub(super) async fn reconnect_during_rollout(
         let reason = format!("the primary of {replica} is empty, so that replica would delete any keys that it has");
         return Err(Rejection::conflict(reason).into());
     }
+    // These commands change servers. Confirm that this member still leads, and cut off the connections of former
+    // leaders.
     let guard = LeaseGuard { cluster: cluster.name.clone(), lease: controller.rollouts().lease(term) };
     guard.confirm().await?;
     inspector
@@ -119,26 +134,32 @@ pub(in crate::controller) async fn verify_address(
 ) -> Result<(), ControlError> {
     let changes_address =
         matches!(change, Change::SetNode { host, port, verified: false, .. } if host.is_some() || port.is_some());
-    let is_exempt = || controller.tokens().scope(&caller.actor, Permission::Administer).is_all();
-    if !changes_address || is_exempt() || controller.linearize().await.is_err() {
+    if !changes_address {
         return Ok(());
     }
-    if let Ok(before) = controller.cluster(name)
-        && let Some(inspector) = controller.nodes().inspector(before.driver)
-        && let Ok(after) = before.with_changes(std::slice::from_ref(change))
-        && let Change::SetNode { node, host, port, verified, .. } = change
-    {
-        let moved = &after.nodes[&*node].value;
-        let address = Address::from(moved);
-        if address != Address::from(&before.nodes[&*node].value) {
-            authorize_connection(controller, caller, inspector.nodes(), name, &address).await?;
-        }
-        *verified = is_same_server(inspector.nodes(), &before, &after, moved).await;
-        // Set both host and port, so that the verified address is committed even if a concurrent request changes
-        // one of them.
-        *host = Some(moved.host.clone());
-        *port = Some(moved.port);
+    // An administrator of all clusters may set any address.
+    if controller.tokens().scope(&caller.actor, Permission::Administer).is_all() {
+        return Ok(());
     }
+    // If one of the next steps fails, the change stays unverified. Submitting it then reports any error.
+    if controller.linearize().await.is_err() {
+        return Ok(());
+    }
+    let Ok(before) = controller.cluster(name) else { return Ok(()) };
+    let Some(inspector) = controller.nodes().inspector(before.driver) else { return Ok(()) };
+    let Ok(after) = before.with_changes(std::slice::from_ref(change)) else { return Ok(()) };
+    let Change::SetNode { node, host, port, verified, .. } = change else { return Ok(()) };
+
+    let moved = &after.nodes[&*node].value;
+    let address = Address::from(moved);
+    if address != Address::from(&before.nodes[&*node].value) {
+        authorize_connection(controller, caller, inspector.nodes(), name, &address).await?;
+    }
+    *verified = is_same_server(inspector.nodes(), &before, &after, moved).await;
+    // Set both host and port, so that the verified address is committed even if a concurrent request changes one of
+    // them.
+    *host = Some(moved.host.clone());
+    *port = Some(moved.port);
     Ok(())
 }
 

@@ -1,5 +1,12 @@
-//! Decides whether probed servers can serve the clients of their cluster. Plans, rollouts and health checks all apply
-//! this one rule.
+//! Decides whether a cache server or a worker can serve the clients of its cluster.
+//!
+//! New plans, running rollouts and the leader's health checks all call [`check_servers`], so they apply one rule. Every
+//! server must reply to a *probe*, which is one small request of the kind that the cluster's health policy names. A
+//! cache server must also speak the same protocol (memcached or Redis) as the others, and must accept writes in its
+//! [`Role`], or be a Redis replica that the controller can promote.
+//!
+//! A server that does not reply gets `ProbeError::Failed`, which can lead to a failover. One that runs but is set up
+//! wrongly gets `ProbeError::Inconclusive`, which cannot.
 
 use futures::{StreamExt as _, stream};
 use slotkeeper_core::domain::{Node, ProbeKind};
@@ -43,18 +50,28 @@ pub async fn check_servers<'a>(
     // An ordered stream would let one hung server delay the probes behind it.
     let mut results: Vec<_> = stream::iter(checks).buffer_unordered(CONCURRENT_PROBES_MAX).collect().await;
     results.sort_by_key(|(index, ..)| *index);
-    let mut compare = |node, protocol: Option<Protocol>| {
-        let Some(protocol) = protocol else { return Ok(()) };
-        let (other, expected) = *example.get_or_insert((node, protocol));
-        if protocol == expected {
-            return Ok(());
-        }
-        Err(ProbeError::Inconclusive(format!("the server is {protocol}, but {other} is {expected}")))
-    };
-    results.into_iter().map(|(_, node, result)| (node, result.and_then(|protocol| compare(node, protocol)))).collect()
+
+    let mut checked = Vec::new();
+    for (_, node, result) in results {
+        let result = match result {
+            Ok(Some(protocol)) => {
+                let (other, expected) = *example.get_or_insert((node, protocol));
+                if protocol == expected {
+                    Ok(())
+                } else {
+                    Err(ProbeError::Inconclusive(format!("the server is {protocol}, but {other} is {expected}")))
+                }
+            }
+            Ok(None) => Ok(()),
+            Err(error) => Err(error),
+        };
+        checked.push((node, result));
+    }
+    checked
 }
 
-/// Probes `node`, and checks that a cache server accepts writes in `role`, or can be made to. Returns its protocol.
+/// Probes `node`, and checks that a cache server accepts writes in `role`, or can be made to. Returns its protocol, if
+/// the probe shows one.
 async fn check_server(
     prober: &Prober,
     cluster: &Cluster,
@@ -67,6 +84,7 @@ async fn check_server(
     }
     let Some(server) = prober.probe_cache(policy, node).await? else { return Ok(None) };
     match (role, server.access) {
+        // Redis copies the values to a replica itself, so a new one must already replicate from its primary.
         (Role::NewReplicaOf(primary), _) if cluster.manages_replication() => {
             prober.check_replication(policy, node, primary).await?;
         }
@@ -75,6 +93,8 @@ async fn check_server(
             let message = "the server is a read-only replica; if it should be a primary, run `REPLICAOF NO ONE` on it";
             return Err(ProbeError::Inconclusive(message.to_owned()));
         }
+        // From here on, the server is a replica that is not known to accept writes. That is normal for Redis, as long
+        // as it stays a replica or the controller may promote it.
         (Role::Replica | Role::NewReplicaOf(_), _) if policy.probe == ProbeKind::Redis => {}
         (Role::SuccessorOf(primary), _) if cluster.manages_replication() => {
             prober.check_promotion(policy, node, primary).await?;

@@ -1,6 +1,14 @@
-//! Holds a cluster while this group changes it, so that no other slotkeeper does.
+//! Holds a Redis cluster while this group changes it, so that no other slotkeeper does.
 //!
-//! Every member holds it, so a leader change leaves no gap.
+//! The *hold* is a lock that consists of named connections to the cluster's servers. Another controller group, or an
+//! `apply` command, sees those names and refuses to start. The driver implements it, and this module decides when to
+//! have it:
+//!
+//! - A request that starts a plan or a maintenance calls [`take_hold`] before it checks the nodes.
+//! - [`keep_holds`] runs on every member, and holds each cluster that is *busy*, which means that it has a rollout or a
+//!   maintenance. A leader change therefore leaves no gap.
+//!
+//! See `docs/decisions/0012-hold.md`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +24,8 @@ const UPDATE_INTERVAL: Duration = Duration::from_millis(50);
 /// A member that has had no leader for this long lets go. The rollout may have ended without its knowledge.
 const LEADERLESS_MAX: Duration = Duration::from_secs(10);
 
-/// Keeps a hold for [`LINGER`] after it is dropped, until the next request or the replicated state takes over.
+/// Keeps a hold for [`LINGER`] after it is dropped. That bridges the time until the next request takes the hold, or
+/// until [`keep_holds`] sees the new rollout.
 pub(in crate::controller) struct Lingering(Option<Hold>);
 
 impl Drop for Lingering {
@@ -34,23 +43,41 @@ impl Drop for Lingering {
 #[must_use]
 pub fn hold_if_busy(controller: &Controller, cluster: &Cluster) -> Option<Hold> {
     let rollout = cluster.first_rollout().and_then(|record| record.rollout.as_ref());
+    // A rollout that was restored from a backup has no hold until an operator resumes it.
     let plan = rollout.filter(|rollout| !rollout.restored).map(|rollout| &rollout.plan);
-    (plan.is_some() || !cluster.maintenance.is_empty()).then(|| request_hold(controller, cluster, plan))?
+    if plan.is_none() && cluster.maintenance.is_empty() {
+        return None;
+    }
+    request_hold(controller, cluster, plan)
 }
 
 /// Holds all busy clusters until the future is dropped or the Raft group shuts down.
 pub async fn keep_holds(controller: &Controller) {
     let mut applied = controller.applied();
     let mut holds: BTreeMap<ClusterName, Hold> = BTreeMap::new();
-    let mut leaderless_since = None;
+    let mut leaderless_since: Option<Instant> = None;
     loop {
         applied.borrow_and_update();
         let standing = controller.standing();
-        leaderless_since = standing.leader.is_none().then(|| leaderless_since.unwrap_or_else(Instant::now));
-        let is_current = standing.recovered && leaderless_since.is_none_or(|at| at.elapsed() < LEADERLESS_MAX);
-        let clusters = controller.clusters().into_iter().filter(|_| is_current);
-        let next = clusters.filter_map(|cluster| Some((cluster.name.clone(), hold_if_busy(controller, &cluster)?)));
-        drop(std::mem::replace(&mut holds, next.collect()));
+        if standing.leader.is_some() {
+            leaderless_since = None;
+        } else if leaderless_since.is_none() {
+            leaderless_since = Some(Instant::now());
+        }
+        let is_state_current = standing.recovered && leaderless_since.is_none_or(|at| at.elapsed() < LEADERLESS_MAX);
+
+        // Request the new holds before the old ones are dropped, so that a cluster that stays busy is never released.
+        let mut next = BTreeMap::new();
+        if is_state_current {
+            for cluster in controller.clusters() {
+                if let Some(hold) = hold_if_busy(controller, &cluster) {
+                    next.insert(cluster.name.clone(), hold);
+                }
+            }
+        }
+        drop(std::mem::replace(&mut holds, next));
+
+        // The timeout lets this loop notice a lost leader. The channel fails once the Raft group has shut down.
         if let Ok(Err(_)) = timeout(LINGER, applied.changed()).await {
             return;
         }
@@ -85,6 +112,7 @@ fn request_hold(controller: &Controller, cluster: &Cluster, plan: Option<&PlanId
     let inspector = controller.nodes().inspector(cluster.driver)?;
     let nodes = cluster.nodes.values().map(|node| node.value.clone()).filter(|node| node.state != NodeState::Lost);
     let (joined, unjoined): (Vec<Node>, Vec<Node>) = nodes.partition(|node| cluster.has_joined(&node.id));
+    // A cluster that is being created has only servers that have yet to join.
     let nodes = if joined.is_empty() { unjoined } else { joined };
     inspector.driver().hold(&cluster.name, HoldRequest { cluster: cluster.id.clone(), nodes, plan: plan.cloned() })
 }

@@ -1,4 +1,17 @@
-//! Finds out which servers the addresses of a request name.
+//! Finds out which servers the addresses in a request refer to.
+//!
+//! Users name servers by address, but the topology knows them by node ID. One server can have several addresses: a host
+//! name, an IP address, or a port that a container publishes. An address is therefore looked up in this order:
+//!
+//! 1. among the recorded addresses of the cluster's nodes,
+//! 2. by its IP addresses from DNS, among the same recorded addresses,
+//! 3. by asking the server for its node ID.
+//!
+//! Only Redis Cluster nodes can be asked. With other drivers only the first step applies, and new nodes get generated
+//! IDs.
+//!
+//! A *departed* node is one that a plan has removed. It is still recognized, so that a repeated request to *drain*
+//! (empty and remove) it succeeds.
 
 use std::collections::BTreeMap;
 
@@ -15,11 +28,12 @@ use crate::controller::{Caller, Cluster, ControlError, Controller, Nodes, Patch,
 const CONCURRENT_QUERIES: usize = 32;
 /// The number of recently removed servers that are asked for their ID.
 const FORMER_ADDRESSES_MAX: usize = 8;
-/// A removal pauses its server for 6 s, and an attempt to connect times out after 2 s.
+/// Enough attempts to outlast a removal, which pauses its server for 6 s. An attempt to connect times out after 2 s.
 const PAUSED_SERVER_RETRIES: usize = 3;
 
 impl Nodes<'_> {
-    /// Identifies the servers that `patch` lists, and returns how `cluster` differs from it. Changes nothing.
+    /// Identifies the servers that `patch` lists, and returns how `cluster` differs from what the patch asks for. This
+    /// is the first step from a request to its plan, and changes nothing.
     ///
     /// # Errors
     /// Fails if a name does not resolve, an address that no node has is unreachable, a new server cannot join, or no
@@ -38,22 +52,17 @@ impl Nodes<'_> {
         let queries: Vec<_> = listed.iter().map(|address| identifier.identify(address)).collect();
         let found: Vec<NodeId> = stream::iter(queries).buffered(CONCURRENT_QUERIES).try_collect().await?;
         let ids: BTreeMap<Address, NodeId> = listed.iter().cloned().zip(found).collect();
+        // The lookup above takes a recorded address for its node without asking the server. If that node is in
+        // maintenance or is to be drained, make sure that the address does not lead to another server by now.
         for (address, id) in &ids {
             if cluster.is_reserved(id) || patch.drain.contains(id) {
                 Box::pin(identifier.check_announced(address, id)).await?;
             }
         }
-        for (index, addition) in patch.add.iter().enumerate() {
-            let id = &ids[&addition.address];
-            if let Some(name) = &addition.name
-                && name != id
-            {
-                let reason = format!("the server reports ID {id}, not {name}; omit the name");
-                return Err(Rejection::invalid(&format!("add[{index}].name"), &reason).into());
-            }
-        }
+        check_requested_names(patch, &ids)?;
         let mut difference = desired::compare(cluster, patch, &ids)?;
 
+        // Check that the new servers can join, and collect the warnings about them.
         let new: Vec<Address> = listed.into_iter().filter(|at| !cluster.nodes.contains_key(&ids[at])).collect();
         let topology = cluster.planned_topology();
         let inspections: Vec<_> = new.iter().map(|at| inspector.nodes().inspect(&topology, at, &new)).collect();
@@ -62,8 +71,12 @@ impl Nodes<'_> {
         if !self.is_local() {
             return Ok(difference);
         }
+
+        // A controller inside `apply` may have no record of an interrupted run of the same request. Such a run leaves
+        // marks on the servers, which say what shards it was resizing.
         match inspector.nodes().read_resizes(&cluster.topology(), &difference.resumable).await {
             Ok(resumed) => difference.resumed = resumed,
+            // If the shards are even, there is no resize left to finish.
             Err(_) if has_equal_shards(cluster) => {}
             Err(error) => difference.notes.push(format!(
                 "cannot tell whether an interrupted run has left the shards uneven, which a rebalance would correct: \
@@ -108,7 +121,9 @@ impl Nodes<'_> {
         address: &Address,
     ) -> Option<(ShardId, NodeId)> {
         let mut found = cluster.list_departed().find(|(_, node)| node.address == *address);
-        if let Some(inspector) = self.inspector(cluster.driver).filter(|_| found.is_none()) {
+        if found.is_none()
+            && let Some(inspector) = self.inspector(cluster.driver)
+        {
             let identifier = Identifier { controller: self.controller, caller, cluster, nodes: inspector.nodes() };
             let former = identifier.find_former_address(address).await?;
             found = cluster.list_departed().find(|(_, node)| node.address == former);
@@ -132,9 +147,24 @@ impl Nodes<'_> {
     }
 }
 
+/// Fails if `patch` gives a new server a name other than the node ID that the server reports.
+fn check_requested_names(patch: &Patch, ids: &BTreeMap<Address, NodeId>) -> Result<(), ControlError> {
+    for (index, addition) in patch.add.iter().enumerate() {
+        let id = &ids[&addition.address];
+        if let Some(name) = &addition.name
+            && name != id
+        {
+            let reason = format!("the server reports ID {id}, not {name}; omit the name");
+            return Err(Rejection::invalid(&format!("add[{index}].name"), &reason).into());
+        }
+    }
+    Ok(())
+}
+
 /// Identifies the listed servers if they cannot be asked, and generates IDs for the new ones that have no name.
 fn identify_by_address(cluster: &Cluster, patch: &Patch) -> Result<BTreeMap<Address, NodeId>, Rejection> {
     let mut ids = BTreeMap::new();
+    // The names that the request uses, and that a generated ID must therefore avoid.
     let mut taken = Vec::new();
     for addition in &patch.add {
         taken.extend(addition.shard.as_ref().map(ShardId::as_str));
@@ -164,6 +194,7 @@ fn identify_by_address(cluster: &Cluster, patch: &Patch) -> Result<BTreeMap<Addr
     Ok(ids)
 }
 
+/// Identifies Redis servers on behalf of one caller, who must be allowed to connect to each server that is asked.
 struct Identifier<'a> {
     controller: &'a Controller,
     caller: &'a Caller,
@@ -172,7 +203,7 @@ struct Identifier<'a> {
 }
 
 impl Identifier<'_> {
-    /// Fails if node `id` has announced `address`, and that address now leads to another server.
+    /// Fails if node `id` announces `address` to clients, and that address now leads to another server.
     async fn check_announced(&self, address: &Address, id: &NodeId) -> Result<(), ControlError> {
         let node = self.cluster.nodes.get(id).map(|node| &node.value);
         let Some(node) = node.filter(|node| node.announced.as_ref() == Some(address)) else { return Ok(()) };
@@ -200,8 +231,10 @@ impl Identifier<'_> {
         Ok(self.nodes.identify(&self.cluster.planned_topology(), address).await?)
     }
 
-    /// Returns the address that the server at `address` had as a node. A removal resets its ID, so behind a published
-    /// port only the same new ID at both addresses can tell.
+    /// Returns the address under which the server at `address` was a node before its removal.
+    ///
+    /// The recorded node ID does not help, because a removal resets it. If DNS does not link the two addresses, they
+    /// are the same server only if both report the same new ID.
     async fn find_former_address(&self, address: &Address) -> Option<Address> {
         let departed = self.cluster.list_departed().map(|(_, node)| node.address.clone());
         let mut candidates: Vec<Address> = departed.filter(|former| former.port == address.port).collect();
@@ -225,11 +258,9 @@ impl Identifier<'_> {
         if let Some(id) = self.cluster.find_at(address).cloned() {
             return Ok(id);
         }
-        let find_departed = || {
-            Box::pin(async { Some(self.controller.nodes().find_departed(self.caller, self.cluster, address).await?.1) })
-        };
         let id = match self.identify(address).await {
-            Err(ControlError::NodeUnreachable(_)) => match find_departed().await {
+            // A server that was removed earlier may have been stopped since.
+            Err(ControlError::NodeUnreachable(_)) => match Box::pin(self.find_departed_id(address)).await {
                 Some(id) => return Ok(id),
                 None => Box::pin(self.identify_after_pause(address)).await?,
             },
@@ -238,9 +269,15 @@ impl Identifier<'_> {
         if self.cluster.nodes.contains_key(&id) {
             return Ok(id);
         }
-        // A script that sees success stops the server.
+        // The server is no node, so its drain succeeds at once. A script would then stop the server, which is safe only
+        // if nothing else uses it.
         self.nodes.check_unused(address).await?;
-        Ok(find_departed().await.unwrap_or(id))
+        Ok(Box::pin(self.find_departed_id(address)).await.unwrap_or(id))
+    }
+
+    async fn find_departed_id(&self, address: &Address) -> Option<NodeId> {
+        let (_, id) = self.controller.nodes().find_departed(self.caller, self.cluster, address).await?;
+        Some(id)
     }
 
     /// Asks a silent server again, because a run that was killed may have just removed and paused it. A closed port
@@ -258,11 +295,16 @@ impl Identifier<'_> {
 
 /// Returns the node that has this address, or that had it when a plan removed it.
 fn find_recorded(cluster: &Cluster, address: &Address) -> Result<NodeId, ControlError> {
-    let departed = || cluster.list_departed().map(|(_, node)| node).find(|node| node.address == *address);
-    let id = cluster.find_at(address).cloned().or_else(|| Some(departed()?.id.clone()));
-    Ok(id.ok_or_else(|| Rejection::not_found("node", address))?)
+    if let Some(id) = cluster.find_at(address) {
+        return Ok(id.clone());
+    }
+    match cluster.list_departed().find(|(_, node)| node.address == *address) {
+        Some((_, node)) => Ok(node.id.clone()),
+        None => Err(Rejection::not_found("node", address).into()),
+    }
 }
 
+/// Returns whether the slot counts of all shards with slots differ by at most one.
 fn has_equal_shards(cluster: &Cluster) -> bool {
     let counts = cluster.table.counts();
     let largest = counts.iter().copied().max().unwrap_or_default();

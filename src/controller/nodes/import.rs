@@ -1,4 +1,14 @@
-//! Imports a running cluster from `CLUSTER NODES` output or from a seed node.
+//! Imports ("adopts") a running Redis cluster: records its nodes, shards and slots as the topology of a cluster.
+//!
+//! The API calls this when a user adopts a cluster, and `apply --seed` calls it to learn the cluster that it is to
+//! change. The input is either the text of `CLUSTER NODES`, or the address of a *seed*, which is any node from which
+//! the others are found. An import changes nothing on the servers.
+//!
+//! Both kinds of input end in [`adopt`], which takes these steps:
+//!
+//! 1. If the import replaces a topology, check that it describes the same Redis cluster.
+//! 2. Add what the servers do not know: zones, weights, drains, and replicas that are stopped for maintenance.
+//! 3. Commit the result as one change, unless this is a dry run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -97,6 +107,38 @@ pub async fn import_seed(
         return Err(Rejection::Forbidden { role: caller.actor.role.to_string(), action }.into());
     }
     let before = controller.cluster(cluster)?;
+    check_destination(&before, options)?;
+    let Some(inspector) = controller.nodes().inspector(DriverKind::Redis) else {
+        return Err(Rejection::conflict("cannot adopt from a seed: the redis driver is not available").into());
+    };
+    for address in options.other_seeds.iter().filter(|other| *other != seed).chain([seed]) {
+        super::address::authorize_connection(controller, caller, inspector.nodes(), cluster, address).await?;
+    }
+
+    let mut discovery = inspector.nodes().discover(seed, &options.other_seeds).await?;
+    attach_empty_primaries(&mut discovery, &before, options);
+    let Discovery { mut imported, keys, .. } = discovery;
+    if imported.table.range_count() == 0 && before.table.range_count() > 0 {
+        let reason = format!("{seed} knows no slot owner, so it may have been reset: use another node as the seed");
+        return Err(Rejection::conflict(reason).into());
+    }
+    keep_failed(inspector.nodes(), &mut imported, &options.keep_failed).await;
+    imported.notes.push(format!("the primaries hold {}", plural(keys, "key")));
+
+    let mut caller = caller.clone();
+    if before.driver != DriverKind::Redis && !options.dry_run {
+        imported.notes.push(format!("changed the driver from {} to redis", before.driver.as_str()));
+        // Switching the driver changes the cluster's revision, so check `If-Match` on this commit and not on the
+        // import that follows.
+        let caller = Caller { idempotency: None, precondition: caller.precondition.take(), ..caller.clone() };
+        controller.submit(&caller, switch_to_redis(&before)).await?;
+    }
+    let replaced = options.replace.then_some(before);
+    adopt(controller, &caller, cluster, imported, options, replaced).await
+}
+
+/// Refuses an import from a seed into a cluster that has shards, unless it is a Redis cluster and is to be replaced.
+fn check_destination(before: &Cluster, options: &ImportOptions) -> Result<(), ControlError> {
     let name = &before.name;
     let shards = before.shards.len();
     let driver = before.driver;
@@ -111,56 +153,62 @@ pub async fn import_seed(
         let reason = format!("cluster {name} uses driver {}: set its driver to redis first", driver.as_str());
         return Err(Rejection::conflict(reason).into());
     }
-    let Some(inspector) = controller.nodes().inspector(DriverKind::Redis) else {
-        return Err(Rejection::conflict("cannot adopt from a seed: the redis driver is not available").into());
-    };
-    for address in options.other_seeds.iter().filter(|other| *other != seed).chain([seed]) {
-        super::address::authorize_connection(controller, caller, inspector.nodes(), cluster, address).await?;
-    }
-    let mut discovery = inspector.nodes().discover(seed, &options.other_seeds).await?;
-    attach_empty_primaries(&mut discovery, &before, options);
-    let Discovery { mut imported, keys, .. } = discovery;
-    if imported.table.range_count() == 0 && before.table.range_count() > 0 {
-        let reason = format!("{seed} knows no slot owner, so it may have been reset: use another node as the seed");
-        return Err(Rejection::conflict(reason).into());
-    }
-    keep_failed(inspector.nodes(), &mut imported, &options.keep_failed).await;
-    imported.notes.push(format!("the primaries hold {}", plural(keys, "key")));
-    let mut caller = caller.clone();
-    if before.driver != DriverKind::Redis && !options.dry_run {
-        imported.notes.push(format!("changed the driver from {} to redis", before.driver.as_str()));
-        // Switching the driver changes the cluster's revision, so check `If-Match` on this commit and not on the
-        // import that follows.
-        let caller = Caller { idempotency: None, precondition: caller.precondition.take(), ..caller.clone() };
-        controller.submit(&caller, switch_to_redis(&before)).await?;
-    }
-    let replaced = options.replace.then_some(before);
-    adopt(controller, &caller, cluster, imported, options, replaced).await
+    Ok(())
 }
 
-/// Records running primaries without slots as replicas, where the earlier topology or the other shards suggest that.
+/// Records running primaries without slots as replicas, where the earlier topology or the other shards suggest that
+/// they should be. A replica that has been reset looks like such a primary.
 fn attach_empty_primaries(discovery: &mut Discovery, before: &Cluster, options: &ImportOptions) {
     let ImportedCluster { shards, table, .. } = &mut discovery.imported;
     for id in &discovery.running {
-        let is_empty = |shard: &Shard| shard.replicas.is_empty() && table.count_of(&shard.id) == 0;
-        let Some(index) = shards.iter().position(|shard| shard.primary == *id && is_empty(shard)) else { continue };
-        let old = before.shard_of(id).map(|old| &old.value).filter(|old| options.has_history && old.primary != *id);
-        let recorded =
-            old.and_then(|old| shards.iter().position(|shard| shard.nodes().any(|node| *node == old.primary)));
-        let owners = shards.iter().enumerate().filter(|(_, shard)| table.count_of(&shard.id) > 0);
-        let most = owners.clone().map(|(_, shard)| shard.replicas.len()).max();
-        let neediest = owners.min_by_key(|(_, shard)| shard.replicas.len()).filter(|_| options.infer_replicas);
-        // Beside shards with equal numbers of replicas, an unused server is a spare.
-        let inferred =
-            neediest.filter(|(_, shard)| Some(shard.replicas.len()) < most || discovery.displaced.contains(id));
-        if let Some(home) = recorded.or_else(|| Some(inferred?.0)) {
+        let Some(index) = shards.iter().position(|shard| shard.primary == *id && is_lone_node(shard, table)) else {
+            continue;
+        };
+        let mut home = None;
+        if options.has_history {
+            home = find_former_shard(before, shards, id);
+        }
+        if home.is_none() && options.infer_replicas {
+            home = find_shard_in_need(shards, table, discovery.displaced.contains(id));
+        }
+        if let Some(home) = home {
             shards[home].replicas.push(id.clone());
             table.remove_shard(&shards.remove(index).id).expect("the shard has no slots");
         }
     }
 }
 
-/// Records each skipped primary at one of `addresses` as a shard that can get no slots.
+/// Returns whether `shard` is only a primary, without slots or replicas.
+fn is_lone_node(shard: &Shard, table: &SlotTable) -> bool {
+    shard.replicas.is_empty() && table.count_of(&shard.id) == 0
+}
+
+/// Returns the index of the shard that has `node` as its primary or as a replica.
+fn find_shard_of(shards: &[Shard], node: &NodeId) -> Option<usize> {
+    shards.iter().position(|shard| shard.nodes().any(|id| id == node))
+}
+
+/// If `node` was a replica in `before`, returns the index of the imported shard that has its former primary.
+fn find_former_shard(before: &Cluster, shards: &[Shard], node: &NodeId) -> Option<usize> {
+    let former_primary = &before.shard_of(node)?.value.primary;
+    if former_primary == node {
+        return None;
+    }
+    find_shard_of(shards, former_primary)
+}
+
+/// Returns the index of the slot owner with the fewest replicas, if an unused server should become its replica.
+/// `had_role` says that the server shows signs of an earlier role in the cluster.
+fn find_shard_in_need(shards: &[Shard], table: &SlotTable, had_role: bool) -> Option<usize> {
+    let owners = shards.iter().enumerate().filter(|(_, shard)| table.count_of(&shard.id) > 0);
+    let most_replicas = owners.clone().map(|(_, shard)| shard.replicas.len()).max()?;
+    let (index, neediest) = owners.min_by_key(|(_, shard)| shard.replicas.len())?;
+    // If all shards have equally many replicas, none is missing, and a server without an earlier role is a spare.
+    if neediest.replicas.len() < most_replicas || had_role { Some(index) } else { None }
+}
+
+/// Discovery leaves out failed primaries without slots. This records those at `addresses` anyway, each as a shard that
+/// can get no slots, so that a plan can remove them.
 async fn keep_failed(servers: &dyn NodeAdmin, imported: &mut ImportedCluster, addresses: &[Address]) {
     let mut wanted = addresses.to_vec();
     for address in addresses {
@@ -187,6 +235,7 @@ async fn previous_import(
     Ok(Some(ImportResult { receipt: Some(receipt), cluster: controller.cluster(cluster)?, notes: Vec::new() }))
 }
 
+/// Completes the `imported` topology and commits it. `before` is the cluster whose topology it replaces, if any.
 async fn adopt(
     controller: &Controller,
     caller: &Caller,
@@ -227,14 +276,16 @@ pub(super) fn assign_weights(
     let mut unknown = Vec::new();
     for (name, &weight) in weights {
         let address = normalize_address(name).parse::<Address>().ok();
-        let is_named =
-            |node: &&Node| node.id.as_str() == name || address.as_ref().is_some_and(|at| *at == (*node).into());
-        let Some(node) = nodes.iter().find(is_named) else {
+        let found = nodes.iter().find(|node| node.id.as_str() == name || address == Some(Address::from(*node)));
+        let Some(node) = found else {
             unknown.push(name.as_str());
             continue;
         };
         for shard in shards.iter_mut().filter(|shard| shard.nodes().any(|id| *id == node.id)) {
-            if let Some((other, _)) = assigned.insert(shard.id.clone(), (node, weight)).filter(|old| old.1 != weight) {
+            let earlier = assigned.insert(shard.id.clone(), (node, weight));
+            if let Some((other, other_weight)) = earlier
+                && other_weight != weight
+            {
                 let reason = format!("{other} and {node} are in one shard, but have different weights");
                 return Err(Rejection::invalid("weights", &reason));
             }
@@ -252,8 +303,10 @@ fn check_same_cluster(
     shards: &[Shard],
     table: &SlotTable,
 ) -> Result<(), Rejection> {
-    let known = |to: &Cluster| shards.iter().filter(|shard| to.nodes.contains_key(&shard.primary)).count();
-    let other = others.iter().find(|other| other.name != before.name && known(other) > known(before));
+    // The import belongs to another cluster of this group if that one knows more of its primaries.
+    let count_known =
+        |cluster: &Cluster| shards.iter().filter(|shard| cluster.nodes.contains_key(&shard.primary)).count();
+    let other = others.iter().find(|other| other.name != before.name && count_known(other) > count_known(before));
     if other.is_none() && is_same_cluster(before, nodes, shards, table) {
         return Ok(());
     }
@@ -274,15 +327,12 @@ fn check_same_cluster(
 /// A former primary that stops directly after a switchover has not announced its new role to every peer.
 fn keep_reserved_replicas(before: &Cluster, nodes: &mut Vec<Node>, shards: &mut Vec<Shard>, table: &mut SlotTable) {
     for id in before.reserved_nodes() {
-        let Some(old) = before.shard_of(&id).filter(|old| old.value.primary != id) else { continue };
+        let Some(home) = find_former_shard(before, shards, &id) else { continue };
         let node = &before.nodes[&id].value;
         let is_replaced = nodes.iter().any(|other| other.id != id && Address::from(other) == Address::from(node));
-        let Some(home) = shards.iter().position(|shard| shard.nodes().any(|other| *other == old.value.primary)) else {
-            continue;
-        };
-        let current = shards.iter().position(|shard| shard.nodes().any(|other| *other == id));
-        let is_empty = |shard: &Shard| shard.replicas.is_empty() && table.count_of(&shard.id) == 0;
-        if is_replaced || current.is_some_and(|current| !is_empty(&shards[current])) {
+        let current = find_shard_of(shards, &id);
+        let is_in_use = current.is_some_and(|current| !is_lone_node(&shards[current], table));
+        if is_replaced || is_in_use {
             continue;
         }
         shards[home].replicas.push(id);
@@ -295,16 +345,16 @@ fn keep_reserved_replicas(before: &Cluster, nodes: &mut Vec<Node>, shards: &mut 
 
 /// Warns about other clusters that manage any of these nodes.
 fn overlap_warnings(others: &[Arc<Cluster>], cluster: &ClusterName, nodes: &[Node]) -> Vec<String> {
-    let overlaps = |other: &Cluster| nodes.iter().any(|node| other.nodes.contains_key(&node.id));
-    let others = others.iter().filter(|other| other.name != *cluster && overlaps(other));
-    others
-        .map(|other| {
-            format!(
+    let mut warnings = Vec::new();
+    for other in others.iter().filter(|other| other.name != *cluster) {
+        if nodes.iter().any(|node| other.nodes.contains_key(&node.id)) {
+            warnings.push(format!(
                 "cluster {} has the same nodes: delete one of the two clusters, or their rollouts will conflict",
                 other.name
-            )
-        })
-        .collect()
+            ));
+        }
+    }
+    warnings
 }
 
 /// Returns whether at least half of the old slot owners are among the new nodes, or at least half of the new slot
@@ -312,9 +362,10 @@ fn overlap_warnings(others: &[Arc<Cluster>], cluster: &ClusterName, nodes: &[Nod
 ///
 /// A smaller overlap proves nothing, because a server keeps its id when it moves to another cluster.
 fn is_same_cluster(before: &Cluster, nodes: &[Node], shards: &[Shard], table: &SlotTable) -> bool {
+    // If no slot was assigned, all old shards count as owners.
     let owned_nothing = before.table.range_count() == 0;
-    let owned = |shard: &ShardId| owned_nothing || before.table.count_of(shard) > 0;
-    let old = before.shards.values().map(|shard| &shard.value).filter(|shard| owned(&shard.id));
+    let old_shards = before.shards.values().map(|shard| &shard.value);
+    let old = old_shards.filter(|shard| owned_nothing || before.table.count_of(&shard.id) > 0);
     let new = shards.iter().filter(|shard| table.count_of(&shard.id) > 0);
     let imported: BTreeSet<&NodeId> = nodes.iter().map(|node| &node.id).collect();
     at_least_half(old.map(|shard| &shard.primary), |id| imported.contains(id))

@@ -1,4 +1,14 @@
-//! Answers the queries of other members about what the leader has observed.
+//! Answers the queries of other members about what the Raft leader has observed.
+//!
+//! Only the leader polls the Redis nodes, and it keeps the results in memory instead of replicating them. A member that
+//! needs them sends a *leader call*: a string that goes to the leader without entering the Raft log. [`respond`] tells
+//! three kinds of query apart by their form:
+//!
+//! | Query | Response |
+//! |---|---|
+//! | The word [`DRIFT_CALL`] | For each cluster, the number of differences between its nodes and its topology |
+//! | A `readings::Subject` as JSON | A fresh report of those differences, or the statistics of the slots |
+//! | A `status::StatusQuery` as JSON | The statuses of nodes, or the history of their load |
 
 use std::sync::Arc;
 
@@ -31,14 +41,18 @@ pub(super) fn register_leader_handler(controller: &Controller) {
 
 /// Returns the JSON response to a query, or `None` if this member is not the leader or does not know the query.
 async fn respond(controller: &Controller, text: &str) -> Option<String> {
-    (*controller.leading().borrow())?;
+    let is_leader = controller.leading().borrow().is_some();
+    if !is_leader {
+        return None;
+    }
     if text == DRIFT_CALL {
         return serde_json::to_string(&monitor::drift_counts(controller)).ok();
     }
     if let Ok(subject) = serde_json::from_str(text) {
         return Some(controller.observer().take_reading(&subject).await);
     }
-    status::respond(controller, &serde_json::from_str(text).ok()?)
+    let query = serde_json::from_str(text).ok()?;
+    status::respond(controller, &query)
 }
 
 #[cfg(test)]

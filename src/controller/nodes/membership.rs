@@ -1,4 +1,7 @@
-//! Checks that servers can join a cluster. Nothing here changes a server: only the actions of a plan do.
+//! Checks that the Redis servers that a request adds can join the cluster, before a plan is proposed for it.
+//!
+//! The driver makes the actual checks. Nothing here changes a server: only the actions of an approved plan do. This
+//! file also converts the driver's errors to those of the controller.
 
 use slotkeeper_core::domain::{ActionKind, Rejection};
 use slotkeeper_driver::nodes::{Depth, NodesError};
@@ -25,19 +28,27 @@ pub(in crate::controller) async fn check_request(
     difference: &Difference,
 ) -> Result<(), ControlError> {
     let changes = &difference.changes;
-    let joins = changes.iter().filter_map(|change| {
-        let Change::AddNode { node, place } = change else { return None };
+    let mut actions = Vec::new();
+    for change in changes {
+        let Change::AddNode { node, place } = change else { continue };
+        // A server that a repair takes back joins with its keys, which the check for a new server would refuse.
+        if difference.node_actions.returning.contains(&node.id) {
+            continue;
+        }
         let replica_of = if let Place::ReplicaOf { shard } = place { Some(shard.clone()) } else { None };
-        let returns = difference.node_actions.returning.contains(&node.id);
-        (!returns).then(|| ActionKind::Join { node: node.id.clone(), replica_of })
-    });
-    let actions: Vec<ActionKind> = joins.collect();
-    let Some(inspector) = controller.nodes().inspector(before.driver).filter(|_| !actions.is_empty()) else {
+        actions.push(ActionKind::Join { node: node.id.clone(), replica_of });
+    }
+    if actions.is_empty() {
         return Ok(());
-    };
+    }
+    // Only a driver that queries its nodes has this check.
+    let Some(inspector) = controller.nodes().inspector(before.driver) else { return Ok(()) };
     let after = before.with_changes(changes)?;
     let topology = after.topology();
     let survey = inspector.nodes().survey(&topology, Depth::Full).await;
     let errors = inspector.nodes().check_membership(&topology, &after.planned_topology(), &survey, &actions).await;
-    errors.into_iter().next().map_or(Ok(()), |error| Err(error.into()))
+    match errors.into_iter().next() {
+        Some(error) => Err(error.into()),
+        None => Ok(()),
+    }
 }

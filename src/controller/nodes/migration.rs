@@ -1,11 +1,23 @@
-//! Checks with the data nodes that the migrations of a plan, or of its rollback, can run.
+//! Asks the Redis servers whether the actions of a plan, or of its rollback, can run.
+//!
+//! `survey` calls most of these functions before a plan is proposed, and some again before it starts. They store the
+//! answers in the [`Facts`] from which the planner's checks decide whether to warn or to refuse. They find out:
+//!
+//! - whether the servers can join and leave, and which migration method each pair of shards supports ([`probe_plan`]),
+//! - how long a round trip to each server takes ([`measure_timing`]),
+//! - whether clients read from replicas, which can answer nil for keys that have moved ([`find_replica_reads`]),
+//! - whether each source can really send a key to its targets ([`rehearse`]).
+//!
+//! A *route* is a pair of a source shard, which gives up slots, and a target shard, which receives them. A *classic*
+//! migration moves key by key with `MIGRATE`, while the slot is *open* (`MIGRATING` or `IMPORTING`). In an *atomic*
+//! migration, the servers move whole slots themselves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use slotkeeper_core::domain::{
-    ActionKind, ActionState, Address, Condition, FindingCode, NodeFacts, NodeId, NodeRepair, PlanBody, PlanId,
+    ActionKind, ActionState, Address, Condition, Drift, FindingCode, NodeFacts, NodeId, NodeRepair, PlanBody, PlanId,
     Rollback, RolloutState, Route, RouteError, ShardId, Slot, SlotSet, Timing,
 };
 use slotkeeper_driver::NodeAdmin;
@@ -21,25 +33,23 @@ const ROLLBACK_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const CLIENT_LISTS_MAX: usize = 16;
 
 impl Nodes<'_> {
-    /// Returns a replica of one of the first sources of `body` from which a client reads keys.
+    /// Returns a replica from which a client reads keys, among the first few replicas of the sources of `body`. The
+    /// executor calls this during a rollout.
     pub async fn find_read_replica(self, cluster: &Cluster, body: &PlanBody) -> Option<Address> {
         let inspector = &self.inspector(cluster.driver)?;
         let sources: BTreeSet<ShardId> = body.routes().into_iter().map(|(from, _)| from).collect();
         let mut queries = stream::FuturesUnordered::new();
-        for id in sources
-            .iter()
-            .filter_map(|id| cluster.shards.get(id))
-            .flat_map(|shard| &shard.value.replicas)
-            .take(CLIENT_LISTS_MAX)
-        {
+        let source_shards = sources.iter().filter_map(|id| cluster.shards.get(id));
+        for id in source_shards.flat_map(|shard| &shard.value.replicas).take(CLIENT_LISTS_MAX) {
             let address = Address::from(&cluster.nodes[id].value);
             queries.push(async move { inspector.nodes().has_readers(&address).await?.then_some(address) });
         }
-        loop {
-            if let Some(address) = queries.next().await? {
-                return Some(address);
+        while let Some(found) = queries.next().await {
+            if found.is_some() {
+                return found;
             }
         }
+        None
     }
 }
 
@@ -56,18 +66,20 @@ pub(in crate::controller) async fn rollback_error(
     let is_running = rollout.state == RolloutState::Running;
     let mut routes = BTreeSet::new();
     for action in &record.plan.body.actions {
-        let may_have_moved = rollout
-            .state_of(action.id)
-            .map_or(is_running, |state| state.is_in_flight() || rollout.is_revertible(action.id));
+        let may_have_moved = match rollout.state_of(action.id) {
+            Some(state) => state.is_in_flight() || rollout.is_revertible(action.id),
+            None => is_running,
+        };
         if may_have_moved && let ActionKind::MoveSlots { from, to, .. } = &action.kind {
             routes.insert((to.clone(), from.clone()));
         }
     }
     let methods =
         timeout(ROLLBACK_PROBE_TIMEOUT, inspector.nodes().select_methods(&cluster.planned_topology(), &routes)).await;
-    let timed_out = || RouteError::ProbeFailed(format!("a node did not reply within {ROLLBACK_PROBE_TIMEOUT:?}"));
-    let errors: Vec<RouteError> =
-        methods.map_or_else(|_| vec![timed_out()], |methods| methods.into_values().filter_map(Result::err).collect());
+    let errors: Vec<RouteError> = match methods {
+        Ok(methods) => methods.into_values().filter_map(Result::err).collect(),
+        Err(_) => vec![RouteError::ProbeFailed(format!("a node did not reply within {ROLLBACK_PROBE_TIMEOUT:?}"))],
+    };
     // A migration that is known to be unsupported always prevents the rollback. A failure to query the nodes
     // prevents it only if the plan already warned that it cannot be rolled back.
     let one_way = record.plan.rollback() == Rollback::Refused;
@@ -85,37 +97,58 @@ pub(super) async fn probe_plan(
 ) {
     if body.actions.iter().any(|action| action.kind.changes_membership()) {
         let mut kinds: Vec<ActionKind> = body.actions.iter().map(|action| action.kind.clone()).collect();
+        // A server that a repair takes back joins with its keys, which the check for a new server would refuse.
         kinds.retain(|kind| !matches!(kind, ActionKind::Join { node, .. } if facts.returning.contains(node)));
         let errors = nodes.check_membership(&cluster.topology(), &cluster.planned_topology(), survey, &kinds).await;
         facts.membership_errors = errors.iter().map(ToString::to_string).collect();
     }
+
     let reachable = reachable_shards(cluster, facts);
     let mut routes = BTreeSet::new();
     for (from, to) in body.routes() {
         if reachable.contains(&from) && reachable.contains(&to) {
+            // A rollback needs the opposite direction.
             routes.extend([(to.clone(), from.clone()), (from, to)]);
         }
     }
     facts.methods = nodes.select_methods(&cluster.planned_topology(), &routes).await;
     facts.aborted_slots = aborted_slots(cluster);
+
     let mut repairs = BTreeMap::new();
     for action in &body.actions {
         if let ActionKind::RepairSlot { slot, owner } = &action.kind {
             repairs.insert(*slot, owner.clone());
         }
     }
-    probe_repairs(nodes, cluster, body, &repairs, facts).await;
-    // A primary that lacks replicas refuses the probe.
-    let waiting = facts.nodes.iter().filter(|(_, node)| {
-        node.min_replicas > 0
-            && node.diagnosis.as_ref().is_some_and(|found| found.condition == Condition::RefusingWrites)
-    });
-    let waiting: Vec<_> = waiting.filter(|(id, _)| cluster.is_primary(id) && !facts.repair_errors.is_empty()).collect();
+    if !repairs.is_empty() {
+        let routes = find_repair_routes(cluster, body, &repairs, &facts.drift);
+        facts.repair_errors = nodes.check_repair(&cluster.topology(), &reachable, &routes).await;
+    }
+    if !facts.repair_errors.is_empty() {
+        account_for_missing_replicas(cluster, body, facts);
+    }
+}
+
+/// Corrects `facts.repair_errors` for the primaries that refuse writes because of `min-replicas-to-write`, and that
+/// therefore fail the check of a repair. If the plan reattaches a replica to each of them, the errors are dropped.
+/// Otherwise, one more message tells the user what to do.
+fn account_for_missing_replicas(cluster: &Cluster, body: &PlanBody, facts: &mut Facts) {
     let reattached = body.node_repairs().filter(|(repair, _)| *repair == NodeRepair::Reattach);
-    let restored: Vec<_> = reattached.map(|(_, node)| cluster.shards.containing(node)).collect();
-    if let Some((_, node)) = waiting.iter().find(|(id, _)| !restored.contains(&cluster.shards.containing(id))) {
-        facts.repair_errors.push(format!("give {} a replica, or lower its min-replicas-to-write", node.address));
-    } else if !waiting.is_empty() {
+    let restored_shards: Vec<_> = reattached.map(|(_, node)| cluster.shards.containing(node)).collect();
+    let mut has_refusing_primary = false;
+    for (id, node) in &facts.nodes {
+        let refuses_writes = node.diagnosis.as_ref().is_some_and(|found| found.condition == Condition::RefusingWrites);
+        let lacks_replicas = node.min_replicas > 0 && refuses_writes;
+        if !lacks_replicas || !cluster.is_primary(id) {
+            continue;
+        }
+        if !restored_shards.contains(&cluster.shards.containing(id)) {
+            facts.repair_errors.push(format!("give {} a replica, or lower its min-replicas-to-write", node.address));
+            return;
+        }
+        has_refusing_primary = true;
+    }
+    if has_refusing_primary {
         facts.repair_errors.clear();
     }
 }
@@ -123,7 +156,8 @@ pub(super) async fn probe_plan(
 /// Measures the round trips to the plan's sources and targets.
 pub(super) async fn measure_timing(nodes: &dyn NodeAdmin, cluster: &Cluster, body: &PlanBody, facts: &Facts) -> Timing {
     let shards: BTreeSet<ShardId> = body.routes().into_iter().flat_map(|(from, to)| [from, to]).collect();
-    nodes.measure_timing(&cluster.planned_topology(), &(&shards & &reachable_shards(cluster, facts))).await
+    let reachable = &shards & &reachable_shards(cluster, facts);
+    nodes.measure_timing(&cluster.planned_topology(), &reachable).await
 }
 
 /// Finds the servers that can answer nil for existing keys during a plan, and whether clients would read from them.
@@ -133,49 +167,87 @@ pub(super) async fn find_replica_reads(
     body: &PlanBody,
     facts: &Facts,
 ) -> ReplicaReads {
-    let available = |id: &NodeId| facts.nodes.get(id).filter(|node| node.outage().is_none());
-    let address = |id: &NodeId| Address::from(&cluster.nodes[id].value);
-    let replicates_open_slots = |id: &NodeId| {
-        let version = available(id).and_then(NodeFacts::release);
-        version.is_some_and(|version| version.is_valkey && version.number.0 >= 8)
-    };
-    let mut found = ReplicaReads::default();
-    // After an atomic migration, even a replica of Valkey can delete the keys before it hears of the new owner.
-    for route in &body.routes() {
-        let shard = &cluster.shards[&route.0].value;
-        let redirects =
-            |id: &NodeId| facts.is_classic(route) && replicates_open_slots(&shard.primary) && replicates_open_slots(id);
-        found.sources.extend(shard.replicas.iter().filter(|id| available(id).is_some() && !redirects(id)).cloned());
-    }
-    let emptied = body.shards.iter().filter(|change| change.before > 0 && change.after == 0);
-    let emptied = emptied.filter_map(|change| cluster.shards.get(&change.id)).flat_map(|shard| shard.value.nodes());
+    let mut found = ReplicaReads { sources: find_source_replicas(cluster, body, facts), ..ReplicaReads::default() };
+
+    // Redis makes the servers of a shard that has lost its last slot replicas of another shard, unless that is turned
+    // off. The driver turns it off during the rollout, if it has the permission.
     let mut is_denied = false;
-    for id in emptied.collect::<Vec<_>>() {
-        if available(id).is_some_and(|node| node.replica_migration != Some(false)) {
-            let permission = nodes.can_suspend_replica_migration(&address(id)).await;
-            is_denied |= permission == Some(false);
-            found.emptied.extend((permission != Some(true)).then(|| id.clone()));
+    for id in list_emptied_nodes(cluster, body) {
+        let may_migrate = available_node(facts, id).is_some_and(|node| node.replica_migration != Some(false));
+        if !may_migrate {
+            continue;
+        }
+        let can_suspend = nodes.can_suspend_replica_migration(&Address::from(&cluster.nodes[id].value)).await;
+        if can_suspend != Some(true) {
+            found.emptied.insert(id.clone());
+        }
+        if can_suspend == Some(false) {
+            is_denied = true;
         }
     }
     if found.sources.is_empty() && found.emptied.is_empty() {
         return found;
     }
 
-    // A client that reads from one replica reads from the others as soon as it has found them.
+    // A client that reads from one replica reads from the others as soon as it has found them, so ask some of those
+    // too.
     let replicas = cluster.shards.values().flat_map(|shard| &shard.value.replicas);
-    let replicas: Vec<&NodeId> = replicas.filter(|id| available(id).is_some()).take(CLIENT_LISTS_MAX).collect();
-    // Without a replica, such a client looks like any other.
-    let is_hidden = replicas.is_empty() && is_denied;
-    let witnesses: BTreeSet<&NodeId> = found.sources.iter().chain(&found.emptied).chain(replicas).collect();
+    let replicas: Vec<&NodeId> =
+        replicas.filter(|id| available_node(facts, id).is_some()).take(CLIENT_LISTS_MAX).collect();
+    // In a cluster without replicas, a client that would read from one looks like any other.
+    let may_be_hidden = replicas.is_empty() && is_denied;
+    let asked: BTreeSet<&NodeId> = found.sources.iter().chain(&found.emptied).chain(replicas).collect();
     let mut queries = Vec::new();
-    for id in witnesses {
-        let address = address(id);
+    for id in asked {
+        let address = Address::from(&cluster.nodes[id].value);
         queries.push(async move { nodes.has_readers(&address).await });
     }
     let answers: Vec<Option<bool>> = stream::iter(queries).buffer_unordered(CLIENT_LISTS_MAX).collect().await;
-    let has_readers = answers.contains(&Some(true));
-    found.has_readers = (has_readers || !is_hidden && !answers.contains(&None)).then_some(has_readers);
+    found.has_readers = if answers.contains(&Some(true)) {
+        Some(true)
+    } else if may_be_hidden || answers.contains(&None) {
+        None
+    } else {
+        Some(false)
+    };
     found
+}
+
+/// Returns the replicas of the plan's sources that answer nil for a key that has moved, instead of redirecting.
+fn find_source_replicas(cluster: &Cluster, body: &PlanBody, facts: &Facts) -> BTreeSet<NodeId> {
+    let mut replicas = BTreeSet::new();
+    for route in &body.routes() {
+        let (source, _) = route;
+        let shard = &cluster.shards[source].value;
+        for id in shard.replicas.iter().filter(|id| available_node(facts, id).is_some()) {
+            // A replica redirects only if it knows that the slot is open. After an atomic migration, even a replica of
+            // Valkey can delete the keys before it hears of the new owner.
+            let redirects = facts.is_classic(route)
+                && replicates_open_slots(facts, &shard.primary)
+                && replicates_open_slots(facts, id);
+            if !redirects {
+                replicas.insert(id.clone());
+            }
+        }
+    }
+    replicas
+}
+
+/// Returns whether the server shares open slots between a primary and its replicas, as Valkey does since version 8.
+fn replicates_open_slots(facts: &Facts, id: &NodeId) -> bool {
+    let version = available_node(facts, id).and_then(NodeFacts::release);
+    version.is_some_and(|version| version.is_valkey && version.number.0 >= 8)
+}
+
+/// Returns the nodes of the shards from which the plan takes all slots.
+fn list_emptied_nodes<'a>(cluster: &'a Cluster, body: &PlanBody) -> Vec<&'a NodeId> {
+    let emptied = body.shards.iter().filter(|change| change.before > 0 && change.after == 0);
+    emptied.filter_map(|change| cluster.shards.get(&change.id)).flat_map(|shard| shard.value.nodes()).collect()
+}
+
+/// Returns the facts of a node, if it runs the controller's commands.
+fn available_node<'a>(facts: &'a Facts, id: &NodeId) -> Option<&'a NodeFacts> {
+    facts.nodes.get(id).filter(|node| node.outage().is_none())
 }
 
 /// Tries the path from each source of an approved plan to its targets. Returns one message per failure.
@@ -184,52 +256,51 @@ pub(super) async fn rehearse(nodes: &dyn NodeAdmin, cluster: &Cluster, body: &Pl
     failures.iter().map(|failure| format!("{}: {failure}", FindingCode::MigrationMethod)).collect()
 }
 
-/// Checks that the keys of each slot in `repairs` can be migrated to the shard that should own the slot. Stores any
-/// errors in `facts.repair_errors`.
-async fn probe_repairs(
-    nodes: &dyn NodeAdmin,
+/// Returns the routes on which a repair moves keys. `repairs` has the shard that should own each repaired slot. The
+/// keys go there from each other primary that claims the slot or has it open, according to `drift`.
+fn find_repair_routes(
     cluster: &Cluster,
     body: &PlanBody,
     repairs: &BTreeMap<Slot, ShardId>,
-    facts: &mut Facts,
-) {
-    if repairs.is_empty() {
-        return;
-    }
-    // A repair moves keys to the slot's owner from each node that claims the slot or is migrating or importing it.
-    let mut routes: BTreeSet<Route> = BTreeSet::new();
-    for drift in facts.drift.iter().filter(|drift| drift.code() != FindingCode::Disagreement) {
+    drift: &[Drift],
+) -> BTreeSet<Route> {
+    let mut routes = BTreeSet::new();
+    // A disagreement is only a node's wrong opinion of who owns a slot, so that node has no keys to give.
+    for item in drift.iter().filter(|item| item.code() != FindingCode::Disagreement) {
         let mut shards = cluster.shards.values().map(|shard| &shard.value);
-        let Some(source) = shards.find(|shard| drift.node.as_ref() == Some(&shard.primary)) else { continue };
-        let is_collected = body.node_repairs().any(|repair| repair == (NodeRepair::CollectKeys, &source.primary));
-        // Any keys in a slot that only this node has open are stray keys.
-        let is_elsewhere = |slot: Slot| {
-            let mut others =
-                facts.drift.iter().filter(|other| other.node != drift.node && other.code().affects_ownership());
-            others.any(|other| other.slots.contains(slot))
-        };
-        let has_keys = |slot: &Slot| drift.code() != FindingCode::OpenSlot || is_collected || is_elsewhere(*slot);
-        let owners = drift.slots.iter().filter(has_keys).filter_map(|slot| repairs.get(&slot));
-        let owners = owners.filter(|owner| **owner != source.id);
-        routes.extend(owners.map(|owner| (source.id.clone(), owner.clone())));
+        let Some(source) = shards.find(|shard| item.node.as_ref() == Some(&shard.primary)) else { continue };
+        let collects_keys = body.node_repairs().any(|repair| repair == (NodeRepair::CollectKeys, &source.primary));
+        for slot in item.slots.iter() {
+            let Some(owner) = repairs.get(&slot).filter(|owner| **owner != source.id) else { continue };
+            // If only this node has the slot open, no move was under way, and any keys that it has there are stray
+            // keys. They move only if the plan collects them.
+            let has_only_stray_keys = item.code() == FindingCode::OpenSlot && !involves_other_node(drift, item, slot);
+            if collects_keys || !has_only_stray_keys {
+                routes.insert((source.id.clone(), owner.clone()));
+            }
+        }
     }
-    facts.repair_errors = nodes.check_repair(&cluster.topology(), &reachable_shards(cluster, facts), &routes).await;
+    routes
+}
+
+/// Returns whether a node other than that of `item` also has drift in the ownership of `slot`.
+fn involves_other_node(drift: &[Drift], item: &Drift, slot: Slot) -> bool {
+    drift.iter().any(|other| other.node != item.node && other.code().affects_ownership() && other.slots.contains(slot))
 }
 
 /// Returns the shards whose primary replied when `facts` was collected. Unreachable primaries are reported separately,
 /// by the `reachable` preflight check.
 fn reachable_shards(cluster: &Cluster, facts: &Facts) -> BTreeSet<ShardId> {
     let shards = cluster.shards.values().map(|shard| &shard.value);
-    shards
-        .filter(|shard| facts.nodes.get(&shard.primary).is_some_and(|node| node.outage().is_none()))
-        .map(|shard| shard.id.clone())
-        .collect()
+    shards.filter(|shard| available_node(facts, &shard.primary).is_some()).map(|shard| shard.id.clone()).collect()
 }
 
-/// Returns the slots whose most recent move was abandoned, according to the retained plans.
+/// Returns the slots whose most recent move was abandoned, according to the retained plans. A check warns if a plan
+/// moves them again on server versions that can then lose them.
 fn aborted_slots(cluster: &Cluster) -> SlotSet {
     let mut rollouts: Vec<_> =
         cluster.plans.values().filter_map(|record| Some((record.rollout.as_ref()?, &record.plan.body))).collect();
+    // Replay the rollouts from the oldest, so that a later move that succeeded clears an earlier failure.
     rollouts.sort_by_key(|(rollout, _)| rollout.started_at);
     let mut slots = SlotSet::default();
     for (rollout, body) in rollouts {

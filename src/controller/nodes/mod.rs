@@ -1,4 +1,19 @@
-//! Operations that query the data nodes. [`Nodes`] queries them for a request, and [`Observer`] polls them.
+//! Everything in the controller that talks to the data nodes: the Redis servers, cache servers and workers.
+//!
+//! [`Nodes`] queries them afresh for one request, on any member. [`Observer`] polls them on the Raft leader, and shows
+//! the results on every member. Both only borrow the controller, and the submodules add their methods. A *driver* knows
+//! how to talk to one kind of node, and only the `redis` driver can query (*inspect*) its nodes. Other nodes only get
+//! health probes.
+//!
+//! | Purpose | Modules |
+//! |---|---|
+//! | Read the nodes for a check or a plan | `survey`, `migration`, `slot_stats` |
+//! | Identify and check the servers that a request names | `identify`, `membership`, `returning`, `address` |
+//! | Probe cache servers and workers | `probes`, `fitness` |
+//! | Poll on the leader, and share the results | `monitor`, `status`, `readings`, `leader_call` |
+//! | Import an existing cluster | `import`, `succession` |
+//! | Keep other slotkeepers from changing a cluster | `hold` |
+//! | Move the leadership to a member that reaches the nodes | `takeover` |
 
 pub(super) mod address;
 pub(super) mod hold;
@@ -66,8 +81,8 @@ impl Nodes<'_> {
         _ = self.access.prober.set(prober);
     }
 
-    /// Declares that this controller runs inside a command. Its topology is then only a reading of the servers, and it
-    /// may have no record of an earlier attempt at a request.
+    /// Declares that this controller runs inside the command `apply`. Its topology is then only what it has read from
+    /// the servers, and it may have no record of an earlier attempt at a request.
     pub fn set_local(self) {
         self.access.is_local.store(true, Ordering::Relaxed);
     }

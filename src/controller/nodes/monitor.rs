@@ -1,11 +1,21 @@
-//! Monitors the nodes from the leader. It records failovers, lasting replica migrations and address changes, and only
-//! reports other drift.
+//! Polls the nodes of a Redis cluster from the Raft leader, to notice what changes without slotkeeper.
+//!
+//! *Drift* is a difference between what the nodes report and the recorded topology. The executor calls
+//! [`Observer::observe`] periodically, which takes these steps:
+//!
+//! 1. If the cluster has been quiet, make a cheap *poll* of each node's status, and stop if nothing has changed.
+//! 2. Otherwise, make a *survey*, which also reads each node's *view* of the cluster from `CLUSTER NODES`.
+//! 3. Compare the survey with the topology. Log the drift that lasts, and keep a *checkup* of it for the healer.
+//! 4. Commit what Redis has changed by itself: failovers, lasting replica migrations and new addresses.
+//!
+//! All other drift is only reported, and ending it needs a repair plan. The results stay in the leader's memory, in
+//! [`Observed`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use slotkeeper_core::domain::{ClusterName, Drift, FindingCode, NodeId, RolloutState, ShardId, Topology, Version};
+use slotkeeper_core::domain::{ClusterName, Drift, FindingCode, NodeId, ShardId, Topology, Version};
 use slotkeeper_driver::drift;
 use slotkeeper_driver::nodes::{Depth, Survey};
 use tracing::{info, warn};
@@ -22,9 +32,15 @@ use crate::raft::off_thread;
 /// their total size grows quadratically.
 const NODES_PER_SKIPPED_POLL: usize = 8;
 const POLLS_PER_SURVEY_MAX: usize = 15;
+/// Drift counts as lasting once this many consecutive surveys have found it.
+const SURVEYS_TO_CONFIRM: u64 = 2;
 
 /// Identifies a drift item across surveys, even if its message changes.
 type DriftKey = (FindingCode, Option<ShardId>, Option<NodeId>);
+
+fn drift_key(drift: &Drift) -> DriftKey {
+    (drift.code(), drift.shard.clone(), drift.node.clone())
+}
 
 /// Tracks one cluster across polls. A survey is a poll that also reads every node's view of the cluster.
 #[derive(Debug, Default)]
@@ -33,7 +49,7 @@ struct ClusterTracker {
     surveys: u64,
     /// The drift found by the last survey. Drift is reported only if the next survey finds it too, because it may just
     /// be gossip delay.
-    last: BTreeSet<DriftKey>,
+    last_drift: BTreeSet<DriftKey>,
     /// The drift that two consecutive surveys found and that has been logged, with its latest message.
     reported: BTreeMap<DriftKey, String>,
     /// The topology version for which the last two surveys agreed and left the leader nothing to do.
@@ -52,6 +68,29 @@ impl ClusterTracker {
         }
         counts
     }
+
+    /// Logs the drift that has ended, and the drift that a second survey has now confirmed. `current` has the keys of
+    /// `drift`.
+    fn log_drift_changes(&mut self, cluster: &ClusterName, drift: &[Drift], current: &BTreeSet<DriftKey>) {
+        self.reported.retain(|key, message| {
+            let persists = current.contains(key);
+            if !persists {
+                info!(%cluster, kind = key.0.as_str(), was = message, "topology drift resolved");
+            }
+            persists
+        });
+        for item in drift {
+            let key = drift_key(item);
+            if !self.last_drift.contains(&key) {
+                continue;
+            }
+            let is_new = self.reported.insert(key, item.to_string()).is_none();
+            if is_new {
+                let kind = item.code();
+                warn!(%cluster, kind = kind.as_str(), detail = item.to_string(), hint = %item.remedy, "topology drift detected");
+            }
+        }
+    }
 }
 
 /// What this member has observed in each cluster as the leader.
@@ -62,8 +101,10 @@ impl Observed {
     /// Returns the node statuses of a cluster, and the drift that two consecutive surveys have found.
     #[must_use]
     pub fn status(&self, cluster: &ClusterName) -> ClusterStatus {
-        let unpolled = || StatusTracker::default().status(BTreeMap::new());
-        self.0.lock().get(cluster).map_or_else(unpolled, |tracker| tracker.statuses.status(tracker.drift_counts()))
+        match self.0.lock().get(cluster) {
+            Some(tracker) => tracker.statuses.status(tracker.drift_counts()),
+            None => StatusTracker::default().status(BTreeMap::new()),
+        }
     }
 
     pub(super) fn history(&self, cluster: &ClusterName, node: Option<&NodeId>) -> Vec<LoadSample> {
@@ -75,12 +116,13 @@ impl Observed {
         self.0.lock().get(cluster)?.checkup.clone()
     }
 
-    /// Counts a poll, and returns whether it may leave out the views.
+    /// Counts a poll, and returns whether it may read only the statuses and leave out the views.
     fn begin_poll(&self, cluster: &Cluster) -> bool {
         let mut observed = self.0.lock();
         let tracker = observed.entry(cluster.name.clone()).or_default();
         tracker.polls_since_survey += 1;
         let polls_per_survey = (cluster.nodes.len() / NODES_PER_SKIPPED_POLL).min(POLLS_PER_SURVEY_MAX);
+        // A new topology version calls for a survey, unless a rollout is making new versions all the time.
         let is_settled = tracker.settled.is_some_and(|version| version == cluster.version() || is_progressing(cluster));
         is_settled && tracker.polls_since_survey < polls_per_survey
     }
@@ -90,36 +132,26 @@ impl Observed {
         self.0.lock().retain(|cluster, _| keep(cluster));
     }
 
-    /// Logs drift that has become persistent or has been resolved.
-    fn record_drift(&self, polled: &Cluster, drift: &[Drift], checkup: Checkup) {
-        let cluster = &polled.name;
-        let key = |drift: &Drift| (drift.code(), drift.shard.clone(), drift.node.clone());
+    /// Stores the result of a survey of `polled`, and decides whether the next polls may leave out the views.
+    fn record_survey(&self, polled: &Cluster, drift: &[Drift], checkup: Checkup) {
         let mut observed = self.0.lock();
-        let observed = observed.entry(cluster.clone()).or_default();
-        let current: BTreeSet<DriftKey> = drift.iter().map(key).collect();
-        observed.reported.retain(|key, what| {
-            let persists = current.contains(key);
-            if !persists {
-                info!(%cluster, kind = key.0.as_str(), was = what, "topology drift resolved");
-            }
-            persists
-        });
-        for drift in drift.iter().filter(|drift| observed.last.contains(&key(drift))) {
-            if observed.reported.insert(key(drift), drift.to_string()).is_none() {
-                let kind = drift.code();
-                warn!(%cluster, kind = kind.as_str(), detail = drift.to_string(), hint = %drift.remedy, "topology drift detected");
-            }
-        }
+        let tracker = observed.entry(polled.name.clone()).or_default();
+        let current: BTreeSet<DriftKey> = drift.iter().map(drift_key).collect();
+        tracker.log_drift_changes(&polled.name, drift, &current);
+
+        // The leader ends these kinds of drift itself, and needs the views for that.
         let needs_leader =
             drift.iter().any(|drift| matches!(drift.code(), FindingCode::Failover | FindingCode::StaleAddress));
-        // Some node always lags behind the moves of a rollout.
-        let is_expected = |key: &DriftKey| key.0 == FindingCode::Disagreement && is_progressing(polled);
-        let is_unchanged = observed.last.symmetric_difference(&current).all(is_expected);
-        observed.settled = (observed.surveys > 0 && is_unchanged && !needs_leader).then(|| polled.version());
-        observed.polls_since_survey = 0;
-        observed.last = current;
-        observed.surveys += 1;
-        observed.checkup = Some(Arc::new(checkup));
+        // While a rollout moves slots, disagreements about their owners come and go, and do not count as a change.
+        let mut differences = tracker.last_drift.symmetric_difference(&current);
+        let is_unchanged = differences.all(|(code, ..)| *code == FindingCode::Disagreement && is_progressing(polled));
+        let is_settled = tracker.surveys > 0 && is_unchanged && !needs_leader;
+
+        tracker.settled = if is_settled { Some(polled.version()) } else { None };
+        tracker.polls_since_survey = 0;
+        tracker.last_drift = current;
+        tracker.surveys += 1;
+        tracker.checkup = Some(Arc::new(checkup));
     }
 }
 
@@ -138,21 +170,24 @@ impl<'a> Observer<'a> {
     pub async fn observe(self, term: u64, cluster: &ClusterName) -> Result<(), ControlError> {
         let Ok(before) = self.controller.cluster(cluster) else { return Ok(()) };
         let polled = before.topology();
-        let Some(inspector) = self.controller.nodes().inspector(before.driver).filter(|_| !polled.shards.is_empty())
-        else {
+        let inspector = if polled.shards.is_empty() { None } else { self.controller.nodes().inspector(before.driver) };
+        let Some(inspector) = inspector else {
             // Clear drift from before the cluster was emptied or changed its driver.
             self.observed.retain(|known| known != cluster);
             return Ok(());
         };
         if self.observed.begin_poll(&before) {
             let poll = inspector.nodes().survey(&polled, Depth::Status).await;
-            let expected = if is_progressing(&before) { PollChange::View } else { PollChange::Nothing };
-            if self.record_statuses(cluster, &polled, &poll) <= expected {
+            // A rollout changes the views all the time. Then only a new condition or role of a node calls for a survey.
+            let tolerated = if is_progressing(&before) { PollChange::View } else { PollChange::Nothing };
+            if self.record_statuses(cluster, &polled, &poll) <= tolerated {
                 return Ok(());
             }
         }
         let survey = inspector.nodes().survey(&polled, Depth::Views).await;
         self.record_statuses(cluster, &polled, &survey);
+
+        // A rollout may have changed the topology during the survey, and that must not count as drift.
         let Ok(after) = self.controller.cluster(cluster) else { return Ok(()) };
         let topology = after.topology();
         let expected_changes = expected_changes_between(&before, &after);
@@ -169,7 +204,8 @@ impl<'a> Observer<'a> {
         });
         // `off_thread` fails only if its task is cancelled at shutdown, so the error can be ignored.
         let Ok((drift, checkup, failovers, migrations, survey)) = compared.await else { return Ok(()) };
-        self.observed.record_drift(&before, &drift, checkup);
+        self.observed.record_survey(&before, &drift, checkup);
+
         self.record_failovers(term, cluster, failovers).await?;
         self.record_migrations(term, cluster, migrations).await?;
         if drift.iter().any(|drift| drift.code() == FindingCode::StaleAddress)
@@ -202,6 +238,7 @@ impl<'a> Observer<'a> {
         Ok(())
     }
 
+    /// Commits that Redis has moved replicas to other shards, in the cases that no repair can undo.
     async fn record_migrations(
         self,
         term: u64,
@@ -241,12 +278,16 @@ impl<'a> Observer<'a> {
 /// Counts the lasting drift of every cluster. Omits clusters that this leader has not surveyed twice yet, so that a
 /// leader change does not look like the end of their drift.
 pub(super) fn drift_counts(controller: &Controller) -> DriftCounts {
-    let mut clusters = controller.clusters();
-    let is_empty = |cluster: &Cluster| cluster.nodes.len() == cluster.unjoined.len();
-    clusters.retain(|cluster| controller.nodes().inspector(cluster.driver).is_none() || is_empty(cluster));
-    let mut counts: DriftCounts = clusters.iter().map(|cluster| (cluster.name.clone(), BTreeMap::new())).collect();
+    let mut counts = DriftCounts::new();
+    // A cluster that is never surveyed has no drift.
+    for cluster in controller.clusters() {
+        let has_joined_nodes = cluster.nodes.len() != cluster.unjoined.len();
+        if controller.nodes().inspector(cluster.driver).is_none() || !has_joined_nodes {
+            counts.insert(cluster.name.clone(), BTreeMap::new());
+        }
+    }
     let observed = controller.observer().observed().0.lock();
-    let surveyed = observed.iter().filter(|(_, tracker)| tracker.surveys >= 2);
+    let surveyed = observed.iter().filter(|(_, tracker)| tracker.surveys >= SURVEYS_TO_CONFIRM);
     counts.extend(surveyed.map(|(cluster, tracker)| (cluster.clone(), tracker.drift_counts())));
     counts
 }

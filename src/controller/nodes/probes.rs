@@ -1,4 +1,15 @@
-//! Checks servers before clients are sent to them. Only the `redis` driver does this itself.
+//! Checks cache servers, workers and other servers outside Redis Cluster before clients are sent to them.
+//!
+//! The `redis` driver checks its servers itself. For the other drivers, the controller sends a *probe*, which is the
+//! same small request as in a health check. The cluster's health policy says which kind, and without one nothing is
+//! probed. There are three checks:
+//!
+//! - A request must not list one server under two addresses ([`Nodes::refuse_second_names`]).
+//! - A server that a request adds, or gives a new address, must pass its probe ([`Nodes::probe_new_addresses`]).
+//! - A server that is about to receive slots must pass its probe, both when the plan is proposed and before the action
+//!   begins ([`Nodes::probe_targets`]).
+//!
+//! `fitness` decides whether a reply is good enough for the role of the server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -27,20 +38,25 @@ impl Nodes<'_> {
         let is_new = |node: &Node| before.nodes.at(&node.host, node.port).is_none();
         let (by_ip, by_name): (Vec<&Node>, Vec<&Node>) =
             after.nodes.values().map(|node| &node.value).partition(|node| node.host.as_str().parse::<IpAddr>().is_ok());
+
+        // Resolve a name only if a node with an IP address has the same port, and one of the two nodes is new.
         let ports: BTreeSet<u16> = by_ip.iter().map(|node| node.port).collect();
         let new_ports: BTreeSet<u16> = by_ip.iter().filter(|node| is_new(node)).map(|node| node.port).collect();
         let mut lookups = Vec::new();
         for node in by_name {
-            if new_ports.contains(&node.port) || is_new(node) && ports.contains(&node.port) {
+            if new_ports.contains(&node.port) || (is_new(node) && ports.contains(&node.port)) {
                 lookups.push(async move { (node, lookup_ips(&before.policy.health, node.host.as_str()).await) });
             }
         }
         for (named, ips) in stream::iter(lookups).buffered(CONCURRENT_PROBES_MAX).collect::<Vec<_>>().await {
             // The name of a dead node may no longer resolve, and that must not prevent its replacement.
-            let hosts = ips.into_iter().flatten().filter_map(|ip| Host::new(&ip.to_string()).ok());
-            let mut same = hosts.filter_map(|host| after.nodes.at(&host, named.port)).map(|id| &after.nodes[id].value);
-            if let Some(other) = same.find(|other| other.id != named.id && (is_new(named) || is_new(other))) {
-                return Err(Rejection::conflict(format!("{named} and {other} are the same server")).into());
+            for ip in ips.into_iter().flatten() {
+                let Ok(host) = Host::new(&ip.to_string()) else { continue };
+                let Some(id) = after.nodes.at(&host, named.port) else { continue };
+                let other = &after.nodes[id].value;
+                if other.id != named.id && (is_new(named) || is_new(other)) {
+                    return Err(Rejection::conflict(format!("{named} and {other} are the same server")).into());
+                }
             }
         }
         Ok(())
@@ -54,8 +70,10 @@ impl Nodes<'_> {
         changes: &[Change],
     ) -> Result<(), ControlError> {
         let nodes: Vec<_> = changes.iter().filter_map(|change| find_new_address(cluster, changes, change)).collect();
-        let is_needed = cluster.policy.health.is_enabled() && !nodes.is_empty();
-        let Some(prober) = self.access.prober.get().filter(|_| is_needed) else { return Ok(()) };
+        if !cluster.policy.health.is_enabled() || nodes.is_empty() {
+            return Ok(());
+        }
+        let Some(prober) = self.access.prober.get() else { return Ok(()) };
         let servers = nodes.iter().map(|(node, role)| (node, *role)).collect();
         let example = find_protocol(prober, cluster).await;
         for (node, result) in check_servers(prober, cluster, servers, example).await {
@@ -68,8 +86,10 @@ impl Nodes<'_> {
     /// why the actions must not begin, if one of these servers fails. Slots without a working owner have nothing to
     /// lose, so an assignment is not checked.
     pub(crate) async fn probe_targets(self, cluster: &Cluster, plan: &PlanBody, actions: &[&Action]) -> Option<String> {
-        let is_needed = cluster.policy.health.is_enabled() && !cluster.driver.capabilities().moves_data;
-        let prober = self.access.prober.get().filter(|_| is_needed)?;
+        if !cluster.policy.health.is_enabled() || cluster.driver.capabilities().moves_data {
+            return None;
+        }
+        let prober = self.access.prober.get()?;
         let results = check_servers(prober, cluster, list_targets(cluster, plan, actions), None).await;
         let (node, error) = results.into_iter().find_map(|(node, result)| Some((node, result.err()?)))?;
         Some(match error {
@@ -81,7 +101,8 @@ impl Nodes<'_> {
     }
 }
 
-/// Returns the first node of `cluster` that replies, with its protocol. Only the `auto` probe accepts two protocols.
+/// Returns the first node of `cluster` that replies, with the protocol that new servers must share. Only the `auto`
+/// probe needs this, because it accepts both memcached and Redis.
 async fn find_protocol<'a>(prober: &Prober, cluster: &'a Cluster) -> Option<(&'a Node, Protocol)> {
     let policy = &cluster.policy.health;
     if policy.probe != ProbeKind::Auto {
@@ -89,7 +110,10 @@ async fn find_protocol<'a>(prober: &Prober, cluster: &'a Cluster) -> Option<(&'a
     }
     let mut checks = Vec::new();
     for node in cluster.nodes.values().map(|node| &node.value).filter(|node| node.state != NodeState::Lost) {
-        checks.push(async move { Some((node, prober.probe_cache(policy, node).await.ok()??.protocol)) });
+        checks.push(async move {
+            let server = prober.probe_cache(policy, node).await.ok().flatten()?;
+            Some((node, server.protocol))
+        });
     }
     stream::iter(checks).buffer_unordered(CONCURRENT_PROBES_MAX).filter_map(future::ready).next().await
 }
@@ -130,21 +154,28 @@ fn find_remaining_primary<'a>(cluster: &'a Cluster, changes: &'a [Change], shard
 
 /// Returns the nodes that serve the slots of the moves and promotions among `actions` once `plan` has run.
 fn list_targets<'a>(cluster: &'a Cluster, plan: &'a PlanBody, actions: &[&'a Action]) -> Vec<(&'a Node, Role<'a>)> {
-    let promotions = plan.actions.iter().filter_map(|action| match &action.kind {
-        ActionKind::Promote { shard, to, .. } => Some((shard, to)),
-        _ => None,
-    });
-    let promoted: BTreeMap<&ShardId, &NodeId> = promotions.collect();
-    let shards = actions.iter().filter_map(|action| match &action.kind {
-        ActionKind::MoveSlots { to: shard, .. } | ActionKind::Promote { shard, .. } => Some(shard),
-        _ => None,
-    });
-    let targets = shards.collect::<BTreeSet<_>>().into_iter().filter_map(|shard| {
-        let primary = &cluster.nodes.get(&cluster.shards.get(shard)?.value.primary)?.value;
-        match promoted.get(shard).filter(|id| ***id != primary.id) {
-            Some(id) => Some((&cluster.nodes.get(*id)?.value, Role::SuccessorOf(primary))),
-            None => Some((primary, Role::Primary)),
+    let mut promoted: BTreeMap<&ShardId, &NodeId> = BTreeMap::new();
+    for action in &plan.actions {
+        if let ActionKind::Promote { shard, to, .. } = &action.kind {
+            promoted.insert(shard, to);
         }
-    });
-    targets.collect()
+    }
+    let mut shards = BTreeSet::new();
+    for action in actions {
+        if let ActionKind::MoveSlots { to: shard, .. } | ActionKind::Promote { shard, .. } = &action.kind {
+            shards.insert(shard);
+        }
+    }
+    shards.into_iter().filter_map(|shard| find_target(cluster, shard, promoted.get(shard).copied())).collect()
+}
+
+/// Returns the node that will serve the slots of `shard`: the replica that the plan has `promoted`, or else its
+/// primary.
+fn find_target<'a>(cluster: &'a Cluster, shard: &ShardId, promoted: Option<&NodeId>) -> Option<(&'a Node, Role<'a>)> {
+    let primary_id = &cluster.shards.get(shard)?.value.primary;
+    let primary = &cluster.nodes.get(primary_id)?.value;
+    match promoted {
+        Some(id) if id != primary_id => Some((&cluster.nodes.get(id)?.value, Role::SuccessorOf(primary))),
+        _ => Some((primary, Role::Primary)),
+    }
 }

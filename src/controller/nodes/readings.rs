@@ -1,7 +1,13 @@
-//! Shares readings of the nodes among viewers, so that the load on the servers does not grow with their number.
+//! Shares expensive queries of the Redis nodes among viewers, so that the load on the servers does not grow with their
+//! number.
 //!
-//! The leader takes the readings, one of each kind at a time and with a pause between two. A request gets the first
-//! reading that starts after it has arrived, so no result is older than its request.
+//! A *reading* is the result of one such query: a report of the *drift* (the differences between the nodes and the
+//! recorded topology), or the statistics of all slots. The API and the console ask for them through [`Observer`], on
+//! any member.
+//!
+//! The request is forwarded to the Raft leader, which takes one reading of each [`Subject`] at a time, with a pause
+//! between two. A request gets the first reading that starts after it has arrived, so no result is older than its
+//! request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,13 +39,16 @@ pub(super) enum Subject {
 
 struct Reading {
     started_at: Instant,
+    /// When the pause after this reading ends.
     next_at: Instant,
     /// A `Result` whose error is a message.
     json: String,
 }
 
+/// The latest reading of one subject. The request that takes the next one holds the lock, and the others wait for it.
 type LastReading = Arc<tokio::sync::Mutex<Option<Reading>>>;
 
+/// The readings in this member's memory.
 pub(in crate::controller) struct Readings {
     last: Mutex<BTreeMap<Subject, LastReading>>,
     permits: Semaphore,
@@ -57,7 +66,9 @@ impl Readings {
         let is_pausing = |reading: &Reading| reading.next_at > Instant::now();
         let mut entries = self.last.lock();
         entries.retain(|_, entry| {
-            Arc::strong_count(entry) > 1 || entry.try_lock().is_ok_and(|last| last.as_ref().is_some_and(is_pausing))
+            let is_in_use = Arc::strong_count(entry) > 1;
+            // An unused entry stays until its pause has ended, or the next request would skip that pause.
+            is_in_use || entry.try_lock().is_ok_and(|last| last.as_ref().is_some_and(is_pausing))
         });
         Arc::clone(entries.entry(subject.clone()).or_default())
     }
@@ -88,7 +99,7 @@ impl Observer<'_> {
         self.controller.nodes().require_inspector(&*self.controller.cluster(cluster)?)?;
         let json = match self.forward_reading(&subject).await {
             Some(json) => json,
-            // A cluster can also be checked while the group has no leader.
+            // This member is the leader, or reaches none. A cluster can also be checked while the group has no leader.
             None => self.take_reading(&subject).await,
         };
         let result = serde_json::from_str(&json);
@@ -99,7 +110,11 @@ impl Observer<'_> {
 
     /// Returns the reading of the leader, if that is another member and it replies.
     async fn forward_reading(self, subject: &Subject) -> Option<String> {
-        let leader = self.controller.standing().leader.filter(|_| self.controller.leading().borrow().is_none())?;
+        let leader = self.controller.standing().leader?;
+        let is_leader = self.controller.leading().borrow().is_some();
+        if is_leader {
+            return None;
+        }
         let request = serde_json::to_string(subject).ok()?;
         let leader_change = async {
             while self.controller.standing().leader == Some(leader) {
@@ -118,6 +133,7 @@ impl Observer<'_> {
         let entry = self.readings.find(subject);
         let mut last = entry.lock().await;
         if let Some(reading) = &*last {
+            // Another request has taken a fresh reading while this one waited for the lock.
             if reading.started_at > arrived_at {
                 return reading.json.clone();
             }

@@ -1,17 +1,64 @@
-//! Finds the changes to the topology that a repair needs: servers that return with a new ID or address, and lost nodes.
+//! Finds the changes to the recorded topology that a repair of a Redis cluster needs.
+//!
+//! A *repair* is the request to make the servers and the topology agree again. Most repairs only send commands to
+//! servers. The topology must change too if a server has come back as another node, or if nodes are gone for good.
+//! [`Nodes::find_recovery`] queries the servers and lists those changes, from which the caller then makes a plan.
+//!
+//! - A *returning* server joins the cluster again, possibly with keys. A server that has lost its `nodes.conf` returns
+//!   with a new node ID at its old address. A server at a new address must be named in the request.
+//! - To *give up* a node is to mark it as *lost*. The plan then removes it.
+//! - A *replaced* node is one whose address a returning server has taken. Two nodes cannot have one address, so it gets
+//!   a *placeholder* address under `.invalid` until it is removed.
+//!
+//! See "Replaced nodes" in `docs/decisions/0027-healing.md`.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
     Address, Node, NodeId, NodeState, Rejection, Shard, ShardId, ShardState, Slot, Topology,
 };
 use slotkeeper_driver::drift::{self, COVERED_MAX, ExpectedChanges};
-use slotkeeper_driver::nodes::{Depth, NodeSurvey, Survey};
+use slotkeeper_driver::nodes::{Depth, Survey};
 use slotkeeper_driver::reading::Reading;
 
 use super::address::authorize_connection;
 use crate::controller::planning::task::Difference;
 use crate::controller::{Caller, Change, Cluster, ControlError, Nodes, Place, Repair};
+
+/// What a repair has found out so far.
+#[derive(Default)]
+struct Recovery {
+    /// The changes that add the returning servers and correct addresses.
+    changes: Vec<Change>,
+    /// The node IDs of the returning servers.
+    returning: BTreeSet<NodeId>,
+    /// The nodes to give up, because returning servers take their places.
+    replaced: Vec<NodeId>,
+}
+
+impl Recovery {
+    /// Lets the server with the ID `new` take the address and the shard of node `old`.
+    fn replace(&mut self, cluster: &Cluster, old: &NodeId, new: NodeId) -> Result<(), Rejection> {
+        self.changes.extend(replace(cluster, old, new)?);
+        self.replaced.push(old.clone());
+        Ok(())
+    }
+
+    /// Adds the server `id` at `address`, which is no node of the cluster yet, to `shard`. If a node has that address,
+    /// the server replaces that node instead.
+    fn add_server(&mut self, cluster: &Cluster, shard: &Shard, id: NodeId, address: &Address) -> Result<(), Rejection> {
+        if let Some(old) = cluster.nodes.at(&address.host, address.port) {
+            return self.replace(cluster, old, id);
+        }
+        let Address { host, port } = address.clone();
+        let node = Node { id, host, port, zone: None, state: NodeState::Active, announced: None };
+        self.changes.extend(add_replica(cluster, shard, node));
+        // The server takes the place of the shard's nodes that have no real address.
+        self.replaced.extend(shard.nodes().filter(|id| has_placeholder(cluster, id)).cloned());
+        Ok(())
+    }
+}
 
 impl Nodes<'_> {
     /// Returns the ID of the server at the address of `node`, if it replies and has another one.
@@ -20,7 +67,8 @@ impl Nodes<'_> {
         reading.own_id().cloned().filter(|id| *id != node.id)
     }
 
-    /// Returns the replicas among `nodes` whose servers run under a new ID, and the changes that replace them.
+    /// Returns the replicas among `nodes` whose servers run under a new ID, and the changes that replace them. The end
+    /// of a maintenance calls this.
     pub(in crate::controller) async fn find_reset_replicas(
         self,
         cluster: &Cluster,
@@ -49,74 +97,81 @@ impl Nodes<'_> {
         repair: &Repair,
     ) -> Result<Option<Difference>, ControlError> {
         let Some(inspector) = self.inspector(cluster.driver) else { return Ok(None) };
-        let drains: Vec<Change> =
+        let requested_losses: Vec<Change> =
             repair.lost.iter().filter(|id| cluster.nodes.contains_key(*id)).map(give_up).collect();
         let topology = cluster.topology();
         let survey = inspector.nodes().survey(&topology, Depth::Keys).await;
-        let mut returning = BTreeSet::new();
-        let mut changes = Vec::new();
-        let mut lost: Vec<NodeId> = Vec::new();
+        let mut recovery = Recovery::default();
+
+        // Take back the servers that run under a new ID at the address of a node, unless the request gives that node
+        // up.
         for (old, new) in drift::find_new_identities(&topology, &survey) {
-            if !drains.contains(&give_up(&old)) {
-                changes.extend(replace(cluster, &old, new.clone())?);
-                returning.insert(new);
-                lost.push(old);
+            if !requested_losses.contains(&give_up(&old)) {
+                recovery.replace(cluster, &old, new.clone())?;
+                recovery.returning.insert(new);
             }
         }
-        for (address, shard) in &repair.servers {
+
+        // Take back the servers that the request names.
+        for (address, named_shard) in &repair.servers {
             authorize_connection(self.controller, caller, inspector.nodes(), &cluster.name, address).await?;
             let id = inspector.nodes().identify(&topology, address).await?;
-            let is_silent =
-                |node: &NodeSurvey| !node.report.as_ref().is_ok_and(|report| report.facts.id.as_ref() == Some(&id));
-            if survey.nodes.get(&id).is_some_and(is_silent) {
-                changes.push(set_address(&id, address.clone(), false));
+            if is_missing_at_recorded_address(&survey, &id) {
+                recovery.changes.push(set_address(&id, address.clone(), false));
             }
-            if cluster.nodes.contains_key(&id) || !returning.insert(id.clone()) {
+            if cluster.nodes.contains_key(&id) || recovery.returning.contains(&id) {
                 continue;
             }
+            recovery.returning.insert(id.clone());
             let reading = inspector.nodes().read_view(address).await?;
             if !drift::can_return(&topology, &reading) {
-                return Err(
-                    Rejection::conflict(format!("{address} cannot join: it serves or knows another cluster")).into()
-                );
+                let reason = format!("{address} cannot join: it serves or knows another cluster");
+                return Err(Rejection::conflict(reason).into());
             }
-            let shard = choose_shard(cluster, &survey, shard.as_ref(), &reading)?;
-            if let Some(old) = cluster.nodes.at(&address.host, address.port) {
-                changes.extend(replace(cluster, old, id)?);
-                lost.push(old.clone());
-                continue;
-            }
-            let Address { host, port } = address.clone();
-            changes.extend(add(
-                cluster,
-                shard,
-                Node { id, host, port, zone: None, state: NodeState::Active, announced: None },
-            ));
-            lost.extend(shard.nodes().filter(|id| Address::from(&cluster.nodes[*id].value).is_placeholder()).cloned());
+            let shard = choose_shard(cluster, &survey, named_shard.as_ref(), &reading)?;
+            recovery.add_server(cluster, shard, id, address)?;
         }
-        // An aborted repair has added these.
-        let waiting = cluster.plans.values().flat_map(|record| record.plan.list_returning_servers());
-        for node in waiting.filter(|node| cluster.unjoined.contains_key(*node)) {
-            changes.push(Change::UndrainNode { node: node.clone() });
-            returning.insert(node.clone());
+
+        // Take back the servers that an aborted repair has added to the topology, but has not joined.
+        let added_earlier = cluster.plans.values().flat_map(|record| record.plan.list_returning_servers());
+        for node in added_earlier.filter(|node| cluster.unjoined.contains_key(*node)) {
+            recovery.changes.push(Change::UndrainNode { node: node.clone() });
+            recovery.returning.insert(node.clone());
         }
+
         // A silent node cannot forget another one, so no node can be removed until it replies or is given up.
         let can_remove = !has_silent_node(&topology, &survey);
         let has_overdue_removal = can_remove && topology.nodes().any(|node| Address::from(node).is_former());
-        if changes.is_empty() && drains.is_empty() && !has_overdue_removal && !needs_new_owners(&topology, &survey) {
+        let has_changes = !recovery.changes.is_empty() || !requested_losses.is_empty();
+        if !has_changes && !has_overdue_removal && !needs_new_owners(&topology, &survey) {
             return Ok(None);
         }
-        // The leader gives up no silent node. It restores the copies now, and removes the replaced nodes later.
-        let postpones_removals = !can_remove && drains.is_empty() && caller.actor.principal.is_system();
+        // When the leader asks for a repair by itself, it gives up no silent node. It joins the returning servers now,
+        // and removes the replaced nodes in a later plan.
+        let postpones_removals = !can_remove && requested_losses.is_empty() && caller.actor.principal.is_system();
+
+        // Give up nodes last, because a lost shard accepts no new node. The nodes that are already lost are given up
+        // again, so that the plan removes them too.
+        let Recovery { mut changes, returning, replaced: mut lost } = recovery;
         lost.extend(topology.nodes().filter(|node| node.state == NodeState::Lost).map(|node| node.id.clone()));
-        changes.extend(lost.iter().map(give_up).filter(|change| !drains.contains(change)));
-        changes.extend(drains);
+        changes.extend(lost.iter().map(give_up).filter(|change| !requested_losses.contains(change)));
+        changes.extend(requested_losses);
         let mut difference = describe_recovery(make_room(cluster, changes), returning);
         if postpones_removals {
             difference.node_actions.removals.clear();
         }
         Ok(Some(difference))
     }
+}
+
+/// Returns whether `id` is a node of the cluster, and its recorded address leads to no server or to another one.
+fn is_missing_at_recorded_address(survey: &Survey, id: &NodeId) -> bool {
+    let Some(node) = survey.nodes.get(id) else { return false };
+    !node.report.as_ref().is_ok_and(|report| report.facts.id.as_ref() == Some(id))
+}
+
+fn has_placeholder(cluster: &Cluster, node: &NodeId) -> bool {
+    Address::from(&cluster.nodes[node].value).is_placeholder()
 }
 
 /// Returns whether a node has not replied to `survey`, although it is not marked as lost.
@@ -144,28 +199,35 @@ fn describe_recovery(changes: Vec<Change>, returning: BTreeSet<NodeId>) -> Diffe
 /// are unassigned to repair them one by one.
 fn needs_new_owners(topology: &Topology, survey: &Survey) -> bool {
     let table = &topology.table;
-    // Slots that a node has, and the table does not, must be recorded before the others are assigned.
-    let is_recorded = || {
-        drift::repairs(topology, survey, &ExpectedChanges::default()).keys().all(|slot| table.owner(*slot).is_some())
-    };
-    topology.shards.iter().any(|shard| shard.primary.state == NodeState::Lost && table.count_of(&shard.id) > 0)
-        || survey.reports().any(|(_, report)| report.facts.is_replica_with_stray_keys())
-        || table.unassigned_count() > COVERED_MAX && is_recorded()
+    if topology.shards.iter().any(|shard| shard.primary.state == NodeState::Lost && table.count_of(&shard.id) > 0) {
+        return true;
+    }
+    if survey.reports().any(|(_, report)| report.facts.is_replica_with_stray_keys()) {
+        return true;
+    }
+    if table.unassigned_count() <= COVERED_MAX {
+        return false;
+    }
+    // If a node has slots that are unassigned in the table, a repair must record those before it assigns the others.
+    let repairs = drift::repairs(topology, survey, &ExpectedChanges::default());
+    repairs.keys().all(|slot| table.owner(*slot).is_some())
 }
 
-/// Extends `changes` so that the surviving shards can hold all slots. Their `max_slots` can be too low, and the only
-/// survivor can be an empty shard that an abort has left draining.
+/// Extends `changes` so that the surviving shards can hold all slots.
 fn make_room(cluster: &Cluster, mut changes: Vec<Change>) -> Vec<Change> {
-    let after = cluster.with_changes(&changes).or_else(|_| {
-        let primaries = cluster.shards.values().map(|shard| &shard.value.primary);
-        let draining = primaries.filter(|id| cluster.nodes[*id].value.state == NodeState::Draining);
-        let running = draining.filter(|id| cluster.has_joined(id) && !changes.contains(&give_up(id)));
-        let undrains: Vec<Change> = running.map(|node| Change::UndrainNode { node: node.clone() }).collect();
-        let extended = [undrains, changes.clone()].concat();
-        cluster.with_changes(&extended).inspect(|_| changes = extended)
-    });
+    let mut after = cluster.with_changes(&changes);
+    if after.is_err() {
+        // The only survivor can be an empty shard that an abort has left draining. Try again with such shards active.
+        let extended = [undrain_surviving_primaries(cluster, &changes), changes.clone()].concat();
+        after = cluster.with_changes(&extended);
+        if after.is_ok() {
+            changes = extended;
+        }
+    }
     // The caller reports changes that are invalid for another reason.
     let Ok(after) = after else { return changes };
+
+    // Remove the survivors' `max_slots` if together they are too low. The sum is `None` if one shard has no limit.
     let shards = after.shards.values().map(|shard| &shard.value);
     let survivors: Vec<&Shard> = shards.filter(|shard| shard.state == ShardState::Active).collect();
     let capacity: Option<usize> = survivors.iter().map(|shard| shard.max_slots.map(usize::from)).sum();
@@ -182,6 +244,19 @@ fn make_room(cluster: &Cluster, mut changes: Vec<Change>) -> Vec<Change> {
     changes
 }
 
+/// Returns the changes that end the drain of each joined primary that `changes` do not give up.
+fn undrain_surviving_primaries(cluster: &Cluster, changes: &[Change]) -> Vec<Change> {
+    let mut undrains = Vec::new();
+    for primary in cluster.shards.values().map(|shard| &shard.value.primary) {
+        let is_draining = cluster.nodes[primary].value.state == NodeState::Draining;
+        if is_draining && cluster.has_joined(primary) && !changes.contains(&give_up(primary)) {
+            undrains.push(Change::UndrainNode { node: primary.clone() });
+        }
+    }
+    undrains
+}
+
+/// Returns the change of address. Only an administrator may commit one that is not `verified` for a shard with slots.
 fn set_address(node: &NodeId, Address { host, port }: Address, verified: bool) -> Change {
     Change::SetNode { node: node.clone(), if_match: None, host: Some(host), port: Some(port), zone: None, verified }
 }
@@ -195,30 +270,35 @@ fn replace(cluster: &Cluster, old: &NodeId, new: NodeId) -> Result<Vec<Change>, 
     let node = &cluster.nodes[old].value;
     let too_long = || Rejection::conflict(format!("cannot replace {node}: its host name is too long"));
     let mut changes = Vec::new();
-    // Only one node can have the placeholder of an address. If an earlier repair has left one, its ID must name it.
+    // Only one node can have the placeholder of an address. If an earlier repair has left such a node, that one gets a
+    // placeholder made from its ID.
     if let Some(earlier) = cluster.find_replaced_at(&Address::from(node)) {
         let placeholder = format!("{earlier}.invalid:{}", node.port).parse().map_err(|_| too_long())?;
         changes.push(set_address(earlier, placeholder, true));
     }
-    // No client can be sent to a placeholder, so an operator may set it.
+    // No client can be sent to a placeholder, so it counts as verified.
     changes.push(set_address(old, Address::from(node).to_former().ok_or_else(too_long)?, true));
     let shard = &cluster.shard_of(old).expect("every node is in a shard").value;
     // An active node would cancel the drain of its shard.
     let is_draining = shard.state == ShardState::Draining && !cluster.is_lost(&shard.primary);
     let state = if is_draining { NodeState::Draining } else { NodeState::Active };
-    changes.extend(add(cluster, shard, Node { id: new, state, ..node.clone() }));
+    changes.extend(add_replica(cluster, shard, Node { id: new, state, ..node.clone() }));
     Ok(changes)
 }
 
-/// Returns the changes that add `node` to a shard. A lost shard accepts no node, so the caller gives it up afterwards.
-fn add(cluster: &Cluster, shard: &Shard, node: Node) -> impl Iterator<Item = Change> {
-    let is_lost = cluster.nodes[&shard.primary].value.state == NodeState::Lost;
-    let undrain = is_lost.then(|| Change::UndrainNode { node: shard.primary.clone() });
-    undrain.into_iter().chain([Change::AddNode { node, place: Place::ReplicaOf { shard: shard.id.clone() } }])
+/// Returns the changes that add `node` to a shard. A lost shard accepts no node, so they first make its primary active.
+/// The caller gives that primary up again afterwards.
+fn add_replica(cluster: &Cluster, shard: &Shard, node: Node) -> Vec<Change> {
+    let mut changes = Vec::new();
+    if cluster.nodes[&shard.primary].value.state == NodeState::Lost {
+        changes.push(Change::UndrainNode { node: shard.primary.clone() });
+    }
+    changes.push(Change::AddNode { node, place: Place::ReplicaOf { shard: shard.id.clone() } });
+    changes
 }
 
-/// Returns the shard of a returning server: the one that it replicates or whose keys it has. An empty server goes to a
-/// shard whose primary has no address, or else to the one with the fewest replicas that reply.
+/// Returns the shard for a returning server, whose view of the cluster is `reading`. A shard that the request has
+/// `named` is the only candidate.
 fn choose_shard<'a>(
     cluster: &'a Cluster,
     survey: &Survey,
@@ -230,13 +310,18 @@ fn choose_shard<'a>(
         *claimed.entry(owner).or_default() += 1;
     }
     let followed = reading.followed_primary().and_then(|primary| cluster.shards.containing(primary));
-    let rank = |shard: &&Shard| {
-        let has_no_address = Address::from(&cluster.nodes[&shard.primary].value).is_placeholder();
-        let replicas = shard.replicas.iter().filter(|id| survey.report(id).is_some()).count();
-        let need = (has_no_address, cluster.table.count_of(&shard.id) > 0, std::cmp::Reverse(replicas));
-        (followed == Some(&shard.id), claimed.get(&shard.id), need)
-    };
-    let shards =
-        cluster.shards.values().map(|shard| &shard.value).filter(|shard| named.is_none_or(|id| *id == shard.id));
-    shards.max_by_key(rank).ok_or_else(|| Rejection::conflict("the cluster has no such shard for the server"))
+
+    let shards = cluster.shards.values().map(|shard| &shard.value);
+    let candidates = shards.filter(|shard| named.is_none_or(|id| *id == shard.id));
+    let best = candidates.max_by_key(|shard| {
+        // The criteria are compared in this order. The first two show where the server belonged. An empty server has
+        // neither, and goes where it is needed most.
+        let is_replicated_by_server = followed == Some(&shard.id);
+        let slots_claimed_by_server = claimed.get(&shard.id);
+        let primary_has_no_address = has_placeholder(cluster, &shard.primary);
+        let has_slots = cluster.table.count_of(&shard.id) > 0;
+        let running_replicas = shard.replicas.iter().filter(|id| survey.report(id).is_some()).count();
+        (is_replicated_by_server, slots_claimed_by_server, primary_has_no_address, has_slots, Reverse(running_replicas))
+    });
+    best.ok_or_else(|| Rejection::conflict("the cluster has no such shard for the server"))
 }

@@ -1,5 +1,10 @@
-//! Reads live per-slot statistics from the nodes.
+//! Reads the number of keys, the memory use and the CPU time of each slot from the primaries of a Redis cluster.
+//!
+//! Users view these statistics through the API, and a rebalance by load plans with them. The driver returns them as a
+//! `Sample`. Sizes can be estimates from a few sampled keys, and only newer servers report CPU times, so a rebalance
+//! first checks that the sample has what it needs.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -54,7 +59,7 @@ impl Nodes<'_> {
                 format!("the nodes returned no key counts for some slots, including {first}; check the cluster");
             return Err(ControlError::Unavailable(reason));
         }
-        Ok(LiveSlotStats { taken_at, slots: slots(&sample) })
+        Ok(LiveSlotStats { taken_at, slots: list_slot_stats(&sample) })
     }
 }
 
@@ -70,14 +75,15 @@ pub(super) async fn sample_all(nodes: &dyn NodeAdmin, cluster: &Cluster, recent:
         return nodes.sample(&topology, &slots).await;
     }
     // Measure first, because a server counts the sampling of a key as load on its slot.
-    let mut slot_busy_us = nodes.read_busy_us(&topology).await;
-    if !slot_busy_us.is_empty() {
+    let before = nodes.read_busy_us(&topology).await;
+    let mut slot_busy_us = BTreeMap::new();
+    if !before.is_empty() {
         sleep(RECENT_WINDOW).await;
-        let after = nodes.read_busy_us(&topology).await;
-        // A counter that has decreased was reset.
-        let increase =
-            |(slot, now): (u16, u64)| Some((slot, now.checked_sub(*slot_busy_us.get(&slot)?).unwrap_or(now)));
-        slot_busy_us = after.into_iter().filter_map(increase).collect();
+        for (slot, total_us) in nodes.read_busy_us(&topology).await {
+            let Some(&earlier_us) = before.get(&slot) else { continue };
+            // A counter that has decreased was reset, so all of its value is recent.
+            slot_busy_us.insert(slot, total_us.checked_sub(earlier_us).unwrap_or(total_us));
+        }
     }
     Sample { slot_busy_us, ..nodes.sample(&topology, &slots).await }
 }
@@ -106,7 +112,7 @@ pub(super) fn require_busy_times(sample: &Sample) -> Result<(), ControlError> {
     .into())
 }
 
-fn slots(sample: &Sample) -> Vec<SlotStats> {
+fn list_slot_stats(sample: &Sample) -> Vec<SlotStats> {
     let convert = |(slot, keys): (&u16, &u64)| SlotStats {
         slot: Slot::at(usize::from(*slot)),
         keys: *keys,

@@ -1,4 +1,14 @@
-//! The status and recent load of each node. The leader keeps them in memory, and the other members ask it.
+//! Keeps the status and the recent load of each Redis node, for the API, the console and the metrics.
+//!
+//! A node's status is its *condition*, such as healthy or unreachable, with figures such as its memory use. It changes
+//! with every poll, so it is not replicated through Raft:
+//!
+//! - On the leader, `monitor` passes the result of each poll to a [`StatusTracker`], which keeps it in memory, with one
+//!   hour of load samples.
+//! - Any member gets the statuses through [`Observer`], which sends a [`StatusQuery`] to the leader. [`respond`]
+//!   answers it there.
+//!
+//! A new leader starts without statuses and without history.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -9,7 +19,7 @@ use slotkeeper_core::domain::{
     self, Address, ClusterName, Condition, Diagnosis, FindingCode, LoadFigures, NodeId, NodeStatus, ServerFigures,
     Topology,
 };
-use slotkeeper_driver::nodes::Survey;
+use slotkeeper_driver::nodes::{NodeSurvey, Survey};
 use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 
@@ -55,7 +65,7 @@ pub(super) enum StatusQuery {
     History(ClusterName, Option<NodeId>),
 }
 
-/// The most significant difference between two polls.
+/// The most significant difference between two polls. The variants are ordered from the least to the most significant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PollChange {
     Nothing,
@@ -77,7 +87,9 @@ struct TrackedNode {
     status: NodeStatus,
     /// When the figures in `status` were read.
     read_at: Option<Instant>,
+    /// A hash that changes with most changes of the node's view of the cluster. It is 0 if the node did not reply.
     cluster_hash: u64,
+    /// The primary that the node replicates from.
     upstream: Option<Address>,
     history: History,
 }
@@ -96,11 +108,39 @@ impl History {
             self.0.pop_front();
         }
         let is_due = self.0.back().is_none_or(|newest| now.since_ms(newest.0) >= SAMPLE_INTERVAL_MS);
-        self.0.extend(load.filter(|_| is_due).map(|load| (now, load)));
+        if is_due && let Some(load) = load {
+            self.0.push_back((now, load));
+        }
     }
 }
 
 impl TrackedNode {
+    /// Stores the node's reply to a poll, and returns how it differs from the previous one.
+    fn record(&mut self, polled: &NodeSurvey, now: domain::Instant) -> PollChange {
+        let previous_condition = self.status.condition();
+        let previous_upstream = self.upstream.take();
+        let previous_hash = self.cluster_hash;
+
+        let facts = polled.report.as_ref().ok().map(|report| &report.facts);
+        self.status.diagnosis = polled.diagnosis();
+        self.cluster_hash = facts.map_or(0, |facts| facts.cluster_hash);
+        self.upstream = facts.and_then(|facts| facts.replica()?.upstream.clone());
+        // A node that has reported no figures keeps its last ones, which are shown with their age.
+        if let Some(facts) = facts.filter(|facts| !facts.version.is_empty()) {
+            self.status.server = Some(facts.into());
+            self.read_at = Some(Instant::now());
+        }
+        self.history.record(now, self.status.current_load());
+
+        if self.status.condition() != previous_condition || self.upstream != previous_upstream {
+            PollChange::Node
+        } else if self.cluster_hash != previous_hash {
+            PollChange::View
+        } else {
+            PollChange::Nothing
+        }
+    }
+
     fn current_status(&self) -> NodeStatus {
         let age_ms = self.read_at.and_then(|at| u64::try_from(at.elapsed().as_millis()).ok()).unwrap_or(u64::MAX);
         let server = self.status.server.clone().map(|server| ServerFigures { age_ms, ..server });
@@ -121,30 +161,19 @@ impl StatusTracker {
         let mut change = PollChange::Nothing;
         let cluster = &current.name;
         for (id, polled) in &survey.nodes {
-            // What its removal does to a server says nothing about the server's health.
+            // Skip a node that is being removed, or whose address another server has taken. A removal resets and pauses
+            // the server, which says nothing about its health.
             if !current.nodes.contains_key(id) || is_leaving(current, id) || polled.address.is_former() {
                 continue;
             }
             let node = self.nodes.entry(id.clone()).or_default();
-            let before = (node.status.condition(), node.upstream.take());
-            let previous_hash = node.cluster_hash;
-            let facts = polled.report.as_ref().ok().map(|report| &report.facts);
-            node.status.diagnosis = polled.diagnosis();
-            node.cluster_hash = facts.map_or(0, |facts| facts.cluster_hash);
-            if let Some(facts) = facts.filter(|facts| !facts.version.is_empty()) {
-                node.status.server = Some(facts.into());
-                node.read_at = Some(Instant::now());
-            }
-            node.history.record(now, node.status.current_load());
-            node.upstream = facts.and_then(|facts| facts.replica()?.upstream.clone());
-            if before != (node.status.condition(), node.upstream.clone()) {
-                change = PollChange::Node;
-            } else if previous_hash != node.cluster_hash {
-                change = change.max(PollChange::View);
+            let previous = node.status.condition();
+            change = change.max(node.record(polled, now));
+            if node.status.condition() == previous {
+                continue;
             }
             match &node.status.diagnosis {
-                _ if before.0 == node.status.condition() => {}
-                None => info!(%cluster, node = %polled.address, was = before.0.as_str(), "node is healthy again"),
+                None => info!(%cluster, node = %polled.address, was = previous.as_str(), "node is healthy again"),
                 Some(Diagnosis { condition, detail }) => {
                     let condition = condition.as_str();
                     warn!(%cluster, node = %polled.address, condition, detail, "node is not healthy");
@@ -177,7 +206,10 @@ impl StatusTracker {
 
     /// Returns the samples of a node, or of the whole cluster.
     pub fn history(&self, node: Option<&NodeId>) -> Vec<LoadSample> {
-        let history = node.map_or(Some(&self.history), |id| Some(&self.nodes.get(id)?.history));
+        let history = match node {
+            Some(id) => self.nodes.get(id).map(|node| &node.history),
+            None => Some(&self.history),
+        };
         history.into_iter().flat_map(|history| history.0.iter().copied()).collect()
     }
 }
@@ -193,6 +225,7 @@ impl Observer<'_> {
             return BTreeMap::new();
         }
         let statuses: Vec<ClusterStatus> = self.ask_leader(&StatusQuery::Statuses(names.clone())).await;
+        // Without a reply the list is empty, and every cluster gets the default, in which each status is unknown.
         names.into_iter().zip(statuses.into_iter().chain(std::iter::repeat_with(ClusterStatus::default))).collect()
     }
 

@@ -1,4 +1,12 @@
-//! Imports the topology that another group has exported, for a cluster whose servers do not know their slots.
+//! Imports the topology that another controller group has exported, so that this group succeeds it.
+//!
+//! A Redis cluster can be imported from its servers, but cache servers and workers do not know their slots. Their
+//! topology reaches a new group as a file, which a user submits through the API.
+//!
+//! The file may be outdated, so the import raises two numbers above those of the old group. The *generation* is the
+//! first part of a topology's version, and clients accept only a higher version. A slot's *ownership number* is part of
+//! each cache key, so a new number hides all old values. A cache with *plain keys* has no such numbers, and can
+//! therefore serve old values again (`can_revive_values`). See `docs/decisions/0004-versions.md`.
 
 use std::collections::BTreeMap;
 
@@ -26,6 +34,7 @@ pub async fn import_topology(
     if options.replace {
         return Err(Rejection::invalid("replace", &"a topology can be adopted only into an empty cluster").into());
     }
+    // A move whose source still serves the slots is unfinished, and this group could not finish it.
     if let Some(moving) = topology.moving.iter().find(|moving| moving.serving == Serving::From) {
         let range = moving.range;
         let reason = format!("slots {range} are moving in the topology: end that rollout, and export it again");
@@ -40,12 +49,14 @@ pub async fn import_topology(
     }
     let keys = &topology.keys;
     let mut servers: Vec<Node> = topology.nodes().cloned().collect();
-    // A write fails if one copy does, so clients must not start to use a replica that may be down.
+    // `keys.nodes` lists the nodes that clients write to. A write fails if one copy does, so clients must not start to
+    // use a replica that may be down.
     for node in servers.iter_mut().filter(|node| !keys.is_plain() && !keys.nodes.contains_key(&node.id)) {
         node.state = NodeState::Lost;
         notes.push(format!("{node} was out of service and is marked as lost; undrain it when it is back"));
     }
-    // The topology does not tell a drain from a failover, after which the old group would have returned the node.
+    // The old group would have returned a node to service after a failover, but not after a drain. The topology does
+    // not show which it was, so the operator must decide.
     for shard in topology.shards.iter().filter(|shard| shard.state == ShardState::Draining) {
         let flush = if can_revive_values { "flush it and " } else { "" };
         let primary = &shard.primary;
@@ -72,8 +83,8 @@ pub async fn import_topology(
     Ok(ImportResult { receipt: Some(receipt), cluster, notes })
 }
 
-/// Removes every replica and returns a note for each. Without ownership numbers, a topology does not show that a replica
-/// has missed writes, so a promotion could expose its old values.
+/// Removes every replica and returns a note for each. Without ownership numbers, a topology does not show that a
+/// replica has missed writes, so a promotion could expose its old values.
 fn remove_replicas(topology: &mut Topology) -> Vec<String> {
     let mut notes = Vec::new();
     for shard in &mut topology.shards {
@@ -93,6 +104,7 @@ fn convert_shard(shard: &TopologyShard) -> Shard {
     Shard { replicas, state: shard.state, ..Shard::new(shard.id.clone(), shard.primary.id.clone(), shard.weight) }
 }
 
+/// Returns what the state machine must know about the exported cluster to continue it.
 fn describe_predecessor(topology: &Topology) -> Predecessor {
     let keys = &topology.keys;
     let numbers = keys.numbers.runs().map(|(_, number)| number).chain(keys.nodes.values().copied());

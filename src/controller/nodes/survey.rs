@@ -1,4 +1,20 @@
-//! Collects live node data for preflight checks, drift reports and repair plans.
+//! Reads the live state of a Redis cluster's nodes for a request.
+//!
+//! A *survey* queries every node once, and its `Depth` says how much it reads. *Drift* is a difference between the
+//! replies and the recorded topology. *Facts* are what the planner's checks need to know about the servers, such as
+//! their memory and versions. The main entry points are:
+//!
+//! | Method of [`Nodes`] | Called | Returns |
+//! |---|---|---|
+//! | `drift` | When a user checks the cluster, and after a rollout | The drift, and warnings about risks |
+//! | `observe_for_plan` | Before a plan is proposed | The facts for its checks, and what a repair must do |
+//! | `repeat_preflight` | Before an approved plan starts | A refusal, if the servers no longer pass its checks |
+//! | `observe_nodes` | When a maintenance begins or ends | The facts of each node |
+//!
+//! Nothing here commits a command. The leader's periodic polls are in `monitor`.
+//!
+//! A *lost* node is one that has been given up as dead. *Stray keys* are keys on a node that does not own their slot.
+//! The *hold* is the lock with which one slotkeeper keeps others from changing the cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,9 +23,9 @@ use std::time::Duration;
 use futures::future::join3;
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    ActionKind, CauseCode, Check, ClusterName, Condition, Drift, DriverKind, Finding, FindingCode, Goal,
-    Instant, LoadMetric, NodeFacts, NodeId, NodeState, PlanBody, Rejection, RolloutState, Sample,
-    Slot, SlotSet, Statistics, Topology, Version,
+    ActionKind, CauseCode, Check, ClusterName, Condition, Drift, DriverKind, Finding, FindingCode, Goal, Instant,
+    LoadMetric, NodeFacts, NodeId, NodeState, PlanBody, Rejection, RolloutState, Sample, Slot, SlotSet, Statistics,
+    Topology, Version,
 };
 use slotkeeper_driver::drift::{self, ExpectedChanges};
 use slotkeeper_driver::nodes::{Depth, NodeSurvey, Survey, missed_s};
@@ -77,6 +93,7 @@ impl Nodes<'_> {
         self.read_drift(cluster, Depth::ChangedKeys).await
     }
 
+    /// Like [`Self::drift`], with a choice of how much is read.
     pub(in crate::controller) async fn read_drift(
         self,
         cluster: &ClusterName,
@@ -84,12 +101,12 @@ impl Nodes<'_> {
     ) -> Result<DriftReport, ControlError> {
         let before = self.controller.cluster(cluster)?;
         let inspector = self.require_inspector(&before)?;
-        // A rollout leaves keys outside their slots for a moment.
+        // A running move leaves keys outside their slots for a moment, so use a depth that does not count stray keys.
         let depth = if before.active.is_some() { Depth::Full } else { depth };
         let mut survey = inspector.nodes().survey(&before.topology(), depth).await;
-        if survey.unreachable().is_empty()
-            && survey.nodes.values().any(|node| node.condition() == Condition::ReplicationDown)
-        {
+        let has_broken_link = survey.nodes.values().any(|node| node.condition() == Condition::ReplicationDown);
+        if has_broken_link && survey.unreachable().is_empty() {
+            // All nodes are running, so the replica may only be waiting for its next attempt to connect.
             sleep(RECONNECT_DELAY).await;
             survey = inspector.nodes().survey(&before.topology(), depth).await;
         }
@@ -99,30 +116,32 @@ impl Nodes<'_> {
         let nodes = (survey.nodes.len(), survey.reports().count());
         let conditions = survey.nodes.iter().map(|(id, node)| (id.clone(), node.condition())).collect();
         let version = after.version();
-        let is_member = |node: &&NodeSurvey| node.report.as_ref().is_ok_and(|report| report.node_count() > 1);
-        let holder = match survey.nodes.values().filter(|node| node.report.is_ok()).max_by_key(is_member) {
+
+        let holder = match choose_node_to_ask(&survey) {
             Some(node) => inspector.nodes().find_holder(Some(&after.id), &node.address).await,
             None => None,
         };
+        // A rollout changes some server settings while it runs. They are left over only if no slotkeeper is at work.
         let is_idle = holder.is_none() && !after.has_rollout();
-        let changed =
+        let leftover_settings =
             if is_idle { inspector.nodes().list_changed_settings(&topology, &survey).await } else { Vec::new() };
+
         let report = compare_off_thread(move || {
             let mut drift = drift::drift(&topology, &survey, &expected_changes);
             drift.extend(drift::unhealthy_nodes(&topology, &survey, &expected_changes, &drift));
             drift.retain(|drift| !is_planned_outage(&after, drift));
-            let facts = |(id, node): (&NodeId, &NodeSurvey)| (id.clone(), node_facts(&after, id, node, |_| false));
-            let facts = Facts { nodes: survey.nodes.iter().map(facts).collect(), ..Facts::default() };
+            let facts = Facts { nodes: collect_node_facts(&after, &survey.nodes, |_| false), ..Facts::default() };
             let mut warnings = planner::standing_warnings(&topology, &facts, &after.reserved_nodes());
             warnings.extend(holder.map(|holder| Finding::HeldByOther(holder.to_string()).into()));
-            warnings.extend(changed.into_iter().map(|change| Finding::LeftoverSetting(change).into()));
+            warnings.extend(leftover_settings.into_iter().map(|change| Finding::LeftoverSetting(change).into()));
             let node_timeout_ms = facts.nodes.values().filter_map(|node| node.node_timeout_ms).max();
             DriftReport { version, nodes, drift, conditions, warnings, node_timeout_ms }
         });
         Ok(report.await)
     }
 
-    /// Takes the hold, and then checks an approved plan against the live nodes. Keep the result until the plan runs.
+    /// Takes the hold, and then checks an approved plan against the live nodes. The caller must keep the returned hold
+    /// until the plan runs.
     pub(in crate::controller) async fn repeat_preflight(
         self,
         cluster: &Cluster,
@@ -145,6 +164,7 @@ impl Nodes<'_> {
         let shards: Vec<_> = cluster.shards.values().map(|shard| shard.value.clone()).collect();
         let mut failed = planner::obstacles(body, &shards, &observations.facts);
         failed.extend(planner::unacknowledged(body, &shards, &observations.facts, &record.plan.checks, &record.acks));
+        // A rehearsal sends a real key from each source to its targets, so it runs only if nothing else is wrong.
         if failed.is_empty() {
             failed = migration::rehearse(inspector.nodes(), cluster, body, &observations.facts).await;
         }
@@ -161,8 +181,10 @@ impl Nodes<'_> {
         depth: Depth,
     ) -> Result<Observations, ControlError> {
         let scope = Scope { slots: SlotSet::new(), repairs: false, depth };
-        let beside = RunningRollout::of(self.controller, cluster);
-        Ok(collect_observations(&self.require_inspector(cluster)?, cluster, scope, beside).await.0)
+        let rollout = RunningRollout::of(self.controller, cluster);
+        let inspector = self.require_inspector(cluster)?;
+        let (observations, _) = collect_observations(&inspector, cluster, scope, rollout).await;
+        Ok(observations)
     }
 
     /// Refuses `changes` that need no plan if they mark a running node as lost. A plan has a check for this.
@@ -205,6 +227,9 @@ impl Nodes<'_> {
     }
 
     /// Collects the node data for a new plan. Returns `None` if the driver does not query nodes.
+    ///
+    /// What to read depends on the plan, which in turn depends on what is read. This function therefore makes a trial
+    /// plan first. It ignores planning errors: the caller plans again with the collected data, and reports them then.
     pub(in crate::controller) async fn observe_for_plan(
         self,
         caller: &Caller,
@@ -212,31 +237,36 @@ impl Nodes<'_> {
         task: &Task,
     ) -> Option<Observations> {
         let inspector = self.inspector(before.driver)?;
-        // Make a trial plan to learn which slots to sample. Ignore planning errors: the caller plans again with the
-        // collected data and reports them then.
+        // A plan can be for the cluster as the running rollout will leave it, but the servers show the present one.
         let planned = before.basis(task.follows_rollout).with_changes(&task.difference.changes).ok()?;
-        // The servers show the present cluster, also if the plan is for a later one.
         let after = before.with_changes(&task.difference.changes).ok()?;
         let random = || self.controller.random().bits();
         let try_plan = |observations: Option<&Observations>| {
             draft::draft(&planned, task, caller, self.controller.now(), &random, observations).ok()?.plan
         };
-        let first = try_plan(None);
+
+        // Survey the nodes, and sample the slots that the trial plan moves.
+        let first_trial = try_plan(None);
         let repairs = task.strategy.repairs() || has_lost_primary(&after);
-        let scope = Scope::of(first.as_ref().map(|plan| &plan.body), repairs);
-        // A rollout leaves the slots of a stuck move to the repair, which must therefore see them.
-        let beside = RunningRollout::of(self.controller, before).filter(|_| !(repairs && is_stuck(before, &after)));
-        let (mut observations, survey) = collect_observations(&inspector, &after, scope, beside).await;
+        let scope = Scope::of(first_trial.as_ref().map(|plan| &plan.body), repairs);
+        // The slots that a rollout is moving normally do not count as drift. But a rollout leaves the slots of a stuck
+        // move to the repair, which must therefore see them.
+        let repairs_stuck_move = repairs && is_stuck(before, &after);
+        let rollout = if repairs_stuck_move { None } else { RunningRollout::of(self.controller, before) };
+        let (mut observations, survey) = collect_observations(&inspector, &after, scope, rollout).await;
         if matches!(task.strategy, Strategy::Rebalance(Goal::BalanceLoad { metric: LoadMetric::Bytes, .. })) {
-            // Such a plan also depends on the sizes of the slots that stay.
+            // A rebalance by memory also depends on the slots that stay. So note, for the servers that the first sample
+            // has left out, how much of their memory the measured keys do not explain.
             for (address, mut memory) in slot_stats::sample_all(inspector.nodes(), &after, false).await.unexplained {
                 memory.shares.clear();
                 observations.facts.sample.unexplained.entry(address).or_insert(memory);
             }
         }
         add_returning(&after, &task.difference.node_actions.returning, &mut observations.facts);
-        // Only the observations show which repairs the plan has.
-        let trial = if repairs { try_plan(Some(&observations)) } else { first };
+
+        // Ask the nodes whether they can run the plan's actions. Only the observations show which repairs the plan
+        // has, so a repair needs a second trial.
+        let trial = if repairs { try_plan(Some(&observations)) } else { first_trial };
         if let Some(plan) = &trial {
             let facts = &mut observations.facts;
             migration::probe_plan(inspector.nodes(), &after, &plan.body, &survey, facts).await;
@@ -245,6 +275,12 @@ impl Nodes<'_> {
         }
         Some(observations)
     }
+}
+
+/// Returns a node that has replied, preferably one that knows peers and is thus a member of the cluster.
+fn choose_node_to_ask(survey: &Survey) -> Option<&NodeSurvey> {
+    let replied = survey.nodes.values().filter(|node| node.report.is_ok());
+    replied.max_by_key(|node| node.report.as_ref().is_ok_and(|report| report.node_count() > 1))
 }
 
 /// A rollout that can change the nodes while they are observed.
@@ -308,39 +344,42 @@ impl Scope {
     }
 }
 
-/// Queries the state of every node.
+/// Surveys the nodes and samples the slots of `scope`. Returns what the planner needs, and the survey itself. What
+/// `rollout` does in the meantime does not count as drift.
 async fn collect_observations(
     inspector: &NodeInspector,
     cluster: &Cluster,
     scope: Scope,
-    beside: Option<RunningRollout<'_>>,
+    rollout: Option<RunningRollout<'_>>,
 ) -> (Observations, Arc<Survey>) {
     let Scope { slots, repairs, mut depth } = scope;
-    let is_moving = beside.is_some_and(RunningRollout::is_moving);
+    let is_moving = rollout.is_some_and(RunningRollout::is_moving);
     if is_moving {
-        // A rollout leaves keys outside their slots for a moment. The start of the plan looks for stray keys.
+        // A running move leaves keys outside their slots for a moment, so do not count stray keys now. The checks at
+        // the start of the plan look for them.
         depth = Depth::Full;
     }
     let topology = Arc::new(cluster.topology());
+    // The slots of a lost shard have no server that could be sampled.
     let lost = draft::lost_shards(cluster);
-    let has_keys = |slot: &Slot| cluster.table.owner(*slot).is_none_or(|owner| !lost.contains(owner));
-    let slots: &SlotSet = &slots.iter().filter(has_keys).collect();
+    let can_sample = |slot: &Slot| cluster.table.owner(*slot).is_none_or(|owner| !lost.contains(owner));
+    let slots: &SlotSet = &slots.iter().filter(can_sample).collect();
     let sampled =
         async { if slots.is_empty() { Sample::default() } else { inspector.nodes().sample(&topology, slots).await } };
     // Send these queries concurrently, because each may wait for unreachable nodes.
-    let surveyed = survey(inspector, cluster, &topology, depth, beside);
+    let surveyed = survey_until_settled(inspector, cluster, &topology, depth, rollout);
     let ((survey, drift, expected_changes), sample, other_migrations) =
         join3(surveyed, sampled, inspector.nodes().find_other_migrations(&topology)).await;
     let unjoined = survey_unjoined(inspector, cluster).await;
-    let cluster = cluster.clone();
+    // The commands of a running rollout would look like those of another tool that migrates slots.
     let other_migrations = if is_moving { Vec::new() } else { other_migrations.into_obstacles(&survey) };
     let big_key_bytes = inspector.nodes().big_key_bytes();
+
+    let cluster = cluster.clone();
     let survey = Arc::new(survey);
     let replies = Arc::clone(&survey);
     let observations = compare_off_thread(move || {
-        let runs = drift::runs(&topology, &survey);
-        let facts = |(id, node): (&NodeId, &NodeSurvey)| (id.clone(), node_facts(&cluster, id, node, &runs));
-        let nodes = survey.nodes.iter().chain(&unjoined).map(facts).collect();
+        let nodes = collect_node_facts(&cluster, survey.nodes.iter().chain(&unjoined), drift::runs(&topology, &survey));
         let mut facts = Facts { nodes, drift, sample, big_key_bytes, other_migrations, ..Facts::default() };
         if has_lost_primary(&cluster) {
             let moves = drift::find_lost_moves(&topology, &survey);
@@ -363,7 +402,8 @@ async fn collect_observations(
     (observations.await, replies)
 }
 
-/// Records which servers join with their keys. They join without slots, so all keys of a primary are stray keys.
+/// Records which servers join with their keys, as they do when a repair takes them back under a new node ID. They join
+/// without slots, so all keys of a primary are stray keys.
 fn add_returning<'a>(cluster: &Cluster, servers: impl IntoIterator<Item = &'a NodeId>, facts: &mut Facts) {
     for id in servers.into_iter().filter(|id| cluster.unjoined.contains_key(*id)) {
         facts.returning.insert(id.clone());
@@ -389,19 +429,19 @@ async fn survey_unjoined(inspector: &NodeInspector, cluster: &Cluster) -> BTreeM
 
 /// Queries all nodes and returns their replies, the drift, and the changes that did not count as drift. Retries for up
 /// to [`GOSSIP_TIMEOUT`] while any of the drift might be only gossip delay.
-async fn survey(
+async fn survey_until_settled(
     inspector: &NodeInspector,
     cluster: &Cluster,
     topology: &Arc<Topology>,
     depth: Depth,
-    beside: Option<RunningRollout<'_>>,
+    rollout: Option<RunningRollout<'_>>,
 ) -> (Survey, Vec<Drift>, ExpectedChanges) {
     let started = time::Instant::now();
     loop {
         let survey = inspector.nodes().survey(topology, depth).await;
         let topology = Arc::clone(topology);
         let mut expected = expected_changes(cluster);
-        if let Some(rollout) = beside {
+        if let Some(rollout) = rollout {
             rollout.add_changes(&mut expected);
         }
         let (survey, drift, expected) = compare_off_thread(move || {
@@ -432,13 +472,29 @@ const fn may_be_gossip_delay(kind: FindingCode) -> bool {
 
 /// Converts a sample to per-slot statistics. Returns `None` if any server could not be sampled.
 fn statistics(sample: &Sample, with_ops: bool, now: Instant) -> Option<Statistics> {
-    let metrics = &[LoadMetric::Keys, LoadMetric::Bytes, LoadMetric::Ops][..2 + usize::from(with_ops)];
+    if !sample.errors.is_empty() {
+        return None;
+    }
+    let metrics: &[LoadMetric] = if with_ops {
+        &[LoadMetric::Keys, LoadMetric::Bytes, LoadMetric::Ops]
+    } else {
+        &[LoadMetric::Keys, LoadMetric::Bytes]
+    };
     let mut statistics = Statistics::new(metrics, Some(now)).ok()?;
-    for (number, keys) in sample.keys.iter().filter(|_| sample.errors.is_empty()) {
+    for (number, keys) in &sample.keys {
         let values = [*keys, *sample.slot_bytes.get(number)?, sample.slot_busy_us.get(number).copied().unwrap_or(0)];
         statistics.add(Slot::at(usize::from(*number)), &values[..metrics.len()]).ok()?;
     }
     (!statistics.listed().is_empty()).then_some(statistics)
+}
+
+/// Converts the replies of nodes to facts. `runs` tells whether a node that is marked as lost is in fact running.
+fn collect_node_facts<'a>(
+    cluster: &Cluster,
+    replies: impl IntoIterator<Item = (&'a NodeId, &'a NodeSurvey)>,
+    runs: impl Fn(&NodeId) -> bool,
+) -> BTreeMap<NodeId, NodeFacts> {
+    replies.into_iter().map(|(id, node)| (id.clone(), node_facts(cluster, id, node, &runs))).collect()
 }
 
 fn node_facts(cluster: &Cluster, id: &NodeId, node: &NodeSurvey, runs: impl Fn(&NodeId) -> bool) -> NodeFacts {
@@ -452,6 +508,7 @@ fn node_facts(cluster: &Cluster, id: &NodeId, node: &NodeSurvey, runs: impl Fn(&
         }
     };
     let facts = &reading.facts;
+    // For a replica, `missed_s` says for how many seconds it may have missed the writes of its recorded primary.
     let replicated_shard = cluster.shard_of(id).map(|shard| &shard.value).filter(|shard| shard.primary != *id);
     NodeFacts {
         address,

@@ -1,4 +1,8 @@
-//! Moves the leadership to a member that can reach the nodes, if a rollout is stalled because the leader cannot.
+//! Moves the Raft leadership to a member that can reach the Redis nodes, if a rollout is stalled because the leader
+//! cannot.
+//!
+//! Only the leader executes a plan (a *rollout*), so a network fault between the leader and some nodes stops it,
+//! although another member could go on. Every member runs [`takeover_loop`] in the background.
 //!
 //! The followers decide, because only they know what they can reach. A follower takes over only if it reaches more
 //! nodes than the leader, so an outage of the nodes themselves causes no election.
@@ -20,7 +24,9 @@ pub(in crate::controller) async fn takeover_loop(controller: &Controller) {
     loop {
         sleep(CHECK_INTERVAL).await;
         let found = find_advantage(controller).await;
-        if let Some((leader, cluster)) = found.as_ref().filter(|_| found == previous) {
+        if found == previous
+            && let Some((leader, cluster)) = &found
+        {
             info!(%cluster, leader, "taking over because the leader cannot reach nodes that this member reaches");
             let reason = format!("member {leader} cannot reach nodes of cluster {cluster}");
             let caller = Caller { reason: Some(reason), ..Caller::system("observer") };
@@ -44,18 +50,21 @@ async fn find_advantage(controller: &Controller) -> Option<(MemberId, ClusterNam
     let leader = controller.status().leader?;
     let counts = read_leader_drift(controller.group()).await;
     for cluster in stalled {
-        let Some(&missed) = counts.get(&cluster.name).and_then(|kinds| kinds.get(&FindingCode::Unreachable)) else {
+        let Some(&leader_missed) = counts.get(&cluster.name).and_then(|kinds| kinds.get(&FindingCode::Unreachable))
+        else {
             continue;
         };
         let Ok(own) = controller.nodes().drift(&cluster.name).await else { continue };
         let own_missed = own.drift.iter().filter(|drift| drift.code() == FindingCode::Unreachable).count();
-        if (own_missed as u64) < missed && controller.status().leader == Some(leader) {
+        // The leader may have changed while this member queried the nodes.
+        if (own_missed as u64) < leader_missed && controller.status().leader == Some(leader) {
             return Some((leader, cluster.name.clone()));
         }
     }
     None
 }
 
+/// Returns whether the rollout waits for a recorded `cause`, and not because an operator has paused it.
 fn is_stalled(cluster: &Cluster) -> bool {
     let rollout = cluster.active_plan().and_then(|record| record.rollout.as_ref());
     rollout.is_some_and(|rollout| rollout.cause.is_some() && rollout.state != RolloutState::Paused)
