@@ -1,5 +1,14 @@
-//! Background tasks. Every member publishes new topologies to its clients and follows the group time. The leader also
-//! bootstraps a new group and expires old plans, tokens and idempotency records.
+//! Starts the controller's background tasks, and implements two of them: the bootstrap and the expiry.
+//!
+//! At startup, every member calls [`Controller::spawn_background`] and [`MemberAdmin::bootstrap`].
+//!
+//! - The *bootstrap* gives a new Raft group its first admin token, and optionally a first cluster. Only the leader
+//!   commits these, and the other members wait for them.
+//! - The *expiry* runs on the leader. The state machine has no clock, so the leader commits a command whenever a plan
+//!   or another record has reached the end of its life. It also removes tokens some time after they have expired.
+//!
+//! The expiry uses the *group time*, on which the clocks of most voters agree (see `clock`). A deletion cannot be
+//! undone, so the expiry pauses after that time has jumped.
 
 use std::time::Duration;
 
@@ -76,9 +85,8 @@ impl MemberAdmin<'_> {
     ) -> Result<(), ControlError> {
         let mut applied = self.controller.applied();
         let mut leading = self.controller.leading();
-        let is_done = || if config.cluster.is_some() { self.has_had_cluster() } else { self.is_bootstrapped() };
         // Every attempt submits the same token, because an attempt that has timed out may still commit.
-        let mut token = None;
+        let mut first_token: Option<Op> = None;
         loop {
             // A leader does a linearizable read before it bootstraps. Otherwise, a deposed leader with stale, empty
             // state could conclude that the group is new.
@@ -87,19 +95,23 @@ impl MemberAdmin<'_> {
             if let Some(term) = leader_term
                 && self.controller.linearize().await.is_ok()
             {
-                if is_done() {
+                if self.is_bootstrap_complete(config) {
                     return Ok(());
                 }
-                let token = (!self.is_bootstrapped()).then(|| {
-                    token.get_or_insert_with(|| prepare_first_token(self.controller, config, &mut announce)).clone()
-                });
+                // The token exists already if an earlier attempt has failed only to create the cluster.
+                let token = if self.is_bootstrapped() {
+                    None
+                } else {
+                    let prepare = || prepare_first_token(self.controller, config, &mut announce);
+                    Some(first_token.get_or_insert_with(prepare).clone())
+                };
                 match initialize(self.controller, term, config, token).await {
                     Ok(()) => return Ok(()),
                     Err(ControlError::Unavailable(reason)) => warn!(reason, "bootstrap failed; retrying"),
                     Err(ControlError::Timeout) => warn!("bootstrap timed out; retrying"),
                     Err(error) => return Err(error),
                 }
-            } else if is_done() {
+            } else if self.is_bootstrap_complete(config) {
                 return Ok(());
             }
             let changed = async {
@@ -117,7 +129,11 @@ impl MemberAdmin<'_> {
         self.controller.read(State::is_bootstrapped)
     }
 
-    fn has_had_cluster(self) -> bool {
+    fn is_bootstrap_complete(self, config: &BootstrapConfig) -> bool {
+        if config.cluster.is_none() {
+            return self.is_bootstrapped();
+        }
+        // Each new cluster raises this number for good, so a first cluster that was deleted is not created again.
         self.controller.read(|state| state.generation_high.0 > 0)
     }
 }
@@ -139,7 +155,8 @@ fn prepare_first_token(controller: &Controller, config: &BootstrapConfig, announ
 
 /// Creates `token` and the cluster of `config`, provided that this member is still the leader in `term`.
 ///
-/// The commands have this build's version, so the group starts at its feature level and never assumes a lower one.
+/// The commands carry the highest command version of this build, and not the lowest that has their operation. The new
+/// group thus starts with all features of this build.
 async fn initialize(
     controller: &Controller,
     term: u64,
@@ -161,6 +178,7 @@ async fn initialize(
             error => error.into(),
         })?;
         match committed.applied.outcome {
+            // `Exists` means that an earlier attempt has committed this operation.
             Ok(_) | Err(Rejection::Exists { .. }) => {}
             Err(rejection) => return Err(rejection.into()),
         }
@@ -179,8 +197,11 @@ async fn expiry_loop(controller: &Controller) {
         }
         let now = controller.now();
         let steady = controller.read(|state| controller.inner.clock.steady(state.now));
-        let Some(steady) = steady.filter(|steady| !steady.after_jump || steady.duration >= JUMP_HOLD) else { continue };
-        let expire = controller.read(|state| is_due(state, now)).then_some(Op::Expire);
+        let Some(steady) = steady else { continue };
+        if steady.after_jump && steady.duration < JUMP_HOLD {
+            continue;
+        }
+        let expire = controller.read(|state| has_expired_records(state, now)).then_some(Op::Expire);
         let tokens = controller.read(|state| tokens_to_purge(state, now, steady.duration));
         let revoke = tokens.into_iter().map(|id| Op::RevokeToken { id, may_be_last: false });
         for op in expire.into_iter().chain(revoke) {
@@ -201,23 +222,37 @@ fn tokens_to_purge(state: &State, now: slotkeeper_core::domain::Instant, steady:
     if steady < JUMP_HOLD {
         return Vec::new();
     }
-    let is_old = |end| steady.min(Duration::from_millis(now.since_ms(end))) >= EXPIRED_LISTED;
-    let is_join_token = |id: &TokenId| state.members.invited.values().any(|invited| invited.token == *id);
-    // A sign-in removes the expired sessions, without an audit record for each.
-    let tokens = state.tokens.values().filter(|token| token.session_of.is_none());
-    let expired = tokens.filter_map(|token| Some((token.expires_at.filter(|end| *end <= now)?, &token.id)));
-    let mut expired: Vec<_> = expired.filter(|(_, id)| !is_join_token(id)).collect();
+    let mut expired = Vec::new();
+    for token in state.tokens.values() {
+        let Some(expired_at) = token.expires_at.filter(|end| *end <= now) else { continue };
+        // A sign-in removes the expired sessions, without an audit record for each.
+        let is_session = token.session_of.is_some();
+        let is_join_token = state.members.invited.values().any(|invited| invited.token == token.id);
+        if !is_session && !is_join_token {
+            expired.push((expired_at, &token.id));
+        }
+    }
     expired.sort_unstable();
-    let too_many = expired.len().saturating_sub(EXPIRED_LISTED_MAX);
-    let purgeable = expired.iter().enumerate().filter(|(at, (end, _))| *at < too_many || is_old(*end));
-    purgeable.take(TOKEN_BATCH_SIZE).map(|(_, (_, id))| (*id).clone()).collect()
+
+    let excess = expired.len().saturating_sub(EXPIRED_LISTED_MAX);
+    let mut batch = Vec::new();
+    for (index, (expired_at, id)) in expired.into_iter().enumerate().take(TOKEN_BATCH_SIZE) {
+        let expired_for = steady.min(Duration::from_millis(now.since_ms(expired_at)));
+        if index < excess || expired_for >= EXPIRED_LISTED {
+            batch.push(id.clone());
+        }
+    }
+    batch
 }
 
-/// Returns whether a plan, an overlap, a claim or an idempotency record has expired.
-fn is_due(state: &State, now: slotkeeper_core::domain::Instant) -> bool {
-    let is_open = |state: PlanState| matches!(state, PlanState::Proposed | PlanState::Approved);
-    let plans = state.clusters.values().flat_map(|cluster| cluster.plans.values());
-    plans.into_iter().any(|record| is_open(record.state) && record.plan.expires_at <= now)
+/// Returns whether `Op::Expire` has something to end: a plan that has not started, an idempotency record, the time in
+/// which cache clients may read from a slot's previous owner, or an external mover's claim on an action.
+fn has_expired_records(state: &State, now: slotkeeper_core::domain::Instant) -> bool {
+    let mut plans = state.clusters.values().flat_map(|cluster| cluster.plans.values());
+    let has_expired_plan = plans.any(|record| {
+        matches!(record.state, PlanState::Proposed | PlanState::Approved) && record.plan.expires_at <= now
+    });
+    has_expired_plan
         || state.clusters.values().any(|cluster| cluster.has_expired_moves(now))
         || state.idempotency.oldest().is_some_and(|(at, _)| at.plus_ms(IDEMPOTENCY_TTL_MS) <= now)
 }

@@ -1,7 +1,11 @@
-//! Group time: the time on which the wall clocks of a majority of the voters agree.
+//! Group time: the time on which the wall clocks of a majority of the Raft voters agree.
 //!
-//! Each member counts the time on its monotonic clock and compares it with the voters' wall clocks every second. A
-//! wrong clock on a minority therefore has no effect. See `docs/decisions/0001-replicated-state.md`.
+//! Every command carries a time, and the state machine keeps the latest one as its own time. Plans and tokens expire by
+//! it, so a single member with a clock far ahead could end them all. Commands therefore carry the group time.
+//!
+//! Each member counts that time on its monotonic clock, and [`sync_loop`] compares it with the voters' wall clocks
+//! every second. A wrong clock on a minority has no effect. If a majority was ahead and has been corrected, the leader
+//! sets the state machine's time back. See `docs/decisions/0001-replicated-state.md`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,13 +34,15 @@ pub(super) struct Clock {
     source: watch::Sender<Source>,
 }
 
+/// Where this member takes the time from.
 #[derive(Clone, Copy)]
 enum Source {
     /// The background tasks do not run, so the wall clock is the only source.
     Wall,
     /// This member has not read the clocks of the other voters yet. It must not write.
     Unconfirmed,
-    /// The group time was `time` at the monotonic time `at`.
+    /// The group time was `time` at the monotonic time `at`. It has advanced evenly since `steady_since`, which is the
+    /// moment of a jump if `has_jumped` is set.
     Group { time: Instant, at: time::Instant, steady_since: time::Instant, has_jumped: bool },
 }
 
@@ -83,7 +89,8 @@ impl Clock {
         timeout(FIRST_SYNC_TIMEOUT, confirmed).await.map(drop).map_err(|_| ControlError::Unavailable(reason.to_owned()))
     }
 
-    /// Returns `None` if the group time is unknown, or if `state_time`, the state machine's time, is far ahead of it.
+    /// Returns for how long the group time has been steady. Returns `None` if it is unknown, or if `state_time`, the
+    /// state machine's time, is far ahead of it.
     pub(super) fn steady(&self, state_time: Instant) -> Option<Steady> {
         let Source::Group { steady_since, has_jumped, .. } = *self.source.borrow() else { return None };
         let steady = Steady { duration: steady_since.elapsed(), after_jump: has_jumped };
@@ -122,10 +129,16 @@ fn majority_bounds(clocks: &VoterClocks) -> Option<(Instant, Instant)> {
 /// A member that has just started expects no time. It needs a second opinion unless the group has one voter, and
 /// prefers the reading that is closest to `state_time`, the time of the last command.
 fn agreed_time(clocks: &VoterClocks, expected: Option<Instant>, state_time: Instant) -> Option<Instant> {
-    let closest = clocks.readings.iter().copied().min_by_key(|reading| reading.0.abs_diff(state_time.0));
     let has_second_opinion = clocks.readings.len() >= clocks.voters.min(2);
-    let expected = expected.or_else(|| closest.filter(|_| has_second_opinion))?;
-    Some(majority_bounds(clocks).map_or(expected, |(lower, upper)| expected.clamp(lower, upper)))
+    let expected = match expected {
+        Some(expected) => expected,
+        None if has_second_opinion => *clocks.readings.iter().min_by_key(|reading| reading.0.abs_diff(state_time.0))?,
+        None => return None,
+    };
+    match majority_bounds(clocks) {
+        Some((lower, upper)) => Some(expected.clamp(lower, upper)),
+        None => Some(expected),
+    }
 }
 
 /// Returns whether `state_time` is far ahead of the clocks of a majority of the voters.

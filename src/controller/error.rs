@@ -1,4 +1,7 @@
-//! The controller's error type.
+//! The error type of all controller operations, and its conversions from the errors of Raft and of the planner.
+//!
+//! The variants tell a caller whether anything has changed, and whether a retry can help. The HTTP server maps them to
+//! status codes.
 
 use slotkeeper_core::domain::Rejection;
 use slotkeeper_planner::{AssemblyError, PlanError};

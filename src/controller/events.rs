@@ -1,4 +1,8 @@
-//! Subscriptions to changes of clusters, plans, rollouts and drift.
+//! Subscriptions to the changes of clusters, plans, rollouts and drift, which the API streams to its clients.
+//!
+//! A *rollout* is the execution of a plan. *Drift* is a difference between the Redis nodes and the recorded topology.
+//! Only the Raft leader knows the drift, so each member with subscribers polls the leader for it. Everything else comes
+//! from the member's own copy of the replicated state.
 //!
 //! A subscription compares the current state with the state that it last reported. It has no queue, so a slow
 //! subscriber skips intermediate states instead of using memory. The audit log has the complete history.
@@ -82,7 +86,11 @@ pub(super) async fn leader_drift_loop(group: &dyn Group, sender: &watch::Sender<
     loop {
         sleep(DRIFT_POLL_INTERVAL).await;
         let counts = if sender.receiver_count() > 0 { read_leader_drift(group).await } else { DriftCounts::new() };
-        sender.send_if_modified(|known| std::mem::replace(known, counts) != *known);
+        sender.send_if_modified(|known| {
+            let has_changed = *known != counts;
+            *known = counts;
+            has_changed
+        });
     }
 }
 
@@ -93,6 +101,7 @@ pub(super) async fn read_leader_drift(group: &dyn Group) -> DriftCounts {
 }
 
 impl Subscription {
+    /// Returns an event for everything that differs from the last report, and notes it as reported.
     fn take_changes(&mut self) -> Vec<Event> {
         let clusters = self.controller.read(|state| state.clusters.clone());
         let drift = self.drift.borrow_and_update();
@@ -114,25 +123,32 @@ impl Subscription {
     }
 }
 
+/// Returns the events that lead from `before` to `after`. `before` is `None` if the cluster has not been reported yet.
 fn cluster_changes(before: Option<&Arc<Cluster>>, after: &Arc<Cluster>) -> Vec<EventKind> {
     let mut kinds = Vec::new();
+    // A command copies what it changes, so the same pointer means the same content.
     if before.is_some_and(|before| Arc::ptr_eq(before, after)) {
         return kinds;
     }
-    if before.is_none_or(|before| {
-        (before.version(), before.revision) != (after.version(), after.revision) || before.health != after.health
-    }) {
+    let has_cluster_changed = before.is_none_or(|before| {
+        before.version() != after.version() || before.revision != after.revision || before.health != after.health
+    });
+    if has_cluster_changed {
         kinds.push(EventKind::Cluster(Some(after.version())));
     }
-    let is_current = |record: &PlanRecord| !record.state.is_final() || record.sequence + 1 == after.plans_proposed;
-    let mut records: Vec<_> = after.plans.values().filter(|record| before.is_some() || is_current(record)).collect();
+
+    let mut records: Vec<_> = after.plans.values().collect();
+    if before.is_none() {
+        // The first report leaves out the plans that have ended, except for the newest one.
+        records.retain(|record| !record.state.is_final() || record.sequence + 1 == after.plans_proposed);
+    }
     records.sort_by_key(|record| record.sequence);
     for record in records {
         let old = before.and_then(|before| before.plans.get(&record.plan.id));
         if old.is_some_and(|old| Arc::ptr_eq(old, record)) {
             continue;
         }
-        if old.is_none_or(|old| (old.state, &old.approvals) != (record.state, &record.approvals)) {
+        if old.is_none_or(|old| old.state != record.state || old.approvals != record.approvals) {
             kinds.push(EventKind::Plan(Arc::clone(record)));
         }
         if old.and_then(|old| old.rollout.as_ref()) != record.rollout.as_ref() {

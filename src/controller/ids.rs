@@ -1,4 +1,8 @@
-//! Generates ids, secrets and default names.
+//! Generates the random ids of clusters, plans and tokens, the secrets of tokens, and default names for nodes and
+//! shards.
+//!
+//! The state machine must be deterministic, so the controller generates these values and puts them into its commands.
+//! Default names are for servers that have no id of their own, such as memcached servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,16 +53,23 @@ pub fn secret(bits: &Bits) -> String {
     hex(bits)
 }
 
-/// Returns `node-N` for each address, with the lowest numbers that no node or shard of the cluster, its open plans and
-/// `taken` uses. An address keeps the ID that an open plan gives it, so that a request can be repeated.
+/// Returns a node ID of the form `node-N` for each address. It uses the lowest numbers that are not part of a name in
+/// the cluster, in its open plans or in `taken`. An address keeps the ID that an open plan gives it, so that a request
+/// can be repeated.
 pub fn names(cluster: &Cluster, addresses: &[Address], taken: &[&str]) -> Vec<NodeId> {
     let nodes = cluster.nodes.keys().map(NodeId::as_str);
     let shards = cluster.shards.keys().map(ShardId::as_str);
-    // A repeated drain of a removed node must not hit a new one.
+    // The names of removed nodes stay in use, or a repeated request to drain one would drain a new node.
     let departed = cluster.list_departed().map(|(_, node)| node.id.as_str());
     let mut used: BTreeSet<&str> = nodes.chain(shards).chain(departed).chain(taken.iter().copied()).collect();
-    let planned = cluster.list_planned_nodes().filter(|(_, node)| used.insert(node.id.as_str()));
-    let mut planned: BTreeMap<Address, NodeId> = planned.map(|(_, node)| (node.into(), node.id.clone())).collect();
+    let mut planned: BTreeMap<Address, NodeId> = BTreeMap::new();
+    for (_, node) in cluster.list_planned_nodes() {
+        let was_free = used.insert(node.id.as_str());
+        if was_free {
+            planned.insert(node.into(), node.id.clone());
+        }
+    }
+    // Each used name rules out at most one number, so this range has enough free ones.
     let mut unused = (1..=used.len() + addresses.len())
         .map(|n| NodeId::new(&format!("node-{n}")).expect("a generated id has only valid characters"))
         .filter(|node| !used.contains(node.as_str()) && !used.contains(name_shard(node).as_str()));

@@ -1,4 +1,14 @@
-//! Raft group membership: listing, adding, promoting, moving and removing members.
+//! Lists and changes the members of the Raft group, which are the controller processes. The API calls this.
+//!
+//! A new member goes through three steps:
+//!
+//! 1. An administrator *invites* it with [`MemberAdmin::add`], and gets a join token.
+//! 2. The new process presents that token to [`MemberAdmin::join`], and becomes a learner.
+//! 3. Once it has caught up, [`MemberAdmin::promote`] makes it a voter.
+//!
+//! Membership is stored in two places. Raft's own configuration has the voters and learners, and the state machine has
+//! the invitations and the removed ids. A crash can come between the two updates, so the leader runs
+//! `finish_member_changes` in the background.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -138,6 +148,7 @@ impl MemberAdmin<'_> {
         if let Some(member) = members.iter().find(|member| member.address.eq_ignore_ascii_case(address)) {
             return Err(Rejection::conflict(format!("member {} already uses the address {address}", member.id)).into());
         }
+        // Port 0 means that the member does not listen for peers, so the new one could not reach it.
         if let [only] = members.as_slice()
             && only.address.ends_with(":0")
         {
@@ -145,6 +156,7 @@ impl MemberAdmin<'_> {
                  either mutual TLS or peer_secret_file";
             return Err(Rejection::conflict(reason).into());
         }
+        // The state machine chooses an id above this one, because it does not know Raft's configuration.
         let above = members.iter().map(|member| member.id).max().unwrap_or_default();
         let token = TokenId::new(&format!("join{}", ids::token_id(&self.controller.random().bits())))
             .expect("a generated id has only valid characters");
@@ -219,6 +231,8 @@ impl MemberAdmin<'_> {
             )),
             error => error.into(),
         };
+        // A dry run refuses an unsafe removal before anything is recorded. A member that is only invited, or whose
+        // removal is being repeated, is not in Raft's configuration.
         let in_raft_config = match self.controller.group().change_group(remove(true)).await {
             Ok(()) => true,
             Err(GroupError::NotFound(_)) if self.invited().contains_key(&member) || self.was_removed(member) => false,
@@ -255,8 +269,10 @@ impl MemberAdmin<'_> {
             }
             checked => checked?,
         }
+        // Audit the change before it is made, unless this request repeats one that has succeeded.
         let known = self.controller.group().members().await;
-        if known.iter().all(|known| known.id != member || known.address != address) {
+        let has_address = known.iter().any(|known| known.id == member && known.address == address);
+        if !has_address {
             self.controller
                 .submit(caller, Op::Note { what: AuditOnlyOp::Move { member, address: address.to_owned() } })
                 .await?;
@@ -325,14 +341,16 @@ enum PendingChange {
     RecordPromotion(MemberId),
 }
 
+/// Compares the `members` and `voters` of Raft's configuration with what the state machine has `recorded`.
 fn find_pending(
     members: &[(MemberId, String)],
     voters: &BTreeSet<MemberId>,
     recorded: &Members,
 ) -> Option<PendingChange> {
-    let removed = members.iter().map(|(id, _)| *id).find(|id| recorded.removed.contains(id));
-    let unrecorded = || voters.iter().copied().find(|id| recorded.invited.contains_key(id));
-    removed.map(PendingChange::Remove).or_else(|| unrecorded().map(PendingChange::RecordPromotion))
+    if let Some((id, _)) = members.iter().find(|(id, _)| recorded.removed.contains(id)) {
+        return Some(PendingChange::Remove(*id));
+    }
+    voters.iter().copied().find(|id| recorded.invited.contains_key(id)).map(PendingChange::RecordPromotion)
 }
 
 /// Finishes interrupted membership changes while this member is the leader.
@@ -343,11 +361,19 @@ pub(super) async fn finish_member_changes(controller: &Controller) {
         sleep(PENDING_CHECK_INTERVAL).await;
         let is_leader = leading.borrow().is_some();
         let found = if is_leader { pending_member_change(controller) } else { None };
-        tracked = found
-            .map(|pending| tracked.filter(|(before, _)| *before == pending).unwrap_or((pending, time::Instant::now())));
-        let Some((pending, _)) = tracked.filter(|(_, since)| since.elapsed() >= PENDING_GRACE_PERIOD) else {
+        let Some(pending) = found else {
+            tracked = None;
             continue;
         };
+        // The request that began the change may still be running, so wait until the same step has stayed undone.
+        let since = match tracked {
+            Some((earlier, since)) if earlier == pending => since,
+            _ => time::Instant::now(),
+        };
+        if since.elapsed() < PENDING_GRACE_PERIOD {
+            tracked = Some((pending, since));
+            continue;
+        }
         tracked = None;
         match finish_member_change(controller, pending).await {
             Ok(()) => info!(?pending, "finished an interrupted membership change"),

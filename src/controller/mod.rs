@@ -1,5 +1,12 @@
-//! Validates requests, adds timestamps and ids, submits commands and serves reads. The HTTP server and the executor
-//! access the replicated state only through this module.
+//! The layer between slotkeeper's interfaces and its Raft state machine. The HTTP server and the executor, which runs
+//! plans on the leader, access the replicated state only through this module.
+//!
+//! The state machine must be deterministic, so the controller does everything that is not: it reads the clock,
+//! generates ids, queries the data nodes and calls the planner. It puts the results into an operation ([`Op`]), adds
+//! the time and the [`Caller`], and commits that command through Raft. Every member of the Raft group has a controller.
+//!
+//! A user's *request* becomes a *plan*, which lists actions such as slot moves. A *rollout* executes an approved plan.
+//! *Drift* is a difference between the data nodes and the recorded topology.
 //!
 //! [`Controller`] is the core: it reads the state and commits commands. Each other task has a type that borrows it:
 //!
@@ -13,7 +20,8 @@
 //! | [`MemberAdmin`] | Changes the Raft group | Nothing |
 //! | [`Storage`] | Reads the audit log and exports snapshots | Nothing |
 //!
-//! Imports, maintenance, holds and subscriptions are functions that take the controller, such as [`import_seed`].
+//! Imports, maintenance, subscriptions and holds (locks on a Redis cluster) are functions that take the controller,
+//! such as [`import_seed`].
 
 mod background;
 mod clock;
@@ -40,7 +48,7 @@ mod tokens;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use slotkeeper_core::domain::{Actor, ClusterName, ClusterScope, Instant, PlanId, Rejection, ShardId, Slot};
+use slotkeeper_core::domain::{Actor, ClusterName, ClusterScope, Instant, MemberId, PlanId, Rejection, ShardId, Slot};
 use tokio::sync::watch;
 
 pub use self::background::BootstrapConfig;
@@ -94,6 +102,7 @@ struct Inner {
     counters: Counters,
     /// This member's copy of the leader's drift counts, for subscriptions.
     leader_drift: watch::Sender<events::DriftCounts>,
+    /// The measured speed of each rollout.
     meters: rollouts::eta::Meters,
     node_access: nodes::NodeAccess,
     observed: Observed,
@@ -125,6 +134,11 @@ pub struct Explanation {
     pub plan: Option<PlanId>,
     /// The explanation, one sentence per element.
     pub because: Vec<String>,
+}
+
+/// Returns `leader`, unless this member has not heard from it recently.
+fn leader_in_contact(leader: Option<MemberId>, silent_ms: Option<u64>) -> Option<MemberId> {
+    if silent_ms? <= LEADER_SILENCE_MAX_MS { leader } else { None }
 }
 
 /// Reads the system clock.
@@ -221,16 +235,14 @@ impl Controller {
     #[must_use]
     pub fn status(&self) -> Status {
         let status = self.inner.group.status();
-        let in_contact = status.silent_ms.is_some_and(|silent_ms| silent_ms <= LEADER_SILENCE_MAX_MS);
-        Status { leader: status.leader.filter(|_| in_contact), ..status }
+        Status { leader: leader_in_contact(status.leader, status.silent_ms), ..status }
     }
 
     /// Returns the subset of [`Self::status`] that is cheap enough to read for every topology request.
     #[must_use]
     pub fn standing(&self) -> LeaderStatus {
         let standing = self.inner.group.standing();
-        let in_contact = standing.silent_ms.is_some_and(|silent_ms| silent_ms <= LEADER_SILENCE_MAX_MS);
-        LeaderStatus { leader: standing.leader.filter(|_| in_contact), ..standing }
+        LeaderStatus { leader: leader_in_contact(standing.leader, standing.silent_ms), ..standing }
     }
 
     /// Watches the index of the last locally applied entry.
@@ -286,10 +298,12 @@ impl Controller {
         }
     }
 
+    /// Turns an operation into a command, by adding the time and who asks for it.
     fn stamp(&self, caller: &Caller, op: Op) -> Command {
         Command {
             version: op.version(),
-            // Not `self.now()`: a command that repeated the state's time could undo a concurrent `Op::SetTimeBack`.
+            // This is not `self.now()`, which can be the state's time. If wrong clocks have pushed that time ahead, a
+            // command that carried it would undo the correction by a concurrent `Op::SetTimeBack`.
             at: self.inner.clock.now(),
             by: caller.actor.clone(),
             reason: caller.reason.clone(),
@@ -314,7 +328,10 @@ impl Controller {
         &*self.inner.group
     }
 
+    /// Calls `reader` with the locally applied state, and returns its result. `reader` must not block.
     fn read<R>(&self, reader: impl FnOnce(&State) -> R) -> R {
+        // `Group` is a trait object, so its `read` takes an `FnMut` without a result. The two options adapt `reader` to
+        // that.
         let mut reader = Some(reader);
         let mut result = None;
         self.inner.group.read(&mut |state| result = reader.take().map(|reader| reader(state)));

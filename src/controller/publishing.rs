@@ -1,4 +1,11 @@
-//! Decides when a new topology is published. Each cluster has its own pace, and a failover ignores it. See
+//! Decides when clients get a new *topology*, which is a cluster's slot table with the addresses of its nodes.
+//!
+//! Every member runs [`publish_loop`] in the background. It watches the replicated state, and passes each newer
+//! topology to the publisher, which renders it and wakes all clients that wait for it.
+//!
+//! While slots move, the topology changes many times per second, and serving each version to thousands of clients would
+//! leave time for nothing else. A cluster therefore *rests* after each publication, and the versions in between are
+//! skipped. A failover ends the rest at once, because clients would otherwise keep using a dead server. See
 //! `docs/decisions/0019-topology-clients.md`.
 
 use std::collections::BTreeSet;
@@ -7,7 +14,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use slotkeeper_core::domain::{Address, ClusterName, Node, NodeState, Topology, TopologyShard};
+use slotkeeper_core::domain::{Address, ClusterName, NodeState, Topology, TopologyShard};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::info;
@@ -33,9 +40,11 @@ pub(super) async fn publish_loop(controller: &Controller) {
     let publisher = controller.publisher();
     let mut applied = controller.applied();
     let mut publications = FuturesUnordered::new();
+    // The clusters that are being published or are resting.
     let mut busy = BTreeSet::new();
     loop {
         applied.borrow_and_update();
+        // This loop sees every change of the state, so it also wakes the requests that must end with their token.
         tokens::notify_token_watchers(controller);
         let clusters = controller.clusters();
         for name in publisher.published() {
@@ -68,7 +77,8 @@ async fn publish_and_rest(controller: &Controller, cluster: Arc<Cluster>) -> Clu
     let publisher = controller.publisher().clone();
     let rendering = off_thread(move || {
         publisher.publish(&cluster.name, hide_replaced_replicas(cluster.topology()));
-        // This task runs after those of the clients that were just woken. It does not wait for a client to read.
+        // Measure how long the clients take to be served: the runtime runs this new task after those of the clients
+        // that were just woken. It does not wait for a client to read.
         let published_at = Instant::now();
         tokio::spawn(async move { published_at.elapsed() })
     });
@@ -114,17 +124,29 @@ async fn wait_for_urgent_change(controller: &Controller, name: &ClusterName) {
 
 /// Returns whether a client that has `old` may be sending commands to a server that no longer serves them.
 fn has_failover(old: &Topology, new: &Topology) -> bool {
-    let identify = |node: &Node| (node.id.clone(), Address::from(node), node.state == NodeState::Lost);
-    let has_lost_copy = |shard: &TopologyShard| {
-        shard.nodes().any(|node| old.keys.nodes.contains_key(&node.id) && !new.keys.nodes.contains_key(&node.id))
-    };
     let new_counts = new.table.counts();
-    old.shards.iter().zip(old.table.counts()).filter(|(_, slots)| *slots > 0).any(|(before, slots)| {
+    for (before, slots_before) in old.shards.iter().zip(old.table.counts()) {
+        // Clients send nothing to a shard without slots.
+        if slots_before == 0 {
+            continue;
+        }
         let Ok(index) = new.shards.binary_search_by(|shard| shard.id.cmp(&before.id)) else { return true };
         let primary = &new.shards[index].primary;
-        let is_reassigned = primary.state == NodeState::Lost && new_counts[index] < slots;
-        identify(&before.primary) != identify(primary) || is_reassigned || has_lost_copy(before)
-    })
+        let is_lost = primary.state == NodeState::Lost;
+        let was_lost = before.primary.state == NodeState::Lost;
+        let is_other_server =
+            primary.id != before.primary.id || Address::from(primary) != Address::from(&before.primary);
+        let are_slots_reassigned = is_lost && new_counts[index] < slots_before;
+        if is_other_server || is_lost != was_lost || are_slots_reassigned || has_lost_copy(before, old, new) {
+            return true;
+        }
+    }
+    false
+}
+
+/// Returns whether `new` tells cache clients to stop writing to a node of `shard`. Their writes fail until they do.
+fn has_lost_copy(shard: &TopologyShard, old: &Topology, new: &Topology) -> bool {
+    shard.nodes().any(|node| old.keys.nodes.contains_key(&node.id) && !new.keys.nodes.contains_key(&node.id))
 }
 
 #[cfg(test)]

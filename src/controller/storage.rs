@@ -1,4 +1,8 @@
-//! Reads the audit log of this member, and hashes, snapshots and exports its state.
+//! Reads the audit log of this member, and hashes, snapshots and exports its copy of the replicated state.
+//!
+//! The HTTP server calls this for the audit and backup endpoints. The audit log is the numbered list of who has done
+//! what, which the state machine writes while it applies commands. A *scope* is the set of clusters that a token may
+//! see.
 
 use slotkeeper_core::domain::ClusterScope;
 
@@ -44,6 +48,7 @@ impl Storage<'_> {
         let mut records = Vec::new();
         while records.len() < limit {
             let batch = self.audit(after, SCAN_BATCH_SIZE).await?;
+            // Only a full batch can have more records after it.
             let next = batch.get(SCAN_BATCH_SIZE - 1).map(|last| last.seq);
             records.extend(batch.into_iter().filter(|record| scope.allows_resource(record.cluster.as_ref())));
             let Some(next) = next else { break };

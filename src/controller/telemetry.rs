@@ -1,4 +1,7 @@
-//! Counters that the metrics report.
+//! Counters that this member keeps in memory for its Prometheus metrics.
+//!
+//! The webhook sender and the drivers that move keys increase them, and the metrics endpoint reads them. They are not
+//! replicated, and start at zero with each process.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,8 @@
-//! An in-memory, single-member substitute for Raft, for tests and benchmarks.
+//! An in-memory substitute for a Raft group with one member, for tests and benchmarks.
+//!
+//! [`InMemoryGroup`] implements the controller's interface to Raft with the real state machine, but without a disk or a
+//! network. A test can also make it simulate what a real group does: lose its leader, commit a concurrent write first,
+//! or lag behind.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};

@@ -1,5 +1,16 @@
-//! Decides whether the nodes of a memcached fleet may be stopped, and whether they are back. Performs no I/O, because
-//! the leader's probes and fills keep the replicated state up to date.
+//! Decides whether the nodes of a memcached fleet may be stopped for maintenance, and whether they are back.
+//!
+//! A memcached server loses its values when it restarts, so each shard must keep a full copy on another node.
+//! Afterwards, the leader *fills* the restarted server: it copies the shard's values to it. The parent module calls, in
+//! this order:
+//!
+//! 1. [`evacuate`], to find the *switchovers* (planned promotions of replicas) that take the primaries off the nodes,
+//! 2. [`check_returned`], once the operator says that the servers run again,
+//! 3. [`check_filled`], before the maintenance ends.
+//!
+//! `MaintenancePending` tells the caller to try again, and `MaintenanceRefused` that waiting will not help. A *run ID*
+//! identifies one process of a server. This module performs no I/O, because the leader's probes and fills keep the
+//! replicated state up to date.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +40,7 @@ pub(super) fn evacuate(
         } else if cluster.health_status(&shard.primary) != HealthStatus::Healthy {
             return Err(refuse(cluster, shard, "its primary is not healthy"));
         }
-        // Without the present process on record, nothing would show later that the server has restarted.
+        // Without the present run ID on record, nothing would show later that the server has restarted.
         let is_unread =
             |id: &&NodeId| cluster.health_status(id) == HealthStatus::Healthy && cluster.run_id(id).is_none();
         if let Some(unread) = shard.nodes().find(is_unread) {
@@ -39,6 +50,7 @@ pub(super) fn evacuate(
     Ok(switchovers)
 }
 
+/// Returns a replica of `shard` outside `nodes` that has all values, or an error that says why there is none.
 fn choose_successor(cluster: &Cluster, shard: &Shard, nodes: &BTreeSet<NodeId>) -> Result<NodeId, Rejection> {
     let mut staying = shard.clone();
     staying.replicas.retain(|id| !nodes.contains(id));
@@ -85,6 +97,8 @@ pub(super) fn check_filled(cluster: &Cluster, nodes: &BTreeSet<NodeId>) -> Resul
                 );
                 return Err(Rejection::MaintenanceRefused { shard: None, reason });
             }
+            // A node has no fill state if clients do not write to it. That is expected only for a node that was given
+            // up.
             None if cluster.is_lost(id) => {}
             None => return Err(wait_for(cluster, id, "is not healthy")),
         }

@@ -1,7 +1,21 @@
-//! Begins and ends maintenance.
+//! Begins and ends a *maintenance*: a reservation of nodes, during which an operator may stop them.
+//!
+//! The API calls [`begin_maintenance`] before a server is stopped, and [`end_maintenance`] once it runs again. A
+//! maintenance has three states:
+//!
+//! 1. `Requested`: the nodes are reserved. If some are primaries, a plan of *switchovers* promotes replicas in their
+//!    place. That plan is reviewed like any other.
+//! 2. `Granted`: the nodes may be stopped. The maintenance can end once they are back and synchronized. A Redis server
+//!    that has lost its node ID in the meantime first *rejoins* as a replica.
+//! 3. `Restoring`: the nodes are back in service. If the caller asks for it, a plan makes the former primaries
+//!    primaries again. Memcached servers are filled with their shard's values in this state.
 //!
 //! Each request takes the steps that are possible now, and succeeds only if its goal is reached. Otherwise the caller
 //! repeats it, at any member. No task runs between requests, so a leader change loses nothing.
+//!
+//! A *roll* restarts every node, each in its own maintenance, under one approval. A *run ID* identifies one process of
+//! a server, so a new one shows a restart. The *hold* is the lock that keeps other slotkeepers from changing the
+//! cluster.
 
 mod cache;
 
@@ -11,7 +25,7 @@ use std::time::Duration;
 
 use slotkeeper_core::domain::{
     Address, Check, CheckLevel, ClusterName, Finding, FindingCode, Maintenance, MaintenanceKey, MaintenanceState,
-    MaintenanceTarget, NodeFacts, NodeId, Permission, Plan, PlanState, Rejection, Rollout, RolloutState,
+    MaintenanceTarget, NodeFacts, NodeId, Permission, Plan, PlanId, PlanState, Rejection, Rollout, RolloutState,
 };
 use slotkeeper_driver::nodes::Depth;
 use slotkeeper_planner::{Refusal, Roles};
@@ -53,11 +67,12 @@ pub struct EndOptions {
     pub roll: Option<String>,
 }
 
-/// One request.
+/// One request to begin or end a maintenance.
 struct MaintenanceCall<'a> {
     controller: &'a Controller,
     caller: Caller,
     name: &'a ClusterName,
+    /// Identifies the maintenance by its target and by the principal that began it.
     key: MaintenanceKey,
     roll: Option<&'a str>,
 }
@@ -81,8 +96,9 @@ pub async fn begin_maintenance(
     for _ in 0..STEPS_MAX {
         match request.step_to_begin(duration_ms).await {
             Ok(Some(grant)) => return Ok(grant),
-            Err(error) if !is_concurrent_change(&error) => return Err(error),
-            _ => {}
+            Ok(None) => {}
+            Err(error) if is_concurrent_change(&error) => {}
+            Err(error) => return Err(error),
         }
     }
     Err(keeps_changing())
@@ -103,26 +119,29 @@ pub async fn end_maintenance(
 ) -> Result<bool, ControlError> {
     let mut request = MaintenanceCall::new(controller, caller, cluster, target, options.roll.as_deref());
     let current = request.read_cluster().await?;
-    // A roll begins its next maintenance right after this one.
+    // A roll begins its next maintenance right after this one, and no other slotkeeper should get in between.
     let _hold = prolong_hold(controller, &current);
-    // A mistyped target must not look like a maintenance that has ended.
-    let other = current.maintenance.iter().find(|maintenance| maintenance.key.target == *target);
+
+    let on_target = current.maintenance.iter().find(|maintenance| maintenance.key.target == *target);
     let is_removed = matches!(target, MaintenanceTarget::Node(id) if current.removed.contains(id));
-    if other.is_none() && !is_removed {
+    if on_target.is_none() && !is_removed {
+        // This fails if the target has no nodes. A mistyped target must not look like a maintenance that has ended.
         current.select_maintenance_nodes(&request.key)?;
     }
     if current.maintenance_of(&request.key).is_none() {
-        let Some(other) = other.filter(|_| caller.actor.role.may(Permission::Operate)) else {
-            return Ok(false);
-        };
-        request.key = other.key.clone();
+        match on_target {
+            Some(other) if caller.actor.role.may(Permission::Operate) => request.key = other.key.clone(),
+            _ => return Ok(false),
+        }
     }
+
     for _ in 0..STEPS_MAX {
         let cluster = request.read_cluster().await?;
         let Some(maintenance) = cluster.maintenance_of(&request.key) else { return Ok(true) };
         match request.step_to_end(&cluster, maintenance, options).await {
-            Err(error) if !is_concurrent_change(&error) => return Err(error),
-            _ => {}
+            Ok(()) => {}
+            Err(error) if is_concurrent_change(&error) => {}
+            Err(error) => return Err(error),
         }
     }
     Err(keeps_changing())
@@ -141,6 +160,7 @@ impl<'a> MaintenanceCall<'a> {
         Self { controller, caller: Caller { idempotency: None, ..caller.clone() }, name, key, roll }
     }
 
+    /// Returns the latest committed state of the cluster. Fails if the caller's token or `If-Match` is no longer valid.
     async fn read_cluster(&self) -> Result<Arc<Cluster>, ControlError> {
         self.controller.tokens().linearize_for(&self.caller.actor).await?;
         let cluster = self.controller.cluster(self.name)?;
@@ -153,7 +173,7 @@ impl<'a> MaintenanceCall<'a> {
         self.controller.submit(&self.caller, op).await.map(drop)
     }
 
-    /// Returns the grant, or `None` if another step must follow.
+    /// Takes the next step towards the grant. Returns the grant, or `None` if another step must follow.
     async fn step_to_begin(&self, duration_ms: Option<u64>) -> Result<Option<Grant>, ControlError> {
         let cluster = self.read_cluster().await?;
         let is_cache = cluster.driver.capabilities().caches_values;
@@ -161,11 +181,18 @@ impl<'a> MaintenanceCall<'a> {
             self.controller.nodes().require_inspector(&cluster)?;
         }
         let nodes = cluster.select_maintenance_nodes(&self.key)?;
+
+        // Continue with the plan of an earlier step. A plan that restores the former primaries leads the other way, so
+        // it is followed only if it has already started.
         let is_restoring = cluster.maintenance_of(&self.key).is_some_and(is_restoring);
-        if let Some(record) = self.find_usable_plan(&cluster).filter(|record| !is_restoring || record.rollout.is_some())
+        if let Some(record) = self.find_usable_plan(&cluster)
+            && (!is_restoring || record.rollout.is_some())
         {
-            return self.advance_plan(&cluster, record).await.map(|()| None);
+            self.advance_plan(&cluster, record).await?;
+            return Ok(None);
         }
+
+        // Find the switchovers that take the primaries off the nodes. If none is needed, the commit is the grant.
         let hold = take_hold(self.controller, &cluster, None).await;
         let _hold = hold.map_err(|holder| refuse(Refusal { shard: None, reason: holder.to_string() }))?;
         let (switchover, observations) = if is_cache {
@@ -182,24 +209,21 @@ impl<'a> MaintenanceCall<'a> {
         if !is_granted {
             return Ok(None);
         }
+
         let cluster = self.read_cluster().await?;
         if cluster.must_yield() {
-            // The nodes were checked while slots moved, so the next step checks them again.
-            return self.wait_for_rollout(Cluster::must_yield).await.map(|()| None);
+            // A rollout must first stop for this maintenance. The nodes were checked while it moved slots, so the next
+            // step checks them again.
+            self.wait_for_rollout(Cluster::must_yield).await?;
+            return Ok(None);
         }
-        let mut run_ids = Vec::new();
-        for node in &nodes {
-            let run_id = match &observations {
-                Some(observations) => observations.facts.nodes.get(node).and_then(|facts| facts.run_id.as_deref()),
-                None => cluster.run_id(node),
-            };
-            run_ids.push(run_id.unwrap_or_default().to_owned());
-        }
+        let run_ids = list_run_ids(&cluster, &nodes, observations.as_ref());
         let maintenance = cluster.maintenance_of(&self.key).cloned();
         let granted = maintenance.filter(|maintenance| maintenance.state == MaintenanceState::Granted);
         Ok(granted.map(|maintenance| Grant { cluster, maintenance, run_ids }))
     }
 
+    /// Takes the next step towards the end of `maintenance`.
     async fn step_to_end(
         &self,
         cluster: &Cluster,
@@ -209,55 +233,72 @@ impl<'a> MaintenanceCall<'a> {
         if options.force {
             return self.submit(MaintenanceStep::End { plan: None, forced: true }).await;
         }
-        let restores = options.restore && is_restoring(maintenance);
-        let is_due = |record: &&Arc<PlanRecord>| restores || record.rollout.is_some() || !record.plan.intent.switchover;
-        if let Some(record) = self.find_usable_plan(cluster).filter(is_due) {
-            return self.advance_plan(cluster, record).await;
+
+        // Continue with the plan of an earlier step, unless it has only switchovers that this request does not want.
+        if let Some(record) = self.find_usable_plan(cluster) {
+            let is_wanted_restore = options.restore && is_restoring(maintenance);
+            let has_started = record.rollout.is_some();
+            let is_rejoin = !record.plan.intent.switchover;
+            if is_wanted_restore || has_started || is_rejoin {
+                return self.advance_plan(cluster, record).await;
+            }
         }
+
+        // `released` is the cluster without this maintenance. Nodes that another one reserves need not be back yet.
         let mut released = cluster.at_interruption();
         released.maintenance.retain(|other| other.key != self.key);
-        let reserved = released.reserved_nodes();
-        let nodes = &maintenance.nodes - &reserved;
-        // The nodes of a maintenance that was never granted have not been stopped.
+        let still_reserved = released.reserved_nodes();
+        let nodes = &maintenance.nodes - &still_reserved;
+
+        // Check that the nodes are back. Those of a maintenance that was never granted have not been stopped.
         let is_granted = maintenance.state == MaintenanceState::Granted;
-        let mut observations = None;
-        if !cluster.driver.capabilities().caches_values {
-            let observations = observations.insert(self.controller.nodes().observe_nodes(cluster, Depth::Full).await?);
+        let observations = if cluster.driver.capabilities().caches_values {
             if is_granted {
-                if let Some(step) = Box::pin(self.plan_rejoin(cluster, &nodes, observations)).await? {
+                // A restarted memcached server is empty. The maintenance ends in a later step, once it is filled.
+                cache::check_returned(cluster, &nodes, &options.run_ids)?;
+                return self.submit(MaintenanceStep::Refill).await;
+            }
+            if is_restoring(maintenance) {
+                cache::check_filled(cluster, &nodes)?;
+            }
+            None
+        } else {
+            let observations = self.controller.nodes().observe_nodes(cluster, Depth::Full).await?;
+            if is_granted {
+                if let Some(step) = Box::pin(self.plan_rejoin(cluster, &nodes, &observations)).await? {
                     return self.submit(step).await;
                 }
                 let age_s = self.controller.now().since_ms(maintenance.began_at).div_ceil(1000);
-                check_returned(cluster, &nodes, observations, &options.run_ids, age_s)?;
+                check_returned(cluster, &nodes, &observations, &options.run_ids, age_s)?;
             }
-        } else if is_granted {
-            cache::check_returned(cluster, &nodes, &options.run_ids)?;
-            return self.submit(MaintenanceStep::Refill).await;
-        } else if is_restoring(maintenance) {
-            cache::check_filled(cluster, &nodes)?;
+            Some(observations)
+        };
+
+        let mut switchovers = Vec::new();
+        if options.restore {
+            for node in maintenance.former_primaries.difference(&still_reserved) {
+                let Some(shard) = cluster.shard_of(node) else { continue };
+                if cluster.table.count_of(&shard.value.id) > 0 {
+                    switchovers.push((shard.value.id.clone(), Some(node.clone())));
+                }
+            }
         }
-        let former = maintenance.former_primaries.difference(&reserved).filter(|_| options.restore);
-        let shards = former.filter_map(|node| Some((cluster.shard_of(node)?.value.id.clone(), Some(node.clone()))));
-        let shards = shards.filter(|(shard, _)| cluster.table.count_of(shard) > 0).collect();
-        let plan = self.plan(&released, switch_over(Switchover::Shards(shards)), "end", observations.as_ref())?;
+        let plan = self.plan(&released, switch_over(Switchover::Shards(switchovers)), "end", observations.as_ref())?;
         self.submit(MaintenanceStep::End { plan, forced: false }).await
     }
 
-    /// Returns the step that takes back those of `nodes` that have lost their IDs. It is an ordinary join, which refuses a
-    /// server that has keys of its own.
+    /// Returns the step that takes back those of `nodes` that have lost their IDs. It is an ordinary join, which
+    /// refuses a server that has keys of its own.
     async fn plan_rejoin(
         &self,
         cluster: &Cluster,
         nodes: &BTreeSet<NodeId>,
         observations: &Observations,
     ) -> Result<Option<MaintenanceStep>, ControlError> {
-        // One plan takes all servers of a host, because no node can be removed while another is down.
-        let read_id = |node| Some((node, observations.facts.nodes.get(node)?.id.as_ref()?));
-        let ids: Option<Vec<_>> = nodes.iter().map(read_id).collect();
-        let (remove, changes) = if ids.iter().flatten().any(|(recorded, reported)| recorded != reported) {
+        let (remove, changes) = if is_ready_to_rejoin(nodes, observations) {
             self.controller.nodes().find_reset_replicas(cluster, nodes).await?
         } else {
-            // An abort after the join leaves the old node.
+            // An earlier rejoin that was aborted after its join has left the old node, which must still be removed.
             let joined = nodes.iter().filter(|id| cluster.has_joined(id));
             let replaced = joined.filter_map(|id| cluster.find_replaced_at(&Address::from(&cluster.nodes[id].value)));
             (replaced.filter(|id| nodes.contains(id)).cloned().collect(), Vec::new())
@@ -292,17 +333,16 @@ impl<'a> MaintenanceCall<'a> {
     ) -> Result<Option<Arc<Plan>>, ControlError> {
         let Self { controller, caller, key, .. } = self;
         let nodes = controller.cluster(self.name)?.select_maintenance_nodes(key)?;
-        let changes = &task.difference.changes;
-        let mut nodes = changes
-            .iter()
-            .flat_map(Change::new_nodes)
-            .chain(nodes.iter().filter_map(|id| Some(&cluster.nodes.get(id)?.value)));
-        let subject = match (&key.target, nodes.next()) {
+        // The reason names a single node by its address. After a rejoin, the new node has that address.
+        let new_node = task.difference.changes.iter().flat_map(Change::new_nodes).next();
+        let first_node = new_node.or_else(|| nodes.iter().find_map(|id| Some(&cluster.nodes.get(id)?.value)));
+        let subject = match (&key.target, first_node) {
             (MaintenanceTarget::Node(_), Some(node)) => format!("node {node}"),
             (target, _) => target.to_string(),
         };
         let reason = caller.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
         task.reason = format!("{verb} maintenance of {subject}{reason}");
+
         let random = &|| controller.random().bits();
         let Some(mut plan) = draft(cluster, &task, caller, controller.now(), random, observations)?.plan else {
             return Ok(None);
@@ -311,18 +351,20 @@ impl<'a> MaintenanceCall<'a> {
             let reason = format!("the plan fails the check {}: {}", check.name, check.text);
             return Err(refuse(Refusal { shard: None, reason }));
         }
-        if self.roll.is_some() {
+        if let Some(roll) = self.roll {
             // A roll upgrades the former primary next, so it will not need a full copy in the newer format.
             plan.checks.retain(|check| check.name != FindingCode::DataFormat);
-        }
-        if let Some(roll) = self.roll.filter(|_| plan.approvals_required > 0) {
-            plan.intent.roll = Some(roll.to_owned());
-            plan.checks.push(describe_roll(&plan));
+            // The approval of this plan also covers the later switchovers of the roll, and the reviewers must see that.
+            if plan.approvals_required > 0 {
+                plan.intent.roll = Some(roll.to_owned());
+                plan.checks.push(describe_roll(&plan));
+            }
         }
         Ok(Some(Arc::new(plan)))
     }
 
-    /// Rolls back a blocked plan that joins a server which has lost its ID again, and is pending until that has ended.
+    /// Rolls back a blocked rejoin if its server has lost its node ID once more, so that a new plan can replace it.
+    /// Fails with [`Rejection::MaintenancePending`] until the rollback has ended.
     async fn undo_obsolete_rejoin(&self, cluster: &Cluster, record: &PlanRecord) -> Result<(), ControlError> {
         let Some(rollout) = &record.rollout else { return Ok(()) };
         if rollout.restored || !matches!(rollout.state, RolloutState::Blocked | RolloutState::RollingBack) {
@@ -339,19 +381,24 @@ impl<'a> MaintenanceCall<'a> {
             } else if let Some(cause) = rollout.effective_cause() {
                 reason = format!("{reason}: {}", cause.message);
             }
-            // A caller that watched the plan would take the rollback for an operator's decision to stop.
+            // Do not name the plan: a caller that watched it would take the rollback for an operator's decision to
+            // stop.
             return Err(Rejection::MaintenancePending { plan: None, reason }.into());
         }
         Ok(())
     }
 
-    /// Waits while another rollout `is_in_the_way`.
+    /// Waits while another rollout `is_in_the_way`. Fails with [`Rejection::MaintenancePending`] after
+    /// [`ROLLOUT_WAIT`].
     async fn wait_for_rollout(&self, is_in_the_way: fn(&Cluster) -> bool) -> Result<(), ControlError> {
         let deadline = Instant::now() + ROLLOUT_WAIT;
         let mut applied = self.controller.applied();
         loop {
             let cluster = self.controller.cluster(self.name)?;
-            let Some(running) = cluster.active_plan().filter(|_| is_in_the_way(&cluster)) else { return Ok(()) };
+            let Some(running) = cluster.active_plan() else { return Ok(()) };
+            if !is_in_the_way(&cluster) {
+                return Ok(());
+            }
             if !matches!(timeout_at(deadline, applied.changed()).await, Ok(Ok(()))) {
                 let mut reason = format!("the rollout of the plan {} has not stopped yet", running.plan.id);
                 if let Some(cause) = running.rollout.as_ref().and_then(Rollout::effective_cause) {
@@ -365,14 +412,13 @@ impl<'a> MaintenanceCall<'a> {
     /// Starts the maintenance's plan if it is approved, and returns once it has succeeded.
     async fn advance_plan(&self, cluster: &Cluster, record: &PlanRecord) -> Result<(), ControlError> {
         let id = &record.plan.id;
-        let pending = |reason| Err(Rejection::MaintenancePending { plan: Some(id.to_string()), reason }.into());
         match record.state {
-            PlanState::Proposed => return pending(format!("the plan {id} awaits approval")),
-            // The next step starts the plan, unless the end of the moves has made it stale.
+            PlanState::Proposed => return Err(pending_on(id, format!("the plan {id} awaits approval"))),
+            // Another rollout must stop first. The next step starts the plan, unless the last moves have made it stale.
             PlanState::Approved if cluster.active.is_some() => {
                 return self.wait_for_rollout(|cluster| cluster.active.is_some()).await;
             }
-            // The executor probes a cache server before it promotes it.
+            // A cache needs no checks here, because the executor probes a server before it promotes it.
             PlanState::Approved if cluster.driver.capabilities().caches_values => {
                 self.submit(MaintenanceStep::Start).await?;
             }
@@ -383,6 +429,11 @@ impl<'a> MaintenanceCall<'a> {
             }
             _ => Box::pin(self.undo_obsolete_rejoin(cluster, record)).await?,
         }
+        self.wait_for_success(id).await
+    }
+
+    /// Waits until the rollout of plan `id` has succeeded. Fails if it ends otherwise, or outlasts [`ROLLOUT_WAIT`].
+    async fn wait_for_success(&self, id: &PlanId) -> Result<(), ControlError> {
         let deadline = Instant::now() + ROLLOUT_WAIT;
         let mut applied = self.controller.applied();
         loop {
@@ -394,11 +445,41 @@ impl<'a> MaintenanceCall<'a> {
                 return if state == RolloutState::Succeeded { Ok(()) } else { Err(Rejection::conflict(status).into()) };
             }
             if !matches!(timeout_at(deadline, applied.changed()).await, Ok(Ok(()))) {
-                let cause = rollout.and_then(Rollout::effective_cause);
-                return pending(status + &cause.map(|cause| format!(": {}", cause.message)).unwrap_or_default());
+                let reason = match rollout.and_then(Rollout::effective_cause) {
+                    Some(cause) => format!("{status}: {}", cause.message),
+                    None => status,
+                };
+                return Err(pending_on(id, reason));
             }
         }
     }
+}
+
+/// Returns the run ID of each of `nodes`, or an empty string if it is unknown. A cache has no `observations`, because
+/// the leader's probes record its run IDs.
+fn list_run_ids(cluster: &Cluster, nodes: &BTreeSet<NodeId>, observations: Option<&Observations>) -> Vec<String> {
+    let mut run_ids = Vec::new();
+    for node in nodes {
+        let run_id = match observations {
+            Some(observations) => observations.facts.nodes.get(node).and_then(|facts| facts.run_id.as_deref()),
+            None => cluster.run_id(node),
+        };
+        run_ids.push(run_id.unwrap_or_default().to_owned());
+    }
+    run_ids
+}
+
+/// Returns whether all of `nodes` reply, and at least one reports another node ID than its recorded one. One plan must
+/// take back all servers of a host, because no node can be removed while another is down.
+fn is_ready_to_rejoin(nodes: &BTreeSet<NodeId>, observations: &Observations) -> bool {
+    let mut has_new_id = false;
+    for recorded in nodes {
+        let Some(reported) = observations.facts.nodes.get(recorded).and_then(|facts| facts.id.as_ref()) else {
+            return false;
+        };
+        has_new_id |= reported != recorded;
+    }
+    has_new_id
 }
 
 /// Tells the reviewers what else their approval of `plan` allows.
@@ -415,8 +496,8 @@ fn is_restoring(maintenance: &Maintenance) -> bool {
     maintenance.state == MaintenanceState::Restoring
 }
 
-/// Checks that `nodes` are synchronized, and that none has one of `run_ids`. If one of those could not be read, only an
-/// uptime within the `age_s` of the maintenance shows a restart.
+/// Checks that the Redis servers of `nodes` are synchronized, and have restarted since they had `run_ids`. `age_s` is
+/// the age of the maintenance.
 fn check_returned(
     cluster: &Cluster,
     nodes: &BTreeSet<NodeId>,
@@ -426,16 +507,29 @@ fn check_returned(
 ) -> Result<(), Rejection> {
     let facts = &observations.facts;
     let roles = Roles { topology: &cluster.topology(), facts: Some(facts), reserved: &BTreeSet::new() };
+    for node in nodes.iter().map(|id| &cluster.nodes[id].value) {
+        if let Some(reason) = roles.find_unready(node) {
+            return Err(Rejection::MaintenancePending { plan: None, reason });
+        }
+        if facts.nodes.get(&node.id).is_some_and(|facts| is_old_process(facts, run_ids, age_s)) {
+            return Err(Rejection::MaintenancePending { plan: None, reason: format!("{node} has not restarted") });
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether a server may still be one of the processes that had `run_ids` when the maintenance was granted.
+fn is_old_process(facts: &NodeFacts, run_ids: &[String], age_s: u64) -> bool {
+    if facts.run_id.as_ref().is_some_and(|run_id| run_ids.contains(run_id)) {
+        return true;
+    }
+    // If a run ID could not be read then, only an uptime within the age of the maintenance shows a restart.
     let has_unread = run_ids.iter().any(String::is_empty);
-    let is_old = |facts: &NodeFacts| {
-        let is_listed = facts.run_id.as_ref().is_some_and(|run_id| run_ids.contains(run_id));
-        is_listed || has_unread && facts.uptime_s.is_none_or(|uptime_s| uptime_s > age_s)
-    };
-    let reason = nodes.iter().map(|id| &cluster.nodes[id].value).find_map(|node| {
-        let is_same_process = facts.nodes.get(&node.id).is_some_and(is_old);
-        roles.find_unready(node).or_else(|| is_same_process.then(|| format!("{node} has not restarted")))
-    });
-    reason.map_or(Ok(()), |reason| Err(Rejection::MaintenancePending { plan: None, reason }))
+    has_unread && facts.uptime_s.is_none_or(|uptime_s| uptime_s > age_s)
+}
+
+fn pending_on(plan: &PlanId, reason: String) -> ControlError {
+    Rejection::MaintenancePending { plan: Some(plan.to_string()), reason }.into()
 }
 
 fn refuse(Refusal { shard, reason }: Refusal) -> ControlError {

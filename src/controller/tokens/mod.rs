@@ -1,4 +1,11 @@
-//! Creates and authenticates bearer tokens of the form `sk_<id>_<secret>`.
+//! Creates and authenticates the bearer tokens of the API, which have the form `sk_<id>_<secret>`.
+//!
+//! The replicated state has each token's id, the SHA-256 of its secret, and its *grants*: its roles, and the clusters
+//! to which they apply. Every member can therefore authenticate a request from its own copy. The HTTP server does that
+//! for each request, and calls [`Tokens::sync`] first if a token may be newer than that copy.
+//!
+//! A *session* is a token that a sign-in creates (see `sessions`). A *principal* is the person or program that holds a
+//! token, and an *actor* is a principal together with the role and the token of one request.
 
 mod sessions;
 
@@ -53,7 +60,10 @@ impl Bearer {
     pub fn read_initial(text: &str) -> Option<Self> {
         let (_, secret) = text.rsplit_once('_')?;
         let is_valid = (32..=256).contains(&secret.len()) && secret.bytes().all(|byte| byte.is_ascii_alphanumeric());
-        Self::read(text).filter(|bearer| is_valid && bearer.id.as_str() == FIRST_TOKEN)
+        if !is_valid {
+            return None;
+        }
+        Self::read(text).filter(|bearer| bearer.id.as_str() == FIRST_TOKEN)
     }
 }
 
@@ -95,10 +105,15 @@ impl Tokens<'_> {
     pub fn authenticate(self, bearer: &Bearer) -> Option<Identity> {
         self.controller.read(|state| {
             let token = state.tokens.get(&bearer.id);
-            let known = token.map_or("", |token| &token.secret_sha256);
-            let same = bool::from(bearer.secret_sha256.as_bytes().ct_eq(known.as_bytes()));
-            let now = || state.now.max(self.controller.inner.clock.now());
-            let token = token.filter(|token| same && token.expires_at.is_none_or(|end| now() < end))?;
+            let known_sha256 = token.map_or("", |token| &token.secret_sha256);
+            let is_secret_right = bool::from(bearer.secret_sha256.as_bytes().ct_eq(known_sha256.as_bytes()));
+            let token = token?;
+            if !is_secret_right {
+                return None;
+            }
+            if token.expires_at.is_some_and(|end| state.now.max(self.controller.inner.clock.now()) >= end) {
+                return None;
+            }
             Some(Identity {
                 principal: token.principal.clone(),
                 grants: token.grants.clone(),
@@ -112,6 +127,7 @@ impl Tokens<'_> {
     pub fn scope(self, actor: &Actor, permission: Permission) -> ClusterScope {
         let grants = match &actor.token {
             Some(id) => self.controller.read(|state| Some(state.tokens.get(id)?.grants.clone())),
+            // An actor without a token, such as an internal component, has its role in all clusters.
             None => Some(Grants::one(actor.role, ClusterScope::ALL)),
         };
         grants.map_or_else(|| ClusterScope::only([]), |grants| grants.scope(permission))
@@ -134,6 +150,7 @@ impl Tokens<'_> {
         if self.controller.standing().leader.is_none() {
             return Err(RaftError::NoLeader.into());
         }
+        // Wait for the next multiple of the interval, so that concurrent requests wake together and share one read.
         let remaining_ms = TOKEN_SYNC_INTERVAL_MS - self.controller.inner.clock.now().0 % TOKEN_SYNC_INTERVAL_MS;
         tokio::time::sleep(Duration::from_millis(remaining_ms)).await;
         self.controller.linearize().await

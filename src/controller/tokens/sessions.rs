@@ -1,4 +1,8 @@
-//! Creates and ends sessions.
+//! Creates and ends sessions. A *session* is a token with a limited lifetime that is created by a sign-in.
+//!
+//! The API and the web console call [`Tokens::sign_in`] once they have checked a *credential*: a person's identity from
+//! an identity provider, or an existing token. Sessions are stored in the replicated state like other tokens, so they
+//! work on every member. Each sign-in is a Raft command, so an account has a daily limit of them.
 
 use std::time::Duration;
 
@@ -32,11 +36,13 @@ impl Tokens<'_> {
         let expires_at = self.controller.now().plus_ms(u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX));
         let op = Op::SignIn { id: id.clone(), credential, secret_sha256, expires_at, source };
         loop {
+            // Hold the lock from the check of the limit until the commit, or concurrent sign-ins could all pass the
+            // check.
             let turn = self.memory.session_turn.lock().await;
             let clock = &self.controller.inner.clock;
             self.controller.read(|state| state.check_sign_in_limit(&account, state.now.max(clock.now())))?;
             match self.controller.submit(&Caller::system("sign-in"), op.clone()).await {
-                // An attempt that timed out has committed.
+                // `Exists` means that an earlier attempt has committed, although it timed out.
                 Ok(_) | Err(ControlError::Rejected(Rejection::Exists { .. })) => break,
                 Err(ControlError::Unavailable(_) | ControlError::Timeout) if Instant::now() < deadline => {}
                 Err(error) => return Err(error),
