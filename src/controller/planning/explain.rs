@@ -1,4 +1,8 @@
-//! Explains a slot's ownership and a plan's decisions in sentences.
+//! Answers the questions of the `explain` API in sentences: who owns a slot, and why a plan moves it or leaves it.
+//!
+//! A *plan* is a reviewed list of actions, and its *rollout* executes them. A plan is *open* until it starts. The
+//! planner crate explains the decisions of a plan. This module adds what only the replicated state knows: the present
+//! owner, the progress of the rollout, and what later plans have done with the slot.
 
 use slotkeeper_core::domain::{ActionState, PlanId, Rejection, Serving, ShardId, Slot};
 use slotkeeper_planner::{self as planner, SlotHistory};
@@ -34,19 +38,20 @@ pub fn explain_plan(cluster: &Cluster, plan: &PlanId, subject: &Subject) -> Resu
 #[must_use]
 pub fn explain_slot(cluster: &Cluster, slot: Slot) -> Explanation {
     let owner = cluster.table.owner(slot).cloned();
+    // Explain the plan that is running, or else the newest open one.
     let record = cluster.first_rollout().or_else(|| cluster.open_plans().max_by_key(|open| open.sequence));
-    let mut because = vec![match &owner {
-        None => format!("slot {slot} has no owner"),
+    let mut because = Vec::new();
+    match &owner {
+        None => because.push(format!("slot {slot} has no owner")),
         Some(owner) => {
             let shard = &cluster.shards[owner].value;
             let address =
                 cluster.nodes.get(&shard.primary).map_or_else(String::new, |node| format!(" at {}", node.value));
-            format!("slot {slot} belongs to shard {owner}, served by node {}{address}", shard.primary)
+            because.push(format!("slot {slot} belongs to shard {owner}, served by node {}{address}", shard.primary));
+            if shard.pinned.contains(slot) {
+                because.push("the slot is pinned to this shard, so plans do not move it".to_owned());
+            }
         }
-    }];
-    let shard = owner.as_ref().map(|owner| &cluster.shards[owner].value);
-    if shard.is_some_and(|shard| shard.pinned.contains(slot)) {
-        because.push("the slot is pinned to this shard, so plans do not move it".to_owned());
     }
     if let Some(moving) = cluster.published_moves().iter().find(|moving| moving.range.contains(slot)) {
         let serving = match moving.serving {
@@ -67,11 +72,15 @@ pub fn explain_slot(cluster: &Cluster, slot: Slot) -> Explanation {
 
 /// Explains what a plan does with a slot, including the progress of its action.
 fn explain_in_plan(cluster: &Cluster, record: &PlanRecord, slot: Slot) -> Vec<String> {
-    let memory = history::owner_history(cluster, Some(record));
+    let previous_owners = history::owner_history(cluster, Some(record));
     let later = history::first_later_move(cluster, record, slot);
-    let owner = later.map_or_else(|| cluster.table.owner(slot), |(_, kind)| kind.source());
-    let mut lines =
-        planner::explain_slot(&record.plan, &SlotHistory { owner, previous_owner: memory.previous_owner(slot) }, slot);
+    // The explanation needs the owner at the time of the plan. If a later plan has moved the slot, that is its source.
+    let owner = match later {
+        Some((_, later_move)) => later_move.source(),
+        None => cluster.table.owner(slot),
+    };
+    let slot_history = SlotHistory { owner, previous_owner: previous_owners.previous_owner(slot) };
+    let mut lines = planner::explain_slot(&record.plan, &slot_history, slot);
     let action = record.plan.body.actions.iter().find(|action| action.kind.affects_slot(slot));
     if let (Some(action), Some(rollout)) = (action, &record.rollout) {
         let state = match rollout.state_of(action.id) {
@@ -85,7 +94,9 @@ fn explain_in_plan(cluster: &Cluster, record: &PlanRecord, slot: Slot) -> Vec<St
         };
         lines.push(format!("action {} is {state}", action.id));
     }
-    if let Some((plan, to)) = later.and_then(|(plan, kind)| Some((plan, kind.target()?))) {
+    if let Some((plan, later_move)) = later
+        && let Some(to) = later_move.target()
+    {
         lines.push(format!("plan {plan} later moved it to {to}"));
     }
     lines

@@ -1,4 +1,11 @@
-//! Derives the previous owners of slots from the retained plans.
+//! Finds out who has owned a slot before, from the finished plans that the cluster still keeps on record.
+//!
+//! The slot table has only the present owners. The planner gets the previous ones from [`owner_history`], so that it
+//! can prefer to return a slot to the shard that had it. The `explain` module uses both functions to show a slot as an
+//! old plan saw it.
+//!
+//! Plans are ordered by time. If two timestamps are equal, the plan that was proposed first counts as earlier, so the
+//! comparisons use pairs of a time and the plan's `sequence` number.
 
 use slotkeeper_core::domain::{ActionKind, PlanId, Slot};
 use slotkeeper_planner::OwnerHistory;
@@ -8,33 +15,30 @@ use crate::controller::{Cluster, PlanRecord};
 /// Finds the previous owners of slots from finished rollouts. If `as_of` is set, uses only the rollouts that ended
 /// before that plan was created.
 pub fn owner_history(cluster: &Cluster, as_of: Option<&PlanRecord>) -> OwnerHistory {
-    let ended = |record: &PlanRecord| (record.rollout.as_ref().and_then(|rollout| rollout.ended_at), record.sequence);
-    let is_included = |record: &PlanRecord| {
-        as_of.is_none_or(|reference| ended(record) < (Some(reference.plan.created_at), reference.sequence))
-    };
-    let mut finished: Vec<&PlanRecord> = cluster
-        .plans
-        .values()
-        .map(|record| &**record)
-        .filter(|record| record.state.is_final() && record.rollout.is_some() && is_included(record))
-        .collect();
-    finished.sort_by_key(|record| std::cmp::Reverse(ended(record)));
-    let mut memory = OwnerHistory::default();
-    for record in finished {
-        let rollout = record.rollout.as_ref().expect("`finished` holds only plans that have a rollout");
-        for action in record.plan.body.actions.iter().rev() {
-            if let Some(action) = rollout.completed_part(action)
-                && matches!(action.kind, ActionKind::MoveSlots { .. } | ActionKind::AssignSlots { .. })
-                && let (Some(from), Some(to)) = (action.kind.source(), action.kind.target())
-            {
-                match &action.kind {
-                    ActionKind::AssignSlots { ranges, .. } => memory.record_loss(from, to, ranges),
-                    kind => memory.record_move(from, to, kind.ranges()),
-                }
+    let mut finished = Vec::new();
+    for record in cluster.plans.values().filter(|record| record.state.is_final()) {
+        let Some(rollout) = &record.rollout else { continue };
+        let ended = (rollout.ended_at, record.sequence);
+        if as_of.is_none_or(|reference| ended < (Some(reference.plan.created_at), reference.sequence)) {
+            finished.push((ended, &record.plan, rollout));
+        }
+    }
+    // `OwnerHistory` expects the newest move first.
+    finished.sort_by_key(|(ended, ..)| std::cmp::Reverse(*ended));
+    let mut history = OwnerHistory::default();
+    for (_, plan, rollout) in finished {
+        for action in plan.body.actions.iter().rev() {
+            let Some(completed) = rollout.completed_part(action) else { continue };
+            let (Some(from), Some(to)) = (completed.kind.source(), completed.kind.target()) else { continue };
+            match &completed.kind {
+                ActionKind::MoveSlots { ranges, .. } => history.record_move(from, to, ranges),
+                // An assignment that has a source has taken the slots from a lost shard.
+                ActionKind::AssignSlots { ranges, .. } => history.record_loss(from, to, ranges),
+                _ => {}
             }
         }
     }
-    memory
+    history
 }
 
 /// Returns the first other plan that moved `slot` after `reference` was created, with its action.
@@ -43,17 +47,21 @@ pub fn first_later_move<'a>(
     reference: &PlanRecord,
     slot: Slot,
 ) -> Option<(&'a PlanId, &'a ActionKind)> {
-    let others = cluster.plans.values().filter(|record| record.plan.id != reference.plan.id);
-    let later = others.filter_map(|record| {
-        let moves = |kind: &ActionKind| kind.target().is_some() && kind.affects_slot(slot);
-        let action = record.plan.body.actions.iter().find(|action| moves(&action.kind))?;
-        let rollout = record.rollout.as_ref()?;
-        let progress = rollout.actions.get(&action.id)?;
-        let has_moved = rollout.completed_part(action)?.kind.affects_slot(slot);
-        // If two timestamps are equal, the plan that was proposed first counts as earlier.
+    let mut later = Vec::new();
+    for record in cluster.plans.values().filter(|record| record.plan.id != reference.plan.id) {
+        let Some(rollout) = &record.rollout else { continue };
+        let mut actions = record.plan.body.actions.iter();
+        let Some(action) = actions.find(|action| action.kind.target().is_some() && action.kind.affects_slot(slot))
+        else {
+            continue;
+        };
+        let Some(progress) = rollout.actions.get(&action.id) else { continue };
+        let has_moved = rollout.completed_part(action).is_some_and(|part| part.kind.affects_slot(slot));
         let when = (progress.since, record.sequence);
-        let is_later = has_moved && when > (reference.plan.created_at, reference.sequence);
-        is_later.then_some((when, &record.plan.id, &action.kind))
-    });
-    later.min_by_key(|(when, ..)| *when).map(|(_, plan, kind)| (plan, kind))
+        if has_moved && when > (reference.plan.created_at, reference.sequence) {
+            later.push((when, &record.plan.id, &action.kind));
+        }
+    }
+    let (_, plan, kind) = later.into_iter().min_by_key(|(when, ..)| *when)?;
+    Some((plan, kind))
 }

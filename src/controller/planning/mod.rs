@@ -1,9 +1,27 @@
-//! Connects the replicated state to the planner.
+//! Turns a task into a plan, by connecting the replicated state to the planner crate. Performs no I/O.
+//!
+//! A *request* is what a user asks of a cluster. A *task* is the part of it that the next plan has to do, and a *plan*
+//! is the list of actions that does it. The `request` module derives the task, reads the servers and commits the
+//! result.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `desired` | Compares the servers that a request lists with the cluster, and returns the changes |
+//! | `task` | Defines the task |
+//! | `draft` | Builds the plan for a task, with the help of the modules below |
+//! | `scope` | Limits which shards may gain or lose slots |
+//! | `actions` | Lists the actions, with parts from `roles`, `recovery` and `revert` |
+//! | `estimates`, `intent` | Describe the plan for its reviewers |
+//! | `history` | Finds the previous owners of slots |
+//! | `explain` | Tells a user why a slot has its owner, or why a plan moves it |
 
+mod actions;
 pub(super) mod desired;
 pub(super) mod draft;
+mod estimates;
 pub(super) mod explain;
 mod history;
+mod intent;
 mod scope;
 pub(super) mod recovery;
 pub(super) mod revert;

@@ -1,7 +1,18 @@
-//! Adds repairs to a plan, in this order: addresses, primaries, owners, keys, replicas, members.
+//! Adds the actions that repair a Redis cluster to a plan.
 //!
-//! A plan that gives up a primary needs them too: the servers migrate no key while a dead primary owns slots, and its
-//! slots cannot be reassigned without regard for the keys that had already left it.
+//! The controller first reads the servers. The result is [`Facts`], which includes the *drift*: the differences between
+//! the recorded topology and what the servers report. The `actions` module then calls these functions for a request to
+//! repair the cluster. The finished plan repairs in this order:
+//!
+//! 1. Reconnect the nodes that do not know each other (`CLUSTER MEET`).
+//! 2. Replace the primaries that are *lost*, which means given up as dead.
+//! 3. Give each damaged slot one owner, which collects its keys.
+//! 4. Collect or delete *stray keys*: keys on a node that does not own their slot.
+//! 5. Attach replicas to their primaries again.
+//! 6. Make the servers forget dead nodes that are not on record (`CLUSTER FORGET`).
+//!
+//! Any other plan that gives up a primary needs some of these repairs too. The servers migrate no key while a dead
+//! primary owns slots, and its slots cannot be reassigned without regard for the keys that had already left it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +30,7 @@ const FAULTS_MAX: usize = 10;
 /// The nodes that need a repair.
 #[derive(Debug, Default)]
 pub struct NodeFindings {
+    /// The repairs that the drift calls for, each with its node.
     pub repairs: BTreeSet<(NodeRepair, NodeId)>,
     /// The nodes that a peer has forgotten, or that have forgotten their peers.
     pub unmet: BTreeSet<NodeId>,
@@ -31,15 +43,17 @@ pub fn has_lost_primary(cluster: &Cluster) -> bool {
     cluster.shards.values().any(|shard| cluster.nodes[&shard.value.primary].value.state == NodeState::Lost)
 }
 
-/// Returns a note for each thing that a repair has found wrong. `cluster` has the changes of the repair.
+/// Returns a note for the reviewers about each fault that a repair has found. `cluster` has the changes of the repair.
 pub fn describe_faults(cluster: &Cluster, facts: &Facts) -> Vec<Check> {
     let mut faults = Vec::new();
-    // The changes hide these faults from the drift, because no lost node counts as drift.
+    // The repair records a restarted server as a new node, and a dead one as lost. Neither then shows as drift, so
+    // these faults are read from the changes.
     for edit in cluster.list_edits() {
         match edit {
             Edit::AddNode { address, .. } => faults.push(Finding::Restarted(address.to_string())),
             Edit::SetState { node, to: NodeState::Lost, .. } => {
                 let address = Address::from(&cluster.nodes[&node].value);
+                // A node that has lost its address to a restarted server is already covered by the arm above.
                 if !address.is_former() {
                     faults.push(Finding::GivenUp(address.to_string()));
                 }
@@ -47,8 +61,11 @@ pub fn describe_faults(cluster: &Cluster, facts: &Facts) -> Vec<Check> {
             _ => {}
         }
     }
-    for drift in facts.drift.iter().filter(|drift| drift.node.as_ref().is_none_or(|node| !cluster.is_lost(node))) {
-        faults.push(Finding::Fault(Box::new(drift.finding.clone())));
+    for drift in &facts.drift {
+        let is_about_lost_node = drift.node.as_ref().is_some_and(|node| cluster.is_lost(node));
+        if !is_about_lost_node {
+            faults.push(Finding::Fault(Box::new(drift.finding.clone())));
+        }
     }
     faults.into_iter().take(FAULTS_MAX).map(Check::from).collect()
 }
@@ -61,88 +78,113 @@ pub fn add_node_repairs(
     found: &NodeFindings,
     facts: &Facts,
 ) -> PlanBody {
-    let (is_full, discards_stray_keys) = match *strategy {
+    let (is_full_repair, discards_stray_keys) = match *strategy {
         Strategy::Repair { discards_stray_keys } | Strategy::Recovery { discards_stray_keys } => {
             (true, discards_stray_keys)
         }
         _ => (false, false),
     };
-    let is_clean_up = *strategy == Strategy::CleanUp;
-    let promoted: BTreeSet<&NodeId> = body
-        .actions
-        .iter()
-        .filter_map(|action| match &action.kind {
-            ActionKind::Promote { to, .. } => Some(to),
-            _ => None,
-        })
-        .collect();
-    let clear = if discards_stray_keys { NodeRepair::DiscardKeys } else { NodeRepair::CollectKeys };
-    let holders = facts.nodes.iter().filter(|(_, node)| node.stray_keys.found() > 0 && !node.lost);
-    // A replica can give up keys only once it is promoted. Any other promoted node has the keys of its new slots.
-    let holders = holders.filter(|(id, node)| node.is_replica() == promoted.contains(id));
+    let mut promoted = BTreeSet::new();
+    for action in &body.actions {
+        if let ActionKind::Promote { to, .. } = &action.kind {
+            promoted.insert(to);
+        }
+    }
+
+    // First list every repair that could be made.
     let mut repairs = found.repairs.clone();
-    repairs.extend(holders.map(|(id, _)| (clear, id.clone())));
+    let key_repair = if discards_stray_keys { NodeRepair::DiscardKeys } else { NodeRepair::CollectKeys };
+    for (id, node) in &facts.nodes {
+        // A replica can give up keys only once it is promoted. If the plan promotes a server that does not run as a
+        // replica, its keys only seem stray: they belong to the slots that it takes over.
+        let can_clear_keys = if node.is_replica() { promoted.contains(id) } else { !promoted.contains(id) };
+        if node.stray_keys.found() > 0 && !node.lost && can_clear_keys {
+            repairs.insert((key_repair, id.clone()));
+        }
+    }
+    // A server that returns with its keys becomes a replica again, unless it is to be the primary.
     repairs.extend(facts.returning.iter().map(|id| (NodeRepair::Reattach, id.clone())));
-    repairs.extend(found.unmet.iter().filter(|_| is_full).map(|id| (NodeRepair::Meet, id.clone())));
-    // The repair of a slot collects its keys from every primary, including stray keys.
-    let repaired = body.repaired_slots();
-    let exposes_keys = |node: &NodeId| repaired.iter().any(|slot| facts.nodes[node].foreign_slots.contains(slot));
+    if is_full_repair {
+        repairs.extend(found.unmet.iter().map(|id| (NodeRepair::Meet, id.clone())));
+    }
+
+    // Then keep those that this plan needs. Each kind of repair becomes one wave: actions that can run concurrently.
+    let repaired_slots = body.repaired_slots();
     let mut waves: BTreeMap<NodeRepair, Vec<ActionKind>> = BTreeMap::new();
     for (repair, node) in repairs {
-        // The topology may have changed since the nodes were queried.
-        let is_recorded = cluster.nodes.contains_key(&node);
         let is_needed = match repair {
-            NodeRepair::Meet => is_recorded,
-            NodeRepair::CollectKeys | NodeRepair::DiscardKeys => is_recorded && (is_full || exposes_keys(&node)),
-            NodeRepair::Reattach => is_recorded && is_full && !cluster.is_primary(&node) && !promoted.contains(&node),
-            NodeRepair::Forget => !is_recorded && (is_full || is_clean_up && found.replaced.contains(&node)),
+            // The topology may have changed since the nodes were queried. Only a node that is not in it may be
+            // forgotten, and only one that is in it can be repaired.
+            NodeRepair::Forget if cluster.nodes.contains_key(&node) => false,
+            NodeRepair::Forget => is_full_repair || (*strategy == Strategy::CleanUp && found.replaced.contains(&node)),
+            _ if !cluster.nodes.contains_key(&node) => false,
+            NodeRepair::Meet => true,
+            // The repair of a slot collects its keys from every primary, including stray keys. Any plan that repairs
+            // such a slot must therefore deal with the stray keys of that node.
+            NodeRepair::CollectKeys | NodeRepair::DiscardKeys => {
+                is_full_repair || repaired_slots.iter().any(|slot| facts.nodes[&node].foreign_slots.contains(slot))
+            }
+            NodeRepair::Reattach => is_full_repair && !cluster.is_primary(&node) && !promoted.contains(&node),
         };
         if is_needed {
             waves.entry(repair).or_default().push(ActionKind::RepairNode { node, repair });
         }
     }
+    // All other actions need nodes that know each other. The remaining waves come last, in the order of `NodeRepair`.
     let body = planner::with_leading_waves(body, Vec::from_iter(waves.remove(&NodeRepair::Meet)));
     planner::with_trailing_waves(body, waves.into_values().collect())
 }
 
-/// Appends `repairs`, and a repair of each slot that `body` takes from a lost shard and a running node has a part of.
+/// Appends a repair for each damaged slot. `repairs` has the slots that have drift, each with its intended owner.
 pub fn add_slot_repairs(
     body: PlanBody,
     cluster: &Cluster,
     repairs: &BTreeMap<Slot, ShardId>,
     facts: &Facts,
 ) -> PlanBody {
-    let has_heir = |shard: &ShardId| facts.returning.iter().any(|node| cluster.shards.containing(node) == Some(shard));
-    let recorded = repairs.iter().filter(|(slot, owner)| cluster.table.owner(**slot) == Some(*owner));
-    let mut slots: BTreeMap<Slot, &ShardId> = recorded.map(|(slot, owner)| (*slot, owner)).collect();
-    slots.extend(
-        facts
-            .leaving_lost_shards
-            .iter()
-            .filter_map(|slot| Some((slot, cluster.table.owner(slot)?)))
-            .filter(|(_, owner)| has_heir(owner)),
-    );
-    slots.extend(body.reassigned_slots().into_iter().filter(|(slot, _)| facts.leaving_lost_shards.contains(*slot)));
-    let mut slots: Vec<(Slot, ShardId)> = slots.into_iter().map(|(slot, owner)| (slot, owner.clone())).collect();
+    let mut owners: BTreeMap<Slot, &ShardId> = BTreeMap::new();
+    for (slot, owner) in repairs {
+        if cluster.table.owner(*slot) == Some(owner) {
+            owners.insert(*slot, owner);
+        }
+    }
+    // A slot of a lost shard needs a repair if a running node claims it or has it open, because that node may have some
+    // of its keys. The slot stays with its shard if one of the shard's servers returns with the other keys.
+    for slot in facts.leaving_lost_shards.iter() {
+        if let Some(owner) = cluster.table.owner(slot)
+            && facts.returning.iter().any(|node| cluster.shards.containing(node) == Some(owner))
+        {
+            owners.insert(slot, owner);
+        }
+    }
+    // If the plan gives such a slot to another shard, that shard collects the keys.
+    for (slot, new_owner) in body.reassigned_slots() {
+        if facts.leaving_lost_shards.contains(slot) {
+            owners.insert(slot, new_owner);
+        }
+    }
+    let mut slots: Vec<(Slot, ShardId)> = owners.into_iter().map(|(slot, owner)| (slot, owner.clone())).collect();
+    // The unserved slots come first, because the cluster is down for all other repairs until they have an owner.
     slots.sort_by_cached_key(|(slot, _)| !is_unserved(*slot, facts));
     planner::with_repairs(body, slots)
 }
 
-/// Returns whether no running node owns `slot`, which keeps the cluster down for all other repairs.
+/// Returns whether no running node owns `slot`: either nobody claims it, or a dead node may do so.
 fn is_unserved(slot: Slot, facts: &Facts) -> bool {
-    let mut kinds =
-        facts.drift.iter().filter(|drift| drift.slots.contains(slot)).map(slotkeeper_core::domain::Drift::code);
-    let may_have_dead_owner = facts.entering_lost_shards.contains(slot);
-    kinds.any(|kind| kind == FindingCode::Uncovered || kind == FindingCode::ForeignClaim && may_have_dead_owner)
+    facts.drift.iter().filter(|drift| drift.slots.contains(slot)).any(|drift| match drift.code() {
+        FindingCode::Uncovered => true,
+        FindingCode::ForeignClaim => facts.entering_lost_shards.contains(slot),
+        _ => false,
+    })
 }
 
 /// Adds a switchover to each replica that has stray keys, because only a primary can migrate or delete them.
 pub fn add_key_promotions(promotions: &mut Vec<ActionKind>, cluster: &Cluster, facts: &Facts) {
     for (id, _) in facts.nodes.iter().filter(|(_, node)| node.is_replica_with_stray_keys()) {
-        let Some(home) = cluster.shard_of(id).map(|shard| &shard.value).filter(|shard| shard.primary != *id) else {
-            continue;
-        };
-        if !promotions.iter().any(|kind| matches!(kind, ActionKind::Promote { shard, .. } if *shard == home.id)) {
+        let Some(home) = cluster.shard_of(id).map(|shard| &shard.value) else { continue };
+        let has_promotion =
+            promotions.iter().any(|kind| matches!(kind, ActionKind::Promote { shard, .. } if *shard == home.id));
+        if home.primary != *id && !has_promotion {
             promotions.push(ActionKind::Promote { shard: home.id.clone(), from: home.primary.clone(), to: id.clone() });
         }
     }

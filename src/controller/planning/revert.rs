@@ -1,7 +1,20 @@
-//! Plans the revert of a finished plan.
+//! Plans a *revert*: a new plan that undoes what an earlier plan has done, after the rollout of that plan has ended.
+//!
+//! The controller handles a request for a revert in two steps:
+//!
+//! 1. [`undrains`] returns the changes that put the shards and primaries which the earlier plan drained back into
+//!    service, so that they can take their slots and roles back.
+//! 2. [`plan_revert`] gets a copy of the cluster with those changes, and lists the actions: it restores the former
+//!    primaries, returns the replicas to their former shards, and then moves the slots back.
+//!
+//! Only completed work is undone. An action is also skipped if it is *obsolete*, which means that an urgent plan
+//! interrupted the rollout and made it impossible to run or undo that action. A revert that could not return every slot
+//! is refused with the reason.
+
+use std::collections::BTreeSet;
 
 use slotkeeper_core::domain::{
-    Action, ActionKind, ActionState, Limits, NodeId, NodeState, PlanBody, PlanId, PlanState, Rejection, Shard, ShardId,
+    ActionKind, ActionState, Limits, NodeId, NodeState, PlanBody, PlanId, PlanState, Rejection, Shard, ShardId,
     ShardState,
 };
 use slotkeeper_planner::{self as planner, Input, PlanError};
@@ -17,36 +30,29 @@ pub fn plan_revert(
     id: &PlanId,
 ) -> Result<PlanBody, ControlError> {
     let record = revertible_record(cluster, id)?;
-    // Revert only what was completed. Another plan may have moved the remaining slots.
-    let mut original = record.plan.body.clone();
-    original.actions.clear();
-    if let Some(rollout) = &record.rollout {
-        let reversible = record.plan.body.actions.iter().filter(|action| !rollout.is_obsolete(action.id));
-        for part in reversible.filter_map(|action| rollout.completed_part(action)) {
-            original.actions.push(part.into_owned());
-        }
-    }
+    let original = list_completed_actions(record);
     let impossible =
         |reason: String| Rejection::conflict(format!("plan {} cannot be reverted: {reason}", record.plan.id));
     let body = planner::revert(input, &original, limits).map_err(|error| match error {
         PlanError::CannotRevert { .. } => ControlError::from(impossible(error.to_string())),
         other => other.into(),
     })?;
-    let draining = |id: &ShardId| input.shards.iter().any(|s| s.id == *id && s.state == ShardState::Draining);
-    if let Some(origin) = body.actions.iter().filter_map(|action| action.kind.target()).find(|id| draining(id)) {
-        return Err(
-            impossible(format!("slots would return to shard {origin}, which is draining: undrain it first")).into()
-        );
+    for origin in body.actions.iter().filter_map(|action| action.kind.target()) {
+        if input.shards.iter().any(|shard| shard.id == *origin && shard.state == ShardState::Draining) {
+            let reason = format!("slots would return to shard {origin}, which is draining: undrain it first");
+            return Err(impossible(reason).into());
+        }
     }
     if let Some(reason) = describe_unreturned_slot(cluster, &original, &body) {
         return Err(impossible(format!("{reason}, or request a move of the slots that should return")).into());
     }
+
     let roles = revert_roles(cluster, record);
     if let Some(reason) = cluster.role_conflict(roles.iter().flatten()) {
         return Err(impossible(format!("{reason}: undrain another of its nodes first")).into());
     }
     let body = planner::with_leading_waves(body, roles);
-    if let Some(reason) = missing_primary_reason(cluster, record) {
+    if let Some(reason) = describe_missing_primary(cluster, record) {
         let advice = if body.actions.is_empty() { "" } else { "; request the other changes without a revert" };
         return Err(impossible(reason + advice).into());
     }
@@ -54,19 +60,39 @@ pub fn plan_revert(
     Ok(body)
 }
 
+/// Returns the body of a plan with only what its rollout has completed. Another plan may have moved the other slots.
+fn list_completed_actions(record: &PlanRecord) -> PlanBody {
+    let mut completed = record.plan.body.clone();
+    completed.actions.clear();
+    let Some(rollout) = &record.rollout else { return completed };
+    for action in &record.plan.body.actions {
+        if !rollout.is_obsolete(action.id)
+            && let Some(part) = rollout.completed_part(action)
+        {
+            completed.actions.push(part.into_owned());
+        }
+    }
+    completed
+}
+
 /// Describes a slot that `original` has moved, and that is not back on its source after `revert`.
 fn describe_unreturned_slot(cluster: &Cluster, original: &PlanBody, revert: &PlanBody) -> Option<String> {
     let returning = revert.moved_slots();
-    original.actions.iter().find_map(|action| {
-        let ActionKind::MoveSlots { from, to, ranges } = &action.kind else { return None };
-        let mut slots = ranges.iter().flat_map(|range| range.slots());
-        let slot = slots.find(|slot| !returning.contains(*slot) && cluster.table.owner(*slot) != Some(from))?;
-        Some(match cluster.table.owner(slot) {
-            Some(owner) if owner == to => format!("slot {slot} is pinned to shard {to}: remove the pin"),
-            Some(owner) => format!("slot {slot} has since moved to shard {owner}: revert that move first"),
-            None => format!("slot {slot} has no owner: assign it first"),
-        })
-    })
+    for action in &original.actions {
+        let ActionKind::MoveSlots { from, to, ranges } = &action.kind else { continue };
+        for slot in ranges.iter().flat_map(|range| range.slots()) {
+            if returning.contains(slot) || cluster.table.owner(slot) == Some(from) {
+                continue;
+            }
+            return Some(match cluster.table.owner(slot) {
+                // The planner leaves a slot on the target of its move only if it is pinned there.
+                Some(owner) if owner == to => format!("slot {slot} is pinned to shard {to}: remove the pin"),
+                Some(owner) => format!("slot {slot} has since moved to shard {owner}: revert that move first"),
+                None => format!("slot {slot} has no owner: assign it first"),
+            });
+        }
+    }
+    None
 }
 
 /// Returns the actions that undo a plan's promotions and replica moves, grouped into waves that run in order. Skips
@@ -74,89 +100,113 @@ fn describe_unreturned_slot(cluster: &Cluster, original: &PlanBody, revert: &Pla
 /// cannot move to another shard while it is a primary.
 fn revert_roles(cluster: &Cluster, record: &PlanRecord) -> Vec<Vec<ActionKind>> {
     let Some(rollout) = &record.rollout else { return Vec::new() };
-    let done =
-        |action: &&Action| rollout.state_of(action.id) == Some(ActionState::Done) && !rollout.is_obsolete(action.id);
     let is_active = |node: &NodeId| rank(cluster, node) == Rank::Active;
-    let invert = |(shard, from, to): (&ShardId, &NodeId, &NodeId)| {
-        is_active(from).then(|| ActionKind::Promote { shard: shard.clone(), from: to.clone(), to: from.clone() })
-    };
-    let failbacks: Vec<ActionKind> = current_promotions(cluster, record).filter_map(invert).collect();
-    let mut moved = Vec::new();
-    for action in record.plan.body.actions.iter().filter(done) {
+
+    // Promote the former primaries again. The replica moves below depend on which roles that changes.
+    let mut failbacks = Vec::new();
+    let mut restored_shards = BTreeSet::new();
+    let mut demoted = BTreeSet::new();
+    for (shard, former, current) in list_reversible_promotions(cluster, record) {
+        if is_active(former) {
+            failbacks.push(ActionKind::Promote { shard: shard.clone(), from: current.clone(), to: former.clone() });
+            restored_shards.insert(shard);
+            demoted.insert(current);
+        }
+    }
+
+    // Return each replica that the plan has moved to the shard that it came from.
+    let mut returning_replicas = Vec::new();
+    for action in &record.plan.body.actions {
         let ActionKind::SetReplicaOf { node, shard } = &action.kind else { continue };
+        if rollout.state_of(action.id) != Some(ActionState::Done) || rollout.is_obsolete(action.id) {
+            continue;
+        }
         let Some(origin) = rollout.actions.get(&action.id).and_then(|progress| progress.came_from.as_ref()) else {
             continue;
         };
-        let current = cluster.shard_of(node).map(|shard| &shard.value);
-        let is_demoted = |kind: &ActionKind| matches!(kind, ActionKind::Promote { from, .. } if from == node);
-        let still_there = current.is_some_and(|current| {
-            current.id == *shard && (current.primary != *node || failbacks.iter().any(is_demoted))
-        });
+        let Some(current) = cluster.shard_of(node).map(|shard| &shard.value) else { continue };
+        let will_be_replica = current.primary != *node || demoted.contains(node);
+        let can_leave = current.id == *shard && will_be_replica && is_active(node);
         let can_return = cluster.shards.get(origin).is_some_and(|origin| origin.value.state == ShardState::Active);
-        if still_there && can_return && is_active(node) {
-            moved.push((node.clone(), origin.clone()));
+        if can_leave && can_return {
+            returning_replicas.push((node.clone(), origin.clone()));
         }
     }
+
     let shards: Vec<&Shard> = cluster.shards.values().map(|shard| &shard.value).collect();
-    let has_active_primary = |shard: &Shard| {
-        let promotes = |kind: &ActionKind| matches!(kind, ActionKind::Promote { shard: of, .. } if *of == shard.id);
-        is_active(&shard.primary) || failbacks.iter().any(promotes)
-    };
-    let returns = planner::order_replica_moves(&shards, is_active, has_active_primary, moved);
-    std::iter::once(failbacks).chain(returns).collect()
+    let has_active_primary = |shard: &Shard| is_active(&shard.primary) || restored_shards.contains(&shard.id);
+    let mut waves = vec![failbacks];
+    waves.extend(planner::order_replica_moves(&shards, is_active, has_active_primary, returning_replicas));
+    waves
 }
 
-/// Returns a plan's completed promotions that are still in effect, as (shard, old primary, new primary).
-fn current_promotions<'a>(
-    cluster: &'a Cluster,
+/// Returns a plan's completed promotions whose node is still the primary, as (shard, former primary, current primary).
+fn list_promotions<'a>(cluster: &Cluster, record: &'a PlanRecord) -> Vec<(&'a ShardId, &'a NodeId, &'a NodeId)> {
+    let mut promotions = Vec::new();
+    let Some(rollout) = &record.rollout else { return promotions };
+    for action in rollout.in_state(&[ActionState::Done]).filter_map(|id| record.plan.body.action(id)) {
+        if let ActionKind::Promote { shard, from, to } = &action.kind
+            && cluster.shards.get(shard).is_some_and(|current| current.value.primary == *to)
+        {
+            promotions.push((shard, from, to));
+        }
+    }
+    promotions
+}
+
+/// Like [`list_promotions`], but only those whose former primary is still a replica in the same shard.
+fn list_reversible_promotions<'a>(
+    cluster: &Cluster,
     record: &'a PlanRecord,
-) -> impl Iterator<Item = (&'a ShardId, &'a NodeId, &'a NodeId)> {
-    let rollout = record.rollout.iter();
-    let done = rollout.flat_map(|rollout| rollout.in_state(&[ActionState::Done]));
-    done.filter_map(move |id| record.plan.body.action(id)).filter_map(move |action| {
-        let ActionKind::Promote { shard, from, to } = &action.kind else { return None };
-        let current = &cluster.shards.get(shard)?.value;
-        (current.primary == *to && current.replicas.contains(from)).then_some((shard, from, to))
-    })
+) -> Vec<(&'a ShardId, &'a NodeId, &'a NodeId)> {
+    let mut promotions = list_promotions(cluster, record);
+    promotions.retain(|&(shard, former, _)| cluster.shards[shard].value.replicas.contains(former));
+    promotions
 }
 
 /// If the plan demoted a primary that is now lost or removed, returns a message saying why a revert cannot restore it.
-fn missing_primary_reason(cluster: &Cluster, record: &PlanRecord) -> Option<String> {
-    let rollout = record.rollout.as_ref()?;
-    let mut done = rollout.in_state(&[ActionState::Done]).filter_map(|id| record.plan.body.action(id));
-    done.find_map(|action| {
-        let ActionKind::Promote { shard, from, to } = &action.kind else { return None };
-        cluster.shards.get(shard).filter(|current| current.value.primary == *to)?;
+fn describe_missing_primary(cluster: &Cluster, record: &PlanRecord) -> Option<String> {
+    for (shard, from, _) in list_promotions(cluster, record) {
         let reason = match cluster.nodes.get(from).map(|node| node.value.state) {
             None => "was removed",
             Some(NodeState::Lost) => "is lost: undrain it after it recovers",
-            Some(NodeState::Active | NodeState::Draining) => return None,
+            Some(NodeState::Active | NodeState::Draining) => continue,
         };
-        Some(format!("node {from}, which was the primary of shard {shard}, {reason}"))
-    })
+        return Some(format!("node {from}, which was the primary of shard {shard}, {reason}"));
+    }
+    None
 }
 
 /// Returns the changes that a revert needs: it undrains the shards and primaries that its plan drained. Shards whose
 /// nodes are all lost are skipped.
 pub fn undrains(cluster: &Cluster, reverted: &PlanId) -> Result<Vec<Change>, Rejection> {
     let record = revertible_record(cluster, reverted)?;
-    let drained = &record.plan.intent.drain;
-    let shards = drained.iter().filter_map(|id| cluster.shards.get(id)).map(|shard| &shard.value);
-    let can_return = |shard: &&Shard| {
-        shard.state == ShardState::Draining && shard.nodes().any(|node| rank(cluster, node) > Rank::Lost)
-    };
-    let shards = shards.filter(can_return).map(|shard| Change::UndrainShard { shard: shard.id.clone() });
-    // A list of servers or a switchover can replace a primary without draining it. If a later request drained that
-    // node, the revert must not undrain it.
-    let was_drained = |id: &NodeId| {
-        let drains = |change: &Edit| matches!(change, Edit::SetState { node, .. } if node == id);
-        let layout = record.request.patch().and_then(|patch| patch.layout.as_ref());
-        let is_placed = layout.is_some_and(|layout| matches!(layout.members, DesiredNodes::Pool { .. }));
-        !is_placed && !record.plan.intent.switchover || record.edits.iter().any(drains)
-    };
-    let primaries = current_promotions(cluster, record).map(|(_, from, _)| from);
-    let primaries = primaries.filter(|&node| rank(cluster, node) == Rank::Draining && was_drained(node));
-    Ok(shards.chain(primaries.map(|node| Change::UndrainNode { node: node.clone() })).collect())
+    let mut changes = Vec::new();
+    for id in &record.plan.intent.drain {
+        let Some(shard) = cluster.shards.get(id).map(|shard| &shard.value) else { continue };
+        let has_running_node = shard.nodes().any(|node| rank(cluster, node) > Rank::Lost);
+        if shard.state == ShardState::Draining && has_running_node {
+            changes.push(Change::UndrainShard { shard: shard.id.clone() });
+        }
+    }
+    for (_, former, _) in list_reversible_promotions(cluster, record) {
+        // If a later request has drained the former primary, the revert must not take that back.
+        if rank(cluster, former) == Rank::Draining && was_drained_by(record, former) {
+            changes.push(Change::UndrainNode { node: former.clone() });
+        }
+    }
+    Ok(changes)
+}
+
+/// Returns whether the plan of `record` has replaced the primary `former` because that node was drained.
+fn was_drained_by(record: &PlanRecord, former: &NodeId) -> bool {
+    // Only a switchover and a plain list of servers, whose roles the planner chooses, have other reasons to do so.
+    let layout = record.request.patch().and_then(|patch| patch.layout.as_ref());
+    let is_plain_list = layout.is_some_and(|layout| matches!(layout.members, DesiredNodes::Pool { .. }));
+    if !is_plain_list && !record.plan.intent.switchover {
+        return true;
+    }
+    record.edits.iter().any(|edit| matches!(edit, Edit::SetState { node, .. } if node == former))
 }
 
 /// Returns the record of a plan that has ended after executing fully or partly.

@@ -1,9 +1,18 @@
-//! Chooses and orders the joins, promotions, replica moves and removals of a plan.
+//! Chooses and orders the actions of a plan that concern nodes: joins, promotions, replica moves and removals.
+//!
+//! The `actions` module calls these functions while it builds a plan, with a copy of the cluster that already has the
+//! changes which the user has asked for. They return single actions or *waves*: groups of actions that can run
+//! concurrently. `facts` is what the servers have just reported, or `None` if they were not queried.
+//!
+//! A node is *active*, *draining* (on its way out, but still running) or *lost* (given up as dead). *Drained* means
+//! draining or lost. A node is *unjoined* if it is on record, but no action has added its server to the cluster yet. It
+//! is *reserved* during a maintenance, in which its server may be stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    ActionKind, Address, HealthStatus, NodeId, NodeState, PlanBody, Rejection, Shard, ShardId, ShardState, plural,
+    ActionKind, Address, HealthStatus, NodeFacts, NodeId, NodeState, PlanBody, Rejection, Shard, ShardId, ShardState,
+    plural,
 };
 use slotkeeper_planner::{self as planner, Facts};
 
@@ -18,11 +27,12 @@ pub enum Rank {
     Active,
 }
 
-/// Groups the moves into waves. Skips those that are done or have become impossible since an earlier plan had them.
+/// Groups the moves of replicas to other shards into waves. Each move is a node and its new shard.
 pub fn order_replica_moves(cluster: &Cluster, mut moves: Vec<(NodeId, ShardId)>) -> Vec<Vec<ActionKind>> {
-    moves.retain(|(node, to)| {
-        let is_elsewhere = |shard: &Shard| shard.id != *to && shard.primary != *node;
-        cluster.shards.contains_key(to) && cluster.shard_of(node).is_some_and(|shard| is_elsewhere(&shard.value))
+    // Skip the moves that are done or have become impossible, for example because the node is a primary now.
+    moves.retain(|(node, target)| {
+        let Some(current) = cluster.shard_of(node).map(|shard| &shard.value) else { return false };
+        cluster.shards.contains_key(target) && current.id != *target && current.primary != *node
     });
     if moves.is_empty() {
         return Vec::new();
@@ -43,24 +53,29 @@ pub fn order_removals(
     nodes: &[NodeId],
     strategy: &Strategy,
 ) -> Result<Vec<NodeId>, Rejection> {
-    let is_drained = |node: &&NodeId| cluster.is_drained(node);
-    let promoted = body.actions.iter().filter_map(|action| match &action.kind {
-        ActionKind::Promote { shard, to, .. } => Some((shard, to)),
-        _ => None,
-    });
-    let promoted: BTreeMap<&ShardId, &NodeId> = promoted.collect();
-    let mut ordered = BTreeSet::new();
-    for node in nodes.iter().filter(is_drained) {
+    let mut new_primaries = BTreeMap::new();
+    for action in &body.actions {
+        if let ActionKind::Promote { shard, to, .. } = &action.kind {
+            new_primaries.insert(shard, to);
+        }
+    }
+    let mut replicas = BTreeSet::new();
+    let mut primaries = BTreeSet::new();
+    for node in nodes.iter().filter(|node| cluster.is_drained(node)) {
         let shard = &cluster.shard_of(node).expect("every node is in a shard").value;
-        let primary = promoted.get(&shard.id).copied().unwrap_or(&shard.primary);
+        // The primary and the slot count of the shard once the actions have run.
+        let primary = new_primaries.get(&shard.id).copied().unwrap_or(&shard.primary);
         let slots = body.shards.iter().find(|change| change.id == shard.id).map_or(0, |change| change.after);
-        // A repair moves only the slots of lost shards, so it leaves a half-drained shard as it is.
+
+        // A repair moves only the slots of lost shards, so a half-drained shard keeps its slots and needs its nodes.
+        // The exception is a replica whose address now belongs to another server, which has taken its place.
+        let is_half_drained = slots > 0 && shard.state == ShardState::Draining;
         let is_replaced = Address::from(&cluster.nodes[node].value).is_former() && primary != node;
-        if slots > 0 && shard.state == ShardState::Draining && strategy.repairs() && !is_replaced {
+        if strategy.repairs() && is_half_drained && !is_replaced {
             continue;
         }
         if primary != node {
-            ordered.insert((false, node));
+            replicas.insert(node);
             continue;
         }
         if slots > 0 {
@@ -71,28 +86,35 @@ pub fn order_removals(
                 plural(slots as usize, "slot")
             )));
         }
-        ordered.extend(shard.nodes().filter(is_drained).map(|member| (member == primary, member)));
+        primaries.insert(node);
+        replicas.extend(shard.nodes().filter(|member| *member != primary && cluster.is_drained(member)));
     }
-    Ok(ordered.into_iter().map(|(_, node)| node.clone()).collect())
+    Ok(replicas.into_iter().chain(primaries).cloned().collect())
 }
 
 /// Returns the waves of actions that join the new nodes: the primaries, then the replicas. The first node of a cluster
 /// joins alone, so that the others have a peer to meet.
-pub fn joins(cluster: &Cluster) -> Vec<Vec<ActionKind>> {
-    let mut waves = vec![Vec::new(); 3];
-    let mut has_members = cluster.unjoined.len() < cluster.nodes.len();
+pub fn order_joins(cluster: &Cluster) -> Vec<Vec<ActionKind>> {
+    let mut founder = Vec::new();
+    let mut primaries = Vec::new();
+    let mut replicas = Vec::new();
+    let is_new_cluster = cluster.unjoined.len() >= cluster.nodes.len();
     for node in cluster.unjoined.keys().filter(|node| will_join(cluster, node)) {
         let shard = &cluster.shard_of(node).expect("every node is in a shard").value;
-        let replica_of = (shard.primary != *node).then(|| shard.id.clone());
-        let wave = if replica_of.is_some() { 2 } else { usize::from(std::mem::replace(&mut has_members, true)) };
-        waves[wave].push(ActionKind::Join { node: node.clone(), replica_of });
+        if shard.primary != *node {
+            replicas.push(ActionKind::Join { node: node.clone(), replica_of: Some(shard.id.clone()) });
+            continue;
+        }
+        let wave = if is_new_cluster && founder.is_empty() { &mut founder } else { &mut primaries };
+        wave.push(ActionKind::Join { node: node.clone(), replica_of: None });
     }
-    waves
+    vec![founder, primaries, replicas]
 }
 
-/// Returns whether the next plan joins this unjoined node: it is active, an active replica needs it as its primary, or it
-/// replaces a node of a draining shard. An interrupted rollout joins its nodes itself.
+/// Returns whether the next plan joins this unjoined node. It does if the node is active, if an active replica needs it
+/// as its primary, or if it replaces a node of a draining shard.
 pub fn will_join(cluster: &Cluster, node: &NodeId) -> bool {
+    // If the plan interrupts a rollout, that rollout joins its own nodes when it continues.
     if cluster.has_rollout() && !cluster.changes_node(node) {
         return false;
     }
@@ -102,48 +124,83 @@ pub fn will_join(cluster: &Cluster, node: &NodeId) -> bool {
     rank(cluster, node) == Rank::Active || leads_active_shard || continues_drain
 }
 
-/// Returns a promotion for each shard that has a replica in a better state than its primary (active is better than
-/// draining, which is better than lost). Among replicas in the same state, one outside maintenance is preferred,
-/// then a healthy one, and then the most up-to-date one. A replica that moves to another shard is no candidate.
-pub fn promotions(cluster: &Cluster, facts: Option<&Facts>, replica_moves: &[(NodeId, ShardId)]) -> Vec<ActionKind> {
-    let shards = cluster.shards.values().map(|shard| &shard.value);
-    // An interrupted rollout replaces the primaries that it drains itself.
-    let is_concerned =
-        |shard: &&Shard| !cluster.has_rollout() || cluster.is_lost(&shard.primary) || cluster.changes_nodes_of(shard);
-    shards
-        .filter(is_concerned)
-        .filter_map(|shard| {
-            let is_healthy = |node: &NodeId| cluster.health_status(node) == HealthStatus::Healthy;
-            let fitness = |node: &&NodeId| {
-                let (is_linked, offset) = sync_status(facts, node);
-                // A link to a lost primary seems up only if the replica was cut off before the failure.
-                let catches_up = is_linked && rank(cluster, &shard.primary) > Rank::Lost;
-                // The offset of a node that is no replica says nothing about the shard's data.
-                let copy =
-                    facts.and_then(|facts| facts.nodes.get(*node)).map(|node| (node.keys > Some(0), node.is_replica()));
-                let is_ready = catches_up && !has_disk_error(facts, node);
-                let is_ready = is_ready || cluster.has_all_values(node);
-                (rank(cluster, node), !cluster.is_reserved(node), is_healthy(node), is_ready, catches_up, copy, offset)
-            };
-            // A new replica gets its data from the primary when it joins. A cache needs no data.
-            let can_sync = rank(cluster, &shard.primary) > Rank::Lost || !cluster.driver.capabilities().moves_data;
-            let returns = |node: &NodeId| facts.is_some_and(|facts| facts.returning.contains(node));
-            let will_have_data =
-                |node: &&NodeId| cluster.has_joined(node) || returns(node) || can_sync && will_join(cluster, node);
-            let stays = |node: &&NodeId| replica_moves.iter().all(|(moved, to)| moved != *node || *to == shard.id);
-            let best = shard.replicas.iter().rev().filter(will_have_data).filter(stays).max_by_key(fitness)?;
-            (rank(cluster, best) > rank(cluster, &shard.primary)).then(|| ActionKind::Promote {
+/// Returns a promotion for each shard that has a replica of a higher [`Rank`] than its primary.
+pub fn choose_promotions(
+    cluster: &Cluster,
+    facts: Option<&Facts>,
+    replica_moves: &[(NodeId, ShardId)],
+) -> Vec<ActionKind> {
+    let mut promotions = Vec::new();
+    for shard in cluster.shards.values().map(|shard| &shard.value) {
+        // If the plan interrupts a rollout, that rollout replaces the primaries that it drains when it continues.
+        if cluster.has_rollout() && !cluster.is_lost(&shard.primary) && !cluster.changes_nodes_of(shard) {
+            continue;
+        }
+        let mut candidates = Vec::new();
+        for replica in &shard.replicas {
+            let leaves_shard = replica_moves.iter().any(|(moved, target)| moved == replica && *target != shard.id);
+            if !leaves_shard && will_have_data(cluster, facts, shard, replica) {
+                candidates.push(replica);
+            }
+        }
+        // `max_by_key` returns the last of equal candidates, so the reversal makes the first replica win a tie.
+        let best = candidates.into_iter().rev().max_by_key(|replica| rate_candidate(cluster, facts, shard, replica));
+        if let Some(best) = best
+            && rank(cluster, best) > rank(cluster, &shard.primary)
+        {
+            promotions.push(ActionKind::Promote {
                 shard: shard.id.clone(),
                 from: shard.primary.clone(),
                 to: best.clone(),
-            })
-        })
-        .collect()
+            });
+        }
+    }
+    promotions
 }
 
-/// Promotes the `primaries` that the placement of a list has chosen, in place of other replicas of their shards.
+/// Returns whether `replica` will have the data of its shard by the time that the plan would promote it.
+fn will_have_data(cluster: &Cluster, facts: Option<&Facts>, shard: &Shard, replica: &NodeId) -> bool {
+    let brings_own_keys = facts.is_some_and(|facts| facts.returning.contains(replica));
+    if cluster.has_joined(replica) || brings_own_keys {
+        return true;
+    }
+    // A new replica copies the primary when it joins, which a lost primary does not allow. A cache needs no copy.
+    let can_sync = rank(cluster, &shard.primary) > Rank::Lost || !cluster.driver.capabilities().moves_data;
+    can_sync && will_join(cluster, replica)
+}
+
+/// Rates `replica` as the next primary of `shard`. A greater value is better.
+fn rate_candidate(cluster: &Cluster, facts: Option<&Facts>, shard: &Shard, replica: &NodeId) -> impl Ord + use<> {
+    let is_outside_maintenance = !cluster.is_reserved(replica);
+    let is_healthy = cluster.health_status(replica) == HealthStatus::Healthy;
+    let (is_linked, offset) = sync_status(facts, replica);
+    // A linked replica will receive the remaining writes, unless the primary is lost. A link to a lost primary seems up
+    // only if the replica was cut off before the failure, so it must not count in the replica's favor.
+    let catches_up = is_linked && rank(cluster, &shard.primary) > Rank::Lost;
+    let is_ready = (catches_up && !has_disk_error(facts, replica)) || cluster.has_all_values(replica);
+    // The offset of a server that is empty or does not run as a replica says nothing about the shard's data, so these
+    // two facts count before the offset. Each is `None`, the lowest value, if nothing is known about the server.
+    let observed = facts.and_then(|facts| facts.nodes.get(replica));
+    let has_keys = observed.map(|node| node.keys.is_some_and(|keys| keys > 0));
+    let runs_as_replica = observed.map(NodeFacts::is_replica);
+
+    // The criteria, from the most important to the least.
+    (
+        rank(cluster, replica),
+        is_outside_maintenance,
+        is_healthy,
+        is_ready,
+        catches_up,
+        has_keys,
+        runs_as_replica,
+        offset,
+    )
+}
+
+/// Adds a promotion for each of `primaries`, in place of any other promotion in the same shard.
 ///
-/// Does nothing if one of them cannot take over, because the others alone could crowd another host.
+/// If a user lists servers without grouping them, the planner chooses these primaries to spread them over the hosts.
+/// Nothing is added if one of them cannot take over, because the other promotions alone could crowd another host.
 pub fn promote_placed(
     promotions: &mut Vec<ActionKind>,
     cluster: &Cluster,
@@ -156,13 +213,14 @@ pub fn promote_placed(
         if shard.primary == *node {
             continue;
         }
-        // A node that arrives with this plan is synchronized by its own action.
+        // A node that joins or changes its shard in this plan is synchronized by that action.
         let arrives = !cluster.has_joined(node) || !shard.replicas.contains(node);
         let (is_linked, _) = sync_status(facts, node);
-        let has_source = cluster.may_hold_data(&shard.primary) && !has_disk_error(facts, &shard.primary);
+        let will_be_in_sync = arrives || is_linked;
+        let is_primary_readable = cluster.may_hold_data(&shard.primary) && !has_disk_error(facts, &shard.primary);
         let is_active = cluster.nodes.get(node).is_some_and(|node| node.value.state == NodeState::Active);
         let is_fit = is_active && !cluster.is_reserved(node) && !has_disk_error(facts, node);
-        if !(has_source && is_fit && (arrives || is_linked)) {
+        if !is_primary_readable || !is_fit || !will_be_in_sync {
             return;
         }
         placed.insert(id, ActionKind::Promote { shard: id.clone(), from: shard.primary.clone(), to: node.clone() });
@@ -192,7 +250,7 @@ pub fn has_disk_error(facts: Option<&Facts>, node: &NodeId) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use slotkeeper_core::domain::{ClusterName, DriverKind, NodeFacts, ReplicaFacts, ReplicationRole};
+    use slotkeeper_core::domain::{ClusterName, DriverKind, ReplicaFacts, ReplicationRole};
 
     use super::*;
     use crate::state::fixture::{command, create, id};
@@ -220,7 +278,7 @@ mod tests {
         let facts = Facts { nodes, ..Facts::default() };
         for (lost, expected) in [(true, &current), (false, &cut_off)] {
             let drained = cluster.with_changes(&[Change::DrainNode { node: old.clone(), lost }]).unwrap();
-            assert_eq!(promotions(&drained, Some(&facts), &[])[0].nodes(), [&old, expected]);
+            assert_eq!(choose_promotions(&drained, Some(&facts), &[])[0].nodes(), [&old, expected]);
         }
     }
 }

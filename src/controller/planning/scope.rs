@@ -1,4 +1,15 @@
-//! Finds the shards that a request changes. Without a goal, slots move only to or from them. See decision 0007.
+//! Finds the *scope* of a plan: which shards may gain or lose slots. `draft` passes it to the planner.
+//!
+//! A cluster can be uneven on purpose. Unless a request has a *goal* for all shards, such as a rebalance, its plan
+//! therefore moves only the slots that the request needs. Draining shards always release their slots. For each other
+//! shard that the request adds or changes, the scope has a [`Resize`], such as growing or shrinking. See decision 0007.
+//!
+//! The resizes come from two sources:
+//!
+//! - The request's own changes. The cluster that this module gets already has them, and `Cluster::list_edits` tells
+//!   what they have replaced.
+//! - Earlier work that the request continues. A half-filled shard looks like one that is small on purpose, so only the
+//!   record of an earlier plan, or a mark that it has left on the servers, shows that the shard should still grow.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,9 +27,9 @@ pub struct Scope {
     pub goal: Option<Goal>,
     /// The resized shards, or `None` if the request has a goal for all shards.
     pub shards: Option<Resizes>,
-    /// Whether no slot may move, because the only shards that would need it are no part of the request.
+    /// Whether no slot may move, because the shards that need moves are not part of this request.
     pub keeps_slots: bool,
-    /// A warning for the shards that an interrupted run was resizing.
+    /// A warning for the reviewers, if the plan continues the moves of an interrupted `apply` command.
     pub note: Option<String>,
 }
 
@@ -37,64 +48,98 @@ pub fn find_scope(cluster: &Cluster, input: &Input<'_>, task: &Task) -> Result<S
             let max_moves = count_lost_slots(cluster, input);
             Ok(Scope { goal: Some(Goal::Budget { max_moves }), ..Scope::default() })
         }
+        // The request names its slots, so no shard is resized.
         Strategy::MoveSlots(_) => Ok(Scope { shards: Some(Resizes::new()), ..Scope::default() }),
         _ => find_resized_shards(cluster, input, task),
     }
 }
 
+/// Counts the slots of the shards that have lost all their nodes.
 fn count_lost_slots(cluster: &Cluster, input: &Input<'_>) -> u32 {
     input.lost.iter().map(|shard| cluster.table.count_of(shard)).sum()
 }
 
+/// Returns the scope of a request without a goal: its own resizes, and the unfinished ones that it continues.
 fn find_resized_shards(cluster: &Cluster, input: &Input<'_>, task: &Task) -> Result<Scope, PlanError> {
     let former = list_former_shards(cluster, &task.difference.changes);
     let mut resizes = planner::find_resizes(input, &former);
-    let mut marks = task.difference.resumed.clone();
-    if !marks.is_empty() {
-        marks = planner::find_unfinished(input, marks)?;
+
+    // An interrupted `apply` command may have left no record of its plan, but it has marked its resizes on the servers.
+    let mut marked = task.difference.resumed.clone();
+    if !marked.is_empty() {
+        marked = planner::find_unfinished(input, marked)?;
     }
     let is_active = |id: &ShardId| cluster.shards[id].value.state == ShardState::Active;
-    let is_resumed = marks.keys().any(|id| is_active(id) && !resizes.contains_key(id));
+    let is_resumed = marked.keys().any(|id| is_active(id) && !resizes.contains_key(id));
     let note = is_resumed.then(|| "the plan continues the moves of an interrupted run".to_owned());
+
+    // Collect the unfinished resizes. If several sources name a shard, the last one decides. A shard whose growth was
+    // stopped grows further only if the request lists it.
     let mut continued = find_stopped_growth(cluster);
     continued.retain(|id, _| task.difference.listed_shards.contains(id));
-    continued.extend(find_continued(cluster, task, &resizes));
-    continued.extend(marks);
-    if former.is_empty() && continued.is_empty() && is_beside_unfinished_shards(cluster, input, task) {
+    continued.extend(find_predecessor_resizes(cluster, task, &resizes));
+    continued.extend(marked);
+
+    // The planner would fill any empty shard and empty any draining one. A request that only concerns other nodes, such
+    // as one for a new replica, must not start those moves.
+    if former.is_empty() && continued.is_empty() && leaves_unfinished_shards_alone(cluster, input, task) {
         let goal = Some(Goal::Budget { max_moves: 0 });
         return Ok(Scope { goal, shards: Some(Resizes::new()), keeps_slots: true, note });
     }
-    // The weights no longer tell what a half-done request has asked for, not even of a shard that is still empty.
+
+    // The planner derives the kind of resize from the weights, but once a request is half done, they no longer show
+    // what it has asked for. The new shards that are still empty therefore get the kind of those that are partly
+    // filled.
     let is_empty = |id: &ShardId| cluster.table.count_of(id) == 0;
     continued.retain(|id, _| is_active(id) && !is_empty(id));
     if let Some(&earlier) = continued.values().find(|resize| **resize != Resize::Shrinking) {
-        resizes.iter_mut().filter(|(id, _)| is_empty(id)).for_each(|(_, resize)| *resize = earlier);
+        for (id, resize) in &mut resizes {
+            if is_empty(id) {
+                *resize = earlier;
+            }
+        }
     }
     resizes.extend(continued);
     Ok(Scope { goal: None, shards: Some(resizes), keeps_slots: false, note })
 }
 
-/// Returns the resizes of the plan that the request refreshes, or repeats after an abort. An abort makes the addition
-/// of a partly filled shard permanent, so only the plan remembers it.
-fn find_continued(cluster: &Cluster, task: &Task, requested: &Resizes) -> Resizes {
-    let aborted = task.superseded().and_then(|id| cluster.plans.get(id)).filter(|record| !record.is_open());
-    let open = cluster.find_predecessor(task.previous.as_ref()).filter(|old| old.is_open());
-    let refreshed = aborted.or(open).map(|record| &*record.plan);
-    let is_leaving = |id| cluster.shards.get(id).is_none_or(|shard| shard.value.state == ShardState::Draining);
-    let repeated = find_last_abort(cluster).filter(|plan| plan.intent.drain.iter().all(is_leaving));
-    let Some(plan) = refreshed.or(repeated) else { return Resizes::new() };
-    let resizes = plan.body.shards.iter().filter_map(|planned| {
-        let resize = *plan.intent.scope.as_ref()?.get(&planned.id)?;
-        let has_same_weight = cluster.shards.get(&planned.id)?.value.weight == planned.weight;
+/// Returns the resizes of the plan that the task plans again, or that the request repeats after an abort. An abort
+/// makes the addition of a partly filled shard permanent, so only that plan remembers it.
+fn find_predecessor_resizes(cluster: &Cluster, task: &Task, requested: &Resizes) -> Resizes {
+    let mut resizes = Resizes::new();
+    let refreshed = find_refreshed_plan(cluster, task);
+    let repeated = find_last_abort(cluster).filter(|plan| are_drains_in_effect(cluster, plan));
+    let Some(plan) = refreshed.or(repeated) else { return resizes };
+    let Some(scope) = &plan.intent.scope else { return resizes };
+    for planned in &plan.body.shards {
+        let Some(resize) = scope.get(&planned.id) else { continue };
+        let has_same_weight = cluster.shards.get(&planned.id).is_some_and(|now| now.value.weight == planned.weight);
+        // A refresh continues all resizes. A new request continues only those of the shards that it resizes itself.
         let is_requested = refreshed.is_some() || requested.contains_key(&planned.id);
-        (has_same_weight && is_requested).then(|| (planned.id.clone(), resize))
-    });
-    resizes.collect()
+        if has_same_weight && is_requested {
+            resizes.insert(planned.id.clone(), *resize);
+        }
+    }
+    resizes
+}
+
+/// Returns the aborted or open plan whose request `task` plans again.
+fn find_refreshed_plan<'a>(cluster: &'a Cluster, task: &Task) -> Option<&'a Plan> {
+    let aborted = task.superseded().and_then(|id| cluster.plans.get(id)).filter(|record| !record.is_open());
+    let open = cluster.find_predecessor(task.previous.as_ref()).filter(|record| record.is_open());
+    aborted.or(open).map(|record| &*record.plan)
+}
+
+/// Returns whether each shard that `plan` has drained is draining now, or has left the cluster.
+fn are_drains_in_effect(cluster: &Cluster, plan: &Plan) -> bool {
+    let mut remaining = plan.intent.drain.iter().filter_map(|id| cluster.shards.get(id));
+    remaining.all(|shard| shard.value.state == ShardState::Draining)
 }
 
 /// Returns the shards whose growth an abort or urgent work has cut short, and that no later plan has brought to their
 /// size.
 fn find_stopped_growth(cluster: &Cluster) -> Resizes {
+    // Replay the plans from the oldest to the newest.
     let mut records: Vec<_> = cluster.plans.values().collect();
     records.sort_by_key(|record| record.sequence);
     let mut stopped = Resizes::new();
@@ -105,9 +150,11 @@ fn find_stopped_growth(cluster: &Cluster) -> Resizes {
             (PlanState::Succeeded, _) if is_cut_short(record) => {
                 stopped.extend(list_growing_shards(cluster, &record.plan));
             }
+            // This plan has finished the resizes in its scope.
             (state, Some(resized)) if state.is_complete() => {
                 stopped.retain(|id, _| !resized.contains_key(id));
             }
+            // A rebalance has brought every shard to its size.
             (PlanState::Succeeded, None) if matches!(intent.goal, Goal::Balance { .. } | Goal::BalanceLoad { .. }) => {
                 stopped.clear();
             }
@@ -126,8 +173,7 @@ fn is_cut_short(record: &PlanRecord) -> bool {
 
 /// Returns the shards that `plan` was to fill, and that still have the weight for which it did so.
 fn list_growing_shards(cluster: &Cluster, plan: &Plan) -> Resizes {
-    let mut drained = plan.intent.drain.iter().filter_map(|id| cluster.shards.get(id));
-    let repeats_drains = drained.all(|shard| shard.value.state == ShardState::Draining);
+    let repeats_drains = are_drains_in_effect(cluster, plan);
     let mut growing = Resizes::new();
     for planned in &plan.body.shards {
         let Some(shard) = cluster.shards.get(&planned.id) else { continue };
@@ -136,8 +182,9 @@ fn list_growing_shards(cluster: &Cluster, plan: &Plan) -> Resizes {
         }
         let resize = match plan.intent.scope.as_ref().and_then(|scope| scope.get(&planned.id)) {
             Some(resize) if repeats_drains => *resize,
-            // Without those drains, the shard has no slots to inherit.
+            // The shard was to take over the slots of drained shards, which now keep them. It needs slots from all.
             Some(_) => Resize::Growing,
+            // Of the shards outside the scope, as in a rebalance, only the new ones count.
             None if planned.before == 0 => Resize::Growing,
             None => continue,
         };
@@ -153,23 +200,33 @@ fn find_last_abort(cluster: &Cluster) -> Option<&Plan> {
     (last.state == PlanState::Aborted).then_some(&last.plan)
 }
 
-/// Returns whether a shard is empty or half drained, as after a revert or a move budget, and the request is about none
-/// of these. Slots that nobody serves concern every request.
-fn is_beside_unfinished_shards(cluster: &Cluster, input: &Input<'_>, task: &Task) -> bool {
-    let mut named = task.difference.named.clone();
-    if named.is_empty() {
+/// Returns whether the cluster has unfinished shards, and the request is about none of them. A shard is unfinished if
+/// it should have slots and has none, or the reverse, as after a revert or a plan with a move budget.
+fn leaves_unfinished_shards_alone(cluster: &Cluster, input: &Input<'_>, task: &Task) -> bool {
+    // A request that names no node is about the whole cluster. Slots without an owner concern every request.
+    if task.difference.named.is_empty() || cluster.table.unassigned_count() > 0 {
         return false;
     }
-    named.extend(cluster.list_edits().into_iter().filter_map(|change| match change {
-        Edit::AddNode { node, .. } | Edit::SetState { node, .. } => Some(node),
-        _ => None,
-    }));
-    let wants_slots = |shard: &Shard| shard.state == ShardState::Active && shard.weight.get() > 0;
-    let counted = input.shards.iter().zip(cluster.table.counts());
-    let mut unfinished = counted.filter(|(shard, count)| wants_slots(shard) == (*count == 0)).peekable();
-    cluster.table.unassigned_count() == 0
-        && unfinished.peek().is_some()
-        && unfinished.all(|(shard, _)| !input.lost.contains(&shard.id) && !shard.nodes().any(|id| named.contains(id)))
+    let mut named = task.difference.named.clone();
+    for edit in cluster.list_edits() {
+        if let Edit::AddNode { node, .. } | Edit::SetState { node, .. } = edit {
+            named.insert(node);
+        }
+    }
+    let mut has_unfinished_shard = false;
+    for (shard, slots) in input.shards.iter().zip(cluster.table.counts()) {
+        let wants_slots = shard.state == ShardState::Active && shard.weight.get() > 0;
+        let is_finished = if wants_slots { slots > 0 } else { slots == 0 };
+        if is_finished {
+            continue;
+        }
+        // Nobody serves the slots of a lost shard, so they also concern every request.
+        if input.lost.contains(&shard.id) || shard.nodes().any(|id| named.contains(id)) {
+            return false;
+        }
+        has_unfinished_shard = true;
+    }
+    has_unfinished_shard
 }
 
 /// Returns the shards that the request adds, undrains or gives other settings, as they were before. An added shard
@@ -178,8 +235,8 @@ fn list_former_shards(cluster: &Cluster, changes: &[Change]) -> Vec<Shard> {
     let mut former = BTreeMap::new();
     let mut formerly_inactive = BTreeSet::new();
     let mut formerly_active = BTreeSet::new();
-    for change in cluster.list_edits() {
-        match change {
+    for edit in cluster.list_edits() {
+        match edit {
             Edit::SetShard { shard, from, .. } => {
                 let ShardSettings { weight, min_slots, max_slots, pinned } = from;
                 let pinned = pinned.iter().flat_map(|range| range.slots()).collect();
@@ -197,23 +254,24 @@ fn list_former_shards(cluster: &Cluster, changes: &[Change]) -> Vec<Shard> {
         !formerly_inactive.contains(node)
             && (formerly_active.contains(node) || cluster.nodes[node].value.state == NodeState::Active)
     };
-    let is_activated = |shard: &&Shard| shard.state == ShardState::Active && !shard.nodes().any(was_active);
-    let shards = cluster.shards.values().map(|shard| &shard.value);
     let half_drained = find_half_drained(cluster, changes);
-    for shard in shards.filter(|shard| is_activated(shard) || half_drained.contains(&shard.id)) {
-        former.insert(shard.id.clone(), Shard { state: ShardState::Draining, ..shard.clone() });
+    for shard in cluster.shards.values().map(|shard| &shard.value) {
+        let is_activated = shard.state == ShardState::Active && !shard.nodes().any(was_active);
+        if is_activated || half_drained.contains(&shard.id) {
+            former.insert(shard.id.clone(), Shard { state: ShardState::Draining, ..shard.clone() });
+        }
     }
     former.into_values().collect()
 }
 
 /// Returns the shards that `changes` undrain after the last rollout was aborted while draining them. The abort has
-/// already made them active, so the undo log does not show them.
+/// already made them active, so `Cluster::list_edits` does not show them.
 fn find_half_drained(cluster: &Cluster, changes: &[Change]) -> Vec<ShardId> {
-    let aborted = find_last_abort(cluster);
+    let Some(aborted) = find_last_abort(cluster) else { return Vec::new() };
     let undrained = changes.iter().filter_map(|change| match change {
         Change::UndrainShard { shard } => Some(shard),
         Change::UndrainNode { node } => cluster.shards.containing(node),
         _ => None,
     });
-    undrained.filter(|id| aborted.is_some_and(|plan| plan.intent.drain.contains(id))).cloned().collect()
+    undrained.filter(|id| aborted.intent.drain.contains(id)).cloned().collect()
 }

@@ -1,4 +1,9 @@
-//! What one plan has to do. The controller derives a [`Task`] from a request and the present cluster.
+//! Defines the [`Task`]: what one plan has to do.
+//!
+//! A user's *request* says what should hold, and never changes. It may need several plans, and the cluster can change
+//! between them. For each plan, `request::derive` therefore compares the request with the present cluster. The result
+//! is a task, which has the remaining [`Difference`] and the [`Strategy`] for planning it. `draft` turns the task into
+//! a plan, and a *rollout* executes that plan. A maintenance and an automatic failover create their tasks directly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,8 +19,11 @@ pub struct Task {
     pub difference: Difference,
     /// The limits of the rollout. If `None`, those of the cluster's policy apply.
     pub limits: Option<Limits>,
+    /// The load of each slot, for a plan that balances by load.
     pub statistics: Option<Arc<Statistics>>,
+    /// The author's reason for the request. May be empty.
     pub reason: String,
+    /// The earlier plan that the new one refreshes, amends or follows up.
     pub previous: Option<Previous>,
     /// Whether the plan is for the cluster that the unfinished rollouts will leave, instead of the present one.
     pub follows_rollout: bool,
@@ -57,16 +65,19 @@ pub struct Difference {
     pub listed: BTreeSet<NodeId>,
     /// The existing shards that the request asks for. They continue to grow if an abort has stopped that.
     pub listed_shards: BTreeSet<ShardId>,
-    /// The shards that an unrecorded attempt at this request may have been resizing.
+    /// The shards that an interrupted `apply` command may have been resizing for this request. Such a command can leave
+    /// no record, so the controller looks for its marks on the servers of these shards.
     pub resumable: Vec<ShardId>,
-    /// Those of them that such an attempt has marked on the servers.
+    /// The `resumable` shards that have such a mark, each with the resize that the mark names.
     pub resumed: BTreeMap<ShardId, Resize>,
     /// The nodes that a cluster file neither lists nor drains.
     pub unlisted: Vec<Address>,
     /// The listed nodes that the plan removes, so that the next plan can add them in another place.
     pub rejoining: Vec<Address>,
+    /// Set if the request is planned again after the rollout, because one plan may not be enough.
     pub follow_up: Option<FollowUp>,
-    /// If the task repairs what a rollout of the request has left, what that rollout was expected to achieve.
+    /// Set if the task repairs faults that an earlier rollout of the request has left. It holds what that rollout was
+    /// expected to achieve, which must be true after the repair.
     pub unmet_expectation: Option<Expectation>,
     /// Warnings for the user.
     pub notes: Vec<String>,
@@ -75,7 +86,7 @@ pub struct Difference {
 /// The actions on nodes that follow from a request, but not from its changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeActions {
-    /// The servers that join with their keys.
+    /// The servers that join with their keys, because they were nodes of this cluster under another ID.
     pub returning: BTreeSet<NodeId>,
     /// Replicas to move before any slot does, each with its new shard.
     pub replica_moves: Vec<(NodeId, ShardId)>,

@@ -1,10 +1,18 @@
-//! Derives the changes that make a patch of the desired state hold. Performs no I/O.
+//! Compares the cluster with what a request says it should be, and returns the changes that get it there.
 //!
-//! The result does not depend on which node of a shard is its primary, so a failover makes no difference. The
-//! exception is a plain list of servers (see `pool`).
+//! The request has a [`Patch`]. That can add or drain single servers, and it can have a *layout*, which lists the
+//! servers of the cluster either as shards or as a plain list. With `prune`, the nodes that the layout does not list
+//! are drained. The controller finds the node ID of each listed server, and then calls [`compare`], which performs no
+//! I/O:
 //!
-//! No action moves a primary to another shard, or lets a replica start one. Such a node *rejoins*: this plan drains and
-//! removes it, and the next comparison finds it as a new server. See decision 0013.
+//! 1. Sort the listed servers into *groups*. Each is one desired shard, matched with an existing shard if there is one.
+//! 2. Take the nodes that must *rejoin* out of their groups. No action can move a primary to another shard, or let a
+//!    replica start a shard. This plan therefore drains and removes such a node, and the next comparison finds it as a
+//!    new server. See decision 0013.
+//! 3. List the changes: undrains, additions, drains and the settings of shards.
+//!
+//! The result does not depend on which node of a shard is its primary, so a failover makes no difference. The exception
+//! is a plain list of servers, for which the planner also chooses the primaries (see `pool`).
 
 mod pool;
 
@@ -34,15 +42,18 @@ pub(in crate::controller) fn compare(
     let members = patch.layout.as_ref().map(|layout| &layout.members);
     let mut groups = match members {
         Some(DesiredNodes::Shards(shards)) => comparison.match_shards(shards),
-        Some(DesiredNodes::Pool { nodes, replicas }) => comparison.group(nodes, usize::from(*replicas) + 1)?,
+        Some(DesiredNodes::Pool { nodes, replicas }) => comparison.group_pool(nodes, usize::from(*replicas) + 1)?,
         None => comparison.group_new_primaries(&mut result)?,
     };
-    // A request for a replica must move no slots, so its shard does not count as listed.
+    // A listed shard continues to grow if an abort has stopped that. A request for a replica must move no slots, so the
+    // listed shards are recorded before the new replicas add their groups.
     result.listed_shards = groups.iter().filter_map(|group| Some(group.existing?.id.clone())).collect();
     comparison.group_new_replicas(&mut groups, &mut result)?;
 
     let kept: BTreeSet<&ShardId> = groups.iter().filter_map(|group| Some(&group.existing?.id)).collect();
+    // For a plain list, the first node of a group is its intended primary. Note it before nodes are taken out below.
     let primaries: Vec<Address> = groups.iter().filter_map(|group| group.shard.nodes.first().cloned()).collect();
+    // The existing shards that get some of their nodes only in the next plan.
     let mut incomplete = Vec::new();
     for group in &mut groups {
         let rejoining = comparison.find_rejoining(group, &kept)?;
@@ -71,9 +82,11 @@ pub(in crate::controller) fn compare(
     Ok(result)
 }
 
-/// Returns the listed and the drained shards, unless an earlier attempt cannot have begun to move their slots.
+/// Returns the shards that an interrupted `apply` command may have been resizing for the same request: the listed and
+/// the drained ones. Returns none if such a command cannot have begun to move slots.
 fn list_resumable(cluster: &Cluster, kept: &BTreeSet<&ShardId>, difference: &Difference) -> Vec<ShardId> {
-    // Every server joins before the first slot moves. A primary proves nothing: while it is empty, it joins again.
+    // Every server joins before the first slot moves, so a replica that has yet to join shows that no slot has moved. A
+    // primary that has yet to join shows nothing, because each attempt joins an empty primary again.
     let mut changes = difference.changes.iter();
     let adds_replica = changes.any(|change| matches!(change, Change::AddNode { place: Place::ReplicaOf { .. }, .. }));
     if kept.is_empty() || adds_replica {
@@ -94,12 +107,15 @@ struct Group<'a> {
     existing: Option<&'a Shard>,
 }
 
+/// The inputs of [`compare`], with indexes for looking them up.
 struct Comparison<'a> {
     cluster: &'a Cluster,
     patch: &'a Patch,
+    /// The node ID of each listed server, whether or not it is a member yet.
     ids: &'a BTreeMap<Address, NodeId>,
     /// The desired members, with the addresses under which they are listed.
     listed: BTreeMap<&'a NodeId, Address>,
+    /// The single servers that the patch adds.
     additions: BTreeMap<&'a Address, &'a Addition>,
 }
 
@@ -138,6 +154,7 @@ impl<'a> Comparison<'a> {
         )))
     }
 
+    /// Returns the zone that the patch asks for, if it names one for this server.
     fn zone_at(&self, address: &Address) -> Option<&'a Zone> {
         match &self.patch.layout {
             Some(layout) => layout.zones.get(address),
@@ -165,8 +182,9 @@ impl<'a> Comparison<'a> {
         self.shard_at(address).is_some_and(|shard| shard.primary == self.ids[address])
     }
 
-    /// Fails with `obstacle` unless nodes may rejoin.
-    fn require_rejoin(&self, obstacle: &str) -> Result<(), Rejection> {
+    /// Fails with `obstacle` unless nodes may rejoin. That needs `prune`, so that a mistake in a list cannot drain a
+    /// shard.
+    fn check_rejoin_is_allowed(&self, obstacle: &str) -> Result<(), Rejection> {
         let remedy = if !self.cluster.driver.capabilities().changes_membership {
             "drain and remove the nodes that change their shard first"
         } else if self.patch.prunes() {
@@ -186,14 +204,19 @@ impl<'a> Comparison<'a> {
             groups.push(Group { shard: shard.clone(), existing: primary.and_then(|address| self.shard_at(address)) });
         }
         let mut taken: BTreeSet<&ShardId> = groups.iter().filter_map(|group| Some(&group.existing?.id)).collect();
-        for Group { shard, existing } in groups.iter_mut().filter(|group| group.existing.is_none()) {
-            *existing = shard.nodes.iter().filter_map(|at| self.shard_at(at)).find(|shard| taken.insert(&shard.id));
+        for group in groups.iter_mut().filter(|group| group.existing.is_none()) {
+            for candidate in group.shard.nodes.iter().filter_map(|address| self.shard_at(address)) {
+                if taken.insert(&candidate.id) {
+                    group.existing = Some(candidate);
+                    break;
+                }
+            }
         }
         groups
     }
 
-    /// Returns a group for each addition that starts a shard. A member stands for its shard in any role, because a
-    /// failover may have followed the same request.
+    /// Returns a group for each addition that starts a shard. If the server is a member already, the group describes
+    /// its shard, even if it is a replica there: the request may be a repetition, with a failover since the first time.
     fn group_new_primaries(&self, result: &mut Difference) -> Result<Vec<Group<'a>>, Rejection> {
         let mut groups = Vec::new();
         for addition in self.patch.add.iter().filter(|addition| addition.replica_of.is_none()) {
@@ -245,6 +268,7 @@ impl<'a> Comparison<'a> {
         Ok(())
     }
 
+    /// Returns whether `named` refers to the shard of `group`, which may not exist yet.
     fn is_named(&self, group: &Group<'_>, named: &ShardRef) -> bool {
         match (named, group.existing) {
             (ShardRef::Address(address), _) => group.shard.nodes.contains(address),
@@ -257,7 +281,8 @@ impl<'a> Comparison<'a> {
     fn undrain_nodes(&self, result: &mut Difference) -> Result<(), Rejection> {
         for id in &self.patch.undrain {
             let node = self.cluster.nodes.get(id).ok_or_else(|| Rejection::not_found("node", id))?;
-            // The request would seem to succeed, and the open plan would still drain the node.
+            // A drain takes effect only when its plan starts. Before that, an undrain would seem to succeed, and the
+            // waiting plan would still drain the node.
             if !self.cluster.is_drained(id)
                 && let Some(open) = self.cluster.open_plans().find(|open| open.changes_node(id))
             {
@@ -275,11 +300,15 @@ impl<'a> Comparison<'a> {
 
     /// Returns the nodes that cannot move to `group` as replicas. `kept` has the shards that any group describes.
     fn find_rejoining(&self, group: &Group<'_>, kept: &BTreeSet<&ShardId>) -> Result<Vec<Address>, Rejection> {
-        let has_primary = group.existing.is_some() || group.shard.nodes.iter().any(|at| self.shard_at(at).is_none());
-        let is_elsewhere = |current: &&Shard| group.existing.is_none_or(|existing| existing.id != current.id);
+        // The primary of a new shard must be a new server.
+        let has_new_server = group.shard.nodes.iter().any(|address| self.shard_at(address).is_none());
+        let has_primary = group.existing.is_some() || has_new_server;
         let mut rejoining = Vec::new();
         for address in &group.shard.nodes {
-            let Some(current) = self.shard_at(address).filter(is_elsewhere) else { continue };
+            let Some(current) = self.shard_at(address) else { continue };
+            if group.existing.is_some_and(|existing| existing.id == current.id) {
+                continue;
+            }
             let obstacle = if self.is_primary(address) {
                 "cannot change its shard, because it is a primary"
             } else if !has_primary {
@@ -289,7 +318,7 @@ impl<'a> Comparison<'a> {
             } else {
                 continue;
             };
-            self.require_rejoin(&format!("{address} {obstacle}"))?;
+            self.check_rejoin_is_allowed(&format!("{address} {obstacle}"))?;
             rejoining.push(address.clone());
         }
         Ok(rejoining)
@@ -305,6 +334,7 @@ impl<'a> Comparison<'a> {
                 NodeState::Lost if self.is_restarted_worker(id) => {
                     result.changes.push(Change::UndrainNode { node: node.id.clone() });
                 }
+                // `undrain_nodes` has already added the change.
                 NodeState::Lost if self.patch.undrain.contains(id) => {}
                 NodeState::Lost => result.notes.push(format!("{address} is marked as lost, and stays so")),
             }
@@ -316,7 +346,8 @@ impl<'a> Comparison<'a> {
         }
     }
 
-    /// Returns whether a lost node runs again, and has no data that could be outdated.
+    /// Returns whether a lost node is a worker that runs again. A worker has no data of its own that could be outdated,
+    /// so listing it is enough to return it to service.
     fn is_restarted_worker(&self, node: &NodeId) -> bool {
         self.cluster.driver.capabilities().fences_owners && self.cluster.health_status(node) == HealthStatus::Healthy
     }
@@ -337,9 +368,14 @@ impl<'a> Comparison<'a> {
             result.changes.push(self.add_node(primary, place));
             id
         };
-        result.changes.extend(new.map(|address| self.add_node(address, Place::ReplicaOf { shard: id.clone() })));
-        let moved = shard.nodes.iter().filter(|address| self.shard_at(address).is_some_and(|now| now.id != id));
-        result.node_actions.replica_moves.extend(moved.map(|address| (self.ids[address].clone(), id.clone())));
+        for address in new {
+            result.changes.push(self.add_node(address, Place::ReplicaOf { shard: id.clone() }));
+        }
+        for address in &shard.nodes {
+            if self.shard_at(address).is_some_and(|current| current.id != id) {
+                result.node_actions.replica_moves.push((self.ids[address].clone(), id.clone()));
+            }
+        }
     }
 
     fn add_node(&self, address: &Address, place: Place) -> Change {
@@ -380,13 +416,14 @@ impl<'a> Comparison<'a> {
         let Self { cluster, patch, .. } = *self;
         let mut unwanted = self.list_drained();
         result.named.extend(unwanted.iter().copied().chain(&patch.drain).cloned());
-        // A request that names no node counts as one for the whole cluster, so a shard that has left must name some.
+        // A request that names no node counts as one for the whole cluster. To keep a repeated drain from becoming such
+        // a request, a shard that has already left names its former nodes.
         for (shard, node) in cluster.list_departed() {
             if patch.drain_shards.contains(shard) {
                 result.named.insert(node.id.clone());
             }
         }
-        let needed: BTreeSet<&NodeId> = incomplete.iter().flat_map(|shard| shard.nodes()).collect();
+        let needed_until_next_plan: BTreeSet<&NodeId> = incomplete.iter().flat_map(|shard| shard.nodes()).collect();
         for (id, node) in &cluster.nodes {
             let is_wanted = self.listed.contains_key(id) || patch.undrain.contains(id);
             if is_wanted && unwanted.contains(id) {
@@ -395,9 +432,11 @@ impl<'a> Comparison<'a> {
             if is_wanted || unwanted.contains(id) || patch.layout.is_none() {
                 continue;
             }
+            // The layout does not list this node. Only a joined node that still runs can help an incomplete shard.
+            let stays_for_now = needed_until_next_plan.contains(id) && cluster.has_joined(id) && !patch.lost;
             if !patch.prunes() {
                 result.unlisted.push(Address::from(&node.value));
-            } else if patch.lost || !cluster.has_joined(id) || !needed.contains(id) {
+            } else if !stays_for_now {
                 unwanted.insert(id);
             }
         }
@@ -406,7 +445,7 @@ impl<'a> Comparison<'a> {
         unwanted.extend(self.list_orphans(&unwanted));
         self.check_replica_moves(&result.node_actions.replica_moves, &unwanted)?;
         self.drain_shards(result)?;
-        // A record can go only after those of its replicas.
+        // The record of a primary can be removed only after those of its replicas.
         let mut ordered: Vec<&NodeId> = unwanted.iter().copied().collect();
         ordered.sort_by_key(|id| cluster.is_primary(id));
         for id in ordered {
@@ -415,8 +454,8 @@ impl<'a> Comparison<'a> {
         Ok(())
     }
 
-    /// Returns the replicas that a rollout has yet to join to a shard whose last copy the request gives up. They have
-    /// nowhere to get the keys from, and would keep the shard's slots from being assigned.
+    /// Returns the replicas that an unfinished rollout has yet to join to a shard whose last copy the request gives up
+    /// as lost. They have nowhere to get the keys from, and would keep the shard's slots from being reassigned.
     fn list_orphans(&self, unwanted: &BTreeSet<&NodeId>) -> Vec<&'a NodeId> {
         let Self { cluster, patch, .. } = *self;
         let mut orphans = Vec::new();
@@ -433,6 +472,7 @@ impl<'a> Comparison<'a> {
         orphans
     }
 
+    /// Drains the shards that the patch names. If they are lost, `drain_node` marks each of their nodes instead.
     fn drain_shards(&self, result: &mut Difference) -> Result<(), Rejection> {
         for id in &self.patch.drain_shards {
             let mut additions = self.patch.add.iter();
@@ -447,6 +487,7 @@ impl<'a> Comparison<'a> {
         Ok(())
     }
 
+    /// Adds the change that takes node `id` out of service, and lists the node for removal.
     fn drain_node(&self, id: &NodeId, unwanted: &BTreeSet<&NodeId>, result: &mut Difference) {
         let Self { cluster, patch, .. } = *self;
         let shard = &cluster.shard_of(id).expect("every node is in a shard").value;
@@ -457,9 +498,10 @@ impl<'a> Comparison<'a> {
             result.changes.push(Change::RemoveNode { node: id.clone(), if_match: None });
             return;
         }
-        // A rejoining node is running, and its keys must move.
+        // A node that is both listed and drained is rejoining. It is not lost: it is running, and its keys must move.
         let lost = patch.lost && !self.listed.contains_key(id);
         let needs_change = match cluster.nodes[id].value.state {
+            // The drain of a whole shard already covers its nodes, but does not mark them as lost.
             NodeState::Active => lost || !patch.drain_shards.contains(&shard.id),
             NodeState::Draining => lost,
             NodeState::Lost => false,
@@ -473,13 +515,15 @@ impl<'a> Comparison<'a> {
     /// Refuses to take the last wanted nodes out of a shard, which would still own its slots then.
     fn check_replica_moves(&self, moves: &[(NodeId, ShardId)], unwanted: &BTreeSet<&NodeId>) -> Result<(), Rejection> {
         let stays = |id: &NodeId| !unwanted.contains(id) && moves.iter().all(|(moved, _)| moved != id);
-        let mut addresses = moves.iter().map(|(node, _)| &self.listed[node]);
-        let last = addresses.find(|at| self.shard_at(at).is_some_and(|shard| !shard.nodes().any(stays)));
-        last.map_or(Ok(()), |address| {
-            Err(Rejection::conflict(format!(
-                "{address} cannot leave its shard, because no other node stays in it: drain the entire shard first"
-            )))
-        })
+        for (node, _) in moves {
+            let address = &self.listed[node];
+            if self.shard_at(address).is_some_and(|shard| !shard.nodes().any(stays)) {
+                return Err(Rejection::conflict(format!(
+                    "{address} cannot leave its shard, because no other node stays in it: drain the entire shard first"
+                )));
+            }
+        }
+        Ok(())
     }
 }
 

@@ -1,4 +1,14 @@
-//! Lets the planner place a plain list of servers, and decides which of its changes the next plan can make.
+//! Forms shards from a *pool*: a plain list of servers with a replica count, for which the user chooses no roles.
+//!
+//! The parent module compares a request with the cluster, and calls the methods here if the request has such a list:
+//!
+//! 1. `group_pool` lets the planner sort the servers into *groups*, one per desired shard, so that the cluster survives
+//!    the loss of a host or a zone.
+//! 2. The parent takes out the nodes that must *rejoin*: those that can reach their new place only if this plan removes
+//!    them and the next one adds them again. A shard that waits for such a node is *incomplete*.
+//! 3. `defer_replica_moves` postpones the moves that would take replicas away from an incomplete shard.
+//! 4. `request_primaries` asks for the promotions that the planner has chosen, or for a follow-up plan if they are not
+//!    possible yet.
 
 use std::collections::BTreeMap;
 
@@ -11,13 +21,15 @@ use crate::raft::run_blocking;
 
 impl<'a> Comparison<'a> {
     /// Groups `nodes` into shards of `size` nodes, each with its primary first.
-    pub(super) fn group(&self, nodes: &[Address], size: usize) -> Result<Vec<Group<'a>>, Rejection> {
+    pub(super) fn group_pool(&self, nodes: &[Address], size: usize) -> Result<Vec<Group<'a>>, Rejection> {
+        // The shards that have a listed server, sorted by ID. The planner refers to shards and servers by index.
         let existing: BTreeMap<&ShardId, &Shard> =
             nodes.iter().filter_map(|address| self.shard_at(address)).map(|shard| (&shard.id, shard)).collect();
         let existing: Vec<&Shard> = existing.into_values().collect();
         let count = nodes.len() / size;
+        // Some shards must be dissolved, so their primaries have to rejoin in other shards.
         if existing.len() > count {
-            self.require_rejoin(&format!(
+            self.check_rejoin_is_allowed(&format!(
                 "the listed nodes are in {}, but {} with {} each form only {count}",
                 plural(existing.len(), "shard"),
                 plural(nodes.len(), "node"),
@@ -42,7 +54,8 @@ impl<'a> Comparison<'a> {
         Ok(groups)
     }
 
-    /// The host is the listed one, because a node can be on record under its IP address while a new server has a name.
+    /// Describes a server for the planner. It uses the host from the list and not the recorded one, because a node can
+    /// be on record under its IP address while a new server on the same host has a name.
     fn describe_server<'s>(&'s self, address: &'s Address, existing: &[&Shard]) -> Server<'s> {
         let recorded = self.cluster.nodes.get(&self.ids[address]).and_then(|node| node.value.zone.as_ref());
         let shard = self.shard_at(address);
@@ -54,6 +67,7 @@ impl<'a> Comparison<'a> {
         }
     }
 
+    /// Returns the facts by which the planner decides which of the existing shards to keep.
     fn rank_shard(&self, shard: &Shard) -> ShardRank {
         ShardRank {
             has_pins: !shard.pinned.is_empty(),
@@ -62,6 +76,7 @@ impl<'a> Comparison<'a> {
         }
     }
 
+    /// Returns whether the primaries vote on failovers, in which case it matters on which hosts they run.
     fn has_elections(&self) -> bool {
         self.cluster.driver == DriverKind::Redis
     }
@@ -73,7 +88,8 @@ impl<'a> Comparison<'a> {
         is_whole && is_available && !self.replaces_lost_primary()
     }
 
-    /// The replica with the most writes must succeed a lost primary, wherever it is.
+    /// Returns whether a listed server is in a shard whose primary is lost. The replica with the most writes must then
+    /// take over, wherever it runs, so the planner cannot choose the roles yet.
     fn replaces_lost_primary(&self) -> bool {
         self.listed.values().filter_map(|address| self.shard_at(address)).any(|shard| self.is_lost(&shard.primary))
     }
@@ -83,9 +99,10 @@ impl<'a> Comparison<'a> {
         is_pruned || self.patch.drain.contains(id)
     }
 
+    /// Returns whether the node is marked as lost, or the request marks it so.
     fn is_lost(&self, id: &NodeId) -> bool {
         let is_marked = self.cluster.nodes.get(id).is_some_and(|node| node.value.state == NodeState::Lost);
-        is_marked || self.patch.lost && self.is_leaving(id)
+        is_marked || (self.patch.lost && self.is_leaving(id))
     }
 
     /// Leaves the replicas of the `incomplete` shards in place until their successors have rejoined. The shards that wait
@@ -119,12 +136,14 @@ impl<'a> Comparison<'a> {
         for (group, address) in groups.iter().zip(primaries) {
             let node = &self.ids[address];
             match group.existing {
+                // A new server starts its shard as the primary.
                 None if self.shard_at(address).is_none() => {}
                 Some(shard) if shard.primary == *node => {}
                 Some(shard) if group.shard.nodes.contains(address) && self.cluster.table.count_of(&shard.id) > 0 => {
                     result.node_actions.primaries.push((node.clone(), shard.id.clone()));
                 }
-                // The node arrives later, or the shard cannot hold an election before it has slots.
+                // The promotion is left to the next plan, because the node is not in the shard yet, or because the
+                // shard cannot hold an election before it has slots.
                 _ => result.follow_up = Some(FollowUp::Remainder),
             }
         }

@@ -1,0 +1,243 @@
+//! Lists the actions of a plan, such as joining a server, promoting a replica or moving slots.
+//!
+//! `draft` calls [`plan_actions`] with a *task*: what remains to be done for a user's request. The task's *strategy*
+//! selects one of the functions here. Each lets the planner crate compute the actions on slots, adds the actions on
+//! nodes around them, and has the result checked by the planner's independent verifier.
+//!
+//! The result is a [`PlanBody`], whose actions are grouped into *waves*. The waves run in order, and the actions of one
+//! wave can run concurrently. *Drift* is a difference between the recorded topology and what the servers report.
+
+use std::collections::BTreeMap;
+
+use slotkeeper_core::domain::{ActionKind, FindingCode, Limits, PlanBody, Rejection, SLOT_COUNT, ShardId, Slot};
+use slotkeeper_driver::drift::COVERED_MAX;
+use slotkeeper_planner::{self as planner, AssemblyInput, Facts, Input, Roles};
+
+use super::draft::Observations;
+use super::revert::plan_revert;
+use super::roles::{
+    choose_promotions, has_disk_error, order_joins, order_removals, order_replica_moves, promote_placed,
+};
+use super::scope::Scope;
+use super::task::{NodeActions, Strategy, Task};
+use super::{history, recovery};
+use crate::controller::{Change, Cluster, ControlError, Switchover};
+use crate::raft::run_blocking;
+
+/// Returns the actions for `task`, whose changes must already be applied to `cluster`.
+pub fn plan_actions(
+    cluster: &Cluster,
+    input: Input<'_>,
+    task: &Task,
+    scope: &Scope,
+    limits: &Limits,
+    observations: Option<&Observations>,
+) -> Result<PlanBody, ControlError> {
+    match &task.strategy {
+        Strategy::Resize | Strategy::Rebalance(_) | Strategy::MoveSlots(_) | Strategy::Recovery { .. } => {
+            run_blocking(|| plan_slot_moves(cluster, input, task, scope, limits, observations))
+        }
+        Strategy::Repair { .. } | Strategy::CleanUp => {
+            plan_repair(cluster, &input, limits, observations, &task.strategy)
+        }
+        Strategy::Switchover(switchover) => {
+            let facts = observations.map(|observations| &observations.facts);
+            plan_switchover(cluster, &input, limits, switchover, facts)
+        }
+        Strategy::ReplaceReplicas => plan_replacement(cluster, &input, limits, task),
+        Strategy::Revert(id) => plan_revert(cluster, &input, limits, id),
+    }
+}
+
+/// Plans the slot moves within `scope`, and the changes of nodes that go with them. The actions run in this order:
+///
+/// 1. Replace the primaries that have a disk error.
+/// 2. Join the new servers.
+/// 3. Move replicas to other shards.
+/// 4. Promote replicas and move slots.
+/// 5. Repair slots and nodes, if the task is a repair or a primary is lost.
+/// 6. Remove the drained nodes.
+fn plan_slot_moves(
+    cluster: &Cluster,
+    input: Input<'_>,
+    task: &Task,
+    scope: &Scope,
+    limits: &Limits,
+    observations: Option<&Observations>,
+) -> Result<PlanBody, ControlError> {
+    let facts = observations.map(|observations| &observations.facts);
+    let NodeActions { replica_moves, primaries, removals, .. } = task.difference.node_actions.clone();
+    let mut promotions = choose_promotions(cluster, facts, &replica_moves);
+    promote_placed(&mut promotions, cluster, facts, &primaries);
+    // A repair promotes the replicas that have keys of slots which their shard does not own. It leaves that to a later
+    // plan while a primary is being replaced or a slot has drift: a switchover needs a cluster that can vote, and would
+    // lose the open slots of the old primary.
+    if let Some(facts) = facts
+        && task.strategy.repairs()
+        && promotions.is_empty()
+        && facts.drift.iter().all(|drift| drift.slots.is_empty())
+    {
+        recovery::add_key_promotions(&mut promotions, cluster, facts);
+    }
+    // Promotions normally follow the joins, so that a failed join costs no failover. But a new replica cannot copy a
+    // primary that has a disk error, so such a primary is replaced before the joins.
+    let (early_promotions, promotions): (Vec<_>, Vec<_>) = promotions.into_iter().partition(|kind| match kind {
+        ActionKind::Promote { from, to, .. } => has_disk_error(facts, from) && cluster.has_joined(to),
+        _ => false,
+    });
+
+    let body = planner::assemble(&AssemblyInput {
+        input,
+        goal: scope.goal,
+        scope: &scope.shards.clone().unwrap_or_default(),
+        move_slots: task.strategy.named_move(),
+        limits,
+        history: &history::owner_history(cluster, None),
+        promotions: &promotions,
+    })?;
+    // Each call puts its waves before all others, so steps 3 to 1 are added in reverse.
+    let body = planner::with_leading_waves(body, order_replica_moves(cluster, replica_moves));
+    let body = planner::with_leading_waves(body, order_joins(cluster));
+    let mut body = planner::with_leading_waves(body, vec![early_promotions]);
+
+    let needs_repairs = task.strategy.repairs() || recovery::has_lost_primary(cluster);
+    if needs_repairs && let Some(observations) = observations {
+        body = recovery::add_slot_repairs(body, cluster, &observations.repairs, &observations.facts);
+        body = recovery::add_node_repairs(body, cluster, &task.strategy, &observations.nodes, &observations.facts);
+    }
+    let mut removals = order_removals(cluster, &body, &removals, &task.strategy)?;
+    removals.retain(|node| cluster.needs_plan_to_remove(node));
+    Ok(planner::with_removals(body, removals))
+}
+
+/// Plans the removal of nodes, one at a time, after the join of the replicas that take their places.
+fn plan_replacement(
+    cluster: &Cluster,
+    input: &Input<'_>,
+    limits: &Limits,
+    task: &Task,
+) -> Result<PlanBody, ControlError> {
+    let mut leaving = task.difference.node_actions.removals.clone();
+    leaving.retain(|node| cluster.has_joined(node));
+    // A primary can be removed only after its replicas.
+    leaving.sort_by_key(|node| cluster.is_primary(node));
+    cluster.check_removals(&leaving)?;
+    let waves = leaving.into_iter().map(|node| vec![ActionKind::Remove { node }]).collect();
+    let body = plan_node_actions(input, limits, waves, "the nodes were already removed")?;
+
+    let mut joins = Vec::new();
+    for node in task.difference.changes.iter().flat_map(Change::new_nodes) {
+        let replica_of = cluster.shards.containing(&node.id).cloned();
+        joins.push(ActionKind::Join { node: node.id.clone(), replica_of });
+    }
+    Ok(planner::with_leading_waves(body, vec![joins]))
+}
+
+/// Plans promotions and nothing else.
+fn plan_switchover(
+    cluster: &Cluster,
+    input: &Input<'_>,
+    limits: &Limits,
+    switchover: &Switchover,
+    facts: Option<&Facts>,
+) -> Result<PlanBody, ControlError> {
+    let roles = Roles { topology: &cluster.topology(), facts, reserved: &cluster.reserved_nodes() };
+    let (promotions, no_plan_reason) = match switchover {
+        Switchover::Balance => (run_blocking(|| roles.balance()), "no switchover spreads the primaries more evenly"),
+        Switchover::Shards(shards) => {
+            let promotions = roles.switch(shards).map_err(|refusal| Rejection::conflict(refusal.reason))?;
+            (promotions, "the node is already the primary")
+        }
+    };
+    plan_node_actions(input, limits, vec![promotions], no_plan_reason)
+}
+
+/// Returns a verified plan that consists of `waves` and changes no slot. The user sees `no_plan_reason` if it is empty.
+fn plan_node_actions(
+    input: &Input<'_>,
+    limits: &Limits,
+    waves: Vec<Vec<ActionKind>>,
+    no_plan_reason: &str,
+) -> Result<PlanBody, ControlError> {
+    // The repair of no slots serves as an empty plan.
+    let mut body = planner::repair(input, &BTreeMap::new(), limits)?;
+    body.no_plan_reason = Some(no_plan_reason.to_owned());
+    let body = planner::with_leading_waves(body, waves);
+    planner::check_repair(input, limits, &body).map_err(ControlError::PlanDefect)?;
+    Ok(body)
+}
+
+/// Plans the repair of nodes and slots that differ from the topology, including slots unassigned in the table.
+fn plan_repair(
+    cluster: &Cluster,
+    input: &Input<'_>,
+    limits: &Limits,
+    observations: Option<&Observations>,
+    strategy: &Strategy,
+) -> Result<PlanBody, ControlError> {
+    let Some(observations) = observations else {
+        let name = &cluster.name;
+        let driver = cluster.driver.as_str();
+        let reason = format!("cannot repair cluster {name}: the {driver} driver does not query nodes");
+        return Err(Rejection::conflict(reason).into());
+    };
+    let mut slots = if *strategy == Strategy::CleanUp {
+        BTreeMap::new()
+    } else {
+        cover_unclaimed_slots(cluster, &observations.facts)
+    };
+    for (slot, owner) in &observations.repairs {
+        // The slot table may have changed since the nodes were queried. Drop the repairs that no longer match it.
+        let matches_table = cluster.table.owner(*slot).is_none_or(|current| current == owner);
+        if matches_table && cluster.shards.contains_key(owner) {
+            slots.insert(*slot, owner.clone());
+        }
+    }
+    let body = planner::repair(input, &slots, limits)?;
+    let mut body = recovery::add_node_repairs(body, cluster, strategy, &observations.nodes, &observations.facts);
+    if body.actions.is_empty()
+        && let Some(drift) = observations.facts.drift.iter().find(|drift| !drift.slots.is_empty())
+    {
+        body.no_plan_reason =
+            Some(format!("a repair cannot fix this drift: {drift}; a check of the cluster shows what to do"));
+    }
+    planner::check_repair(input, limits, &body).map_err(ControlError::PlanDefect)?;
+    Ok(body)
+}
+
+/// Chooses an owner for each slot that has none, neither in the slot table nor on a server. While such a slot exists,
+/// the cluster is down, and no other repair can migrate keys.
+fn cover_unclaimed_slots(cluster: &Cluster, facts: &Facts) -> BTreeMap<Slot, ShardId> {
+    let mut owners = BTreeMap::new();
+    let unassigned = cluster.table.unassigned();
+    // Each slot here gets an action of its own. A larger number of slots is assigned in whole ranges instead.
+    if unassigned.len() > COVERED_MAX {
+        return owners;
+    }
+    for slot in unassigned.iter() {
+        let has_own_drift =
+            facts.drift.iter().any(|drift| drift.code() != FindingCode::ClusterDown && drift.slots.contains(slot));
+        if !has_own_drift && let Some(owner) = find_nearest_owner(cluster, slot) {
+            owners.insert(slot, owner.clone());
+        }
+    }
+    owners
+}
+
+/// Returns the owner of the nearest assigned slot, which most likely has the keys of `slot` too. Skips the shards whose
+/// primary has no data. A draining shard counts, because it still has its keys.
+fn find_nearest_owner(cluster: &Cluster, slot: Slot) -> Option<&ShardId> {
+    for distance in 1..SLOT_COUNT {
+        let below = slot.index().checked_sub(distance);
+        let above = Some(slot.index() + distance);
+        for index in [below, above].into_iter().flatten() {
+            if index < SLOT_COUNT
+                && let Some(owner) = cluster.table.owner(Slot::at(index))
+                && cluster.may_hold_data(&cluster.shards[owner].value.primary)
+            {
+                return Some(owner);
+            }
+        }
+    }
+    None
+}
