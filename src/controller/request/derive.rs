@@ -1,4 +1,11 @@
-//! Derives the task of the next plan from a request and the present cluster.
+//! Derives the *task* of the next plan from a request and the present cluster.
+//!
+//! A request says what should hold and never changes, but it can have several plans: a *refresh* replaces a stale plan,
+//! and a *follow-up* does what a rollout has left. Each of them begins with `derive_task`, which may query the servers
+//! but commits nothing. The [`Task`] has the [`Difference`] between the cluster and the request, and the [`Strategy`]
+//! for planning it.
+//!
+//! `derive_expectation` then says what must be true after the plan's rollout, so that the leader can verify it.
 
 use slotkeeper_core::domain::{Goal, Rejection, ShardId, ShardRef, SlotMove};
 
@@ -13,6 +20,7 @@ use crate::controller::{
 impl Attempt<'_> {
     /// Finds what remains to be done for the request, and selects how to plan it.
     pub(super) async fn derive_task(self, cluster: &Cluster) -> Result<Task, ControlError> {
+        // If a rollout has done its work but left faults, the next plan is a repair, whatever the request was.
         if let Some(expectation) = self.find_expectation_to_restore(cluster) {
             let (strategy, mut difference) = Box::pin(self.derive_repair(cluster, &Repair::default())).await?;
             difference.unmet_expectation = Some(expectation.clone());
@@ -43,10 +51,11 @@ impl Attempt<'_> {
             }
         };
         let mut task = self.create_task(cluster, strategy, difference)?;
+        // A balance by load needs statistics. If the user has uploaded none, read them from the servers.
         if let Strategy::Rebalance(Goal::BalanceLoad { metric, .. }) = task.strategy
             && task.statistics.is_none()
         {
-            // The keys of a slot are with its present owner, whichever cluster the plan is for.
+            // `cluster` may be the state after the unfinished rollouts, but the keys are with their present owners.
             let present = self.controller.cluster(&cluster.name)?;
             task.statistics = self.controller.nodes().read_statistics(&present, metric).await?;
         }
@@ -59,15 +68,17 @@ impl Attempt<'_> {
             return None;
         };
         let previous = cluster.plans.get(id)?;
-        // A follow-up without work of its own can only be a repair.
         let is_repair = if previous.awaits_verdict() {
+            // This is a follow-up. If the finished plan had announced none, the reason can only be a fault.
             previous.follow_up().is_none()
         } else {
+            // This is a refresh, and the refresh of a repair is a repair.
             previous.derivation.is_follow_up_repair
         };
         if is_repair { previous.derivation.expectation.as_ref() } else { None }
     }
 
+    /// Completes a task with the details of the submission, and finds the earlier plan that the new one replaces.
     pub(super) fn create_task(
         self,
         cluster: &Cluster,
@@ -87,6 +98,8 @@ impl Attempt<'_> {
                 limits = limits.map(|limits| limits.within(&cluster.policy.limits));
             }
             None => {
+                // A new list of the cluster's servers replaces the waiting list of the same author, without naming its
+                // plan.
                 let replaced = relate::find_replaced_list(cluster, self.caller, &submission.request);
                 previous = replaced.map(|open| Previous::Amended(open.plan.id.clone()));
             }
@@ -127,12 +140,15 @@ impl Attempt<'_> {
         })
     }
 
+    /// Compares the cluster with `patch`, after asking the listed servers for their node IDs.
     async fn compare(self, cluster: &Cluster, patch: &Patch) -> Result<Difference, ControlError> {
         let mut difference = Box::pin(self.controller.nodes().compare(self.caller, cluster, patch)).await?;
         set_departure(cluster, &mut difference, patch.departure)?;
         Ok(difference)
     }
 
+    /// Returns a `Recovery` if the repair must change the topology, for example to replace a restarted server, and a
+    /// `Repair` if it only acts on the servers.
     async fn derive_repair(self, cluster: &Cluster, repair: &Repair) -> Result<(Strategy, Difference), ControlError> {
         let discards_stray_keys = repair.discards_stray_keys;
         let recovery = self.controller.nodes().find_recovery(self.caller, cluster, repair).await?;
@@ -163,7 +179,8 @@ impl Attempt<'_> {
         self.controller.nodes().find_shard(self.caller, cluster, to).await
     }
 
-    /// Makes a refresh promote the same nodes as its predecessor. After a failover, it would otherwise switch back.
+    /// Makes the refresh of a switchover promote the same nodes as the plan that it replaces. If one of them has taken
+    /// over in a failover meanwhile, the refresh would otherwise switch back.
     fn keep_chosen_primaries(self, cluster: &Cluster, switchover: &Switchover) -> Switchover {
         if let Switchover::Shards(_) = switchover
             && let Some(Previous::Refreshed(id)) = &self.submission.previous
@@ -175,13 +192,13 @@ impl Attempt<'_> {
     }
 }
 
-/// Records what becomes of the drained nodes.
+/// Records what becomes of the drained nodes: they are removed, kept in the cluster, or removed and stopped.
 fn set_departure(cluster: &Cluster, difference: &mut Difference, departure: Departure) -> Result<(), Rejection> {
     let field = match departure {
         Departure::Remove => return Ok(()),
         Departure::Keep => {
             difference.node_actions.removals.clear();
-            // The deferred changes of role wait for a removal.
+            // A follow-up would make the changes of role that wait for a removal, and there is no removal now.
             difference.follow_up = None;
             "keep"
         }
@@ -191,6 +208,7 @@ fn set_departure(cluster: &Cluster, difference: &mut Difference, departure: Depa
         }
         Departure::Shutdown => return Err(Rejection::invalid("shutdown", &"needs the redis driver")),
     };
+    // A rejoining node is removed now and added again by the next plan, so it can be neither kept nor stopped.
     if difference.rejoining.is_empty() {
         return Ok(());
     }

@@ -1,4 +1,13 @@
-//! Commits the changes that need no plan, such as a new zone.
+//! Commits the changes that need no plan, such as a new zone. They take effect at once, without a review.
+//!
+//! There are two ways to get here:
+//!
+//! - An API route calls `Requests::change` with changes that never need a plan.
+//! - The controller has tried to plan a request, and the plan had no actions. `apply_at_once` then commits the changes
+//!   of the *task*, which is what remained to be done for the request. `end_without_plan` reports whether the request
+//!   is fulfilled, and closes the earlier plan that it replaces.
+//!
+//! Much of the code makes sure that this shortcut cannot be used to avoid a review.
 
 use std::sync::Arc;
 
@@ -43,6 +52,7 @@ impl Requests<'_> {
         Ok(())
     }
 
+    /// Checks `changes` against the state and the servers, and commits them unless this is a dry run.
     async fn commit_changes(
         self,
         caller: &Caller,
@@ -72,16 +82,18 @@ impl Attempt<'_> {
     /// replica. `drafted` has the cluster for which no plan was needed, and the reason.
     pub(super) async fn apply_at_once(self, task: &Task, drafted: ChangeResult) -> Result<ChangeResult, ControlError> {
         if task.follows_rollout {
-            // Without a plan, a request cannot wait for the end of the rollout. It may be told that nothing will be left
-            // to do only if nobody takes that to mean that a node is ready, or can be stopped.
-            let is_rest = matches!(task.previous, Some(Previous::Finished(_)));
+            // The task says that no action will be needed after the unfinished rollouts. But without a plan, a request
+            // cannot wait for them, and its author could take a success to mean that a node is ready or can be stopped.
+            // It is therefore refused, unless it changes nothing and is a follow-up or a plain rebalance.
+            let is_follow_up = matches!(task.previous, Some(Previous::Finished(_)));
             let only_balances = matches!(task.strategy, Strategy::Rebalance(_)) && task.difference.named.is_empty();
-            if (is_rest || only_balances) && task.difference.changes.is_empty() {
+            if (is_follow_up || only_balances) && task.difference.changes.is_empty() {
                 return Ok(drafted);
             }
             drafted.cluster.ensure_no_rollout()?;
         }
-        // A revert undrains nodes only so that they can take something back.
+        // A revert undrains nodes only so that they can take slots or roles back. With nothing to take back, they stay
+        // as they are.
         if let Strategy::Revert(_) = task.strategy {
             return Ok(drafted);
         }
@@ -90,6 +102,7 @@ impl Attempt<'_> {
         let after = cluster.with_changes(&changes)?;
         check_no_move_is_due(&after, task, no_plan_reason.as_deref().unwrap_or_default())?;
         let nodes = list_removable(&after, task);
+        // Try the changes and the removals on a copy, to list their effect for the user.
         let removals: Vec<_> =
             nodes.iter().map(|node| Change::RemoveNode { node: node.clone(), if_match: None }).collect();
         let edits = cluster.with_changes(&[changes.clone(), removals].concat())?.list_edits_since(&cluster);
@@ -113,7 +126,8 @@ impl Attempt<'_> {
         Ok(result)
     }
 
-    /// Only the author may give up the review that a plan is waiting for.
+    /// Refuses to apply the rest of a plan at once while that plan waits for its review, unless the caller is its
+    /// author. Anyone else could otherwise get around the review with a refresh.
     fn check_no_review_is_skipped(self, cluster: &Cluster, task: &Task) -> Result<(), Rejection> {
         let Some(old) = cluster.find_predecessor(task.previous.as_ref()) else { return Ok(()) };
         let author = &old.plan.author;
@@ -131,10 +145,10 @@ impl Attempt<'_> {
     pub(super) async fn end_without_plan(self, task: &Task, result: &mut ChangeResult) -> Result<(), ControlError> {
         let cluster = result.cluster.name.clone();
         let expectation = Self::derive_expectation(&result.cluster, &task.difference);
-        result.shortfalls =
-            Box::pin(self.controller.requests().find_shortfalls(&cluster, expectation.as_ref(), Scope::Servers))
-                .await?
-                .shortfalls;
+        let requests = self.controller.requests();
+        let assessment = Box::pin(requests.find_shortfalls(&cluster, expectation.as_ref(), Scope::Servers)).await?;
+        result.shortfalls = assessment.shortfalls;
+
         let superseded = task.superseded().and_then(|id| result.cluster.plans.get(id));
         let Some(old) = superseded.filter(|old| old.is_open()) else { return Ok(()) };
         let plan = old.plan.id.clone();
@@ -142,8 +156,8 @@ impl Attempt<'_> {
         if self.commit == Commit::Nothing {
             return Ok(());
         }
-        // The user has changed an amended request, so its plan is void. A refreshed request is the same one, and ends
-        // here with a verdict.
+        // If the user has replaced the request with another one, its plan is withdrawn. A refresh is the same request,
+        // which ends here, so its plan gets the verdict.
         let op = match task.previous {
             Some(Previous::Amended(_)) => Op::Withdraw { cluster, plan },
             _ => Op::Conclude { cluster, plan, shortfalls: result.shortfalls.clone() },
@@ -152,15 +166,17 @@ impl Attempt<'_> {
     }
 }
 
-/// Refuses changes that do need moves, which only the goal or a pin prevents. They would shape later plans without any
-/// review.
+/// Refuses changes that would need moves, if only the request's goal or a pinned slot has prevented those. Such changes
+/// would shape later plans without any review. `after` is the cluster with the changes.
 fn check_no_move_is_due(after: &Cluster, task: &Task, no_plan_reason: &str) -> Result<(), Rejection> {
     let limits_moves = match task.strategy {
         Strategy::Rebalance(goal) => goal != Goal::EXACT_BALANCE,
         Strategy::MoveSlots(_) => true,
         _ => false,
     };
-    if after.has_unfinished_drain() || limits_moves && !after.undo.is_empty() {
+    // The undo log has an entry for each added node, new node state and new shard setting.
+    let has_changes = !after.undo.is_empty();
+    if after.has_unfinished_drain() || (limits_moves && has_changes) {
         let reason = format!("nothing was changed, because the goal or a pin lets no slot move: {no_plan_reason}");
         return Err(Rejection::conflict(reason));
     }
@@ -179,13 +195,14 @@ fn list_removable(cluster: &Cluster, task: &Task) -> Vec<NodeId> {
             nodes.extend(shard.value.replicas.iter().filter(|replica| cluster.is_drained(replica)).cloned());
         }
     }
+    // Put the replicas first. The ID is part of the key so that duplicates end up next to each other.
     nodes.sort_by_cached_key(|node| (cluster.is_primary(node), node.clone()));
     nodes.dedup();
     nodes
 }
 
-/// Reports the weights and zones of a local controller as a note. The servers do not store them, so every run on a new
-/// machine would otherwise claim to change the cluster.
+/// For the controller inside an `apply` command, reports new weights and zones as a note instead of as changes. The
+/// servers do not store them, so every run on a new machine would otherwise claim to change the cluster.
 fn omit_local_settings(result: &mut ChangeResult) {
     let count = result.edits.len();
     result.edits.retain(|edit| !matches!(edit, Edit::SetZone { .. } | Edit::SetShard { .. }));

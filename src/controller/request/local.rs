@@ -1,5 +1,14 @@
-//! What the local controller of `apply` does because it may have no record of an earlier, interrupted run. It finds the
-//! traces of that run on the servers. See decision 0017.
+//! Lets `slotkeeper apply --seed` continue a change that an earlier, interrupted run has left half done.
+//!
+//! That command runs a *local* controller in its own process, which reads the topology from the servers. A retry may
+//! run on another machine and have no record of the earlier run, so this module finds its traces on the servers. Before
+//! a request is planned:
+//!
+//! - `check_drained_shards` refuses a repeated drain whose addresses could now mean another shard.
+//! - `clean_up` proposes a repair of open slots and unfinished removals. The request itself is planned after it.
+//! - `forget_half_joined` takes the servers whose join was cut short out of the topology, so that they join again.
+//!
+//! A controller group needs none of this, because its Raft log has the progress. See decision 0017.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,6 +25,7 @@ impl Attempt<'_> {
     /// Proposes a plan that reconnects nodes, closes open slots and finishes removals, if the cluster needs one. The
     /// rest of the request is its follow-up.
     pub(super) async fn clean_up(self, cluster: &Cluster, patch: &Patch) -> Result<Option<ChangeResult>, ControlError> {
+        // A follow-up plan comes after a rollout of this run, so any clean-up has already happened.
         if cluster.nodes.is_empty() || matches!(self.submission.previous, Some(Previous::Finished(_))) {
             return Ok(None);
         }
@@ -24,8 +34,9 @@ impl Attempt<'_> {
         let removes_nodes = patch.prunes() || !patch.drain.is_empty() || !patch.drain_shards.is_empty();
         let has_leftovers = drift.iter().any(|item| match item.code() {
             FindingCode::OpenSlot | FindingCode::StaleAddress => true,
-            // Such a server may not have met every primary yet. Its join sees to that.
+            // A half-joined server may not have met every primary yet. It needs no repair, because it joins again.
             FindingCode::Disagreement => item.node.as_ref().is_none_or(|node| !half_joined.contains(node)),
+            // An interrupted removal leaves a node that some servers have not forgotten.
             FindingCode::UnknownNode => removes_nodes,
             _ => false,
         });
@@ -34,7 +45,8 @@ impl Attempt<'_> {
         }
         let difference = Difference { follow_up: Some(FollowUp::Remainder), ..Difference::default() };
         let task = self.create_task(cluster, Strategy::CleanUp, difference)?;
-        // If the plan cannot run, the request itself may remove the obstacle, as the drain of a lost node does.
+        // Try a dry run first, and skip the clean-up if its plan cannot run. The request itself may remove the
+        // obstacle, as the drain of a dead node does.
         let preview = Self { commit: Commit::Nothing, ..self };
         let mut result = Box::pin(preview.propose(cluster, task.clone())).await?;
         if result.plan.as_ref().is_none_or(|record| !record.plan.list_failures().is_empty()) {
@@ -49,8 +61,8 @@ impl Attempt<'_> {
         Ok(result.plan.is_some().then_some(result))
     }
 
-    /// Takes the listed servers that have only met the cluster out of the topology, so that the plan joins them. This
-    /// only corrects the reading of the servers, so a dry run does it too.
+    /// Takes the half-joined servers out of the topology, so that the plan joins them again. This only corrects how the
+    /// servers were read, so a dry run does it too.
     pub(super) async fn forget_half_joined(
         self,
         cluster: Arc<Cluster>,
@@ -77,8 +89,8 @@ impl Attempt<'_> {
         self.controller.cluster(&cluster.name)
     }
 
-    /// Returns the listed servers that have only met the cluster. Every server joins as an empty primary, also one that
-    /// is to become a replica.
+    /// Returns the servers that `patch` lists and whose join may have been cut short. They look like empty primaries
+    /// without replicas, because every server joins as one, even if it is to become a replica.
     async fn find_half_joined(self, cluster: &Cluster, patch: &Patch) -> BTreeSet<NodeId> {
         let mut empty = BTreeSet::new();
         for (shard, slots) in cluster.shards.values().zip(cluster.table.counts()) {
@@ -101,6 +113,7 @@ impl Attempt<'_> {
             }
         }
         let half_joined = &empty & &listed;
+        // The topology must keep at least one node.
         if half_joined.len() == cluster.nodes.len() { BTreeSet::new() } else { half_joined }
     }
 }
@@ -118,6 +131,7 @@ impl Requests<'_> {
             }
             let seed = Address::from(&shard.primary);
             result = import_seed(self.controller, caller, name, &seed, &options).await.map(drop);
+            // One reachable primary is enough to read the whole cluster.
             if !matches!(result, Err(ControlError::NodeUnreachable(_))) {
                 break;
             }
@@ -137,8 +151,9 @@ fn stays_empty(patch: &Patch, address: &Address) -> bool {
     weight.is_some_and(|weight| weight.get() == 0)
 }
 
-/// Refuses a drain of shards that an earlier run may have half done, if it could now mean something else. `servers` name
-/// those shards, and `named` has all nodes that the request is about.
+/// Refuses to drain shards if an earlier run may have half done that, and the same request could now mean something
+/// else. `servers` are the addresses by which the request names the shards, each with its node ID. `named` has all
+/// nodes that the request is about.
 pub(in crate::controller) fn check_drained_shards(
     cluster: &Cluster,
     servers: &[(Address, NodeId)],
@@ -165,8 +180,9 @@ pub(in crate::controller) fn check_drained_shards(
     Ok(())
 }
 
-/// Refuses to give slots to an empty shard although the server at `address`, which names a shard to drain, has left.
-/// After a failover, that server is removed before the rest of its shard.
+/// Refuses a drain whose server at `address` has left the cluster, while an empty shard remains that the request is not
+/// about. After a failover, that server is removed before the rest of its shard. The empty shard may be that rest, and
+/// the plan would give it slots again.
 fn check_no_shard_is_left(cluster: &Cluster, address: &Address, named: &BTreeSet<NodeId>) -> Result<(), Rejection> {
     for (shard, slots) in cluster.shards.values().zip(cluster.table.counts()) {
         let shard = &shard.value;

@@ -1,16 +1,22 @@
-//! The one way in which users change a cluster. Every route that adds, drains or plans submits a [`Request`].
+//! Turns what a user asks of a cluster into plans, and follows each request until it is fulfilled or has failed.
+//!
+//! Every API route that adds, drains or plans submits a [`Request`], which says what should hold. The controller
+//! answers with a *plan*: a list of actions that people review, and that a *rollout* then executes. A plan is *open*
+//! until it starts. [`Requests`] is the entry point, and an `Attempt` plans a request once, for one state of the
+//! cluster.
 //!
 //! | Step | Module |
 //! |---|---|
 //! | Replace the request's addresses with IDs, once | `resolve` |
-//! | Find what remains to be done in the present cluster, and how to plan it | `derive` |
-//! | During a rollout, decide whether to interrupt it or to wait | `turn` |
-//! | Commit the plan, or the changes if they need none | `proposal`, `immediate` |
-//! | Judge the result | `verdict` |
+//! | Derive the *task*: what remains to be done in the present cluster, and how to plan it | `derive` |
+//! | If a rollout is unfinished, decide whether to interrupt it or to wait | `turn` |
+//! | Commit the plan, or apply the changes at once if they need no action | `proposal`, `immediate` |
+//! | After the rollout, give the *verdict*: whether the cluster is as requested | `verdict` |
 //! | Tell how far the request has come, and what it waits for | `status` |
 //!
-//! A refresh and a follow-up repeat the steps from the second one, with the same request. On the leader, `queue` takes
-//! them for the requests that wait. See decision 0006.
+//! A request can have several plans. A *refresh* replaces a plan that a change of the cluster has made stale, and a
+//! *follow-up* does what a rollout has left. Both repeat the steps from the second one, with the same request. On the
+//! leader, `queue` does this without a user's call. See decision 0006.
 
 mod derive;
 mod immediate;
@@ -27,14 +33,16 @@ use std::sync::Arc;
 
 use slotkeeper_core::domain::{Address, ClusterName, PlanId, PlanState, Rejection, Shortfall, Statistics, Version};
 
+use super::planning::task::Task;
 use super::{
     Caller, Cluster, ControlError, Controller, Edit, Op, PlanRecord, Previous, Receipt, Request, UnresolvedRequest,
 };
 
-/// How often a request starts over because another one has changed the cluster or taken a generated ID.
+/// The most attempts to plan a request. It starts over if another one has changed the cluster or taken a generated ID.
 const ATTEMPTS_MAX: u32 = 16;
 
-/// A request, with the details that do not make it another request. Its author is the [`Caller`].
+/// A request, and the details that play no part in telling whether two requests are equal. Its author is the
+/// [`Caller`].
 #[derive(Clone, Debug)]
 pub struct Submission<R = Request> {
     /// The request.
@@ -90,7 +98,7 @@ pub struct ChangeResult {
 enum Commit {
     /// None: this is a dry run.
     Nothing,
-    /// No plan that fails a check. The leader tries again instead.
+    /// Every result except a plan that fails a check. The leader uses this, and tries again later.
     Passing,
     /// Every result.
     Always,
@@ -148,7 +156,8 @@ impl Requests<'_> {
         submission: &Submission,
         dry_run: bool,
     ) -> Result<ChangeResult, ControlError> {
-        let attempt = Attempt { controller: self.controller, caller, submission, commit: Commit::unless(dry_run) };
+        let attempt =
+            Attempt { controller: self.controller, caller, submission, commit: Commit::from_dry_run(dry_run) };
         let mut attempts = 1;
         let result = loop {
             if let Some(earlier) = self.find_earlier_result(caller, name).await? {
@@ -156,6 +165,7 @@ impl Requests<'_> {
             }
             let seen = self.controller.cluster(name)?;
             match Box::pin(attempt.run(&seen)).await {
+                // The rejection may be due only to a concurrent request, so plan again for the new state.
                 Err(ControlError::Rejected(_)) if attempts < ATTEMPTS_MAX && self.is_outdated(&seen) => attempts += 1,
                 result => break result?,
             }
@@ -163,8 +173,9 @@ impl Requests<'_> {
         self.start_if_asked(caller, result, submission.start, dry_run).await
     }
 
-    /// Proposes the plan for a remedy that the leader has chosen. Returns `None` if the remedy needs no action. Unlike
-    /// the request of a user, it changes nothing without a plan, and its plan must pass all checks.
+    /// Proposes the plan with which the leader wants to end a lasting problem of the cluster. Returns `None` if that
+    /// needs no action. Unlike the request of a user, it changes nothing without a plan, and its plan must pass all
+    /// checks.
     pub(super) async fn propose_remedy(
         self,
         caller: &Caller,
@@ -188,9 +199,10 @@ impl Requests<'_> {
         id: &PlanId,
         dry_run: bool,
     ) -> Result<ChangeResult, ControlError> {
-        self.plan_again(caller, name, id, Commit::unless(dry_run)).await
+        self.plan_again(caller, name, id, Commit::from_dry_run(dry_run)).await
     }
 
+    /// Does the work of [`Self::refresh`]. The leader calls this directly, with `Commit::Passing`.
     async fn plan_again(
         self,
         caller: &Caller,
@@ -224,7 +236,7 @@ impl Requests<'_> {
         Ok(Some(ChangeResult::committed(self.controller.cluster(name)?, receipt)))
     }
 
-    /// Returns whether another request has changed the nodes or the plans of `seen`.
+    /// Returns whether the rollouts, the plans or the nodes of the cluster have changed since the state `seen`.
     fn is_outdated(self, seen: &Cluster) -> bool {
         let Ok(now) = self.controller.cluster(&seen.name) else { return false };
         now.has_rollout() != seen.has_rollout()
@@ -233,6 +245,7 @@ impl Requests<'_> {
             || now.nodes != seen.nodes
     }
 
+    /// Starts the plan of `result` now or after its approval, if the submission asks for that.
     async fn start_if_asked(
         self,
         caller: &Caller,
@@ -261,6 +274,8 @@ impl Attempt<'_> {
         if let Some(running) = seen.list_rollouts().find(|running| *running.request == *request) {
             return self.repeat_running(seen, running).await;
         }
+        // The controller inside an `apply` command may have no record of an earlier run that was interrupted. It first
+        // deals with what such a run has left on the servers.
         if let Some(patch) = request.patch()
             && !cluster.has_rollout()
             && self.controller.nodes().is_local()
@@ -280,6 +295,7 @@ impl Attempt<'_> {
         } else {
             task = Box::pin(self.choose_turn(&cluster, task)).await?;
             let mut result = Box::pin(self.propose(&cluster, task.clone())).await?;
+            // The task needs no action, but it may still have changes to record, such as a new zone.
             if result.plan.is_none() && result.receipt.is_none() {
                 result = Box::pin(self.apply_at_once(&task, result)).await?;
                 self.end_without_plan(&task, &mut result).await?;
@@ -287,20 +303,27 @@ impl Attempt<'_> {
             result
         };
 
+        self.add_notes(&cluster, task, &mut result);
+        Ok(result)
+    }
+
+    /// Adds the warnings for the user to `result`, and the nodes that they should know about.
+    fn add_notes(self, cluster: &Cluster, task: Task, result: &mut ChangeResult) {
         let stops_servers = result.plan.as_ref().is_some_and(|record| record.plan.intent.shutdown);
         if task.difference.node_actions.shutdown && !stops_servers {
             result.notes.push("no server is left to remove, so no further one is stopped".to_owned());
         }
-        let other_plans = relate::describe_other_plans(&cluster, self.caller, &task, result.plan.as_deref());
+        let other_plans = relate::describe_other_plans(cluster, self.caller, &task, result.plan.as_deref());
         result.notes.extend(task.difference.notes);
         result.notes.extend(other_plans);
         result.unlisted = task.difference.unlisted;
         result.rejoining = task.difference.rejoining;
-        Ok(result)
     }
 
-    /// Answers the repetition of a request whose rollout is unfinished. Its author may have sent another list of the
-    /// cluster in between, and takes that back now.
+    /// Answers a repeated request with the plan that is already running for it.
+    ///
+    /// The author may have sent a different list of the cluster's servers in between. The latest list counts, so the
+    /// waiting plan of that other list is withdrawn.
     async fn repeat_running(
         self,
         cluster: &Arc<Cluster>,
@@ -369,13 +392,14 @@ impl ChangeResult {
 }
 
 impl Commit {
-    const fn unless(dry_run: bool) -> Self {
+    const fn from_dry_run(dry_run: bool) -> Self {
         if dry_run { Self::Nothing } else { Self::Always }
     }
 }
 
 impl Caller {
-    /// Returns the caller of a further command. The idempotency key and the precondition belong to the first.
+    /// Returns the caller for a further Raft command of the same request. The idempotency key and the precondition
+    /// apply only to the first command.
     fn for_later_command(&self) -> Self {
         Self { idempotency: None, precondition: None, ..self.clone() }
     }

@@ -1,4 +1,14 @@
-//! Observes the nodes, drafts the plan for a task, and commits it.
+//! Makes the plan for a request and commits it, so that people can review it. This is called *proposing* the plan.
+//!
+//! The caller has derived a *task*: what remains to be done for the request. `propose` then takes these steps:
+//!
+//! 1. Check the task's changes and the servers that they name.
+//! 2. Observe the nodes, once.
+//! 3. Apply the changes to a copy of the cluster, and draft the plan on that copy.
+//! 4. If the same request already has an *open* plan, which is one that has not started, and that plan is still good,
+//!    return it. Its reviewers then need not start over.
+//! 5. Commit the request and the plan as one Raft command. If another request has changed the cluster first, go back to
+//!    step 3.
 
 use std::sync::Arc;
 
@@ -22,6 +32,7 @@ impl Attempt<'_> {
         if !changes.is_empty() {
             // The caller must be allowed to name a server before it is probed.
             match controller.dry_run_op(caller, Op::Change { cluster: seen.name.clone(), changes: changes.clone() }) {
+                // A rollout is no obstacle, because the changes take effect only when their plan starts.
                 Ok(_) | Err(Rejection::RolloutActive { .. }) => {}
                 Err(rejection) => return Err(rejection.into()),
             }
@@ -35,7 +46,7 @@ impl Attempt<'_> {
         let mut replans = 0;
         loop {
             let cluster = controller.cluster(&seen.name)?;
-            // A rollout that has started since then calls for another task.
+            // The task is wrong if a rollout has started since it was derived. This error makes the caller start over.
             if !seen.has_rollout() {
                 cluster.ensure_no_rollout()?;
             }
@@ -46,6 +57,7 @@ impl Attempt<'_> {
         }
     }
 
+    /// Drafts the plan for the state `cluster`, and commits it as far as `self.commit` allows.
     async fn propose_once(
         self,
         cluster: Arc<Cluster>,
@@ -53,6 +65,7 @@ impl Attempt<'_> {
         observations: Option<&Observations>,
     ) -> Result<ChangeResult, ControlError> {
         let Self { controller, caller, .. } = self;
+        // A concurrent call with the same idempotency key may have committed its result meanwhile.
         if let Some(receipt) = controller.previous_receipt(caller, &cluster.name)? {
             return Ok(ChangeResult::committed(controller.cluster(&cluster.name)?, receipt));
         }
@@ -62,6 +75,7 @@ impl Attempt<'_> {
         if let Some(open) = &repeated {
             task.previous = Some(Previous::Refreshed(open.plan.id.clone()));
         }
+        // `before` is the cluster as the plan will find it, and `planned` also has the changes of the request.
         let before = cluster.basis(task.follows_rollout);
         let planned = before.with_changes(&task.difference.changes)?;
         let Draft { plan, no_plan_reason } = self.draft(&planned, &task, observations)?;
@@ -100,6 +114,7 @@ impl Attempt<'_> {
         Ok(result)
     }
 
+    /// Computes the plan for `task` without committing it. `planned` must already have the task's changes.
     pub(super) fn draft(
         self,
         planned: &Cluster,
@@ -110,21 +125,24 @@ impl Attempt<'_> {
         draft::draft(planned, task, self.caller, controller.now(), &|| controller.random().bits(), observations)
     }
 
+    /// Returns what is stored with the plan for its start and for the *verdict*, which judges the request afterwards.
     fn describe_derivation(self, cluster: &Cluster, task: Task, observations: Option<&Observations>) -> Derivation {
+        let is_follow_up_repair = task.difference.unmet_expectation.is_some();
         let mut expectation = Self::derive_expectation(cluster, &task.difference);
         if let Some(expectation) = &mut expectation
             && let Some(observations) = observations
         {
-            // What a plan is to repair must not become drift that the verdict tolerates.
-            let is_follow_up_repair = task.difference.unmet_expectation.is_some();
-            for drift in
-                observations.facts.drift.iter().filter(|drift| !is_follow_up_repair || !drift.remedy.is_repair())
-            {
-                expectation.known_drift.insert((drift.code(), drift.node.clone()));
+            // The verdict tolerates the differences between the topology and the servers that were there before the
+            // plan. That must not include those which the plan is meant to repair.
+            for drift in &observations.facts.drift {
+                let is_to_be_repaired = is_follow_up_repair && drift.remedy.is_repair();
+                if !is_to_be_repaired {
+                    expectation.known_drift.insert((drift.code(), drift.node.clone()));
+                }
             }
         }
         Derivation {
-            is_follow_up_repair: task.difference.unmet_expectation.is_some(),
+            is_follow_up_repair,
             previous: task.previous,
             changes: task.difference.changes,
             expectation,
@@ -133,13 +151,17 @@ impl Attempt<'_> {
         }
     }
 
-    /// Returns the caller's open plan for an equal request. If the task follows from a plan, it must follow the same.
+    /// Returns the caller's open plan for an equal request.
     fn find_open_plan<'c>(self, cluster: &'c Cluster, task: &Task) -> Option<&'c Arc<PlanRecord>> {
         cluster.open_plans().find(|open| {
-            *open.request == self.submission.request
-                && open.plan.author.is(&self.caller.actor.principal)
-                && (task.previous.is_none() || task.previous == open.derivation.previous)
-                && cluster.maintenance.iter().all(|maintenance| maintenance.plan.as_ref() != Some(&open.plan.id))
+            if *open.request != self.submission.request || !open.plan.author.is(&self.caller.actor.principal) {
+                return false;
+            }
+            // If the task refreshes, amends or follows up a plan, the open plan must do the same.
+            let has_same_origin = task.previous.is_none() || task.previous == open.derivation.previous;
+            let belongs_to_maintenance =
+                cluster.maintenance.iter().any(|maintenance| maintenance.plan.as_ref() == Some(&open.plan.id));
+            has_same_origin && !belongs_to_maintenance
         })
     }
 
@@ -157,13 +179,16 @@ impl Attempt<'_> {
         if old.edits != new.edits || old.plan.limits != new.plan.limits || !have_same_actions(&old.plan, &new.plan) {
             return false;
         }
+        // While the review is still going on, a plan that is easier to approve is worth the replacement.
         if old.state != PlanState::Approved && needs_stricter_review(&old.plan, &new.plan) {
             return false;
         }
+        // If the old plan cannot start, the new one is better only if it can.
         can_start(planned, &old.plan, observations) || !can_start(planned, &new.plan, observations)
     }
 }
 
+/// Returns whether the plan has passed its checks, and the observed servers do not stand in its way.
 fn can_start(planned: &Cluster, plan: &Plan, observations: Option<&Observations>) -> bool {
     let shards: Vec<_> = planned.shards.values().map(|shard| shard.value.clone()).collect();
     plan.list_failures().is_empty()
@@ -195,6 +220,6 @@ fn needs_stricter_review(old: &Plan, new: &Plan) -> bool {
     let remains = |name| new.checks.iter().any(|check| check.name == name && check.needs_ack);
     old.checks.iter().any(|check| check.needs_ack && !remains(check.name))
         || old.approvals_required > new.approvals_required
-        || new.author_may_approve && !old.author_may_approve
-        || new.tokens_may_approve && !old.tokens_may_approve
+        || (new.author_may_approve && !old.author_may_approve)
+        || (new.tokens_may_approve && !old.tokens_may_approve)
 }

@@ -1,5 +1,16 @@
-//! The leader's work on requests: it refreshes and starts the plans that are to start on approval, one at a time, and
-//! gives the verdict after each rollout.
+//! The background task with which the leader carries requests on, without a further call from their authors.
+//!
+//! [`queue_loop`] runs on every member, and looks at the plans whenever the state changes. On the leader, it spawns a
+//! task for each [`Step`] that is due:
+//!
+//! - It starts the approved plans that were set to start on approval. Only one rollout acts on a cluster at a time, so
+//!   a plan waits until it has its *turn*: until no other rollout is in its way.
+//! - It *refreshes* such plans, and those that the leader has proposed itself, when a change of the cluster has made
+//!   them *stale*. A refresh computes a new plan for the same request.
+//! - It *concludes* each successful rollout: it checks whether the request is fulfilled, and either commits that
+//!   verdict or proposes a follow-up plan.
+//!
+//! The loop derives the due steps from the replicated state each time, so a new leader continues them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,6 +46,7 @@ pub(in crate::controller) async fn queue_loop(controller: &Controller) {
     let mut leading = controller.leading();
     let mut applied = controller.applied();
     let mut tasks = JoinSet::new();
+    // The steps that have a running task, so that none is taken twice at once.
     let mut under_way = BTreeSet::new();
     loop {
         let clusters = if leading.borrow_and_update().is_some() { controller.clusters() } else { Vec::new() };
@@ -58,6 +70,7 @@ pub(in crate::controller) async fn queue_loop(controller: &Controller) {
             },
             Ok(()) = applied.changed() => {}
             Ok(()) = leading.changed() => {}
+            // The channels are closed, so no more work can arrive.
             else => return std::future::pending().await,
         }
     }
@@ -67,22 +80,27 @@ pub(in crate::controller) async fn queue_loop(controller: &Controller) {
 fn list_due_steps(cluster: &Cluster) -> Vec<(Step, &Arc<PlanRecord>)> {
     let mut steps = Vec::new();
     for record in cluster.plans.values().filter(|record| record.awaits_verdict()) {
+        // If a follow-up plan is expected, the conclusion waits until that plan would have its turn.
         if record.follow_up().is_none() || cluster.ensure_turn(record).is_ok() {
             steps.push((Step::Conclude, record));
         }
     }
+    // Verdicts come first. The next rollout would change the cluster while it is being judged.
     if !steps.is_empty() {
         return steps;
     }
     for open in cluster.list_waiting_plans().into_iter().filter(|open| open.is_kept_fresh()) {
         let has_turn = cluster.ensure_turn(open).is_ok();
-        // A reviewer needs a fresh plan now. An approved one is refreshed at its turn, when the cluster is at rest.
+        // A plan under review is refreshed at once, because its reviewers need a current one. An approved plan is
+        // refreshed only at its turn, when no rollout is changing the cluster.
         let awaits_review = open.state == PlanState::Proposed && (open.is_urgent || cluster.interrupted.is_empty());
         if !has_turn && !awaits_review {
             continue;
         }
         if cluster.stale_reasons(open).is_empty() {
-            steps.extend(open.is_queued().then_some((Step::Start, open)));
+            if open.is_queued() {
+                steps.push((Step::Start, open));
+            }
         } else if !cluster.awaits_former_primary(open) {
             steps.push((Step::Refresh, open));
         }
@@ -98,31 +116,36 @@ fn is_due(cluster: &Cluster, step: Step, plan: &PlanId) -> bool {
     list_due_steps(cluster).iter().any(|(due, record)| *due == step && record.plan.id == *plan)
 }
 
-/// Takes one step, and repeats it while it fails for a reason that can pass. After that, the refusal of a start or a
-/// refresh is final, so that no plan starts hours after anyone expected it.
+/// Takes one step, and repeats it while it fails for a temporary reason. After [`RETRY_TIMEOUT`], the failure of a
+/// start or a refresh is final, so that no plan starts hours after anyone expected it.
 async fn take_step(controller: &Controller, name: &ClusterName, step: Step, record: &PlanRecord) {
     let plan = &record.plan.id;
     let started = Instant::now();
     loop {
         let Err(failure) = try_step(controller, name, step, record).await else { return };
         let Ok(cluster) = controller.cluster(name) else { return };
+        // The loop takes the step again if it is still due once this task has ended. The delay keeps that from
+        // spinning.
         if step == Step::Conclude || !is_due(&cluster, step, plan) {
             return sleep(RETRY_DELAY).await;
         }
         let has_turn = cluster.ensure_turn(record).is_ok();
         let reason = failure.error.to_string();
         if failure.may_pass && started.elapsed() < RETRY_TIMEOUT {
+            // Record once why the start is delayed, so that users can see what the plan waits for.
             let current = &cluster.plans[plan];
             if current.is_queued() && current.start_delay.is_none() {
-                report(controller, plan, Op::DelayStart { cluster: name.clone(), plan: plan.clone(), reason }).await;
+                record_failure(controller, plan, Op::DelayStart { cluster: name.clone(), plan: plan.clone(), reason })
+                    .await;
             }
         } else if !has_turn {
-            // The end of the rollout may remove the obstacle, and nothing else would.
+            // The obstacle may go away when the other rollout ends, so neither give up nor retry before then.
             return wait_for_other_rollout(controller, &cluster).await;
         } else if !failure.error.is_transient() {
+            // Give up. The recorded failure takes the plan out of the queue.
             warn!(cluster = %name, %plan, error = reason, "could not start the plan");
             let op = Op::ScheduleStart { cluster: name.clone(), plan: plan.clone(), failure: Some(reason) };
-            if report(controller, plan, op).await {
+            if record_failure(controller, plan, op).await {
                 return;
             }
         }
@@ -145,6 +168,7 @@ async fn try_step(
     match (step, record.start_by.clone()) {
         (Step::Conclude, _) => Ok(Box::pin(controller.requests().conclude(&system, name, record)).await?),
         (Step::Start, Some(actor)) => {
+            // The plan starts in the name of the user who has asked for that.
             let caller = Caller { actor, ..system };
             Box::pin(controller.rollouts().try_start(&caller, name, &record.plan.id)).await.map(drop)
         }
@@ -164,7 +188,7 @@ async fn refresh(
     }
     match controller.requests().plan_again(caller, name, &record.plan.id, Commit::Passing).await {
         Ok(_) => Ok(()),
-        // After a failover, the checks fail until the replicas follow the new primary.
+        // After a failover, the checks fail until the replicas follow the new primary, so this can be temporary.
         Err(error @ ControlError::Rejected(Rejection::Conflict { .. })) => {
             Err(StartFailure { error, may_pass: record.plan.driver.capabilities().observes_nodes })
         }
@@ -173,7 +197,7 @@ async fn refresh(
 }
 
 /// Commits why a plan has not started. Returns whether that has succeeded.
-async fn report(controller: &Controller, plan: &PlanId, op: Op) -> bool {
+async fn record_failure(controller: &Controller, plan: &PlanId, op: Op) -> bool {
     let result = controller.submit(&Caller::system("executor"), op).await;
     result.inspect_err(|error| warn!(%plan, %error, "could not record the failed start")).is_ok()
 }

@@ -1,4 +1,13 @@
-//! Compares a request with the other plans of its cluster. Performs no I/O.
+//! Answers how a request relates to the other plans of its cluster. Performs no I/O.
+//!
+//! Several plans can exist at once: *open* ones, which wait for their review or their start, and those whose *rollout*
+//! is executing them. While the controller plans a request, it asks this module:
+//!
+//! - Which open plan does the request replace? Its author can *amend* a plan by naming it in a new request, and a new
+//!   list of the cluster's servers replaces their previous list.
+//! - Would a follow-up plan undo a decision that was made during the request's rollout?
+//! - Is the request already fulfilled, however the unfinished rollouts end?
+//! - Which other open plans should its author be told about?
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,7 +17,8 @@ use slotkeeper_core::domain::{Address, NodeId, PlanId, Rejection};
 use crate::controller::planning::task::{Strategy, Task};
 use crate::controller::{Caller, Change, Cluster, Edit, PlanRecord, Request};
 
-/// Returns the open plan that `request` replaces if it names plan `id`, or `None` if the amendment is repeated.
+/// Returns the open plan that `request` replaces, if its author names plan `id`. That plan may have been refreshed
+/// since. Returns `None` if it has already been replaced by an equal request, or by one that has started.
 pub(super) fn find_amended(
     cluster: &Cluster,
     caller: &Caller,
@@ -30,23 +40,31 @@ pub(super) fn find_replaced_list<'c>(
     caller: &Caller,
     request: &Request,
 ) -> Option<&'c Arc<PlanRecord>> {
-    request.patch()?.layout.as_ref()?;
+    if !lists_cluster(request) {
+        return None;
+    }
     let mut replaced = None;
     for open in cluster.open_plans().filter(|open| open.plan.author.is(&caller.actor.principal)) {
+        // A repeated request gets its own open plan, and replaces none.
         if *open.request == *request {
             return None;
         }
-        if open.request.patch().is_some_and(|patch| patch.layout.is_some()) {
+        if lists_cluster(&open.request) {
             replaced = Some(open);
         }
     }
     replaced
 }
 
-/// Refuses a follow-up of plan `finished` whose `changes` bring back a node that urgent work has given up meanwhile.
-/// The later decision stands.
+fn lists_cluster(request: &Request) -> bool {
+    request.patch().is_some_and(|patch| patch.layout.is_some())
+}
+
+/// Refuses a follow-up of plan `finished` whose `changes` bring back a node that an urgent plan has given up during its
+/// rollout. That decision is newer than the request, so it stands.
 pub(super) fn check_nothing_returns(cluster: &Cluster, finished: &PlanId, changes: &[Change]) -> Result<(), Rejection> {
     let Some(record) = cluster.plans.get(finished) else { return Ok(()) };
+    // An urgent plan that gives up a node makes the rollout's actions on that node obsolete.
     if record.rollout.as_ref().is_none_or(|rollout| rollout.obsolete.is_empty()) {
         return Ok(());
     }
@@ -56,7 +74,7 @@ pub(super) fn check_nothing_returns(cluster: &Cluster, finished: &PlanId, change
             Change::UndrainNode { node } => *node == known.id && cluster.is_lost(node),
             _ => false,
         });
-        // A plan removes a server itself if that must rejoin in another place.
+        // If the plan has removed the server itself, it did so to let the follow-up add it in another place.
         if returns && !record.plan.list_removals().any(|removed| *removed == known.id) {
             let reason = format!("the request needs {}, which was given up during its rollout", known.address);
             return Err(Rejection::conflict(reason));
@@ -77,6 +95,7 @@ pub(super) fn holds_during_rollout(cluster: &Cluster, task: &Task) -> bool {
     if task.strategy != Strategy::Resize || has_actions {
         return false;
     }
+    // A rollback would undo the changes of a rollout, so the request must not depend on a node that one changes.
     if cluster.list_rollouts().any(|running| !difference.named.is_disjoint(&list_changing_nodes(cluster, running))) {
         return false;
     }

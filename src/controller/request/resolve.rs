@@ -1,7 +1,12 @@
 //! Replaces the addresses of existing nodes and shards in a request with their IDs.
 //!
-//! A request must resolve to the same value before, during and after its rollout, so that a repetition is recognized.
-//! An address therefore also names a node that a plan has removed, and the resolved lists are sorted.
+//! Users can name a node or a shard by an address. The controller calls [`resolve`] once, when the request arrives, so
+//! that an address cannot come to mean another shard while a plan waits for its review. The servers that the request
+//! *lists*, which are those that the cluster should have, keep their addresses, because a reset changes their IDs.
+//!
+//! A user may repeat a request at any time, and the controller recognizes that by comparing the resolved values. A
+//! request must therefore resolve to the same value before, during and after its rollout. For that reason, an address
+//! also names a *departed* node, which a plan has removed, and the resolved lists are sorted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,6 +59,7 @@ impl Resolver<'_> {
             let Some(named) = &addition.replica_of else { continue };
             let shard = match self.resolve_unless_listed(named, &listed).await {
                 Ok(shard) => shard,
+                // The request may be a repetition, and the node that it names may have been replaced by now.
                 Err(error) => {
                     self.find_shard_of_replacement(&addition.address, named, &patch).await.ok_or(error)?.into()
                 }
@@ -132,7 +138,8 @@ impl Resolver<'_> {
         }
     }
 
-    /// Returns the shard of `server`, if that has replaced the node that its `replica_of` names.
+    /// Handles a request that adds `server` as a replica of a node which is no longer in the cluster. Returns the shard
+    /// of `server` if it has replaced that node: the same request drains the node, or the node has left that shard.
     async fn find_shard_of_replacement(
         &self,
         server: &Address,
@@ -167,7 +174,8 @@ impl Resolver<'_> {
         Ok(resolved.into_iter().collect())
     }
 
-    /// Resolves nodes that may have left. The ID of an unused server names no node, so its drain changes nothing.
+    /// Resolves the nodes to drain, which may have left the cluster already. A server that is not a member resolves to
+    /// an ID that no node has, so its drain changes nothing.
     async fn resolve_drained_nodes(&mut self, named: &[NodeRef]) -> Result<Vec<NodeId>, ControlError> {
         let mut ids = BTreeSet::new();
         for node in named {
@@ -213,6 +221,8 @@ impl Resolver<'_> {
                 ShardRef::Id(_) => self.resolve_shard(named).await?,
             });
         }
+        // The controller inside an `apply` command may have no record of an earlier run, after which the same address
+        // can be in another shard.
         if self.nodes.is_local() && !servers.is_empty() {
             let mut named: BTreeSet<NodeId> = drained.iter().cloned().collect();
             for shard in shards.iter().filter_map(|id| cluster.shards.get(id)) {
@@ -226,14 +236,16 @@ impl Resolver<'_> {
         Ok(shards.into_iter().collect())
     }
 
+    /// Returns the shard that a request means if it names `node` to drain a whole shard.
     fn find_drained_shard(&self, node: &NodeId) -> Option<ShardId> {
         let cluster = self.cluster;
         if let Some(shard) = cluster.shards.containing(node) {
             return Some(shard.clone());
         }
-        // A server that was never on record stands for a shard that does not exist.
+        // A server that was never on record resolves to a shard that does not exist, so its drain changes nothing.
         let Some(former) = self.find_former_shard(node) else { return Some(name_shard(node)) };
-        // A former node names its shard only while that is on its way out.
+        // A departed node names its former shard only if that is draining or gone. A shard in service must not be
+        // drained through a node that has left it.
         let stays = cluster.shards.get(&former).is_some_and(|shard| shard.value.state == ShardState::Active);
         if stays { None } else { Some(former) }
     }

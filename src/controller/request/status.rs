@@ -1,4 +1,14 @@
-//! Tells how far a request has come, and what it waits for. Performs no I/O.
+//! Tells users how far a request has come, and what it waits for. Performs no I/O.
+//!
+//! A request goes through these stages, and the record of its newest plan shows where it is:
+//!
+//! 1. The plan is *open*: it waits for approvals, and then for its start. If the cluster changes first, the plan is
+//!    *stale* and needs a *refresh*, which computes a new one.
+//! 2. A *rollout* executes the plan. An *urgent* plan, such as one that replaces a dead node, can interrupt it.
+//! 3. The leader gives the *verdict*, which lists the *shortfalls*: the reasons why the request is not fulfilled.
+//!
+//! The API calls `find_outcome` for the status, and `find_wait` for the reason why there is no progress. The text of a
+//! [`Wait`] completes the sentence "The request waits for ...".
 
 use slotkeeper_core::domain::{
     CauseCode, Instant, Maintenance, MaintenanceTarget, PlanState, RequestStatus, Rollout, RolloutState, Shortfall,
@@ -8,19 +18,22 @@ use slotkeeper_core::domain::{
 use crate::controller::{Cluster, PlanRecord, Precedence, Verdict};
 
 impl PlanRecord {
-    /// Returns whether the leader refreshes this open plan when it is stale.
+    /// Returns whether the leader refreshes this open plan when it is stale. It does so for a plan that it is to start,
+    /// and for one that it has proposed itself and not given up on.
     pub(super) fn is_kept_fresh(&self) -> bool {
-        self.starts_on_approval() || self.plan.author.is_system() && self.start_failure.is_none()
+        self.starts_on_approval() || (self.plan.author.is_system() && self.start_failure.is_none())
     }
 }
 
 impl Cluster {
-    /// Returns whether a maintenance has replaced a primary of the plan. Its end can restore that primary, so a refresh
-    /// for each step of a roll would be in vain. An urgent plan cannot wait for that.
+    /// Returns whether the refresh of a stale plan should wait, because a maintenance has replaced one of the primaries
+    /// that the plan knows. The end of the maintenance can restore that primary, so a refresh after each restart of a
+    /// rolling upgrade would be in vain. An urgent plan or a repair cannot wait for that.
     pub(super) fn awaits_former_primary(&self, record: &PlanRecord) -> bool {
         if record.is_urgent || record.request.is_repair() {
             return false;
         }
+        // The plan lists the nodes of each shard with the primary first.
         let primaries = record.plan.nodes.values().filter_map(|nodes| nodes.first());
         let mut replaced = primaries.filter(|node| !self.is_primary(&node.id));
         replaced.any(|node| self.maintenance.iter().any(|maintenance| maintenance.former_primaries.contains(&node.id)))
@@ -38,13 +51,14 @@ impl Cluster {
             return self.find_open_status(record);
         }
         let id = &record.plan.id;
-        let explain = |reason: Option<String>| reason.map(|reason| format!(": {reason}")).unwrap_or_default();
         let Some(rollout) = &record.rollout else {
-            let reason = explain(record.ended.as_ref().and_then(|ended| ended.reason.clone()));
+            // The plan was closed before it could start.
+            let reason = format_reason(record.ended.as_ref().and_then(|ended| ended.reason.clone()));
             let by = record.ended.as_ref().map(|ended| format!(" by {}", ended.by)).unwrap_or_default();
             return (Failed, vec![PlanClosed.with(format!("plan {id} was {}{by}{reason}", record.state.as_str()))]);
         };
         let (status, code) = match rollout.state {
+            // Without an expectation to verify, no verdict follows. With one, the request is in progress until then.
             RolloutState::Succeeded if record.derivation.expectation.is_none() => return (Done, Vec::new()),
             RolloutState::CompletedWithDataLoss | RolloutState::CompletedWithPossibleLoss => (Failed, DataLoss),
             RolloutState::Aborted | RolloutState::RolledBack => (Failed, RolloutStopped),
@@ -54,30 +68,41 @@ impl Cluster {
             }
             _ => return (InProgress, Vec::new()),
         };
-        let reason = explain(rollout.effective_cause().map(|cause| cause.message).or_else(|| rollout.reason.clone()));
+        let reason =
+            format_reason(rollout.effective_cause().map(|cause| cause.message).or_else(|| rollout.reason.clone()));
         let state = rollout.state.as_str().replace('_', " ");
         (status, vec![code.with(format!("the rollout of plan {id} is {state}{reason}"))])
     }
 
+    /// Returns the status of a request whose plan has not started, and what keeps it from starting.
     fn find_open_status(&self, record: &PlanRecord) -> (RequestStatus, Vec<Shortfall>) {
-        let describe = |failure| {
-            vec![format!("the start was refused, and is tried again only if the request is repeated: {failure}")]
+        let mut obstacles = match &record.start_failure {
+            Some(failure) => {
+                vec![format!("the start was refused, and is tried again only if the request is repeated: {failure}")]
+            }
+            None => record.plan.list_failures(),
         };
-        let mut obstacles = record.start_failure.as_ref().map_or_else(|| record.plan.list_failures(), describe);
         let stale = self.stale_reasons(record);
-        if let Some(change) = stale.first().filter(|_| obstacles.is_empty()) {
+        // A stale plan blocks its request only if the leader is not about to refresh it.
+        if obstacles.is_empty()
+            && let Some(change) = stale.first()
+        {
             if !record.is_kept_fresh() {
                 obstacles.push(format!("the plan needs a refresh: {change}"));
             } else if self.awaits_former_primary(record) {
                 obstacles.push(format!("the plan waits for the end of a maintenance, or for a refresh: {change}"));
             }
         }
-        let status = match record.state {
-            _ if !obstacles.is_empty() => RequestStatus::Blocked,
-            _ if !stale.is_empty() => RequestStatus::InProgress,
-            PlanState::Proposed => RequestStatus::AwaitingApproval,
-            _ if record.starts_on_approval() => RequestStatus::InProgress,
-            _ => RequestStatus::AwaitingStart,
+        let status = if !obstacles.is_empty() {
+            RequestStatus::Blocked
+        } else if !stale.is_empty() {
+            RequestStatus::InProgress
+        } else if record.state == PlanState::Proposed {
+            RequestStatus::AwaitingApproval
+        } else if record.starts_on_approval() {
+            RequestStatus::InProgress
+        } else {
+            RequestStatus::AwaitingStart
         };
         (status, obstacles.into_iter().map(|obstacle| ShortfallCode::CannotStart.with(obstacle)).collect())
     }
@@ -92,6 +117,7 @@ impl Cluster {
         }
     }
 
+    /// Returns the first thing that keeps an open plan from starting.
     fn find_start_wait(&self, record: &PlanRecord) -> Option<Wait> {
         if record.start_failure.is_some() || !record.plan.list_failures().is_empty() {
             return Some(WaitKind::Operator.with("an operator, because the plan cannot start as it is"));
@@ -103,6 +129,7 @@ impl Cluster {
         if !self.is_ready(record) {
             return Some(WaitKind::Operator.with("an operator to start it"));
         }
+        // An urgent plan waits only for the rollout that is acting now. Others also wait for the interrupted ones.
         let running = if record.is_urgent { self.active_plan() } else { self.first_rollout() };
         if let Some(running) = running {
             let event = if record.is_urgent && self.must_yield() { "stop" } else { "end" };
@@ -115,10 +142,15 @@ impl Cluster {
             return Some(WaitKind::Maintenance.with("the end of a maintenance that has replaced a primary"));
         }
         let first = *self.list_waiting_plans().first()?;
-        (first.plan.id != record.plan.id).then(|| wait_for_plan(first, &format!("plan {}", first.plan.id)))
+        if first.plan.id == record.plan.id {
+            return None;
+        }
+        Some(wait_for_plan(first, &format!("plan {}", first.plan.id)))
     }
 
+    /// Returns the first thing that keeps a rollout from making progress.
     fn find_rollout_wait(&self, record: &PlanRecord, rollout: &Rollout, now: Instant) -> Option<Wait> {
+        // A rollout that was restored from a backup waits for an operator, like a paused one.
         if rollout.restored || matches!(rollout.state, RolloutState::Pausing | RolloutState::Paused) {
             return Some(WaitKind::Operator.with("an operator to resume it"));
         }
@@ -130,6 +162,7 @@ impl Cluster {
             None => {}
         }
         if let Some(cause) = rollout.effective_cause() {
+            // Movers are the programs that execute the actions for a user's own service.
             let has_movers = self.driver.capabilities().external_movers;
             let (kind, subject) = match cause.code {
                 _ if cause.needs_decision => (WaitKind::Operator, "an operator"),
@@ -147,6 +180,7 @@ impl Cluster {
             };
             return Some(kind.with(format!("{subject}: {}", cause.message)));
         }
+        // The policy can confine rollouts to time windows. Only an action that has yet to begin waits for one.
         let has_pending = record.plan.body.actions.iter().any(|action| rollout.is_pending(action.id));
         if rollout.state != RolloutState::Running || !has_pending {
             return None;
@@ -166,4 +200,9 @@ impl Cluster {
 
 fn wait_for_plan(record: &PlanRecord, message: &str) -> Wait {
     Wait { plan: Some(record.plan.id.clone()), ..WaitKind::Request.with(message) }
+}
+
+/// Returns `reason` as the end of a sentence, or an empty string if there is none.
+fn format_reason(reason: Option<String>) -> String {
+    reason.map(|reason| format!(": {reason}")).unwrap_or_default()
 }

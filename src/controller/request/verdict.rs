@@ -1,4 +1,16 @@
-//! Judges whether a request is fulfilled, and proposes the follow-up that it still needs.
+//! Gives the *verdict* on a request: whether the cluster is now as its author has asked.
+//!
+//! All actions of a plan can succeed while the request remains unfulfilled, for example because a replica has followed
+//! another primary. After each successful rollout, the leader's `queue` therefore calls `conclude`, which repeats these
+//! steps:
+//!
+//! 1. Observe the cluster and list the *shortfalls*: the reasons why the request is not fulfilled. They come from the
+//!    plan's [`Expectation`], and from *drift*: differences between the recorded topology and what the servers report.
+//! 2. If more work is known to remain, or a repair would help, propose a *follow-up* plan. That plan then carries the
+//!    request on.
+//! 3. Otherwise, commit the verdict once there are no shortfalls, or they have had the time to end by themselves.
+//!
+//! A request that needs no plan is judged with a single observation. See decision 0006.
 
 use std::time::Duration;
 
@@ -21,7 +33,9 @@ const NODE_TIMEOUT_WAIT_MAX: Duration = Duration::from_secs(120);
 /// How long the first probes of a new cache node may take.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A request fails if it needs more follow-up rollouts than this.
 const FOLLOW_UPS_MAX: usize = 3;
+/// The most shortfalls that a verdict lists.
 const SHORTFALLS_MAX: usize = 16;
 
 /// Which drift keeps a request from being fulfilled.
@@ -31,7 +45,8 @@ pub(super) enum Scope {
     Servers,
     /// The drift that is new and breaks the goal. For a repair, all drift.
     Request,
-    /// Like `Request`, for a plan of the leader. The leader has not set out to end what needs a person.
+    /// Like `Request`, for a plan that the leader has proposed itself. Its repair need not end the drift that only a
+    /// person can resolve.
     Remedy,
 }
 
@@ -53,6 +68,8 @@ impl Requests<'_> {
         record: &PlanRecord,
     ) -> Result<(), ControlError> {
         let expectation = record.derivation.expectation.as_ref();
+        // The controller inside an `apply` command took its topology from the broken cluster, so that can lack nodes
+        // which the repair has reconnected.
         if record.request.is_repair()
             && self.controller.nodes().is_local()
             && !self.controller.cluster(name)?.has_rollout()
@@ -68,19 +85,24 @@ impl Requests<'_> {
                 self.find_shortfalls(name, expectation, scope).await?;
             let is_late = started.elapsed() >= timeout;
             // A repair is tried early, and once more at the end, when a failover may have cleared its way.
-            let is_repair_due = is_late || !has_tried_repair && started.elapsed() >= SETTLE_TIMEOUT;
+            let is_repair_due = is_late || (!has_tried_repair && started.elapsed() >= SETTLE_TIMEOUT);
             let needs_follow_up = match record.follow_up() {
+                // The plan was known to do only a part of the request.
                 Some(FollowUp::Remainder) => true,
+                // The plan was a repair, and a repair can bring further faults to light.
                 Some(FollowUp::Repair) => is_repair_due && !shortfalls.is_empty(),
+                // The plan should have been enough, so only a fault that a repair can end is worth another plan.
                 None => is_repair_due && can_repair,
             };
             if needs_follow_up {
                 has_tried_repair = true;
-                match Box::pin(self.follow_up(caller, name, record)).await {
+                match Box::pin(self.propose_follow_up(caller, name, record)).await {
                     Ok(result) if result.plan.is_some() => return Ok(()),
-                    // The plan that has run may have expected less than the whole request does.
+                    // No plan is needed, and the attempt has judged the whole request. That can find shortfalls which
+                    // the expectation of the finished plan did not cover.
                     Ok(result) if shortfalls.is_empty() => shortfalls = result.shortfalls,
                     Ok(_) => {}
+                    // The queue will call this function again.
                     Err(error) if error.is_transient() => return Err(error),
                     Err(error) => {
                         shortfalls.push(ShortfallCode::NoFollowUp.with(format!("the rest cannot be planned: {error}")));
@@ -96,7 +118,7 @@ impl Requests<'_> {
     }
 
     /// Proposes the next plan of a request, if it needs one.
-    async fn follow_up(
+    async fn propose_follow_up(
         self,
         caller: &Caller,
         name: &ClusterName,
@@ -107,7 +129,8 @@ impl Requests<'_> {
         if rollouts >= FOLLOW_UPS_MAX {
             return Err(Rejection::conflict(format!("the request has already had {FOLLOW_UPS_MAX} follow-ups")).into());
         }
-        // The user of `apply` is waiting, and learns more from a plan with failed checks than from the verdict.
+        // The leader normally commits no plan that fails a check. But the user of `apply` is waiting, and learns more
+        // from such a plan than from the verdict.
         let shows_failures = self.controller.nodes().is_local() && record.follow_up() == Some(FollowUp::Remainder);
         let commit = if shows_failures { Commit::Always } else { Commit::Passing };
         let submission = &Submission::repeat(record, Previous::Finished(record.plan.id.clone()));
@@ -126,26 +149,16 @@ impl Requests<'_> {
         let mut drift = Vec::new();
         let mut node_timeout = Duration::ZERO;
         if self.controller.nodes().inspector(self.controller.cluster(name)?.driver).is_some() {
+            // Counting stray keys is expensive for the servers, so only the verdict on a repair does it.
             let depth = if is_repair { Depth::Keys } else { Depth::Full };
             let report = self.controller.nodes().read_drift(name, depth).await?;
             drift = report.drift;
             node_timeout = Duration::from_millis(report.node_timeout_ms.unwrap_or(0));
         }
         let cluster = self.controller.cluster(name)?;
+
         let mut shortfalls = find_outages(&cluster, &expectation, &drift);
-        // Drift does not show a node as down while it is in maintenance, or after its peers have forgotten it.
-        let is_missing = |id: &NodeId| {
-            drift.iter().any(|item| item.code() == FindingCode::MissingNode && item.node.as_ref() == Some(id))
-        };
-        for id in &expectation.nodes {
-            if (cluster.is_reserved(id) || is_missing(id))
-                && let Some(node) = cluster.nodes.get(id)
-                && let Some(other) = self.controller.nodes().find_other_id(&cluster, &node.value).await
-            {
-                let message = format!("the request lists {}, but that server now has the node ID {other}", node.value);
-                shortfalls.push(ShortfallCode::NodeDown.with(message));
-            }
-        }
+        shortfalls.extend(self.find_replaced_nodes(&cluster, &expectation, &drift).await);
         let mut can_repair = false;
         for item in &drift {
             let is_harmful = match scope {
@@ -157,13 +170,44 @@ impl Requests<'_> {
             if is_harmful {
                 shortfalls.push(ShortfallCode::Drift.with(item.to_string()));
             }
+            // Drift of a requested node may be the cause of another shortfall, even if it is not one itself.
             let is_expected_node = item.node.as_ref().is_some_and(|node| expectation.nodes.contains(node));
-            can_repair |= item.remedy == Remedy::Repair && (is_harmful || is_expected_node && !shortfalls.is_empty());
+            let may_cause_shortfall = is_expected_node && !shortfalls.is_empty();
+            if item.remedy == Remedy::Repair && (is_harmful || may_cause_shortfall) {
+                can_repair = true;
+            }
         }
-        can_repair &= find_restraint(&cluster, &drift).is_none();
+        // A repair ends all drift at once, so none is proposed if any of the drift needs the decision of a person.
+        if find_restraint(&cluster, &drift).is_some() {
+            can_repair = false;
+        }
         shortfalls.truncate(SHORTFALLS_MAX);
         let timeout = choose_timeout(&shortfalls, node_timeout);
         Ok(Assessment { shortfalls, can_repair, timeout })
+    }
+
+    /// Reports the requested nodes whose servers now have another node ID.
+    ///
+    /// Drift does not show that for a node in maintenance, or for one that its peers have forgotten, so this function
+    /// asks those servers directly.
+    async fn find_replaced_nodes(
+        self,
+        cluster: &Cluster,
+        expectation: &Expectation,
+        drift: &[Drift],
+    ) -> Vec<Shortfall> {
+        let mut shortfalls = Vec::new();
+        for id in &expectation.nodes {
+            let is_hidden_from_drift = cluster.is_reserved(id) || has_drift(drift, id, &[FindingCode::MissingNode]);
+            if is_hidden_from_drift
+                && let Some(node) = cluster.nodes.get(id)
+                && let Some(other) = self.controller.nodes().find_other_id(cluster, &node.value).await
+            {
+                let message = format!("the request lists {}, but that server now has the node ID {other}", node.value);
+                shortfalls.push(ShortfallCode::NodeDown.with(message));
+            }
+        }
+        shortfalls
     }
 }
 
@@ -178,52 +222,87 @@ fn choose_timeout(shortfalls: &[Shortfall], node_timeout: Duration) -> Duration 
 
 /// Reports slots that are not served, and requested nodes that are down.
 fn find_outages(cluster: &Cluster, expectation: &Expectation, drift: &[Drift]) -> Vec<Shortfall> {
-    use FindingCode::{ClusterDown, OtherNode, Uncovered, Unreachable};
-    let is_down = |id: &&NodeId| {
-        drift.iter().any(|item| item.node.as_ref() == Some(*id) && matches!(item.code(), Unreachable | OtherNode))
-            || cluster.health_status(id) == HealthStatus::Unhealthy
-    };
     let mut shortfalls = Vec::new();
-    if cluster.table.unassigned_count() > 0
-        || drift.iter().any(|item| matches!(item.code(), ClusterDown | Uncovered))
-        || cluster.nodes.keys().filter(is_down).any(|id| cluster.serves_slots(id))
-    {
+    if !serves_all_slots(cluster, drift) {
         shortfalls.push(ShortfallCode::NotServing.with("the cluster does not serve all of its slots"));
     }
-    for node in expectation.nodes.iter().filter(is_down).filter_map(|id| cluster.nodes.get(id)) {
-        shortfalls
-            .push(ShortfallCode::NodeDown.with(format!("the request lists {}, but that node is down", node.value)));
+    for id in &expectation.nodes {
+        if is_down(cluster, drift, id)
+            && let Some(node) = cluster.nodes.get(id)
+        {
+            let message = format!("the request lists {}, but that node is down", node.value);
+            shortfalls.push(ShortfallCode::NodeDown.with(message));
+        }
     }
-    let departed = cluster.list_departed().find(|(_, node)| expectation.nodes.contains(&node.id));
-    if let Some((_, node)) = departed.filter(|(_, node)| cluster.find_at(&node.address).is_none()) {
+    // Another plan may have removed a requested node. That is no shortfall if a new node has its address.
+    if let Some((_, node)) = cluster.list_departed().find(|(_, node)| expectation.nodes.contains(&node.id))
+        && cluster.find_at(&node.address).is_none()
+    {
         let message = format!("the request lists {}, but that node has been removed", node.address);
         shortfalls.push(ShortfallCode::NodeDown.with(message));
     }
-    let mut probed = cluster.nodes.values().filter(|_| cluster.policy.health.is_enabled());
-    if let Some(node) = probed.find(|node| !cluster.health.contains_key(&node.value.id)) {
+    // A node that the health checks have not reached yet cannot be assumed to be up.
+    if cluster.policy.health.is_enabled()
+        && let Some(node) = cluster.nodes.values().find(|node| !cluster.health.contains_key(&node.value.id))
+    {
         let message = format!("cannot tell whether the cluster serves: {} has no probe result yet", node.value);
         shortfalls.push(ShortfallCode::Unverified.with(message));
     }
     shortfalls
 }
 
+fn serves_all_slots(cluster: &Cluster, drift: &[Drift]) -> bool {
+    if cluster.table.unassigned_count() > 0 {
+        return false;
+    }
+    if drift.iter().any(|item| matches!(item.code(), FindingCode::ClusterDown | FindingCode::Uncovered)) {
+        return false;
+    }
+    !cluster.nodes.keys().any(|id| is_down(cluster, drift, id) && cluster.serves_slots(id))
+}
+
+/// Returns whether the node does not reply, another server replies at its address, or it fails its health checks.
+fn is_down(cluster: &Cluster, drift: &[Drift], node: &NodeId) -> bool {
+    has_drift(drift, node, &[FindingCode::Unreachable, FindingCode::OtherNode])
+        || cluster.health_status(node) == HealthStatus::Unhealthy
+}
+
+/// Returns whether `drift` has an item about `node` with one of `codes`.
+fn has_drift(drift: &[Drift], node: &NodeId, codes: &[FindingCode]) -> bool {
+    drift.iter().any(|item| item.node.as_ref() == Some(node) && codes.contains(&item.code()))
+}
+
 /// Returns whether `item` is new, and changes who is a member, in which shard, or who owns a slot.
 fn breaks_goal(cluster: &Cluster, expectation: &Expectation, item: &Drift, drift: &[Drift]) -> bool {
-    let has_left = |id: &NodeId| {
-        drift.iter().any(|other| other.code() == FindingCode::ReplicaElsewhere && other.node.as_ref() == Some(id))
-    };
-    // By default, the servers move spare replicas and the nodes of an emptied shard.
-    let is_needed = |id: &NodeId| {
-        let shard = cluster.shard_of(id).map(|shard| &shard.value);
-        let shard = shard.filter(|shard| shard.primary != *id && cluster.table.count_of(&shard.id) > 0);
-        shard.is_some_and(|shard| expectation.nodes.contains(id) || shard.replicas.iter().all(has_left))
-    };
-    let is_harmful = match item.code() {
-        // A former primary that has returned without a role replicates no shard at all.
-        _ if matches!(item.finding, Finding::WrongRole { role: WrongRole::Promoted, .. }) => item.remedy.is_repair(),
-        FindingCode::ReplicaElsewhere => item.node.as_ref().is_some_and(is_needed),
+    let was_there_before = expectation.known_drift.contains(&(item.code(), item.node.clone()));
+    if was_there_before {
+        return false;
+    }
+    // A recorded replica runs as a primary. If that needs a repair, it is a former primary that has returned without a
+    // role, and replicates no shard at all.
+    if matches!(item.finding, Finding::WrongRole { role: WrongRole::Promoted, .. }) {
+        return item.remedy.is_repair();
+    }
+    match item.code() {
+        FindingCode::ReplicaElsewhere => {
+            item.node.as_ref().is_some_and(|node| is_needed_in_shard(cluster, expectation, drift, node))
+        }
+        // A removed server that returns has a new ID, so it appears as an unknown node.
         FindingCode::UnknownNode => expectation.removes_nodes && matches!(item.remedy, Remedy::Import(_)),
-        kind => kind.affects_ownership() || kind == FindingCode::OtherNode,
-    };
-    is_harmful && !expectation.known_drift.contains(&(item.code(), item.node.clone()))
+        FindingCode::OtherNode => true,
+        code => code.affects_ownership(),
+    }
+}
+
+/// Returns whether the request needs `replica` in its recorded shard, although the server now follows another primary.
+///
+/// By default, Redis itself moves spare replicas and the nodes of an emptied shard. That matters only if the shard has
+/// slots, and either the request lists the replica or the shard has no other one left.
+fn is_needed_in_shard(cluster: &Cluster, expectation: &Expectation, drift: &[Drift], replica: &NodeId) -> bool {
+    let Some(shard) = cluster.shard_of(replica).map(|shard| &shard.value) else { return false };
+    if shard.primary == *replica || cluster.table.count_of(&shard.id) == 0 {
+        return false;
+    }
+    expectation.nodes.contains(replica)
+        || shard.replicas.iter().all(|id| has_drift(drift, id, &[FindingCode::ReplicaElsewhere]))
 }

@@ -1,6 +1,17 @@
-//! Estimates the remaining time of rollouts: from the plan at first, and then from the measured speed.
+//! Estimates the remaining time of a *rollout*, which is the execution of a plan. The API shows it as the ETA.
+//!
+//! At first, the estimate is the plan's own. Once the rollout has run for long enough, it comes from the measured
+//! speed:
+//!
+//! 1. [`measure_loop`] reads the [`Position`] of each unfinished rollout whenever the state changes.
+//! 2. A [`Meter`] per rollout turns these positions into a speed. It counts slots, keys and bytes in one unit, *work*.
+//! 3. `estimate_remaining_seconds` divides the remaining work by that speed. It adds the actions that move no slots,
+//!    such as joins, and the time outside the *windows* to which the policy confines rollouts.
 //!
 //! Each member measures the speed in memory, because the replicated state does not record the length of a pause.
+//!
+//! A cache moves slots differently: they change their owner at once, and an *overlap* follows, in which clients can
+//! still fetch values from the previous owner.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,8 +34,9 @@ const OBSERVE_INTERVAL: Duration = Duration::from_millis(100);
 /// The leader commits the key count every 2 s, but slots at once. Slots alone make a sample only after this time, so
 /// that keys which are not counted yet do not look like a slowdown.
 const KEY_COUNT_DELAY_MS: u64 = 2_500;
-/// The measured speed replaces the plan's once it covers this time and this share of the remaining work, or the longer
-/// time. Before that, it consists mostly of the time that the first actions take to begin.
+/// The measured speed replaces the plan's once it covers `MEASURED_MS_MIN` and `MEASURED_PERCENT_MIN` of the remaining
+/// work, or else `MEASURED_MS_ENOUGH`. A shorter measurement consists mostly of the time that the first actions take to
+/// begin.
 const MEASURED_MS_MIN: u64 = 1_500;
 const MEASURED_PERCENT_MIN: u128 = 10;
 const MEASURED_MS_ENOUGH: u64 = 10_000;
@@ -35,11 +47,12 @@ const AVERAGE_MS: u64 = 60_000;
 #[derive(Default)]
 pub(in crate::controller) struct Meters(Mutex<BTreeMap<MeterKey, Meter>>);
 
-/// A rollback or another throttle changes the speed, and therefore starts a new measurement.
+/// Identifies a measurement. A rollback or another throttle changes the speed, and therefore starts a new measurement.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct MeterKey {
     cluster: ClusterId,
     plan: PlanId,
+    /// Whether the rollout is being aborted or rolled back.
     is_ending: bool,
     slots_per_second: Option<u32>,
 }
@@ -60,6 +73,7 @@ impl MeterKey {
 struct Position {
     slots_done: u32,
     slots_left: u32,
+    /// The keys and bytes that have moved so far.
     moved: Migrated,
     /// What the plan expects to move in total.
     expected: Migrated,
@@ -83,21 +97,25 @@ impl Position {
             }
         }
         // A cache move in flight has changed its owner, and only waits for its overlap to end.
-        let in_overlap = record.find_overlap_end().map_or(0, |_| in_flight);
+        let in_overlap = if record.find_overlap_end().is_some() { in_flight } else { 0 };
         let (slots_left, moved, expected) = if rollout.is_ending() {
             // The key count adds up both directions, so only the slots show how far a rollback has come.
             (done + in_flight, Migrated::default(), Migrated::default())
         } else {
             let summary = &plan.body.summary;
-            let expected = Migrated { keys: summary.keys_est.unwrap_or(0), bytes: summary.bytes_est.unwrap_or(0) };
-            let is_counted = plan.driver.capabilities().counts_bytes;
-            let expected = if is_counted { expected } else { Migrated::default() };
+            let expected = if plan.driver.capabilities().counts_bytes {
+                Migrated { keys: summary.keys_est.unwrap_or(0), bytes: summary.bytes_est.unwrap_or(0) }
+            } else {
+                Migrated::default()
+            };
             (total - done, rollout.total_migrated(), expected)
         };
         let slots_left = slots_left - in_overlap;
         let is_moving = match &rollout.cause {
             _ if !is_advancing(rollout) => false,
+            // The gap between two actions is part of the moves, unless the rollout waits for its time window.
             None if rollout.in_flight().next().is_none() => opens_at(record.windows(), now).is_none(),
+            // The rollout is held up. Backing off to spare busy servers is not left out, so it lowers the speed.
             Some(cause) if cause.code != CauseCode::BackingOff && !rollout.is_ending() => false,
             _ => in_flight > 0,
         };
@@ -138,9 +156,11 @@ fn is_advancing(rollout: &Rollout) -> bool {
 struct Meter {
     /// The position at the last sample.
     sample: Position,
+    /// The time spent on moves since the last sample.
     since_sample_ms: u64,
     /// The time of the last observation, if the rollout was moving then.
     moving_at: Option<Instant>,
+    /// The speed is `measured_work` per `measured_ms`.
     measured_work: u128,
     measured_ms: u64,
 }
@@ -150,6 +170,7 @@ impl Meter {
         Self { sample, since_sample_ms: 0, moving_at: None, measured_work: 0, measured_ms: 0 }
     }
 
+    /// Counts the time since the last call, and takes a new sample if `position` shows progress.
     fn observe(&mut self, position: Position, now: Instant) {
         // A cache rollback first finishes the moves in flight, which gives it more to undo.
         if position.slots_left > self.sample.slots_left {
@@ -158,9 +179,11 @@ impl Meter {
         self.since_sample_ms += self.moving_at.map_or(0, |at| now.since_ms(at));
         self.moving_at = position.is_moving.then_some(now);
         let work = position.work_done().saturating_sub(self.sample.work_done());
-        if work == 0 || position.moved == self.sample.moved && self.since_sample_ms < KEY_COUNT_DELAY_MS {
+        let awaits_key_count = position.moved == self.sample.moved && self.since_sample_ms < KEY_COUNT_DELAY_MS;
+        if work == 0 || awaits_key_count {
             return;
         }
+        // Scale the older samples down, so that the speed follows recent changes.
         if self.measured_ms > AVERAGE_MS {
             self.measured_work = self.measured_work * u128::from(AVERAGE_MS) / u128::from(self.measured_ms);
             self.measured_ms = AVERAGE_MS;
@@ -174,8 +197,10 @@ impl Meter {
     fn estimate_ms(&self, planned_ms: Option<u64>) -> Option<u64> {
         let Position { slots_done, slots_left, expected, .. } = self.sample;
         let work_left = self.sample.work_left();
-        let has_share = self.measured_work * 100 >= work_left * MEASURED_PERCENT_MIN;
-        let (ms, work) = if self.measured_ms >= if has_share { MEASURED_MS_MIN } else { MEASURED_MS_ENOUGH } {
+        let covers_enough_work = self.measured_work * 100 >= work_left * MEASURED_PERCENT_MIN;
+        let required_ms = if covers_enough_work { MEASURED_MS_MIN } else { MEASURED_MS_ENOUGH };
+        // The speed is `work` per `ms`, either as measured or as planned.
+        let (ms, work) = if self.measured_ms >= required_ms {
             (self.measured_ms, self.measured_work)
         } else {
             (planned_ms?, count_work(slots_done + slots_left, expected).max(work_left))
@@ -199,6 +224,8 @@ impl Rollouts<'_> {
         }
         let now = self.controller.now();
         let position = Position::read(record, rollout, now);
+        // First, the actions that move no slots. The planner needs to know how long each has run, or `None` if it takes
+        // no more time.
         let elapsed_ms = |id| match rollout.actions.get(&id) {
             _ if rollout.is_ending() => None,
             Some(action) if action.state == ActionState::Done => None,
@@ -206,22 +233,42 @@ impl Rollouts<'_> {
             _ => Some(0),
         };
         let (low_ms, high_ms) = planner::estimate_steps_ms(&plan.body, plan.driver, elapsed_ms).unwrap_or_default();
-        let slots_ms = if position.slots_left == 0 {
-            record.find_overlap_end().map(|end| end.since_ms(now)).or((high_ms > 0).then_some(0))?
+        let slots_ms = if position.slots_left > 0 {
+            self.estimate_moves_ms(record, rollout, position, now)?
+        } else if let Some(overlap_end) = record.find_overlap_end() {
+            overlap_end.since_ms(now)
+        } else if high_ms > 0 {
+            0
         } else {
-            let meter = self.meters.0.lock().get(&MeterKey::new(record, rollout)).copied();
-            let mut meter = meter.unwrap_or(Meter::new(position));
-            meter.observe(position, now);
-            let rate = rollout.slots_per_second.or(plan.limits.slots_per_second);
-            let limited_ms = rate.map(|rate| 1000 * u64::from(position.slots_left) / u64::from(rate.max(1)));
-            let overlap_ms = if plan.driver.capabilities().moves_data { 0 } else { plan.limits.overlap_ms };
-            meter.estimate_ms(planner::expected_move_ms(plan)).max(limited_ms)?.saturating_add(overlap_ms)
+            // Nothing that has an estimate is left.
+            return None;
         };
         // A rollback ignores the windows, and so do the actions that have begun.
         let has_pending = plan.body.actions.iter().any(|action| rollout.is_pending(action.id));
         let windows = if has_pending && !rollout.is_ending() { record.windows() } else { &[] };
         let seconds = |steps_ms| stretch_over_windows(windows, now, slots_ms.saturating_add(steps_ms)).div_ceil(1000);
         Some((seconds(low_ms), seconds(high_ms)))
+    }
+
+    /// Returns the time that the remaining slots need, including the last overlap of a cache.
+    fn estimate_moves_ms(
+        self,
+        record: &PlanRecord,
+        rollout: &Rollout,
+        position: Position,
+        now: Instant,
+    ) -> Option<u64> {
+        let plan = &record.plan;
+        // Bring a copy of the meter up to date. Only `measure_loop` changes the stored one.
+        let meter = self.meters.0.lock().get(&MeterKey::new(record, rollout)).copied();
+        let mut meter = meter.unwrap_or(Meter::new(position));
+        meter.observe(position, now);
+        // The moves cannot be faster than the throttle allows. `max` also picks the only estimate if one is `None`.
+        let rate = rollout.slots_per_second.or(plan.limits.slots_per_second);
+        let throttled_ms = rate.map(|rate| 1000 * u64::from(position.slots_left) / u64::from(rate.max(1)));
+        let moves_ms = meter.estimate_ms(planner::expected_move_ms(plan)).max(throttled_ms)?;
+        let overlap_ms = if plan.driver.capabilities().moves_data { 0 } else { plan.limits.overlap_ms };
+        Some(moves_ms.saturating_add(overlap_ms))
     }
 }
 
@@ -230,6 +277,7 @@ pub(in crate::controller) async fn measure_loop(controller: &Controller) {
     let mut applied = controller.applied();
     loop {
         applied.borrow_and_update();
+        // Build a new map each time, so that the meters of ended rollouts are dropped.
         let mut meters = BTreeMap::new();
         for cluster in controller.clusters() {
             for record in cluster.list_rollouts() {

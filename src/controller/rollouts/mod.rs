@@ -1,4 +1,11 @@
-//! Starts and steers rollouts, and reports their progress. The executor runs their actions.
+//! Starts and steers *rollouts*. A rollout is the execution of an approved plan.
+//!
+//! The API calls [`Rollouts`] when an operator starts, pauses, resumes, aborts or rolls back a rollout, and the leader
+//! calls it for the plans that are to start on approval. Each of these is one Raft command. The state machine cannot
+//! query servers, so this module does that before it submits a start or a rollback. In particular, it repeats the
+//! plan's *preflight checks*, because the servers can have changed during the review.
+//!
+//! The executor then runs the plan's actions, and `eta` estimates the remaining time.
 
 pub(super) mod eta;
 
@@ -25,6 +32,17 @@ pub(super) struct StartFailure {
     pub may_pass: bool,
 }
 
+impl StartFailure {
+    /// Returns whether the leader can still start the plan, after a wait for the servers, a rollout or a refresh.
+    const fn can_start_later(&self) -> bool {
+        self.may_pass
+            || matches!(
+                self.error,
+                ControlError::Rejected(Rejection::RolloutActive { .. } | Rejection::PlanStale { .. })
+            )
+    }
+}
+
 impl From<ControlError> for StartFailure {
     fn from(error: ControlError) -> Self {
         Self { may_pass: matches!(error, ControlError::NodeUnreachable(_)), error }
@@ -47,27 +65,41 @@ impl Rollouts<'_> {
         id: &PlanId,
     ) -> Result<Receipt, StartFailure> {
         let op = Op::Start { cluster: cluster.clone(), plan: id.clone() };
-        // Catch up with the leader first. A lagging member might not have the plan yet, and would then skip the
-        // preflight checks.
         let nodes = self.controller.nodes();
-        let has_checks =
-            |current: &Cluster| nodes.inspector(current.driver).is_some() || current.policy.health.is_enabled();
-        if self.controller.cluster(cluster).map_or(true, |current| has_checks(&current)) {
+        // Catch up with the leader first. A lagging member might not have the cluster or the plan yet, and would then
+        // skip the preflight checks.
+        let may_have_checks = match self.controller.cluster(cluster) {
+            Ok(current) => self.has_preflight_checks(&current),
+            Err(_) => true,
+        };
+        if may_have_checks {
             self.controller.linearize().await?;
         }
         let current = self.controller.cluster(cluster)?;
-        // If the state machine will reject the start anyway, skip the checks and return that rejection.
-        if let Some(record) = current.plans.get(id).filter(|_| has_checks(&current))
-            && self.controller.previous_receipt(caller, cluster)?.is_none()
-            && self.controller.dry_run_op(caller, op.clone()).is_ok()
+        if let Some(record) = current.plans.get(id)
+            && self.has_preflight_checks(&current)
+            && self.is_new_and_valid(caller, cluster, &op)?
         {
             nodes.probe_new_addresses(&current, &record.derivation.changes).await?;
             if nodes.inspector(current.driver).is_some() {
+                // The hold keeps other controllers off the servers, and must last until the start is committed.
                 let _hold = nodes.repeat_preflight(&current, record).await?;
                 return Ok(self.controller.submit(caller, op).await?);
             }
         }
         Ok(self.controller.submit(caller, op).await?)
+    }
+
+    /// Returns whether the controller can query or probe the servers of `cluster`.
+    fn has_preflight_checks(self, cluster: &Cluster) -> bool {
+        self.controller.nodes().inspector(cluster.driver).is_some() || cluster.policy.health.is_enabled()
+    }
+
+    /// Returns whether the state machine would execute `op`. If not, there is no need to query the servers: `submit`
+    /// returns the earlier result of a retry, or the rejection of an invalid command.
+    fn is_new_and_valid(self, caller: &Caller, cluster: &ClusterName, op: &Op) -> Result<bool, ControlError> {
+        let is_retry = self.controller.previous_receipt(caller, cluster)?.is_some();
+        Ok(!is_retry && self.controller.dry_run_op(caller, op.clone()).is_ok())
     }
 
     /// Starts an approved plan, or has the leader start it after its approval, in its turn. Returns the updated record.
@@ -82,21 +114,17 @@ impl Rollouts<'_> {
     ) -> Result<Arc<PlanRecord>, ControlError> {
         let id = &record.plan.id;
         let cluster = self.controller.cluster(name)?;
+        // Leaves the start to the leader.
         let schedule = || {
             self.controller.submit(caller, Op::ScheduleStart { cluster: name.clone(), plan: id.clone(), failure: None })
         };
         let result = match record.state {
-            // The plan must not overtake those that wait for their turn.
+            // Start now, unless that would overtake the plans which wait for the leader to start them.
             PlanState::Approved if !cluster.open_plans().any(|open| open.is_queued()) => {
                 match self.try_start(caller, name, id).await {
                     Ok(receipt) => Ok(receipt),
-                    Err(StartFailure { may_pass: true, .. }) => schedule().await,
-                    Err(StartFailure { error, .. }) => match error {
-                        ControlError::Rejected(Rejection::RolloutActive { .. } | Rejection::PlanStale { .. }) => {
-                            schedule().await
-                        }
-                        error => Err(error),
-                    },
+                    Err(failure) if failure.can_start_later() => schedule().await,
+                    Err(failure) => Err(failure.error),
                 }
             }
             PlanState::Proposed if !record.plan.list_failures().is_empty() => {
@@ -118,11 +146,9 @@ impl Rollouts<'_> {
         if let Op::Steer { cluster, plan, verb: SteerVerb::RollBack, .. } = &op {
             self.controller.linearize().await?;
             let cluster = self.controller.cluster(cluster)?;
-            // Query the nodes only for a new, valid request. For a retry or an invalid request, `submit` returns the
-            // earlier result or the rejection.
-            let is_new = self.controller.previous_receipt(caller, &cluster.name)?.is_none()
-                && self.controller.dry_run_op(caller, op.clone()).is_ok();
-            if is_new && let Some(reason) = rollback_error(self.controller, &cluster, plan).await {
+            if self.is_new_and_valid(caller, &cluster.name, &op)?
+                && let Some(reason) = rollback_error(self.controller, &cluster, plan).await
+            {
                 let hint = "let the rollout finish, or abort it to keep the slots that have moved";
                 return Err(Rejection::conflict(format!("cannot roll back plan {plan}: {reason}; {hint}")).into());
             }
