@@ -1,4 +1,8 @@
-//! The `slotkeeper` binary: parses the arguments and dispatches to `cli` or `app`.
+//! The `slotkeeper` binary, which is both the controller and its command line client.
+//!
+//! `main` parses the arguments and dispatches. The commands that run a controller, or work on its data directory, are
+//! in [`app`]. All others are clients of the HTTP API, and are in the [`cli`] crate. That crate does not depend on the
+//! controller, so this file passes it the functions that need one, such as reading a snapshot file.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -73,12 +77,14 @@ fn reject_client_options(matches: &ArgMatches) {
     }
 }
 
-/// Removes the rejected argument from a usage error if it may hold a password.
+/// Replaces the rejected argument in a usage error with `***` if it may hold a password: if it has an `@`, as a URL
+/// with credentials does, or is the value of `--seed`.
 fn hide_passwords(mut error: clap::Error) -> clap::Error {
     let is_seed = error.get(ContextKind::InvalidArg).is_some_and(|arg| arg.to_string().starts_with("--seed "));
     for kind in [ContextKind::InvalidArg, ContextKind::InvalidValue, ContextKind::InvalidSubcommand] {
         let Some(ContextValue::String(text)) = error.get(kind) else { continue };
-        if text.contains('@') || is_seed && kind == ContextKind::InvalidValue && !text.is_empty() {
+        let is_seed_value = is_seed && kind == ContextKind::InvalidValue && !text.is_empty();
+        if text.contains('@') || is_seed_value {
             error.insert(kind, ContextValue::String("***".to_owned()));
         }
     }
@@ -91,6 +97,7 @@ fn main() -> ExitCode {
     match command {
         Command::Serve(_) => {
             reject_client_options(&matches);
+            // `serve` takes the raw matches, because it must know which options were given to merge its file.
             app::serve(matches.subcommand_matches("serve").expect("the subcommand is `serve`"))
         }
         Command::Dev(args) => app::dev(args),
@@ -102,6 +109,7 @@ fn main() -> ExitCode {
     }
 }
 
+/// Verifies a snapshot file, and returns its summary in the form that the CLI prints.
 fn inspect(file: &Path) -> Result<SnapshotSummary, cli::SnapshotError> {
     let snapshot = app::inspect(file).map_err(|error| (error.exit_code(), error.to_string()))?;
     Ok(SnapshotSummary {
@@ -118,6 +126,7 @@ fn inspect(file: &Path) -> Result<SnapshotSummary, cli::SnapshotError> {
     })
 }
 
+/// Returns the result of creating a new group both as lines of text and as JSON.
 fn format_restore(
     outcome: Result<RestoreReport, OpenError>,
 ) -> Result<(Vec<String>, serde_json::Value), cli::SnapshotError> {

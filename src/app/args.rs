@@ -1,4 +1,7 @@
-//! Command-line arguments of `serve` and `dev`.
+//! Defines the command-line arguments of `serve`, which runs a controller, and `dev`, which runs one for trying it out.
+//!
+//! clap prints the doc comments here as the help. It checks each value alone. The `options` module then merges the
+//! configuration file into [`ServeArgs`], and `config` checks how the options fit together.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -137,13 +140,21 @@ fn add_variable(arg: Arg) -> Arg {
 
 /// Parses a member ID or the host name of a Kubernetes `StatefulSet` pod. Ordinals start at 0 and member IDs at 1.
 pub(super) fn parse_member_id(text: &str) -> Result<MemberId, &'static str> {
-    let number = |text: &str| text.parse::<MemberId>().ok().filter(|_| is_plain_number(text));
-    let from_host_name = || {
-        let (_, ordinal) = text.split('.').next()?.rsplit_once('-').filter(|(name, _)| !name.is_empty())?;
-        number(ordinal)?.checked_add(1)
-    };
-    let id = number(text).or_else(from_host_name).filter(|id| *id > 0);
+    let id = parse_plain_number(text).or_else(|| derive_id_from_pod_name(text)).filter(|id| *id > 0);
     id.ok_or("expected a positive integer, or a host name with an ordinal such as slotkeeper-0")
+}
+
+/// Returns the member ID for a host name of the form `NAME-ORDINAL`, which a domain may follow.
+fn derive_id_from_pod_name(host: &str) -> Option<MemberId> {
+    let (name, ordinal) = host.split('.').next()?.rsplit_once('-')?;
+    if name.is_empty() {
+        return None;
+    }
+    parse_plain_number(ordinal)?.checked_add(1)
+}
+
+fn parse_plain_number(text: &str) -> Option<MemberId> {
+    if is_plain_number(text) { text.parse().ok() } else { None }
 }
 
 /// Runs a development controller on loopback without authentication.

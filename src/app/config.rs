@@ -1,4 +1,11 @@
-//! Validates the options of `serve` and builds a [`Config`].
+//! Validates the options of `serve` and `dev`, and builds the [`Config`] from which `run` starts a controller.
+//!
+//! clap has already checked each option alone, and `options` has merged the configuration file into them. This module
+//! checks how the options fit together, and reads the secrets that they name. It also refuses settings that would
+//! expose the controller by accident, such as a public port without TLS.
+//!
+//! A controller is a *member* of a Raft group, and its *peers* are the other members. It gets its group in one of three
+//! ways: it is standalone, it founds a group with `--initial-members`, or it enters an existing one with `--join`.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs as _};
@@ -112,10 +119,11 @@ impl Config {
         let listen = resolve_address("--listen", args.listen.as_deref().unwrap_or(DEFAULT_LISTEN))?;
         let webhook = super::webhook::resolve(&args, listen)?;
         let peer_listen = args.peer_listen.as_deref().map(|text| resolve_address("--peer-listen", text)).transpose()?;
-        let members = (!args.initial_members.is_empty()).then(|| args.initial_members.join(","));
-        let initial_members = members.as_deref().map(parse_members).transpose()?.unwrap_or_default();
+        let has_initial_members = !args.initial_members.is_empty();
+        let initial_members =
+            if has_initial_members { parse_members(&args.initial_members.join(","))? } else { BTreeMap::new() };
         let join = join(&args)?;
-        check_peers(peer_listen, args.advertise_peer_address.as_deref(), join.is_some(), members.is_some())?;
+        check_peers(peer_listen, args.advertise_peer_address.as_deref(), join.is_some(), has_initial_members)?;
         check_member_id(&args, &initial_members)?;
         let tls = api_tls(&args)?;
         let peer_tls = peer_tls(&args)?;
@@ -161,13 +169,13 @@ impl Config {
     /// [`ConfigError`] when the address is not on loopback.
     pub fn from_dev_args(args: DevArgs) -> Result<Self, ConfigError> {
         let driver = if args.sample { Some(DriverKind::Cache) } else { args.driver.map(Driver::kind) };
-        Self::from_serve_args(ServeArgs {
+        let config = Self::from_serve_args(ServeArgs {
             data_dir: Some(args.data_dir),
             listen: Some(args.listen.to_string()),
             insecure_dev: true,
             ..ServeArgs::default()
-        })
-        .map(|config| Self { has_default_cluster: true, driver, sample: args.sample, ..config })
+        })?;
+        Ok(Self { has_default_cluster: true, driver, sample: args.sample, ..config })
     }
 }
 
@@ -184,17 +192,26 @@ fn resolve_address(flag: &str, text: &str) -> Result<SocketAddr, ConfigError> {
 
 /// Validates `--public-url` and returns its origin.
 fn public_url(text: &str) -> Result<String, ConfigError> {
-    let url = reqwest::Url::parse(text).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
-    let origin = url.as_ref().map(|url| url.origin().ascii_serialization());
-    origin.filter(|origin| url.is_some_and(|url| url.as_str() == format!("{origin}/"))).ok_or_else(|| {
-        inconsistent(format!("--public-url {text:?}: expected a URL without a path, such as https://slots.example.org"))
-    })
+    if let Ok(url) = reqwest::Url::parse(text)
+        && matches!(url.scheme(), "http" | "https")
+    {
+        // The parser adds the slash. Anything else beyond the origin is a path, a query or a user name.
+        let origin = url.origin().ascii_serialization();
+        if url.as_str() == format!("{origin}/") {
+            return Ok(origin);
+        }
+    }
+    Err(inconsistent(format!(
+        "--public-url {text:?}: expected a URL without a path, such as https://slots.example.org"
+    )))
 }
 
 fn check_member_id(args: &ServeArgs, initial_members: &BTreeMap<MemberId, String>) -> Result<(), ConfigError> {
     if initial_members.is_empty() {
-        let is_valid = args.member_id.is_none_or(|id| id == 1);
-        return is_valid.then_some(()).ok_or_else(|| inconsistent("--member-id must be 1 without --initial-members"));
+        if args.member_id.is_some_and(|id| id != 1) {
+            return Err(inconsistent("--member-id must be 1 without --initial-members"));
+        }
+        return Ok(());
     }
     let id = args.member_id.ok_or_else(|| inconsistent("--initial-members needs --member-id"))?;
     if !initial_members.contains_key(&id) {
@@ -237,10 +254,13 @@ fn check_exposure(args: &ServeArgs, listen: SocketAddr, peer_listen: Option<Sock
     if args.insecure_dev && !listen.ip().is_loopback() {
         return Err(inconsistent(format!("--insecure-dev serves loopback only, not {listen}")));
     }
-    let plaintext_api = args.tls_cert_file.is_none().then_some(listen);
-    let plaintext_peer = peer_listen.filter(|_| args.peer_tls_cert_file.is_none());
+    let plaintext_api = if args.tls_cert_file.is_none() { Some(listen) } else { None };
+    let plaintext_peer = if args.peer_tls_cert_file.is_none() { peer_listen } else { None };
     for (address, flag) in [(plaintext_api, "--tls-cert-file"), (plaintext_peer, "--peer-tls-cert-file")] {
-        if let Some(address) = address.filter(|address| !address.ip().is_loopback() && !args.allow_plaintext) {
+        if let Some(address) = address
+            && !address.ip().is_loopback()
+            && !args.allow_plaintext
+        {
             return Err(inconsistent(format!(
                 "{address} is not a loopback address and has no TLS: set {flag} (see `slotkeeper init`), or \
                  pass --allow-plaintext behind a TLS proxy or on a private network"
@@ -275,7 +295,10 @@ fn check_secret_files(args: &ServeArgs) -> Result<(), ConfigError> {
         ("--peer-tls-key-file", &args.peer_tls_key_file),
         ("--tls-key-file", &args.tls_key_file),
     ] {
-        if let Some(path) = path.as_deref().filter(|path| is_world_readable(path)).map(Path::display) {
+        if let Some(path) = path
+            && is_world_readable(path)
+        {
+            let path = path.display();
             return Err(inconsistent(format!("{flag} {path}: file is world-readable; run chmod 600 on it")));
         }
     }
@@ -287,9 +310,9 @@ fn initial_admin_token(args: &ServeArgs, data_dir: &Path) -> Result<InitialToken
     if args.admin_token_file.is_some() {
         return Err(inconsistent("--initial-admin-token-file and --admin-token-file are mutually exclusive"));
     }
-    // The token file may be missing once the member has a store. An error from `has_member` is ignored here, because
-    // opening the store reports it later.
-    if matches!(path.try_exists(), Ok(false)) && !matches!(raft::has_member(data_dir), Ok(false)) {
+    // Only a new group needs the token, so the file may be missing once the member has a store.
+    let is_missing = matches!(path.try_exists(), Ok(false));
+    if is_missing && !is_new_member(data_dir) {
         return Ok(InitialToken::Missing(path.clone()));
     }
     let invalid = |reason: &str| inconsistent(format!("--initial-admin-token-file {}: {reason}", path.display()));
@@ -298,26 +321,33 @@ fn initial_admin_token(args: &ServeArgs, data_dir: &Path) -> Result<InitialToken
     Bearer::read_initial(text.trim()).map(InitialToken::Supplied).ok_or_else(|| invalid(expected))
 }
 
+/// Returns whether `data_dir` is known to hold no member yet. An error is ignored, because opening the store reports
+/// it.
+fn is_new_member(data_dir: &Path) -> bool {
+    matches!(raft::has_member(data_dir), Ok(false))
+}
+
+/// Checks that a generated admin token can be written to `path`.
 fn check_admin_token_file(path: &Path, data_dir: &Path, joins: bool) -> Result<(), ConfigError> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
     if let Some(dir) = dir.filter(|dir| !dir.is_dir()) {
         // Fail at startup. Otherwise, writing the token file would fail later and the token would be printed to the log
         // instead.
         let reason = format!("--admin-token-file {}: directory {} does not exist", path.display(), dir.display());
-        return Err(ConfigError::Inconsistent(reason));
+        return Err(inconsistent(reason));
     }
     // Only a new group writes an admin token.
-    let bootstraps = !joins && matches!(raft::has_member(data_dir), Ok(false));
+    let bootstraps = !joins && is_new_member(data_dir);
     let dir = dir.unwrap_or(Path::new("."));
     if bootstraps && !is_special(path) && rustix::fs::access(dir, rustix::fs::Access::WRITE_OK).is_err() {
         let reason = format!("--admin-token-file {}: directory {} is not writable", path.display(), dir.display());
-        return Err(ConfigError::Inconsistent(reason));
+        return Err(inconsistent(reason));
     }
     Ok(())
 }
 
 fn peer_secret(path: &Path) -> Result<Secret, ConfigError> {
-    let invalid = |reason: &str| ConfigError::Inconsistent(format!("--peer-secret-file {}: {reason}", path.display()));
+    let invalid = |reason: &str| inconsistent(format!("--peer-secret-file {}: {reason}", path.display()));
     let text = std::fs::read_to_string(path).map_err(|error| invalid(&error.to_string()))?;
     if text.trim().len() < PEER_SECRET_MIN {
         return Err(invalid(&format!("the secret must have at least {PEER_SECRET_MIN} characters")));
@@ -336,53 +366,57 @@ fn join(args: &ServeArgs) -> Result<Option<JoinConfig>, ConfigError> {
     match (endpoints.is_empty(), args.join_token_file.clone()) {
         (true, None) => Ok(None),
         (false, Some(token_file)) => Ok(Some(JoinConfig { endpoints, token_file, ca_file })),
-        (true, Some(_)) => Err(ConfigError::Inconsistent("--join-token-file needs --join".to_owned())),
-        (false, None) => Err(ConfigError::Inconsistent("--join needs --join-token-file".to_owned())),
+        (true, Some(_)) => Err(inconsistent("--join-token-file needs --join")),
+        (false, None) => Err(inconsistent("--join needs --join-token-file")),
     }
 }
 
+/// Checks the options that decide how the other members reach this one. `peer_address` is the advertised address.
 fn check_peers(
     peer_listen: Option<SocketAddr>,
     peer_address: Option<&str>,
     joins: bool,
     has_initial_members: bool,
 ) -> Result<(), ConfigError> {
-    let inconsistent = |reason: &str| Err(ConfigError::Inconsistent(reason.to_owned()));
     if joins && has_initial_members {
-        return inconsistent("--join and --initial-members are mutually exclusive");
+        return Err(inconsistent("--join and --initial-members are mutually exclusive"));
     }
     if joins && peer_listen.is_none() {
-        return inconsistent("--join needs --peer-listen");
+        return Err(inconsistent("--join needs --peer-listen"));
     }
-    if peer_address.is_some() && (has_initial_members || joins) {
-        return inconsistent(
+    let is_standalone = !joins && !has_initial_members;
+    let Some(address) = peer_address else {
+        // A standalone member advertises its listen address, and other members could not connect to a wildcard.
+        if is_standalone && peer_listen.is_some_and(|listen| listen.ip().is_unspecified()) {
+            return Err(inconsistent("--peer-listen is a wildcard address: also pass --advertise-peer-address"));
+        }
+        return Ok(());
+    };
+    if !is_standalone {
+        return Err(inconsistent(
             "--advertise-peer-address is only for a standalone member; other members get their address from \
              --initial-members or `member add`",
-        );
+        ));
     }
-    if peer_address.is_some() && peer_listen.is_none() {
-        return inconsistent("--advertise-peer-address needs --peer-listen");
+    if peer_listen.is_none() {
+        return Err(inconsistent("--advertise-peer-address needs --peer-listen"));
     }
-    if let Some(address) = peer_address.filter(|address| !is_peer_address(address)) {
-        return Err(ConfigError::Inconsistent(format!("--advertise-peer-address {address:?} is not HOST:PORT")));
+    if !is_peer_address(address) {
+        return Err(inconsistent(format!("--advertise-peer-address {address:?} is not HOST:PORT")));
     }
-    match peer_listen {
-        Some(address) if address.ip().is_unspecified() && peer_address.is_none() && !has_initial_members && !joins => {
-            inconsistent("--peer-listen is a wildcard address: also pass --advertise-peer-address")
-        }
-        _ => Ok(()),
-    }
+    Ok(())
 }
 
 /// Parses `1=host:port,2=host:port`. IDs and addresses must be unique.
 pub(super) fn parse_members(text: &str) -> Result<BTreeMap<MemberId, String>, ConfigError> {
-    let number = |text: &str| is_plain_number(text).then(|| text.parse().ok()).flatten();
-    let invalid = |part: &str, reason: &str| ConfigError::Inconsistent(format!("--initial-members: {part:?} {reason}"));
+    let invalid = |part: &str, reason: &str| inconsistent(format!("--initial-members: {part:?} {reason}"));
     let mut members = BTreeMap::new();
     for part in text.split(',') {
         let (id, address) = part.split_once('=').ok_or_else(|| invalid(part, "is not N=HOST:PORT"))?;
-        let id =
-            number(id).filter(|id| *id > 0).ok_or_else(|| invalid(part, "must start with a positive member ID"))?;
+        let id = match id.parse::<MemberId>() {
+            Ok(number) if number > 0 && is_plain_number(id) => number,
+            _ => return Err(invalid(part, "must start with a positive member ID")),
+        };
         if !is_peer_address(address) {
             return Err(invalid(part, "has no HOST:PORT after the ="));
         }

@@ -1,5 +1,12 @@
-//! Derives the limits on clients and connections from the open file limit, so that Raft, the store and the drivers do
-//! not run out of file descriptors.
+//! Derives the limits on connections from the open file limit of the process, once at the start of a controller.
+//!
+//! Many applications can wait for changes of the slot table, each with a connection of its own. Without limits, they
+//! could use up the file descriptors that Raft, its store and the connections to the managed servers need. The
+//! descriptors are therefore divided like this:
+//!
+//! 1. A reserve is set aside for the controller's own use, and the rest are for connections to the API.
+//! 2. Five sixths of those are for *clients*, which wait for a new slot table. `--max-clients` can set another number.
+//! 3. Half of the remainder is for other long-lived requests, so that short requests always find room.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tracing::warn;
@@ -17,7 +24,7 @@ const OPEN_FILES_MAX: usize = 1 << 20;
 /// macOS reports no hard limit, but may refuse a soft limit above its `OPEN_MAX`; see its manual of `setrlimit`.
 const MACOS_OPEN_FILES_MAX: u64 = 10_240;
 
-/// What the listeners of a member may hold.
+/// The most connections of each kind that a controller accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Capacity {
     /// Connections to the API.
@@ -50,9 +57,12 @@ impl Capacity {
 
     fn divide(open_files: usize, max_clients: Option<usize>) -> Result<Self, ConfigError> {
         let usable = open_files.min(OPEN_FILES_MAX);
-        let mut connections = usable.saturating_sub(RESERVED_MIN.max(usable / 8)).max(CONNECTIONS_MIN.min(usable / 2));
+        let reserved = RESERVED_MIN.max(usable / 8);
+        let connections_min = CONNECTIONS_MIN.min(usable / 2);
+        let mut connections = usable.saturating_sub(reserved).max(connections_min);
         let mut clients = connections * 5 / 6;
         if let Some(wanted) = max_clients {
+            // More clients than by default are allowed, as long as the smallest reserve remains.
             if wanted > clients {
                 let spare = SPARE_CONNECTIONS.min(wanted.div_ceil(5));
                 let needed = wanted.saturating_add(spare + RESERVED_MIN);
@@ -67,6 +77,7 @@ impl Capacity {
             clients = wanted;
         }
         let watchers = (connections - clients) / 2;
+        // Anyone who reaches the peer port can open these, so they get only a quarter of the reserve.
         let unauthenticated_peers = (open_files.saturating_sub(connections) / 4).clamp(8, 4096);
         Ok(Self { connections, clients, watchers, unauthenticated_peers })
     }

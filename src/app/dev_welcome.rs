@@ -1,4 +1,8 @@
-//! The startup banner of `dev`: endpoint, Redis nodes and suggested commands.
+//! Prints the banner of `slotkeeper dev`, the controller for trying the product out, once its API is ready.
+//!
+//! The banner names the endpoint and the Redis nodes, and suggests the next commands to run. Those depend on what `dev`
+//! has set up for its cluster `default`: Redis servers of its own, a sample with an open plan, or an empty cluster. The
+//! cluster's *driver* says which kind of servers it is for.
 
 use std::io::Write as _;
 use std::net::SocketAddr;
@@ -14,12 +18,17 @@ pub fn print_banner(address: SocketAddr, data_dir: &str, started: &[u16], contro
     let nodes = if started.is_empty() { Vec::new() } else { nodes(controller) };
     let ports = nodes.iter().map(|node| node.port).chain(started.iter().copied());
     // Suggest a port for a new node. Search above all known ports, because the port of a stopped node looks free.
-    let free = ports.max().and_then(|last| free_ports(1, last.checked_add(1)?).ok()?.first().copied());
+    let free = ports.max().and_then(find_free_port_above);
     let driver = controller.cluster(&default_name()).map_or(DriverKind::Redis, |cluster| cluster.driver);
     let text = text(address, data_dir, driver, started, &nodes, free, open_plan(controller));
     // A closed stdout must not stop the controller.
     drop(std::io::stdout().write_all(text.as_bytes()));
     drop(std::io::stdout().flush());
+}
+
+fn find_free_port_above(port: u16) -> Option<u16> {
+    let ports = free_ports(1, port.checked_add(1)?).ok()?;
+    ports.first().copied()
 }
 
 /// The path of the review page of the first unfinished plan.
@@ -42,6 +51,7 @@ fn nodes(controller: &Controller) -> Vec<Address> {
     nodes
 }
 
+/// Returns the banner. `free` is a port for a further Redis server, and `plan` is the path of an open plan's page.
 fn text(
     address: SocketAddr,
     data_dir: &str,
@@ -51,6 +61,34 @@ fn text(
     free: Option<u16>,
     plan: Option<String>,
 ) -> String {
+    let next = suggest_commands(address, driver, started, nodes, free, plan.is_some());
+    let servers = if nodes.is_empty() {
+        String::new()
+    } else {
+        let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
+        format!("Redis servers of the cluster `default`: {}.\n", nodes.join(", "))
+    };
+    let review = plan.map(|path| format!("Review the open plan: http://{address}{path}\n")).unwrap_or_default();
+    format!(
+        "slotkeeper {version} for development: http://{address} (documentation at /docs), state in {data_dir}\n\
+         Web console: http://{address}/ui\n{review}\
+         {servers}No token is needed. Try, in another terminal:\n\n  {next}\n\n\
+         Press Ctrl-C to stop. The state is kept.\n",
+        version = env!("CARGO_PKG_VERSION"),
+        next = next.join("\n  "),
+    )
+}
+
+/// Returns the commands that a new user can try next.
+fn suggest_commands(
+    address: SocketAddr,
+    driver: DriverKind,
+    started: &[u16],
+    nodes: &[Address],
+    free: Option<u16>,
+    has_open_plan: bool,
+) -> Vec<String> {
+    // The CLI needs no `--endpoint` for the default port.
     let endpoint = if address.port() == 7373 { String::new() } else { format!(" --endpoint http://{address}") };
     // For the suggested `redis-cli` command, prefer a server that `dev` started, because it is known to be running.
     let is_managed = |node: &&Address| node.host.as_str() == "127.0.0.1" && started.contains(&node.port);
@@ -59,7 +97,7 @@ fn text(
         let host = if is_managed(&node) { String::new() } else { format!("-h {} ", node.host) };
         next.push(format!("redis-cli -c {host}-p {} set greeting hello", node.port));
     }
-    if plan.is_some() && started.is_empty() {
+    if has_open_plan && started.is_empty() {
         next.push(format!("slotkeeper plan list{endpoint}"));
     } else if driver == DriverKind::None {
         next.push(format!("slotkeeper apply --add 10.0.0.1:9000 --add 10.0.0.2:9000{endpoint}"));
@@ -76,21 +114,7 @@ fn text(
         ));
         next.push(format!("slotkeeper apply --endpoint http://{address} --add 127.0.0.1:{free}"));
     }
-    let servers = if nodes.is_empty() {
-        String::new()
-    } else {
-        let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
-        format!("Redis servers of the cluster `default`: {}.\n", nodes.join(", "))
-    };
-    let review = plan.map(|path| format!("Review the open plan: http://{address}{path}\n")).unwrap_or_default();
-    format!(
-        "slotkeeper {version} for development: http://{address} (documentation at /docs), state in {data_dir}\n\
-         Web console: http://{address}/ui\n{review}\
-         {servers}No token is needed. Try, in another terminal:\n\n  {next}\n\n\
-         Press Ctrl-C to stop. The state is kept.\n",
-        version = env!("CARGO_PKG_VERSION"),
-        next = next.join("\n  "),
-    )
+    next
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
-//! Binds and serves the API and peer ports.
+//! Binds and serves the two ports of a controller: the HTTP API, and the peer port for Raft traffic between members.
+//!
+//! `run` binds both ports early, so that a port in use fails the start before the Raft store is opened. It serves them
+//! later, once the controller exists. Each port has its own connection limits and its own optional TLS settings.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -45,7 +48,8 @@ impl Listener {
     async fn bind(address: SocketAddr, tls: Option<TlsConfig>, limits: Limits) -> anyhow::Result<Self> {
         let tls = tls.map(Tls::load).transpose().map_err(|error| OpenError::Config(error.to_string()))?;
         let socket = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
-        // The clients of a failed member arrive at once, and each one that the queue has no room for waits a second.
+        // Lengthen the queue. The clients of a failed member all arrive at once, and each connection that does not fit
+        // is retried only after a second.
         rustix::net::listen(&socket, BACKLOG).with_context(|| format!("cannot listen on {address}"))?;
         Ok(Self { address: socket.local_addr()?, socket, limits, tls })
     }
@@ -57,7 +61,10 @@ impl Listener {
             // Give the certificate watcher this member's current peer address. Read it from the Raft membership,
             // because `member set` changes the address there but not in the configuration.
             tokio::spawn(tls.watch(move || {
-                let status = is_peer.then(|| controller.status())?;
+                if !is_peer {
+                    return None;
+                }
+                let status = controller.status();
                 status.members.into_iter().find_map(|(id, address)| (id == status.id).then_some(address))
             }))
         });

@@ -1,4 +1,16 @@
-//! Wiring: configuration, listeners, telemetry, shutdown.
+//! Assembles the parts of the service into a running controller. `main` calls this module for the commands that run
+//! one.
+//!
+//! | Modules | Purpose |
+//! |---|---|
+//! | `args`, `options`, `config` | Define the options of `serve`, merge in the configuration file, and validate them |
+//! | `redis`, `oidc`, `webhook`, `validation` | Validate single sections of the configuration |
+//! | `run` | Starts and stops a member of a Raft group, for `serve` and `dev` |
+//! | `runtimes`, `listeners`, `descriptors`, `telemetry` | Set up its threads, ports, connection limits and log |
+//! | `reload` | Applies new Redis passwords and certificates while it runs |
+//! | `redis_servers`, `sample`, `dev_welcome` | Provide the Redis servers, the sample cluster and the banner of `dev` |
+//! | `local` | Runs a temporary controller inside a command such as `apply --seed` |
+//! | `recovery` | Creates a new group from a snapshot, or from the data of a stopped member |
 
 mod args;
 mod config;

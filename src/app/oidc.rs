@@ -1,4 +1,7 @@
-//! The `[oidc]` table of the configuration file.
+//! The `[oidc]` section of the configuration file, which lets people sign in through an OIDC identity provider.
+//!
+//! [`OidcTable`] is the section as written. Its rules for `groups`, `emails` and `domains` decide which roles a person
+//! gets. The controller turns it into a [`Provider`] at the start, and the HTTP server uses that for each sign-in.
 
 use std::path::{Path, PathBuf};
 

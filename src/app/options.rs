@@ -1,7 +1,9 @@
-//! Merges the configuration file into the options of `serve`.
+//! Merges the configuration file into the options of `serve`, at the start and on every reload.
 //!
-//! [`ServeArgs`] is the only list of options. The key `foo_bar` in the file becomes the flag `--foo-bar`, so all
-//! sources share one parser.
+//! An option can come from a flag, an environment variable or the file. [`ServeArgs`] is the only list of options, and
+//! all sources share its clap parser: [`resolve`] turns every value back into a flag, so that the key `foo_bar` becomes
+//! `--foo-bar`, and parses the combined list. Only the `[redis]` and `[oidc]` sections have no flags, and are read with
+//! serde.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -32,6 +34,7 @@ struct ConfigFile {
 /// Merges the configuration file with `matches`, whose flags and environment variables take precedence. Returns the
 /// merged options and a TOML table for `--print-config`. The table omits options that the user did not set.
 pub(super) fn resolve(matches: &ArgMatches) -> Result<(ServeArgs, Table), ConfigError> {
+    // `matches` already has the environment variables, so this parser must not read them again.
     let parser = ServeArgs::augment_args(Command::new("serve").no_binary_name(true)).mut_args(|arg| arg.env(None));
     let mut flags = Vec::new();
     for arg in parser.get_arguments() {
@@ -44,6 +47,7 @@ pub(super) fn resolve(matches: &ArgMatches) -> Result<(ServeArgs, Table), Config
         for (key, value) in &file.options {
             let arg = keys(&parser).find(|arg| arg.get_id() == key.as_str());
             let arg = arg.ok_or_else(|| malformed(format!("unknown key `{key}`; see `slotkeeper serve --help`")))?;
+            // A value in the file must be valid even if a flag overrides it.
             let from_file = to_flags(&parser, arg, value).map_err(|reason| malformed(format!("`{key}`: {reason}")))?;
             if explicit_values(matches, arg).is_empty() {
                 flags.extend(from_file);
@@ -53,24 +57,39 @@ pub(super) fn resolve(matches: &ArgMatches) -> Result<(ServeArgs, Table), Config
     let inconsistent = |error| ConfigError::Inconsistent(summarize(&error));
     let merged = parser.clone().try_get_matches_from(flags).map_err(inconsistent)?;
     let args = ServeArgs::from_arg_matches(&merged).map_err(inconsistent)?;
-    let explicit = keys(&parser).filter_map(|arg| {
-        let values = explicit_values(&merged, arg);
-        let text = values.join(OsStr::new(",")).to_string_lossy().into_owned();
-        let text = if arg.get_id() == "webhook_url" { redact_url(text) } else { text };
-        (!values.is_empty()).then(|| (arg.get_id().to_string(), Value::String(text)))
-    });
-    Ok((ServeArgs { redis: file.redis, oidc: file.oidc, ..args }, explicit.collect()))
+    Ok((ServeArgs { redis: file.redis, oidc: file.oidc, ..args }, list_set_options(&parser, &merged)))
+}
+
+/// Returns the options that the user has set, as the keys of a configuration file.
+fn list_set_options(parser: &Command, matches: &ArgMatches) -> Table {
+    let mut options = Table::new();
+    for arg in keys(parser) {
+        let values = explicit_values(matches, arg);
+        if values.is_empty() {
+            continue;
+        }
+        let mut text = values.join(OsStr::new(",")).to_string_lossy().into_owned();
+        if arg.get_id() == "webhook_url" {
+            text = redact_url(text);
+        }
+        options.insert(arg.get_id().to_string(), Value::String(text));
+    }
+    options
 }
 
 /// Returns the configured log format even if other options are invalid, so that configuration errors can be printed in
 /// that format.
 pub(super) fn log_format(matches: &ArgMatches) -> LogFormat {
-    let from_file = || {
-        let file: Table = toml::from_str(&std::fs::read_to_string(matches.get_one::<PathBuf>("config")?).ok()?).ok()?;
-        LogFormat::from_str(file.get("log_format")?.as_str()?, false).ok()
-    };
     let is_default = matches.value_source("log_format") == Some(ValueSource::DefaultValue);
-    if is_default { from_file() } else { matches.get_one("log_format").copied() }.unwrap_or_default()
+    let format = if is_default { read_log_format(matches) } else { matches.get_one("log_format").copied() };
+    format.unwrap_or_default()
+}
+
+/// Reads only the log format from the configuration file, and ignores all errors.
+fn read_log_format(matches: &ArgMatches) -> Option<LogFormat> {
+    let text = std::fs::read_to_string(matches.get_one::<PathBuf>("config")?).ok()?;
+    let file: Table = toml::from_str(&text).ok()?;
+    LogFormat::from_str(file.get("log_format")?.as_str()?, false).ok()
 }
 
 /// Redacts everything in a webhook URL except the scheme, host and port, because chat services put credentials in the
@@ -83,14 +102,18 @@ fn redact_url(text: String) -> String {
     }
 }
 
+/// Returns the options that the configuration file may set.
 fn keys(parser: &Command) -> impl Iterator<Item = &Arg> {
     parser.get_arguments().filter(|arg| !NOT_KEYS.contains(&arg.get_id().as_str()))
 }
 
+/// Returns the values that the user has given for `arg`, which are none if it has its default.
 fn explicit_values<'a>(matches: &'a ArgMatches, arg: &Arg) -> Vec<&'a OsStr> {
     let id = arg.get_id().as_str();
-    let is_default = matches.value_source(id) == Some(ValueSource::DefaultValue);
-    matches.get_raw(id).filter(|_| !is_default).into_iter().flatten().collect()
+    if matches.value_source(id) == Some(ValueSource::DefaultValue) {
+        return Vec::new();
+    }
+    matches.get_raw(id).into_iter().flatten().collect()
 }
 
 fn flag(arg: &Arg, value: impl AsRef<OsStr>) -> OsString {

@@ -1,4 +1,9 @@
-//! Offline recovery commands: inspect a snapshot, restore a snapshot, and force a new group.
+//! The commands for disaster recovery, which work on files while no controller is running.
+//!
+//! Controllers are the *members* of a Raft *group*. If a group has lost its quorum for good, the operator creates a new
+//! one: `snapshot restore` does that from a backup, and `force-new-group` from the data directory of a surviving
+//! member. `snapshot verify` checks a backup. This module defines and validates the arguments, and the `raft` module
+//! does the work.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -67,6 +72,7 @@ pub struct AuditArgs {
 const MAX_CLOCK_OFFSET_MS: u64 = 24 * 3600 * 1000;
 
 impl AuditArgs {
+    /// Returns who restores, when and why. `at` is in Unix milliseconds, and defaults to now.
     fn into_context(self, at: Option<u64>) -> Result<RestoreContext, OpenError> {
         if self.reason.trim().is_empty() || self.reason.len() > 1024 {
             return Err(OpenError::Config("--reason must be non-empty and at most 1024 bytes".to_owned()));
@@ -101,6 +107,7 @@ pub fn restore(args: RestoreArgs) -> Result<RestoreReport, OpenError> {
         Some(list) => parse_members(list).map_err(|error| OpenError::Config(error.to_string()))?,
         None => BTreeMap::from([(args.member_id, "127.0.0.1:0".to_owned())]),
     };
+    // The time becomes part of the restored state, so members that used their own clocks would diverge.
     if members.len() > 1 && args.at.is_none() {
         let example = args.audit.clone().into_context(None)?.at.0;
         return Err(OpenError::Config(format!(

@@ -1,4 +1,12 @@
-//! The `[redis]` configuration section: how the controller connects to Redis and Valkey.
+//! The `[redis]` section of the configuration file: how the controller connects to Redis and Valkey servers.
+//!
+//! [`RedisTable`] is the section as written, with paths in place of secrets. [`RedisTable::load`] validates it, reads
+//! those files and returns the [`Settings`] of the Redis driver, which is the code that talks to the servers. That
+//! happens at the start and on every reload. Each `[[redis.access]]` entry gives some of the servers other credentials
+//! and TLS settings.
+//!
+//! In test builds, this module also reads the *failpoint*: a named place in the driver at which a crash test stops the
+//! process.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -11,7 +19,8 @@ use slotkeeper_driver::redis::{
 
 use super::validation::{ConfigError, is_world_readable};
 
-const MAIN: &str = "[redis]";
+/// The prefix for errors in the section itself, as opposed to one of its `access` entries.
+const MAIN_SECTION: &str = "[redis]";
 
 /// The `[redis]` section as parsed. [`Self::load`] reads the files it refers to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -56,7 +65,7 @@ impl RedisTable {
     /// # Errors
     /// Returns [`ConfigError`] if a setting is invalid. The message names the setting.
     pub fn observe_every(&self) -> Result<Duration, ConfigError> {
-        duration_between("observe_interval", self.observe_interval.as_deref().unwrap_or("1s"), "100ms", "1m")
+        parse_duration_between("observe_interval", self.observe_interval.as_deref().unwrap_or("1s"), "100ms", "1m")
     }
 
     /// Whether the controller would send the Redis password to every node address, with no TLS or network allowlist to
@@ -91,8 +100,8 @@ impl RedisTable {
         }
         let defaults = Settings::default();
         Ok(Settings {
-            credentials: credentials(MAIN, self.username.as_deref(), self.password_file.as_deref())?,
-            tls: self.tls.as_ref().map(|tls| tls.load(MAIN)).transpose()?,
+            credentials: load_credentials(MAIN_SECTION, self.username.as_deref(), self.password_file.as_deref())?,
+            tls: self.tls.as_ref().map(|tls| tls.load(MAIN_SECTION)).transpose()?,
             overrides: self.access.iter().map(AccessTable::load).collect::<Result<_, _>>()?,
             networks: Networks { allowed, own },
             big_key_bytes: self.big_key_bytes.unwrap_or(defaults.big_key_bytes),
@@ -103,7 +112,8 @@ impl RedisTable {
         })
     }
 
-    /// Takes the access settings of `new`. Returns the other keys in which it differs, which only a restart changes.
+    /// Takes the credentials, TLS settings and allowed networks of `new`, and keeps the other settings, which only a
+    /// restart changes. Returns the keys of those that differ in `new`.
     pub(super) fn replace_access(&mut self, new: Self) -> Vec<&'static str> {
         let Self { big_key_bytes, max_block_time, migration_method, observe_interval, .. } = self.clone();
         let differences = [
@@ -120,10 +130,10 @@ impl RedisTable {
 fn parse_block_time(text: &str) -> Result<Duration, ConfigError> {
     // With a limit under 50 us, a batch of keys would spend most of its time on the network round trip. With a limit
     // over 100 ms, a batch would block Redis clients for too long.
-    duration_between("max_block_time", text, "50us", "100ms")
+    parse_duration_between("max_block_time", text, "50us", "100ms")
 }
 
-fn duration_between(key: &str, text: &str, min: &str, max: &str) -> Result<Duration, ConfigError> {
+fn parse_duration_between(key: &str, text: &str, min: &str, max: &str) -> Result<Duration, ConfigError> {
     match [text, min, max].map(slotkeeper_core::domain::parse_duration) {
         [Ok(value), Ok(min), Ok(max)] if (min..=max).contains(&value) => Ok(value),
         _ => Err(ConfigError::Inconsistent(format!("[redis] invalid {key} {text:?}: expected {min:?} to {max:?}"))),
@@ -139,7 +149,7 @@ impl AccessTable {
         let section = self.section_name();
         Ok(Access {
             servers: self.servers.iter().map(|text| text.parse().map_err(inconsistent)).collect::<Result<_, _>>()?,
-            credentials: credentials(&section, self.username.as_deref(), self.password_file.as_deref())?,
+            credentials: load_credentials(&section, self.username.as_deref(), self.password_file.as_deref())?,
             tls: self.tls.as_ref().map(|tls| tls.load(&section)).transpose()?,
         })
     }
@@ -154,19 +164,19 @@ impl TlsTable {
     fn load(&self, section: &str) -> Result<Tls, ConfigError> {
         let identity = match (&self.cert, &self.key) {
             (Some(cert), Some(key)) => {
-                Some((file(section, "tls.cert", cert)?, Secret::new(&secret(section, "tls.key", key)?)))
+                Some((read_file(section, "tls.cert", cert)?, Secret::new(&read_secret(section, "tls.key", key)?)))
             }
             (None, None) => None,
             _ => return Err(ConfigError::Inconsistent(format!("{section} tls: cert and key must be set together"))),
         };
-        let trust = Trust::Ca(file(section, "tls.ca", &self.ca)?);
+        let trust = Trust::Ca(read_file(section, "tls.ca", &self.ca)?);
         let tls = Tls { trust, identity, server_name: self.server_name.clone() };
         tls.validate(Origin::File).map_err(|reason| ConfigError::Inconsistent(format!("{section} {reason}")))?;
         Ok(tls)
     }
 }
 
-fn credentials(
+fn load_credentials(
     section: &str,
     username: Option<&str>,
     password_file: Option<&Path>,
@@ -177,25 +187,25 @@ fn credentials(
             None => Ok(None),
         };
     };
-    let password = Secret::new(secret(section, "password_file", path)?.trim_end_matches(['\r', '\n']));
-    // A file that is being rewritten is empty for a moment.
+    let password = Secret::new(read_secret(section, "password_file", path)?.trim_end_matches(['\r', '\n']));
+    // A file that is being rewritten is empty for a moment. A reload must not take that for the new password.
     if password.expose().is_empty() {
         return Err(ConfigError::Inconsistent(format!("{section} password_file {}: is empty", path.display())));
     }
     Ok(Some(Credentials { username: username.map(str::to_owned), password }))
 }
 
-fn file(section: &str, key: &str, path: &Path) -> Result<Vec<u8>, ConfigError> {
+fn read_file(section: &str, key: &str, path: &Path) -> Result<Vec<u8>, ConfigError> {
     std::fs::read(path)
         .map_err(|error| ConfigError::Inconsistent(format!("{section} {key} {}: {error}", path.display())))
 }
 
-fn secret(section: &str, key: &str, path: &Path) -> Result<String, ConfigError> {
+fn read_secret(section: &str, key: &str, path: &Path) -> Result<String, ConfigError> {
     let invalid = |reason: &str| ConfigError::Inconsistent(format!("{section} {key} {}: {reason}", path.display()));
     if is_world_readable(path) {
         return Err(invalid("file is world-readable; run chmod 600 on it"));
     }
-    String::from_utf8(file(section, key, path)?).map_err(|_| invalid("is not valid UTF-8"))
+    String::from_utf8(read_file(section, key, path)?).map_err(|_| invalid("is not valid UTF-8"))
 }
 
 /// Reads the failpoint for crash tests from `SLOTKEEPER_FAILPOINT`. The value is `PLACE[:N]:die` or

@@ -1,5 +1,8 @@
-//! Runs the Redis cluster of `dev --with-redis N`. The servers exit with the controller, even if it is killed, and keep
-//! their data across restarts.
+//! Runs the Redis cluster of `slotkeeper dev --with-redis N`, so that a new user has servers to try the controller on.
+//!
+//! `dev` calls [`RedisServers::start`] before it starts the controller. The first run picks free ports, launches the
+//! servers and forms a cluster with evenly divided slots. Each server has a directory that is named after its port, so
+//! later runs launch the same servers with their data. The servers exit with the controller, even if it is killed.
 
 use std::fs::File;
 use std::net::{Ipv4Addr, TcpListener};
@@ -10,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use redis::{Connection, Value, cmd};
-use slotkeeper_core::domain::{Address, Host};
+use slotkeeper_core::domain::{Address, Host, SLOT_COUNT};
 
 use crate::raft;
 
@@ -40,7 +43,8 @@ struct Server {
 }
 
 impl RedisServers {
-    /// Starts `count` servers under `data_dir/redis` and forms a cluster on first use.
+    /// Starts `count` servers under `data_dir/redis`, and forms a cluster on first use. New servers get the first free
+    /// ports from `base` upwards.
     ///
     /// # Errors
     /// Fails if redis-server is missing, a port is in use, the directory was created with a different server count, or
@@ -49,14 +53,14 @@ impl RedisServers {
         require_program()?;
         let dir = &data_dir.join("redis");
         let mut ports = ports_in(dir)?;
-        let fresh = !dir.join(FORMED).exists();
+        let is_first_run = !dir.join(FORMED).exists();
         // Do not form a new Redis cluster for an existing controller, whose state would not describe the new servers.
         ensure!(
-            !fresh || !raft::has_member(data_dir)?,
+            !is_first_run || !raft::has_member(data_dir)?,
             "{0} holds a controller that was started without servers: use another --data-dir or remove {0}",
             data_dir.display(),
         );
-        if fresh && ports.len() != usize::from(count) {
+        if is_first_run && ports.len() != usize::from(count) {
             // Choose new ports, unless an interrupted earlier start already chose one for each server.
             ports = free_ports(count, base)?;
         }
@@ -70,6 +74,7 @@ impl RedisServers {
             ports.len(),
             ports.len(),
         );
+
         let mut servers = Self { servers: Vec::new(), watchdog: start_watchdog()? };
         let process_group = servers.watchdog.id().cast_signed();
         for port in ports {
@@ -79,7 +84,8 @@ impl RedisServers {
         for server in &mut servers.servers {
             connections.push(server.connect()?);
         }
-        if fresh {
+
+        if is_first_run {
             form_cluster(&servers, &mut connections)?;
             File::create(dir.join(FORMED)).and_then(|file| file.sync_all())?;
         } else {
@@ -108,6 +114,7 @@ impl RedisServers {
 impl Drop for RedisServers {
     /// Sends SIGTERM, then SIGKILL after a timeout.
     fn drop(&mut self) {
+        // Closing its input makes the watchdog send SIGTERM to the servers.
         drop(self.watchdog.stdin.take());
         drop(self.watchdog.wait());
         let deadline = Instant::now() + STOP_TIMEOUT;
@@ -244,9 +251,10 @@ fn form_cluster(servers: &RedisServers, connections: &mut [Connection]) -> anyho
     let count = connections.len();
     for (index, connection) in connections.iter_mut().enumerate() {
         let info: String = cmd("CLUSTER").arg("INFO").query(connection)?;
+        // Only a server that an earlier attempt has not touched gets its slots.
         if info.contains("cluster_slots_assigned:0\r") && info.contains("cluster_known_nodes:1\r") {
-            let first = (16384 * index).div_ceil(count);
-            let last = (16384 * (index + 1)).div_ceil(count) - 1;
+            let first = (SLOT_COUNT * index).div_ceil(count);
+            let last = (SLOT_COUNT * (index + 1)).div_ceil(count) - 1;
             // Redis 6.2 lacks ADDSLOTSRANGE.
             let slots: Vec<usize> = (first..=last).collect();
             let () = cmd("CLUSTER").arg("ADDSLOTS").arg(slots).query(connection)?;
@@ -288,7 +296,7 @@ fn is_healthy(info: &str, count: Option<usize>) -> bool {
     match count {
         Some(count) => has_line("cluster_state:ok") && has_line(&format!("cluster_known_nodes:{count}")),
         None => {
-            has_line("cluster_state:ok") || has_line("cluster_known_nodes:1") && has_line("cluster_slots_assigned:0")
+            has_line("cluster_state:ok") || (has_line("cluster_known_nodes:1") && has_line("cluster_slots_assigned:0"))
         }
     }
 }

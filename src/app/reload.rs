@@ -1,4 +1,12 @@
-//! Applies new Redis access settings to a running member. See decision 0005.
+//! Lets a running controller pick up new *access settings*: the credentials, TLS settings and allowed networks with
+//! which it reaches the Redis servers. Passwords and certificates can thus be rotated without a restart.
+//!
+//! `run` spawns one [`Reloader`]. It reads the password and TLS files every second, and the configuration file on
+//! SIGHUP. All other settings need a restart, and a change of them is only logged.
+//!
+//! A valid file can still have a wrong password, which would stop a *rollout*, the execution of a plan, in the middle
+//! of moving slots. New settings are therefore first tried on the nodes of every cluster that has a rollout. See
+//! decision 0005.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -98,26 +106,32 @@ impl Reloader {
         }
     }
 
-    /// Returns whether the access settings have changed.
+    /// Reads the configuration file again, and applies its access settings. Returns whether they have changed.
     async fn reload_config(&mut self, source: Source) -> Result<bool, ReloadError> {
         let Source { matches, options: before } = source;
         let (args, now) = spawn_blocking(move || options::resolve(&matches)).await??;
+        // Validate these sections as the start does, so that an invalid one changes nothing.
         args.redis.check_exposure(self.insecure_dev)?;
         args.redis.observe_every()?;
         args.oidc.as_ref().map(OidcTable::load).transpose()?;
         let changed = self.apply(args.redis.clone()).await?;
+
+        // Tell the operator about the changes that have not taken effect.
         let removed = before.keys().filter(|key| !now.contains_key(*key));
         let differing = now.iter().filter(|(key, value)| before.get(*key) != Some(value)).map(|(key, _)| key);
         let mut ignored: Vec<&str> = removed.chain(differing).map(String::as_str).collect();
         ignored.extend(self.table.replace_access(args.redis));
-        ignored.extend((args.oidc != self.oidc).then_some("oidc"));
+        if args.oidc != self.oidc {
+            ignored.push("oidc");
+        }
         if !ignored.is_empty() {
             warn!(keys = ignored.join(", "), "some changed settings need a restart");
         }
         Ok(changed)
     }
 
-    /// Returns the error, which is logged unless it equals `last_error`.
+    /// Reads the password and TLS files again, and returns the error if that fails. An error that equals `last_error`
+    /// is not logged, because it would otherwise appear every second.
     async fn reload_files(&self, last_error: Option<String>) -> Option<String> {
         let result = self.apply(self.table.clone()).await.map_err(|error| error.to_string());
         match &result {
@@ -146,7 +160,7 @@ impl Reloader {
     }
 
     /// Fails if a node of a cluster with a rollout allows a command with the `old` settings, but not with the `new`
-    /// ones. The queries use connections of their own, which neither fence nor hold anything.
+    /// ones. Other clusters are not checked, because it must be possible to withdraw access.
     async fn check_rollouts(&self, old: &Settings, new: &Settings) -> Result<(), ReloadError> {
         let clusters = self.controller.clusters();
         let busy = clusters.iter().filter(|cluster| cluster.driver == DriverKind::Redis && cluster.has_rollout());
@@ -163,6 +177,8 @@ impl Reloader {
     }
 }
 
+/// Fails if the `new` settings allow less on one node than the `old` ones. The queries use connections of their own, so
+/// that they cannot disturb those of the rollout.
 async fn check_node(
     cluster: &ClusterName,
     address: Address,
@@ -174,6 +190,7 @@ async fn check_node(
     if outcome.as_ref().is_ok_and(Vec::is_empty) {
         return Ok(());
     }
+    // If the old settings do not work either, for example because the node is down, the new ones lose nothing.
     let Ok(denied_before) = servers(old).list_denied_commands(&address).await else { return Ok(()) };
     let reason = match outcome {
         Ok(mut denied) => {

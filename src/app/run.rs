@@ -1,4 +1,15 @@
-//! Controller startup and graceful shutdown.
+//! Starts a controller, runs it until a signal arrives, and shuts it down. `main` calls [`serve`] or [`dev`].
+//!
+//! A controller is one *member* of a Raft *group*, which may have no other member. It starts in this order:
+//!
+//! 1. Load the settings and bind the ports, so that a mistake fails before the data directory is touched.
+//! 2. Join an existing group if `--join` asks for that, and open the Raft store.
+//! 3. Spawn the background tasks. They include the *executor*, which changes the managed clusters while this member is
+//!    the leader.
+//! 4. Serve the peer port, on which the members talk to each other, and the API port.
+//! 5. *Bootstrap* a new group: create its first admin token, and show that to the operator.
+//!
+//! `dev` is a single member without authentication, which can also start Redis servers or create a sample cluster.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -15,8 +26,10 @@ use slotkeeper_core::wire::ClusterPatch;
 use slotkeeper_driver::health::Prober;
 use slotkeeper_driver::redis::{ConnectionPool, Redis};
 use slotkeeper_driver::{Driver, Manual, TableOnly};
+use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 use tracing::{Level, error, info, warn};
 
 use super::args::{DevArgs, LogFormat};
@@ -29,7 +42,7 @@ use super::redis_servers::RedisServers;
 use super::reload::{Hangups, Reloader, Source};
 use super::runtimes::Runtimes;
 use super::telemetry;
-use crate::controller::{BootstrapConfig, Caller, Controller, ImportOptions, import_seed};
+use crate::controller::{BootstrapConfig, Caller, Controller, Drivers, ImportOptions, import_seed};
 use crate::executor;
 use crate::monitor::{self, Webhook};
 use crate::raft::{self, OpenError, Raft, Tuning};
@@ -69,19 +82,19 @@ pub fn serve(matches: &clap::ArgMatches) -> ExitCode {
 #[must_use]
 pub fn dev(args: DevArgs) -> ExitCode {
     let data_dir = args.data_dir.display().to_string();
-    let count = args.with_redis;
-    let base = args.redis_port;
+    let server_count = args.with_redis;
+    let first_port = args.redis_port;
     let mut config = match Config::from_dev_args(args) {
         Ok(config) => config,
         Err(error) => return config_failure(LogFormat::Text, &error),
     };
     telemetry::start(config.log_format, "warn,openraft=error");
-    // The servers write to the data directory before the store is opened.
+    // Refuse a data directory of another format now, because the Redis servers write to it before the store is opened.
     if let Err(error) = raft::check_format(&config.data_dir) {
         return fail(config.log_format, &error.into());
     }
     // The servers exit with the thread that spawned them, so start them from the main thread.
-    let started = count.map(|count| RedisServers::start(&config.data_dir, count, base)).transpose();
+    let started = server_count.map(|count| RedisServers::start(&config.data_dir, count, first_port)).transpose();
     match started {
         Ok(servers) => {
             config.seed = servers.as_ref().map(RedisServers::seed);
@@ -97,6 +110,8 @@ fn config_failure(format: LogFormat, error: &dyn std::fmt::Display) -> ExitCode 
     ExitCode::from(EXIT_CONFIGURATION)
 }
 
+/// Starts the async runtimes, and runs the controller on them. `source` is what a reload reads again, and `started` is
+/// called once the API is ready.
 fn run(config: Config, source: Option<Source>, started: impl FnOnce(SocketAddr, &Controller)) -> ExitCode {
     let format = config.log_format;
     // A connection writes only to the start of its buffers. With huge pages, the rest would be resident too.
@@ -114,6 +129,7 @@ fn run(config: Config, source: Option<Source>, started: impl FnOnce(SocketAddr, 
     }
 }
 
+/// Reports `error`, and returns its exit code. Errors of the configuration or the store have codes of their own.
 fn fail(format: LogFormat, error: &anyhow::Error) -> ExitCode {
     telemetry::report(format, Level::ERROR, &format!("{error:#}"));
     error.downcast_ref::<OpenError>().map_or(ExitCode::FAILURE, |error| ExitCode::from(error.exit_code()))
@@ -147,51 +163,45 @@ async fn run_controller(
 ) -> anyhow::Result<()> {
     // Install the handlers first so that a signal during startup also exits cleanly.
     let mut signals = Signals::listen()?;
-    // `dev` has no source, and ends with its terminal.
+    // `dev` has no configuration to reload, so SIGHUP ends it when its terminal closes.
     let hangups = source.map(Hangups::listen).transpose()?;
-    let own = std::iter::once(config.listen).chain(config.peer_listen).collect();
-    let redis = config.redis.load(own).map_err(|error| OpenError::Config(error.to_string()))?;
+    let own_addresses = std::iter::once(config.listen).chain(config.peer_listen).collect();
+    let redis = config.redis.load(own_addresses).map_err(|error| OpenError::Config(error.to_string()))?;
     let observe_every = config.redis.observe_every().map_err(|error| OpenError::Config(error.to_string()))?;
     let prober = Arc::new(Prober::new(redis.clone()));
-    let links = Arc::new(ConnectionPool::new(redis));
+    let pool = Arc::new(ConnectionPool::new(redis));
     let capacity = Capacity::claim(config.max_clients).map_err(|error| OpenError::Config(error.to_string()))?;
     // Bind first so that a second process on the same ports fails before it opens the store.
     let (api_listener, peer_listener) = Listener::bind_all(&config, capacity, &runtimes.raft).await?;
     let address = api_listener.address;
     let peer_tls = peer_listener.as_ref().and_then(|listener| listener.tls.clone());
     let server_config = server_config(&config, capacity, api_listener.tls.clone(), peer_tls.clone())?;
-    let webhook = webhook(&config, &api_listener)?;
+    let webhook = create_webhook(&config, &api_listener)?;
+
     let joined = tokio::select! {
         joined = join(&config) => joined?,
         // No task has started yet, so there is nothing to shut down.
         () = signals.recv() => return Ok(()),
     };
     let raft_config = raft::Config { tls: peer_tls, ..raft_config(&config, joined) };
-    let (raft, peers) = runtimes.raft.spawn(Raft::open(raft_config)).await??;
+    let (raft, peer_router) = runtimes.raft.spawn(Raft::open(raft_config)).await??;
     let mut removed = raft.removed();
     let controller = Controller::new(raft);
-    // The task ends with the runtime.
-    tokio::spawn(Reloader::new(&config, controller.clone(), Arc::clone(&links), Arc::clone(&prober)).run(hangups));
+    // The reloader needs no orderly stop, so it is not among `tasks` and ends with the runtime.
+    tokio::spawn(Reloader::new(&config, controller.clone(), Arc::clone(&pool), Arc::clone(&prober)).run(hangups));
     let (stop, stopping) = watch::channel(false);
 
-    let drivers = executor::drivers(list_drivers(Redis::new(links)));
+    let drivers = executor::drivers(list_drivers(Redis::new(pool)));
     let mut tasks = vec![controller.spawn_background(stopping.clone())];
     tasks.push(monitor::spawn(controller.clone(), webhook, stopping.clone()));
-    {
-        let _guard = runtimes.executor.enter();
-        controller.nodes().set_drivers(drivers.clone());
-        tasks.push(executor::observe(controller.clone(), observe_every, stopping.clone()));
-        tasks.push(executor::heal(controller.clone(), stopping.clone()));
-        let directory = config.data_dir.clone();
-        tasks.push(executor::move_values(controller.clone(), Arc::clone(&prober), directory, stopping.clone()));
-        tasks.push(executor::check_health(controller.clone(), prober, stopping.clone()));
-        tasks.push(executor::spawn(controller.clone(), drivers, stopping.clone()));
-    }
+    tasks.extend(spawn_executor(&runtimes.executor, &controller, drivers, prober, observe_every, &config, &stopping));
+
+    // The peer listener has its own stop signal, because it must outlive the other tasks.
     let (stop_peers, peers_stopping) = watch::channel(false);
     let peer_controller = controller.clone();
-    let mut peers = runtimes.raft.spawn(async move {
+    let mut peer_task = runtimes.raft.spawn(async move {
         match peer_listener {
-            Some(listener) => listener.serve(peers, peer_controller, peers_stopping).await,
+            Some(listener) => listener.serve(peer_router, peer_controller, peers_stopping).await,
             None => wait_for_stop(peers_stopping).await,
         }
     });
@@ -204,8 +214,9 @@ async fn run_controller(
         // A background task exits before shutdown only because of a bug. Stop the member then: without the task, it
         // would appear healthy but not work.
         _ = select_all(&mut tasks) => ExitReason::TaskFailed,
-        _ = &mut peers => ExitReason::TaskFailed,
+        _ = &mut peer_task => ExitReason::TaskFailed,
         Ok(reason) = removed.wait_for(Option::is_some) => ExitReason::Removed(reason.clone().unwrap_or_default()),
+        // This branch never finishes. It is part of the `select!` so that a signal can interrupt the bootstrap.
         () = async {
             bootstrap(&controller, &config, address).await;
             started(address, &controller);
@@ -213,10 +224,48 @@ async fn run_controller(
         } => ExitReason::Signal,
     };
     info!("stopping");
+    shut_down(&controller, &stop, tasks, &stop_peers, peer_task).await;
+    match end {
+        ExitReason::Signal => Ok(()),
+        ExitReason::TaskFailed => anyhow::bail!("a controller task exited unexpectedly; see the log"),
+        ExitReason::Removed(reason) => Err(OpenError::Refused { path: config.data_dir, reason }.into()),
+    }
+}
+
+/// Spawns the tasks that work with the managed servers. They have a `runtime` of their own, with a lower priority.
+fn spawn_executor(
+    runtime: &Runtime,
+    controller: &Controller,
+    drivers: Drivers,
+    prober: Arc<Prober>,
+    observe_every: Duration,
+    config: &Config,
+    stopping: &watch::Receiver<bool>,
+) -> [JoinHandle<()>; 5] {
+    let _guard = runtime.enter();
+    controller.nodes().set_drivers(drivers.clone());
+    [
+        executor::observe(controller.clone(), observe_every, stopping.clone()),
+        executor::heal(controller.clone(), stopping.clone()),
+        executor::move_values(controller.clone(), Arc::clone(&prober), config.data_dir.clone(), stopping.clone()),
+        executor::check_health(controller.clone(), prober, stopping.clone()),
+        executor::spawn(controller.clone(), drivers, stopping.clone()),
+    ]
+}
+
+/// Stops `tasks` with the signal `stop`, then the peer listener with `stop_peers`, and finally Raft.
+async fn shut_down(
+    controller: &Controller,
+    stop: &watch::Sender<bool>,
+    tasks: Vec<JoinHandle<()>>,
+    stop_peers: &watch::Sender<bool>,
+    peer_task: JoinHandle<()>,
+) {
     // Transfer leadership before closing the listeners, so that requests that arrive meanwhile are forwarded to the new
     // leader.
     controller.member_admin().hand_over().await;
     stop.send_replace(true);
+    // The caller may already have awaited a finished task, and a second await would panic.
     for task in tasks.into_iter().filter(|task| !task.is_finished()) {
         if let Err(error) = task.await {
             error!(%error, "background task failed");
@@ -225,17 +274,12 @@ async fn run_controller(
     // Stop the peer listener last: in-flight client requests can finish only while this member still receives log
     // entries from the new leader.
     stop_peers.send_replace(true);
-    if !peers.is_finished()
-        && let Err(error) = peers.await
+    if !peer_task.is_finished()
+        && let Err(error) = peer_task.await
     {
         error!(%error, "peer listener failed");
     }
     controller.shutdown().await;
-    match end {
-        ExitReason::Signal => Ok(()),
-        ExitReason::TaskFailed => anyhow::bail!("a controller task exited unexpectedly; see the log"),
-        ExitReason::Removed(reason) => Err(OpenError::Refused { path: config.data_dir, reason }.into()),
-    }
 }
 
 /// Shutdown signals.
@@ -265,11 +309,12 @@ enum ExitReason {
     Removed(String),
 }
 
+/// Returns a driver for each kind of cluster. A driver performs the actions of a plan on that kind of server.
 fn list_drivers(redis: Redis) -> [Arc<dyn Driver>; 4] {
     [Arc::new(redis), Arc::new(Manual), Arc::new(TableOnly(DriverKind::Cache)), Arc::new(TableOnly(DriverKind::None))]
 }
 
-fn webhook(config: &Config, api: &Listener) -> anyhow::Result<Option<Webhook>> {
+fn create_webhook(config: &Config, api: &Listener) -> anyhow::Result<Option<Webhook>> {
     let scheme = if api.tls.is_some() { "https" } else { "http" };
     let public_url = config.public_url.clone().unwrap_or_else(|| format!("{scheme}://{}", api.address));
     let webhook = config.webhook.clone().map(|webhook| Webhook::new(webhook, public_url));
@@ -277,8 +322,9 @@ fn webhook(config: &Config, api: &Listener) -> anyhow::Result<Option<Webhook>> {
 }
 
 fn raft_config(config: &Config, join: Option<raft::Join>) -> raft::Config {
+    // A standalone member has ID 1. If it has no peer port either, it gets a placeholder address.
     let id = config.member_id.unwrap_or(1);
-    let listed = config.initial_members.get(&id).or(config.peer_address.as_ref());
+    let peer_address = config.initial_members.get(&id).or(config.peer_address.as_ref());
     raft::Config {
         member_id: config.member_id,
         initial_members: config.initial_members.clone(),
@@ -286,7 +332,7 @@ fn raft_config(config: &Config, join: Option<raft::Join>) -> raft::Config {
         on_authenticated: listener::mark_authenticated,
         peer_secret: config.peer_secret.as_ref().map(|secret| secret.expose().to_owned()),
         tuning: Tuning::default(),
-        ..raft::Config::new(&config.data_dir, listed.map_or("127.0.0.1:0", String::as_str))
+        ..raft::Config::new(&config.data_dir, peer_address.map_or("127.0.0.1:0", String::as_str))
     }
 }
 
@@ -347,8 +393,8 @@ async fn bootstrap(controller: &Controller, config: &Config, address: SocketAddr
         InitialToken::Supplied(token) => Some(token.clone()),
         _ => None,
     };
-    // The `redis` driver checks the servers, so it fails visibly on a cache fleet. The `cache` driver would report
-    // success on a Redis cluster without moving a key.
+    // Default to the `redis` driver. It checks the servers, so it fails visibly if they are a cache fleet. The `cache`
+    // driver would report success on a Redis cluster without moving a key.
     let driver = config.driver.unwrap_or(DriverKind::Redis);
     let policy = Policy { author_may_approve: config.insecure_dev, ..Policy::default_for(driver) };
     let first = BootstrapConfig { cluster: config.has_default_cluster.then_some((driver, policy)), admin_token };
@@ -387,9 +433,8 @@ async fn import_dev_cluster(controller: &Controller, seed: &Address) {
     let name = ClusterName::new("default").expect("`default` is a valid cluster name");
     let mut tries = 0;
     loop {
-        match controller.cluster(&name) {
-            Ok(cluster) if !cluster.nodes.is_empty() => return,
-            _ => {}
+        if controller.cluster(&name).is_ok_and(|cluster| !cluster.nodes.is_empty()) {
+            return;
         }
         let imported = import_seed(controller, &Caller::system("dev"), &name, seed, &ImportOptions::default()).await;
         let Err(error) = imported else { return };
@@ -406,27 +451,24 @@ fn publish_admin_token(config: &Config, token: &str) {
     if config.insecure_dev {
         return;
     }
-    let print =
-        || telemetry::report(config.log_format, Level::WARN, &format!("first admin token, shown only once: {token}"));
-    match &config.admin_token_file {
-        Some(path) => match write_secret(path, token) {
+    if let Some(path) = &config.admin_token_file {
+        match write_secret(path, token) {
             Ok(backup) => {
                 info!(path = %path.display(), "new group created; wrote the first admin token");
                 if let Some(backup) = backup {
                     let backup = backup.display();
                     warn!(
                         "existing token file moved to {backup}; if this is not a new deployment, check that the \
-                     data volume is mounted"
+                         data volume is mounted"
                     );
                 }
+                return;
             }
-            Err(error) => {
-                error!(path = %path.display(), %error, "failed to write the first admin token");
-                print();
-            }
-        },
-        None => print(),
+            // Print the token instead. It would otherwise be lost, and nobody could administer the group.
+            Err(error) => error!(path = %path.display(), %error, "failed to write the first admin token"),
+        }
     }
+    telemetry::report(config.log_format, Level::WARN, &format!("first admin token, shown only once: {token}"));
 }
 
 /// Writes `secret` to `path`. An existing file may hold another group's only admin token, so it is renamed and its new

@@ -1,4 +1,8 @@
-//! `dev --sample`: a fictitious cache fleet with a plan awaiting review. Probes are off, so no node is contacted.
+//! Creates the sample of `slotkeeper dev --sample`: a fictitious cache fleet with a plan that awaits its review.
+//!
+//! The sample lets a new user look at the web console and the CLI without running any servers. `dev` creates it through
+//! its own HTTP API, as a user would. It turns the health probes off first, so the made-up addresses are never
+//! contacted.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -18,6 +22,8 @@ pub async fn create(address: SocketAddr) -> anyhow::Result<()> {
         return Ok(());
     }
     cluster.configure(view.revision, &from_value(json!({"policy": {"health": {"probe": "off"}}}))?).await?;
+
+    // Import the shards from a made-up reply of `CLUSTER NODES`, in which a node ID has 40 digits.
     let mut nodes = String::new();
     let mut zones = json!({});
     for n in 1..=SHARDS {
@@ -32,6 +38,8 @@ pub async fn create(address: SocketAddr) -> anyhow::Result<()> {
         zones[replica] = "zone-b".into();
     }
     cluster.adopt(&from_value(json!({"nodes_text": nodes, "zones": zones}))?).await?;
+
+    // Propose a fifth shard. The statistics give the plan its estimates of keys and bytes.
     let slots: Vec<_> = (0..SLOT_COUNT).map(|slot| json!({"slot": slot, "keys": 750, "bytes": 900_000})).collect();
     let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
     let plan = json!({

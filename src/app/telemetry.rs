@@ -1,4 +1,8 @@
-//! Logging.
+//! Sets up the log of a controller, as text or JSON, with the `tracing` crate.
+//!
+//! Each command that runs a controller calls [`start`] or [`start_with_writer`] once. The log is kept readable by
+//! giving libraries a less verbose level, and by limiting warnings that repeat. [`report`] bypasses all filters, for
+//! messages that the operator must see, and also works before the log is set up.
 
 use std::collections::HashMap;
 use std::io::{IsTerminal as _, Write as _};
@@ -41,10 +45,12 @@ pub fn start(format: LogFormat, default_filter: &str) {
 pub fn start_with_writer(format: LogFormat, default_filter: &str, writer: BoxMakeWriter, has_colors: bool) {
     let env_filter = EnvFilter::try_from_env(FILTER_VARIABLE).ok();
     let repeats = RepeatFilter { verbose_raft: env_filter.is_some(), last_logged: Mutex::default() };
-    let quiet = || {
-        REPEATING_TARGETS.iter().fold(default_filter.to_owned(), |filter, target| format!("{filter},{target}=error"))
-    };
-    let filter = env_filter.unwrap_or_else(|| EnvFilter::new(quiet()));
+    let filter = env_filter.unwrap_or_else(|| {
+        let mut directives = vec![default_filter.to_owned()];
+        // openraft warns about every failed request to a peer. The `raft` module already logs each outage once.
+        directives.extend(REPEATING_TARGETS.iter().map(|target| format!("{target}=error")));
+        EnvFilter::new(directives.join(","))
+    });
     // Ignore failed log writes, for example on a full disk. By default, `tracing` reports them with `eprintln!`, which
     // would also fail and then panic.
     let log = tracing_subscriber::fmt().log_internal_errors(false);

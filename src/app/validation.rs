@@ -1,4 +1,6 @@
-//! The error type and file check shared by all configuration sections.
+//! The error that `serve` reports for an invalid configuration, and the check that a file with a secret is private.
+//!
+//! The modules that validate the options and the sections of the configuration file share both.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;

@@ -1,4 +1,7 @@
-//! Validates the webhook options.
+//! Validates the `--webhook-*` options of `serve` at the start.
+//!
+//! With a webhook, the controller posts a message to a URL when something happens to a plan or a cluster. Each message
+//! is signed, so a URL also needs a file with signing keys. The `monitor` module sends the messages.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -12,6 +15,7 @@ use crate::monitor::{SigningKey, WebhookConfig};
 
 const DEFAULT_RETRY_PERIOD: Duration = Duration::from_secs(3600);
 
+/// Returns the webhook settings, or `None` if no URL is set. `listen` is the address of the API.
 pub(super) fn resolve(args: &ServeArgs, listen: SocketAddr) -> Result<Option<WebhookConfig>, ConfigError> {
     let invalid = |reason: &str| ConfigError::Inconsistent(reason.to_owned());
     let Some(url) = &args.webhook_url else {
@@ -38,6 +42,7 @@ pub(super) fn resolve(args: &ServeArgs, listen: SocketAddr) -> Result<Option<Web
     Ok(Some(WebhookConfig { url, keys: read_keys(path)?, retry_period }))
 }
 
+/// Reads the signing keys. There can be several, so that old and new keys overlap during a rotation.
 fn read_keys(path: &Path) -> Result<Vec<SigningKey>, ConfigError> {
     let invalid =
         |reason: &str| ConfigError::Inconsistent(format!("--webhook-secret-file {}: {reason}", path.display()));

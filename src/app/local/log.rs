@@ -1,4 +1,7 @@
-//! The log files in the state directory.
+//! Sets up the log of the *local* controller, which a command such as `apply --seed` runs in its own process.
+//!
+//! The terminal belongs to the command's own output, so by default only errors go to stderr. If the command keeps a
+//! state directory, the details go to two files there, which are rotated at a fixed size.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -13,7 +16,8 @@ use crate::app::telemetry;
 
 /// The events of level `info` and above.
 pub const MAIN_FILE: &str = "slotkeeper.log";
-/// All events. The commands of a large move would soon displace the others from a single file.
+/// All events, including the commands sent to Redis. In a single file, those of a large move would soon displace the
+/// other events.
 const DEBUG_FILE: &str = "debug.log";
 const FILE_MAX_BYTES: u64 = 16 << 20;
 
@@ -24,6 +28,7 @@ pub fn start(verbose: bool, dir: Option<&Path>) {
         return telemetry::start(LogFormat::Text, telemetry::filter(level));
     };
     let stderr_level = match std::env::var_os(telemetry::FILTER_VARIABLE) {
+        // The user has set a filter, so show whatever passes it.
         Some(_) => Level::TRACE,
         None if verbose => Level::INFO,
         None => Level::ERROR,
@@ -35,7 +40,7 @@ pub fn start(verbose: bool, dir: Option<&Path>) {
     telemetry::start_with_writer(LogFormat::Text, &filter, writer, false);
 }
 
-/// A file that replaces its predecessor, `NAME.log.1`, when it has reached `max_bytes`.
+/// A log file that is opened on the first write. At `max_bytes`, it is renamed to `NAME.log.1` and begins anew.
 struct LogFile {
     path: PathBuf,
     max_bytes: u64,
@@ -45,7 +50,10 @@ struct LogFile {
 impl Write for LogFile {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let open = || File::options().create(true).append(true).open(&self.path);
-        let mut file = self.file.take().map_or_else(open, Ok)?;
+        let mut file = match self.file.take() {
+            Some(file) => file,
+            None => open()?,
+        };
         if file.metadata()?.len() >= self.max_bytes {
             fs::rename(&self.path, self.path.with_extension("log.1"))?;
             file = open()?;

@@ -1,6 +1,16 @@
-//! The controller that `apply` and `check` run in their own process.
+//! The *local* controller, which commands such as `apply --seed` and `check` run in their own process.
 //!
-//! It is the controller of `serve` without its listeners: the client calls the HTTP router directly.
+//! It lets a user change a Redis cluster without deploying a controller group. It is the controller of `serve` with a
+//! single Raft member and no listeners: the CLI's client calls the HTTP router in memory. See decision 0017.
+//!
+//! The CLI crate cannot depend on this one, so `main` gives it [`HOOKS`]. [`start`] then does the following:
+//!
+//! 1. Reads the cluster's node IDs from a *seed*, which is any server that the user has named.
+//! 2. Finds or creates the cluster's state directory by those IDs, and opens the Raft store in it.
+//! 3. Starts the controller, and creates an admin token and a client for this run.
+//!
+//! The CLI starts the *monitor*, which polls the nodes, and the *executor*, which runs approved plans, only when it
+//! needs them. A dry run thus cannot continue a rollout that the store still holds.
 
 mod log;
 mod record;
@@ -48,6 +58,7 @@ use crate::server::{self, ServerConfig};
 /// What the CLI needs from this module.
 pub const HOOKS: LocalHooks = LocalHooks { start, read: record::read };
 
+/// Raft needs an address for each member, but a single member never connects to one.
 const UNUSED_PEER_ADDRESS: &str = "127.0.0.1:0";
 const CONCURRENT_SEEDS: usize = 8;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,6 +68,7 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// The timeout of a request. There is no network to fail, and the controller limits its own queries.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// A running local controller. Dropping it shuts the controller down.
 struct Local {
     controller: Controller,
     drivers: Drivers,
@@ -70,7 +82,7 @@ struct Local {
     stop: watch::Sender<bool>,
     is_monitoring: Cell<bool>,
     is_executing: Cell<bool>,
-    // The runtimes must stop before a temporary directory is deleted.
+    // Fields are dropped in this order, and the runtimes must stop before a temporary directory is deleted.
     runtimes: Runtimes,
     state_dir: StateDir,
 }
@@ -84,7 +96,8 @@ fn start(options: &LocalOptions) -> Result<Box<dyn LocalController>, LocalError>
     let pool = Arc::new(ConnectionPool::for_command(driver_settings(options)?, &describe_process()));
     let (seed, nodes) = runtimes.serving.block_on(find_cluster(&Servers::new(Arc::clone(&pool)), &options.seeds))?;
     let state_dir = StateDir::select(&options.state, &nodes)?;
-    log::start(options.verbose, matches!(options.state, LocalState::Kept(_)).then(|| state_dir.path()));
+    let log_dir = if matches!(options.state, LocalState::Kept(_)) { Some(state_dir.path()) } else { None };
+    log::start(options.verbose, log_dir);
     let config = raft::Config::new(&state_dir.store_path(), UNUSED_PEER_ADDRESS);
     let opened = runtimes.raft.block_on(Raft::open(config));
     let (raft, _) = opened.map_err(|error| describe_open_error(error, &format!("the cluster of {}", seed.address)))?;
@@ -103,6 +116,7 @@ fn start(options: &LocalOptions) -> Result<Box<dyn LocalController>, LocalError>
         (controller, token)
     });
     let token = token.map_err(|error| failed(&format!("cannot use {}", state_dir.path().display()), &error))?;
+
     let config = ServerConfig { is_local: true, ..ServerConfig::default() };
     let router = runtimes.serving.block_on(async { server::router(controller.clone(), config) });
     let client = Client::builder(["http://localhost"])
@@ -111,7 +125,6 @@ fn start(options: &LocalOptions) -> Result<Box<dyn LocalController>, LocalError>
         .transport(transport(router.clone(), runtimes.serving.handle().clone()))
         .build()
         .map_err(|error| failed("cannot create the client", &error))?;
-    let (is_monitoring, is_executing) = (Cell::new(false), Cell::new(false));
     Ok(Box::new(Local {
         controller,
         drivers,
@@ -123,8 +136,8 @@ fn start(options: &LocalOptions) -> Result<Box<dyn LocalController>, LocalError>
         seed,
         pace: options.pace,
         stop,
-        is_monitoring,
-        is_executing,
+        is_monitoring: Cell::new(false),
+        is_executing: Cell::new(false),
         runtimes,
         state_dir,
     }))
@@ -153,6 +166,7 @@ impl LocalController for Local {
     }
 
     fn require_no_holder(&self) -> Result<(), LocalError> {
+        // A controller holds a cluster while it changes it, with a named connection to each server.
         let servers = self.redis.nodes().expect("the Redis driver queries nodes");
         let holder = self.runtimes.serving.block_on(async {
             let witnesses = list_witnesses(&self.servers, &self.seed.address).await;
@@ -226,7 +240,8 @@ impl Drop for Local {
     }
 }
 
-/// Returns the servers to ask for a holder. The seed alone lists none just after a roll has restarted it.
+/// Returns the servers to ask whether another controller holds the cluster. The seed alone is not enough: if a rolling
+/// restart has just restarted it, the holder has no connection to it.
 async fn list_witnesses(servers: &Servers, seed: &Address) -> Vec<Address> {
     const PEERS_MAX: usize = 2;
     let reading = servers.read_view(seed).await.unwrap_or_default();
@@ -262,6 +277,7 @@ fn describe_open_error(error: OpenError, cluster: &str) -> LocalError {
     }
 }
 
+/// Returns the load on the servers at which the executor backs off, for the `--pace` of the command.
 const fn load_limits(pace: Pace) -> Option<LoadLimits> {
     match pace {
         Pace::Gentle => Some(LoadLimits { added_latency_ms: 10, replica_lag_bytes: 4 << 20 }),
@@ -276,7 +292,9 @@ fn driver_settings(options: &LocalOptions) -> Result<Settings, LocalError> {
         password: Secret::new(password.expose_secret()),
     });
     let tls = options.tls.as_ref().map(convert_tls);
-    tls.as_ref().map_or(Ok(()), |tls| tls.validate(Origin::Flags)).map_err(LocalError::Invalid)?;
+    if let Some(tls) = &tls {
+        tls.validate(Origin::Flags).map_err(LocalError::Invalid)?;
+    }
     Ok(Settings {
         credentials,
         tls,
@@ -287,8 +305,9 @@ fn driver_settings(options: &LocalOptions) -> Result<Settings, LocalError> {
 }
 
 fn convert_tls(tls: &LocalTls) -> Tls {
-    // Nodes announce IP addresses, which few certificates list, and `redis-cli` checks no name. A private CA vouches
-    // for its servers without one. A public CA would vouch for anybody.
+    // With the user's own CA, the host name is checked only if the user gives one: nodes announce IP addresses, which
+    // few certificates list, and `redis-cli` checks no name either. The system's roots always need the name, because
+    // they vouch for any public server.
     let trust = match (tls.authorities.clone(), &tls.server_name) {
         _ if tls.insecure => Trust::Any,
         (Some(pem), Some(_)) => Trust::Ca(pem.into_bytes()),
@@ -308,7 +327,8 @@ async fn find_cluster(servers: &Servers, seeds: &[Address]) -> Result<(Seed, Vec
     let mut first_empty = None;
     let mut first_error = None;
     for chunk in seeds.chunks(CONCURRENT_SEEDS) {
-        for (address, result) in chunk.iter().zip(join_all(chunk.iter().map(|seed| servers.read_view(seed))).await) {
+        let results = join_all(chunk.iter().map(|seed| servers.read_view(seed))).await;
+        for (address, result) in chunk.iter().zip(results) {
             let reading = match result {
                 Ok(reading) => reading,
                 Err(error) => {
@@ -320,7 +340,7 @@ async fn find_cluster(servers: &Servers, seeds: &[Address]) -> Result<(Seed, Vec
             let nodes = reading.entries().filter(|node| !node.is_in_handshake());
             let has_slots = reading.slot_owners().any(|node| !node.is_in_handshake());
             let found = (Seed { address: address.clone(), has_slots }, nodes.map(|node| node.id.clone()).collect());
-            if found.0.has_slots {
+            if has_slots {
                 return Ok(found);
             }
             first_empty.get_or_insert(found);
@@ -337,9 +357,11 @@ async fn find_cluster(servers: &Servers, seeds: &[Address]) -> Result<(Seed, Vec
 /// Prepares a new state, and returns an admin token for this run. The tokens of earlier runs are revoked, because the
 /// console may have shown them.
 async fn sign_in(controller: &Controller) -> Result<SecretString, ControlError> {
+    // There is only one user, so they must be able to approve their own plans.
     let policy = Policy { author_may_approve: true, ..Policy::default_for(DriverKind::Redis) };
     let first = BootstrapConfig { cluster: Some((DriverKind::Redis, policy)), admin_token: None };
     controller.member_admin().bootstrap(&first, |_| {}).await?;
+    // Wait until the single member has elected itself and applied its log.
     while controller.linearize().await.is_err() || controller.ready().is_err() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -348,7 +370,7 @@ async fn sign_in(controller: &Controller) -> Result<SecretString, ControlError> 
     let user = std::env::var("USER").ok().and_then(|user| PrincipalName::new(&user).ok());
     let name = user.unwrap_or_else(|| PrincipalName::new("local").expect("`local` is a valid principal name"));
     let (_, token) = controller.tokens().create(&caller, name, Role::Admin, ClusterScope::ALL, None).await?;
-    // A session ends with its token.
+    // Console sessions need no revocation of their own, because each ends with the token that opened it.
     for token in earlier.into_iter().filter(|token| token.session_of.is_none()) {
         controller.submit(&caller, Op::RevokeToken { id: token.id, may_be_last: false }).await?;
     }
@@ -374,6 +396,7 @@ fn transport(router: Router, runtime: Handle) -> Transport {
     })
 }
 
+/// Passes one request of the client to `router`, and reads the whole response.
 async fn answer(router: Router, request: reqwest::Request) -> Response<Bytes> {
     let request = Request::<reqwest::Body>::try_from(request).expect("the SDK builds valid requests");
     let mut request = request.map(Body::new);

@@ -1,4 +1,8 @@
-//! Reads the state of `apply` without contacting a server.
+//! Reads what earlier runs of `apply --seed` have recorded about a cluster, without contacting a server.
+//!
+//! That command keeps a Raft store with one member in a state directory. The store has facts that the Redis servers do
+//! not: the zones of the nodes, the weights of the shards, and whether a rollout is unfinished. The CLI calls [`read`]
+//! so that these are not lost when a controller group takes the cluster over.
 
 use std::path::Path;
 use std::time::Duration;
@@ -25,6 +29,7 @@ pub fn read(root: &Path, nodes: &[NodeId]) -> Result<Option<LocalRecord>, LocalE
     runtime.block_on(async {
         let config = raft::Config::new(&state_dir.store_path(), UNUSED_PEER_ADDRESS);
         let (raft, _) = Raft::open(config).await.map_err(|error| describe_open_error(error, "this cluster"))?;
+        // The state is complete only once the member has elected itself and applied its log.
         let recovered = timeout(RECOVERY_TIMEOUT, async {
             while raft.linearize().await.is_err() {
                 sleep(RETRY_DELAY).await;
@@ -32,6 +37,7 @@ pub fn read(root: &Path, nodes: &[NodeId]) -> Result<Option<LocalRecord>, LocalE
         })
         .await;
         let cluster = raft.read(|state| state.clusters.values().next().cloned());
+        // Shut down before reporting a timeout, so that the store is closed in either case.
         raft.shutdown().await;
         recovered.map_err(|error| failed(&format!("cannot read {}", state_dir.path().display()), &error))?;
         Ok(cluster.map(|cluster| summarize(&cluster, state_dir.path())))
@@ -40,16 +46,19 @@ pub fn read(root: &Path, nodes: &[NodeId]) -> Result<Option<LocalRecord>, LocalE
 
 fn summarize(cluster: &Cluster, dir: &Path) -> LocalRecord {
     let topology = cluster.topology();
-    let weights = topology.shards.iter().flat_map(|shard| {
-        // With any other weight, the group would fill a shard that was drained and kept.
+    let mut weights = Vec::new();
+    for shard in &topology.shards {
+        // The servers do not show that a shard was drained and kept. Only weight 0 keeps the group from filling it.
         let is_drained = shard.state == ShardState::Draining && topology.table.count_of(&shard.id) == 0;
-        let weight = if is_drained { Weight::new(0).expect("0 is a valid weight") } else { shard.weight };
-        std::iter::once(&shard.primary).chain(&shard.replicas).map(move |node| (node.id.clone(), weight))
-    });
+        let weight = if is_drained { Weight::ZERO } else { shard.weight };
+        for node in std::iter::once(&shard.primary).chain(&shard.replicas) {
+            weights.push((node.id.clone(), weight));
+        }
+    }
     LocalRecord {
         dir: dir.to_owned(),
         has_unfinished_rollout: cluster.has_rollout(),
         zones: topology.nodes().filter_map(|node| Some((node.id.clone(), node.zone.clone()?))).collect(),
-        weights: weights.collect(),
+        weights: weights.into_iter().collect(),
     }
 }

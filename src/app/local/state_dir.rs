@@ -1,7 +1,9 @@
-//! Finds the state of a Redis cluster among those of the user.
+//! Finds or creates the directory in which `apply --seed` keeps its state for one Redis cluster.
 //!
-//! A Redis cluster has no ID, and any of its nodes can be the seed. Each state therefore lists its node IDs in a file
-//! that can be read without the lock.
+//! That command runs a controller in its own process, and the *state* is the Raft store of that controller. All states
+//! of a user are directories under one root. A Redis cluster has no ID, and the user can name any of its nodes as the
+//! seed. Each directory therefore lists the cluster's node IDs in a file, which can be read without locking the store.
+//! A run uses the directory whose list best matches the nodes that the seed reports.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
@@ -30,23 +32,24 @@ pub(super) enum StateDir {
 }
 
 impl StateDir {
-    /// Returns the directory for the cluster that has `nodes`, which is not empty.
+    /// Returns the directory for the cluster that has `nodes`, which must not be empty. `state` says whether to use a
+    /// kept directory, and whether to create one that is missing. Otherwise the directory is temporary.
     pub fn select(state: &LocalState, nodes: &[NodeId]) -> Result<Self, LocalError> {
         let temporary = || {
             let dir = tempfile::Builder::new().prefix("slotkeeper-").tempdir();
-            dir.map(Self::Temporary).map_err(|error| in_dir(&std::env::temp_dir(), &error))
+            dir.map(Self::Temporary).map_err(|error| describe_error(&std::env::temp_dir(), &error))
         };
         let (LocalState::Kept(root) | LocalState::KeptIfPresent(root)) = state else { return temporary() };
         match Self::find(root, nodes)? {
             Some(dir) => Ok(dir),
             None if matches!(state, LocalState::KeptIfPresent(_)) => temporary(),
-            None => create(root, nodes).map(Self::Kept).map_err(|error| in_dir(root, &error)),
+            None => create(root, nodes).map(Self::Kept).map_err(|error| describe_error(root, &error)),
         }
     }
 
     /// Returns the directory under `root` for the cluster that has `nodes`, if there is one.
     pub fn find(root: &Path, nodes: &[NodeId]) -> Result<Option<Self>, LocalError> {
-        Ok(find(root, nodes).map_err(|error| in_dir(root, &error))?.map(Self::Kept))
+        Ok(find_best_match(root, nodes).map_err(|error| describe_error(root, &error))?.map(Self::Kept))
     }
 
     pub fn path(&self) -> &Path {
@@ -61,13 +64,13 @@ impl StateDir {
     }
 }
 
-fn in_dir(dir: &Path, error: &io::Error) -> LocalError {
+fn describe_error(dir: &Path, error: &io::Error) -> LocalError {
     LocalError::Failed(format!("state directory {}: {error}", dir.display()))
 }
 
-/// Returns the state that shares the most nodes with the cluster. They must be at least half of the smaller of the two,
-/// because a server can keep its ID when it moves to another cluster.
-fn find(root: &Path, nodes: &[NodeId]) -> io::Result<Option<PathBuf>> {
+/// Returns the directory whose list shares the most nodes with `nodes`. The shared nodes must be at least half of the
+/// shorter list. One is not enough, because a server can keep its ID when it moves to another cluster.
+fn find_best_match(root: &Path, nodes: &[NodeId]) -> io::Result<Option<PathBuf>> {
     let is_absent = |error: &io::Error| matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory);
     let entries = match fs::read_dir(root) {
         Err(error) if is_absent(&error) => return Ok(None),
@@ -92,7 +95,7 @@ fn find(root: &Path, nodes: &[NodeId]) -> io::Result<Option<PathBuf>> {
 fn create(root: &Path, nodes: &[NodeId]) -> io::Result<PathBuf> {
     let lowest = nodes.iter().min().map_or("", NodeId::as_str);
     let name: String = lowest.chars().take(NAME_DIGITS).collect();
-    // A state of that name belongs to a cluster that the node has left.
+    // If a state has that name, it belongs to a cluster that the node has left, so append a number.
     let mut names = (1..=u32::MAX).map(|number| if number == 1 { name.clone() } else { format!("{name}-{number}") });
     let name = names.find(|name| !root.join(name).join(NODES_FILE).exists()).expect("some name is unused");
     let dir = root.join(name);
@@ -101,6 +104,7 @@ fn create(root: &Path, nodes: &[NodeId]) -> io::Result<PathBuf> {
     Ok(dir)
 }
 
+/// Replaces the list of nodes in `dir` atomically.
 fn write_nodes(dir: &Path, nodes: &[NodeId]) -> io::Result<()> {
     let text: String = nodes.iter().flat_map(|node| [node.as_str(), "\n"]).collect();
     let file = tempfile::NamedTempFile::new_in(dir)?;
