@@ -1,4 +1,11 @@
-//! Queries the nodes before and during moves, to decide whether the rollout waits and how much it moves at once.
+//! Queries the servers of slot moves, to decide whether the rollout waits and how much it moves at once.
+//!
+//! A rollout *backs off* while a source or a target is overloaded. There are two sets of limits for that: those in the
+//! cluster's policy, and automatic ones that the `apply` command uses if it runs without a controller group.
+//!
+//! Before the runner begins moves, it calls `check_load` for the automatic limits and then `admit` for those of the
+//! policy. `admit` also *merges* moves between the same two shards into one larger transfer. While moves run, the
+//! runner calls `stop_if_overloaded`, which applies both sets of limits.
 
 use futures::future::join_all;
 use slotkeeper_core::domain::{ActionId, BackoffLimits, Rollout, RolloutState, Route};
@@ -97,18 +104,23 @@ pub async fn admit(
     for check in check_policy_limits(&ids, cluster, record, driver).await {
         violations.extend(check.violations);
         if let Some(bytes) = check.headroom_bytes {
+            // The concurrent moves to a target share what is left below its memory limit.
             max_bytes = max_bytes.min(bytes / u64::from(plan.limits.moves_per_target));
         }
     }
     if !violations.is_empty() {
         return Err(violations);
     }
-    let Some(candidates) = MergeCandidates::find(plan, rollout, local, ids[0]).filter(|_| max_bytes > 0) else {
+
+    let Some(candidates) = MergeCandidates::find(plan, rollout, local, ids[0]) else { return Ok(Step::Begin(ids)) };
+    if max_bytes == 0 {
         return Ok(Step::Begin(ids));
-    };
+    }
     let sample = nodes.sample(&cluster.topology(), &candidates.slots()).await;
-    // All unexplained memory can be in this transfer.
-    let max_bytes = sample.unexplained.values().map(|memory| memory.bytes).fold(max_bytes, u64::saturating_sub);
+    // A sample misses rare large keys. Assume that all memory which it cannot explain belongs to this transfer.
+    for unexplained in sample.unexplained.values() {
+        max_bytes = max_bytes.saturating_sub(unexplained.bytes);
+    }
     let merged = candidates.select(&sample.slot_bytes, max_bytes);
     Ok(if merged.len() > 1 { Step::BeginMerged(merged) } else { Step::Begin(ids) })
 }

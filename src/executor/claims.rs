@@ -1,4 +1,10 @@
-//! Commits the claims of moves in flight, so that a later leader can tell that one was undone.
+//! Lets the driver record in Raft which slots a running move is handing over. See decision record 0010.
+//!
+//! A *claim* lists the slots that the target of an unfinished move has taken or is about to take, with their key
+//! counts. A failover on the source's shard can win such slots back, and the target then deletes their keys. The
+//! servers keep no trace of that, so only the committed claim lets this or a later leader notice the loss.
+//!
+//! The driver cannot reach Raft itself. The runner therefore gives it this implementation of its `ClaimLog` trait.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,9 +25,10 @@ pub(super) struct ReplicatedClaims {
 
 impl ClaimLog for ReplicatedClaims {
     fn read(&self) -> BTreeMap<ActionId, Arrival> {
-        let cluster = self.controller.cluster(&self.cluster).ok();
-        let rollout = cluster.as_ref().and_then(|cluster| cluster.plans.get(&self.plan)?.rollout.as_ref());
-        let claims = rollout.into_iter().flat_map(|rollout| &rollout.evidence.claims);
+        let Ok(cluster) = self.controller.cluster(&self.cluster) else { return BTreeMap::new() };
+        let rollout = cluster.plans.get(&self.plan).and_then(|record| record.rollout.as_ref());
+        let Some(rollout) = rollout else { return BTreeMap::new() };
+        let claims = rollout.evidence.claims.iter();
         claims.map(|(action, claim)| (*action, Arrival::clone(claim))).collect()
     }
 
@@ -37,6 +44,7 @@ impl ClaimLog for ReplicatedClaims {
 }
 
 impl ReplicatedClaims {
+    /// Commits `op` unless another leader has taken over. `subject` names it in the error.
     async fn submit(&self, op: Op, subject: &'static str) -> Result<(), Reason> {
         let op = Op::InTerm { term: self.term, what: Box::new(op) };
         let committed = self.controller.submit_in(self.term, &Caller::system("executor"), op).await;

@@ -1,4 +1,12 @@
-//! Counts the keys that the targets of a rollout have evicted. See `docs/decisions/0011-memory.md`.
+//! Detects that the targets of a rollout's moves have evicted keys. See `docs/decisions/0011-memory.md`.
+//!
+//! A Redis server at its `maxmemory` accepts moved keys without an error, and silently drops others. Before a shard
+//! receives its first move, the leader therefore commits a *checkpoint* of it, which includes the server's
+//! `evicted_keys` counter. This file compares the current counter with that one.
+//!
+//! The runner calls `check` before it begins actions and before the rollout ends. An eviction blocks the rollout,
+//! unless an operator has acknowledged that risk or the target is a *full cache*, which evicts keys all the time
+//! anyway.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +19,8 @@ use slotkeeper_driver::nodes::NodesError;
 use super::scheduler::{Step, route_of};
 use super::shards::RolloutShards;
 
-/// Returns the next step towards blocking the rollout, if a target has evicted keys that nobody has agreed to lose.
+/// Returns a step to commit if a target has evicted keys that nobody has agreed to lose. The first call that finds
+/// evictions returns the step that records their number, and the next one returns the step that blocks the rollout.
 ///
 /// # Errors
 /// Fails if a target cannot be queried.
@@ -20,20 +29,20 @@ pub async fn check(shards: &RolloutShards<'_>) -> Result<Option<Step>, NodesErro
         return Ok(None);
     }
     let evidence = &shards.rollout.evidence;
-    let ids = list_used_targets(shards);
+    let used_targets = list_used_targets(shards);
     let mut targets = Vec::from_iter(&shards.topology.shards);
-    targets.retain(|shard| ids.contains(&shard.id) && !evidence.memory_of(&shard.id).is_full_cache);
+    targets.retain(|shard| used_targets.contains(&shard.id) && !evidence.memory_of(&shard.id).is_full_cache);
     let counts = join_all(targets.iter().map(|shard| count_on_server(shards, shard))).await;
     for (shard, count) in targets.into_iter().zip(counts) {
-        let known = evidence.memory_of(&shard.id);
-        if known.evicted_keys > 0 {
+        let recorded = evidence.memory_of(&shard.id);
+        if recorded.evicted_keys > 0 {
             let remedy = Remedy::AcceptEvictions.or(Remedy::AbortAndReplan);
             return Ok(describe(shards).await.map(|cause| Step::Block(cause.with_remedy(remedy))));
         }
         let evicted_keys = count?;
         if evicted_keys > 0 {
             // The count is committed first, so that a restart of the server cannot end the block.
-            return Ok(Some(Step::SetTargetMemory(shard.id.clone(), TargetMemory { evicted_keys, ..known })));
+            return Ok(Some(Step::SetTargetMemory(shard.id.clone(), TargetMemory { evicted_keys, ..recorded })));
         }
     }
     Ok(None)
@@ -58,6 +67,7 @@ pub async fn describe(shards: &RolloutShards<'_>) -> Option<Cause> {
     let counts = join_all(shards.topology.shards.iter().map(|shard| count_on_server(shards, shard))).await;
     let mut phrases = Vec::new();
     for (shard, count) in shards.topology.shards.iter().zip(counts) {
+        // The recorded number covers a server that has restarted or does not reply.
         let keys = count.unwrap_or(0).max(shards.rollout.evidence.memory_of(&shard.id).evicted_keys);
         if keys > 0 {
             phrases.push(format!("{} evicted {}", Address::from(&shard.primary), plural(keys, "key")));
@@ -73,8 +83,9 @@ pub async fn describe(shards: &RolloutShards<'_>) -> Option<Cause> {
 async fn count_on_server(shards: &RolloutShards<'_>, shard: &TopologyShard) -> Result<u64, NodesError> {
     let Some(checkpoints) = shards.rollout.evidence.checkpoints_of(&shard.id) else { return Ok(0) };
     let Some(memory) = shards.driver.read_memory(shard).await? else { return Ok(0) };
-    let mut of_process = checkpoints.iter().filter(|(_, checkpoint)| checkpoint.run_id == memory.run_id);
-    let Some(before) = of_process.find_map(|(_, checkpoint)| checkpoint.evicted_keys) else { return Ok(0) };
+    // A restart resets the counter, so only a checkpoint of the same process can be compared with it.
+    let mut same_process = checkpoints.iter().filter(|(_, checkpoint)| checkpoint.run_id == memory.run_id);
+    let Some(before) = same_process.find_map(|(_, checkpoint)| checkpoint.evicted_keys) else { return Ok(0) };
     // The counter is lower after `CONFIG RESETSTAT`.
     Ok(memory.facts.evicted_keys.checked_sub(before).unwrap_or(memory.facts.evicted_keys))
 }

@@ -1,4 +1,7 @@
-//! While this member is the leader, runs one healer for each cluster.
+//! Runs one healer for each cluster, while this member is the leader.
+//!
+//! The controller's `Healer` records a fault that has lasted for some time as a *problem*, and proposes a plan that
+//! fixes it. This file only starts and stops those tasks as clusters are created and deleted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -42,6 +45,7 @@ async fn run_term(controller: &Controller, term: u64) {
                 tasks.spawn(healer.run())
             });
         }
+        // A `JoinSet` keeps each finished task until it is joined.
         while tasks.try_join_next().is_some() {}
         sleep(SCAN_INTERVAL).await;
     }

@@ -1,4 +1,7 @@
-//! While this member is the leader, runs one health checker for each cluster that has health probes enabled.
+//! Runs one health checker for each cluster whose policy enables health probes, while this member is the leader.
+//!
+//! Cache servers and workers have no failover of their own. The controller's `HealthChecker` probes them and records
+//! their failures. This file only starts and stops those tasks as clusters and their policies change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,6 +37,7 @@ async fn run_term(controller: &Controller, prober: &Arc<Prober>, term: u64) {
     loop {
         let mut clusters = controller.clusters();
         clusters.retain(|cluster| cluster.policy.health.is_enabled());
+        // Stop the checkers whose cluster is gone or whose policy has changed. A later round restarts the latter.
         running.retain(|id, (policy, task)| {
             if !clusters.iter().any(|cluster| cluster.id == *id && cluster.policy.health == *policy) {
                 task.abort();
@@ -46,6 +50,7 @@ async fn run_term(controller: &Controller, prober: &Arc<Prober>, term: u64) {
                 (cluster.policy.health.clone(), tasks.spawn(checker.run()))
             });
         }
+        // A `JoinSet` keeps each finished task until it is joined.
         while tasks.try_join_next().is_some() {}
         sleep(SCAN_INTERVAL).await;
     }

@@ -1,7 +1,12 @@
-//! Keeps the evidence of interrupted rollouts up to date.
+//! Keeps watching for lost keys on behalf of interrupted rollouts. See decision record 0010.
 //!
-//! A primary can prove that it has the writes of its predecessor, but not those of earlier primaries. Without a
-//! checkpoint after each switchover, a roll would make the moved keys seem lost. See decision 0010.
+//! An urgent plan, such as a switchover to a replica, *interrupts* the running rollout, which is set aside until that
+//! plan has ended. The interrupted rollout has committed a *checkpoint* for each shard that received its keys: a
+//! position in the primary's writes, from which the driver can tell whether they were lost.
+//!
+//! A primary can prove that it has the writes of its predecessor, but not those of earlier primaries. After two
+//! switchovers, as in a rolling restart, the moved keys would therefore seem lost. To commit a new checkpoint in
+//! between, the runner calls `check_interrupted` before each rollout ends, and periodically while no rollout is active.
 
 use slotkeeper_driver::{Driver, ProgressReporter};
 use tracing::warn;

@@ -1,4 +1,18 @@
-//! Keeps moves from making their targets evict keys. See `docs/decisions/0011-memory.md`.
+//! Keeps slot moves from making their targets evict keys. See `docs/decisions/0011-memory.md`.
+//!
+//! A Redis server at its `maxmemory` accepts moved keys without an error, and silently drops others. The runner
+//! therefore calls `Reservations::admit` just before it begins moves. That estimates the size of each move, and
+//! reserves that much of the target's free memory until the move has ended. A move that does not fit waits for the
+//! others, or blocks the rollout.
+//!
+//! - The *growth* is the ratio between the memory that the same keys take on the target and on the source. It is
+//!   unknown at first, and is measured after a move.
+//! - Memory is *ample* for a move if the keys would fit even at several times that growth. Only then may moves run
+//!   concurrently, or be *merged* into one transfer. A single move only has to fit at the measured growth.
+//! - A *full cache* is a server that evicts keys all the time, so its free memory means nothing.
+//!
+//! Measuring keys loads the source. The check therefore tries three estimates in turn, and stops at the first that
+//! shows ample memory: all data of the source, a quick sample of the moved keys, and a thorough measurement.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +31,8 @@ use crate::controller::PlanRecord;
 
 /// A merged transfer is sized to take one part in this many of the free memory, which leaves room for concurrent ones.
 const TRANSFER_DIVISOR: u64 = 6;
-/// A block names a growth from this size on, because different settings then are its likely cause.
+/// The message of a block mentions the growth if it is at least this large. The servers then probably have different
+/// settings.
 const NOTABLE_GROWTH: Growth = Growth { percent: 150 };
 
 /// The memory that this leader has set aside for the moves in flight.
@@ -30,16 +45,19 @@ pub struct Reservations {
     transfer_slots: BTreeMap<Route, u64>,
 }
 
+/// The memory that is set aside for one move.
 #[derive(Debug, Default)]
 struct Reservation {
+    /// A cautious estimate of what the move brings to the target.
     payload: Payload,
+    /// The size of the keys on the source, if they were measured.
     measurement: Option<Measurement>,
     /// The target and the slots, if their growth is to be measured after the move.
     growth_check: Option<(ShardId, SlotSet)>,
 }
 
 /// Whether a target has room for a move.
-enum Verdict {
+enum Room {
     Fits(Reservation),
     /// The move may fit if it is not merged, and no other one is in flight.
     OnlyAlone,
@@ -47,7 +65,8 @@ enum Verdict {
     Replace(Step),
 }
 
-impl Verdict {
+impl Room {
+    /// The move needs no reservation, for example because its target cannot evict keys.
     fn unrestricted() -> Self {
         Self::Fits(Reservation::default())
     }
@@ -87,6 +106,7 @@ impl Reservations {
     /// # Errors
     /// Fails if a server cannot be queried.
     pub async fn admit(&mut self, step: Step, shards: &RolloutShards<'_>) -> Result<Option<Step>, NodesError> {
+        // An operator has accepted that keys may be evicted.
         if shards.record.acks.contains(&FindingCode::Memory.into()) {
             *self = Self::new();
             return Ok(Some(step));
@@ -102,26 +122,28 @@ impl Reservations {
         let ids = match &step {
             Step::Begin(ids) => ids.as_slice(),
             Step::BeginMerged(ids) => {
-                if let Ok(Verdict::Fits(reservation)) = self.check_room(ids, &running, shards).await {
+                if let Ok(Room::Fits(reservation)) = self.check_room(ids, &running, shards).await {
                     self.moves.insert(ids[0], reservation);
                     return Ok(Some(step));
                 }
+                // The merged transfer is too large or cannot be checked, so try its first move alone.
                 &ids[..1]
             }
             _ => return Ok(Some(step)),
         };
         let mut admitted = Vec::new();
         for &id in ids {
-            let verdict = match self.check_room(&[id], &running, shards).await {
+            let room = match self.check_room(&[id], &running, shards).await {
                 // A rollback returns the slots of the shards that are up. The driver checks the memory of the others.
-                Err(_) if shards.rollout.is_ending() => Verdict::unrestricted(),
-                verdict => verdict?,
+                Err(_) if shards.rollout.is_ending() => Room::unrestricted(),
+                room => room?,
             };
-            match verdict {
-                Verdict::Fits(reservation) => self.moves.insert(id, reservation),
+            match room {
+                Room::Fits(reservation) => self.moves.insert(id, reservation),
+                // Begin the moves that fit. This one is checked again in the next step.
                 _ if !admitted.is_empty() => break,
-                Verdict::OnlyAlone => return Ok(None),
-                Verdict::Replace(instead) => return Ok(Some(instead)),
+                Room::OnlyAlone => return Ok(None),
+                Room::Replace(instead) => return Ok(Some(instead)),
             };
             running.push(id);
             admitted.push(id);
@@ -133,7 +155,9 @@ impl Reservations {
     async fn release_finished(&mut self, running: &[ActionId], shards: &RolloutShards<'_>) -> Option<Step> {
         while let Some(id) = self.moves.keys().copied().find(|id| !running.contains(id)) {
             let reservation = self.moves.remove(&id)?;
-            let Some(((to, slots), before)) = reservation.growth_check.zip(reservation.measurement) else { continue };
+            // Compare the keys on the target with their measurement on the source, if that is due.
+            let Some((to, slots)) = reservation.growth_check else { continue };
+            let Some(before) = reservation.measurement else { continue };
             if !matches!(shards.rollout.state_of(id), Some(ActionState::Done | ActionState::Reverted)) {
                 continue;
             }
@@ -142,89 +166,93 @@ impl Reservations {
             let Ok(after) = shards.driver.measure_slots(&target.address, &slots, Effort::Thorough).await else {
                 continue;
             };
-            let known = shards.rollout.evidence.memory_of(&to);
+            let recorded = shards.rollout.evidence.memory_of(&to);
             let growth = before.find_growth(&slots, &after);
-            if growth > known.growth {
-                return Some(Step::SetTargetMemory(to, TargetMemory { growth, ..known }));
+            if growth > recorded.growth {
+                return Some(Step::SetTargetMemory(to, TargetMemory { growth, ..recorded }));
             }
         }
         None
     }
 
+    /// Decides whether the target has room for `job`, which is one action or several that are merged into one transfer.
+    /// `running` lists the actions that are in flight or were just admitted.
     async fn check_room(
         &mut self,
         job: &[ActionId],
         running: &[ActionId],
         shards: &RolloutShards<'_>,
-    ) -> Result<Verdict, NodesError> {
+    ) -> Result<Room, NodesError> {
         let plan = &shards.record.plan;
         let is_reverting = shards.rollout.state == RolloutState::RollingBack;
-        let find_route = |id: &ActionId| route_of(plan.body.action(*id)?, is_reverting);
-        let Some(route) = find_route(&job[0]) else { return Ok(Verdict::unrestricted()) };
+        let find_route = |id: ActionId| route_of(plan.body.action(id)?, is_reverting);
+        // Only a move has a route. Other actions need no room.
+        let Some(route) = find_route(job[0]) else { return Ok(Room::unrestricted()) };
         let (from, to) = &route;
-        let others: Vec<_> = running.iter().filter(|id| find_route(id).is_some_and(|other| other.1 == *to)).collect();
-        if self.crowded.as_ref() == Some(to) && !others.is_empty() {
-            return Ok(Verdict::OnlyAlone);
+        let mut other_moves = running.to_vec();
+        other_moves.retain(|id| find_route(*id).is_some_and(|(_, target)| target == *to));
+        // An earlier check has found no room beside the other moves. Do not measure again until they have ended.
+        if self.crowded.as_ref() == Some(to) && !other_moves.is_empty() {
+            return Ok(Room::OnlyAlone);
         }
         self.crowded = None;
         self.transfer_slots.remove(&route);
+
         let target = read_memory(shards, to).await?.filter(|target| target.facts.may_evict());
-        let Some(target) = target else { return Ok(Verdict::unrestricted()) };
-        let Some(source) = read_memory(shards, from).await? else { return Ok(Verdict::unrestricted()) };
+        let Some(target) = target else { return Ok(Room::unrestricted()) };
+        let Some(source) = read_memory(shards, from).await? else { return Ok(Room::unrestricted()) };
 
-        let known = shards.rollout.evidence.memory_of(to);
+        // If the source is a full cache and its slots get at least as much memory on the target, the move causes no
+        // evictions that would not happen anyway.
+        let recorded = shards.rollout.evidence.memory_of(to);
         let counts = count_slots(&plan.body, &shards.topology.table, job[0], is_reverting);
-        let is_exempt = counts.is_some_and(|counts| source.facts.is_relieved_by(&target.facts, counts));
-        // A target that the rollout itself has filled also looks like a full cache.
+        let relieves_full_cache = counts.is_some_and(|counts| source.facts.is_relieved_by(&target.facts, counts));
+        // A target that the rollout itself has filled also looks like a full cache, so ask only before its first move.
         let was_full = target.facts.is_full_cache() && !evictions::list_used_targets(shards).contains(to);
-        if (is_exempt || was_full) && !known.is_full_cache {
-            let memory = TargetMemory { is_full_cache: true, ..known };
-            return Ok(Verdict::Replace(Step::SetTargetMemory(to.clone(), memory)));
+        if (relieves_full_cache || was_full) && !recorded.is_full_cache {
+            // Commit this first, so that the target's evictions do not block the rollout.
+            let memory = TargetMemory { is_full_cache: true, ..recorded };
+            return Ok(Room::Replace(Step::SetTargetMemory(to.clone(), memory)));
         }
-        if is_exempt {
-            return Ok(Verdict::unrestricted());
+        if relieves_full_cache {
+            return Ok(Room::unrestricted());
         }
 
-        let free_bytes = target.facts.free_bytes();
-        let mut reserved = Payload::default();
-        for id in &others {
-            // The size of a move that a former leader began is unknown.
-            let unknown = Payload { bytes: u64::MAX, largest_key_bytes: 0 };
-            reserved = combine(reserved, self.moves.get(id).map_or(unknown, |reservation| reservation.payload));
-        }
-        let parts: Vec<_> = job
-            .iter()
-            .filter_map(|id| plan.body.action(*id))
-            .map(|action| shards.rollout.active_part(action))
-            .collect();
-        let ranges = parts.iter().flat_map(|part| part.kind.ranges());
         let candidate = Candidate {
-            slots: ranges.flat_map(|range| range.slots()).collect(),
+            slots: list_remaining_slots(job, shards),
             to,
             source,
             target,
-            growth: known.growth,
-            reserved,
-            is_alone: job.len() == 1 && others.is_empty(),
+            growth: recorded.growth,
+            reserved: self.sum_reserved(&other_moves),
+            is_alone: job.len() == 1 && other_moves.is_empty(),
         };
-        // Nothing needs to be measured while each concurrent move could bring all data of its source.
-        let size = MoveSize::all_of(&candidate.source.facts);
-        let payload = size.cautious_payload(known.growth);
-        if payload.bytes <= free_bytes / u64::from(plan.limits.moves_per_target) && candidate.is_ample(size) {
-            return Ok(Verdict::Fits(Reservation { payload, ..Reservation::default() }));
+        if let Some(reservation) = candidate.reserve_unmeasured(plan.limits.moves_per_target) {
+            return Ok(Room::Fits(reservation));
         }
-        let slot_bytes = candidate.source.facts.data_bytes / u64::from(shards.topology.table.count_of(from).max(1));
-        let slots_max = free_bytes / TRANSFER_DIVISOR / cautious_growth(known.growth).apply(slot_bytes).max(1);
+        // The target could fill up, so keep the next merged transfer on this route small.
+        let slots_max = candidate.transfer_slots_max(shards.topology.table.count_of(from).into());
         self.transfer_slots.insert(route.clone(), slots_max);
-        let verdict = Box::pin(candidate.judge(shards)).await?;
-        if matches!(verdict, Verdict::OnlyAlone) && job.len() == 1 {
+        let room = Box::pin(candidate.check_by_measuring(shards)).await?;
+        if matches!(room, Room::OnlyAlone) && job.len() == 1 {
             self.crowded = Some(to.clone());
         }
-        Ok(verdict)
+        Ok(room)
+    }
+
+    /// Returns what the moves `ids` can bring to their target together.
+    fn sum_reserved(&self, ids: &[ActionId]) -> Payload {
+        // A move that a former leader began has no reservation, so it could have any size.
+        let unknown = Payload { bytes: u64::MAX, largest_key_bytes: 0 };
+        let mut reserved = Payload::default();
+        for id in ids {
+            reserved = combine(reserved, self.moves.get(id).map_or(unknown, |reservation| reservation.payload));
+        }
+        reserved
     }
 }
 
-/// A move whose keys must be measured.
+/// A move that is about to begin, and whose target could evict keys.
 struct Candidate<'a> {
     slots: SlotSet,
     to: &'a ShardId,
@@ -238,20 +266,40 @@ struct Candidate<'a> {
 }
 
 impl Candidate<'_> {
-    /// Measures as many keys as the decision needs.
-    async fn judge(&self, shards: &RolloutShards<'_>) -> Result<Verdict, NodesError> {
+    /// Returns a reservation without measuring any key, if each concurrent move could bring all data of its source.
+    fn reserve_unmeasured(&self, moves_per_target: u32) -> Option<Reservation> {
+        let size = MoveSize::all_of(&self.source.facts);
+        let payload = size.cautious_payload(self.growth);
+        let share_bytes = self.target.facts.free_bytes() / u64::from(moves_per_target);
+        if payload.bytes <= share_bytes && self.is_ample(size) {
+            return Some(Reservation { payload, ..Reservation::default() });
+        }
+        None
+    }
+
+    /// Returns how many slots of average size a merged transfer may have. The source owns `source_slots` slots.
+    fn transfer_slots_max(&self, source_slots: u64) -> u64 {
+        let slot_bytes = self.source.facts.data_bytes / source_slots.max(1);
+        let grown_slot_bytes = cautious_growth(self.growth).apply(slot_bytes).max(1);
+        self.target.facts.free_bytes() / TRANSFER_DIVISOR / grown_slot_bytes
+    }
+
+    /// Measures as many keys as the decision needs: first a sample, and all of them if that is not enough.
+    async fn check_by_measuring(&self, shards: &RolloutShards<'_>) -> Result<Room, NodesError> {
         let quick = self.measure(shards, Effort::Quick).await?;
         if quick.has_no_keys(&self.slots) {
-            return Ok(Verdict::unrestricted());
+            return Ok(Room::unrestricted());
         }
         let size = quick.size_of(&self.slots, &self.source.facts);
         let payload = size.cautious_payload(self.growth);
-        // Only a thorough measurement can be compared with the target afterwards.
+        // A sample is enough only if the growth is known. Otherwise, this move must show the growth, and only a
+        // thorough measurement can be compared with the target afterwards.
         if self.growth.is_some() && self.is_ample(size) {
-            return Ok(Verdict::Fits(Reservation { payload, measurement: Some(quick), growth_check: None }));
+            return Ok(Room::Fits(Reservation { payload, measurement: Some(quick), growth_check: None }));
         }
+        // A thorough measurement can rule out large keys. It is of no use if even the ordinary keys are too much.
         if !self.is_alone && !self.is_ample(size.without_large_keys()) {
-            return Ok(Verdict::OnlyAlone);
+            return Ok(Room::OnlyAlone);
         }
 
         let thorough = self.measure(shards, Effort::Thorough).await?;
@@ -259,17 +307,18 @@ impl Candidate<'_> {
         let payload = size.cautious_payload(self.growth);
         let is_ample = self.is_ample(size);
         if !is_ample && !self.is_alone {
-            return Ok(Verdict::OnlyAlone);
+            return Ok(Room::OnlyAlone);
         }
         let needed_bytes = self.target.facts.needed_bytes_to_begin(size.payload(self.growth));
         if needed_bytes > self.target.facts.free_bytes() {
-            return Ok(Verdict::Replace(Step::Block(self.describe_shortage(needed_bytes, shards).await)));
+            return Ok(Room::Replace(Step::Block(self.describe_shortage(needed_bytes, shards).await)));
         }
         let mut reservation = Reservation { payload, measurement: Some(thorough), growth_check: None };
+        // Measure the growth after this move if it is unknown, or if memory is so short that it matters.
         if self.growth.is_none() || !is_ample {
             reservation.growth_check = Some((self.to.clone(), self.slots.clone()));
         }
-        Ok(Verdict::Fits(reservation))
+        Ok(Room::Fits(reservation))
     }
 
     async fn measure(&self, shards: &RolloutShards<'_>, effort: Effort) -> Result<Measurement, NodesError> {
@@ -301,6 +350,17 @@ impl Candidate<'_> {
     }
 }
 
+/// Returns the slots that the actions `ids` have yet to move.
+fn list_remaining_slots(ids: &[ActionId], shards: &RolloutShards<'_>) -> SlotSet {
+    let mut slots = SlotSet::new();
+    for action in ids.iter().filter_map(|id| shards.record.plan.body.action(*id)) {
+        for range in shards.rollout.active_part(action).kind.ranges() {
+            slots.insert_range(*range);
+        }
+    }
+    slots
+}
+
 fn combine(first: Payload, second: Payload) -> Payload {
     Payload {
         bytes: first.bytes.saturating_add(second.bytes),
@@ -308,7 +368,7 @@ fn combine(first: Payload, second: Payload) -> Payload {
     }
 }
 
-/// Returns the sizes of the shards between which action `id` moves slots, if it is a move.
+/// Returns the slot counts of the shards between which action `id` moves slots, if it is a move.
 fn count_slots(body: &PlanBody, table: &SlotTable, id: ActionId, is_reverting: bool) -> Option<SlotCounts> {
     let (from, to) = route_of(body.action(id)?, is_reverting)?;
     let find_change = |id: &ShardId| body.shards.iter().find(|change| change.id == *id);

@@ -1,7 +1,20 @@
-//! The leader's background loops: they execute rollouts and monitor the data nodes.
+//! The background loops that run only on the Raft leader. They execute rollouts and watch the data nodes.
 //!
-//! For each action, the executor commits the intent, calls the driver and commits the outcome. A new leader continues
-//! from the replicated rollout record.
+//! A *rollout* is the execution of a plan, which is a list of actions such as moving a batch of slots. For each action,
+//! the executor commits the intent, calls the cluster's *driver* to change the servers, and commits the outcome. A new
+//! leader continues from that replicated record.
+//!
+//! The application starts each of these loops once, and they stay idle while this member is a follower:
+//!
+//! | Function | What it does |
+//! |---|---|
+//! | [`spawn`] | Runs the rollouts: `scheduler` chooses each step, and `runner` performs it |
+//! | [`observe`] | Polls the nodes of each cluster |
+//! | [`heal`] | Reports lasting problems, and proposes plans that fix them |
+//! | [`check_health`] | Probes the servers of clusters that rely on the controller for failover |
+//! | [`move_values`] | Moves the values of a cache after its slots have moved |
+//!
+//! This file has the first loop, which starts one runner for each cluster with an unfinished rollout.
 
 mod admission;
 mod backoff;
@@ -56,7 +69,8 @@ pub fn drivers(drivers: impl IntoIterator<Item = Arc<dyn Driver>>) -> Drivers {
     drivers.into_iter().map(|driver| (driver.kind(), driver)).collect()
 }
 
-/// Holds the busy clusters, and executes their rollouts while this member is the leader.
+/// Executes rollouts while this member is the leader. Also keeps the hold on each cluster with a rollout or a
+/// maintenance, which stops another slotkeeper from changing it.
 ///
 /// Runs until `stop` becomes true or its sender is dropped.
 #[must_use = "the handle is awaited at shutdown"]
@@ -124,6 +138,7 @@ async fn run_term(controller: &Controller, drivers: &Arc<Drivers>, load_limits: 
                 if changed.is_err() {
                     return;
                 }
+                // A busy rollout commits often. The pause lets one scan cover many commits.
                 sleep(SCAN_INTERVAL).await;
             }
             Some(ended) = tasks.join_next() => {
@@ -133,7 +148,8 @@ async fn run_term(controller: &Controller, drivers: &Arc<Drivers>, load_limits: 
     }
 }
 
-/// Fences the executors of earlier terms, then waits until everything they committed is applied locally.
+/// Makes the state machine reject the commands of executors from earlier terms. Then waits until everything that they
+/// have committed is applied on this member.
 async fn begin_term(controller: &Controller, term: u64) -> Result<(), ControlError> {
     controller.submit_in(term, &Caller::system("executor"), Op::Lead { term }).await?;
     controller.linearize().await

@@ -1,16 +1,24 @@
 //! Tells the operator why a rollout of the `manual` driver makes no progress. Performs no I/O.
+//!
+//! With that driver, the leader executes nothing. External programs, called *movers*, claim the actions through the API
+//! and move the data. If no mover is running, or no action can be claimed, the rollout would wait forever without any
+//! sign. Whenever the scheduler has nothing to do, the runner therefore asks `IdleTimer`. Once the rollout has not
+//! changed for the claim timeout, the timer returns a step that records a *cause*, which is the explanation that
+//! operators see.
 
-use slotkeeper_core::domain::{ActionState, Cause, CauseCode, Instant, Remedy, RolloutState, opens_at};
+use slotkeeper_core::domain::{ActionState, Cause, CauseCode, Instant, Remedy, Rollout, RolloutState, opens_at};
 
 use super::scheduler::Step;
 use crate::controller::{Cluster, PlanRecord};
 
-/// Movers count as absent after the claim timeout, but not within their pause between two attempts.
+/// The shortest time after which movers count as absent. A mover pauses between two attempts to claim an action, and a
+/// very short claim timeout must not mistake that for its absence.
 const IDLE_TIMEOUT_MIN_MS: u64 = 5000;
 
 /// Measures for how long a rollout has not changed.
 #[derive(Debug, Default)]
 pub struct IdleTimer {
+    /// The revision of the plan's record at its last change.
     revision: u64,
     since_ms: u64,
 }
@@ -24,27 +32,31 @@ impl IdleTimer {
         if !has_work || rollout.restored || rollout.in_flight().next().is_some() {
             return Step::Wait(None);
         }
-        if self.revision != record.revision || is_running && opens_at(record.windows(), now).is_some() {
+        // Movers cannot claim anything outside the plan's time windows, so that time does not count.
+        let awaits_window = is_running && opens_at(record.windows(), now).is_some();
+        if self.revision != record.revision || awaits_window {
             *self = Self { revision: record.revision, since_ms: now_ms };
         }
         let due_ms = self.since_ms + cluster.policy.claim_timeout_ms.max(IDLE_TIMEOUT_MIN_MS);
         if now_ms < due_ms {
             return Step::Wait(Some(due_ms - now_ms));
         }
-        let cause = match cluster.find_claim_obstacle() {
-            None => Cause::new(CauseCode::NoMover, "no mover claims the next action").with_remedy(Remedy::StartMover),
-            Some(reason) => {
-                let failure =
-                    rollout.in_state(&[ActionState::Failed]).find_map(|id| rollout.actions[&id].error.clone());
-                failure.unwrap_or_else(|| {
-                    Cause::new(CauseCode::ActionRejected, reason).with_remedy(Remedy::AbortAndRepeat)
-                })
-            }
-        };
+        let cause = explain_idleness(cluster, rollout);
+        let is_reported = rollout.cause.as_ref().is_some_and(|current| current.code == cause.code);
         match cause.code {
-            code if rollout.cause.as_ref().is_some_and(|current| current.code == code) => Step::Wait(None),
+            _ if is_reported => Step::Wait(None),
+            // The rollout stays running, so that a mover can claim an action as soon as it starts.
             CauseCode::NoMover if is_running => Step::SetCause(Some(cause)),
             _ => Step::Block(cause),
         }
     }
+}
+
+fn explain_idleness(cluster: &Cluster, rollout: &Rollout) -> Cause {
+    let Some(obstacle) = cluster.find_claim_obstacle() else {
+        return Cause::new(CauseCode::NoMover, "no mover claims the next action").with_remedy(Remedy::StartMover);
+    };
+    // No action can be claimed. If one has failed, its error is the better explanation.
+    let failure = rollout.in_state(&[ActionState::Failed]).find_map(|id| rollout.actions[&id].error.clone());
+    failure.unwrap_or_else(|| Cause::new(CauseCode::ActionRejected, obstacle).with_remedy(Remedy::AbortAndRepeat))
 }

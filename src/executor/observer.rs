@@ -1,4 +1,9 @@
-//! Periodically surveys every cluster while this member is the leader. A survey queries the state of a cluster's nodes.
+//! Decides when the leader polls the nodes of each cluster.
+//!
+//! One poll of all nodes of a cluster is a *survey*. The controller's `Observer` performs it, keeps the status of the
+//! nodes in memory, and commits changes such as a failover. This file only schedules the surveys. Each cluster is
+//! surveyed once per interval, and large clusters less often. Surveys run concurrently, up to a limit on their total
+//! number of nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,6 +29,11 @@ const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(2);
 /// `CLUSTER NODES` replies grows quadratically.
 const NODES_PER_INTERVAL: u32 = 250;
 
+struct RunningSurvey {
+    nodes: usize,
+    started: Instant,
+}
+
 /// Monitors the nodes while this member is the leader, until `stop` becomes true or its sender is dropped.
 #[must_use = "the handle is awaited at shutdown"]
 pub fn observe(controller: Controller, interval: Duration, mut stop: watch::Receiver<bool>) -> JoinHandle<()> {
@@ -39,6 +49,7 @@ async fn run(controller: Controller, interval: Duration) {
     run_while_leader(
         &controller,
         |term| run_term(&controller, interval, term),
+        // The status of the nodes is outdated once the leadership has changed, so forget all of it.
         || controller.observer().observed().retain(|_| false),
     )
     .await;
@@ -47,31 +58,33 @@ async fn run(controller: Controller, interval: Duration) {
 /// Surveys clusters concurrently, so that unresponsive nodes in one cluster do not delay the others.
 async fn run_term(controller: &Controller, interval: Duration, term: u64) {
     let mut surveys = FuturesUnordered::new();
-    // The node count and start time of each running survey.
-    let mut in_flight = BTreeMap::<ClusterName, (usize, Instant)>::new();
+    let mut in_flight = BTreeMap::<ClusterName, RunningSurvey>::new();
     let mut due = BTreeMap::<ClusterName, Instant>::new();
     loop {
         let now = Instant::now();
-        let clusters: BTreeMap<ClusterName, usize> =
+        let node_counts: BTreeMap<ClusterName, usize> =
             controller.clusters().iter().map(|cluster| (cluster.name.clone(), cluster.nodes.len())).collect();
-        controller.observer().observed().retain(|cluster| clusters.contains_key(cluster));
-        due.retain(|name, _| clusters.contains_key(name));
-        let mut waiting: Vec<(Instant, &ClusterName, usize)> = clusters
-            .iter()
-            .filter(|(name, _)| !in_flight.contains_key(*name))
-            .map(|(name, nodes)| (due.get(name).copied().unwrap_or(now), name, *nodes))
-            .collect();
+        controller.observer().observed().retain(|cluster| node_counts.contains_key(cluster));
+        due.retain(|name, _| node_counts.contains_key(name));
+
+        // The cluster that has waited longest comes first. A new cluster is due at once.
+        let mut waiting = Vec::new();
+        for (name, &nodes) in &node_counts {
+            let due_at = due.get(name).copied().unwrap_or(now);
+            if due_at <= now && !in_flight.contains_key(name) {
+                waiting.push((due_at, name, nodes));
+            }
+        }
         waiting.sort();
-        for (_, name, nodes) in waiting.iter().take_while(|(at, ..)| *at <= now) {
-            let active_nodes =
-                in_flight.values().filter(|(_, since)| *since + UNRESPONSIVE_AFTER > now).map(|(nodes, _)| nodes);
-            let active_nodes: usize = active_nodes.sum();
+        for (_, name, nodes) in waiting {
+            let active = in_flight.values().filter(|survey| survey.started + UNRESPONSIVE_AFTER > now);
+            let active_nodes: usize = active.map(|survey| survey.nodes).sum();
             if active_nodes > 0 && active_nodes + nodes > CONCURRENT_NODES_MAX {
                 break;
             }
-            in_flight.insert((*name).clone(), (*nodes, now));
-            due.insert((*name).clone(), now + scaled_interval(interval, *nodes));
-            let name = (*name).clone();
+            in_flight.insert(name.clone(), RunningSurvey { nodes, started: now });
+            due.insert(name.clone(), now + scaled_interval(interval, nodes));
+            let name = name.clone();
             surveys.push(async move {
                 if let Err(error) = controller.observer().observe(term, &name).await {
                     debug!(cluster = %name, %error, "could not commit the survey result; retrying");
@@ -81,7 +94,7 @@ async fn run_term(controller: &Controller, interval: Duration, term: u64) {
         }
         // Set no timer for clusters whose survey is already overdue. They are considered again when a running survey
         // finishes.
-        let next = due.values().copied().filter(|at| *at > now).min().unwrap_or(now + interval).min(now + interval);
+        let next = due.values().copied().filter(|at| *at > now).fold(now + interval, Instant::min);
         tokio::select! {
             Some(name) = surveys.next() => drop(in_flight.remove(&name)),
             () = sleep_until(next) => {}

@@ -1,4 +1,8 @@
 //! Limits the number of slots that begin moving per second.
+//!
+//! The scheduler fills the bucket and reads its allowance when it chooses the moves to begin. The runner takes the
+//! tokens once those moves are committed, and refunds them if a move fails. The rate is an argument of each call,
+//! because an operator can change it during a rollout. `None` means that there is no limit.
 
 /// A token bucket. Times are milliseconds on a monotonic clock.
 ///
@@ -10,6 +14,8 @@ pub struct SlotRateLimiter {
     filled_at_ms: u64,
 }
 
+/// With this unit, a rate in slots per second equals the tokens per millisecond.
+const TOKENS_PER_SLOT: u64 = 1000;
 const UNLIMITED: u64 = u64::MAX;
 
 impl SlotRateLimiter {
@@ -23,27 +29,27 @@ impl SlotRateLimiter {
         let elapsed_ms = now_ms.saturating_sub(self.filled_at_ms);
         self.filled_at_ms = now_ms;
         let per_second = per_second.map_or(0, u64::from);
-        let capacity = per_second.max(largest as u64) * 1000;
+        let capacity = per_second.max(largest as u64) * TOKENS_PER_SLOT;
         self.tokens = self.tokens.saturating_add(elapsed_ms.saturating_mul(per_second)).min(capacity);
     }
 
     /// Returns how many slots may begin now.
     pub const fn allowance(&self, per_second: Option<u32>) -> u64 {
-        if per_second.is_some() { self.tokens / 1000 } else { UNLIMITED }
+        if per_second.is_some() { self.tokens / TOKENS_PER_SLOT } else { UNLIMITED }
     }
 
     pub fn take(&mut self, slots: usize) {
-        self.tokens = self.tokens.saturating_sub(slots as u64 * 1000);
+        self.tokens = self.tokens.saturating_sub(slots as u64 * TOKENS_PER_SLOT);
     }
 
     /// Puts the tokens for slots that did not move back into the bucket.
     pub fn refund(&mut self, slots: usize) {
-        self.tokens = self.tokens.saturating_add(slots as u64 * 1000);
+        self.tokens = self.tokens.saturating_add(slots as u64 * TOKENS_PER_SLOT);
     }
 
     /// Returns the milliseconds until the bucket holds enough tokens to move `slots` slots.
     pub fn wait_ms(&self, per_second: Option<u32>, slots: usize) -> u64 {
-        let missing = (slots as u64 * 1000).saturating_sub(self.tokens);
+        let missing = (slots as u64 * TOKENS_PER_SLOT).saturating_sub(self.tokens);
         per_second.map_or(0, |per_second| missing.div_ceil(u64::from(per_second.max(1))))
     }
 }

@@ -1,9 +1,14 @@
-//! Reports the clients that begin to read from a source's replicas after the plan has found none. A client often finds
-//! a new replica only when a move makes it refresh its slot table.
+//! Warns if clients begin to read from replicas while slots move.
+//!
+//! During a move, a replica of the source can answer nil for a key that has already gone to the target. The review of a
+//! plan therefore checks whether clients read from replicas. That check can pass and still be wrong later, because a
+//! client often finds a new replica only when a move makes it refresh its slot table.
+//!
+//! The runner calls `ReaderWatch::check` whenever it commits that actions have finished.
 
 use std::time::Duration;
 
-use slotkeeper_core::domain::{Action, ActionId, ActionKind, ActionState, Cause, CauseCode, CheckLevel, FindingCode};
+use slotkeeper_core::domain::{ActionId, ActionKind, ActionState, Cause, CauseCode, CheckLevel, FindingCode};
 use tokio::time::{Instant, timeout};
 
 use crate::controller::{Cluster, Controller, PlanRecord};
@@ -11,6 +16,7 @@ use crate::controller::{Cluster, Controller, PlanRecord};
 const INTERVAL: Duration = Duration::from_secs(60);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The state of the check for one rollout.
 #[derive(Debug, Default)]
 pub struct ReaderWatch {
     due_at: Option<Instant>,
@@ -18,7 +24,8 @@ pub struct ReaderWatch {
 }
 
 impl ReaderWatch {
-    /// Returns a warning, at most once. Asks the servers every minute, and when the last moves are `finishing`.
+    /// Returns a warning, at most once. Asks the servers every minute, and once more when the actions that are
+    /// `finishing` include the plan's last moves.
     pub async fn check(
         &mut self,
         controller: &Controller,
@@ -27,14 +34,26 @@ impl ReaderWatch {
         finishing: &[ActionId],
     ) -> Option<Cause> {
         let (plan, rollout) = (&record.plan, record.rollout.as_ref()?);
-        plan.checks.iter().find(|check| check.name == FindingCode::ReplicaReads && check.level == CheckLevel::Ok)?;
-        let is_open = |action: &&Action| {
-            matches!(action.kind, ActionKind::MoveSlots { .. })
-                && rollout.state_of(action.id) != Some(ActionState::Done)
-        };
-        let jobs: Vec<_> = plan.body.actions.iter().filter(is_open).map(|action| rollout.job_of(action.id)).collect();
+        // Any other result of the plan's check has already told the reviewers of this risk.
+        let found_no_readers =
+            plan.checks.iter().any(|check| check.name == FindingCode::ReplicaReads && check.level == CheckLevel::Ok);
+        if !found_no_readers {
+            return None;
+        }
+        // Moves that are merged into one transfer finish under the ID of the first.
+        let mut unfinished_moves = Vec::new();
+        for action in &plan.body.actions {
+            let is_move = matches!(action.kind, ActionKind::MoveSlots { .. });
+            if is_move && rollout.state_of(action.id) != Some(ActionState::Done) {
+                unfinished_moves.push(rollout.job_of(action.id));
+            }
+        }
         let is_due = Instant::now() >= *self.due_at.get_or_insert_with(|| Instant::now() + INTERVAL);
-        if self.has_warned || jobs.is_empty() || !is_due && !jobs.iter().all(|job| finishing.contains(job)) {
+        if self.has_warned || unfinished_moves.is_empty() {
+            return None;
+        }
+        let is_last_chance = unfinished_moves.iter().all(|id| finishing.contains(id));
+        if !is_due && !is_last_chance {
             return None;
         }
         self.due_at = None;

@@ -1,4 +1,12 @@
-//! Marks the shards that a rollout resizes, for a retry that has lost the state. See decision 0017.
+//! Marks on the Redis servers which shards a rollout is resizing. See decision record 0017.
+//!
+//! The `apply` command can be killed in the middle of a rollout, and be repeated on another machine that has none of
+//! its state. To that second run, a half-filled shard would look like one that is small on purpose. A *mark* tells it
+//! that the shard was growing or shrinking, so that it finishes the work. The driver stores marks in the script cache
+//! of the servers, where applications do not see them.
+//!
+//! The runner calls `mark` before the first move, and `clear` when the rollout ends. A plan's *scope* lists the shards
+//! that it was asked to resize, and how. A plan without a scope rebalances the whole cluster.
 
 use std::collections::BTreeMap;
 
@@ -8,11 +16,13 @@ use tracing::info;
 
 use crate::controller::Cluster;
 
-/// Marks the shards whose change is the plan's purpose. A retry names a drain or a rebalance again by itself.
+/// Marks the shards whose change is the plan's purpose. A drain or a rebalance normally needs no mark, because the
+/// repeated command asks for it again.
 pub(super) async fn mark(cluster: &Cluster, plan: &Plan, driver: &dyn Driver) {
     let resizes = list_resizes(plan);
     let mut marks = BTreeMap::new();
-    // A run that was killed after its last move has left its marks. They must not claim the slots of this plan.
+    // A run that was killed after its last move has left its marks. Remove them, or a retry of this plan would give the
+    // released slots to the shards of that earlier run.
     if resizes.values().any(|resize| *resize == Resize::Shrinking) {
         marks.extend(plan.body.shards.iter().map(|shard| (shard.id.clone(), None)));
     }
@@ -22,12 +32,17 @@ pub(super) async fn mark(cluster: &Cluster, plan: &Plan, driver: &dyn Driver) {
 
 /// Clears the plan's marks. A rebalance also clears those of an earlier, interrupted plan.
 pub(super) async fn clear(cluster: &Cluster, plan: &Plan, driver: &dyn Driver) {
-    let rebalanced = plan.body.shards.iter().filter(|shard| plan.intent.scope.is_none() && shard.after != shard.before);
-    let shards = list_resizes(plan).into_keys().chain(rebalanced.map(|shard| shard.id.clone()));
-    write(cluster, driver, shards.map(|shard| (shard, None)).collect()).await;
+    let mut marks: BTreeMap<_, _> = list_resizes(plan).into_keys().map(|shard| (shard, None)).collect();
+    if plan.intent.scope.is_none() {
+        for shard in plan.body.shards.iter().filter(|shard| shard.after != shard.before) {
+            marks.insert(shard.id.clone(), None);
+        }
+    }
+    write(cluster, driver, marks).await;
 }
 
-/// Returns the plan's scope, with the draining shards if their slots are meant for particular shards.
+/// Returns the shards in the plan's scope whose number of slots changes. If one of them only takes slots that other
+/// shards release, the draining shards are included, because they release those slots.
 fn list_resizes(plan: &Plan) -> Resizes {
     let mut resizes = plan.intent.scope.clone().unwrap_or_default();
     for unchanged in plan.body.shards.iter().filter(|shard| shard.after == shard.before) {
@@ -39,8 +54,12 @@ fn list_resizes(plan: &Plan) -> Resizes {
     resizes
 }
 
+/// Sets the marks, or removes those that are `None`. A failure is only logged, because this run needs no marks.
 async fn write(cluster: &Cluster, driver: &dyn Driver, marks: BTreeMap<ShardId, Option<Resize>>) {
-    let Some(nodes) = driver.nodes().filter(|_| !marks.is_empty()) else { return };
+    let Some(nodes) = driver.nodes() else { return };
+    if marks.is_empty() {
+        return;
+    }
     if let Err(error) = nodes.mark_resizes(&cluster.topology(), &marks).await {
         info!(cluster = %cluster.name, %error, "could not mark the resized shards on the servers");
     }

@@ -1,4 +1,15 @@
-//! Checks the shards of a rollout: before a move begins, after one has failed, and while the rollout waits.
+//! Asks the driver about the shards of a rollout: before a move begins, after one has failed, and while it waits.
+//!
+//! `check` answers three questions:
+//!
+//! - Is a shard that the rollout needs down? That is an *outage*.
+//! - Do the shards still have the keys that were moved to them? The driver compares them with the rollout's *evidence*,
+//!   which is what the leader has committed about the finished moves. It reports a loss through the `ProgressReporter`.
+//! - Does a shard need a new *checkpoint*? That is the position in its primary's writes from which a later loss is
+//!   detected. The caller commits it.
+//!
+//! The memory and eviction checks also take a `RolloutShards`, because it has all that they need to know about the
+//! rollout.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,6 +38,7 @@ impl RolloutShards<'_> {
         let reverting = self.rollout.state == RolloutState::RollingBack;
         let routes = actions.iter().filter_map(|id| route_of(self.record.plan.body.action(*id)?, reverting));
         let (sources, targets): (BTreeSet<ShardId>, BTreeSet<ShardId>) = routes.unzip();
+        // Losses that are on record are passed along, so that the driver does not report them again.
         let reports = self.rollout.data_loss.reports.iter().filter(|report| report.kind.is_missing());
         let query = ShardQuery {
             topology: &self.topology,
@@ -38,6 +50,7 @@ impl RolloutShards<'_> {
             progress: self.progress,
         };
         let mut report = self.driver.check_shards(&query).await;
+        // The servers of a cache are checked with the cluster's health probes.
         if report.outage.is_none() && !reverting {
             let body = &self.record.plan.body;
             let actions: Vec<_> = actions.iter().filter_map(|id| body.action(*id)).collect();
@@ -60,11 +73,13 @@ impl RolloutShards<'_> {
 
     /// Returns whether a rollout that `cause` has blocked can continue without a decision by an operator.
     pub async fn is_resolved(&self, cause: &Cause) -> bool {
+        // The actions in flight are still being retried, and only their outcome shows whether the cause is gone.
         if self.rollout.in_flight().next().is_some() && cause.code != CauseCode::FencingFailed {
             return false;
         }
         match cause.code {
-            // The runner checks the shards only after it has fenced former leaders.
+            // No incomplete action is in flight any more. And the runner calls this only after it has fenced former
+            // leaders, so a failure to do so is over.
             CauseCode::ActionIncomplete | CauseCode::FencingFailed => true,
             CauseCode::Outage => !self.has_outage(&self.remaining_actions()).await,
             CauseCode::VerificationFailed => {
@@ -74,14 +89,16 @@ impl RolloutShards<'_> {
         }
     }
 
+    /// Returns whether the shard was removed, or has lost both its primary and its slots.
     fn is_given_up(&self, id: &ShardId) -> bool {
         let Some(shard) = self.cluster.shards.get(id) else { return true };
         self.cluster.is_lost(&shard.value.primary) && self.cluster.table.count_of(id) == 0
     }
 
+    /// Returns, for each shard, the slots that the rollout has brought there and whose keys must still be there.
     fn finished_slots(&self) -> BTreeMap<ShardId, SlotSet> {
         let mut finished: BTreeMap<ShardId, SlotSet> = BTreeMap::new();
-        // A slot can move on after its repair.
+        // A plan can repair a slot and then move it. Its keys then need not be where the repair has left them.
         let mut moved = SlotSet::new();
         for action in &self.record.plan.body.actions {
             if let ActionKind::MoveSlots { ranges, .. } = &action.kind {

@@ -1,7 +1,11 @@
-//! The back-off of `apply` without a controller group.
+//! Slows a rollout down while its servers seem overloaded, when the `apply` command runs without a controller group.
 //!
-//! Nobody has chosen its limits for the cluster at hand, so they may be wrong. It therefore only slows a rollout down:
-//! each wait ends, and the rollout then moves for at least as long as it has waited.
+//! A group has back-off limits in each cluster's policy, which an admin chooses. The `apply` command has only built-in
+//! limits on latency and replica lag, and they may be wrong for the cluster at hand. This back-off therefore never
+//! stops a rollout for good: each wait ends after `WAIT_MAX`, and the rollout then moves for at least as long as it has
+//! waited.
+//!
+//! The runner calls `check`, if it is due, before moves begin and while they run.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,6 +38,7 @@ pub struct AutomaticBackoff {
     limits: LoadLimits,
     /// The fastest round trip to each primary so far, which stands for its distance.
     round_trips: BTreeMap<NodeId, Duration>,
+    /// When the current wait began, if the rollout is waiting.
     waiting_since: Option<Instant>,
     next_check: Instant,
 }
@@ -59,12 +64,14 @@ impl AutomaticBackoff {
                 return violations;
             }
         }
+        // The rollout may move. Not checking for a while guarantees it as much time as it has waited.
         self.waiting_since = None;
         let interval = CHECK_INTERVAL_MIN.max(started.elapsed() * CHECK_INTERVAL_FACTOR);
         self.next_check = Instant::now() + interval.max(waited);
         Vec::new()
     }
 
+    /// Reads the servers once, and returns each slow primary and each lagging replica.
     async fn find_violations(&mut self, driver: &dyn Driver, shards: &[&TopologyShard]) -> Vec<Violation> {
         let reads: Vec<_> = shards.iter().map(|shard| driver.read_vitals(&shard.primary)).collect();
         let mut violations = Vec::new();
@@ -77,15 +84,17 @@ impl AutomaticBackoff {
             let usual_ms = u64::try_from(2 * fastest.as_millis()).unwrap_or(u64::MAX);
             let limit = Limit::LatencyMs(usual_ms.saturating_add(self.limits.added_latency_ms));
             violations.extend(Violation::find(&shard.primary, limit, &primary, 0));
-            replicas.extend(list_replicas(shard).into_iter().filter_map(|node| Some((node, vitals.offset?))));
+            if let Some(primary_offset) = vitals.offset {
+                replicas.extend(list_replicas(shard).into_iter().map(|node| (node, primary_offset)));
+            }
         }
         // Replicas are read after the primaries, so that writes in between do not count as lag.
         let reads: Vec<_> = replicas.iter().map(|(node, _)| driver.read_vitals(node)).collect();
         let limit = Limit::LagBytes(self.limits.replica_lag_bytes);
-        for ((node, offset), replica) in replicas.into_iter().zip(join_all(reads).await) {
+        for ((node, primary_offset), replica) in replicas.into_iter().zip(join_all(reads).await) {
             // Waiting does not help a replica that is down.
             if replica.as_ref().is_ok_and(|vitals| vitals.offset.is_some()) {
-                violations.extend(Violation::find(node, limit, &replica, offset));
+                violations.extend(Violation::find(node, limit, &replica, primary_offset));
             }
         }
         let remedy = Remedy::AwaitRecoveryBriefly { wait_max_secs: WAIT_MAX.as_secs() };

@@ -1,4 +1,11 @@
-//! Checks the source and target shards of slot moves against the policy's back-off limits.
+//! Finds the overloaded servers for which a rollout must wait. Such a wait is called a *back-off*.
+//!
+//! A cluster's policy can limit the latency of a primary, the memory usage of a move's target, and the lag of replicas.
+//! Before moves begin and while they run, the runner calls `check_shard` for their source and target shards. That reads
+//! each node's *vitals* (latency, memory and replication offset), and returns a `Violation` for each exceeded limit.
+//! `RecoveryWait` then says when to check again, and which violation the operator sees.
+//!
+//! `automatic` has a milder back-off for clusters whose limits nobody has chosen.
 
 mod automatic;
 
@@ -24,28 +31,37 @@ enum Limit {
 }
 
 impl Limit {
-    /// Describes how a node exceeds this limit, if it does. An unknown value counts as exceeding it.
+    /// Describes how a node exceeds this limit, if it does. An unknown value counts as exceeding it. `primary_offset`
+    /// is the replication offset from which the lag is measured.
     fn check(self, vitals: &Result<Vitals, String>, primary_offset: u64) -> Option<String> {
         let (name, limit, unit) = match self {
             Self::LatencyMs(limit) => ("latency", limit, " ms"),
             Self::MemoryPercent(limit) => ("memory usage", limit, "%"),
             Self::LagBytes(limit) => ("replica lag", limit, " bytes"),
         };
-        let value = vitals.as_ref().map_err(String::as_str).and_then(|vitals| match self {
+        let value = match vitals {
+            Ok(vitals) => self.measure(vitals, primary_offset),
+            Err(error) => Err(error.as_str()),
+        };
+        match value {
+            Ok(value) if value <= u128::from(limit) => None,
+            Ok(value) => Some(format!("{name} is {value}{unit}, above the limit of {limit}{unit}")),
+            Err(reason) => Some(format!("{name} is unknown ({reason}); the limit is {limit}{unit}")),
+        }
+    }
+
+    /// Returns the value to which this limit applies, in the limit's unit, or the reason why it is unknown.
+    fn measure(self, vitals: &Vitals, primary_offset: u64) -> Result<u128, &'static str> {
+        match self {
             Self::LatencyMs(_) => Ok(vitals.latency.as_micros().div_ceil(1000)),
             Self::MemoryPercent(_) => match vitals.memory {
                 Some((used, capacity @ 1..)) => Ok((u128::from(used) * 100).div_ceil(capacity.into())),
                 _ => Err("the server does not report it"),
             },
-            Self::LagBytes(_) => {
-                let lag = vitals.offset.map(|offset| u128::from(primary_offset.saturating_sub(offset)));
-                lag.ok_or("the server is not replicating")
-            }
-        });
-        match value {
-            Ok(value) if value <= u128::from(limit) => None,
-            Ok(value) => Some(format!("{name} is {value}{unit}, above the limit of {limit}{unit}")),
-            Err(reason) => Some(format!("{name} is unknown ({reason}); the limit is {limit}{unit}")),
+            Self::LagBytes(_) => match vitals.offset {
+                Some(offset) => Ok(primary_offset.saturating_sub(offset).into()),
+                None => Err("the server is not replicating"),
+            },
         }
     }
 
@@ -95,11 +111,11 @@ pub async fn check_shard(
     is_target: bool,
 ) -> ShardCheck {
     let replicas = list_replicas(shard);
-    let percent = limits.target_memory_percent.filter(|_| is_target).map(u64::from);
-    let lag = limits.replica_lag_bytes.filter(|_| !replicas.is_empty()).map(Limit::LagBytes);
+    let memory_percent = if is_target { limits.target_memory_percent.map(u64::from) } else { None };
+    let lag = if replicas.is_empty() { None } else { limits.replica_lag_bytes.map(Limit::LagBytes) };
     // Check the lag limit on the primary too: if the primary's replication offset cannot be read, the replicas' lag is
     // unknown, which counts as a violation.
-    let on_primary = [limits.node_latency_ms.map(Limit::LatencyMs), percent.map(Limit::MemoryPercent), lag];
+    let on_primary = [limits.node_latency_ms.map(Limit::LatencyMs), memory_percent.map(Limit::MemoryPercent), lag];
     let mut check = ShardCheck::default();
     if on_primary == [None; 3] {
         return check;
@@ -109,8 +125,8 @@ pub async fn check_shard(
         check.violations.extend(Violation::find(&shard.primary, limit, &primary, 0));
     }
     let Ok(primary) = primary else { return check };
-    if let (Some(percent), Some((used, capacity))) = (percent, primary.memory) {
-        check.headroom_bytes = Some((capacity / 100 * percent).saturating_sub(used));
+    if let (Some(memory_percent), Some((used, capacity))) = (memory_percent, primary.memory) {
+        check.headroom_bytes = Some((capacity / 100 * memory_percent).saturating_sub(used));
     }
     // Replicas are read after the primary, so that writes in between do not count as lag.
     if let (Some(lag), Some(offset)) = (lag, primary.offset) {

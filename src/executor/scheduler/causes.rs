@@ -1,5 +1,9 @@
 //! Chooses a rollout's cause: the message that tells the operator why the rollout is delayed or blocked.
 //!
+//! The scheduler calls `report_obstacle` before it begins more actions. There are two ways to commit a cause.
+//! `Step::Block` stops a running rollout, and `Step::SetCause` only explains a wait. An abort or a rollback has no
+//! blocked state, so there `Step::Block` records the cause and the work continues.
+//!
 //! One cause is reported at a time and kept while it applies. Otherwise, two causes could keep replacing each other,
 //! with a Raft commit each time.
 
@@ -13,9 +17,11 @@ const REFRESH_INTERVAL_MS: u64 = 10_000;
 impl Scheduler<'_> {
     /// Reports what blocks the rollout or, if nothing does, what it is waiting for.
     pub(super) fn report_obstacle(&self, local: &LocalProgress, now_ms: u64) -> Option<Step> {
+        // An incomplete action is partly applied. It is retried even while the rollout is blocked.
         let incomplete = local.incomplete.values().next();
         if self.rollout.state == RolloutState::Blocked && local.has_new_stall && incomplete.is_some() {
-            // What can end by itself comes first, because `apply` exits as soon as it sees a decision.
+            // Another attempt has failed, so update the cause. Prefer one that can end by itself, because the `apply`
+            // command exits as soon as it sees a cause that needs an operator's decision.
             let stall = local.incomplete.values().chain(&local.waiting).min_by_key(|cause| cause.needs_decision)?;
             return Some(Step::Block(Cause { code: CauseCode::ActionIncomplete, ..stall.clone() }));
         }
@@ -26,6 +32,7 @@ impl Scheduler<'_> {
             _ => None,
         };
         match obstacle {
+            // A block does not change the state of an abort or a rollback, so it would be repeated forever.
             Some(cause) if self.rollout.is_ending() && local.reported.as_ref() == Some(cause) => None,
             Some(cause) => Some(Step::Block(cause.clone())),
             None => self.report_wait(local, now_ms),
@@ -36,37 +43,33 @@ impl Scheduler<'_> {
     /// Returns `None` if the recorded cause needs no change.
     fn report_wait(&self, local: &LocalProgress, now_ms: u64) -> Option<Step> {
         let is_recent = now_ms < local.reported_at_ms + REFRESH_INTERVAL_MS;
-        let is_reported = |cause: &Cause, current: &Cause| {
-            cause.action == current.action && (cause.action.is_some() && is_recent || cause.is_stored_as(current))
-        };
-        let outage = local.outage.as_ref().and_then(|wait| wait.cause.as_ref());
         match self.rollout.state {
             RolloutState::Running | RolloutState::Pausing | RolloutState::Paused => {
-                let backoff = local.recovery_wait.as_ref().map(|wait| &wait.violation.cause);
-                // Partly applied actions normally block the rollout, but a paused rollout cannot become blocked. They
-                // still affect clients, so report them as something that the rollout is waiting for.
-                let mut candidates = local.waiting.iter().chain(local.incomplete.values()).chain(backoff).chain(outage);
-                match &self.rollout.cause {
-                    Some(current) if candidates.clone().any(|cause| is_reported(cause, current)) => None,
-                    Some(_) => Some(Step::SetCause(candidates.next().cloned())),
-                    None => candidates.next().map(|cause| Step::SetCause(Some(cause.clone()))),
-                }
+                self.report_forward_wait(local, is_recent)
             }
-            RolloutState::Aborting | RolloutState::RollingBack => {
-                match (local.waiting.as_ref().or(outage), &local.reported) {
-                    (Some(cause), Some(reported))
-                        if cause.action == reported.action && (is_recent || cause.is_stored_as(reported)) =>
-                    {
-                        None
-                    }
-                    (Some(cause), _) => Some(Step::Block(cause.clone())),
-                    // Keep a `SlotsOpen` cause, because only the next verification can show that the slots were closed.
-                    (None, Some(reported)) if reported.code != CauseCode::SlotsOpen => Some(Step::SetCause(None)),
-                    (None, _) => None,
-                }
-            }
+            RolloutState::Aborting | RolloutState::RollingBack => report_wait_while_ending(local, is_recent),
             _ => None,
         }
+    }
+
+    /// Handles a rollout that runs or is paused. `is_recent` says whether its cause was committed a short time ago.
+    fn report_forward_wait(&self, local: &LocalProgress, is_recent: bool) -> Option<Step> {
+        let backoff = local.recovery_wait.as_ref().map(|wait| &wait.violation.cause);
+        let outage = local.outage.as_ref().and_then(|wait| wait.cause.as_ref());
+        // Partly applied actions normally block the rollout, but a paused rollout cannot become blocked. They still
+        // affect clients, so report them as something that the rollout is waiting for.
+        let mut candidates = local.waiting.iter().chain(local.incomplete.values()).chain(backoff).chain(outage);
+        let Some(current) = &self.rollout.cause else {
+            return candidates.next().map(|cause| Step::SetCause(Some(cause.clone())));
+        };
+        for cause in candidates.clone() {
+            // The message of a waiting action changes with its progress, which is not worth a commit each time.
+            let is_throttled = cause.action.is_some() && is_recent;
+            if cause.action == current.action && (is_throttled || cause.is_stored_as(current)) {
+                return None;
+            }
+        }
+        Some(Step::SetCause(candidates.next().cloned()))
     }
 
     /// Explains why failed actions block the rollout, using the error of `first`, the first failed action in the plan.
@@ -78,6 +81,23 @@ impl Scheduler<'_> {
         let cause = error.for_action(first.id).context(format!("{} failed{others}", describe(&first.kind)));
         if self.has_live_nodes { cause.or_remedy(Remedy::RetryOrAbort) } else { cause }
     }
+}
+
+/// Returns the step that records or clears what an abort or a rollback is waiting for.
+fn report_wait_while_ending(local: &LocalProgress, is_recent: bool) -> Option<Step> {
+    let outage = local.outage.as_ref().and_then(|wait| wait.cause.as_ref());
+    let Some(cause) = local.waiting.as_ref().or(outage) else {
+        // Keep a `SlotsOpen` cause, because only the next verification can show that the slots were closed.
+        let reported = local.reported.as_ref()?;
+        return if reported.code == CauseCode::SlotsOpen { None } else { Some(Step::SetCause(None)) };
+    };
+    if let Some(reported) = &local.reported
+        && cause.action == reported.action
+        && (is_recent || cause.is_stored_as(reported))
+    {
+        return None;
+    }
+    Some(Step::Block(cause.clone()))
 }
 
 fn describe(kind: &ActionKind) -> String {

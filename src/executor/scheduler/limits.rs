@@ -1,4 +1,14 @@
-//! Concurrency limits and ordering constraints that decide whether another action may begin.
+//! Decides whether one more action may begin, given the actions that are in flight.
+//!
+//! Each time the scheduler looks for actions to begin, it builds a `ConcurrencyLimits` from the rollout, and offers it
+//! the queued actions in plan order. `admit` refuses an action for one of three kinds of reason:
+//!
+//! - It depends on an unfinished action, as a slot move depends on the promotion of its shard's new primary.
+//! - It is unsafe together with an action in flight, because both would change Redis config epochs.
+//! - A limit is reached: the plan's moves per source and per target, or the number of concurrent *surveys*. A survey is
+//!   a query of every primary, which some actions need.
+//!
+//! `reverting` is true during a rollback. A move then runs from its planned target to its planned source.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,19 +41,26 @@ const fn is_meet(kind: &ActionKind) -> bool {
     matches!(kind, ActionKind::RepairNode { repair: NodeRepair::Meet, .. })
 }
 
-/// The order in a plan with repairs. The servers migrate no key until every slot has a running owner, and only a closed
-/// slot can move.
+/// The stages of a plan with repairs, in their order. The servers migrate no key until every slot has a running owner,
+/// and a slot that is still marked `MIGRATING` or `IMPORTING` cannot move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
+    /// Give each slot a running owner.
     Owners,
+    /// Close the slots that an earlier migration has left open.
     Slots,
+    /// Collect or delete stray keys, which are on a node that does not own their slot.
     Keys,
+    /// Turn the nodes that had stray keys into replicas again.
     Replicas,
+    /// Make the cluster forget nodes.
     Members,
+    /// Move slots.
     Moves,
 }
 
 impl Stage {
+    /// Returns the stage of an action, or `None` if it may run in any. `holders` are the nodes with stray keys.
     fn of(kind: &ActionKind, holders: &BTreeSet<&NodeId>) -> Option<Self> {
         match kind {
             ActionKind::Promote { .. } | ActionKind::AssignSlots { .. } => Some(Self::Owners),
@@ -74,8 +91,11 @@ impl Stage {
 /// Counts the actions in flight per shard and tracks the dependencies between actions.
 pub(super) struct ConcurrencyLimits<'a> {
     limits: &'a Limits,
+    /// Whether the driver controls real servers.
     has_live_nodes: bool,
+    /// The number of actions in flight that take slots from each shard.
     outgoing: BTreeMap<&'a ShardId, u32>,
+    /// The number of actions in flight that give slots to each shard.
     incoming: BTreeMap<&'a ShardId, u32>,
     /// The number of actions in flight that query every primary.
     surveying: usize,
@@ -89,6 +109,7 @@ pub(super) struct ConcurrencyLimits<'a> {
     roles: RoleOrder<'a>,
     /// Whether a `CLUSTER MEET` repair is unfinished. Other actions wait for it, because they need a connected cluster.
     meeting: bool,
+    /// The current stage of a plan with repairs. The actions of later stages wait.
     stage: Option<Stage>,
     /// The nodes whose stray keys the plan collects or deletes.
     holders: BTreeSet<&'a NodeId>,
@@ -96,10 +117,6 @@ pub(super) struct ConcurrencyLimits<'a> {
 
 impl<'a> ConcurrencyLimits<'a> {
     pub(super) fn of(scheduler: &Scheduler<'a>) -> Self {
-        let outgoing = BTreeMap::new();
-        let incoming = BTreeMap::new();
-        let promoting = BTreeSet::new();
-        let moved = BTreeSet::new();
         // Most plans only move slots. Skip the dependency scan over their thousands of actions.
         let roles_change = scheduler.body.actions.iter().any(|action| !action.kind.nodes().is_empty());
         let roles = if roles_change { RoleOrder::of(scheduler.body, scheduler.rollout) } else { RoleOrder::default() };
@@ -110,13 +127,13 @@ impl<'a> ConcurrencyLimits<'a> {
         let mut usage = Self {
             limits: scheduler.limits,
             has_live_nodes: scheduler.has_live_nodes,
-            outgoing,
-            incoming,
+            outgoing: BTreeMap::new(),
+            incoming: BTreeMap::new(),
             surveying: 0,
             surveys_max: scheduler.surveys_max,
             electing: false,
-            promoting,
-            moved,
+            promoting: BTreeSet::new(),
+            moved: BTreeSet::new(),
             roles,
             meeting,
             stage: Stage::find_current(scheduler, &holders),
@@ -126,25 +143,33 @@ impl<'a> ConcurrencyLimits<'a> {
             let kind = &scheduler.body.action(id).expect("the action is in the plan").kind;
             usage.occupy(kind, scheduler.rollout.state_of(id) == Some(ActionState::Reverting));
         }
-        for action in scheduler.body.actions.iter().filter(|_| roles_change) {
-            match (&action.kind, scheduler.rollout.state_of(action.id)) {
-                (ActionKind::Promote { shard, .. }, None | Some(ActionState::Begun | ActionState::Failed)) => {
-                    usage.promoting.insert(shard);
-                }
-                (ActionKind::Promote { .. }, _) => {}
-                (kind, Some(state)) if state.is_in_flight() || scheduler.rollout.is_revertible(action.id) => {
-                    usage.moved.extend(kind.source().into_iter().chain(kind.target()));
-                }
-                _ => {}
-            }
+        if roles_change {
+            usage.track_promotions(scheduler);
         }
         usage
     }
 
+    /// Finds the shards in which slot moves and a promotion must wait for each other.
+    fn track_promotions(&mut self, scheduler: &Scheduler<'a>) {
+        for action in &scheduler.body.actions {
+            match (&action.kind, scheduler.rollout.state_of(action.id)) {
+                (ActionKind::Promote { shard, .. }, None | Some(ActionState::Begun | ActionState::Failed)) => {
+                    self.promoting.insert(shard);
+                }
+                (ActionKind::Promote { .. }, _) => {}
+                (kind, Some(state)) if state.is_in_flight() || scheduler.rollout.is_revertible(action.id) => {
+                    self.moved.extend(kind.source().into_iter().chain(kind.target()));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Counts an action as in flight.
     fn occupy(&mut self, kind: &'a ActionKind, reverting: bool) {
         self.surveying += usize::from(needs_survey(kind));
         self.electing |= matches!(kind, ActionKind::Promote { .. });
-        let (from, to) = if reverting { (kind.target(), kind.source()) } else { (kind.source(), kind.target()) };
+        let (from, to) = source_and_target(kind, reverting);
         if let Some(from) = from {
             *self.outgoing.entry(from).or_default() += 1;
         }
@@ -156,53 +181,87 @@ impl<'a> ConcurrencyLimits<'a> {
     /// Returns whether the action may begin, and counts it as in flight if so.
     pub(super) fn admit(&mut self, action: &'a Action, reverting: bool) -> bool {
         let kind = &action.kind;
-        if self.roles.must_wait(kind, reverting) || self.meeting && !reverting && !is_meet(kind) {
+        if self.roles.must_wait(kind, reverting) {
             return false;
         }
-        if !reverting && self.stage.is_some() && Stage::of(kind, &self.holders) > self.stage {
+        if !reverting && self.waits_for_repair(kind) {
             return false;
         }
         if kind.changes_membership() {
-            // Servers leave one at a time, because each must reach all remaining members.
-            let max = if reverting { 1 } else { self.surveys_max.min(JOINS_MAX) };
-            let allowed = self.surveying < max;
-            self.surveying += usize::from(allowed);
-            return allowed;
+            return self.admit_membership_change(reverting);
         }
         if self.has_live_nodes && needs_survey(kind) && self.surveying >= self.surveys_max {
             return false;
         }
-        if let ActionKind::Promote { shard, .. } = kind {
-            // An election fails if another election or a slot's new owner takes its epoch.
-            let shares_epoch = self.has_live_nodes && (self.electing || !self.incoming.is_empty());
-            if shares_epoch || reverting && self.moved.contains(shard) {
-                return false;
-            }
+        let may_begin = match kind {
+            ActionKind::Promote { shard, .. } => self.may_promote(shard, reverting),
+            _ => self.may_change_owner(kind, reverting),
+        };
+        if may_begin {
             self.occupy(kind, reverting);
+        }
+        may_begin
+    }
+
+    /// Returns whether a repair that must precede this action is unfinished.
+    fn waits_for_repair(&self, kind: &ActionKind) -> bool {
+        if self.meeting && !is_meet(kind) {
             return true;
         }
-        let (from, to) = if reverting { (kind.target(), kind.source()) } else { (kind.source(), kind.target()) };
+        let Some(current) = self.stage else { return false };
+        Stage::of(kind, &self.holders).is_some_and(|stage| stage > current)
+    }
+
+    /// Returns whether a join or a removal may begin, and counts it as a survey if so.
+    fn admit_membership_change(&mut self, reverting: bool) -> bool {
+        // Servers leave one at a time, because each must reach all remaining members.
+        let max = if reverting { 1 } else { self.surveys_max.min(JOINS_MAX) };
+        if self.surveying >= max {
+            return false;
+        }
+        self.surveying += 1;
+        true
+    }
+
+    fn may_promote(&self, shard: &ShardId, reverting: bool) -> bool {
+        // An election fails if another election or a slot's new owner takes its epoch.
+        if self.has_live_nodes && (self.electing || !self.incoming.is_empty()) {
+            return false;
+        }
+        // The promotion came before the shard's moves, so a rollback undoes it after them.
+        !(reverting && self.moved.contains(shard))
+    }
+
+    /// Returns whether the shards that give up and receive the action's slots are free. An action without such shards
+    /// always passes.
+    fn may_change_owner(&self, kind: &ActionKind, reverting: bool) -> bool {
+        let (from, to) = source_and_target(kind, reverting);
+        // The new owner of a slot could take the epoch that the election needs.
         if self.has_live_nodes && self.electing && to.is_some() {
             return false;
         }
-        let must_wait = |shard: &ShardId| !reverting && self.promoting.contains(shard);
-        let full = |counts: &BTreeMap<&ShardId, u32>, shard: Option<&ShardId>, max: u32| {
-            shard.is_some_and(|shard| counts.get(shard).is_some_and(|count| *count >= max))
-        };
         // A server must not export and import slots at the same time. Each import bumps its config epoch, so its
         // outdated claim on a slot that it has just exported could override the claim of the new owner.
-        let opposite_direction = self.has_live_nodes
-            && (from.is_some_and(|from| self.incoming.contains_key(from))
-                || to.is_some_and(|to| self.outgoing.contains_key(to)));
-        if opposite_direction
-            || from.is_some_and(must_wait)
-            || to.is_some_and(must_wait)
-            || full(&self.outgoing, from, self.limits.moves_per_source)
-            || full(&self.incoming, to, self.limits.moves_per_target)
-        {
+        let source_imports = from.is_some_and(|from| self.incoming.contains_key(from));
+        let target_exports = to.is_some_and(|to| self.outgoing.contains_key(to));
+        if self.has_live_nodes && (source_imports || target_exports) {
             return false;
         }
-        self.occupy(kind, reverting);
-        true
+        let awaits_promotion = from.into_iter().chain(to).any(|shard| self.promoting.contains(shard));
+        if !reverting && awaits_promotion {
+            return false;
+        }
+        !is_at_limit(&self.outgoing, from, self.limits.moves_per_source)
+            && !is_at_limit(&self.incoming, to, self.limits.moves_per_target)
     }
+}
+
+/// Returns the shards that give up and receive slots when the action runs in this direction.
+fn source_and_target(kind: &ActionKind, reverting: bool) -> (Option<&ShardId>, Option<&ShardId>) {
+    if reverting { (kind.target(), kind.source()) } else { (kind.source(), kind.target()) }
+}
+
+fn is_at_limit(counts: &BTreeMap<&ShardId, u32>, shard: Option<&ShardId>, max: u32) -> bool {
+    let Some(shard) = shard else { return false };
+    counts.get(shard).is_some_and(|count| *count >= max)
 }

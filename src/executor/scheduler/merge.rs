@@ -1,5 +1,12 @@
-//! Chooses the moves to merge into one atomic transfer. Merging saves work, because the source server forks once per
-//! transfer. See decision record 0008.
+//! Chooses the moves to merge into one atomic transfer. See decision record 0008.
+//!
+//! In an atomic migration, the servers transfer whole slots by themselves, and the source forks once per transfer. A
+//! plan has many small moves, so running each on its own would be slow. Just before a move begins, the runner therefore
+//! tries to add the following moves on the same *route*, which is the pair of source and target shard:
+//!
+//! 1. `MergeCandidates::find` lists the moves that could join, within the limits on the number of slots.
+//! 2. The caller measures the size of those slots on the source.
+//! 3. `MergeCandidates::select` keeps as many moves as should take a few seconds at the speed of the previous transfer.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,6 +29,7 @@ const SLOTS_MAX: u64 = 1024;
 #[derive(Debug)]
 pub struct MergeCandidates<'a> {
     actions: Vec<&'a Action>,
+    /// The most bytes that the transfer should have.
     budget_bytes: u64,
 }
 
@@ -33,23 +41,27 @@ impl<'a> MergeCandidates<'a> {
     pub fn find(plan: &'a Plan, rollout: &Rollout, local: &mut LocalProgress, first: ActionId) -> Option<Self> {
         let reverting = rollout.state == RolloutState::RollingBack;
         let route = route_of(plan.body.action(first)?, reverting)?;
-        let previous = local.transfers.remove(&route).filter(|_| rollout.data_loss.is_empty())?;
+        let previous = local.transfers.remove(&route)?;
+        // A fault affects all slots of a transfer at once, so a rollout that has lost data keeps its transfers small.
+        if !rollout.data_loss.is_empty() {
+            return None;
+        }
         let mut order: Vec<ActionId> = plan.body.waves.iter().flatten().copied().collect();
         if reverting {
             order.reverse();
         }
-        let is_eligible = |id: &ActionId| rollout.is_queued(*id);
+        let (_, target) = &route;
         let mut slots_left = local.rate_limiter.allowance(slots_per_second(&plan.limits, rollout)).min(SLOTS_MAX);
         slots_left = slots_left.min(local.reservations.transfer_slots_max(&route));
         let mut actions = Vec::new();
-        for id in order.into_iter().skip_while(|id| *id != first).filter(is_eligible) {
+        for id in order.into_iter().skip_while(|id| *id != first).filter(|id| rollout.is_queued(*id)) {
             let action = plan.body.action(id)?;
             let Some(other) = route_of(action, reverting) else { continue };
             let slots = action.kind.slots() as u64;
             if other == route && slots <= slots_left && !local.deferred.contains_key(&id) {
                 slots_left -= slots;
                 actions.push(action);
-            } else if other == route || other.0 == route.1 {
+            } else if other == route || other.0 == *target {
                 // This move either cannot join the transfer, or moves slots off the target and so frees memory there.
                 // Stop merging, so that later moves do not overtake it.
                 break;
@@ -68,13 +80,17 @@ impl<'a> MergeCandidates<'a> {
     /// `max_bytes`.
     pub fn select(&self, slot_bytes: &BTreeMap<u16, u64>, max_bytes: u64) -> Vec<ActionId> {
         let mut bytes_left = self.budget_bytes.min(max_bytes);
-        let fit = |action: &&Action| {
+        let mut selected = Vec::new();
+        for action in &self.actions {
             for slot in action.kind.ranges().iter().flat_map(|range| range.slots()) {
-                bytes_left = bytes_left.checked_sub(*slot_bytes.get(&slot.get())?)?;
+                match slot_bytes.get(&slot.get()) {
+                    Some(bytes) if *bytes <= bytes_left => bytes_left -= bytes,
+                    _ => return selected,
+                }
             }
-            Some(action.id)
-        };
-        self.actions.iter().map_while(fit).collect()
+            selected.push(action.id);
+        }
+        selected
     }
 }
 
@@ -84,6 +100,7 @@ pub fn route_of(action: &Action, reverting: bool) -> Option<Route> {
     Some(if reverting { (to.clone(), from.clone()) } else { (from.clone(), to.clone()) })
 }
 
+/// Returns how many bytes would move in `TARGET_DURATION` at the speed of the previous transfer.
 fn bytes_in_target_duration(previous: &Transfer) -> u64 {
     let bytes = u128::from(previous.bytes) * TARGET_DURATION.as_millis() / previous.duration.as_millis().max(1);
     u64::try_from(bytes).unwrap_or(u64::MAX).max(BYTES_MIN)

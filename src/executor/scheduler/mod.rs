@@ -1,4 +1,23 @@
-//! Chooses the next step of a rollout from the replicated record and the leader's local progress. Performs no I/O.
+//! Chooses the next step of a rollout, which is the execution of a plan's actions. Performs no I/O.
+//!
+//! The runner calls [`next_step`] in a loop on the leader, and performs each [`Step`]. The choice depends on the
+//! replicated record of the rollout, and on [`LocalProgress`], which has the results and timers that only this leader
+//! knows.
+//!
+//! Each action passes through three steps. `Begin` commits the intent, after which the action is *in flight*. `Execute`
+//! calls the driver. `Finish`, `Stop` or `Fail` commits the outcome. The plan groups its actions into *waves*, which
+//! give the order in which they begin. A rollback *reverts* the finished actions in the opposite order.
+//!
+//! The first of these that applies is the next step:
+//!
+//! 1. Commit what the driver has reported: lost data, warnings and failures.
+//! 2. Execute the actions in flight, or commit their success.
+//! 3. Tell the operator why the rollout is waiting or blocked (`causes`).
+//! 4. Begin more actions, as far as the time windows, the rate limit and the concurrency limits (`limits`) allow.
+//! 5. End the rollout if nothing is left to do, or else wait.
+//!
+//! In a cache, clients can still fetch values from a slot's previous owner for some time after a move. That time is the
+//! *overlap*, and both the move and the rollout wait for its end.
 
 mod causes;
 mod limits;
@@ -52,7 +71,7 @@ pub enum Step {
     Warn(Cause),
     /// Commit evidence of lost keys, which blocks the rollout.
     ReportDataLoss(DataLossReport),
-    /// Commit where the write sequences of these shards stand.
+    /// Commit how far the primaries of these shards have written, so that any leader can detect lost writes later.
     AddCheckpoints(Vec<(ShardId, Checkpoint)>),
     /// Commit what is known about the memory of this target.
     SetTargetMemory(ShardId, TargetMemory),
@@ -93,57 +112,48 @@ pub fn next_step(
     if let Some(warning) = &local.warning {
         return Step::Warn(warning.clone());
     }
-    let body = &record.plan.body;
-    let limits = &record.plan.limits;
-    let surveys_max = local.surveys_max;
-    let scheduler =
-        Scheduler { body, limits, rollout, has_live_nodes: driver.capabilities().observes_nodes, surveys_max };
-    let running = rollout.state == RolloutState::Running;
+    let scheduler = Scheduler {
+        body: &record.plan.body,
+        limits: &record.plan.limits,
+        rollout,
+        has_live_nodes: driver.capabilities().observes_nodes,
+        surveys_max: local.surveys_max,
+    };
     let mut wakeup = NextWakeup(None);
     if executor_driven {
-        let window_opens = opens_at(record.windows(), now).filter(|_| running && scheduler.has_pending());
+        let window_opens = scheduler.find_awaited_window(record, now);
         if window_opens.is_some() {
+            // Nothing checks the shards until the window opens, so these waits would be reported although outdated.
             local.recovery_wait = None;
             local.outage = None;
         }
-        let step = scheduler
-            .handle_failures(local)
-            .or_else(|| scheduler.advance_in_flight(driver, local, now_ms, &mut wakeup))
-            .or_else(|| scheduler.report_obstacle(local, now_ms));
-        if let Some(step) = step {
+        if let Some(step) = scheduler.handle_failures(local) {
+            return step;
+        }
+        if let Some(step) = scheduler.advance_in_flight(driver, local, now_ms, &mut wakeup) {
+            return step;
+        }
+        if let Some(step) = scheduler.report_obstacle(local, now_ms) {
             return step;
         }
         if local.must_yield {
-            // The state machine sets the rollout aside with the end of its last action in flight.
-            return Step::Wait(wakeup.0.map(|at| at.saturating_sub(now_ms)));
+            // An urgent plan is waiting, so begin nothing. The state machine sets this rollout aside as soon as its
+            // last action in flight has ended.
+            return wakeup.into_wait(now_ms);
         }
         if let Some(opens) = window_opens {
             wakeup.at(now_ms + opens.since_ms(now).min(WINDOW_POLL_MS));
-        } else if let Some(wait) = local.recovery_wait.as_ref().filter(|wait| wait.next_check_ms > now_ms) {
-            wakeup.at(wait.next_check_ms);
-        } else if let Some(wait) = local.outage.as_ref().filter(|wait| wait.next_check_ms > now_ms) {
-            wakeup.at(wait.next_check_ms);
+        } else if let Some(next_check_ms) = local.find_next_shard_check(now_ms) {
+            wakeup.at(next_check_ms);
         } else if let Some(step) = scheduler.begin(local, now_ms, &mut wakeup) {
             return step;
         }
     }
-    let awaits_values = !rollout.unmoved_values.is_empty() || running && !local.filling.is_empty();
-    if rollout.in_flight().next().is_none() && !awaits_values {
-        if running && let Some(step) = scheduler.complete_or_block(local, executor_driven, wakeup.0.is_some()) {
-            // The end of the rollout removes the nodes from which clients read during an overlap.
-            if let (Step::Complete, Some(end)) = (&step, rollout.overlap_ends_at.filter(|end| *end > now)) {
-                return Step::Wait(Some(end.since_ms(now)));
-            }
-            return step;
-        }
-        if executor_driven && scheduler.has_live_nodes && scheduler.can_end() {
-            return Step::Complete;
-        }
-        if let Some(end) = rollout.overlap_ends_at.filter(|_| scheduler.can_end()) {
-            return if end > now { Step::Wait(Some(end.since_ms(now))) } else { Step::Complete };
-        }
+    let is_timer_pending = wakeup.0.is_some();
+    match scheduler.end_if_done(local, executor_driven, is_timer_pending, now) {
+        Some(step) => step,
+        None => wakeup.into_wait(now_ms),
     }
-    Step::Wait(wakeup.0.map(|at| at.saturating_sub(now_ms)))
 }
 
 /// Returns the lower of the plan's rate limit and the operator's throttle.
@@ -158,18 +168,31 @@ impl NextWakeup {
     fn at(&mut self, ms: u64) {
         self.0 = Some(self.0.map_or(ms, |wakeup| wakeup.min(ms)));
     }
+
+    /// Returns the step that waits for a change, but no longer than until this time.
+    fn into_wait(self, now_ms: u64) -> Step {
+        Step::Wait(self.0.map(|at| at.saturating_sub(now_ms)))
+    }
 }
 
+/// The replicated facts from which one step is chosen.
 struct Scheduler<'a> {
     body: &'a PlanBody,
     limits: &'a Limits,
     rollout: &'a Rollout,
     /// Whether the driver controls real servers.
     has_live_nodes: bool,
+    /// The limit on concurrent actions that query every primary.
     surveys_max: usize,
 }
 
 impl Scheduler<'_> {
+    /// Returns when the plan's next time window opens, if actions are waiting for it.
+    fn find_awaited_window(&self, record: &PlanRecord, now: Instant) -> Option<Instant> {
+        let opens = opens_at(record.windows(), now)?;
+        if self.rollout.state == RolloutState::Running && self.has_pending() { Some(opens) } else { None }
+    }
+
     /// Returns the step that commits or retries a failed action, or the driver's request to abort, if there is one.
     fn handle_failures(&self, local: &LocalProgress) -> Option<Step> {
         if let Some((id, cause)) = local.failed.first_key_value() {
@@ -187,9 +210,12 @@ impl Scheduler<'_> {
         {
             return Some(Step::Abort(cause.clone()));
         }
+        // A resume retries the failed actions, but has missed those whose failure was committed only afterwards.
         let has_failed = |id: &ActionId| self.rollout.state_of(*id) == Some(ActionState::Failed);
-        let is_resumed = self.rollout.state == RolloutState::Running;
-        (is_resumed && local.failed_before_resume.iter().any(has_failed)).then_some(Step::Retry)
+        if self.rollout.state == RolloutState::Running && local.failed_before_resume.iter().any(has_failed) {
+            return Some(Step::Retry);
+        }
+        None
     }
 
     /// Returns the step that passes actions in flight to the driver, or that commits those which the driver has
@@ -201,6 +227,7 @@ impl Scheduler<'_> {
         now_ms: u64,
         wakeup: &mut NextWakeup,
     ) -> Option<Step> {
+        // A driver that moves the data itself leaves nothing on the previous owner, so it needs no overlap.
         let overlap_ms = if driver.capabilities().moves_data { 0 } else { self.limits.overlap_ms };
         let mut execute = Vec::new();
         let mut finish = Vec::new();
@@ -212,13 +239,19 @@ impl Scheduler<'_> {
                 return Some(Step::Stop(id, unmoved.clone()));
             }
             if local.executed.contains_key(&id) {
+                // A cache move stays in flight until its values have moved and its overlap is over. An abort or a
+                // rollback does not wait for that.
                 let finishes_early = self.rollout.finishes_early(id);
                 if !finishes_early && self.rollout.awaits_values(self.action(id)) {
                     continue;
                 }
                 let overlap_ms = if finishes_early { 0 } else { overlap_ms };
                 let overlap_end_ms = local.in_flight_for(id, overlap_ms).unwrap_or(now_ms);
-                if overlap_end_ms <= now_ms { finish.push(id) } else { wakeup.at(overlap_end_ms) }
+                if overlap_end_ms <= now_ms {
+                    finish.push(id);
+                } else {
+                    wakeup.at(overlap_end_ms);
+                }
             } else if let Some(retry) = local.retries.get(&id).filter(|retry| retry.not_before_ms > now_ms) {
                 wakeup.at(retry.not_before_ms);
             } else {
@@ -228,70 +261,50 @@ impl Scheduler<'_> {
         if !execute.is_empty() {
             return Some(Step::Execute(execute));
         }
-        (!finish.is_empty()).then(|| Step::Finish(self.batch(finish)))
+        if !finish.is_empty() {
+            return Some(Step::Finish(self.batch(finish)));
+        }
+        None
     }
 
     /// Chooses the actions to begin, in wave order, or in reverse during a rollback.
     ///
     /// An action may overtake one that is waiting for a concurrency limit, but not one that is rate limited.
     fn begin(&self, local: &mut LocalProgress, now_ms: u64, wakeup: &mut NextWakeup) -> Option<Step> {
-        // The plan removes replicas before their primary, but a failover can have swapped their roles.
-        let must_wait = |id: &ActionId| matches!(&self.action(*id).kind, ActionKind::Remove { node } if local.followed_primaries.contains(node));
-        let (last, mut waves): (Vec<_>, Vec<_>) =
-            self.body.waves.iter().partition(|wave| wave.first().is_some_and(must_wait));
-        waves.extend(last);
-        let waves = waves.iter().copied();
-        let order: &mut dyn Iterator<Item = &ActionId> = match self.rollout.state {
-            RolloutState::Running => &mut waves.clone().take(self.count_open_waves(waves)).flatten(),
-            RolloutState::RollingBack => {
-                let open = self.count_open_waves(waves.clone().rev());
-                &mut waves.rev().take(open).flat_map(|wave| wave.iter().rev())
-            }
+        let reverting = match self.rollout.state {
+            RolloutState::Running => false,
+            RolloutState::RollingBack => true,
             _ => return None,
         };
-        let reverting = self.rollout.state == RolloutState::RollingBack;
         let per_second = slots_per_second(self.limits, self.rollout);
         let mut limits = ConcurrencyLimits::of(self);
         let mut chosen = Vec::new();
         let mut slots = 0;
-        let mut filled = false;
-        for id in order {
-            if !self.rollout.is_queued(*id) {
+        let mut is_limiter_filled = false;
+        for id in self.list_candidates(local, reverting) {
+            if !self.rollout.is_queued(id) {
                 continue;
             }
-            let action = self.action(*id);
+            let action = self.action(id);
             // A slot has only one previous owner, so its values must have arrived before a rollback moves it again.
-            if self.rollout.awaits_values(action) || local.held_promotions.contains(id) {
+            if self.rollout.awaits_values(action) || local.held_promotions.contains(&id) {
                 continue;
             }
             let size = self.rollout.active_part(action).kind.touched();
             if !chosen.is_empty() && slots + size > BATCH_SLOTS_MAX {
                 break;
             }
-            let deferred = local.deferred.get(id).map(|(deferred, _)| deferred);
-            // Do not retry a failed revert of `AssignSlots`. It can never succeed, because the slots have no previous
-            // owner to return to.
-            if reverting
-                && self.has_live_nodes
-                && deferred.is_some()
-                && matches!(action.kind, ActionKind::AssignSlots { .. })
-            {
-                continue;
-            }
-            if let Some(deferred) = deferred.filter(|deferred| deferred.not_before_ms > now_ms) {
-                // A rollback retries a deferred action forever. A forward rollout sets no retry timer after
-                // `ATTEMPTS_MAX` attempts, and blocks once no other timer is pending.
-                if reverting || deferred.attempts < ATTEMPTS_MAX {
-                    wakeup.at(deferred.not_before_ms);
-                }
+            if self.is_deferred(action, local, now_ms, wakeup) {
                 continue;
             }
             if !limits.admit(action, reverting) {
                 continue;
             }
-            if !filled {
+            // The first action sets the capacity of the token bucket, so that it can begin even if it is larger than
+            // the rate allows in one second.
+            if !is_limiter_filled {
                 local.rate_limiter.fill(now_ms, per_second, size);
-                filled = true;
+                is_limiter_filled = true;
             }
             if local.rate_limiter.allowance(per_second) < (slots + size) as u64 {
                 if chosen.is_empty() {
@@ -299,36 +312,131 @@ impl Scheduler<'_> {
                 }
                 break;
             }
-            chosen.push(*id);
+            chosen.push(id);
             slots += size;
         }
-        (!chosen.is_empty()).then_some(Step::Begin(chosen))
+        if chosen.is_empty() { None } else { Some(Step::Begin(chosen)) }
+    }
+
+    /// Returns the actions of the waves that may begin now, in the order in which they should.
+    fn list_candidates(&self, local: &LocalProgress, reverting: bool) -> Vec<ActionId> {
+        // The plan removes replicas before their primary, but a failover can have swapped their roles. The removal of a
+        // node that now has replicas therefore goes to the end.
+        let removes_followed_primary = |id: &ActionId| match &self.action(*id).kind {
+            ActionKind::Remove { node } => local.followed_primaries.contains(node),
+            _ => false,
+        };
+        let (postponed, mut waves): (Vec<_>, Vec<_>) =
+            self.body.waves.iter().partition(|wave| wave.first().is_some_and(removes_followed_primary));
+        waves.extend(postponed);
+        if reverting {
+            waves.reverse();
+        }
+        waves.truncate(self.count_open_waves(&waves));
+
+        let mut candidates = Vec::new();
+        for wave in waves {
+            if reverting {
+                candidates.extend(wave.iter().rev());
+            } else {
+                candidates.extend(wave);
+            }
+        }
+        candidates
+    }
+
+    /// Returns whether `action` must be skipped, because it could not begin or be reverted earlier. Sets a timer for
+    /// its next attempt, if there is to be one.
+    fn is_deferred(&self, action: &Action, local: &LocalProgress, now_ms: u64, wakeup: &mut NextWakeup) -> bool {
+        let Some((backoff, _)) = local.deferred.get(&action.id) else { return false };
+        let reverting = self.rollout.state == RolloutState::RollingBack;
+        // Do not retry a failed revert of `AssignSlots`. It can never succeed, because the slots have no previous
+        // owner to return to.
+        if reverting && self.has_live_nodes && matches!(action.kind, ActionKind::AssignSlots { .. }) {
+            return true;
+        }
+        if backoff.not_before_ms <= now_ms {
+            return false;
+        }
+        // A rollback retries a deferred action forever. A forward rollout sets no retry timer after `ATTEMPTS_MAX`
+        // attempts, and blocks once no other timer is pending.
+        if reverting || backoff.attempts < ATTEMPTS_MAX {
+            wakeup.at(backoff.not_before_ms);
+        }
+        true
     }
 
     /// Returns how many of `waves` may begin actions. A wave of joins or removals runs alone, because each action
     /// works with the members that the cluster had when it began.
-    fn count_open_waves<'w>(&self, waves: impl Iterator<Item = &'w Vec<ActionId>>) -> usize {
-        let is_finished = |id: &ActionId| match self.rollout.state_of(*id) {
-            state if self.rollout.state == RolloutState::Running => state == Some(ActionState::Done),
-            state => !state.is_some_and(ActionState::is_in_flight) && !self.rollout.is_revertible(*id),
-        };
+    fn count_open_waves(&self, waves: &[&Vec<ActionId>]) -> usize {
         let mut has_unfinished = false;
-        for (index, wave) in waves.enumerate() {
+        for (index, wave) in waves.iter().enumerate() {
             let runs_alone = wave.first().is_some_and(|id| self.action(*id).kind.changes_membership());
             if runs_alone && has_unfinished {
+                // This wave waits for the earlier ones.
                 return index;
             }
-            has_unfinished = has_unfinished || !wave.iter().all(is_finished);
+            has_unfinished = has_unfinished || !wave.iter().all(|id| self.is_finished(*id));
             if runs_alone && has_unfinished {
+                // The later waves wait for this one.
                 return index + 1;
             }
         }
-        usize::MAX
+        waves.len()
+    }
+
+    /// Returns whether the rollout, in its current direction, has nothing more to do for this action.
+    fn is_finished(&self, id: ActionId) -> bool {
+        let state = self.rollout.state_of(id);
+        if self.rollout.state == RolloutState::Running {
+            return state == Some(ActionState::Done);
+        }
+        !state.is_some_and(ActionState::is_in_flight) && !self.rollout.is_revertible(id)
+    }
+
+    /// Returns the step that ends or blocks a rollout which has no work left. Returns `None` if it has some.
+    fn end_if_done(
+        &self,
+        local: &LocalProgress,
+        executor_driven: bool,
+        timer_pending: bool,
+        now: Instant,
+    ) -> Option<Step> {
+        let is_running = self.rollout.state == RolloutState::Running;
+        // The values of a cache are moved, and its new replicas are filled, outside the actions.
+        let awaits_fill = is_running && !local.filling.is_empty();
+        if self.rollout.in_flight().next().is_some() || !self.rollout.unmoved_values.is_empty() || awaits_fill {
+            return None;
+        }
+        if is_running {
+            return match self.complete_or_block(local, executor_driven, timer_pending)? {
+                Step::Complete => Some(self.complete_after_overlap(now)),
+                block => Some(block),
+            };
+        }
+        // An abort or a rollback needs a last step only to verify real servers or to wait for an overlap. Otherwise,
+        // the state machine ends it together with its last action.
+        if executor_driven && self.has_live_nodes && self.can_end() {
+            return Some(Step::Complete);
+        }
+        if self.rollout.overlap_ends_at.is_some() && self.can_end() {
+            return Some(self.complete_after_overlap(now));
+        }
+        None
+    }
+
+    /// Waits for the overlap, because the end of the rollout removes the nodes from which clients read until then.
+    fn complete_after_overlap(&self, now: Instant) -> Step {
+        match self.rollout.overlap_ends_at {
+            Some(end) if end > now => Step::Wait(Some(end.since_ms(now))),
+            _ => Step::Complete,
+        }
     }
 
     /// Decides the outcome of a running rollout that has no action in flight and none that can begin now.
     fn complete_or_block(&self, local: &LocalProgress, executor_driven: bool, timer_pending: bool) -> Option<Step> {
-        if let Some((_, cause)) = local.deferred.values().next().filter(|_| !timer_pending) {
+        // A deferred action without a timer has used up its attempts.
+        if !timer_pending && let Some((_, cause)) = local.deferred.values().next() {
             return Some(Step::Block(cause.clone().context("cannot begin")));
         }
         let mut failed = None;
@@ -340,11 +448,15 @@ impl Scheduler<'_> {
                 _ => pending = true,
             }
         }
-        // Pending actions can still proceed, unless they depend on a failed action such as a promotion.
-        if pending && (!executor_driven || timer_pending || failed.is_none()) {
+        let Some(failed) = failed else {
+            return if pending { None } else { Some(Step::Complete) };
+        };
+        // Other actions can still proceed if a timer or an external program will begin them. Otherwise they depend on
+        // the failed action, such as a promotion.
+        if pending && (timer_pending || !executor_driven) {
             return None;
         }
-        Some(failed.map_or(Step::Complete, |action| Step::Block(self.failure_cause(action))))
+        Some(Step::Block(self.failure_cause(failed)))
     }
 
     /// Returns whether an abort or a rollback has no more actions to begin.

@@ -1,4 +1,17 @@
-//! Leader-local progress of a rollout: driver results, retry timers and reports that are not committed yet.
+//! What only the leader knows about a rollout: driver results, retry timers and reports that are not committed yet.
+//!
+//! The runner writes to `LocalProgress`, and the scheduler reads it to choose the next step. Before each step,
+//! `observe` drops what the replicated rollout has made obsolete. A new leader starts with an empty value, and calls
+//! the driver again for each action that is *in flight*, which means that its intent is committed but its outcome is
+//! not.
+//!
+//! An action that does not succeed is retried in one of three ways:
+//!
+//! - After a transient error, it stays in flight for a few more attempts, and then fails (`retry_later`).
+//! - If it is *incomplete*, or partly applied, it stays in flight and is retried without a limit (`mark_incomplete`).
+//! - If it could not begin, or a rollback could not undo it, it is *deferred* and begins anew later (`defer`).
+//!
+//! A `Cause` is the explanation of a failure or a wait that operators see.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +32,8 @@ const RETRY_MS: u64 = 250;
 /// Base and maximum of the exponential backoff for deferred actions: those that could not begin or be reverted.
 const DEFER_MS: u64 = 1_000;
 const DEFER_MS_MAX: u64 = 30_000;
+/// The backoff of deferred and partly applied actions stops doubling after this many retries.
+const DOUBLINGS_MAX: u32 = 5;
 /// Maximum retry delay for partly applied actions. It is short because partly migrated slots affect clients, and these
 /// retries add no audit records.
 const INCOMPLETE_MS_MAX: u64 = 5_000;
@@ -55,7 +70,7 @@ pub struct LocalProgress {
     pub deferred: BTreeMap<ActionId, (Backoff, Cause)>,
     /// Actions that the driver left partly applied.
     pub incomplete: BTreeMap<ActionId, Cause>,
-    /// Whether an attempt has stalled since the cause of a blocked rollout was last chosen.
+    /// Whether an attempt has left an action incomplete since the cause of a blocked rollout was last chosen.
     pub has_new_stall: bool,
     /// The driver's request to block the rollout.
     pub block: Option<Cause>,
@@ -88,13 +103,15 @@ pub struct LocalProgress {
     pub transfers: BTreeMap<Route, Transfer>,
     /// The back-off that applies besides the policy's, if the executor has one.
     pub automatic_backoff: Option<AutomaticBackoff>,
+    /// The memory that is set aside on the targets for the moves in flight.
     pub reservations: Reservations,
     /// Set while a node exceeds a back-off limit.
     pub recovery_wait: Option<RecoveryWait>,
     /// Set while no move may begin because a shard is down, or must first finish its moves to show its free memory.
     pub outage: Option<OutageWait>,
-    /// What the shards hold after the actions in `executed`.
+    /// The keys that the actions in `executed` have brought to their targets. They are committed with the outcome.
     pub arrivals: BTreeMap<ActionId, Arrival>,
+    /// The state of the rollout at the previous call of `observe`.
     last_state: Option<RolloutState>,
     /// When this leader first saw `last_state`.
     state_since_ms: u64,
@@ -165,6 +182,28 @@ impl LocalProgress {
     pub fn observe(&mut self, rollout: &Rollout, now_ms: u64, now: Instant) {
         let in_flight: BTreeMap<ActionId, Instant> =
             rollout.in_flight().map(|id| (id, rollout.actions[&id].since)).collect();
+        self.forget_ended_actions(&in_flight);
+        self.track_failures_before_resume(rollout);
+        self.update_deferred(rollout, now_ms);
+        if self.last_state.is_none() {
+            // The moves that a new leader finds have begun under this limit, so it must not count as newly lowered.
+            self.throttle = rollout.slots_per_second;
+        }
+        if self.last_state != Some(rollout.state) {
+            self.enter_state(rollout.state, now_ms);
+        }
+        // The driver's request to abort must not interrupt a rollback.
+        if rollout.is_ending() {
+            self.abort = None;
+        }
+        for (id, since) in in_flight {
+            self.since_ms.entry(id).or_insert_with(|| (since, signed(now_ms) - signed(now.since_ms(since))));
+        }
+    }
+
+    /// Drops the entries of the actions whose outcome has been committed. `in_flight` has the start of each other one.
+    fn forget_ended_actions(&mut self, in_flight: &BTreeMap<ActionId, Instant>) {
+        // Another start time means that the action has ended and begun again.
         self.since_ms.retain(|id, (since, _)| in_flight.get(id) == Some(since));
         self.executed.retain(|id, _| in_flight.contains_key(id));
         self.unmoved.retain(|id, _| in_flight.contains_key(id));
@@ -173,8 +212,10 @@ impl LocalProgress {
         self.retries.retain(|id, _| in_flight.contains_key(id));
         self.failed.retain(|id, _| in_flight.contains_key(id));
         self.incomplete.retain(|id, _| in_flight.contains_key(id));
-        self.track_failures_before_resume(rollout);
-        let forward = rollout.state == RolloutState::Running;
+    }
+
+    /// Keeps only the deferred actions that the rollout still has to begin.
+    fn update_deferred(&mut self, rollout: &Rollout, now_ms: u64) {
         if self.deferred.keys().any(|id| rollout.state_of(*id) == Some(ActionState::Reverted)) {
             // A revert that failed earlier has now succeeded. The problem may be fixed, so retry the other deferred
             // actions immediately.
@@ -182,49 +223,40 @@ impl LocalProgress {
                 retry.not_before_ms = retry.not_before_ms.min(now_ms);
             }
         }
-        self.deferred.retain(|id, _| match rollout.state_of(*id) {
-            _ if forward => rollout.is_pending(*id),
+        if rollout.state == RolloutState::Running {
+            self.deferred.retain(|id, _| rollout.is_pending(*id));
+        } else {
             // Keep the entry during a retry, so that the reported cause stays the same.
-            Some(ActionState::Reverting) => true,
-            _ => rollout.is_revertible(*id),
-        });
-        if self.last_state.is_none() {
-            // The moves that a new leader finds have begun under this limit.
-            self.throttle = rollout.slots_per_second;
+            self.deferred
+                .retain(|id, _| rollout.state_of(*id) == Some(ActionState::Reverting) || rollout.is_revertible(*id));
         }
-        let state_changed = self.last_state.replace(rollout.state) != Some(rollout.state);
-        if state_changed {
-            self.state_since_ms = now_ms;
-            // The state machine clears `rollout.cause` when the rollout changes state, so the cause must be reported
-            // again if it still applies.
-            self.reported = None;
-            self.recovery_wait = None;
-            self.outage = None;
-            // The servers may have changed during a pause, so do not merge moves on the basis of earlier transfers.
-            self.transfers.clear();
-        }
-        // The driver's request to abort must not interrupt a rollback.
-        if rollout.is_ending() {
-            self.abort = None;
-        }
+    }
+
+    /// Resets what applied only to the rollout's previous state.
+    fn enter_state(&mut self, state: RolloutState, now_ms: u64) {
+        self.last_state = Some(state);
+        self.state_since_ms = now_ms;
+        // The state machine clears `rollout.cause` when the rollout changes state, so the cause must be reported again
+        // if it still applies.
+        self.reported = None;
+        self.recovery_wait = None;
+        self.outage = None;
+        // The servers may have changed during a pause, so do not merge moves on the basis of earlier transfers.
+        self.transfers.clear();
         // The rollout was resumed, so forget the errors that blocked it and retry deferred actions.
-        if state_changed && rollout.state == RolloutState::Running {
+        if state == RolloutState::Running {
             self.block = None;
             self.deferred.clear();
         }
         // Retry incomplete actions immediately after a resume, an abort or a rollback.
-        if state_changed
-            && !matches!(rollout.state, RolloutState::Pausing | RolloutState::Paused | RolloutState::Blocked)
-        {
+        if !matches!(state, RolloutState::Pausing | RolloutState::Paused | RolloutState::Blocked) {
             for id in std::mem::take(&mut self.incomplete).into_keys() {
                 self.retries.remove(&id);
             }
         }
-        for (id, since) in in_flight {
-            self.since_ms.entry(id).or_insert_with(|| (since, signed(now_ms) - signed(now.since_ms(since))));
-        }
     }
 
+    /// Maintains `failed_before_resume`. An action leaves that set once it runs again.
     fn track_failures_before_resume(&mut self, rollout: &Rollout) {
         let is_pending =
             |id: &ActionId| matches!(rollout.state_of(*id), Some(ActionState::Begun | ActionState::Failed));
@@ -236,6 +268,13 @@ impl LocalProgress {
         if !rollout.data_loss.unacknowledged().is_empty() {
             self.failed_before_resume.extend(&self.undispatched);
         }
+    }
+
+    /// Returns when the shards are checked again, if no action may begin until then because one is overloaded or down.
+    pub(super) fn find_next_shard_check(&self, now_ms: u64) -> Option<u64> {
+        let recovery_check_ms = self.recovery_wait.as_ref().map(|wait| wait.next_check_ms);
+        let outage_check_ms = self.outage.as_ref().map(|wait| wait.next_check_ms);
+        recovery_check_ms.into_iter().chain(outage_check_ms).find(|check_ms| *check_ms > now_ms)
     }
 
     /// Returns the time at which the action will have been in flight for `ms` milliseconds.
@@ -269,7 +308,7 @@ impl LocalProgress {
         self.incomplete.insert(id, cause);
         self.has_new_stall = true;
         let attempts = self.retries.get(&id).map_or(0, |retry| retry.attempts) + 1;
-        let not_before_ms = now_ms + (DEFER_MS << (attempts - 1).min(5)).min(INCOMPLETE_MS_MAX);
+        let not_before_ms = now_ms + (DEFER_MS << (attempts - 1).min(DOUBLINGS_MAX)).min(INCOMPLETE_MS_MAX);
         self.retries.insert(id, Backoff { attempts, not_before_ms });
     }
 
@@ -278,7 +317,7 @@ impl LocalProgress {
         let attempts = self.deferred.get(&id).map_or(0, |(deferred, _)| deferred.attempts) + 1;
         let persistent = self.deferred.values().filter(|(deferred, _)| deferred.attempts >= ATTEMPTS_MAX).count();
         let spacing_ms = if attempts > ATTEMPTS_MAX { DEFER_SPACING_MS * persistent as u64 } else { 0 };
-        let not_before_ms = now_ms + (DEFER_MS << (attempts - 1).min(5)).min(DEFER_MS_MAX).max(spacing_ms);
+        let not_before_ms = now_ms + (DEFER_MS << (attempts - 1).min(DOUBLINGS_MAX)).min(DEFER_MS_MAX).max(spacing_ms);
         self.deferred.insert(id, (Backoff { attempts, not_before_ms }, cause));
     }
 }

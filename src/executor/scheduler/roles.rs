@@ -1,8 +1,13 @@
-//! Orders promotions and replica moves.
+//! Orders the actions that change the roles of nodes: promotions, and moves of a replica to another shard.
 //!
-//! A node must join a shard before it is promoted, and must be demoted before it leaves. Replica moves run one wave
-//! (group of concurrent actions) at a time, because the planner orders the waves so that each shard keeps a
-//! synchronized replica. A rollback reverses the order.
+//! The scheduler's concurrency limits ask `RoleOrder::must_wait` before such an action begins. The rules are:
+//!
+//! - A node must join a shard before it is promoted there, and must be demoted before it leaves its shard.
+//! - If a shard promotes one of its existing replicas, its new replicas wait for that promotion.
+//! - Replica moves run one wave (group of concurrent actions) at a time, because the planner orders the waves so that
+//!   each shard keeps a synchronized replica.
+//!
+//! A rollback reverses the order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,16 +47,25 @@ impl<'a> RoleOrder<'a> {
                 ActionKind::SetReplicaOf { node, .. } => {
                     joining.insert(node);
                     roles.waves.insert(node, waves.get(&action.id).copied().unwrap_or_default());
-                    _ = started && roles.join_started.insert(node);
-                    _ = !done && roles.join_pending.insert(node);
+                    if started {
+                        roles.join_started.insert(node);
+                    }
+                    if !done {
+                        roles.join_pending.insert(node);
+                    }
                 }
                 ActionKind::Promote { from, to, .. } => {
-                    _ = started && roles.promotion_started.insert(to);
-                    _ = !done && roles.demotion_pending.insert(from);
+                    if started {
+                        roles.promotion_started.insert(to);
+                    }
+                    if !done {
+                        roles.demotion_pending.insert(from);
+                    }
                 }
                 _ => {}
             }
         }
+        // A promotion of a node that must join first cannot make the shard's joins wait, or neither would ever begin.
         for action in &body.actions {
             if let ActionKind::Promote { shard, from, to } = &action.kind
                 && roles.demotion_pending.contains(from)
@@ -72,14 +86,14 @@ impl<'a> RoleOrder<'a> {
             (ActionKind::Promote { to, .. }, false) => self.join_pending.contains(to),
             (ActionKind::Promote { from, .. }, true) => self.join_started.contains(from),
             (ActionKind::SetReplicaOf { node, shard }, false) => {
-                let is_later =
+                let is_in_later_wave =
                     self.first_pending_wave.is_some_and(|first| self.waves.get(node).is_some_and(|wave| *wave > first));
-                is_later || self.demotion_pending.contains(node) || self.failover_pending.contains(shard)
+                is_in_later_wave || self.demotion_pending.contains(node) || self.failover_pending.contains(shard)
             }
             (ActionKind::SetReplicaOf { node, .. }, true) => {
-                let is_earlier =
+                let is_in_earlier_wave =
                     self.last_started_wave.is_some_and(|last| self.waves.get(node).is_some_and(|wave| *wave < last));
-                is_earlier || self.promotion_started.contains(node)
+                is_in_earlier_wave || self.promotion_started.contains(node)
             }
             _ => false,
         }

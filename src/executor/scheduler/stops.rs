@@ -1,6 +1,12 @@
-//! Decides which moves in flight must stop at their next turn. See decision record 0008.
+//! Decides which running moves must stop early. See decision record 0008.
 //!
-//! A request is final. The rest of a stopped move begins like any other action, so it passes the same checks.
+//! A move of many large slots can take minutes, so a pause or an abort cannot wait for its end. Each move therefore has
+//! a signal that its driver watches. When that is set, the driver finishes the few slots that it has open, and leaves
+//! the others with their owner. An atomic transfer has no such stopping point, so the `StopMode` says whether it is
+//! cancelled or may finish.
+//!
+//! The runner calls `request_stops` before it asks for each step. A request is never taken back. The rest of a stopped
+//! move later begins like any other action, so it passes the same checks.
 
 use slotkeeper_core::domain::{ActionKind, ActionState, Instant, Rollout, RolloutState, opens_at};
 use slotkeeper_driver::StopMode;
@@ -11,6 +17,7 @@ use crate::executor::rate_limit::SlotRateLimiter;
 
 /// Gives each move in flight a signal in `local.stops`, and sets it if the move could not begin now.
 pub fn request_stops(record: &PlanRecord, rollout: &Rollout, local: &mut LocalProgress, now_ms: u64, now: Instant) {
+    // The throttle is the rate limit that an operator can change while the rollout runs.
     let is_rate_lowered = match (local.throttle, rollout.slots_per_second) {
         (_, None) => false,
         (None, Some(_)) => true,
@@ -21,6 +28,7 @@ pub fn request_stops(record: &PlanRecord, rollout: &Rollout, local: &mut LocalPr
         // The tokens from the old rate would let a stopped move continue at once.
         local.rate_limiter = SlotRateLimiter::new(now_ms);
     }
+    // A server is overloaded, or the plan's time window has closed.
     let must_wait = local.recovery_wait.is_some() || opens_at(record.windows(), now).is_some();
 
     for id in rollout.jobs() {
@@ -31,15 +39,16 @@ pub fn request_stops(record: &PlanRecord, rollout: &Rollout, local: &mut LocalPr
         let signal = local.stops.entry(id).or_default();
         // The moves of a rollback ignore the time windows and the back-off.
         let is_forward = rollout.state_of(id) == Some(ActionState::Begun);
-        match rollout.state {
-            RolloutState::Pausing | RolloutState::Aborting => signal.request(StopMode::CancelTransfer),
-            _ if local.must_yield => signal.request(StopMode::CancelTransfer),
-            _ if is_forward && rollout.is_ending() => signal.request(StopMode::CancelTransfer),
-            _ if is_forward && must_wait => signal.request(StopMode::FinishTransfer),
-            // A stalled move must stay in flight, because only its retries show when the cause is gone.
-            RolloutState::Blocked if !local.retries.contains_key(&id) => signal.request(StopMode::FinishTransfer),
-            _ if is_rate_lowered => signal.request(StopMode::FinishTransfer),
-            _ => {}
+        let is_halted = matches!(rollout.state, RolloutState::Pausing | RolloutState::Aborting);
+        let must_turn_back = is_forward && rollout.is_ending();
+        // A stalled move must stay in flight, because only its retries show when the cause is gone.
+        let is_blocked = rollout.state == RolloutState::Blocked && !local.retries.contains_key(&id);
+        if is_halted || must_turn_back || local.must_yield {
+            // An operator or an urgent plan is waiting for this stop.
+            signal.request(StopMode::CancelTransfer);
+        } else if (is_forward && must_wait) || is_blocked || is_rate_lowered {
+            // These reasons can recur. A transfer that was cancelled each time would never end.
+            signal.request(StopMode::FinishTransfer);
         }
     }
 }

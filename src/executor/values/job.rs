@@ -1,4 +1,13 @@
-//! Runs one move or fill: waits for the clients, and retries while a server does not reply.
+//! Runs one job that copies values between the servers of a cache.
+//!
+//! A *move* takes the values of some slots from their previous owner to the new one. A *fill* copies the values of a
+//! primary to a replica that lacks them. The cache's supervisor spawns one `JobRunner` for each, and commits its
+//! result. The driver does the copying, and this file surrounds each attempt with these steps:
+//!
+//! 1. Wait until all clients know the current topology.
+//! 2. Wait for a permit, which limits the number of concurrent jobs.
+//! 3. Check that the source replies, and belongs to no other cluster.
+//! 4. Copy the values. If a server is unavailable, try again until no value has moved for `OUTAGE_MAX`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,12 +37,12 @@ pub(super) struct JobRunner {
     pub cluster: Arc<Cluster>,
     pub job: ValueJob,
     /// Limits the concurrent jobs, and thereby the leader's memory and the load on the targets.
-    pub turns: Arc<Semaphore>,
+    pub permits: Arc<Semaphore>,
     /// When the failures began, and how many values had moved by then.
     pub outage: Option<(Instant, u64)>,
 }
 
-/// How a move has fallen short.
+/// The result of a move. Both lists are empty if it has moved everything.
 pub(super) struct MoveResult {
     /// The slots that it could not complete.
     pub remainders: Vec<Remainder>,
@@ -78,6 +87,7 @@ impl JobRunner {
         restarted
     }
 
+    /// Repeats the move for the slots whose server was unavailable. Returns the slots that it has given up, and why.
     async fn move_with_retries(&mut self, source: &Node, mut slots: SlotSet, mut delay: Duration) -> Vec<Remainder> {
         let mut given_up = Vec::new();
         while !slots.is_empty() {
@@ -99,7 +109,7 @@ impl JobRunner {
     async fn try_move(&self, source: &Node, slots: &SlotSet, delay: Duration) -> Vec<Remainder> {
         let attempt = async {
             self.sleep(delay).await?;
-            let _turn = self.turns.acquire().await;
+            let _permit = self.permits.acquire().await;
             let access = self.find_access(source).await?;
             Ok(cache::move_values(&self.job, &access, &Address::from(source), slots).await)
         };
@@ -117,13 +127,14 @@ impl JobRunner {
     }
 
     async fn try_fill(&self, primary: &Node, replica: &Node) -> Result<Option<String>, ValueError> {
-        // The provisional values of an earlier attempt also expire in this time.
+        // Each attempt waits in full, so that the values which an earlier one had stored provisionally have expired.
         self.sleep(LEARNING_TIME).await?;
-        let _turn = self.turns.acquire().await;
+        let _permit = self.permits.acquire().await;
         let access = self.find_access(primary).await?;
         cache::fill_replica(&self.job, &access, &Address::from(primary), &Address::from(replica)).await
     }
 
+    /// Sleeps, but fails as soon as the job is asked to stop.
     async fn sleep(&self, duration: Duration) -> Result<(), ValueError> {
         match timeout(duration, self.job.stop.wait()).await {
             Ok(()) => Err(ValueError::Stopped),
@@ -134,6 +145,7 @@ impl JobRunner {
     /// Notes a failed attempt, and returns whether another one is worthwhile.
     fn may_retry(&mut self) -> bool {
         let moved = self.job.counters.keys.load(Ordering::Relaxed);
+        // If values have moved since the failures began, this failure begins a new outage.
         self.outage.take_if(|(_, moved_before)| *moved_before < moved);
         let (since, _) = self.outage.get_or_insert_with(|| (Instant::now(), moved));
         since.elapsed() < OUTAGE_MAX
@@ -146,7 +158,8 @@ impl JobRunner {
             ProbeError::Failed(reason) => ValueError::Unavailable(format!("{source} fails its probe: {reason}")),
             ProbeError::Inconclusive(reason) => ValueError::Refused(format!("{source} cannot be used: {reason}")),
         };
-        // Two clusters can have the same ownership numbers, so a scan could take the values of the other one.
+        // A scan recognizes its cluster's keys by the ownership number in them. Two clusters can use the same numbers,
+        // so on a shared server it could take the values of the other one.
         let mut clusters = self.controller.clusters();
         clusters.retain(|other| other.id != self.cluster.id && other.driver.capabilities().caches_values);
         let others: Vec<&Node> =

@@ -1,10 +1,15 @@
-//! While this member is the leader, moves the values of each cache and fills its replicas. See decision 0020.
+//! Moves the values of each cache and fills its replicas, while this member is the leader. See decision record 0020.
 //!
-//! One job covers all moves from one server, so this runs beside the rollout's runner instead of inside its actions.
-//! The replicated state says what is left to do, so a new leader simply scans again.
+//! A cache is a cluster of independent memcached or Redis servers. Its rollouts change the owner of a slot at once, and
+//! clients then fetch a missing value from the previous owner. The leader moves the values that no client asks for. It
+//! also *fills* a new or restarted memcached replica, by copying the values of its primary.
+//!
+//! One job scans a server once for all slots that have left it, so the jobs run beside the rollout instead of inside
+//! its actions. The replicated state says what is left to do, so a new leader simply scans again.
 //!
 //! | Step | Module |
 //! |---|---|
+//! | Start a supervisor for each cache that has work | this file |
 //! | Find the work in the state | `work` |
 //! | Start and stop the jobs, and commit their results | `supervisor` |
 //! | Run one job, with its waits and retries | `job` |

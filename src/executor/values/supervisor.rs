@@ -1,4 +1,15 @@
-//! Starts a job for each piece of work in one cache, stops it when the work is paused or gone, and commits its result.
+//! Starts and stops the jobs that copy values between the servers of one cache, and commits their results.
+//!
+//! A job either *moves* the values of slots from their previous owner to the new one, or *fills* a replica with the
+//! values of its primary. A move is possible only during the slots' *overlap*, which is the time in which clients still
+//! look for values on the previous owner.
+//!
+//! The leader runs one `Supervisor` for each cache that has such work. In each round, it does the following:
+//!
+//! 1. List the work that the replicated state asks for. A `Subject` identifies each piece of it.
+//! 2. Stop the jobs whose work is paused or gone.
+//! 3. Start a job for each piece of work that has none.
+//! 4. Commit how many values have moved, and the result of each job that has ended.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -32,17 +43,22 @@ const ABORT_TIME_MAX: Duration = Duration::from_secs(300);
 pub(super) struct Supervisor {
     controller: Controller,
     prober: Arc<Prober>,
+    /// Where a job keeps the keys that its scan has found.
     directory: PathBuf,
     id: ClusterId,
     name: ClusterName,
     term: u64,
+    /// The current owner of each slot. The running jobs follow its changes.
     routes: watch::Sender<Arc<Routes>>,
+    /// The limit on bytes per second, which all jobs share.
     limiter: Arc<ByteRateLimiter>,
-    turns: Arc<Semaphore>,
+    /// One permit for each job that may copy values at a time.
+    permits: Arc<Semaphore>,
     /// Since when each piece of work has been waiting for more slots.
     waiting: BTreeMap<Subject, Instant>,
     jobs: BTreeMap<Subject, JobHandle>,
     tasks: JoinSet<(Subject, JobResult)>,
+    /// When the number of moved values was last committed.
     counted_at: Instant,
 }
 
@@ -60,6 +76,7 @@ struct JobHandle {
 
 enum JobResult {
     Move(MoveResult),
+    /// A successful fill can have a description of the few values that it left out.
     Fill(Result<Option<String>, ValueError>),
 }
 
@@ -80,7 +97,7 @@ impl Supervisor {
             term,
             routes: watch::Sender::new(Arc::new(Routes::new(cluster.topology()))),
             limiter: Arc::default(),
-            turns: Arc::new(Semaphore::new(CONCURRENT_JOBS_MAX)),
+            permits: Arc::new(Semaphore::new(CONCURRENT_JOBS_MAX)),
             waiting: BTreeMap::new(),
             jobs: BTreeMap::new(),
             tasks: JoinSet::new(),
@@ -132,7 +149,8 @@ impl Supervisor {
             }
             let limits = work.record.as_ref().map_or(&cluster.policy.limits, |record| &record.plan.limits);
             let overlap = Duration::from_millis(limits.overlap_ms);
-            // The other moves may be waiting for these, because of a concurrency limit or a time window.
+            // If more slots are about to leave this server, wait for them, so that one scan covers all. The wait is
+            // limited, because their moves may in turn be waiting for these, or for a time window.
             let waited = self.waiting.entry(subject.clone()).or_insert_with(Instant::now).elapsed();
             if work.will_grow && waited < overlap {
                 continue;
@@ -142,6 +160,7 @@ impl Supervisor {
         }
     }
 
+    /// Starts the job for `subject`. A move first waits for `delay`, so that clients can learn of the new owners.
     fn start_job(
         &mut self,
         cluster: &Arc<Cluster>,
@@ -173,7 +192,7 @@ impl Supervisor {
             prober: Arc::clone(&self.prober),
             cluster: Arc::clone(cluster),
             job,
-            turns: Arc::clone(&self.turns),
+            permits: Arc::clone(&self.permits),
             outage: None,
         };
         let (key, slots) = (subject.clone(), work.slots.clone());
@@ -186,6 +205,7 @@ impl Supervisor {
                     (key, JobResult::Move(runner.move_values(source, slots, delay, started).await))
                 });
             }
+            // The overlap has ended, so these values cannot move. The job has its result at once.
             Subject::Stranded { .. } => {
                 let error = ValueError::Refused(describe_stranding(work));
                 let result = MoveResult { remainders: vec![Remainder { slots, error }], restarted: Vec::new() };
@@ -218,7 +238,7 @@ impl Supervisor {
                 self.commit_count(&subject).await?;
             }
             if has_ended {
-                for op in self.describe_result(&subject) {
+                for op in self.list_result_ops(&subject) {
                     self.submit(op).await?;
                 }
                 self.jobs.remove(&subject);
@@ -227,6 +247,7 @@ impl Supervisor {
         Ok(())
     }
 
+    /// Adds the values that a job has moved since the last call to its rollout's total and to the metrics.
     async fn commit_count(&mut self, subject: &Subject) -> Result<(), ControlError> {
         let job = &self.jobs[subject];
         let keys = job.counters.keys.load(Ordering::Relaxed);
@@ -234,7 +255,9 @@ impl Supervisor {
         let added = Migrated { keys: keys - job.committed.keys, bytes: bytes - job.committed.bytes };
         let cluster = self.controller.cluster(&self.name)?;
         let rollout = job.plan.as_ref().and_then(|plan| cluster.plans.get(plan)?.rollout.as_ref());
-        if let Some(rollout) = rollout.filter(|_| added.keys > 0) {
+        if added.keys > 0
+            && let Some(rollout) = rollout
+        {
             let total =
                 Migrated { keys: rollout.migrated.keys + added.keys, bytes: rollout.migrated.bytes + added.bytes };
             self.submit(Op::SetMigrated { cluster: self.name.clone(), plan: rollout.plan.clone(), total }).await?;
@@ -247,18 +270,19 @@ impl Supervisor {
     }
 
     /// Returns the commands that record the result of a job: its warnings, and then its end.
-    fn describe_result(&self, subject: &Subject) -> Vec<Op> {
+    fn list_result_ops(&self, subject: &Subject) -> Vec<Op> {
         let job = &self.jobs[subject];
         let cluster = self.name.clone();
         let mut warnings = Vec::new();
         let end = match (&job.result, subject) {
             (Some(JobResult::Move(result)), Subject::Move { plan, .. } | Subject::Stranded { plan }) => {
-                let (moved, left) = self.sort_slots(subject, &result.remainders, &mut warnings);
+                let (moved, left) = self.split_moved_and_left(subject, &result.remainders, &mut warnings);
                 for server in &result.restarted {
                     warnings.push(format!("{server} restarted during the rollout, and lost the values that it had"));
                 }
                 Some(Op::EndValueMove { cluster, plan: plan.clone(), moved, left })
             }
+            // A stopped fill records nothing, so that a later job repeats it.
             (Some(JobResult::Fill(Err(ValueError::Stopped))), _) => None,
             (Some(JobResult::Fill(result)), Subject::Fill { replica, number, .. }) => {
                 match result {
@@ -284,7 +308,7 @@ impl Supervisor {
 
     /// Returns the slots of a move whose values have moved, and those whose values are left to the clients. The slots
     /// of a job that was stopped are in neither set, so that a later job takes them.
-    fn sort_slots(
+    fn split_moved_and_left(
         &self,
         subject: &Subject,
         remainders: &[Remainder],

@@ -1,4 +1,11 @@
-//! Finds the work on the values of a cache in its replicated state, and what must wait for it. Performs no I/O.
+//! Reads from the replicated state which values of a cache the leader has yet to copy. Performs no I/O.
+//!
+//! In a cache, a rollout changes the owner of a slot at once. The slot's values are *moved* afterwards, during the
+//! *overlap*, in which clients still look for them on the previous owner. If a failure ends the overlap early, the
+//! values are *stranded*. A new or restarted memcached replica is *filled* with the values of its primary.
+//!
+//! This file has two callers. The supervisor calls `list_work` to learn which jobs to run. The rollout's runner calls
+//! `hold_for_values` before each step, so that a promotion or the end of the rollout waits for those jobs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,7 +25,8 @@ pub(super) enum Subject {
     Move { plan: PlanId, source: ShardId },
     /// Values that nobody may move any more, because a failure has ended their overlap.
     Stranded { plan: PlanId },
-    /// The values that `replica` lacks under its ownership `number`.
+    /// The values of `primary` that `replica` lacks. `number` is the replica's ownership number, which is part of each
+    /// key that it stores.
     Fill { replica: NodeId, number: u64, primary: NodeId },
 }
 
@@ -38,18 +46,21 @@ impl Work {
         self.record.as_ref()?.rollout.as_ref()
     }
 
-    /// Whether an operator or a time window holds the work back. Replicas are urgent, and so ignore the windows.
+    /// Whether an operator or a time window holds the work back. A fill is urgent, and so ignores the windows.
     pub fn is_paused(&self, now: Instant) -> bool {
         let (Some(record), Some(rollout)) = (&self.record, self.rollout()) else { return false };
+        let is_fill = self.slots.is_empty();
         match rollout.state {
+            // A rollout that was restored from a backup does nothing until an operator resumes it.
             _ if rollout.restored => true,
             RolloutState::Pausing | RolloutState::Paused => true,
-            _ if rollout.is_ending() || self.slots.is_empty() => false,
+            _ if rollout.is_ending() || is_fill => false,
             _ => opens_at(record.windows(), now).is_some(),
         }
     }
 }
 
+/// Returns the moves of all unfinished rollouts, and the fills of all replicas that need one.
 pub(super) fn list_work(cluster: &Cluster) -> BTreeMap<Subject, Work> {
     let mut work = BTreeMap::new();
     for record in cluster.list_rollouts() {
@@ -69,9 +80,11 @@ pub(super) fn list_work(cluster: &Cluster) -> BTreeMap<Subject, Work> {
     work
 }
 
+/// Adds one move for each shard on which the rollout of `record` has left values.
 fn add_moves(cluster: &Cluster, record: &Arc<PlanRecord>, work: &mut BTreeMap<Subject, Work>) {
     let Some(rollout) = record.rollout.as_ref().filter(|rollout| !rollout.unmoved_values.is_empty()) else { return };
     let plan = &record.plan.id;
+    // The topology lists the slots whose overlap still lasts. All others with unmoved values are stranded.
     let mut stranded = rollout.unmoved_values.clone();
     let mut sources: BTreeMap<ShardId, SlotSet> = BTreeMap::new();
     for moving in cluster.published_moves() {
@@ -112,6 +125,7 @@ pub(super) fn describe_stranding(work: &Work) -> String {
     format!("the overlap with {sources} ended early, because that server or the new owner failed")
 }
 
+/// Returns whether the rollout has yet to begin a move that takes slots from `source`.
 fn has_queued_move(record: &PlanRecord, rollout: &Rollout, source: &ShardId) -> bool {
     let is_reverting = match rollout.state {
         RolloutState::Running => false,
@@ -122,7 +136,8 @@ fn has_queued_move(record: &PlanRecord, rollout: &Rollout, source: &ShardId) -> 
     queued.any(|action| route_of(action, is_reverting).is_some_and(|(from, _)| from == *source))
 }
 
-/// Tells the scheduler which promotions of `record` must wait for values, and whether its end must.
+/// Notes in `local` which promotions must wait for values, and which fills must end before the rollout does. The
+/// scheduler reads that. Also sets the message that explains the wait to the operator.
 pub(in crate::executor) fn hold_for_values(cluster: &Cluster, record: &PlanRecord, local: &mut LocalProgress) {
     local.held_promotions.clear();
     local.filling.clear();
@@ -130,9 +145,10 @@ pub(in crate::executor) fn hold_for_values(cluster: &Cluster, record: &PlanRecor
     for action in &record.plan.body.actions {
         let reason = match &action.kind {
             ActionKind::Promote { shard, from, to } if rollout.is_queued(action.id) => {
+                // A rollback promotes the former primary again.
                 let successor = if rollout.is_ending() { from } else { to };
-                if let Some(cause) =
-                    refuse_partial_successor(cluster, shard, successor).filter(|_| !rollout.is_ending())
+                if !rollout.is_ending()
+                    && let Some(cause) = refuse_partial_successor(cluster, shard, successor)
                 {
                     local.held_promotions.insert(action.id);
                     local.block = Some(cause.for_action(action.id));
@@ -153,7 +169,10 @@ pub(in crate::executor) fn hold_for_values(cluster: &Cluster, record: &PlanRecor
             }
             _ => None,
         };
-        if let (None, Some(reason)) = (&local.waiting, reason) {
+        // The operator sees only the first reason.
+        if local.waiting.is_none()
+            && let Some(reason) = reason
+        {
             local.waiting = Some(Cause::new(CauseCode::ActionWaiting, reason).for_action(action.id));
         }
     }
@@ -184,7 +203,8 @@ fn describe_fill(cluster: &Cluster, replica: &NodeId) -> Option<String> {
     Some(format!("{} is being filled with the values of its shard", cluster.nodes[replica].value))
 }
 
-/// A promotion ends the overlaps in which the former primary is the previous owner.
+/// Returns why the shard's primary must not be replaced yet. A promotion ends the overlaps in which that primary is the
+/// previous owner, and would strand its values.
 fn describe_unmoved_values(cluster: &Cluster, shard: &ShardId) -> Option<String> {
     let primary = &cluster.nodes[&cluster.shards.get(shard)?.value.primary].value;
     let moves = cluster.published_moves();

@@ -1,0 +1,138 @@
+//! Makes sure that nobody else changes the servers before the runner executes its first action.
+//!
+//! Two other parties could be doing so:
+//!
+//! - Another slotkeeper, such as a second controller group. The *hold* excludes it: only one slotkeeper at a time holds
+//!   a cluster, by means of a named connection to each server.
+//! - A former leader of this group, whose commands may still be on their way. The driver *fences* such a leader by
+//!   closing its connections.
+//!
+//! The runner calls `fence` until it succeeds. Meanwhile, it records the obstacle as the rollout's *cause*, which is
+//! the explanation that operators see.
+
+use std::time::Duration;
+
+use slotkeeper_core::domain::{Action, ActionKind, Cause, CauseCode, FindingCode, Remedy, Rollout, RolloutState, Slot};
+use slotkeeper_driver::hold::HoldState;
+use slotkeeper_driver::{Driver, DriverError};
+use tokio::time::sleep;
+use tracing::warn;
+
+use super::record::{is_aborting, may_resume_by_itself};
+use super::state::{RolloutRunner, backoff_ms};
+use crate::controller::{Cluster, PlanRecord};
+use crate::executor::scheduler::Step;
+
+/// A failure to fence former leaders is reported only after both this time and this many attempts. Retries continue
+/// after the report.
+const FENCE_REPORT_AFTER: Duration = Duration::from_secs(2);
+const FENCE_REPORT_ATTEMPTS: u32 = 3;
+const FENCE_RETRY_MS_MAX: u64 = 2_000;
+
+impl RolloutRunner {
+    /// Makes one attempt to become the only one who changes the nodes, and sets `fenced` if it succeeds.
+    pub(super) async fn fence(
+        &mut self,
+        hold: Option<&HoldState>,
+        cluster: &Cluster,
+        record: &PlanRecord,
+        driver: &dyn Driver,
+    ) {
+        if let Some(cause) = self.find_interference(hold, record).await {
+            for step in list_interference_steps(record, cause) {
+                self.try_report(record, step).await;
+            }
+            return sleep(Duration::from_millis(FENCE_RETRY_MS_MAX)).await;
+        }
+        match driver.fence(&self.cluster, &cluster.topology(), &self.controller.rollouts().lease(self.term)).await {
+            Ok(()) => self.fenced = true,
+            Err(error) => self.handle_fence_error(record, &error).await,
+        }
+    }
+
+    /// Returns a cause if another slotkeeper has the hold, or has moved slots while this one did not have it.
+    async fn find_interference(&self, hold: Option<&HoldState>, record: &PlanRecord) -> Option<Cause> {
+        let (message, remedy) = match hold? {
+            HoldState::Refused(holder) => (holder.to_string(), Remedy::AwaitHolder),
+            HoldState::Held { was_interrupted: true } if !is_aborting(record) => {
+                // A node that claims another shard's slots shows that somebody has moved them. That is expected for the
+                // slots which this plan repairs.
+                let is_planned = |slot| record.plan.body.actions.iter().any(|action| is_repair_of(action, slot));
+                let findings = self.controller.nodes().drift(&self.cluster).await.ok()?.drift;
+                let change = findings
+                    .into_iter()
+                    .find(|drift| drift.code() == FindingCode::ForeignClaim && !drift.slots.iter().all(is_planned))?;
+                let message = format!("the cluster changed while this rollout did not hold it: {change}");
+                (message, Remedy::AbortAndReplan)
+            }
+            _ => return None,
+        };
+        Some(Cause::new(CauseCode::FencingFailed, message).with_remedy(remedy))
+    }
+
+    /// Backs off after a fencing failure, and reports the failure if it persists.
+    async fn handle_fence_error(&mut self, record: &PlanRecord, error: &DriverError) {
+        warn!(cluster = %self.cluster, %error, "could not fence former leaders; retrying");
+        self.fence_attempts += 1;
+        if self.fence_attempts >= FENCE_REPORT_ATTEMPTS
+            && self.started.elapsed() >= FENCE_REPORT_AFTER
+            && let Some(step) = fence_failure_step(record, error)
+        {
+            self.try_report(record, step).await;
+        }
+        sleep(Duration::from_millis(backoff_ms(self.fence_attempts, FENCE_RETRY_MS_MAX))).await;
+    }
+}
+
+/// Returns whether the rollout may still send commands that change the nodes.
+pub(super) fn needs_fence(record: &PlanRecord) -> bool {
+    let Some(rollout) = &record.rollout else { return false };
+    // A rollout that was restored from a backup does nothing until an operator resumes it.
+    if rollout.restored {
+        return false;
+    }
+    // An abort begins no new action, so it only sends commands for those in flight.
+    rollout.state != RolloutState::Aborting || rollout.in_flight().next().is_some()
+}
+
+/// Returns the step that reports a fencing failure, unless the failure is already reported.
+fn fence_failure_step(record: &PlanRecord, error: &DriverError) -> Option<Step> {
+    let rollout = record.rollout.as_ref()?;
+    if rollout.cause.as_ref().is_some_and(|cause| cause.code == CauseCode::FencingFailed) {
+        return None;
+    }
+    let cause = error.reason().to_cause(CauseCode::FencingFailed).context("cannot fence former leaders");
+    report_step(rollout, cause)
+}
+
+/// Returns the steps that report another slotkeeper, unless that is already reported.
+fn list_interference_steps(record: &PlanRecord, cause: Cause) -> Vec<Step> {
+    let Some(rollout) = &record.rollout else { return Vec::new() };
+    match &rollout.cause {
+        Some(reported) if cause.is_stored_as(reported) => Vec::new(),
+        // A blocked rollout accepts no new cause, so resume it first and then block it again. Replacing these causes
+        // hides nothing, because they need no decision by an operator.
+        Some(Cause { code: CauseCode::FencingFailed | CauseCode::Outage | CauseCode::ActionIncomplete, .. })
+            if may_resume_by_itself(rollout) =>
+        {
+            vec![Step::Retry, Step::Block(cause)]
+        }
+        _ => Vec::from_iter(report_step(rollout, cause)),
+    }
+}
+
+fn is_repair_of(action: &Action, slot: Slot) -> bool {
+    matches!(action.kind, ActionKind::RepairSlot { slot: repaired, .. } if repaired == slot)
+}
+
+/// Returns the step that shows `cause` to the operator, if the rollout's state allows one.
+fn report_step(rollout: &Rollout, cause: Cause) -> Option<Step> {
+    match rollout.state {
+        RolloutState::Running | RolloutState::Aborting | RolloutState::RollingBack => Some(Step::Block(cause)),
+        // Report the failure even during a pause, because the actions in flight still affect clients.
+        RolloutState::Pausing | RolloutState::Paused => {
+            Some(Step::SetCause(Some(cause.for_action(rollout.in_flight().next()?))))
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,257 @@
+//! Defines the rollout runner's fields, and how it writes a step to the Raft log.
+//!
+//! A `RolloutRunner` executes the rollout of one cluster during one leader term. A rollout is the execution of a plan,
+//! and a `Step` is the scheduler's decision about what to do next. The other files of this directory add the runner's
+//! methods, and all of them commit steps through `submit`.
+//!
+//! The fields are only timers, counters and caches in the leader's memory. The next leader starts with a new runner,
+//! and continues from the replicated record of the rollout.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use slotkeeper_core::domain::{ActionId, Arrival, ClusterName, PlanId, RolloutState};
+use slotkeeper_driver::{Driver, ProgressReporter};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use tracing::{debug, error};
+
+use super::record::with_merged;
+use crate::controller::{Caller, Cluster, ControlError, Controller, Op, PlanRecord, SteerVerb};
+use crate::executor::Drivers;
+use crate::executor::backoff::LoadLimits;
+use crate::executor::movers::IdleTimer;
+use crate::executor::readers::ReaderWatch;
+use crate::executor::scheduler::Step;
+use crate::executor::shards::RolloutShards;
+
+/// Base and maximum of the exponential backoff after a failed commit or a failed check of the nodes.
+pub(super) const RETRY_MS: u64 = 100;
+pub(super) const RETRY_MS_MAX: u64 = 5_000;
+/// The backoff stops doubling after this many failures.
+const DOUBLINGS_MAX: u32 = 6;
+/// Grace period after a node's address changes, during which failures do not count against the retry limits. Peers keep
+/// a restarted primary marked as failed for twice the `cluster-node-timeout`: 2 × 15 s by default.
+pub(super) const REJOIN_MS: u64 = 60_000;
+pub(super) const REJOIN_RETRY_MS: u64 = 1_000;
+/// The time between two checks of a shard that is down.
+pub(super) const OUTAGE_CHECK_MS: u64 = 250;
+/// The time between two checks of the shards while no action runs.
+pub(super) const IDLE_CHECK_MS: u64 = 2_000;
+
+/// What to wait for before the next step.
+pub(super) enum WaitFor {
+    Nothing,
+    /// Wait until the cluster's replicated state changes, with an optional timeout in milliseconds.
+    Change(Option<u64>),
+    /// Wait for this many milliseconds, even if the cluster's replicated state changes.
+    Delay(u64),
+}
+
+/// Executes the active rollout of one cluster.
+pub struct RolloutRunner {
+    pub(super) controller: Controller,
+    pub(super) drivers: Arc<Drivers>,
+    /// The limits of the automatic back-off, which slows a rollout down while its servers are overloaded.
+    pub(super) load_limits: Option<LoadLimits>,
+    pub(super) cluster: ClusterName,
+    pub(super) term: u64,
+    /// The term in which this member currently leads, if it is the leader.
+    pub(super) leading: watch::Receiver<Option<u64>>,
+    pub(super) caller: Caller,
+    pub(super) started: Instant,
+    /// The number of consecutive commits that have failed.
+    pub(super) commit_failures: u32,
+    /// How often the final verification of the nodes has been retried.
+    pub(super) verification_retries: u32,
+    /// The plan that is being executed.
+    pub(super) plan: Option<PlanId>,
+    /// The plan whose resizes are marked on the servers.
+    pub(super) marked_plan: Option<PlanId>,
+    /// The plan and rollout state to which `verification_retries` applies.
+    pub(super) verifying: Option<(PlanId, RolloutState)>,
+    /// Wait reasons, warnings and data loss reports from the driver.
+    pub(super) progress: ProgressReporter,
+    /// Whether the driver has fenced the leaders of earlier terms.
+    pub(super) fenced: bool,
+    pub(super) fence_attempts: u32,
+    /// Looks for clients that read from replicas while slots move.
+    pub(super) readers: ReaderWatch,
+    /// The cluster state from which node addresses were last passed to the driver.
+    pub(super) addresses: Option<Arc<Cluster>>,
+    /// When the grace period after the last address change ends.
+    pub(super) rejoin_until_ms: u64,
+    /// When the shards are checked next, if no action runs.
+    pub(super) idle_check_ms: u64,
+    /// When the load is checked next, if keys move.
+    pub(super) moving_check_ms: u64,
+    /// When the number of migrated keys is committed next, if it has changed.
+    pub(super) migrated_due_ms: u64,
+    /// Detects that no external program claims the actions of a `manual` cluster.
+    pub(super) idle: IdleTimer,
+}
+
+impl RolloutRunner {
+    pub fn new(
+        controller: Controller,
+        drivers: Arc<Drivers>,
+        load_limits: Option<LoadLimits>,
+        cluster: ClusterName,
+        term: u64,
+    ) -> Self {
+        Self {
+            leading: controller.leading(),
+            controller,
+            drivers,
+            load_limits,
+            cluster,
+            term,
+            caller: Caller::system("executor"),
+            started: Instant::now(),
+            commit_failures: 0,
+            verification_retries: 0,
+            plan: None,
+            marked_plan: None,
+            verifying: None,
+            progress: ProgressReporter::default(),
+            fenced: false,
+            fence_attempts: 0,
+            readers: ReaderWatch::default(),
+            addresses: None,
+            rejoin_until_ms: 0,
+            idle_check_ms: IDLE_CHECK_MS,
+            moving_check_ms: 0,
+            migrated_due_ms: 0,
+            idle: IdleTimer::default(),
+        }
+    }
+
+    /// Returns whether a node's address changed so recently that the node may still be rejoining the cluster. Always
+    /// returns false during an abort or a rollback, which do not wait for such a node.
+    pub(super) fn is_rejoining(&self) -> bool {
+        self.now_ms() < self.rejoin_until_ms && !self.progress.is_ending()
+    }
+
+    /// Returns the object that queries the shards of the active rollout.
+    pub(super) fn shards<'a>(
+        &'a self,
+        cluster: &'a Cluster,
+        record: &'a PlanRecord,
+        driver: &'a dyn Driver,
+    ) -> RolloutShards<'a> {
+        let rollout = record.rollout.as_ref().expect("the active plan has a rollout");
+        let nodes = self.controller.nodes();
+        RolloutShards {
+            driver,
+            nodes,
+            cluster,
+            topology: cluster.topology(),
+            record,
+            rollout,
+            progress: &self.progress,
+        }
+    }
+
+    /// Commits a step that reports why the rollout is blocked or waiting. Errors are only logged, because callers
+    /// report again while the condition lasts.
+    pub(super) async fn try_report(&self, record: &PlanRecord, step: Step) {
+        if let Err(error) = self.submit(record, step, &BTreeMap::new()).await {
+            debug!(cluster = %self.cluster, %error, "could not commit the rollout's cause");
+        }
+    }
+
+    /// Submits a step tagged with this term, so that the state machine rejects it after a new leader has taken over.
+    ///
+    /// `arrivals` says, for each executed move, which keys have reached the target. The end of a move is committed
+    /// together with that evidence, so that any later leader can detect lost keys.
+    pub(super) async fn submit(
+        &self,
+        record: &PlanRecord,
+        step: Step,
+        arrivals: &BTreeMap<ActionId, Arrival>,
+    ) -> Result<(), ControlError> {
+        let cluster = self.cluster.clone();
+        let plan = record.plan.id.clone();
+        let mut caller = self.caller.clone();
+        let op = match step {
+            Step::Begin(actions) => Op::Begin { cluster, plan, actions },
+            Step::BeginMerged(actions) => Op::BeginMerged { cluster, plan, actions },
+            Step::Finish(actions) => {
+                let arrivals = select_arrivals(record, &actions, arrivals);
+                Op::Finish { cluster, plan, actions, undone: None, arrivals }
+            }
+            Step::Stop(action, unmoved) => {
+                let arrivals = select_arrivals(record, &[action], arrivals);
+                Op::Stop { cluster, plan, action, unmoved, arrivals }
+            }
+            Step::AddCheckpoints(checkpoints) => Op::AddCheckpoints { cluster, plan, checkpoints },
+            Step::SetTargetMemory(shard, memory) => Op::SetTargetMemory { cluster, plan, shard, memory },
+            Step::SetMigrated(total) => Op::SetMigrated { cluster, plan, total },
+            Step::Retry => Op::Retry { cluster, plan },
+            Step::Fail(action, error) => Op::Fail { cluster, plan, action, error },
+            Step::Block(cause) => Op::Block { cluster, plan, cause },
+            Step::Abort(cause) => {
+                caller.reason = Some(cause.to_string());
+                Op::Steer { cluster, plan, verb: SteerVerb::Abort, acks: [].into() }
+            }
+            Step::SetCause(cause) => Op::SetCause { cluster, plan, cause },
+            Step::Warn(warning) => Op::Warn { cluster, plan, warning },
+            Step::ReportDataLoss(report) => Op::ReportDataLoss { cluster, plan, report },
+            Step::Complete => Op::Complete { cluster, plan },
+            Step::Execute(_) | Step::Wait(_) => unreachable!("`Execute` and `Wait` steps are never submitted to Raft"),
+        };
+        let op = Op::InTerm { term: self.term, what: Box::new(op) };
+        self.controller.submit_in(self.term, &caller, op).await.map(drop)
+    }
+
+    /// Returns whether this runner's term is still the one in which this member leads.
+    pub(super) fn is_leader(&self) -> bool {
+        *self.leading.borrow() == Some(self.term)
+    }
+
+    /// Returns the milliseconds since this runner started, on a monotonic clock.
+    pub(super) fn now_ms(&self) -> u64 {
+        u64::try_from(self.started.elapsed().as_millis()).expect("the uptime fits in 64 bits")
+    }
+}
+
+/// The term can end before a data loss report is committed, and the next leader may be unable to detect the loss again.
+/// Such reports are forwarded to the next leader.
+impl Drop for RolloutRunner {
+    fn drop(&mut self) {
+        let (Some(plan), Ok(runtime)) = (&self.plan, tokio::runtime::Handle::try_current()) else { return };
+        while let Some(report) = self.progress.pending_data_loss() {
+            self.progress.pop_data_loss();
+            let op = Op::ReportDataLoss { cluster: self.cluster.clone(), plan: plan.clone(), report };
+            runtime.spawn(forward_report(self.controller.clone(), self.caller.clone(), op));
+        }
+    }
+}
+
+/// Submits a data loss report to whichever member is now the leader, retrying until the state machine accepts or
+/// rejects it. The command carries no Raft term, so a leader change does not invalidate it.
+async fn forward_report(controller: Controller, caller: Caller, op: Op) {
+    loop {
+        match controller.submit(&caller, op.clone()).await {
+            Ok(_) => return,
+            Err(ControlError::Unavailable(_) | ControlError::Timeout) => sleep(Duration::from_millis(RETRY_MS)).await,
+            Err(error) => return error!(%error, report = ?op, "could not record data loss after losing leadership"),
+        }
+    }
+}
+
+/// Returns the arrivals of `actions` and of the moves that were merged into them.
+fn select_arrivals(
+    record: &PlanRecord,
+    actions: &[ActionId],
+    arrivals: &BTreeMap<ActionId, Arrival>,
+) -> Vec<(ActionId, Arrival)> {
+    let ids = actions.iter().flat_map(|id| with_merged(record, *id));
+    ids.filter_map(|id| Some((id, arrivals.get(&id)?.clone()))).collect()
+}
+
+/// Returns how long to wait after this many consecutive failures.
+pub(super) fn backoff_ms(failures: u32, max_ms: u64) -> u64 {
+    (RETRY_MS << failures.min(DOUBLINGS_MAX)).min(max_ms)
+}
