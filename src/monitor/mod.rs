@@ -1,5 +1,8 @@
-//! Reports transitions, which are the state changes of plans, rollouts, problems and primaries. Every member logs them,
-//! and the leader sends them to the webhook.
+//! Reports *transitions*, which are the state changes of plans, rollouts, problems and primaries.
+//!
+//! The replicated state keeps the recent transitions, each with a sequence number. The application starts one task that
+//! follows them. On every member, it writes them to the log. On the leader, it also sends them to the webhook:
+//! `notification` words the message, and `webhook` delivers it.
 
 mod notification;
 mod webhook;
@@ -74,6 +77,7 @@ fn log_transition(transition: &Transition) {
             info!(%cluster, %plan, from, to, %by, seq, "plan state changed");
         }
         StateChange::RequestEnded(RequestEnd { plan, verdict, .. }) => {
+            // The verdict lists the reasons why the request is not fulfilled. It is empty after a success.
             if let Some(first) = verdict.iter().flatten().next() {
                 warn!(%cluster, %plan, seq, cause = first.message, "request is not fulfilled");
             }

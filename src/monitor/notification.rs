@@ -1,4 +1,11 @@
-//! Renders transitions as webhook payloads.
+//! Words the webhook message for a *transition*, which is a state change of a plan, a rollout, a problem or a primary.
+//!
+//! The leader's webhook sender calls `Notification::new` for each transition. A payload has a `type`, a `text` that a
+//! chat service can show as it is, and `data` for programs.
+//!
+//! The messages follow a user's *request*, which can take several plans. They say that a plan awaits review, that its
+//! rollout (its execution) is blocked or continues, and how the request has ended. Other messages announce a failover,
+//! or the beginning and the end of a *problem*, which is a fault that has lasted for some time.
 
 use serde_json::{Value, json};
 use slotkeeper_core::domain::{Cause, FindingCode, HealingMode, PlanId, PlanState, RolloutState, plural};
@@ -40,7 +47,7 @@ impl Notification {
                 PlanFacts::of(cluster, plan).announce_blockage(cause.as_ref())
             }
             StateChange::Rollout { plan, from: Some(RolloutState::Blocked), to: RolloutState::Running, .. } => {
-                PlanFacts::of(cluster, plan).begin("request.resumed", "continues")
+                PlanFacts::of(cluster, plan).start_message("request.resumed", "continues")
             }
             StateChange::Plan { .. } | StateChange::Rollout { .. } => return None,
             StateChange::StartRefused { plan, reason } => PlanFacts::of(cluster, plan).announce_refusal(reason),
@@ -75,7 +82,7 @@ impl Notification {
 struct PlanFacts<'a> {
     id: &'a PlanId,
     record: Option<&'a PlanRecord>,
-    /// The causes of a rollout name servers by their IDs.
+    /// Replaces the node IDs in a rollout's error with addresses, which readers know better.
     addresses: Addresses,
 }
 
@@ -87,7 +94,7 @@ impl<'a> PlanFacts<'a> {
     }
 
     /// Starts a message whose first line ends with `event`.
-    fn begin(&self, kind: &'static str, event: &str) -> Message {
+    fn start_message(&self, kind: &'static str, event: &str) -> Message {
         let id = self.id;
         let Some(record) = self.record else {
             let data = json!({"plan": id, "request": id});
@@ -99,6 +106,7 @@ impl<'a> PlanFacts<'a> {
         if !plan.intent.reason.is_empty() {
             lines.push(format!("Reason: {}", plan.intent.reason));
         }
+        // A request is identified by the ID of its first plan.
         let data = json!({
             "plan": id,
             "request": record.earlier.first().unwrap_or(id),
@@ -113,7 +121,7 @@ impl<'a> PlanFacts<'a> {
     fn announce_review(&self) -> Message {
         let slots = self.record.map_or(0, |record| record.plan.body.touched());
         let size = if slots == 0 { String::new() } else { format!(" ({})", plural(slots, "slot")) };
-        let mut message = self.begin("plan.awaiting_review", &format!("awaits review{size}"));
+        let mut message = self.start_message("plan.awaiting_review", &format!("awaits review{size}"));
         let acks = self.list_required_acks();
         if !acks.is_empty() {
             message.lines.push(format!("Risks to acknowledge: {}", acks.join(", ")));
@@ -128,19 +136,21 @@ impl<'a> PlanFacts<'a> {
     }
 
     fn announce_blockage(&self, cause: Option<&Cause>) -> Message {
-        let mut message = self.begin("request.blocked", "is blocked");
+        let mut message = self.start_message("request.blocked", "is blocked");
         self.add_cause(&mut message, cause);
         message
     }
 
     fn announce_refusal(&self, reason: &str) -> Message {
-        let mut message = self.begin("request.blocked", "could not start");
+        let mut message = self.start_message("request.blocked", "could not start");
         message.lines.push(format!("Cause: {reason}"));
         message.data["cause"] = json!({"code": "cannot-start", "message": reason});
         message
     }
 
     fn announce_end(&self, end: &RequestEnd) -> Message {
+        // A verdict lists the reasons why the request is not fulfilled, so an empty one means success. A request
+        // without a verdict is described by the state of its plan.
         let (state, event) = match (end.verdict.as_deref(), end.state) {
             (Some([]), _) => ("done", "is done".to_owned()),
             (Some(_), _) => ("failed", "has failed".to_owned()),
@@ -149,7 +159,7 @@ impl<'a> PlanFacts<'a> {
             (None, state) if state.is_complete() => (state.as_str(), state.as_str().replace('_', " ")),
             (None, state) => (state.as_str(), format!("was {}", state.as_str().replace('_', " "))),
         };
-        let mut message = self.begin("request.finished", &event);
+        let mut message = self.start_message("request.finished", &event);
         message.data["state"] = json!(state);
         self.add_cause(&mut message, end.cause.as_ref());
         let shortfalls = end.verdict.as_deref().unwrap_or_default();
@@ -159,7 +169,8 @@ impl<'a> PlanFacts<'a> {
         } else if end.verdict.is_none() {
             message.lines.extend(self.describe_closure());
         }
-        // A plan that gives up keys is done too, and readers must not take that for a recovery.
+        // A plan that gives up lost keys also ends as done. Name its risks, so that nobody thinks that the keys are
+        // back.
         let acks = self.list_required_acks();
         if end.verdict.is_some() && !acks.is_empty() {
             message.lines.push(format!("Accepted risks: {}", acks.join(", ")));
@@ -188,7 +199,7 @@ impl<'a> PlanFacts<'a> {
 fn announce_problem(problem: &LastingProblem, cluster: Option<&Cluster>) -> Message {
     let mut message = describe_problem("problem.began", "Problem", problem);
     let proposes = cluster.is_some_and(|cluster| cluster.policy.healing != HealingMode::Report);
-    // The leader leaves the slots that another tool has moved to a person.
+    // If another tool has moved slots, only a person knows whether that was intended, so the leader plans nothing.
     let is_reshard = problem.finding.name == FindingCode::ForeignClaim;
     if proposes && Treatment::of(&problem.finding).is_some() && !is_reshard {
         message.lines.push("The leader tries to plan a remedy. If no plan follows, the hint is for you.".to_owned());

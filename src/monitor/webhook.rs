@@ -1,4 +1,8 @@
 //! Delivers notifications in order and at least once, signed as in <https://www.standardwebhooks.com>.
+//!
+//! Only the leader sends them. It follows the *transitions*, which are the numbered state changes in the replicated
+//! state, and posts a message for each one that people should hear of. It then commits that number as the *cursor*, so
+//! that the next leader continues after it. A leader that fails between those two steps causes a duplicate.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -99,6 +103,7 @@ impl Webhook {
         }
         loop {
             let transition = next_transition(controller, cursor).await;
+            // The state keeps a limited number of transitions, so a gap means that the oldest were dropped.
             let skipped = transition.seq - cursor - 1;
             if skipped > 0 {
                 controller.counters().webhook_dropped.fetch_add(1, Relaxed);
@@ -118,7 +123,7 @@ impl Webhook {
     async fn deliver(&self, controller: &Controller, notification: &Notification, created: Instant) {
         let counters = controller.counters();
         let id = notification.id.as_str();
-        // `created` is in the future if the group time was set back.
+        // `created` is in the future if the group's clock has been set back since then.
         let created = created.min(controller.now());
         let mut delay = RETRY_DELAY_MIN;
         loop {

@@ -2,6 +2,9 @@
 //! instead of the full topology.
 //!
 //! Only slot ranges and shard IDs are stored. A delta takes their values from the newest topology.
+//!
+//! Slots and nodes can have an *ownership number*, which cache clients put into their keys. A change
+//! of such a number therefore counts as a change of that slot, or of the node's shard.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -33,13 +36,8 @@ pub(super) struct Changes {
 
 impl Change {
     fn between(previous: &Topology, current: &Topology) -> Self {
-        let is_in = |topology: &Topology, shard: &TopologyShard| {
-            let index = topology.shards.binary_search_by(|other| other.id.cmp(&shard.id));
-            index.is_ok_and(|index| topology.shards[index] == *shard)
-                && shard.nodes().all(|node| previous.keys.nodes.get(&node.id) == current.keys.nodes.get(&node.id))
-        };
-        let removed = previous.shards.iter().filter(|shard| !is_in(current, shard));
-        let added = current.shards.iter().filter(|shard| !is_in(previous, shard));
+        let removed = previous.shards.iter().filter(|shard| !is_unchanged(shard, previous, current));
+        let added = current.shards.iter().filter(|shard| !is_unchanged(shard, current, previous));
         let shards: BTreeSet<&ShardId> = removed.chain(added).map(|shard| &shard.id).collect();
         Self {
             base: previous.version,
@@ -51,6 +49,13 @@ impl Change {
     fn entries(&self) -> usize {
         1 + self.slots.len() + self.shards.len()
     }
+}
+
+/// Returns whether `shard` of `topology` is the same in `other`, including the ownership numbers of its nodes.
+fn is_unchanged(shard: &TopologyShard, topology: &Topology, other: &Topology) -> bool {
+    let Ok(index) = other.shards.binary_search_by(|candidate| candidate.id.cmp(&shard.id)) else { return false };
+    other.shards[index] == *shard
+        && shard.nodes().all(|node| topology.keys.nodes.get(&node.id) == other.keys.nodes.get(&node.id))
 }
 
 /// Returns the slots whose owner or ownership number changed.

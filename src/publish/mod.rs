@@ -1,5 +1,14 @@
-//! Serializes each topology version once and wakes the long polls waiting for it. Serialization runs outside the Raft
-//! state machine, so it does not delay applying entries.
+//! Prepares the topologies that clients fetch, and wakes the clients that wait for a new one.
+//!
+//! A *topology* is a cluster's slot table with the addresses of its nodes. Its version consists of an *epoch*, which
+//! rises with each change, and a *generation*, which rises with each restore from a backup.
+//!
+//! Thousands of clients can ask for the same version. After each change, the controller therefore calls
+//! [`Publisher::publish`], which serializes and compresses the topology once into a [`Snapshot`]. The server answers
+//! requests from that, and its long polls wait in [`Publisher::wait_newer`]. A client that has a recent version can get
+//! a *delta* with only the changes.
+//!
+//! Serialization runs outside the Raft state machine, so it does not delay applying entries.
 
 mod changes;
 
@@ -105,14 +114,18 @@ impl Snapshot {
         if deltas.len() == DELTAS_MAX {
             return None;
         }
-        let delta = self
-            .changes
-            .since(version)
-            .map(|(slots, shards)| to_json(&wire::TopologyDelta::new(version.epoch, &self.topology, &slots, &shards)));
-        let delta = delta.filter(|json| json.len() < self.full.json.len());
-        let delta = delta.map(|json| Arc::new(Rendered::new(&self.topology, json)));
+        let delta = self.render_delta(version);
         deltas.insert(version.epoch, delta.clone());
         delta
+    }
+
+    fn render_delta(&self, base: Version) -> Option<Arc<Rendered>> {
+        let (slots, shards) = self.changes.since(base)?;
+        let json = to_json(&wire::TopologyDelta::new(base.epoch, &self.topology, &slots, &shards));
+        if json.len() >= self.full.json.len() {
+            return None;
+        }
+        Some(Arc::new(Rendered::new(&self.topology, json)))
     }
 }
 
@@ -227,20 +240,16 @@ impl Publisher {
             Some(newest) => newest.render_next(topology),
             None => Snapshot::render(topology),
         });
-        let known = self.with_channels(|channels| {
-            channels.get(cluster).is_some_and(|channel| {
-                swap_if_newer(channel, &snapshot);
-                true
-            })
-        });
-        if !known {
-            let mut channels = self.inner.channels.write();
-            // A concurrent call may have created the channel since the read lock was released.
-            let channel = channels.entry(cluster.clone()).or_insert_with(|| watch::Sender::new(Arc::clone(&snapshot)));
+        if let Some(channel) = self.inner.channels.read().get(cluster) {
             swap_if_newer(channel, &snapshot);
-            drop(channels);
-            self.inner.created.send_modify(|created| *created += 1);
+            return;
         }
+        let mut channels = self.inner.channels.write();
+        // A concurrent call may have created the channel since the read lock was released.
+        let channel = channels.entry(cluster.clone()).or_insert_with(|| watch::Sender::new(Arc::clone(&snapshot)));
+        swap_if_newer(channel, &snapshot);
+        drop(channels);
+        self.inner.created.send_modify(|created| *created += 1);
     }
 
     /// Removes a deleted cluster and wakes its waiters.

@@ -1,4 +1,11 @@
-//! Builds the API views of findings.
+//! Converts findings to the JSON form in which the API shows them.
+//!
+//! A *finding* is a fact that slotkeeper reports about a plan or a cluster. It is either a `Check` from the review of a
+//! plan, or `Drift`, which is a difference between the servers and the recorded topology. A finding can have a
+//! `Remedy`, which says what an operator can do about it.
+//!
+//! The conversion adds what depends on the cluster's present state: the addresses of the nodes that a finding names,
+//! and whether a rollout must end before the remedy can be used.
 
 use slotkeeper_core::domain::{Address, Check, CheckLevel, Drift, Plan, Remedy, RolloutState};
 use slotkeeper_core::wire::{FindingView, NodeNames, RemedyView};
@@ -54,8 +61,9 @@ impl<'a> Findings<'a> {
     }
 }
 
-/// Returns whether a rollout in `state` stands in the way of `remedy`. A sound rollout yields to a repair, and other
-/// plans wait behind it, so nobody should be told to abort hours of work for them.
+/// Returns whether a rollout in `state` stands in the way of `remedy`. A rollout that is not stuck is no
+/// obstacle: it is interrupted for a repair, and other plans wait behind it. Nobody should be told to abort it for
+/// them.
 const fn must_end_first(state: RolloutState, remedy: &Remedy) -> bool {
     matches!(remedy, Remedy::Import(_)) || matches!(state, RolloutState::Blocked | RolloutState::Aborting)
 }

@@ -1,4 +1,12 @@
-//! Converts between the JSON of a request and the controller's [`Request`].
+//! Converts between the JSON body that proposes a plan and the controller's [`Request`].
+//!
+//! A request says what a user wants, such as adding a server. In JSON, it is one flat object (`PlanRequest`) with many
+//! optional fields. The controller has an enum with one variant per kind of request instead. `read` finds out which
+//! kind a body means, and `show` rebuilds the body, so that a plan can display what was asked for.
+//!
+//! Several kinds include a `Patch`, which is the change to the cluster's servers: those to add, those to *drain* (empty
+//! and remove), and the weights and slot bounds of shards. A patch can also have a `Layout`, which lists all servers
+//! that the cluster should have.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -55,15 +63,18 @@ fn read_kind(body: &PlanRequest) -> Result<RequestKind<NodeRef, ShardRef>, Field
     if let Some(named) = &body.move_slots {
         return Ok(RequestKind::MoveSlots { patch, ranges: named.slots()?.ranges(), to: named.to.clone() });
     }
-    let is_empty = body.desired.is_none() && patch == Patch { departure: patch.departure, ..Patch::default() };
+    // The departure only says what happens to drained servers, so by itself it changes nothing.
+    let empty_patch = Patch { departure: patch.departure, ..Patch::default() };
+    let is_empty = body.desired.is_none() && patch == empty_patch;
     let goal = match body.rebalance {
         Some(view) => Goal::try_from(view)
             .map_err(|invalid| FieldError::in_field(format!("rebalance.{}", invalid.what), &invalid))?,
-        // With nothing else to plan, the request can only mean a rebalance. But a script whose lists happen to be empty
-        // must not start one.
+        // With nothing else to plan, the request can only mean a rebalance. That does not hold if the plan is to start
+        // by itself: a script whose lists happen to be empty must not start a rebalance.
         None if is_empty && !body.start => Goal::EXACT_BALANCE,
         None => return Ok(RequestKind::Change(patch)),
     };
+    // The request keeps only a hash of uploaded statistics, which tells it apart from one with other numbers.
     let statistics_sha256 = match goal {
         Goal::BalanceLoad { .. } => body.statistics.as_ref().map(hash_statistics),
         _ => None,
@@ -141,7 +152,8 @@ fn read_layout(desired: &DesiredState) -> Option<Layout> {
     Some(Layout { members, zones, prune: desired.prune })
 }
 
-/// Returns the body that asks for `request`, without uploaded statistics. No body can ask for the switchovers of several
+/// Returns the body that asks for `request`, without uploaded statistics. No body can ask for the switchovers of
+/// several
 /// named shards, which a maintenance can need.
 pub fn show(request: &Request) -> Option<PlanRequest> {
     let Request { kind, limits } = request.clone();

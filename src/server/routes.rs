@@ -1,4 +1,8 @@
-//! The route table: required permission and body size limit per route. Unlisted routes are denied.
+//! The route table: the permission that each route requires, and the largest body that it accepts.
+//!
+//! The authorization middleware looks up every request here, and denies a route that is not listed. The `OpenAPI`
+//! document takes its permissions from the same table. A role grants permissions either on all clusters or only on
+//! some, which are its *scope*.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -60,15 +64,15 @@ impl Route {
     }
 }
 
-const SMALL: usize = 256 * 1024;
-const LARGE: usize = 8 * 1024 * 1024;
+const SMALL_BODY_BYTES: usize = 256 * 1024;
+const LARGE_BODY_BYTES: usize = 8 * 1024 * 1024;
 
 const fn route(method: &'static str, path: &'static str, permission: Permission) -> Route {
-    Route { method, path, access: Access::Needs(permission), body_max_bytes: SMALL }
+    Route { method, path, access: Access::Needs(permission), body_max_bytes: SMALL_BODY_BYTES }
 }
 
 const fn large(method: &'static str, path: &'static str, permission: Permission) -> Route {
-    Route { method, path, access: Access::Needs(permission), body_max_bytes: LARGE }
+    Route { method, path, access: Access::Needs(permission), body_max_bytes: LARGE_BODY_BYTES }
 }
 
 const fn open(path: &'static str) -> Route {

@@ -45,6 +45,7 @@ impl RouteService {
         Self { route, app }
     }
 
+    /// Validates and authorizes a request, and decides how it is answered.
     fn admit(&mut self, mut request: Request) -> Dispatch {
         if let Err(error) = validate::check_request(&self.app, &request) {
             return Dispatch::Ready(error.into_response());
@@ -73,12 +74,14 @@ impl RouteService {
         }
     }
 
+    /// Acts on the result of the authorization. Some reads of the topology are answered from memory here, without their
+    /// handler. Refusals are logged.
     fn dispatch(&mut self, admission: Result<Admission, ApiError>, request: Request) -> Dispatch {
         match admission {
             Ok(Admission::Granted(route)) => match route.and_then(|route| api::fast_path(&self.app, route, &request)) {
                 Some(response) => Dispatch::Ready(response),
                 None if request.method().is_safe() => Dispatch::Handler(self.route.call(request)),
-                // A write can also be refused for its content, as a self-approval is.
+                // The handler of a write can refuse it too, for example if authors approve their own plan.
                 None => {
                     let requester = Requester::of(&request);
                     let app = Arc::clone(&self.app);

@@ -1,4 +1,14 @@
-//! Converts controller records to API response types.
+//! Converts the controller's records to the JSON types of the API, which are called *views*.
+//!
+//! The handlers in `api` call these functions to build their responses. Each function is named after what it shows: a
+//! cluster, a node, a plan (a list of actions that awaits review or execution), a rollout (the execution of a plan),
+//! and so on. None of them performs I/O.
+//!
+//! Most data comes from `Cluster`, which is the replicated state. Two kinds of health appear:
+//!
+//! - The *health* of the nodes of a cache or a similar cluster comes from probes, and is part of the replicated state.
+//! - The *status* of Redis nodes comes from the leader's polls and is not replicated, so the caller passes it in as a
+//!   `ClusterStatus`. It includes *drift*, which is a difference between the servers and the recorded topology.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,6 +34,9 @@ use crate::controller::{
 };
 use crate::server::findings::Findings;
 use crate::server::{ServerConfig, requests};
+
+/// The most nodes that a cluster's health lists for one kind of problem.
+const NODES_SHOWN: usize = 10;
 
 pub fn cluster(cluster: &Cluster) -> ClusterView {
     let rollout = cluster.first_rollout().and_then(|record| record.rollout.as_ref());
@@ -57,14 +70,16 @@ fn list_problems(cluster: &Cluster) -> Vec<slotkeeper_core::wire::FindingView> {
     if cluster.problems.is_empty() {
         return Vec::new();
     }
-    let findings = super::findings::Findings::new(cluster);
+    let findings = Findings::new(cluster);
     cluster.problems.iter().map(|problem| findings.view_check(&problem.finding)).collect()
 }
 
+/// Builds the view of a maintenance, which reserves nodes so that an operator may stop them once it is granted.
 pub fn maintenance(cluster: &Cluster, maintenance: &Maintenance) -> MaintenanceView {
     let Maintenance { key: MaintenanceKey { target, .. }, by, nodes, state, plan, reason, began_at, due_at, .. } =
         maintenance.clone();
-    // If the servers have elected one of the nodes since the grant, it must not be stopped.
+    // A failover since the grant can have made one of the nodes a primary with slots. It must then not be stopped, so
+    // the maintenance is shown as not granted.
     let is_void = state == MaintenanceState::Granted && nodes.iter().any(|node| cluster.serves_slots(node));
     let mut addresses: Vec<Address> = nodes.iter().map(|node| (&cluster.nodes[node].value).into()).collect();
     addresses.sort();
@@ -72,11 +87,14 @@ pub fn maintenance(cluster: &Cluster, maintenance: &Maintenance) -> MaintenanceV
     MaintenanceView { target, addresses, state, plan, by, reason, began_at: began_at.into(), due_at: due_at.into() }
 }
 
+/// Summarizes the results of the health probes, with one sentence for each problem.
 fn cluster_health(cluster: &Cluster) -> ClusterHealthView {
-    const NODES_SHOWN: usize = 10;
-    let mut nodes: Vec<_> = cluster.nodes.keys().map(|id| (id, cluster.health_status(id))).collect();
-    nodes.retain(|(id, status)| *status != HealthStatus::Healthy && !cluster.may_be_down(id));
-    nodes.sort_by_key(|(_, status)| *status != HealthStatus::Unhealthy);
+    // The nodes that are expected to be down do not count. Unhealthy nodes come before those of unknown health.
+    let mut failing: Vec<_> = cluster.nodes.keys().map(|id| (id, cluster.health_status(id))).collect();
+    failing.retain(|(id, status)| *status != HealthStatus::Healthy && !cluster.may_be_down(id));
+    failing.sort_by_key(|(_, status)| *status != HealthStatus::Unhealthy);
+    let worst_status = failing.first().map_or(HealthStatus::Healthy, |(_, status)| *status);
+
     let mut problems = Vec::new();
     let failover_suspended = cluster.is_failover_suspended();
     if failover_suspended {
@@ -86,23 +104,32 @@ fn cluster_health(cluster: &Cluster) -> ClusterHealthView {
             cluster.policy.health.max_ejected_percent
         ));
     }
-    for (id, status) in nodes.iter().take(NODES_SHOWN) {
+    for (id, status) in failing.iter().take(NODES_SHOWN) {
         let error = cluster.health.get(*id).and_then(|health| health.error.as_deref()).unwrap_or("no result yet");
         let state = if *status == HealthStatus::Unhealthy { "is unhealthy" } else { "has unknown health" };
         problems.push(format!("node {} {state}: {error}", cluster.nodes[*id].value));
     }
-    let recovered = cluster
-        .nodes
-        .values()
-        .map(|node| &node.value)
-        .filter(|node| node.state == NodeState::Lost && cluster.health_status(&node.id) == HealthStatus::Healthy);
-    problems.extend(recovered.take(NODES_SHOWN.saturating_sub(nodes.len())).map(|node| {
+    problems.extend(describe_recovered_nodes(cluster).take(NODES_SHOWN.saturating_sub(failing.len())));
+    problems.extend(describe_incomplete_replicas(cluster));
+    ClusterHealthView { status: worst_status, failover_suspended, problems }
+}
+
+/// Describes the nodes that were declared lost, but pass their probes again.
+fn describe_recovered_nodes(cluster: &Cluster) -> impl Iterator<Item = String> {
+    let lost = cluster.nodes.values().map(|node| &node.value).filter(|node| node.state == NodeState::Lost);
+    let recovered = lost.filter(|node| cluster.health_status(&node.id) == HealthStatus::Healthy);
+    recovered.map(|node| {
         if cluster.driver.capabilities().external_movers {
             return format!("node {node} is healthy but still lost; it has its data from before the outage");
         }
         let flush = if cluster.can_revive_values() { "flush it and " } else { "" };
         format!("node {node} is healthy but still lost; remove it, or {flush}return it to service")
-    }));
+    })
+}
+
+/// Describes the replicas that lack some or all of their primary's data.
+fn describe_incomplete_replicas(cluster: &Cluster) -> Vec<String> {
+    let mut problems = Vec::new();
     let partial = cluster.nodes.values().filter(|node| cluster.fill_state(&node.value.id) == Some(FillState::Partial));
     for node in partial.take(NODES_SHOWN) {
         problems.push(format!(
@@ -110,12 +137,13 @@ fn cluster_health(cluster: &Cluster) -> ClusterHealthView {
             node.value
         ));
     }
-    let is_idle = cluster.driver.capabilities().external_movers && !cluster.has_rollout();
-    let detached = cluster.unjoined.keys().filter(|id| is_idle && !cluster.is_drained(id)).take(NODES_SHOWN);
+    // During a rollout, a replica that has not joined may just be waiting for its action.
+    if cluster.driver.capabilities().external_movers && !cluster.has_rollout() {
+        for id in cluster.unjoined.keys().filter(|id| !cluster.is_drained(id)).take(NODES_SHOWN) {
+            problems.push(format!("replica {} has no copy until a plan joins it", cluster.nodes[id].value));
+        }
+    }
     problems
-        .extend(detached.map(|id| format!("replica {} has no copy until a plan joins it", cluster.nodes[id].value)));
-    let status = nodes.first().map_or(HealthStatus::Healthy, |(_, status)| *status);
-    ClusterHealthView { status, failover_suspended, problems }
 }
 
 /// Returns the version that a write produced, or the current version if nothing was committed.
@@ -155,33 +183,47 @@ pub fn node(cluster: &Cluster, id: &NodeId) -> Option<NodeView> {
 
 /// Like [`node`], with what the leader's polls have found.
 pub fn node_with_status(cluster: &Cluster, id: &NodeId, status: Option<&ClusterStatus>) -> Option<NodeView> {
-    let status = status.filter(|_| cluster.has_joined(id));
-    Some(NodeView { status: status.map(|status| status.node(id).into()), ..node(cluster, id)? })
+    let mut view = node(cluster, id)?;
+    if let Some(status) = status
+        && cluster.has_joined(id)
+    {
+        view.status = Some(status.node(id).into());
+    }
+    Some(view)
 }
 
-/// Like [`shard`], with its exposure and what the leader's polls have found.
+/// Like [`shard`], with what the leader's polls have found, and the shard's exposure to the failure of one node or
+/// zone.
 pub fn shard_with_status(cluster: &Cluster, id: &ShardId, status: Option<&ClusterStatus>) -> Option<ShardView> {
     let view = shard(cluster, id)?;
     let nodes = cluster.shards.get(id)?.value.nodes().filter_map(|id| Some(&cluster.nodes.get(id)?.value));
     let nodes: Vec<&Node> = nodes.filter(|node| cluster.may_hold_data(&node.id)).collect();
     let holds_data = view.slots > 0 && cluster.driver.capabilities().moves_data;
-    let exposure = Exposure::of(nodes.iter().map(|node| node.zone.as_ref())).filter(|_| holds_data);
-    let status = status.filter(|_| cluster.has_joined(&view.primary)).map(|status| {
-        let replicas = nodes.iter().filter(|node| node.id != view.primary);
-        let replicas: Vec<NodeStatus> = replicas.map(|node| status.node(&node.id)).collect();
-        ShardStatusView::new(&status.node(&view.primary), &replicas)
-    });
+    let exposure = if holds_data { Exposure::of(nodes.iter().map(|node| node.zone.as_ref())) } else { None };
+    let status = match status {
+        Some(status) if cluster.has_joined(&view.primary) => {
+            let replicas = nodes.iter().filter(|node| node.id != view.primary);
+            let replicas: Vec<NodeStatus> = replicas.map(|node| status.node(&node.id)).collect();
+            Some(ShardStatusView::new(&status.node(&view.primary), &replicas))
+        }
+        _ => None,
+    };
     Some(ShardView { exposure, status, ..view })
 }
 
-/// Lists the nodes that are not healthy, marked as lost or in maintenance, most urgent first.
+/// Lists the nodes that are not healthy, most urgent first. Omits those that are marked as lost or in maintenance.
 pub fn unhealthy_nodes(cluster: &Cluster, status: &ClusterStatus) -> Vec<UnhealthyNode> {
-    let unhealthy = status.nodes.iter().filter(|(id, status)| status.diagnosis.is_some() && !cluster.may_be_down(id));
-    let nodes = unhealthy.filter_map(|(id, status)| {
-        let node = Some(&cluster.nodes.get(id)?.value).filter(|node| node.state != NodeState::Lost)?;
-        Some(UnhealthyNode { address: node.into(), status: status.clone().into() })
-    });
-    let mut nodes: Vec<UnhealthyNode> = nodes.collect();
+    let mut nodes = Vec::new();
+    for (id, status) in &status.nodes {
+        if status.diagnosis.is_none() || cluster.may_be_down(id) {
+            continue;
+        }
+        if let Some(node) = cluster.nodes.get(id)
+            && node.value.state != NodeState::Lost
+        {
+            nodes.push(UnhealthyNode { address: (&node.value).into(), status: status.clone().into() });
+        }
+    }
     nodes.sort_by_key(|node| node.status.condition);
     nodes
 }
@@ -204,6 +246,7 @@ fn ended(record: &PlanRecord) -> Option<EndedView> {
     })
 }
 
+/// Returns the reasons why the plan's request was not fulfilled, if its rollout has ended with any.
 fn shortfalls(record: &PlanRecord) -> Vec<ShortfallView> {
     let Some(Verdict::Ended(shortfalls)) = &record.verdict else { return Vec::new() };
     shortfalls.iter().map(Into::into).collect()
@@ -211,7 +254,7 @@ fn shortfalls(record: &PlanRecord) -> Vec<ShortfallView> {
 
 /// Builds the plan document with its current review status.
 pub fn plan(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, now: Instant) -> PlanView {
-    // Staleness matters only before the plan starts.
+    // A plan is stale if the cluster has changed since planning. That matters only before the plan starts.
     let changes = if record.is_open() { cluster.stale_reasons(record) } else { Vec::new() };
     let status = PlanStatus {
         state: record.state,
@@ -236,7 +279,7 @@ pub fn plan(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, now: 
         waiting_for,
         request: requests::show(&record.request).map(Box::new),
         starts_on_approval: record.starts_on_approval(),
-        start_failure: record.start_failure.clone().filter(|_| record.is_open()),
+        start_failure: if record.is_open() { record.start_failure.clone() } else { None },
         continued_by,
         shortfalls: shortfalls(record),
         checks: Findings::new(cluster).view_plan(&record.plan),
@@ -246,8 +289,9 @@ pub fn plan(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, now: 
 
 /// Describes changes. Names Redis servers and their shards by the addresses that they had at planning time.
 fn describe_changes(plan: &Plan, changes: &[Edit]) -> Vec<String> {
-    let name = |id: &str, address: Option<&Address>| {
-        address.filter(|_| is_redis_id(id)).map_or_else(|| id.to_owned(), ToString::to_string)
+    let name = |id: &str, address: Option<&Address>| match address {
+        Some(address) if is_redis_id(id) => address.to_string(),
+        _ => id.to_owned(),
     };
     let addresses: BTreeMap<_, _> = plan.nodes.values().flatten().map(|node| (&node.id, &node.address)).collect();
     let name_node = |id: &NodeId| name(id.as_str(), addresses.get(id).copied());
@@ -318,11 +362,12 @@ pub fn rollout(
     let progress = ProgressBody::new(&plan.body, rollout);
     let begun = progress.actions_done + progress.actions_in_flight + progress.actions_failed;
     let is_pending = rollout.state == RolloutState::Running && progress.actions_total > begun;
-    let next_window_at = opens_at(record.windows(), now).filter(|_| is_pending).map(Into::into);
+    let next_window_at = if is_pending { opens_at(record.windows(), now).map(Into::into) } else { None };
     let actions = plan.body.actions.iter().map(|action| RolloutAction::new(action, rollout)).filter(filter).collect();
     let waiting_for = wait(cluster, record, now);
-    // Nobody knows how long the work takes that goes first.
-    let eta_seconds = eta_seconds.filter(|_| !waiting_for.as_ref().is_some_and(WaitView::is_for_turn));
+    // A rollout that waits for another plan has no estimate, because the duration of that plan is unknown.
+    let waits_for_turn = waiting_for.as_ref().is_some_and(WaitView::is_for_turn);
+    let eta_seconds = if waits_for_turn { None } else { eta_seconds };
     RolloutView {
         plan: plan.id.clone(),
         waiting_for,
@@ -331,7 +376,7 @@ pub fn rollout(
         unhealthy_nodes: Vec::new(),
         reason: rollout.reason.clone(),
         data_loss: DataLossView::list(&rollout.data_loss),
-        required_ack: rollout.data_loss.required_ack().filter(|_| !rollout.state.is_final()),
+        required_ack: if rollout.state.is_final() { None } else { rollout.data_loss.required_ack() },
         warnings: rollout.warnings.iter().map(Into::into).collect(),
         started_by: rollout.started_by.clone(),
         started_at: rollout.started_at.into(),
@@ -432,21 +477,27 @@ pub fn drift_summary(cluster: &Cluster, status: &ClusterStatus) -> Option<DriftS
     Some(DriftSummary { cluster: cluster.name.clone(), message, hint: Remedy::CheckForDetails.to_string() })
 }
 
-/// `conditions` has one entry per unhealthy node, in order.
+/// Returns one sentence about the unhealthy nodes and the drift. `conditions` has one entry per unhealthy node, and
+/// must be sorted.
 fn summarize_problems(
     conditions: &[Condition],
     nodes: usize,
     drift: impl Iterator<Item = FindingCode>,
 ) -> Option<String> {
-    let counts = conditions.chunk_by(PartialEq::eq).map(|run| format!("{} {}", run.len(), run[0].as_str()));
-    let counts = counts.collect::<Vec<_>>().join(", ");
-    let unhealthy =
-        (!counts.is_empty()).then(|| format!("{} of {nodes} nodes are not healthy: {counts}", conditions.len()));
+    let mut clauses = Vec::new();
+    if !conditions.is_empty() {
+        let counts = conditions.chunk_by(PartialEq::eq).map(|run| format!("{} {}", run.len(), run[0].as_str()));
+        let counts = counts.collect::<Vec<_>>().join(", ");
+        clauses.push(format!("{} of {nodes} nodes are not healthy: {counts}", conditions.len()));
+    }
+    // The first clause already counts the unreachable nodes.
     let mut codes: Vec<FindingCode> = drift.filter(|code| *code != FindingCode::Unreachable).collect();
     codes.sort_by_key(|code| code.rank());
-    let kinds: Vec<&str> = codes.iter().map(FindingCode::as_str).collect();
-    let drift = (!kinds.is_empty()).then(|| format!("topology drift detected: {}", kinds.join(", ")));
-    unhealthy.into_iter().chain(drift).reduce(|first, second| format!("{first}; {second}"))
+    if !codes.is_empty() {
+        let kinds: Vec<&str> = codes.iter().map(FindingCode::as_str).collect();
+        clauses.push(format!("topology drift detected: {}", kinds.join(", ")));
+    }
+    if clauses.is_empty() { None } else { Some(clauses.join("; ")) }
 }
 
 /// Converts a collection size to `u32`. The state machine limits its collections to far fewer than 2^32 entries.

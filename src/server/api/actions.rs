@@ -1,5 +1,12 @@
-//! Handlers that list, claim and complete actions. With the `manual` driver, an external program (the *mover*) claims
-//! each action, migrates the data and reports the result.
+//! Handlers that list a plan's actions, and through which external programs execute them.
+//!
+//! An action is one step of a plan, such as moving a batch of slots. In a cluster with the `manual` driver, the
+//! controller does not execute actions. The user's own programs, called *movers*, do so:
+//!
+//! 1. A mover *claims* an action with `begin`. It receives a *fencing number*, with which the data nodes can refuse a
+//!    mover whose claim has expired.
+//! 2. It renews the claim while it works.
+//! 3. It reports the action as done or failed.
 
 use axum::Json;
 use axum::extract::State;
@@ -49,7 +56,12 @@ fn action_id<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ActionId, D::
 impl App {
     /// Commits `op`, in which an external migration program claims an action or reports its result. Returns the
     /// rollout, with only that action in its action list.
-    async fn acknowledge(&self, caller: &Caller, path: ActionPath, op: Op) -> Result<Json<RolloutResponse>, ApiError> {
+    async fn commit_for_mover(
+        &self,
+        caller: &Caller,
+        path: ActionPath,
+        op: Op,
+    ) -> Result<Json<RolloutResponse>, ApiError> {
         let driver = self.controller.cluster(&path.cluster)?.driver;
         if !driver.capabilities().external_movers {
             let reason = format!(
@@ -108,6 +120,7 @@ pub async fn list_actions(
         None => RolloutAction::pending(action),
     });
     let selected = actions.enumerate().filter(|(_, action)| state.is_none_or(|state| action.state == state));
+    // Pagination compares its keys as strings, so the numbers are padded.
     let entries = selected.map(|(index, action)| (format!("{index:010}"), action));
     page(&ListQuery { limit, cursor, consistency }, entries, |(key, _)| key, |(_, action)| action).map(Json)
 }
@@ -130,8 +143,9 @@ pub async fn begin_action(
 ) -> Result<Json<RolloutResponse>, ApiError> {
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), input.body.0.reason.as_ref());
     let op = Op::Begin { cluster: path.cluster.clone(), plan: path.plan.clone(), actions: vec![path.action] };
-    let response = app.acknowledge(&caller, path, op).await?;
-    // The response shows the present state, in which another mover may already have the action.
+    let response = app.commit_for_mover(&caller, path, op).await?;
+    // The fencing number of a claim is the topology version of its commit. The response shows the present state, in
+    // which another mover may already have the action. This caller must not receive that mover's number.
     let own = Fence(Version { generation: Generation(response.generation), epoch: Epoch(response.epoch) });
     if let Some(other) = response.rollout.actions.iter().find(|action| action.fence.is_some_and(|fence| fence != own)) {
         let reason = format!("the claim {} has ended", own.0);
@@ -154,7 +168,7 @@ pub async fn renew_action(
     let RenewRequest { fence, keys, bytes } = input.body.0;
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), None);
     let op = path.report(Some(fence), Migrated { keys: keys.into(), bytes }, ClaimReport::Working);
-    app.acknowledge(&caller, path, op).await
+    app.commit_for_mover(&caller, path, op).await
 }
 
 /// Complete an action.
@@ -172,7 +186,7 @@ pub async fn finish_action(
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), done.reason.as_ref());
     let copied = Migrated { keys: done.keys.into(), bytes: done.bytes };
     let op = path.report(done.fence, copied, ClaimReport::Done { undone: done.undone });
-    app.acknowledge(&caller, path, op).await
+    app.commit_for_mover(&caller, path, op).await
 }
 
 /// Report a failed action.
@@ -191,5 +205,5 @@ pub async fn fail_action(
     let error = failure.error.as_str().to_owned();
     let report = if failure.retry { ClaimReport::Interrupted(error) } else { ClaimReport::Failed(error) };
     let op = path.report(failure.fence, Migrated::default(), report);
-    app.acknowledge(&caller, path, op).await
+    app.commit_for_mover(&caller, path, op).await
 }

@@ -1,4 +1,8 @@
-//! The handler that adopts a cluster.
+//! The handler that *adopts* a running cluster: it records the cluster's nodes, shards and slots in the controller.
+//!
+//! The request names one of three sources: the output of `CLUSTER NODES`, a *seed* node that the controller asks for
+//! that output, or a topology that another controller group has published. The body is either JSON with options, or
+//! plain text with the options in the query.
 
 use axum::Json;
 use axum::extract::State;
@@ -43,12 +47,14 @@ pub struct ImportPayload {
 /// The source of the imported topology.
 #[derive(Debug)]
 enum Source {
+    /// The output of `CLUSTER NODES`, and the host of the nodes for which it has none.
     Text(Vec<u8>, Option<Host>),
     Topology(Box<Topology>),
     Seed(Address),
 }
 
 impl Source {
+    /// Recognizes a topology in JSON. Any other text is taken as the output of `CLUSTER NODES`.
     fn from_text(text: Vec<u8>, default_host: Option<Host>) -> Result<Self, ControlError> {
         let Some(json) = AdoptRequest::find_topology(&text) else { return Ok(Self::Text(text, default_host)) };
         let body: TopologyBody =
@@ -78,7 +84,6 @@ impl Payload for ImportPayload {
                     zones,
                     zone_pattern,
                     weights,
-
                     replace,
                     dry_run,
                     reason,
@@ -95,7 +100,6 @@ impl Payload for ImportPayload {
                         weights,
                         replace,
                         dry_run,
-
                         other_seeds,
                         keep_failed,
                         infer_replicas,

@@ -1,15 +1,18 @@
-//! The audit log handler.
+//! The handler that lists the audit log, which records who has changed what.
+//!
+//! Records are numbered in sequence, and a page's cursor is the number of its last record. A token can be limited to
+//! some clusters, which are its *scope*, and then sees only their records.
 
 use axum::Json;
 use axum::extract::State;
 use serde::Deserialize;
-use slotkeeper_core::domain::{ClusterName, ClusterScope, is_plain_number};
+use slotkeeper_core::domain::{ClusterName, ClusterScope};
 use slotkeeper_core::wire::{AuditView, Page};
 use utoipa::IntoParams;
 
 use crate::server::error::ApiError;
 use crate::server::extract::pagination;
-use crate::server::extract::query::{Consistency, HasConsistency, Read, number};
+use crate::server::extract::query::{Consistency, HasConsistency, Read, number, parse_plain_number};
 use crate::server::extract::scope::CallerScope;
 use crate::server::{Shared, views};
 
@@ -63,15 +66,13 @@ pub async fn list_audit(
     let limit = pagination::limit(&list)?;
     let after = match (pagination::after(&list)?, after) {
         (Some(_), Some(_)) => return Err(ApiError::malformed("cursor cannot be combined with after").field("cursor")),
-        (Some(key), None) => {
-            is_plain_number(&key).then(|| key.parse().ok()).flatten().ok_or_else(pagination::invalid_cursor)?
-        }
+        (Some(key), None) => parse_plain_number(&key).ok_or_else(pagination::invalid_cursor)?,
         (None, after) => after.unwrap_or(0),
     };
     // Fetch one extra record to detect whether there is another page.
     let mut records = app.controller.storage().audit_in(&scope, after, limit + 1).await?;
-    let more = records.len() > limit;
+    let has_more = records.len() > limit;
     records.truncate(limit);
-    let next = records.last().filter(|_| more).map(|record| pagination::cursor(&record.seq.to_string()));
+    let next = if has_more { records.last().map(|record| pagination::cursor(&record.seq.to_string())) } else { None };
     Ok(Json(Page { items: records.into_iter().map(views::audit).collect(), next }))
 }

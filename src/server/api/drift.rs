@@ -1,4 +1,7 @@
-//! The drift check handler.
+//! The handler that checks a cluster for *drift*: differences between its Redis servers and the recorded topology.
+//!
+//! Examples are a slot that another tool has moved, and a node that does not reply. The controller queries the nodes,
+//! and this file converts the findings to JSON.
 
 use axum::Json;
 use axum::extract::State;
@@ -36,6 +39,7 @@ pub async fn show_drift(
     let mut drift = Vec::new();
     for found in &report.drift {
         let mut view = findings.view_drift(found);
+        // For a finding about a node's health, add the node's condition, such as out of memory.
         if matches!(view.code, FindingCode::Unreachable | FindingCode::OtherNode | FindingCode::UnhealthyNode) {
             let condition = found.node.as_ref().and_then(|node| report.conditions.get(node).copied());
             view.condition = condition.filter(|condition| *condition != Condition::Healthy);

@@ -1,4 +1,10 @@
-//! Server-sent event streams.
+//! The two streams of server-sent events.
+//!
+//! - `stream_topology` sends each new version of one cluster's topology (its slot table and addresses) to applications.
+//! - `stream_events` sends the changes of clusters, plans and rollouts to the console and other tools of operators.
+//!
+//! Each handler builds a stream of encoded events, called *frames*. `respond` adds what both have in common: the limit
+//! on open streams, the heartbeats, and the conditions that end a stream.
 //!
 //! An event is computed only when the connection can accept it, so nothing queues up for a slow reader. The listener's
 //! TCP user timeout disconnects a client that stops reading.
@@ -74,7 +80,8 @@ pub struct TopologyEventsQuery {
     after: Option<Version>,
     /// Send a delta when it is smaller than the full topology. Defaults to `true`.
     delta: Option<bool>,
-    /// Send an event or a comment at least this often, so that the client can detect a hung member. Defaults to `10s`, and is
+    /// Send an event or a comment at least this often, so that the client can detect a hung member. Defaults to `10s`,
+    /// and is
     /// limited to between `100ms` and `55s`.
     #[param(inline)]
     heartbeat: Option<TimeLimit>,
@@ -135,6 +142,7 @@ pub async fn stream_topology(
     respond(&app, &app.clients, context, timing, frames)
 }
 
+/// Waits for a version newer than `after`, and returns its event and that version.
 async fn next_topology(
     app: &App,
     cluster: &ClusterName,
@@ -145,7 +153,7 @@ async fn next_topology(
         let snapshot = app.wait_until_published(cluster).await?;
         let version = snapshot.topology.version;
         if version > after {
-            let delta = delta.then(|| snapshot.since(after)).flatten();
+            let delta = if delta { snapshot.since(after) } else { None };
             return Ok((delta.as_deref().unwrap_or(&snapshot.full).event(), version));
         }
         drop(snapshot);
@@ -185,7 +193,10 @@ pub async fn stream_events(
 ) -> Result<Response, ApiError> {
     app.controller.ready()?;
     let scope = context.scope.clone();
-    if let Some(name) = cluster.as_ref().filter(|name| !scope.allows(name) || app.controller.cluster(name).is_err()) {
+    // A cluster that the token may not see is reported like one that does not exist.
+    if let Some(name) = &cluster
+        && (!scope.allows(name) || app.controller.cluster(name).is_err())
+    {
         return Err(ApiError::from(Rejection::not_found("cluster", name)).field("cluster"));
     }
     let shared = Arc::clone(&app);
@@ -197,6 +208,7 @@ pub async fn stream_events(
     respond(&app, &app.watchers, context, timing, frames)
 }
 
+/// Returns the frame for an event, or `None` if its cluster has been deleted since.
 fn encode(app: &App, Event { cluster, kind }: Event) -> Option<Bytes> {
     let (name, field, value) = match kind {
         EventKind::Cluster(version) => ("cluster", "version", json!(version.map(|version| version.to_string()))),
@@ -207,10 +219,9 @@ fn encode(app: &App, Event { cluster, kind }: Event) -> Option<Bytes> {
         EventKind::Rollout(record) => {
             let eta_seconds = app.controller.rollouts().estimate_remaining_seconds(&record);
             let current = app.controller.cluster(&cluster).ok()?;
-            let view =
-                views::rollout(&current, &record, record.rollout.as_ref()?, app.controller.now(), eta_seconds, |_| {
-                    false
-                });
+            let rollout = record.rollout.as_ref()?;
+            let no_actions = |_: &_| false;
+            let view = views::rollout(&current, &record, rollout, app.controller.now(), eta_seconds, no_actions);
             ("rollout", "rollout", json!(view))
         }
         EventKind::Drift(counts) => ("drift", "drift", json!(counts)),
@@ -245,6 +256,7 @@ fn respond(
         heartbeat: timing.heartbeat,
         heartbeat_at: round_down_to_tick(app, Instant::now() + timing.heartbeat),
     });
+    // An error is sent as a last event. The state of the stream then becomes `None`, which ends it.
     let body = stream::unfold(Some(open), |open| async move {
         let mut open = open?;
         Some(match open.next().await? {
@@ -261,6 +273,7 @@ fn respond(
     Ok((headers, Body::from_stream(body.map(Ok::<_, Infallible>))).into_response())
 }
 
+/// The state of a stream while its response is being sent.
 struct OpenStream {
     _permit: OwnedSemaphorePermit,
     app: Shared,
@@ -282,7 +295,8 @@ impl OpenStream {
             // Check the token before sending each event. Otherwise, an event that follows the token's revocation could
             // be sent before this task is notified of the revocation.
             frame = self.frames.next() => {
-                // The event stands in for a heartbeat. Without the random part, all streams would send the next at once.
+                // The event stands in for a heartbeat. Without the random part, all streams would send the next at
+                // once.
                 let delay = self.heartbeat.mul_f64(1.0 - app.controller.random().fraction() / 2.0);
                 self.heartbeat_at = self.heartbeat_at.max(round_down_to_tick(app, Instant::now() + delay));
                 Some(auth::recheck_token(app, Some(context)).and(frame?))

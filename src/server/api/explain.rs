@@ -1,4 +1,7 @@
-//! The handler that explains a slot's owner and a plan's decisions.
+//! The handler that explains who owns a slot, and why a plan moves a slot or changes a shard.
+//!
+//! The controller computes the explanation. This file only checks which combination of `slot`, `shard` and `plan` was
+//! asked for.
 
 use axum::Json;
 use axum::extract::State;

@@ -1,4 +1,7 @@
-//! Liveness, readiness, metrics and API discovery.
+//! Handlers that describe this controller process: liveness, readiness, metrics and the API's entry points.
+//!
+//! Load balancers and orchestrators call the first two. None of them says anything about the health of the data nodes,
+//! except through metrics.
 
 use std::sync::LazyLock;
 

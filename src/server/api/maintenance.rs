@@ -1,4 +1,8 @@
-//! Handlers that begin and end maintenance.
+//! Handlers that begin and end a *maintenance*, which reserves Redis nodes so that they may be stopped safely.
+//!
+//! The *target* of a maintenance is a node, a host or a zone. Before the controller grants it, any primary among those
+//! nodes hands its role to a replica in a *switchover*. That takes time, so clients repeat both requests until they
+//! succeed. A *roll* restarts every node, each in its own maintenance.
 
 use axum::Json;
 use axum::extract::State;

@@ -1,4 +1,7 @@
-//! Member status and Raft membership handlers.
+//! Handlers for the Raft group: the status of this member, and changes of the membership.
+//!
+//! A member is one controller process. A new one joins in steps: an admin adds it and receives a join token, the new
+//! process calls `join` with that token and becomes a learner, and it is promoted to a voter once it has caught up.
 
 use std::time::Duration;
 
@@ -7,7 +10,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Deserializer};
-use slotkeeper_core::domain::{ClusterName, Instant, MemberId, Rejection, is_peer_address, is_plain_number};
+use slotkeeper_core::domain::{ClusterName, Instant, MemberId, Rejection, is_peer_address};
 use slotkeeper_core::wire::{
     JoinResponse, MemberAdded, MemberRequest, MemberView, Page, PeerView, ReasonRequest, StatusView, Text, Timestamp,
 };
@@ -17,15 +20,16 @@ use utoipa::IntoParams;
 use super::WriteHeaders;
 use crate::controller::{Membership, Removal};
 use crate::server::error::ApiError;
-use crate::server::extract::query::{PathParams, Query};
+use crate::server::extract::query::{PathParams, Query, parse_plain_number};
 use crate::server::extract::scope::CallerScope;
 use crate::server::extract::write::{Json as Body, MaybeJson, NoBody, WriteRequest};
 use crate::server::{App, Shared, views};
 
 /// How long the status waits for the leader's list of members.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The status warns of a member that has not replied to the leader for this long.
 const MEMBER_SILENCE_MAX_MS: u64 = 3000;
-/// As in the alert `SlotkeeperCertificateExpiring`.
+/// The status warns of a certificate this long before it expires, like the alert `SlotkeeperCertificateExpiring`.
 const CERTIFICATE_NOTICE_MS: u64 = 14 * 24 * 3600 * 1000;
 
 /// Show this member's status.
@@ -123,7 +127,7 @@ pub struct MemberPath {
 /// Parses a member ID without a sign or leading zeros.
 fn member<'de, D: Deserializer<'de>>(deserializer: D) -> Result<MemberId, D::Error> {
     let text = String::deserialize(deserializer)?;
-    let number = is_plain_number(&text).then(|| text.parse().ok()).flatten();
+    let number = parse_plain_number(&text);
     number.ok_or_else(|| serde::de::Error::custom(format!("member: {text:?} is not a valid member ID")))
 }
 

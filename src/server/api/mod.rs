@@ -1,4 +1,14 @@
-//! Request handlers, one file per resource. Handlers convert between HTTP and controller calls.
+//! The handlers of the REST API, with one file per resource. A handler converts between HTTP and controller calls.
+//!
+//! Requests arrive here after the middleware has checked the caller's permission. The doc comments and the `utoipa`
+//! attributes of handlers and parameters become the `OpenAPI` document. This file lists the routes, and has the path
+//! parameters and the helpers that several handlers share.
+//!
+//! The types of a handler's arguments say how it reads or writes:
+//!
+//! - `Read` waits until this member's state is as recent as the request's `consistency` asks for.
+//! - `WriteRequest` has the parsed body and the caller. `ConditionalWrite` also supports `If-Match`, whose `ETag` is
+//!   the *revision* of a resource.
 
 mod actions;
 mod audit;

@@ -1,4 +1,9 @@
-//! The handler with which a script waits for a request, from its proposal to its verdict.
+//! The handler with which a script waits until its *request*, such as adding a server, has ended.
+//!
+//! One request can take several plans: a plan is replaced if the cluster changes before it starts, and a follow-up is
+//! proposed if work remains afterwards. The caller names any of them, and the handler follows the chain to the latest.
+//! Once the last plan has run, the leader looks at the servers and gives a *verdict*. Its *shortfalls* are the reasons
+//! why the request is not fulfilled.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,6 +48,7 @@ impl HasConsistency for OutcomeQuery {
 }
 
 impl App {
+    /// Returns the newest plan of the request to which the plan in `path` belongs.
     fn find_latest(&self, path: &PlanPath) -> Result<(Arc<Cluster>, Arc<PlanRecord>), ApiError> {
         let cluster = self.controller.cluster(&path.cluster)?;
         let record =
@@ -50,16 +56,19 @@ impl App {
         Ok((cluster, record))
     }
 
-    /// Waits until the request has ended, or needs a person for something new.
+    /// Waits until the request has ended, or comes to need a person. A need that exists at the start does not end the
+    /// wait, or a caller who repeats the call would never wait.
     async fn wait_for_outcome(&self, path: &PlanPath) -> Result<(), ApiError> {
         let mut applied = self.controller.applied();
-        let mut known = None;
+        let mut previous = None;
         loop {
             let (cluster, record) = self.find_latest(path)?;
             let (status, _) = cluster.find_outcome(&record);
             let current = (record.sequence, status);
-            let is_new = known.replace(current).is_some_and(|known| known != current);
-            if status.is_final() || is_new && status != RequestStatus::InProgress || applied.changed().await.is_err() {
+            let has_changed = previous.is_some_and(|previous| previous != current);
+            previous = Some(current);
+            let needs_person = has_changed && status != RequestStatus::InProgress;
+            if status.is_final() || needs_person || applied.changed().await.is_err() {
                 return Ok(());
             }
             tokio::time::sleep(CHECK_INTERVAL).await;

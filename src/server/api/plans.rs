@@ -1,4 +1,8 @@
-//! Handlers that propose, list and compare plans.
+//! Handlers that propose, list, show and compare plans.
+//!
+//! A user sends a *request*, such as adding a server, and the controller turns it into a *plan*: an immutable list of
+//! actions that people can review. Proposing a plan changes nothing in the cluster. The handlers that approve a plan
+//! are in `review`, and those that start it are in `rollouts`.
 
 use axum::Json;
 use axum::extract::State;
@@ -50,13 +54,17 @@ pub struct PairPath {
 fn map_field_name(error: ControlError, request: &PlanRequest) -> ControlError {
     match error {
         ControlError::Rejected(Rejection::Invalid { field, reason }) if field == "weight" => {
-            let fields = [
-                ("desired", usize::from(request.desired.is_some())),
-                ("reweight", request.reweight.len()),
-                ("drain", request.drain.len()),
-                ("drain_shards", request.drain_shards.len()),
-            ];
-            let field = fields.into_iter().find(|(_, entries)| *entries > 0).map_or("add", |(field, _)| field);
+            let field = if request.desired.is_some() {
+                "desired"
+            } else if !request.reweight.is_empty() {
+                "reweight"
+            } else if !request.drain.is_empty() {
+                "drain"
+            } else if !request.drain_shards.is_empty() {
+                "drain_shards"
+            } else {
+                "add"
+            };
             Rejection::invalid(field, &reason).into()
         }
         other => other,
@@ -76,24 +84,27 @@ impl App {
         self.controller.linearize().await?;
         let submission = requests::read(body, &self.controller.cluster(name)?.policy.limits)?;
         match Box::pin(self.controller.requests().submit(caller, name, submission, dry_run)).await {
-            Ok(result) => Ok(self.respond(result)),
-            Err(error) => {
-                if let ControlError::Rejected(Rejection::NotFound { id, .. }) = &error
-                    && let Some(field) = requests::find_field(body, id)
-                {
-                    let mut detail = error.to_string();
-                    if field.ends_with(".replica_of") {
-                        detail += ": expected a shard ID, or the HOST:PORT of a node that exists or is added with it";
-                    }
-                    return Err(ApiError::new(StatusCode::NOT_FOUND, "not-found", detail).field(field));
-                }
-                Err(self.cluster_error(name, map_field_name(error, body)))
-            }
+            Ok(result) => Ok(self.respond_with_proposal(result)),
+            Err(error) => Err(self.locate_request_error(name, body, error)),
         }
     }
 
+    /// Converts `error`, and names the field of `body` that has caused it. The controller does not know those fields.
+    fn locate_request_error(&self, name: &ClusterName, body: &PlanRequest, error: ControlError) -> ApiError {
+        if let ControlError::Rejected(Rejection::NotFound { id, .. }) = &error
+            && let Some(field) = requests::find_field(body, id)
+        {
+            let mut detail = error.to_string();
+            if field.ends_with(".replica_of") {
+                detail += ": expected a shard ID, or the HOST:PORT of a node that exists or is added with it";
+            }
+            return ApiError::new(StatusCode::NOT_FOUND, "not-found", detail).field(field);
+        }
+        self.cluster_error(name, map_field_name(error, body))
+    }
+
     /// Responds with 201 if a new plan was stored, and with 200 otherwise.
-    pub(super) fn respond(&self, result: ChangeResult) -> Response {
+    pub(super) fn respond_with_proposal(&self, result: ChangeResult) -> Response {
         let mut changes = views::describe_edits(&result.cluster, &result.edits);
         changes.extend(result.withdrawn.map(|id| format!("withdraw plan {id}")));
         let body = PlanResponse {

@@ -1,4 +1,10 @@
-//! Handlers that approve, reject, withdraw and refresh plans.
+//! Handlers for the review of a plan: they approve, reject, withdraw and refresh it.
+//!
+//! An approval names the plan's *digest*, which is a hash of its content, so that what runs is what the reviewer saw.
+//! Its *acks* acknowledge the risks that the plan names. A plan becomes stale if the cluster changes before it starts,
+//! and a *refresh* then replaces it with a new plan for the same request.
+//!
+//! Repeating a decision is not an error, so that a client can safely retry a request whose response it has lost.
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -60,7 +66,7 @@ impl App {
     }
 
     /// Rejects or withdraws a plan.
-    async fn end(
+    async fn close_plan(
         &self,
         path: &PlanPath,
         input: &ConditionalWrite<MaybeJson<ReasonRequest>>,
@@ -82,9 +88,10 @@ fn is_in_effect(record: &PlanRecord, caller: &Caller, op: &Op) -> bool {
     let has_started = matches!(record.state, PlanState::Running | PlanState::Succeeded);
     match op {
         Op::Approve { digest, acks, .. } => {
-            let mut own = record.approvals.iter().filter(|approval| approval.by.is(&caller.actor.principal));
             let is_open = matches!(record.state, PlanState::Proposed | PlanState::Approved);
-            (is_open || has_started) && own.next().is_some() && record.digest == *digest && acks.is_subset(&record.acks)
+            let has_approved = record.approvals.iter().any(|approval| approval.by.is(&caller.actor.principal));
+            let is_same_approval = record.digest == *digest && acks.is_subset(&record.acks);
+            (is_open || has_started) && has_approved && is_same_approval
         }
         Op::Reject { .. } => record.state == PlanState::Rejected,
         Op::Withdraw { .. } => record.state == PlanState::Withdrawn,
@@ -122,7 +129,7 @@ pub async fn reject_plan(
     PathParams(path): PathParams<PlanPath>,
     input: ConditionalWrite<MaybeJson<ReasonRequest>>,
 ) -> Result<Response, ApiError> {
-    app.end(&path, &input, |cluster, plan| Op::Reject { cluster, plan }).await
+    app.close_plan(&path, &input, |cluster, plan| Op::Reject { cluster, plan }).await
 }
 
 /// Withdraw a plan.
@@ -134,7 +141,7 @@ pub async fn withdraw_plan(
     PathParams(path): PathParams<PlanPath>,
     input: ConditionalWrite<MaybeJson<ReasonRequest>>,
 ) -> Result<Response, ApiError> {
-    app.end(&path, &input, |cluster, plan| Op::Withdraw { cluster, plan }).await
+    app.close_plan(&path, &input, |cluster, plan| Op::Withdraw { cluster, plan }).await
 }
 
 /// Refresh a plan.
@@ -158,5 +165,5 @@ pub async fn refresh_plan(
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), request.reason.as_ref());
     let result = app.controller.requests().refresh(&caller, &path.cluster, &path.plan, input.query.dry_run).await;
     let result = result.map_err(|error| app.cluster_error(&path.cluster, error))?;
-    Ok(app.respond(result))
+    Ok(app.respond_with_proposal(result))
 }

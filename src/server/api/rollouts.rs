@@ -1,4 +1,8 @@
-//! Handlers that start, inspect and control rollouts.
+//! Handlers that start, show and steer rollouts. A *rollout* is the execution of an approved plan.
+//!
+//! The handlers only commit the operator's decision, such as a start or a pause, and return the rollout as it is then.
+//! The executor on the leader does the work. A cluster runs one rollout at a time, so a plan may have to wait for its
+//! *turn*. A plan can also be set to start by itself once it is approved. In both cases, it has no rollout yet.
 
 use std::time::Duration;
 
@@ -87,6 +91,7 @@ fn view(
     let id = &record.plan.id;
     let rollout = rollout.ok_or_else(|| match &record.start_failure {
         Some(failure) => Rejection::conflict(format!("plan {id} did not start: {failure}")),
+        // The plan was set to start by itself, but no longer will, for example because it was rejected.
         None if record.start_by.is_some() && !record.starts_on_approval() => {
             Rejection::conflict(format!("plan {id} did not start: it is {}", record.state.as_str()))
         }
@@ -111,6 +116,7 @@ impl App {
         self.respond_with_rollout(path, Some(&receipt), filter)
     }
 
+    /// Lets the plan start as soon as it is approved and has its turn. Responds with 202 if that is not now.
     async fn start_on_approval(&self, caller: &Caller, path: &PlanPath) -> Result<Response, ApiError> {
         self.controller.linearize().await?;
         let (_, before) = self.plan(path)?;
@@ -144,8 +150,12 @@ impl App {
             let (_, record) = self.plan(path)?;
             let state = record.rollout.as_ref().map(|rollout| rollout.state);
             known = known.or(state);
-            let has_changed = state != known || state.is_none_or(RolloutState::is_final);
-            if has_changed && !record.starts_on_approval() || applied.changed().await.is_err() {
+            let is_worth_reporting = state != known || state.is_none_or(RolloutState::is_final);
+            // A plan that will start by itself has no rollout yet. The wait includes its start.
+            if is_worth_reporting && !record.starts_on_approval() {
+                return Ok(());
+            }
+            if applied.changed().await.is_err() {
                 return Ok(());
             }
         }
@@ -191,6 +201,7 @@ pub async fn show_rollout(
         app.wait_for_version(&path.cluster, cluster.version()).await?;
     }
     let mut rollout = view(&cluster, &record, &app.controller, |action| query.actions.matches(action))?;
+    // If the rollout is waiting or blocked, the unhealthy nodes may explain why.
     if rollout.cause.is_some()
         && !rollout.state.is_final()
         && let Some(status) = app.controller.observer().cluster_status(&path.cluster).await
@@ -214,7 +225,8 @@ pub struct StartQuery {
 
 /// Start a plan.
 ///
-/// The plan must be approved, unless `on_approval` is set. During another rollout, the plan starts in its turn. An urgent
+/// The plan must be approved, unless `on_approval` is set. During another rollout, the plan starts in its turn. An
+/// urgent
 /// plan makes that rollout stop first, and any other plan waits for its end.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout", tag = "rollouts",
     params(PlanPath, StartQuery, ConditionalHeaders), request_body = Option<ReasonRequest>,
@@ -235,6 +247,7 @@ pub async fn start_rollout(
         return Box::pin(app.start_on_approval(&caller, &path)).await;
     }
     let result = app.controller.rollouts().start(&caller, &path.cluster, &path.plan).await;
+    // Another rollout is running, so this plan waits for its turn.
     if let Err(ControlError::Rejected(Rejection::RolloutActive { .. })) = result {
         return Box::pin(app.start_on_approval(&caller, &path)).await;
     }

@@ -1,4 +1,8 @@
 //! The handlers that sign in and out.
+//!
+//! A sign-in creates a *session*, which is a bearer token that expires. The console and the CLI obtain one in two ways.
+//! They exchange an existing token for it, or they send the user to an OIDC identity provider: `begin_sign_in` returns
+//! the provider's page, and `finish_sign_in` checks the code with which the user comes back.
 
 use axum::Json;
 use axum::extract::State;
@@ -48,7 +52,7 @@ pub async fn finish_sign_in(
             Err(error.into())
         }
     };
-    // Clients repeat a request after a 503, but the provider accepts a code only once.
+    // Clients repeat a request after a 503, but the provider accepts a code only once. Answer with 409 instead.
     result.map_err(|error| {
         if error.status() != StatusCode::SERVICE_UNAVAILABLE {
             return error;
@@ -59,7 +63,8 @@ pub async fn finish_sign_in(
 
 /// Sign in with a token.
 ///
-/// The session has the principal and the role of the token, and ends with it at the latest. A session cannot create another.
+/// The session has the principal and the role of the token, and ends with it at the latest. A session cannot create
+/// another.
 #[utoipa::path(post, path = "/v1/sessions", tag = "access",
     responses((status = 201, description = "The session and its secret.", body = TokenCreated)))]
 pub async fn create_session(
@@ -103,7 +108,8 @@ fn provider(app: &App) -> Result<&Provider, ApiError> {
     app.config.oidc.as_deref().ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, "not-found", detail))
 }
 
-/// The caller chooses only a port, so that a code can reach no host but the console's and the user's own.
+/// Returns where the provider sends the user back to: a port on the user's machine for the CLI, or else the console.
+/// The caller cannot choose the host, because that host receives the code.
 fn redirect_url(app: &App, port: Option<u16>) -> String {
     match port {
         Some(port) => format!("http://localhost:{port}/callback"),

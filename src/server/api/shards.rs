@@ -1,4 +1,7 @@
-//! Shard handlers.
+//! Handlers that list and show shards. A shard is a primary with its replicas, and owns slots.
+//!
+//! Shards are added and removed through plans. The only write here is for a service that elects its own primaries, and
+//! tells the controller of the result.
 
 use axum::Json;
 use axum::extract::State;

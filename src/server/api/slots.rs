@@ -1,16 +1,18 @@
-//! Slot and key lookups.
+//! Handlers that look up one slot, by its number or by a key that hashes to it.
+//!
+//! The response names the shard that owns the slot, and the address of its primary.
 
 use axum::extract::{RawQuery, State};
 use axum::{Extension, Json};
 use serde::{Deserialize, Deserializer};
-use slotkeeper_core::domain::{ClusterName, Slot, hash_tag, is_plain_number};
+use slotkeeper_core::domain::{ClusterName, Slot, hash_tag};
 use slotkeeper_core::wire::{KeySlotView, SlotView, schema};
 use utoipa::IntoParams;
 
 use super::{ClusterPath, ReadQuery};
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
-use crate::server::extract::query::{Consistency, PathParams, Read};
+use crate::server::extract::query::{Consistency, PathParams, Read, parse_plain_number};
 use crate::server::{Shared, views};
 
 /// Path parameters of a slot.
@@ -29,7 +31,7 @@ pub struct SlotPath {
 /// Parses a slot number without a sign or leading zeros.
 fn slot<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Slot, D::Error> {
     let text = String::deserialize(deserializer)?;
-    let number = is_plain_number(&text).then(|| text.parse().ok()).flatten().and_then(|n| Slot::new(n).ok());
+    let number = parse_plain_number(&text).and_then(|number| Slot::new(number).ok());
     number.ok_or_else(|| serde::de::Error::custom(format!("slot: {text:?} is not an integer from 0 to 16383")))
 }
 

@@ -1,4 +1,7 @@
-//! Handlers that take and download snapshots.
+//! Handlers for snapshots of the replicated state.
+//!
+//! One makes the responding member write a Raft snapshot to its disk, so that it can compact its log. The other streams
+//! a backup, from which a group can be restored.
 
 use axum::body::Body;
 use axum::extract::State;

@@ -1,4 +1,7 @@
-//! Handlers for per-slot statistics and the load history.
+//! Handlers that show the load of a Redis cluster.
+//!
+//! The load history comes from the samples that the leader takes as it polls the nodes. The statistics of single slots
+//! are not kept anywhere, so their handler queries the primaries.
 
 use axum::Json;
 use axum::extract::State;

@@ -1,4 +1,6 @@
-//! Token handlers.
+//! Handlers that list, create and revoke API tokens.
+//!
+//! A token has one role, and can be limited to some clusters. The replicated state keeps only a hash of its secret.
 
 use axum::Json;
 use axum::extract::State;

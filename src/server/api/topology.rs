@@ -1,4 +1,14 @@
-//! The topology handler: cached responses, deltas and long polling.
+//! Serves a cluster's *topology*: its slot table with the addresses of its nodes. This is the most frequent request.
+//!
+//! The `publish` module has already serialized each version into a `Snapshot`, so the handler only chooses a response:
+//!
+//! 1. Make sure that this member's state is as recent as the client demands.
+//! 2. Without `after`, send the full topology, or 304 if the client has it cached.
+//! 3. With `after`, send a newer version if there is one, as a *delta* of the changes if the client accepts that.
+//! 4. Otherwise wait for a newer version (a long poll), and answer that nothing has changed if none appears.
+//!
+//! A version is written `GENERATION.EPOCH`. The epoch rises with each change, and the generation with each restore from
+//! a backup.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -104,6 +114,7 @@ pub async fn topology(
     if newest.topology.version > after {
         return Ok(app.respond_newer(&newest, after, delta, &conditions));
     }
+    // Do not keep an old snapshot alive during the wait.
     drop(newest);
     let found = app.wait_newer(&cluster, after, wait, &context, query.max_stale).await?;
     // A new version may have been published just as the wait ended.
@@ -201,6 +212,7 @@ impl App {
         Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "behind", detail))
     }
 
+    /// Waits up to `wait` for a version newer than `after`. Returns `None` after the timeout or at shutdown.
     async fn wait_newer(
         &self,
         cluster: &ClusterName,
@@ -224,7 +236,7 @@ impl App {
 
     /// Responds with a delta if the client accepts one and it is available, otherwise with the full topology.
     fn respond_newer(&self, snapshot: &Snapshot, after: Version, delta: bool, conditions: &Conditions) -> Response {
-        let delta = delta.then(|| snapshot.since(after)).flatten();
+        let delta = if delta { snapshot.since(after) } else { None };
         self.body(delta.as_deref().unwrap_or(&snapshot.full), conditions.gzip)
     }
 
@@ -308,10 +320,11 @@ fn preferred_wait(headers: &HeaderMap) -> Option<Duration> {
     let values = headers.get_all(PREFER).iter().filter_map(|value| value.to_str().ok());
     values.flat_map(|value| value.split([',', ';'])).find_map(|part| {
         let (name, value) = part.trim().split_once('=')?;
-        name.trim().eq_ignore_ascii_case("wait").then(|| parse_wait(value.trim().trim_matches('"')))?
+        if name.trim().eq_ignore_ascii_case("wait") { parse_wait(value.trim().trim_matches('"')) } else { None }
     })
 }
 
+/// Returns whether `Accept-Encoding` allows gzip. An entry for gzip itself takes precedence over `*`.
 fn accepts_gzip(headers: &HeaderMap) -> bool {
     let values = headers.get_all(ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
     let mut gzip = None;

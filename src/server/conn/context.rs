@@ -1,5 +1,8 @@
 //! Per-request and per-connection state. All of it is stored in a single request extension, so that each request needs
 //! only one insertion into the extension map.
+//!
+//! The listener attaches a `Context` with the connection to each request. The authorization middleware adds who the
+//! caller is and what it may access, and the handlers read that.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,4 +1,7 @@
 //! The TLS handshake of an accepted connection.
+//!
+//! The listener calls `Handshaker::accept` for each connection on a port with TLS. A client that sends plain HTTP
+//! instead gets an error response that tells it to use HTTPS.
 
 use std::io;
 use std::net::SocketAddr;

@@ -1,4 +1,8 @@
 //! The accept loop, with connection limits, timeouts and graceful shutdown.
+//!
+//! The application runs it once for the API port, and once for the port on which the Raft members talk to each other.
+//! Each accepted connection needs a permit from the connection limiter. It then gets its own task, which performs the
+//! TLS handshake and serves HTTP/1 requests with the given router.
 
 use std::io;
 use std::net::SocketAddr;
@@ -54,6 +58,8 @@ impl Default for Limits {
     }
 }
 
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+
 /// How long sent data may remain unacknowledged before the connection is dropped.
 #[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT_MS: u32 = 30_000;
@@ -105,7 +111,7 @@ pub async fn serve_with_tls(
             Err(error) => {
                 // The usual cause is file descriptor exhaustion, so wait for connections to close.
                 tracing::warn!(%error, "failed to accept connection");
-                tokio::time::sleep(Duration::from_millis(50)).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
@@ -152,6 +158,7 @@ impl ConnectionTask {
         // Box the large TLS state. Stored inline, it would increase the size of this future for plaintext connections
         // too.
         let Some(stream) = Box::pin(handshaker.accept(stream, self.remote)).await.map(Box::new) else { return };
+        // With mutual TLS, the handshake has already authenticated the client.
         self.authenticated.store(tls.is_mutual(), Ordering::Relaxed);
         // After the TLS certificates are reloaded, close connections from other members so that they must pass a new
         // handshake. These connections are never idle, so a member whose CA was removed would otherwise stay connected.

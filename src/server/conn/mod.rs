@@ -1,4 +1,8 @@
-//! Connection handling: the accept loop, TLS and per-connection state.
+//! Connection handling below the HTTP router. Both the API port and the Raft peer port use it.
+//!
+//! `listener` accepts a connection, `limiter` decides whether there is room for it, and `handshake` performs TLS.
+//! `context` has the state that the connection's requests share. `problem` gives a JSON body to the errors that arise
+//! before a request reaches the router.
 
 pub mod context;
 mod handshake;

@@ -1,4 +1,9 @@
 //! Adds an `application/problem+json` body to error responses that are written outside the router.
+//!
+//! The API promises a JSON body for every error. But hyper answers a request that it cannot parse by itself, with an
+//! empty body, and has no hook to change that. The listener therefore wraps each connection in a `ProblemStream`, which
+//! recognizes such a response as it is written, and replaces it. The listener also uses `with_problem` directly when it
+//! refuses a connection.
 
 use std::io;
 use std::pin::Pin;
@@ -27,8 +32,11 @@ pub fn with_problem(head: &[u8], error: ApiError) -> Vec<u8> {
 /// has an empty body and no request ID header.
 fn replace_hyper_error(response: &[u8]) -> Option<Vec<u8>> {
     // This runs on every write, so check the status prefix before parsing.
-    let client_error = response.strip_prefix(b"HTTP/1.").filter(|rest| rest.get(2) == Some(&b'4'));
-    let head = client_error.and_then(|_| response.strip_suffix(b"\r\n\r\n"))?;
+    let is_client_error = response.strip_prefix(b"HTTP/1.").is_some_and(|rest| rest.get(2) == Some(&b'4'));
+    if !is_client_error {
+        return None;
+    }
+    let head = response.strip_suffix(b"\r\n\r\n")?;
     let mut lines = std::str::from_utf8(head).ok()?.split("\r\n");
     let first = lines.next()?;
     let status: StatusCode = first.split(' ').nth(1)?.parse().ok().filter(StatusCode::is_client_error)?;
@@ -38,6 +46,7 @@ fn replace_hyper_error(response: &[u8]) -> Option<Vec<u8>> {
         let (name, value) = line.split_once(':')?;
         match name.to_ascii_lowercase().as_str() {
             "content-length" => is_empty = value.trim() == "0",
+            // The router has produced this response, for example for a `HEAD` request.
             name if name == REQUEST_ID.as_str() => return None,
             _ => kept.extend([line, "\r\n"]),
         }
@@ -80,6 +89,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ProblemStream<S> {
             }
             replacement.drain(..written);
         }
+        // hyper must see its own response as written.
         Poll::Ready(Ok(bytes.len()))
     }
 
@@ -89,7 +99,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ProblemStream<S> {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let first = slices.iter().find(|slice| !slice.is_empty());
-        if let Some(first) = first.filter(|first| !self.replacement.is_empty() || replace_hyper_error(first).is_some())
+        if let Some(first) = first
+            && (!self.replacement.is_empty() || replace_hyper_error(first).is_some())
         {
             return self.poll_write(cx, first);
         }

@@ -1,4 +1,7 @@
-//! The pages for members and tokens.
+//! The console's admin pages, for the members of the Raft group and for API tokens.
+//!
+//! `show` lists both, and has the form that creates a token. `confirm` asks before an operation on one of them, such as
+//! `/ui/admin/tokens/{id}/revoke`, and passes the submitted form to the REST API.
 
 use axum::http::Method;
 use serde_json::json;
@@ -16,6 +19,7 @@ pub async fn show(request: &mut PageRequest<'_>) -> Result<Reply> {
         let result = create_token(request).await;
         created = request.keep_error(result);
     }
+    // Show the new token's secret above an empty form.
     if created.is_some() {
         request.form.values.clear();
     }

@@ -15,6 +15,7 @@ const BATCHES_MAX: usize = 10;
 pub async fn show(request: &PageRequest<'_>) -> Result<Reply> {
     let PageRequest { console, rest, form, .. } = request;
     let end = console.app.controller.storage().last_audit_seq() + 1;
+    // `before` is the lowest record number that has been searched so far.
     let mut before = request.parse::<u64>("before", "a record number")?.unwrap_or(end).min(end);
     let oldest: wire::Page<AuditView> = rest.read("/v1/audit?limit=1").await?;
     let oldest = oldest.items.first().map_or(1, |record| record.seq);
@@ -25,15 +26,22 @@ pub async fn show(request: &PageRequest<'_>) -> Result<Reply> {
         }
         let after = before.saturating_sub(BATCH + 1);
         let batch: wire::Page<AuditView> = rest.read(&format!("/v1/audit?after={after}&limit={BATCH}")).await?;
-        records.extend(batch.items.into_iter().rev().filter(|record| record.seq < before && matches(form, record)));
+        records
+            .extend(batch.items.into_iter().rev().filter(|record| record.seq < before && passes_filters(form, record)));
         before = after + 1;
     }
-    let older = records.get(RECORDS_SHOWN).map(|record| record.seq + 1).or((before > oldest).then_some(before));
+    // The link to older records continues with the first match that is not shown, or else where the search stopped.
+    let older = match records.get(RECORDS_SHOWN) {
+        Some(first_hidden) => Some(first_hidden.seq + 1),
+        None if before > oldest => Some(before),
+        None => None,
+    };
     records.truncate(RECORDS_SHOWN);
     Ok(Reply::Page(Page::new("Audit log", &Audit { form, records, older })))
 }
 
-fn matches(form: &Form, record: &AuditView) -> bool {
+/// Returns whether `record` passes the filters on the cluster, the actor and the plan. An empty filter passes all.
+fn passes_filters(form: &Form, record: &AuditView) -> bool {
     let passes = |filter, value| form.text(filter).is_none_or(|wanted| Some(wanted) == value);
     // The plan filter also searches `events`. In the record of a node change, `subject` is the node, and the plan ID
     // appears only in `events`.

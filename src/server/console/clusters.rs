@@ -1,4 +1,8 @@
-//! The overview, the cluster page and the list of the hottest slots.
+//! Three pages of the console: the overview of all clusters, the page of one cluster, and its hottest slots.
+//!
+//! Each function reads its data from the REST API as the signed-in user, and passes it to a page type of the
+//! `slotkeeper-render` crate. `under` sets the page's breadcrumbs, and `live` makes it refresh itself when the state
+//! changes.
 
 use std::collections::BTreeMap;
 
@@ -9,6 +13,7 @@ use slotkeeper_render::html::{ClusterPage, ClusterSummary, HotSlots, Overview, P
 
 use super::{PageRequest, Reply, Result, encode};
 
+/// Gathers what both the overview and the cluster's own page show.
 async fn summarize(request: &PageRequest<'_>, cluster: ClusterView) -> Result<ClusterSummary> {
     let plans = request.rest.list(&format!("/v1/clusters/{}/plans", cluster.name)).await?;
     let health = request.console.health.get(&request.rest, &cluster).await;
@@ -31,6 +36,7 @@ pub async fn show(request: &PageRequest<'_>, name: &str) -> Result<Reply> {
     let PageRequest { rest, user, form, .. } = request;
     let path = format!("/v1/clusters/{name}");
     let summary = summarize(request, rest.read(&path).await?).await?;
+    // A plan can succeed while its request remains unfulfilled, and only its outcome shows that.
     let mut outcomes = BTreeMap::new();
     for plan in summary.list_shown_plans(form) {
         if plan.state == PlanState::Succeeded {
@@ -40,6 +46,7 @@ pub async fn show(request: &PageRequest<'_>, name: &str) -> Result<Reply> {
     let topology = &rest.topology(name).await?;
     let views: Vec<NodeView> = rest.list(&format!("{path}/nodes")).await?;
     let node_views = views.into_iter().map(|node| (node.id.clone(), node)).collect();
+    // The page has a form that finds the slot and the owner of a key.
     let lookup = match form.get("key") {
         "" => None,
         key => Some(rest.read(&format!("{path}/keyslot?{}", encode("key", key).replace('+', "%20"))).await?),

@@ -1,5 +1,8 @@
-//! Caches the results of topology drift checks for the console. Each check queries every node, which is too expensive
-//! for pages that refresh themselves several times per second.
+//! Caches the results of drift checks for the console's pages.
+//!
+//! A drift check compares the Redis servers of a cluster with its recorded topology. It queries every node, which is
+//! too expensive for pages that refresh themselves several times per second. `HealthCache::get` therefore returns the
+//! last result, and starts a new check in the background when that has become old.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -38,6 +41,7 @@ impl HealthCache {
     /// Returns the health of the cluster's nodes. Cached results are shared by all users without a permission check, so
     /// the caller must have fetched `cluster` with this user's API client, `rest`.
     pub async fn get(&self, rest: &Rest, cluster: &ClusterView) -> Health {
+        // A cluster with health probes has its health in the replicated state, and needs no check.
         if let Some(health) = &cluster.health {
             return Health::Probed(health.clone());
         }
@@ -56,6 +60,7 @@ impl HealthCache {
         self.entries.lock().remove(cluster);
     }
 
+    /// Returns the cluster's entry. Starts a new check unless one is running or the result is fresh.
     fn entry(&self, rest: &Rest, cluster: &ClusterView) -> Entry {
         let is_usable = |entry: &Entry, age| entry.has_changed().is_ok() || recent(entry, age).is_some();
         let mut entries = self.entries.lock();
@@ -64,6 +69,7 @@ impl HealthCache {
         if let Some(entry) = previous.filter(|entry| is_usable(entry, REFRESH_AGE)) {
             return entry.clone();
         }
+        // The new entry has the previous result until the check has ended.
         let (sender, entry) = watch::channel(previous.and_then(|entry| entry.borrow().clone()));
         entries.insert(cluster.id.clone(), entry.clone());
         let rest = rest.clone();

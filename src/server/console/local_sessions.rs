@@ -1,7 +1,8 @@
-//! Sessions that only this member knows.
+//! Console sessions that only this member knows.
 //!
-//! A group cannot commit a session while it has no leader. Operators need the console most at that time, so a token
-//! then signs in to one member.
+//! A session is normally committed through Raft, which is impossible while the group has no leader. Operators need the
+//! console most at that time, so a sign-in with an API token then creates a session in this member's memory. The
+//! browser gets a random secret, and each of its requests is made with the token for which that secret stands.
 
 use std::time::Duration;
 

@@ -1,4 +1,8 @@
-//! The page that begins, lists and ends maintenance.
+//! The console's page that begins, lists and ends maintenance.
+//!
+//! A *maintenance* reserves a node, a host or a zone, so that an operator may stop its servers. It is not always
+//! granted at once, for example if a primary must first be switched over. The API then answers `maintenance-pending`,
+//! which the page shows as a notice instead of an error.
 
 use serde_json::{Value, json};
 use slotkeeper_core::wire::ClusterView;
@@ -28,6 +32,7 @@ pub async fn show(request: &mut PageRequest<'_>, name: &str) -> Result<Reply> {
     Ok(Reply::Page(if request.is_post { page } else { page.live() }))
 }
 
+/// Passes the form to the API. Beginning a pending maintenance again asks whether it has been granted.
 async fn submit(request: &PageRequest<'_>, path: &str) -> Result<()> {
     let form = &request.form;
     let name = form.text("name").ok_or_else(|| invalid("name", "", "a node, a host or a zone"))?;

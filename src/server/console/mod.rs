@@ -3,6 +3,10 @@
 //! Pages call the REST API in-process with the token from the session cookie, so they reuse its authorization and
 //! validation. Each form is posted to the page that contains it. On success the page redirects; on failure it is
 //! rendered again with the error.
+//!
+//! `handle` receives every request. It validates it, reads the form, and serves the static files and the sign-in
+//! itself. For any other path it looks up the signed-in user, and `route` calls the module of the page. Those modules
+//! gather the data, and the `slotkeeper-render` crate turns it into HTML.
 
 mod admin;
 mod audit;
@@ -61,6 +65,7 @@ impl From<ApiError> for Box<Problem> {
     }
 }
 
+/// State shared by all requests to the console.
 struct Console {
     app: Shared,
     api: Router,
@@ -71,8 +76,10 @@ struct Console {
 /// The request of a signed-in user.
 struct PageRequest<'a> {
     console: &'a Console,
+    /// A client of the API that has this user's token.
     rest: Rest,
     user: WhoAmI,
+    /// The submitted fields and the query parameters.
     form: Form,
     is_post: bool,
 }
@@ -157,19 +164,10 @@ async fn handle(State(console): State<Arc<Console>>, request: Request) -> Respon
 impl Console {
     async fn respond(&self, parts: &Parts, body: Body) -> Result<Response> {
         let is_post = parts.method == Method::POST;
-        let mut form = Form::default();
-        if is_post {
-            let bytes = write::read(body, FORM_MAX_BYTES).await?;
-            session::check_origin(&parts.headers, &self.app.config)?;
-            form.values = decode(&bytes)?;
-        }
-        // Query parameters prefill the form, so filter them: a link crafted by an attacker must not tick the checkboxes
-        // that acknowledge warnings, or add hidden values to a form submission.
-        let is_allowed = |name: &str| if is_post { name == "next" } else { !matches!(name, "ack" | "acks") };
-        let query = decode(parts.uri.query().unwrap_or_default().as_bytes())?;
-        form.values.extend(query.into_iter().filter(|(name, _)| is_allowed(name)));
+        let form = self.read_form(parts, body).await?;
         let rest = Rest::new(self.api.clone(), parts, session::token(self, &parts.headers));
         let asset = |media: &'static str, text: &'static str| ([("content-type", media)], text).into_response();
+        // Skip the empty segment before the first slash, and `ui`.
         let path: Vec<&str> = parts.uri.path().split('/').skip(2).collect();
         Ok(match path.as_slice() {
             ["console.css"] => asset("text/css; charset=utf-8", html::STYLESHEET),
@@ -184,6 +182,24 @@ impl Console {
         })
     }
 
+    /// Returns the fields of a submitted form together with the query parameters.
+    async fn read_form(&self, parts: &Parts, body: Body) -> Result<Form> {
+        let is_post = parts.method == Method::POST;
+        let mut form = Form::default();
+        if is_post {
+            let bytes = write::read(body, FORM_MAX_BYTES).await?;
+            session::check_origin(&parts.headers, &self.app.config)?;
+            form.values = decode(&bytes)?;
+        }
+        // Query parameters prefill the form, so filter them: a link crafted by an attacker must not tick the checkboxes
+        // that acknowledge warnings, or add hidden values to a form submission.
+        let is_allowed = |name: &str| if is_post { name == "next" } else { !matches!(name, "ack" | "acks") };
+        let query = decode(parts.uri.query().unwrap_or_default().as_bytes())?;
+        form.values.extend(query.into_iter().filter(|(name, _)| is_allowed(name)));
+        Ok(form)
+    }
+
+    /// Renders a page that needs a signed-in user, or redirects to the sign-in.
     async fn page(&self, parts: &Parts, path: &[&str], rest: Rest, form: Form) -> Result<Response> {
         let mut user: WhoAmI = match rest.get("/v1/whoami").await {
             Err(problem) if problem.status == 401 => return Ok(session::require_sign_in(parts)),

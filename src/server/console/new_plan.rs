@@ -1,4 +1,8 @@
-//! The form that previews and proposes a plan.
+//! The console's form that previews and proposes a plan, such as adding or draining servers.
+//!
+//! This file converts the form's fields to the JSON request of `POST /v1/clusters/{cluster}/plans`. The form field `op`
+//! says which button was pressed. A preview is a dry run, whose plan is shown below the form and is not stored. A
+//! proposal redirects to the review page of the new plan. The repair buttons of other pages post to this form too.
 
 use serde_json::{Map, Value, json};
 use slotkeeper_core::domain::{Address, SlotRange, Tolerance};
@@ -16,10 +20,10 @@ pub async fn show(request: &mut PageRequest<'_>, cluster: &str) -> Result<Reply>
         response = request.keep_error(result);
     }
     let response = response.as_ref();
-    if let Some(plan) = response.and_then(|response| response.plan.as_ref()).filter(|_| !dry_run) {
+    let document = response.and_then(|response| response.plan.as_ref());
+    if !dry_run && let Some(plan) = document {
         return Ok(Reply::Redirect(format!("/ui/clusters/{cluster}/plans/{}", plan.id)));
     }
-    let document = response.and_then(|response| response.plan.as_ref());
     let page = NewPlan {
         notes: response.map_or(&[], |response| &response.notes),
         changes: response.map_or(&[], |response| &response.changes),
@@ -57,6 +61,7 @@ fn list_new_nodes(request: &PageRequest<'_>) -> Result<Vec<Value>> {
     let replica_of = form.text("replica_of");
     let added = form.list("add");
     let replicas = form.list("replicas");
+    // With `replica_of`, the added nodes are replicas themselves, so the field `replicas` must be empty.
     let shard_count = if replica_of.is_some() { 0 } else { added.len() };
     if !replicas.len().is_multiple_of(shard_count) {
         return Err(invalid("replicas", &replicas.join(" "), "the same number of replicas for each new shard"));

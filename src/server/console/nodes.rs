@@ -1,4 +1,7 @@
-//! The page of a node, and its removal.
+//! The console's page for one data node, and the page that confirms its removal.
+//!
+//! Both read their data from the REST API as the signed-in user. A removal *drains* the node. That either proposes a
+//! plan, whose review page is shown next, or takes effect at once if no action on the servers is needed.
 
 use serde_json::json;
 use slotkeeper_core::wire::{ClusterView, NodeView, PlanResponse};

@@ -1,4 +1,16 @@
-//! The pages of a plan: review, rollout, diff and confirmations.
+//! The console's pages for one plan, under `/ui/clusters/{cluster}/plans/{id}`.
+//!
+//! A plan is a list of actions that people review before it starts, and its *rollout* is its execution. The pages are:
+//!
+//! | Subpage | What it shows |
+//! |---|---|
+//! | none | The review, with the buttons that approve or refresh the plan |
+//! | `rollout` | The progress, with the buttons that pause or throttle it |
+//! | an operation, such as `abort` | A confirmation of that operation |
+//! | `diff/{other}` | The difference from another plan |
+//!
+//! Each page reads its data from the REST API, and passes a submitted form on to it. An *ack* is the user's
+//! acknowledgement of a named risk.
 
 use serde_json::{Value, json};
 use slotkeeper_core::domain::{FindingCode, PlanState, RequestStatus, Rollback, SlotSet, SlotTable};
@@ -13,6 +25,7 @@ pub async fn show(request: &mut PageRequest<'_>, cluster: &str, id: &str, subpag
     // The plan's path without a prefix. Prepend `/v1` for the API or `/ui` for the console.
     let path = format!("/clusters/{cluster}/plans/{id}");
     if request.is_post {
+        // A confirmation page has its operation in the path. The other pages send it as a form field.
         let op = subpage.filter(|page| *page != "rollout").unwrap_or(request.form.get("op"));
         let result = submit(request, cluster, id, op).await;
         if let Some(next) = request.keep_error(result) {
@@ -27,6 +40,7 @@ pub async fn show(request: &mut PageRequest<'_>, cluster: &str, id: &str, subpag
         _ => None,
     };
     let table = &rest.topology(cluster).await?.table;
+    // All actions of a plan can succeed while its request remains unfulfilled.
     let is_fulfilled = plan.state == PlanState::Succeeded
         && rest.read::<OutcomeView>(&format!("/v1{path}/outcome")).await?.status == RequestStatus::Done;
     let reviewer = Reviewer { user, cluster: &view, form, is_fulfilled };
@@ -62,6 +76,7 @@ async fn moved_slots(
         // The rollout ended early, and later plans may have changed the slot table since. Use its completed actions to
         // find the slots that it moved.
         let actions: Vec<RolloutAction> = rest.list(&format!("/v1{path}/actions")).await?;
+        // A move that was stopped has moved only some of its slots.
         for stopped in &actions {
             slots.extend(stopped.moved.iter().flat_map(|range| range.slots()));
         }
@@ -111,13 +126,15 @@ async fn submit(request: &PageRequest<'_>, cluster: &str, id: &str, op: &str) ->
     }
     // After a refresh, show the diff from the old plan. When continuing an aborted plan, show the new plan instead,
     // because the diff would list only the moves that are already done.
-    let page = |new: &str| if op == "continue" { new.to_owned() } else { format!("{id}/diff/{new}") };
-    response["plan"]["id"].as_str().map(page).ok_or_else(|| {
+    let Some(new) = response["plan"]["id"].as_str() else {
         let detail = response["no_plan_reason"].as_str().unwrap_or_default().to_owned();
-        Box::new(Problem { status: 200, title: "No new plan is needed".to_owned(), detail, ..Problem::default() })
-    })
+        let title = "No new plan is needed".to_owned();
+        return Err(Box::new(Problem { status: 200, title, detail, ..Problem::default() }));
+    };
+    Ok(if op == "continue" { new.to_owned() } else { format!("{id}/diff/{new}") })
 }
 
+/// Builds the page that explains the operation `op`, and asks the user to confirm it.
 fn confirm(
     reviewer: Reviewer<'_>,
     op: &str,
@@ -155,10 +172,13 @@ fn confirm(
         _ => return Err(not_found()),
     };
     let mut acks = Vec::new();
+    // If the keys of a cache have no ownership number, the previous owners still answer with their old values.
     if op == "rollback" && !reviewer.cluster.driver.capabilities().moves_data && reviewer.cluster.policy.plain_keys {
         acks.push((FindingCode::StaleCache.into(), "I acknowledge that the previous owners may serve stale values"));
     }
-    if let Some(name) = rollout.and_then(|rollout| rollout.required_ack.clone()).filter(|_| op != "abort") {
+    if op != "abort"
+        && let Some(name) = rollout.and_then(|rollout| rollout.required_ack.clone())
+    {
         acks.push((name, "I acknowledge the reported data loss"));
     }
     let back = &format!("/ui{path}{}", if rollout.is_some() { "/rollout" } else { "" });

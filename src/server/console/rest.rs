@@ -1,4 +1,8 @@
-//! An in-process client of the REST API.
+//! The client through which the console's pages call the REST API.
+//!
+//! It passes each request to the API's router in memory, with the token of the signed-in user. The console therefore
+//! has no permissions of its own, and needs no validation of its own. An API error is returned as its parsed `Problem`,
+//! which the page can show.
 
 use axum::Router;
 use axum::body::Body;
@@ -22,6 +26,7 @@ pub struct Rest {
     /// The context of the browser's request. It is attached to each API call, so that event streams end when the server
     /// shuts down.
     context: Context,
+    /// The browser's `X-Forwarded-For` header, so that the API logs the user's address and not only the proxy's.
     forwarded_for: Option<HeaderValue>,
     token: Option<String>,
 }

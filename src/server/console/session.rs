@@ -1,6 +1,12 @@
-//! Sign-in and cross-site request protection.
+//! Sign-in to the web console, and protection against cross-site requests.
 //!
-//! The session cookie holds the secret of a session, which is a bearer token that expires and that every member knows.
+//! A user signs in in one of two ways:
+//!
+//! - With an API token, which `sign_in` exchanges for a session.
+//! - At an OIDC identity provider. `begin_sign_in` sends the browser there, and `finish_sign_in` handles its return.
+//!
+//! The session cookie then holds the secret of a session, which is a bearer token that expires and that every member
+//! knows. A group without a leader cannot create one, so a token then gets a session on this member only.
 
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode};
@@ -123,6 +129,7 @@ async fn create_session(console: &Console, parts: &Parts, token: &str) -> Result
     rest.send(Method::GET, "/v1/clusters?limit=1&consistency=local", None).await?;
     match rest.post_empty::<TokenCreated>("/v1/sessions").await {
         Ok(session) => Ok(session.secret),
+        // The group cannot commit a session, for example because it has no leader.
         Err(problem) if problem.status == 503 => {
             let secret = console.local_sessions.create(token, console.app.config.session_lifetime);
             let user: WhoAmI = rest.get("/v1/whoami").await?;

@@ -1,4 +1,8 @@
 //! Error responses, and the mapping from controller errors to HTTP status codes.
+//!
+//! Every handler fails with an `ApiError`. Its body is a `Problem` (RFC 9457) with a stable code from `codes`, on which
+//! clients can branch. The controller's errors convert to it with `?`. The most important of them is `Rejection`, with
+//! which the state machine refuses a command.
 
 pub mod codes;
 

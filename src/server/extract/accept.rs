@@ -14,9 +14,15 @@ pub fn negotiate(headers: &HeaderMap, offers: &[&'static str]) -> Option<&'stati
     if headers.get_all(ACCEPT).iter().all(|value| value.as_bytes().trim_ascii().is_empty()) {
         return offers.first().copied();
     }
-    let ranked = offers.iter().rev().filter_map(|offer| Some((*offer, rank(headers, offer)?)));
-    let acceptable = ranked.filter(|(_, (quality, _))| *quality > 0.0);
-    acceptable.max_by(|(_, a), (_, b)| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1))).map(|(offer, _)| offer)
+    let mut best: Option<(&str, (f32, u8))> = None;
+    for offer in offers {
+        let Some(rank @ (quality, _)) = rank(headers, offer) else { continue };
+        // A quality of 0 means that the client refuses this type.
+        if quality > 0.0 && best.is_none_or(|(_, best_rank)| rank > best_rank) {
+            best = Some((offer, rank));
+        }
+    }
+    best.map(|(offer, _)| offer)
 }
 
 /// Finds the most specific `Accept` entry that matches the media type `offer`. Returns its `q` value and its

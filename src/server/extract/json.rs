@@ -1,4 +1,7 @@
 //! JSON body parsing. Syntax errors return 400; invalid values return 422 with the field path.
+//!
+//! The extractor for write requests calls `read`. Most of this file rewords serde's errors for API users, who need the
+//! path of the field at fault, and do not know Rust's type names.
 
 use serde::de::DeserializeOwned;
 
@@ -26,6 +29,7 @@ pub fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
         // The JSON syntax was checked above, so this error must come from a field's name or value.
         let message = error.into_inner().to_string();
         let reason = match without_position(&message) {
+            // serde reports this for an array that is longer than the tuple which it fills.
             "trailing characters" | "trailing comma" => "has too many elements",
             reason => reason,
         };
@@ -67,6 +71,7 @@ fn without_position(message: &str) -> &str {
     message.rsplit_once(" at line ").map_or(message, |(message, _)| message)
 }
 
+/// Fails if arrays and objects nest deeper than `DEPTH_MAX`. Brackets inside strings do not count.
 fn check_depth(text: &str) -> Result<(), ApiError> {
     let mut depth = 0_usize;
     let mut in_string = false;

@@ -1,4 +1,6 @@
-//! Extractors that parse and validate paths, queries, headers and bodies.
+//! Axum extractors that parse and validate the parts of a request. The handlers in `api` take them as arguments.
+//!
+//! They replace axum's own extractors, so that every invalid input gets a JSON error that names the field at fault.
 
 pub mod accept;
 mod json;

@@ -61,6 +61,7 @@ pub fn page<E, T>(
     Ok(Page { items, next })
 }
 
+/// Reverses [`cursor`]. Accepts only lowercase hex digits, as that function writes them.
 fn decode(cursor: &str) -> Option<String> {
     if cursor.len() > 512 || !cursor.len().is_multiple_of(2) || !cursor.is_ascii() {
         return None;

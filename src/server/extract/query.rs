@@ -1,5 +1,9 @@
 //! Path and query extractors. Unknown, duplicate or invalid query parameters return 400; invalid path segments return
 //! 422.
+//!
+//! Any member of the Raft group answers reads from its own copy of the state, which can lag behind the leader's. A
+//! handler that takes `Read` therefore first catches up as far as the request's `consistency` asks for. The functions
+//! at the end of this file parse single parameters, for use with `deserialize_with`.
 
 use std::collections::BTreeSet;
 use std::marker::PhantomData;
@@ -200,11 +204,15 @@ pub fn flag<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error
 /// Parses an integer without a sign or leading zeros.
 pub fn number<'de, D: Deserializer<'de>, N: FromStr>(deserializer: D) -> Result<Option<N>, D::Error> {
     let text = String::deserialize(deserializer)?;
-    let number = is_plain_number(&text).then(|| text.parse().ok()).flatten();
-    number.map(Some).ok_or_else(|| {
+    parse_plain_number(&text).map(Some).ok_or_else(|| {
         let reason = if is_plain_number(&text) { "out of range" } else { "expected a plain decimal integer" };
         D::Error::custom(format!("invalid value {text:?}: {reason}"))
     })
+}
+
+/// Returns `None` if `text` has a sign or leading zeros, or is not a number that fits into `N`.
+pub fn parse_plain_number<N: FromStr>(text: &str) -> Option<N> {
+    if is_plain_number(text) { text.parse().ok() } else { None }
 }
 
 impl HasConsistency for ReadQuery {

@@ -1,4 +1,7 @@
-//! The extractor for the address that a request came from.
+//! Extracts the address that a request came from, for the records of sign-ins and refusals.
+//!
+//! Behind a proxy, the connection's address is the proxy's. The last address in `X-Forwarded-For` is therefore recorded
+//! too.
 
 use std::convert::Infallible;
 

@@ -1,4 +1,10 @@
-//! The extractor for write requests: body, query, principal, idempotency key and `If-Match`.
+//! The extractor for write requests. It reads the body and the query, and collects what a commit needs to know:
+//!
+//! - Who the caller is, for the audit log.
+//! - The `Idempotency-Key`. The state machine applies a request with the same key only once, so clients can retry.
+//! - `If-Match`, which makes the write depend on the *revision* of a resource. The revision is the resource's `ETag`.
+//!
+//! A handler passes all of these to the controller as a `Caller`.
 
 use std::time::Duration;
 
@@ -109,16 +115,7 @@ impl<P: Payload, Q: DeserializeOwned + Send, const CONDITIONAL: bool> FromReques
         let actor = actor.ok_or_else(|| ApiError::internal("write request has no principal"))?;
         let key = idempotency_key(&parts.headers)?;
         let (body, bytes) = read_payload(&parts, body).await?;
-        let idempotency = key.map(|key| {
-            let mut hash = Sha256::new();
-            let target = parts.uri.path_and_query().map_or("/", |part| part.as_str());
-            for part in [parts.method.as_str().as_bytes(), target.as_bytes(), &bytes] {
-                hash.update((part.len() as u64).to_be_bytes());
-                hash.update(part);
-            }
-            let request = slotkeeper_core::domain::hex(&hash.finalize());
-            Idempotency { key, request }
-        });
+        let idempotency = key.map(|key| Idempotency { key, request: hash_request(&parts, &bytes) });
         let if_match = parse_if_match(&parts.headers)?;
         if !CONDITIONAL && if_match.is_some() {
             let detail = "this resource has no ETag; remove the If-Match header";
@@ -126,6 +123,19 @@ impl<P: Payload, Q: DeserializeOwned + Send, const CONDITIONAL: bool> FromReques
         }
         Ok(Self { body, query, actor, idempotency, if_match })
     }
+}
+
+/// Hashes the method, the URL and the body, so that the state machine can refuse a key that is reused for another
+/// request.
+fn hash_request(parts: &Parts, body: &[u8]) -> String {
+    let mut hash = Sha256::new();
+    let target = parts.uri.path_and_query().map_or("/", |part| part.as_str());
+    for part in [parts.method.as_str().as_bytes(), target.as_bytes(), body] {
+        // The length keeps the boundaries between the parts unambiguous.
+        hash.update((part.len() as u64).to_be_bytes());
+        hash.update(part);
+    }
+    slotkeeper_core::domain::hex(&hash.finalize())
 }
 
 /// The body of a write request that needs no token.

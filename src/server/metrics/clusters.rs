@@ -1,4 +1,8 @@
-//! Metrics with a `cluster` label.
+//! The Prometheus metrics that have a `cluster` label: topology, nodes, maintenance, rollouts and migrated data.
+//!
+//! Each `/metrics` request creates a `ClusterCollector` with the clusters that its token may see, and the values are
+//! computed from their current state. A *rollout* is the execution of a plan, and *drift* is a difference between the
+//! servers and the recorded topology.
 //!
 //! Every member exports the metrics that derive from the replicated state, even when their value is zero, so that alert
 //! rules need not handle missing data. Drift and node statuses come from the leader, and are missing without one.
@@ -13,7 +17,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use slotkeeper_core::domain::{
-    ClusterName, HealthStatus, LoadFigures, NodeId, NodeStatus, PlanState, Rollout, RolloutState, opens_at,
+    ClusterName, HealthStatus, Instant, LoadFigures, NodeId, NodeStatus, PlanState, Rollout, RolloutState, opens_at,
 };
 use slotkeeper_core::wire::ProgressBody;
 
@@ -24,6 +28,7 @@ use crate::controller::{Cluster, ClusterStatus, Controller};
 pub(super) struct ClusterCollector {
     pub controller: Controller,
     pub clusters: Vec<Arc<Cluster>>,
+    /// What the leader's polls of the Redis nodes have found.
     pub statuses: BTreeMap<ClusterName, ClusterStatus>,
 }
 
@@ -36,7 +41,9 @@ impl fmt::Debug for ClusterCollector {
 impl Collector for ClusterCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         self.encode_topology(&mut encoder)?;
-        self.encode_nodes(&mut encoder)?;
+        let polled_nodes = self.list_polled_nodes();
+        self.encode_node_health(&mut encoder, &polled_nodes)?;
+        encode_node_load(&mut encoder, &polled_nodes)?;
         self.encode_maintenance(&mut encoder)?;
         self.encode_rollouts(&mut encoder)?;
         self.encode_migrations(&mut encoder)
@@ -45,11 +52,16 @@ impl Collector for ClusterCollector {
 
 impl ClusterCollector {
     fn encode_topology(&self, encoder: &mut DescriptorEncoder) -> fmt::Result {
-        gauges(encoder, "cluster_epoch", "Current topology epoch", self.series(|c| c.epoch.0))?;
-        gauges(encoder, "cluster_generation", "Generation of the cluster", self.series(|c| c.generation.0))?;
-        gauges(encoder, "cluster_shards", "Shards", self.series(|c| c.shards.len() as u64))?;
-        gauges(encoder, "cluster_nodes", "Nodes", self.series(|c| c.nodes.len() as u64))?;
-        let unassigned = self.series(|c| c.table.unassigned().len() as u64);
+        gauges(encoder, "cluster_epoch", "Current topology epoch", self.series(|cluster| cluster.epoch.0))?;
+        gauges(
+            encoder,
+            "cluster_generation",
+            "Generation of the cluster",
+            self.series(|cluster| cluster.generation.0),
+        )?;
+        gauges(encoder, "cluster_shards", "Shards", self.series(|cluster| cluster.shards.len() as u64))?;
+        gauges(encoder, "cluster_nodes", "Nodes", self.series(|cluster| cluster.nodes.len() as u64))?;
+        let unassigned = self.series(|cluster| cluster.table.unassigned().len() as u64);
         gauges(encoder, "cluster_unassigned_slots", "Slots without an owner", unassigned)?;
 
         let drift = self.series_by("kind", |cluster| {
@@ -67,43 +79,54 @@ impl ClusterCollector {
         }
         gauges(encoder, "cluster_problems", "Problems that have outlasted the grace period, by kind", problems)?;
 
-        let suspended = self.series(|c| c.is_failover_suspended().into());
+        let suspended = self.series(|cluster| cluster.is_failover_suspended().into());
         gauges(encoder, "cluster_failover_suspended", "1 if too many nodes are down to eject one", suspended)
     }
 
-    fn encode_nodes(&self, encoder: &mut DescriptorEncoder) -> fmt::Result {
-        type Figure = fn(LoadFigures) -> Option<u64>;
-        let mut caches = Vec::new();
-        let mut servers: Vec<(Labels, &NodeStatus)> = Vec::new();
+    /// Returns the Redis nodes, with the status that the leader's polls have found.
+    fn list_polled_nodes(&self) -> Vec<(Labels, &NodeStatus)> {
+        let mut nodes = Vec::new();
         for cluster in &self.clusters {
-            // Only the leader exports the results of its health checks.
-            if self.controller.leading().borrow().is_some() {
-                let known = cluster.health.iter().filter(|(_, health)| health.status != HealthStatus::Unknown);
-                let health = known.map(|(id, health)| (id, health.status == HealthStatus::Healthy));
-                caches.extend(health.filter_map(|(id, is_up)| Some((node_labels(cluster, id)?, u64::from(is_up)))));
+            let Some(cluster_status) = self.statuses.get(&cluster.name) else { continue };
+            for (id, status) in &cluster_status.nodes {
+                if let Some(labels) = node_labels(cluster, id) {
+                    nodes.push((labels, status));
+                }
             }
-            let statuses = self.statuses.get(&cluster.name).into_iter().flat_map(|status| &status.nodes);
-            servers.extend(statuses.filter_map(|(id, status)| Some((node_labels(cluster, id)?, status))));
         }
-        let up = servers.iter().map(|(labels, status)| (labels.clone(), status.condition().is_available().into()));
-        gauges(encoder, "node_up", "1 if the node passes the leader's checks, otherwise 0", up.chain(caches))?;
-        let conditions = servers.iter().map(|(labels, status)| {
-            ([labels.as_slice(), &[("condition", status.condition().as_str().to_owned())]].concat(), 1)
-        });
-        gauges(encoder, "node_condition", "1 for the condition of the node", conditions)?;
-        let figures: [(&str, &str, Figure); 5] = [
-            ("node_memory_used_bytes", "Memory that the server uses", |load| Some(load.used_bytes)),
-            ("node_memory_max_bytes", "The server's maxmemory, if it is set", |load| load.max_bytes),
-            ("node_keys", "Keys in all databases", |load| Some(load.keys)),
-            ("node_ops_per_second", "Commands per second", |load| Some(load.ops_per_second)),
-            ("node_replication_lag_bytes", "Replication stream that a replica has not applied", |load| load.lag_bytes),
-        ];
-        for (name, help, figure) in figures {
-            let series =
-                servers.iter().filter_map(|(labels, status)| Some((labels.clone(), figure(status.current_load()?)?)));
-            gauges(encoder, name, help, series)?;
+        nodes
+    }
+
+    /// Returns 1 or 0 for each node whose health probes have a result, such as a cache server.
+    fn list_probed_nodes(&self) -> Vec<(Labels, u64)> {
+        let mut series = Vec::new();
+        // Only the leader exports the results of its health checks.
+        if self.controller.leading().borrow().is_none() {
+            return series;
         }
-        Ok(())
+        for cluster in &self.clusters {
+            for (id, health) in cluster.health.iter().filter(|(_, health)| health.status != HealthStatus::Unknown) {
+                if let Some(labels) = node_labels(cluster, id) {
+                    series.push((labels, u64::from(health.status == HealthStatus::Healthy)));
+                }
+            }
+        }
+        series
+    }
+
+    fn encode_node_health(&self, encoder: &mut DescriptorEncoder, polled: &[(Labels, &NodeStatus)]) -> fmt::Result {
+        let mut up = Vec::new();
+        let mut conditions = Vec::new();
+        for (labels, status) in polled {
+            let condition = status.condition();
+            up.push((labels.clone(), u64::from(condition.is_available())));
+            let mut labels = labels.clone();
+            labels.push(("condition", condition.as_str().to_owned()));
+            conditions.push((labels, 1));
+        }
+        up.extend(self.list_probed_nodes());
+        gauges(encoder, "node_up", "1 if the node passes the leader's checks, otherwise 0", up)?;
+        gauges(encoder, "node_condition", "1 for the condition of the node", conditions)
     }
 
     fn encode_maintenance(&self, encoder: &mut DescriptorEncoder) -> fmt::Result {
@@ -113,34 +136,38 @@ impl ClusterCollector {
         });
         gauges(encoder, "node_maintenance", "1 for a node that is in maintenance and serves no slots", nodes)?;
         let now = self.controller.now();
-        let overdue = self.series(|c| c.maintenance.iter().filter(|record| record.due_at <= now).count() as u64);
+        let overdue =
+            self.series(|cluster| cluster.maintenance.iter().filter(|record| record.due_at <= now).count() as u64);
         gauges(encoder, "maintenance_overdue", "Maintenances that have outlasted their duration", overdue)
     }
 
     fn encode_rollouts(&self, encoder: &mut DescriptorEncoder) -> fmt::Result {
-        let proposed = self.series(|c| c.plans.values().filter(|r| r.state == PlanState::Proposed).count() as u64);
+        let proposed = self.series(count_proposed_plans);
         gauges(encoder, "plans_awaiting_review", "Plans that need an approval", proposed)?;
+
         let rollouts = self.series_by("state", |cluster| {
             let count = |state| rollouts(cluster).filter(|rollout| rollout.state == state).count() as u64;
             RolloutState::ALL.iter().map(|&state| (state.as_str(), count(state))).collect::<Vec<_>>()
         });
         gauges(encoder, "rollouts", "Retained rollouts, by state", rollouts)?;
+
         let slots = self.series_by("state", |cluster| {
             let ProgressBody { slots_total, slots_done, slots_in_flight, .. } = progress(cluster);
             split_progress(slots_total, slots_done, slots_in_flight)
         });
         gauges(encoder, "rollout_slots", "Slots of the active rollout, by state", slots)?;
+
         let actions = self.series_by("state", |cluster| {
             let ProgressBody { actions_total, actions_done, actions_in_flight, actions_failed, .. } = progress(cluster);
             let others = split_progress(actions_total - actions_failed, actions_done, actions_in_flight);
             others.into_iter().chain([("failed", u64::from(actions_failed))])
         });
         gauges(encoder, "rollout_actions", "Actions of the active rollout, by state", actions)?;
+
         let now = self.controller.now();
-        let closed = self.series(|c| c.first_rollout().and_then(|r| opens_at(r.windows(), now)).is_some().into());
+        let closed = self.series(|cluster| is_outside_windows(cluster, now).into());
         gauges(encoder, "rollout_window_closed", "1 if the active rollout is outside its time windows", closed)?;
-        let overlap =
-            self.series(|c| c.first_rollout().and_then(|r| r.find_overlap_end()).is_some_and(|end| end > now).into());
+        let overlap = self.series(|cluster| is_in_overlap(cluster, now).into());
         gauges(encoder, "rollout_in_overlap", "1 if cache moves of the active rollout are in their overlap", overlap)?;
         let help = "Reports of lost keys in the retained rollouts";
         gauges(encoder, "rollout_data_loss_reports", help, self.series(data_loss_reports))
@@ -148,8 +175,8 @@ impl ClusterCollector {
 
     fn encode_migrations(&self, encoder: &mut DescriptorEncoder) -> fmt::Result {
         let counters = self.controller.counters();
-        let keys = self.series(|c| counters.migration(&c.name).keys.load(Relaxed));
-        let bytes = self.series(|c| counters.migration(&c.name).bytes.load(Relaxed));
+        let keys = self.series(|cluster| counters.migration(&cluster.name).keys.load(Relaxed));
+        let bytes = self.series(|cluster| counters.migration(&cluster.name).bytes.load(Relaxed));
         for (name, help, series) in [
             ("migrated_keys", "Keys that this member moved as the leader", keys),
             ("migrated_bytes", "Estimated memory usage of the moved keys", bytes),
@@ -184,6 +211,23 @@ impl ClusterCollector {
     }
 }
 
+fn encode_node_load(encoder: &mut DescriptorEncoder, polled: &[(Labels, &NodeStatus)]) -> fmt::Result {
+    type Figure = fn(LoadFigures) -> Option<u64>;
+    let figures: [(&str, &str, Figure); 5] = [
+        ("node_memory_used_bytes", "Memory that the server uses", |load| Some(load.used_bytes)),
+        ("node_memory_max_bytes", "The server's maxmemory, if it is set", |load| load.max_bytes),
+        ("node_keys", "Keys in all databases", |load| Some(load.keys)),
+        ("node_ops_per_second", "Commands per second", |load| Some(load.ops_per_second)),
+        ("node_replication_lag_bytes", "Replication stream that a replica has not applied", |load| load.lag_bytes),
+    ];
+    for (name, help, figure) in figures {
+        let series =
+            polled.iter().filter_map(|(labels, status)| Some((labels.clone(), figure(status.current_load()?)?)));
+        gauges(encoder, name, help, series)?;
+    }
+    Ok(())
+}
+
 fn node_labels(cluster: &Cluster, id: &NodeId) -> Option<Labels> {
     let role = if cluster.shard_of(id)?.value.primary == *id { "primary" } else { "replica" };
     Some(vec![
@@ -198,10 +242,26 @@ fn rollouts(cluster: &Cluster) -> impl Iterator<Item = &Rollout> {
     cluster.plans.values().filter_map(|record| record.rollout.as_ref())
 }
 
+fn count_proposed_plans(cluster: &Cluster) -> u64 {
+    cluster.plans.values().filter(|record| record.state == PlanState::Proposed).count() as u64
+}
+
+/// Returns whether the active rollout may run only at certain times, and `now` is not one of them.
+fn is_outside_windows(cluster: &Cluster, now: Instant) -> bool {
+    cluster.first_rollout().is_some_and(|record| opens_at(record.windows(), now).is_some())
+}
+
+/// Returns whether clients of a cache can still fetch values from the previous owners of moved slots.
+fn is_in_overlap(cluster: &Cluster, now: Instant) -> bool {
+    let overlap_end = cluster.first_rollout().and_then(|record| record.find_overlap_end());
+    overlap_end.is_some_and(|end| end > now)
+}
+
 fn data_loss_reports(cluster: &Cluster) -> u64 {
     rollouts(cluster).map(|rollout| rollout.data_loss.reports.len() as u64).sum()
 }
 
+/// Returns the progress of the active rollout, or zeros if there is none.
 fn progress(cluster: &Cluster) -> ProgressBody {
     let active = cluster.first_rollout();
     active.and_then(|record| Some(ProgressBody::new(&record.plan.body, record.rollout.as_ref()?))).unwrap_or_default()

@@ -1,4 +1,8 @@
-//! HTTP, Raft, cluster and process metrics.
+//! The Prometheus metrics of one member: HTTP requests, Raft, certificates, the process and the clusters.
+//!
+//! The middleware records each request with `Metrics::record_request`. All other values are read at scrape time, by the
+//! collectors in this file. The `/metrics` handler calls `Metrics::render`. The metrics of clusters are in `clusters`,
+//! and are collected separately for each request, because a token may be limited to some clusters.
 
 mod clusters;
 
@@ -123,6 +127,7 @@ impl Metrics {
         let panics = Counter::default();
         registry.register("http_panics", "Requests whose handler panicked", panics.clone());
         registry.register_collector(Box::new(ControllerCollector { controller: controller.clone() }));
+        // Requests that match no route share the label `none`.
         let route =
             |path| (path, RouteMetrics { label: Arc::from(path), duration: OnceLock::new(), get_ok: OnceLock::new() });
         let routes = ROUTES.iter().map(|listed| route(listed.path)).chain([route("none")]).collect();
@@ -144,6 +149,7 @@ impl Metrics {
         let duration = cached.duration.get_or_init(|| self.duration.get_or_create_owned(&labels()));
         duration.observe(elapsed.as_secs_f64());
         let labels = RequestLabels { method, route, status: status.as_u16() };
+        // Nearly all requests are successful reads, so only their counter is cached.
         match (method, status) {
             (MethodLabel::Get, StatusCode::OK) => {
                 cached.get_ok.get_or_init(|| self.requests.get_or_create_owned(&labels)).inc();
@@ -261,6 +267,7 @@ fn counter(encoder: &mut DescriptorEncoder, name: &str, help: &str, value: f64) 
     metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
 }
 
+/// Encodes a gauge with one series for each set of labels.
 fn gauges(
     encoder: &mut DescriptorEncoder,
     name: &str,
@@ -280,10 +287,18 @@ struct CertificateCollector([(&'static str, Option<Arc<Tls>>); 2]);
 
 impl Collector for CertificateCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
-        let chains = self.0.iter().filter_map(|(listener, tls)| Some((*listener, tls.as_ref()?.expires_at())));
-        let ca = self.0.iter().find_map(|(_, tls)| Some(("peer-ca", tls.as_ref()?.ca_expires_at()?)));
-        let times = chains
-            .chain(ca)
+        let mut expiries = Vec::new();
+        for (listener, tls) in &self.0 {
+            if let Some(tls) = tls {
+                expiries.push((*listener, tls.expires_at()));
+            }
+        }
+        // Only the peer listener has a CA, with which it verifies the other members.
+        if let Some(time) = self.0.iter().find_map(|(_, tls)| tls.as_ref()?.ca_expires_at()) {
+            expiries.push(("peer-ca", time));
+        }
+        let times = expiries
+            .into_iter()
             .filter_map(|(listener, time)| Some((vec![("listener", listener.to_owned())], u64::try_from(time).ok()?)));
         let help = "Unix time at which the certificate chain or peer CA in use expires";
         gauges(&mut encoder, "slotkeeper_tls_certificate_expiry_timestamp_seconds", help, times)

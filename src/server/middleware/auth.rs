@@ -1,4 +1,12 @@
 //! Authentication and authorization for all routes.
+//!
+//! The middleware calls `authorize` before each handler:
+//!
+//! 1. Find the request's entry in `routes::ROUTES`, which names the permission that it needs. A route without an entry
+//!    is refused, so that a forgotten entry cannot leave it open.
+//! 2. Find the caller's identity from the bearer token.
+//! 3. Check that one of the caller's roles has that permission. A role can be limited to some clusters, which are its
+//!    *scope*.
 
 use axum::extract::{MatchedPath, Request};
 use axum::http::header::AUTHORIZATION;
@@ -35,7 +43,7 @@ pub fn authorize(app: &App, request: &mut Request) -> Result<Admission, ApiError
         let identity = authenticate(app, request)?;
         let permitted = check_access(route, permission, &identity, request.uri().path());
         let context = request.extensions_mut().get_or_insert_default::<Context>();
-        // The log of refusals names the principal.
+        // Store the identity before a refusal is returned, so that the log of refusals can name the caller.
         let identity = context.identity.insert(identity);
         let (role, scope) = permitted?;
         context.actor = Some(Actor { principal: identity.principal.clone(), role, token: identity.token.clone() });

@@ -2,6 +2,9 @@
 //!
 //! Anyone can cause these, so they go to the member's log instead of the Raft log, and repetitions are only counted.
 //! Callers without a token share one allowance of lines, and cannot hide the refusals of a caller who has one.
+//!
+//! The first refusal starts a `Window` of 30 s. In it, the first refusal of each `Series`, such as one caller on one
+//! route, is logged at once. The number of the further ones is logged when the window ends.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -60,6 +63,7 @@ enum Series {
 #[derive(Default)]
 struct Window {
     unlogged: BTreeMap<Series, u64>,
+    /// How many callers without a valid token have their own series.
     addresses: usize,
 }
 

@@ -1,4 +1,8 @@
 //! The outermost middleware: assigns request IDs, records metrics, reports panics and writes JSON error bodies.
+//!
+//! The route service calls `RequestTelemetry::begin` when a request arrives, and `finish` with its response. An error's
+//! JSON body includes the request ID, which handlers do not know. They therefore attach a `PendingProblem` to the
+//! response, and `finish` renders it.
 
 use std::thread;
 use std::time::Instant;
@@ -62,6 +66,7 @@ impl RequestTelemetry {
     }
 }
 
+/// Gives an error response its JSON body.
 fn write_problem(response: &mut Response, id: &HeaderValue, is_head: bool) {
     if !response.status().is_client_error() && !response.status().is_server_error() {
         return;

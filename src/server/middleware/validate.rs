@@ -27,6 +27,7 @@ pub fn check_request(app: &App, request: &Request) -> Result<(), ApiError> {
         return Err(ApiError::new(StatusCode::URI_TOO_LONG, "uri-too-long", detail));
     }
     let headers = request.headers();
+    // Each header line has four more bytes: the colon, a space and CRLF.
     let header_bytes: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum();
     if header_bytes > HEADERS_MAX_BYTES || headers.len() > HEADERS_MAX {
         let detail = format!(
@@ -65,22 +66,20 @@ fn check_host(request: &Request, loopback_only: bool) -> Result<(), ApiError> {
     if !loopback_only && host.is_some_and(is_plain_host) {
         return Ok(());
     }
-    let parsed = host.map(|host| host.to_str().ok().and_then(|text| text.parse::<Authority>().ok()));
-    let authority = match parsed {
-        Some(None) => return Err(ApiError::malformed("invalid Host header").close()),
-        Some(Some(authority)) => Some(authority),
+    let authority = match host {
+        Some(host) => {
+            let parsed = host.to_str().ok().and_then(|text| text.parse::<Authority>().ok());
+            Some(parsed.ok_or_else(|| ApiError::malformed("invalid Host header").close())?)
+        }
         None => request.uri().authority().cloned(),
     };
     if authority.is_none() && request.version() >= Version::HTTP_11 {
         return Err(ApiError::malformed("missing Host header").close());
     }
     if loopback_only {
-        let origin = request.headers().get(ORIGIN).map(|origin| {
-            let text = origin.to_str().unwrap_or_default();
-            text.split_once("://").and_then(|(_, rest)| rest.parse::<Authority>().ok())
-        });
-        let foreign = |authority: &Authority| !is_loopback(authority.host());
-        if authority.as_ref().is_some_and(foreign) || origin.is_some_and(|o| o.as_ref().is_none_or(foreign)) {
+        let is_foreign_host = authority.is_some_and(|authority| !is_loopback(authority.host()));
+        let is_foreign_origin = request.headers().get(ORIGIN).is_some_and(|origin| !is_loopback_origin(origin));
+        if is_foreign_host || is_foreign_origin {
             let detail = "development mode accepts only loopback hosts and origins";
             return Err(ApiError::new(StatusCode::FORBIDDEN, "host-refused", detail));
         }
@@ -96,6 +95,11 @@ fn is_plain_host(host: &HeaderValue) -> bool {
         !name.is_empty() && name.iter().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.'))
     });
     is_name && parts.next().is_none_or(|port| (1..=5).contains(&port.len()) && port.iter().all(u8::is_ascii_digit))
+}
+
+fn is_loopback_origin(origin: &HeaderValue) -> bool {
+    let Some((_, authority)) = origin.to_str().unwrap_or_default().split_once("://") else { return false };
+    authority.parse::<Authority>().is_ok_and(|authority| is_loopback(authority.host()))
 }
 
 fn is_loopback(host: &str) -> bool {

@@ -1,4 +1,8 @@
 //! Builds the `OpenAPI` document from the handler annotations and the route table.
+//!
+//! utoipa derives the operations and schemas from the handlers. `finish` adds what they have in common, so that no
+//! handler repeats it: the required permission, the usual error responses and the list of error codes. The result is
+//! served at `/openapi.json`, and is the input of client generators.
 
 mod simplify;
 

@@ -1,5 +1,8 @@
 //! Rewrites derived schemas into the subset of `OpenAPI` that common client generators support.
 //! `tests/generated_clients/` checks the result.
+//!
+//! utoipa describes optional values, tagged enums and flattened structs with `oneOf` and `allOf`. Generators turn those
+//! into awkward or broken types, so `simplify` replaces them with plain objects as the document is built.
 
 use heck::ToShoutySnakeCase as _;
 use serde_json::{Map, Value, json};
@@ -33,6 +36,7 @@ fn name_enum_values(name: &str, schema: &mut Value) {
     schema["x-enum-varnames"] = names.collect();
 }
 
+/// Simplifies every `oneOf` and every nullable parameter in `value`, recursively.
 fn simplify_unions(value: &mut Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(simplify_unions),
@@ -88,11 +92,14 @@ fn merge_variants(variants: &Value) -> Map<String, Value> {
         let kind = variant["properties"]["kind"]["enum"][0].as_str().unwrap_or_default();
         kinds.push(kind);
         for (name, property) in variant["properties"].as_object().into_iter().flatten() {
-            let text = if name == "kind" { variant } else { property }["description"].as_str().unwrap_or_default();
+            // The tag has no description of its own, so it gets that of the variant.
+            let described = if name == "kind" { variant } else { property };
+            let text = described["description"].as_str().unwrap_or_default();
             let earlier = properties.get(name).and_then(|merged: &Value| merged["description"].as_str());
             let description = format!("{}- `{kind}`: {text}\n", earlier.unwrap_or_default());
             let merged = properties.entry(name).or_insert_with(|| property.clone());
             merged["description"] = description.into();
+            // The merged property is nullable if it is so in any variant.
             if property["type"][1] == "null" {
                 merged["type"] = property["type"].clone();
             }
