@@ -61,9 +61,8 @@ impl<'a> Findings<'a> {
     }
 }
 
-/// Returns whether a rollout in `state` stands in the way of `remedy`. A rollout that is not stuck is no
-/// obstacle: it is interrupted for a repair, and other plans wait behind it. Nobody should be told to abort it for
-/// them.
+/// Returns whether a rollout in `state` stands in the way of `remedy`. A rollout that is not stuck is no obstacle: it
+/// is interrupted for a repair, and other plans wait behind it. Nobody should be told to abort it for them.
 const fn must_end_first(state: RolloutState, remedy: &Remedy) -> bool {
     matches!(remedy, Remedy::Import(_)) || matches!(state, RolloutState::Blocked | RolloutState::Aborting)
 }

@@ -153,8 +153,7 @@ fn read_layout(desired: &DesiredState) -> Option<Layout> {
 }
 
 /// Returns the body that asks for `request`, without uploaded statistics. No body can ask for the switchovers of
-/// several
-/// named shards, which a maintenance can need.
+/// several named shards, which a maintenance can need.
 pub fn show(request: &Request) -> Option<PlanRequest> {
     let Request { kind, limits } = request.clone();
     let mut body = PlanRequest { limits: limits.map(Into::into), ..PlanRequest::default() };

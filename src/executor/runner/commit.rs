@@ -184,8 +184,14 @@ impl RolloutRunner {
                     local.defer(id, cause, self.now_ms());
                 }
             }
-            Step::Block(cause) => (local.block, local.reported) = (None, Some(cause)),
-            Step::SetCause(None) | Step::Retry => (local.block, local.reported) = (None, None),
+            Step::Block(cause) => {
+                local.block = None;
+                local.reported = Some(cause);
+            }
+            Step::SetCause(None) | Step::Retry => {
+                local.block = None;
+                local.reported = None;
+            }
             Step::Abort(_) => local.abort = None,
             Step::Warn(_) => self.progress.pop_warning(),
             Step::ReportDataLoss(_) => self.progress.pop_data_loss(),

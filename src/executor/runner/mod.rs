@@ -70,6 +70,7 @@ impl RolloutRunner {
         }
     }
 
+    /// The main loop. `hold` is the servers' answer to the request for the hold, if one was made.
     async fn run_steps(&mut self, hold: Option<&HoldState>) {
         let mut applied = self.controller.applied();
         let mut local = LocalProgress::new(0);

@@ -80,8 +80,7 @@ pub struct TopologyEventsQuery {
     after: Option<Version>,
     /// Send a delta when it is smaller than the full topology. Defaults to `true`.
     delta: Option<bool>,
-    /// Send an event or a comment at least this often, so that the client can detect a hung member. Defaults to `10s`,
-    /// and is
+    /// Send an event or a comment at least this often, so that the client can detect a hung member. Defaults to `10s`, and is
     /// limited to between `100ms` and `55s`.
     #[param(inline)]
     heartbeat: Option<TimeLimit>,
@@ -295,8 +294,7 @@ impl OpenStream {
             // Check the token before sending each event. Otherwise, an event that follows the token's revocation could
             // be sent before this task is notified of the revocation.
             frame = self.frames.next() => {
-                // The event stands in for a heartbeat. Without the random part, all streams would send the next at
-                // once.
+                // The event stands in for a heartbeat. Without the random part, all streams would send the next at once.
                 let delay = self.heartbeat.mul_f64(1.0 - app.controller.random().fraction() / 2.0);
                 self.heartbeat_at = self.heartbeat_at.max(round_down_to_tick(app, Instant::now() + delay));
                 Some(auth::recheck_token(app, Some(context)).and(frame?))

@@ -225,8 +225,7 @@ pub struct StartQuery {
 
 /// Start a plan.
 ///
-/// The plan must be approved, unless `on_approval` is set. During another rollout, the plan starts in its turn. An
-/// urgent
+/// The plan must be approved, unless `on_approval` is set. During another rollout, the plan starts in its turn. An urgent
 /// plan makes that rollout stop first, and any other plan waits for its end.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout", tag = "rollouts",
     params(PlanPath, StartQuery, ConditionalHeaders), request_body = Option<ReasonRequest>,

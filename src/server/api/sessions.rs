@@ -63,8 +63,7 @@ pub async fn finish_sign_in(
 
 /// Sign in with a token.
 ///
-/// The session has the principal and the role of the token, and ends with it at the latest. A session cannot create
-/// another.
+/// The session has the principal and the role of the token, and ends with it at the latest. A session cannot create another.
 #[utoipa::path(post, path = "/v1/sessions", tag = "access",
     responses((status = 201, description = "The session and its secret.", body = TokenCreated)))]
 pub async fn create_session(
