@@ -2,18 +2,17 @@
 
 use std::time::Duration;
 
-use serde::Deserialize;
-use slotkeeper_core::domain::{ClusterName, Invalid, NodeId, ShardId, Slot, Topology, Version};
+use slotkeeper_core::domain::{ClusterName, NodeId, ShardId, Slot, Topology, Version};
 use slotkeeper_core::wire::{
     AdoptRequest, AdoptResponse, ClusterPatch, ClusterView, DrainRequest, DriftView, ExplainView, KeySlotView,
     LiveStatisticsView, MaintenanceBegin, MaintenanceEnd, MaintenanceEnded, MaintenanceGrant, NodeAdd, NodePatch,
     NodeView, PlanItem, PlanRequest, PlanResponse, Receipt, Revision, ShardView, SlotView, Text, TopologyBody,
-    TopologyDelta,
 };
 use tokio::time::Instant;
 
 use super::send::Failure;
 use super::stream::{StreamEnd, TopologyStream};
+use super::topology_response::{PollResponse, read_poll_response, read_topology, read_update};
 use super::{Client, RawResponse, Request};
 use crate::ClientError;
 
@@ -35,15 +34,6 @@ pub struct Cluster {
     pub(super) client: Client,
     name: ClusterName,
     reason: Option<Text>,
-}
-
-/// The result of a long poll.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PollResponse {
-    /// A newer topology, or the current one if no version was given.
-    Newer(Box<Topology>),
-    /// The wait ended without a change. Contains the member's version, if reported.
-    Unchanged(Option<Version>),
 }
 
 impl Cluster {
@@ -369,47 +359,6 @@ impl Cluster {
     }
 }
 
-fn read_topology(received: &RawResponse) -> Result<Topology, ClientError> {
-    let body: TopologyBody = received.read()?;
-    Topology::try_from(body).map_err(|invalid| invalid_topology(received, &invalid))
-}
-
-fn invalid_topology(received: &RawResponse, invalid: &Invalid) -> ClientError {
-    let reason = format!("invalid topology: {invalid}");
-    ClientError::Protocol { endpoint: received.endpoint.clone(), reason }
-}
-
 fn since(request: Request, version: Version) -> Request {
     request.query("after", version.to_string())
-}
-
-/// Parses a topology response. If it holds only the changes since an earlier version (a delta), applies them to
-/// `cached`. Returns `None` if that fails; the caller must then fetch the full topology.
-pub(super) fn read_update(received: &RawResponse, cached: &Topology) -> Result<Option<PollResponse>, ClientError> {
-    match read_delta(received)? {
-        Some(delta) => Ok(delta.apply(cached).ok().map(|newer| PollResponse::Newer(Box::new(newer)))),
-        None => read_poll_response(received).map(Some),
-    }
-}
-
-/// Parses a response that either contains the full topology or reports that nothing changed.
-fn read_poll_response(received: &RawResponse) -> Result<PollResponse, ClientError> {
-    if received.status == 200 {
-        return Ok(PollResponse::Newer(Box::new(read_topology(received)?)));
-    }
-    let number = |name: &str| received.headers.get(name)?.to_str().ok();
-    let version = number("slotkeeper-generation").zip(number("slotkeeper-epoch"));
-    Ok(PollResponse::Unchanged(version.and_then(|(g, e)| format!("{g}.{e}").parse().ok())))
-}
-
-/// Returns `None` if the response is not a delta.
-fn read_delta(received: &RawResponse) -> Result<Option<TopologyDelta>, ClientError> {
-    #[derive(Deserialize)]
-    struct Kind {
-        kind: String,
-    }
-    if received.status != 200 || received.read::<Kind>()?.kind != "delta" {
-        return Ok(None);
-    }
-    received.read().map(Some)
 }

@@ -8,13 +8,14 @@ mod send;
 mod snapshot;
 mod stream;
 mod tls;
+mod topology_response;
 
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
-pub use cluster::{Cluster, PollResponse};
+pub use cluster::Cluster;
 use futures::future::BoxFuture;
 pub use plans::{PlanHandle, Steer};
 pub(crate) use send::Failure;
@@ -22,6 +23,7 @@ pub use send::{RawResponse, Request};
 use slotkeeper_core::domain::ClusterName;
 pub use snapshot::Download;
 pub(crate) use stream::StreamEnd;
+pub use topology_response::PollResponse;
 
 use super::ClientError;
 

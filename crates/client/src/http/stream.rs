@@ -7,9 +7,9 @@ use reqwest::header::HeaderMap;
 use slotkeeper_core::domain::{Topology, Version};
 use tokio::time::timeout;
 
-use super::cluster::read_update;
 use super::send::RESPONSE_MAX_BYTES;
-use super::{Client, PollResponse, RawResponse, Request};
+use super::topology_response::{PollResponse, read_update};
+use super::{Client, RawResponse, Request};
 use crate::ClientError;
 
 /// Why a stream ended.
