@@ -1,11 +1,15 @@
 //! Names servers by their address instead of their 40-digit Redis ID.
+//!
+//! The controller's messages refer to nodes and shards (a primary with its replicas) by ID, but operators know their
+//! servers as `HOST:PORT`. The CLI and the web console build an [`Addresses`] from a plan, a topology or a node list,
+//! and pass each message through it. A shard is shown as the address of its primary.
 
 use std::collections::BTreeMap;
 
 use slotkeeper_core::domain::{Topology, is_redis_id};
 use slotkeeper_core::wire::{NodeRole, NodeView, PlanView};
 
-use crate::short_ids::{is_separator, outside_code_spans};
+use crate::text::{is_separator, outside_code_spans};
 
 /// The `HOST:PORT` of each node, and of each shard's primary, by ID.
 #[derive(Clone, Debug, Default)]
@@ -99,9 +103,11 @@ impl Addresses {
         let mut text = String::new();
         for part in prose.split_inclusive(is_separator) {
             let word = part.trim_end_matches(is_separator);
-            let is_id = is_redis_id(word) && !text.ends_with([':', '/', '=']);
-            let address = self.resolve(word).filter(|address| is_id && !mentions(line, address));
-            text += address.unwrap_or(word);
+            let is_whole_id = is_redis_id(word) && !text.ends_with([':', '/', '=']);
+            text += match self.resolve(word) {
+                Some(address) if is_whole_id && !mentions(line, address) => address,
+                _ => word,
+            };
             text += &part[word.len()..];
         }
         text

@@ -1,4 +1,5 @@
-//! Human-readable numbers, durations and slot ranges.
+//! Formats numbers, durations and slot ranges for people, and has the phrases about a plan that the terminal and the
+//! web console share.
 
 use slotkeeper_core::domain::SlotRange;
 use slotkeeper_core::domain::{DriverKind, NodeId};
@@ -22,19 +23,24 @@ pub fn span(low: u64, high: u64) -> String {
     let low = duration(low);
     let high = duration(high);
     let unit = |text: &str| text.trim_start_matches(|c: char| c.is_ascii_digit()).to_owned();
+    if low == high {
+        return low;
+    }
+    // A unit that both ends share is written once.
     match low.strip_suffix(&unit(&high)) {
-        _ if low == high => low,
         Some(number) if unit(&low) == unit(&high) => format!("{number}-{high}"),
         _ => format!("{low}-{high}"),
     }
 }
 
+/// Formats a number of slots as a share of all 16,384, rounded to one decimal.
 #[must_use]
 pub fn percent(slots: u32) -> String {
     let tenths = (u64::from(slots) * 1000 + 8192) / 16384;
     format!("{}.{}%", tenths / 10, tenths % 10)
 }
 
+/// Formats a change, with `+` if it is positive.
 #[must_use]
 pub fn signed(number: i64) -> String {
     if number > 0 { format!("+{number}") } else { number.to_string() }
@@ -80,6 +86,8 @@ pub fn used_memory(bytes: u64, limit: Option<u64>) -> String {
     percent.map_or_else(|| iec(bytes), |percent| format!("{} ({percent}%)", iec(bytes)))
 }
 
+/// Formats `number` in the largest of `units` that it reaches, rounded down to one decimal. Each unit is `base` times
+/// the previous one.
 fn scaled(number: u64, base: u64, units: &[&str]) -> String {
     let mut unit = 0;
     let mut divisor = 1_u64;

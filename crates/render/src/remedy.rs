@@ -1,4 +1,8 @@
-//! Turns the steps of a remedy into the commands of a shell or the buttons of the console.
+//! Words a *remedy*, the controller's advice on what to do about a problem, for the interface that the user has.
+//!
+//! A remedy is a sentence of `Phrase`s. Some are plain text, and some are *steps*, such as "repair the cluster". The
+//! same step becomes `slotkeeper plan create --repair` for a user of a controller group, `slotkeeper apply --repair`
+//! for one who works with `--seed` and no group, and the name of a button in the web console.
 
 use slotkeeper_core::domain::{Phrase, Remedy, RemedyStep};
 
@@ -12,8 +16,8 @@ pub(crate) const GIVE_UP_LABEL: &str = "Propose giving up lost nodes";
 /// How a CLI user reaches the cluster. Each variant has the flags that select the cluster, each after a space.
 #[derive(Clone, Copy, Debug)]
 pub enum Shell<'a> {
-    /// Through a controller in the command's own process.
-    /// The second flags state the request, which a run that continues the rollout must repeat.
+    /// With `--seed`, through a controller in the command's own process. The second string has the flags that state the
+    /// user's request, which a run that continues an unfinished rollout must repeat.
     Seed(&'a str, &'a str),
     /// Through a controller group.
     Group(&'a str),
@@ -48,7 +52,7 @@ fn render_for_seed(step: &RemedyStep, flags: &str, request: &str) -> String {
         | RemedyStep::GiveUp { .. }
         | RemedyStep::TakeBack { .. } => apply(&step.flags()),
         RemedyStep::Resume { .. } => apply(&format!("{request}{}", step.flags())),
-        // Every run reads the servers anew.
+        // Every run imports the topology from the servers anyway, so only the repair remains.
         RemedyStep::Import { .. } => apply(" --repair"),
         RemedyStep::Remove { node } => apply(&format!(" --drain {node}")),
         RemedyStep::Abort => apply(" --abort"),

@@ -1,4 +1,8 @@
-//! Shows 40-digit Redis ids as addresses where they are known, and otherwise as unique prefixes.
+//! Makes the 40-digit IDs of Redis nodes and shards readable in tables and messages.
+//!
+//! An ID is shown as the server's address if that is known, and otherwise as a prefix. All IDs in one output get the
+//! same prefix length, the shortest that keeps them distinct. IDs that a user has chosen, such as `cache-1`, stay as
+//! they are.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,6 +11,7 @@ use slotkeeper_core::domain::is_redis_id;
 use slotkeeper_core::wire::plan::{ActionKindView, PlanView};
 
 use crate::addresses::Addresses;
+use crate::text::{is_separator, outside_code_spans};
 
 const MIN_PREFIX_LEN: usize = 8;
 const DIGEST_PREFIX_LEN: usize = 12;
@@ -20,6 +25,7 @@ pub struct ShortIds {
 }
 
 impl ShortIds {
+    /// Returns an instance that abbreviates nothing.
     #[must_use]
     pub fn full() -> Self {
         Self::default()
@@ -42,6 +48,7 @@ impl ShortIds {
     pub fn of<'a>(ids: impl IntoIterator<Item = &'a str>) -> Self {
         let long: BTreeSet<&str> = ids.into_iter().filter(|id| is_redis_id(id)).collect();
         let mut prefix_len = MIN_PREFIX_LEN;
+        // The set is sorted, so the IDs with the longest common prefix are neighbors.
         for (a, b) in long.iter().zip(long.iter().skip(1)) {
             let shared = a.bytes().zip(b.bytes()).take_while(|(x, y)| x == y).count();
             prefix_len = prefix_len.max(shared + 1);
@@ -111,19 +118,10 @@ impl ShortIds {
     }
 }
 
+/// Returns whether a word of `text` is a Redis ID.
 #[must_use]
 pub fn has_redis_id(text: &str) -> bool {
     text.split(is_separator).any(is_redis_id)
-}
-
-/// Applies `edit` to the parts of `line` that are not between backticks.
-pub(crate) fn outside_code_spans(line: &str, edit: impl Fn(&str) -> String) -> String {
-    let parts = line.split('`').enumerate();
-    parts.map(|(index, part)| if index % 2 == 0 { edit(part) } else { part.to_owned() }).collect::<Vec<_>>().join("`")
-}
-
-pub(crate) fn is_separator(c: char) -> bool {
-    !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_')
 }
 
 fn is_hex(word: &str, digits: usize) -> bool {

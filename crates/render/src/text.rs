@@ -1,4 +1,5 @@
-//! Wraps, escapes and colors text.
+//! Helpers for terminal text: wrapping, colors, the splitting into words, and the escaping of text that comes from
+//! users or servers.
 
 pub use slotkeeper_core::domain::plural;
 
@@ -49,6 +50,17 @@ pub fn escape(text: &str) -> String {
 #[must_use]
 pub fn escape_lines(text: &str) -> String {
     text.split('\n').map(escape).collect::<Vec<_>>().join("\n")
+}
+
+/// Applies `edit` to the parts of `line` that are not between backticks.
+pub(crate) fn outside_code_spans(line: &str, edit: impl Fn(&str) -> String) -> String {
+    let parts = line.split('`').enumerate();
+    parts.map(|(index, part)| if index % 2 == 0 { edit(part) } else { part.to_owned() }).collect::<Vec<_>>().join("`")
+}
+
+/// Returns whether `c` ends a word. Hyphens and underscores do not, because they occur in names.
+pub(crate) fn is_separator(c: char) -> bool {
+    !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_')
 }
 
 fn is_hidden(c: char) -> bool {

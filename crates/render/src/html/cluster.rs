@@ -1,4 +1,14 @@
-//! The overview and the cluster page.
+//! Two pages of the web console: the overview of all clusters, and the page of one cluster.
+//!
+//! The server fills in the public structs from API responses. The templates `overview.html` and `cluster.html` call
+//! their methods, which is why many have no caller in this file.
+//!
+//! The pages show these things:
+//!
+//! - *Drift*: a difference between the Redis servers and the recorded topology, such as an unreachable node or an open
+//!   slot. It can have a *remedy*, which the page offers as a button.
+//! - *Plans*, the proposed changes, and the *rollout* that executes one of them.
+//! - *Badges*, the colored labels for states. A state is a string here, and `Words::tone` gives it its color.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -68,6 +78,7 @@ impl Health {
         if let Self::Probed(health) = self { &health.problems } else { &[] }
     }
 
+    /// Returns the text of the health badge.
     pub(super) fn state(&self) -> &'static str {
         match self {
             Self::Unmonitored => "not monitored",
@@ -81,6 +92,7 @@ impl Health {
     }
 }
 
+/// What both pages need to know about a cluster.
 pub struct ClusterSummary {
     pub cluster: ClusterView,
     /// The cluster's plans, newest first.
@@ -117,7 +129,8 @@ impl ClusterSummary {
         shown
     }
 
-    /// Returns the state of the nodes' health. A lasting problem, such as a missing replica, need not show there.
+    /// Returns the text of the cluster's badge. A cluster with healthy nodes can still be at risk, for example if a
+    /// replica is missing.
     fn state(&self) -> &'static str {
         let state = self.health.state();
         let has_risk = self.cluster.problems.iter().any(|problem| problem.level == CheckLevel::Warn);
@@ -139,21 +152,52 @@ impl ClusterSummary {
         };
         let urgency = if plan.urgent && !plan.state.is_final() { "Urgent · " } else { "" };
         let wait = plan.waiting_for.as_ref().map(|wait| format!("Waits for {} · ", wait.message)).unwrap_or_default();
+        let reason = match plan.reason.trim() {
+            "" => String::new(),
+            reason => format!("{reason} · "),
+        };
+        let slots = plan.slots.counted("slot");
         Item {
             state,
             title: plan.title.clone(),
             detail: format!(
-                "{urgency}{wait}{}{}{} · {} · {} · by {}",
-                plan.reason.trim(),
-                if plan.reason.trim().is_empty() { "" } else { " · " },
-                self.cluster.name,
-                plan.id,
-                plan.slots.counted("slot"),
-                plan.author
+                "{urgency}{wait}{reason}{} · {} · {slots} · by {}",
+                self.cluster.name, plan.id, plan.author
             ),
             created_at: Some(plan.created_at),
             href: review_path(&self.cluster.name, &plan.id) + page,
         }
+    }
+
+    /// Returns the overview's entry for a plan that has not ended, unless its rollout is running without trouble.
+    fn plan_needing_attention(&self, plan: &PlanItem) -> Option<Item> {
+        let name = &self.cluster.name;
+        let Some(rollout_state) = plan.rollout_state else { return Some(self.item(plan)) };
+        if let Some(cause) = self.cluster.rollout.as_ref().and_then(|rollout| rollout.cause.as_ref()) {
+            return Some(Item { detail: format!("{name} · {cause}"), ..self.item(plan) });
+        }
+        if let Some(error) = self.failed_action.as_ref().and_then(|action| action.error.as_ref()) {
+            return Some(Item { state: "action failed", detail: format!("{name} · {error}"), ..self.item(plan) });
+        }
+        matches!(rollout_state, RolloutState::Pausing | RolloutState::Paused).then(|| self.item(plan))
+    }
+
+    /// Returns the overview's entry for the cluster's most urgent problem, if it has one.
+    fn most_urgent_problem(&self) -> Option<Item> {
+        let name = &self.cluster.name;
+        let (title, message) = if let Health::Unknown(reason) = &self.health {
+            (format!("The node health of {name} is unknown"), reason)
+        } else if let Some(drift) = self.health.drift().first() {
+            let kind = if self.health.has_unhealthy_node() { "Unhealthy nodes" } else { "Topology drift" };
+            (format!("{kind} in {name}"), &drift.message)
+        } else if let Some(problem) = self.health.problems().first() {
+            (format!("Health checks fail in {name}"), problem)
+        } else {
+            let risk = self.health.list_nearly_full().chain(&self.cluster.problems).next()?;
+            (format!("Cluster {name} is at risk"), &risk.message)
+        };
+        let href = format!("/ui/clusters/{name}");
+        Some(Item { state: self.state(), title, detail: message.sentence(), href, created_at: None })
     }
 }
 
@@ -170,21 +214,8 @@ impl Overview {
         let mut items = Vec::new();
         for summary in &self.clusters {
             let name = &summary.cluster.name;
-            let cause = summary.cluster.rollout.as_ref().and_then(|rollout| rollout.cause.as_ref());
             for plan in summary.plans.iter().filter(|plan| !plan.state.is_final()) {
-                if plan.rollout_state.is_none() {
-                    items.push(summary.item(plan));
-                } else if let Some(cause) = cause {
-                    items.push(Item { detail: format!("{name} · {cause}"), ..summary.item(plan) });
-                } else if let Some(error) = summary.failed_action.as_ref().and_then(|action| action.error.as_ref()) {
-                    items.push(Item {
-                        state: "action failed",
-                        detail: format!("{name} · {error}"),
-                        ..summary.item(plan)
-                    });
-                } else if matches!(plan.rollout_state, Some(RolloutState::Pausing | RolloutState::Paused)) {
-                    items.push(summary.item(plan));
-                }
+                items.extend(summary.plan_needing_attention(plan));
             }
             items.extend(summary.cluster.maintenance.iter().map(|maintenance| Item {
                 state: maintenance.state.as_str(),
@@ -193,29 +224,17 @@ impl Overview {
                 href: format!("/ui/clusters/{name}/maintenance"),
                 created_at: Some(maintenance.began_at),
             }));
-            let (title, detail) = match (&summary.health, summary.health.drift().first()) {
-                (Health::Unknown(reason), _) => (format!("The node health of {name} is unknown"), reason.sentence()),
-                (health, Some(drift)) if health.has_unhealthy_node() => {
-                    (format!("Unhealthy nodes in {name}"), drift.message.sentence())
-                }
-                (_, Some(drift)) => (format!("Topology drift in {name}"), drift.message.sentence()),
-                (Health::Probed(health), _) if !health.problems.is_empty() => {
-                    (format!("Health checks fail in {name}"), health.problems[0].sentence())
-                }
-                _ => match summary.health.list_nearly_full().chain(&summary.cluster.problems).next() {
-                    Some(risk) => (format!("Cluster {name} is at risk"), risk.message.sentence()),
-                    None => continue,
-                },
-            };
-            let href = format!("/ui/clusters/{name}");
-            items.push(Item { state: summary.state(), title, detail, href, created_at: None });
+            items.extend(summary.most_urgent_problem());
         }
         for item in &mut items {
             let detail = ShortIds::within([item.detail.as_str()]).shorten(&item.detail);
             item.detail = detail;
         }
-        items.sort_by_key(|item| !matches!(item.state, "blocked" | "action failed" | "drift" | "unhealthy"));
-        items
+        let (mut urgent, rest): (Vec<Item>, Vec<Item>) = items
+            .into_iter()
+            .partition(|item| matches!(item.state, "blocked" | "action failed" | "drift" | "unhealthy"));
+        urgent.extend(rest);
+        urgent
     }
 }
 
@@ -232,16 +251,19 @@ pub struct ClusterPage<'a> {
     pub history: LoadHistoryView,
     pub now: Instant,
     pub shards: Shards<'a>,
+    /// The result of the form that finds a key's slot.
     pub lookup: Option<KeySlotView>,
     pub user: &'a WhoAmI,
     pub form: &'a Form,
 }
 
+/// A row of the shard table.
 struct Row<'a> {
     shard: &'a TopologyShard,
     /// The shard's nodes, primary first, each with its status labels, such as `healthy` or `draining`.
     nodes: Vec<(&'a Node, Vec<&'static str>)>,
     slots: u32,
+    /// The number of slots that the shard's weight entitles it to.
     target: u32,
     ranges: Vec<SlotRange>,
     bar: Markup,
@@ -259,15 +281,21 @@ impl<'a> ClusterPage<'a> {
 
     fn buttons(&self) -> Buttons {
         let button = Button::new("new-plan", "Add or drain nodes", "primary").require(self.user, Permission::Operate);
-        let maintenance = self.is_polled().then(|| Button::new("maintenance", "Maintenance", ""));
         let path = format!("/ui/clusters/{}", self.summary.cluster.name);
-        Buttons { buttons: maintenance.into_iter().chain([button]).map(|button| button.page_of(&path)).collect() }
+        let mut buttons = Vec::new();
+        if self.is_polled() {
+            buttons.push(Button::new("maintenance", "Maintenance", "").page_of(&path));
+        }
+        buttons.push(button.page_of(&path));
+        Buttons { buttons }
     }
 
     fn plans(&self) -> Vec<Item> {
         let describe = |plan: &PlanItem| {
             let item = self.summary.item(plan);
             let Some(outcome) = self.outcomes.get(&plan.id) else { return item };
+            // After a rollout has succeeded, the controller verifies the result, and can propose another plan for the
+            // rest.
             let state = match outcome.status {
                 _ if outcome.plan.id != plan.id => "continued",
                 RequestStatus::Done => item.state,
@@ -284,6 +312,7 @@ impl<'a> ClusterPage<'a> {
         SlotMap::new("Slot owners", &cells, &self.shards)
     }
 
+    /// Returns whether the controller polls the nodes for their condition and load.
     fn is_polled(&self) -> bool {
         self.shard_views.values().any(|shard| shard.status.is_some())
     }
@@ -293,6 +322,7 @@ impl<'a> ClusterPage<'a> {
     }
 
     fn charts(&self) -> LoadCharts {
+        // The total is unknown if the load of any shard with slots is.
         let counted = self.shard_views.values().filter(|shard| shard.slots > 0 || self.load_of(&shard.id).is_some());
         let loads: Option<Vec<LoadFigures>> = counted.map(|shard| self.load_of(&shard.id)).collect();
         LoadCharts::new(loads.and_then(LoadFigures::total), &self.history, self.now)
@@ -319,21 +349,30 @@ impl<'a> ClusterPage<'a> {
     /// Returns a button for each remedy that is a plan.
     fn repair_buttons(&self) -> Option<Buttons> {
         let offers = |wanted: RemedyStep| self.remedy_steps().any(|step| step == wanted);
-        let buttons = [
-            offers(RemedyStep::Repair).then(|| Button::new("repair", REPAIR_LABEL, "")),
-            offers(RemedyStep::DiscardStrayKeys).then(|| Button::new("discard-stray-keys", DISCARD_LABEL, "")),
-            (!self.lost_nodes().is_empty()).then(|| Button::new("give-up", GIVE_UP_LABEL, "")),
-        ];
-        let restrict = |button: Button| button.require(self.user, Permission::Operate);
-        let buttons: Vec<Button> = buttons.into_iter().flatten().map(restrict).collect();
-        (!buttons.is_empty()).then_some(Buttons { buttons })
+        let mut buttons = Vec::new();
+        if offers(RemedyStep::Repair) {
+            buttons.push(Button::new("repair", REPAIR_LABEL, ""));
+        }
+        if offers(RemedyStep::DiscardStrayKeys) {
+            buttons.push(Button::new("discard-stray-keys", DISCARD_LABEL, ""));
+        }
+        if !self.lost_nodes().is_empty() {
+            buttons.push(Button::new("give-up", GIVE_UP_LABEL, ""));
+        }
+        if buttons.is_empty() {
+            return None;
+        }
+        let buttons = buttons.into_iter().map(|button| button.require(self.user, Permission::Operate));
+        Some(Buttons { buttons: buttons.collect() })
     }
 
+    /// Returns the nodes of `shard`, primary first, each with its badges.
     fn nodes(&self, shard: &'a TopologyShard) -> Vec<(&'a Node, Vec<&'static str>)> {
         let badges = |node: &Node| {
             let mut badges = self.node_views.get(&node.id).map(node::badges).unwrap_or_default();
             // The row already says that the shard is draining.
             badges.retain(|badge| *badge != "draining" || shard.state == ShardState::Active);
+            // Drift that has a condition, such as `unreachable`, is among the node's own badges already.
             let mut items = self.summary.health.drift().iter();
             if items.any(|item| item.condition.is_none() && item.nodes.contains(&node.id)) {
                 badges.retain(|badge| *badge != "healthy");
@@ -358,57 +397,100 @@ impl<'a> ClusterPage<'a> {
         shard.replicas.iter().chain(primary).find(is_drained)
     }
 
+    /// Returns the rows of the shard table.
     fn rows(&self) -> Vec<Row<'a>> {
         let Topology { shards, table, .. } = self.topology;
-        let weight = |shard: &TopologyShard| if shard.state == ShardState::Active { shard.weight.get() } else { 0 };
-        let total = shards.iter().map(weight).sum::<u32>().max(1);
-        let target = |shard: &TopologyShard| (16_384 * weight(shard) + total / 2) / total;
-        let counts: BTreeMap<_, _> = table.shards().iter().zip(table.counts()).collect();
-        let max = shards.iter().map(target).chain(counts.values().copied()).max().unwrap_or(0);
-        let loads: Vec<LoadFigures> = shards.iter().filter_map(|shard| self.load_of(&shard.id)).collect();
-        let largest = |figure: fn(&LoadFigures) -> u64| loads.iter().map(figure).max().unwrap_or(0);
-        let largest_bytes = largest(|load| load.used_bytes);
-        let largest_keys = largest(|load| load.keys);
-        let largest_ops = largest(|load| load.ops_per_second);
-        let largest_lag = largest(|load| load.lag_bytes.unwrap_or(0));
-        let share_ppm = |value: u64, largest: u64| u128::from(value) * 1_000_000 / u128::from(largest.max(1));
-        let pressure = |load: LoadFigures| {
-            share_ppm(load.used_bytes, largest_bytes).max(share_ppm(load.ops_per_second, largest_ops))
-        };
-        let is_cut = shards.len() > self.form.row_limit();
-        let mut sorted: Vec<_> = shards.iter().collect();
-        sorted.sort_by_cached_key(|&shard| {
-            let is_healthy = self.nodes(shard).iter().flat_map(|(_, badges)| badges).all(|badge| *badge == "healthy");
-            let is_settled = shard.state == ShardState::Active && counts.get(&shard.id).is_some_and(|slots| *slots > 0);
-            // If not all shards fit, show the largest and the busiest.
-            let rank = self.load_of(&shard.id).filter(|_| is_cut).map(pressure);
-            (!self.shards.is_selected(&shard.id), is_healthy, is_settled, Reverse(rank), self.shards.order(&shard.id))
-        });
-        let cells = |load: LoadFigures| {
-            let lag = load.lag_bytes.map(|bytes| meter(&bytes.iec(), bytes, None, largest_lag));
-            [
-                meter(&load.used_bytes.iec(), load.used_bytes, load.max_bytes, largest_bytes),
-                meter(&si(load.keys), load.keys, None, largest_keys),
-                meter(&si(load.ops_per_second), load.ops_per_second, None, largest_ops),
-                lag.unwrap_or_else(|| Markup("–".to_owned())),
-            ]
-        };
-        let row = |shard: &'a TopologyShard| {
+        let counts: BTreeMap<&ShardId, u32> = table.shards().iter().zip(table.counts()).collect();
+        let total_weight = shards.iter().map(active_weight).sum();
+        let targets = shards.iter().map(|shard| fair_share(shard, total_weight));
+        let longest_bar = targets.chain(counts.values().copied()).max().unwrap_or(0);
+        let largest = LargestLoad::of(shards.iter().filter_map(|shard| self.load_of(&shard.id)));
+
+        let mut rows = Vec::new();
+        for shard in self.sort_shards(&counts, &largest).into_iter().take(self.form.row_limit()) {
             let slots = counts.get(&shard.id).copied().unwrap_or(0);
-            let target = target(shard);
-            let bar = self.shards.bar(&shard.id, None, slots, target, max);
-            Row {
+            let target = fair_share(shard, total_weight);
+            rows.push(Row {
                 shard,
                 nodes: self.nodes(shard),
                 slots,
                 target,
                 ranges: table.ranges_of(&shard.id),
-                bar,
+                bar: self.shards.bar(&shard.id, None, slots, target, longest_bar),
                 exposure: self.shard_views.get(&shard.id).and_then(|view| view.exposure).map(Exposure::as_str),
-                load: self.load_of(&shard.id).map(cells),
+                load: self.load_of(&shard.id).map(|load| largest.draw_cells(load)),
                 removable: self.removable(shard, slots),
-            }
-        };
-        sorted.into_iter().take(self.form.row_limit()).map(row).collect()
+            });
+        }
+        rows
+    }
+
+    /// Sorts the shards so that a truncated table shows those that matter: the one that the user has selected, then
+    /// those with a problem, then those that are draining or empty, then those with the highest load.
+    fn sort_shards(&self, counts: &BTreeMap<&ShardId, u32>, largest: &LargestLoad) -> Vec<&'a TopologyShard> {
+        let mut shards: Vec<_> = self.topology.shards.iter().collect();
+        let is_truncated = shards.len() > self.form.row_limit();
+        shards.sort_by_cached_key(|&shard| {
+            let is_selected = self.shards.is_selected(&shard.id);
+            let has_problem = self.nodes(shard).iter().flat_map(|(_, badges)| badges).any(|badge| *badge != "healthy");
+            let is_empty = counts.get(&shard.id).is_none_or(|slots| *slots == 0);
+            let is_draining_or_empty = shard.state != ShardState::Active || is_empty;
+            // A table that has room for all shards is not ordered by load.
+            let load = if is_truncated { self.load_of(&shard.id) } else { None };
+            let priority = (is_selected, has_problem, is_draining_or_empty, load.map(|load| largest.share_ppm(load)));
+            (Reverse(priority), self.shards.order(&shard.id))
+        });
+        shards
+    }
+}
+
+/// Returns the shard's weight, or 0 if it is draining and should therefore own no slots.
+fn active_weight(shard: &TopologyShard) -> u32 {
+    if shard.state == ShardState::Active { shard.weight.get() } else { 0 }
+}
+
+/// Returns the shard's share of the 16,384 slots, rounded to the nearest integer.
+fn fair_share(shard: &TopologyShard, total_weight: u32) -> u32 {
+    let total_weight = total_weight.max(1);
+    (16_384 * active_weight(shard) + total_weight / 2) / total_weight
+}
+
+/// The largest value of each load figure among the shards. It sets the scale of that figure's bars.
+#[derive(Default)]
+struct LargestLoad {
+    used_bytes: u64,
+    keys: u64,
+    ops_per_second: u64,
+    lag_bytes: u64,
+}
+
+impl LargestLoad {
+    fn of(loads: impl Iterator<Item = LoadFigures>) -> Self {
+        let mut largest = Self::default();
+        for load in loads {
+            largest.used_bytes = largest.used_bytes.max(load.used_bytes);
+            largest.keys = largest.keys.max(load.keys);
+            largest.ops_per_second = largest.ops_per_second.max(load.ops_per_second);
+            largest.lag_bytes = largest.lag_bytes.max(load.lag_bytes.unwrap_or(0));
+        }
+        largest
+    }
+
+    /// Returns how close `load` comes to the largest or to the busiest shard, whichever is closer, in parts per
+    /// million.
+    fn share_ppm(&self, load: LoadFigures) -> u128 {
+        let ppm = |value: u64, largest: u64| u128::from(value) * 1_000_000 / u128::from(largest.max(1));
+        ppm(load.used_bytes, self.used_bytes).max(ppm(load.ops_per_second, self.ops_per_second))
+    }
+
+    /// Draws the cells for memory, keys, operations and lag.
+    fn draw_cells(&self, load: LoadFigures) -> [Markup; 4] {
+        let lag = load.lag_bytes.map(|bytes| meter(&bytes.iec(), bytes, None, self.lag_bytes));
+        [
+            meter(&load.used_bytes.iec(), load.used_bytes, load.max_bytes, self.used_bytes),
+            meter(&si(load.keys), load.keys, None, self.keys),
+            meter(&si(load.ops_per_second), load.ops_per_second, None, self.ops_per_second),
+            lag.unwrap_or_else(|| Markup("–".to_owned())),
+        ]
     }
 }

@@ -1,5 +1,8 @@
-//! Draws slot moves as a Sankey diagram. Source shards are bars on the left, target shards are bars on the right, and
-//! the width of the ribbon between two bars is proportional to the number of slots moved.
+//! Draws a plan's slot moves as a Sankey diagram, for the review page of the web console.
+//!
+//! Source shards are bars on the left, and target shards are bars on the right. The width of the ribbon between two
+//! bars is proportional to the number of slots that move. This file computes the coordinates, and `flows.html` writes
+//! the SVG.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -63,6 +66,7 @@ impl Flows {
     pub fn new(moves: &[MoveView], shards: &Shards<'_>) -> Self {
         let (mut sources, source_of) = group(moves, shards, "source", |entry| entry.from.as_ref());
         let (mut targets, target_of) = group(moves, shards, "target", |entry| Some(&entry.to));
+        // Each pair of a source bar and a target bar gets one ribbon. A bar is as high as its ribbons together.
         let mut pairs = BTreeMap::<_, u64>::new();
         for (pair, entry) in source_of.into_iter().zip(target_of).zip(moves) {
             *pairs.entry(pair).or_default() += u64::from(entry.slots);
@@ -76,6 +80,7 @@ impl Flows {
             }
         }
         let height = extent(&sources).max(extent(&targets));
+        // These hold the y coordinate at which each bar's next ribbon begins.
         let mut left = place(&mut sources, height);
         let mut right = place(&mut targets, height);
         let mut ribbons = Vec::new();
@@ -89,6 +94,7 @@ impl Flows {
             ribbons.push(Ribbon {
                 class: sources[source].class,
                 title: format!("{} → {}: {}", sources[source].label, targets[target].label, slots.counted("slot")),
+                // Two Bézier curves from the sources (x = 208) to the targets (x = 552) and back.
                 outline: format!(
                     "M208 {from}C380 {from} 380 {to} 552 {to}V{to_end}C380 {to_end} 380 {from_end} 208 {from_end}z"
                 ),
@@ -120,9 +126,12 @@ fn group(
     if totals.len() > ids.len() {
         bars.push(bar(&(totals.len() - ids.len()).counted("other shard"), role));
     }
-    (bars, moves.iter().map(|entry| ids.iter().position(|id| *id == side(entry)).unwrap_or(ids.len())).collect())
+    // A shard without a bar of its own belongs to the combined one, which comes last.
+    let bar_of_move = |entry: &MoveView| ids.iter().position(|id| *id == side(entry)).unwrap_or(ids.len());
+    (bars, moves.iter().map(bar_of_move).collect())
 }
 
+/// Returns the height of the stacked bars, with their gaps.
 fn extent(bars: &[Bar]) -> u64 {
     bars.iter().map(|bar| bar.height + GAP).sum()
 }

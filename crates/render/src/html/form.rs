@@ -1,4 +1,8 @@
-//! Submitted forms, input fields and buttons.
+//! The building blocks of the web console's forms: the submitted values, input fields and buttons.
+//!
+//! The server renders a page again after a failed submission. It passes the values and the API error as a [`Form`], so
+//! that each field keeps its input and shows its own error. The query parameters of a `GET` request arrive in the same
+//! way.
 
 use askama::Template;
 use askama::filters::HtmlSafe;
@@ -47,10 +51,12 @@ impl Form {
         self.all(name).contains(&value)
     }
 
+    /// Returns how many rows a table shows. The parameter `all` lifts the limit.
     pub(super) fn row_limit(&self) -> usize {
         if self.text("all").is_some() { usize::MAX } else { ROWS_SHOWN }
     }
 
+    /// Returns the input field `name`, with its submitted value and the error if that is about this field.
     pub(super) fn field(&self, name: &'static str, label: &'static str) -> Field<'_> {
         let error = self.error.as_ref().filter(|error| error.field.as_deref() == Some(name));
         let error = error.map(|error| error.detail.trim_start_matches(&format!("{name}: ")));
@@ -121,9 +127,10 @@ impl Button {
 
     /// Disables the button if `condition` holds. A button that is already disabled keeps its earlier reason.
     pub fn disable_if(self, condition: bool, reason: &str) -> Self {
-        Self { disabled: self.disabled.or_else(|| condition.then(|| reason.to_owned())), ..self }
+        if condition && self.is_enabled() { Self { disabled: Some(reason.to_owned()), ..self } } else { self }
     }
 
+    /// Disables the button unless `user` has `permission`.
     pub fn require(self, user: &WhoAmI, permission: Permission) -> Self {
         let task = match permission {
             Permission::Review => "approve or reject plans",

@@ -1,4 +1,8 @@
-//! Bars and charts of memory, keys, operations and lag, and the list of the hottest slots.
+//! The web console's pictures of load: memory, keys, operations per second and replication lag.
+//!
+//! - `meter` draws a small bar for a table cell.
+//! - `LoadCharts` draws the recent history of a cluster or a node, as one SVG line chart per figure.
+//! - [`HotSlots`] is the page that lists the busiest or largest slots.
 
 use std::cmp::Reverse;
 use std::fmt::Write as _;
@@ -22,6 +26,7 @@ const GAP_MS: u64 = 90_000;
 /// A bar turns red at this percentage of its limit.
 const NEARLY_FULL_PERCENT: u128 = 90;
 const SLOTS_SHOWN: usize = 20;
+const MINUTE_MS: u64 = 60_000;
 
 /// Renders `label` above a bar for `value`. The full width stands for `limit` or, without one, for `largest`.
 pub(super) fn meter(label: &str, value: u64, limit: Option<u64>, largest: u64) -> Markup {
@@ -50,36 +55,54 @@ struct Chart {
     current: String,
     limit: Option<String>,
     peak: String,
+    /// The `d` attribute of the SVG path.
     path: String,
 }
 
 impl LoadCharts {
     /// Draws `history`, followed by `current` if it is known.
     pub fn new(current: Option<LoadFigures>, history: &LoadHistoryView, now: Instant) -> Self {
-        type Figure = (&'static str, fn(&LoadFigures) -> Option<u64>, fn(u64) -> String);
-        let figures: [Figure; 4] = [
-            ("Memory", |load| Some(load.used_bytes), Number::iec),
-            ("Keys", |load| Some(load.keys), si),
-            ("Operations per second", |load| Some(load.ops_per_second), si),
-            ("Replication lag", |load| load.lag_bytes, Number::iec),
+        let mut samples: Vec<(u64, LoadFigures)> =
+            history.samples.iter().map(|sample| (now.since_ms(sample.at.0), sample.load)).collect();
+        if let Some(load) = current {
+            samples.push((0, load));
+        }
+        let oldest_age_ms = samples.first().map_or(0, |(age_ms, _)| *age_ms);
+        let span_ms = oldest_age_ms.max(SPAN_MIN_MS);
+
+        let chart = |name, figure, format| Chart::new(name, figure, format, &samples, current, span_ms);
+        let limit = current.and_then(|load| load.max_bytes).map(Number::iec);
+        let charts = vec![
+            Chart { limit, ..chart("Memory", |load| Some(load.used_bytes), Number::iec) },
+            chart("Keys", |load| Some(load.keys), si),
+            chart("Operations per second", |load| Some(load.ops_per_second), si),
+            chart("Replication lag", |load| load.lag_bytes, Number::iec),
         ];
-        let samples = history.samples.iter().map(|sample| (now.since_ms(sample.at.0), sample.load));
-        let samples: Vec<(u64, LoadFigures)> = samples.chain(current.map(|load| (0, load))).collect();
-        let span_ms = samples.first().map_or(0, |(age_ms, _)| *age_ms).max(SPAN_MIN_MS);
-        let mut charts = figures.map(|(name, figure, format)| {
-            let points: Vec<(u64, u64)> =
-                samples.iter().filter_map(|(age, load)| Some((*age, figure(load)?))).collect();
-            let peak = points.iter().map(|(_, value)| *value).max();
-            Chart {
-                name,
-                current: current.as_ref().and_then(figure).map_or_else(|| "–".to_owned(), format),
-                limit: None,
-                peak: peak.map_or_else(|| "No samples".to_owned(), |peak| format!("Peak {}", format(peak))),
-                path: draw(&points, span_ms, peak.unwrap_or(0)),
-            }
-        });
-        charts[0].limit = current.and_then(|load| load.max_bytes).map(Number::iec);
-        Self { charts: charts.into(), span: duration((span_ms + 30_000) / 60_000 * 60) }
+        let span_minutes = (span_ms + MINUTE_MS / 2) / MINUTE_MS;
+        Self { charts, span: duration(span_minutes * 60) }
+    }
+}
+
+impl Chart {
+    /// Draws the value that `figure` selects from each sample. A sample is `(age in milliseconds, load)`.
+    fn new(
+        name: &'static str,
+        figure: fn(&LoadFigures) -> Option<u64>,
+        format: fn(u64) -> String,
+        samples: &[(u64, LoadFigures)],
+        current: Option<LoadFigures>,
+        span_ms: u64,
+    ) -> Self {
+        let points: Vec<(u64, u64)> =
+            samples.iter().filter_map(|(age_ms, load)| Some((*age_ms, figure(load)?))).collect();
+        let peak = points.iter().map(|(_, value)| *value).max();
+        Self {
+            name,
+            current: current.as_ref().and_then(figure).map_or_else(|| "–".to_owned(), format),
+            limit: None,
+            peak: peak.map_or_else(|| "No samples".to_owned(), |peak| format!("Peak {}", format(peak))),
+            path: draw(&points, span_ms, peak.unwrap_or(0)),
+        }
     }
 }
 
@@ -90,7 +113,8 @@ fn draw(points: &[(u64, u64)], span_ms: u64, peak: u64) -> String {
     for &(age_ms, value) in points {
         let x = WIDTH - age_ms.min(span_ms) * WIDTH / span_ms;
         let y = u128::from(HEIGHT) - u128::from(value) * u128::from(HEIGHT) / u128::from(peak.max(1));
-        let is_connected = previous_ms.replace(age_ms).is_some_and(|previous: u64| previous.abs_diff(age_ms) <= GAP_MS);
+        let is_connected = previous_ms.is_some_and(|previous: u64| previous.abs_diff(age_ms) <= GAP_MS);
+        previous_ms = Some(age_ms);
         // A segment without length draws a single sample as a dot.
         let _ = if is_connected { write!(path, "L{x} {y}") } else { write!(path, "M{x} {y}h0") };
     }

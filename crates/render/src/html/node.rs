@@ -1,4 +1,7 @@
-//! The page of a node.
+//! The page of one data server, or *node*, in the web console. `node.html` calls the methods.
+//!
+//! It shows the node's *condition*, which the controller observes by polling it, and its load. Its buttons lead to a
+//! maintenance, to a *drain* that moves its work to other nodes, and to its removal.
 
 use askama::Template;
 use slotkeeper_core::domain::{Condition, Instant, NodeState, Permission};
@@ -46,17 +49,22 @@ impl NodePage<'_> {
     fn buttons(&self) -> Buttons {
         let cluster = format!("/ui/clusters/{}", self.cluster.name);
         let id = &self.node.id;
-        let drain = Button::new("drain", "Drain node", "").link_to(format!("{cluster}/new-plan?drain={id}"));
+        let mut buttons = Vec::new();
+        // Only a node that the controller polls has a status.
+        if self.node.status.is_some() {
+            buttons.push(
+                Button::new("maintenance", "Maintenance", "").link_to(format!("{cluster}/maintenance?name={id}")),
+            );
+        }
+        if self.node.state == NodeState::Active {
+            let drain = Button::new("drain", "Drain node", "").link_to(format!("{cluster}/new-plan?drain={id}"));
+            buttons.push(drain.require(self.user, Permission::Operate));
+        }
         let serves_slots = self.node.role == NodeRole::Primary && self.shard.slots > 0;
         let remove = Button::new("remove", "Remove node", "danger")
             .page_of(&format!("{cluster}/nodes/{id}"))
             .disable_if(serves_slots, "A node that serves slots must be drained before it is removed.");
-        let buttons = (self.node.state == NodeState::Active).then_some(drain).into_iter().chain([remove]);
-        let buttons = buttons.map(|button| button.require(self.user, Permission::Operate));
-        let maintenance =
-            self.node.status.is_some().then(|| {
-                Button::new("maintenance", "Maintenance", "").link_to(format!("{cluster}/maintenance?name={id}"))
-            });
-        Buttons { buttons: maintenance.into_iter().chain(buttons).collect() }
+        buttons.push(remove.require(self.user, Permission::Operate));
+        Buttons { buttons }
     }
 }

@@ -1,4 +1,7 @@
-//! The layout that surrounds every console page, and the simple pages that consist mostly of a template.
+//! The layout that surrounds every page of the web console, and the simple pages that consist mostly of a template.
+//!
+//! A handler of the server fills in one of the structs, renders it into a [`Page`], and wraps that in the [`Layout`].
+//! Each struct names its template, which reads its fields and calls its methods.
 
 use std::cmp::Reverse;
 
@@ -66,6 +69,7 @@ impl Layout<'_> {
         if self.user.is_some_and(|user| user.grants.scope(Permission::Administer).is_all()) {
             sections.push(("Admin", "/ui/admin"));
         }
+        // Every path starts with `/ui`, so the last match is the most specific.
         let current = sections.iter().rposition(|(_, path)| self.path.starts_with(path));
         sections.into_iter().enumerate().map(|(index, (label, path))| (label, path, Some(index) == current)).collect()
     }
@@ -80,6 +84,7 @@ pub struct Export<'a> {
     pub now: Timestamp,
 }
 
+/// The form that requests a change to a cluster, with a preview of the resulting plan.
 #[derive(Template)]
 #[template(path = "new_plan.html")]
 pub struct NewPlan<'a> {
@@ -97,6 +102,7 @@ pub struct NewPlan<'a> {
 }
 
 impl NewPlan<'_> {
+    /// Returns whether the user has filled in one of the optional fields, which are otherwise collapsed.
     fn has_options(&self) -> bool {
         ["replica_zone", "replica_of", "drain", "tolerance", "slots_per_second"]
             .iter()
@@ -112,6 +118,7 @@ impl NewPlan<'_> {
     }
 }
 
+/// The comparison of two plans.
 #[derive(Template)]
 #[template(path = "diff.html")]
 pub struct Diff<'a> {

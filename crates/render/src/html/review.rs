@@ -1,4 +1,11 @@
-//! The plan review page. The preview of a new plan and `-o html` use it too.
+//! The page on which people review a *plan*, the list of actions that a requested change needs.
+//!
+//! It shows the slot owners before and after, the moves, the plan's *checks*, and the buttons to approve, reject or
+//! start it. A warning among the checks can need an *acknowledgement* from the approver. A plan is *stale* if the
+//! cluster has changed since it was made, and its execution is the *rollout*.
+//!
+//! The web console, its preview of a new plan, and `-o html` all use this page: see [`Mode`]. The template
+//! `review.html` calls most of the methods.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,6 +71,7 @@ struct Row<'a> {
 impl<'a> Review<'a> {
     /// Creates the page. A plan records only the slots that it moves, so `table` supplies the owners of the other
     /// slots. `table` is ignored if it does not match the plan's slot counts, which happens once a later plan has run.
+    #[must_use]
     pub fn new(plan: &'a PlanView, table: Option<&'a SlotTable>, mode: Mode<'a>) -> Self {
         let (selected, limit) = match mode {
             Mode::Interactive(Reviewer { form, .. }) => (Some(form.get("shard")), form.row_limit()),
@@ -71,12 +79,18 @@ impl<'a> Review<'a> {
             Mode::Export => (None, usize::MAX),
         };
         let review = Self { plan, shards: Shards::of_plan(plan, selected), limit, table, mode };
+        if review.has_matching_table() { review } else { Self { table: None, ..review } }
+    }
+
+    /// Returns whether the slot table, with the plan's moves undone, gives each shard as many slots as it had before
+    /// the plan.
+    fn has_matching_table(&self) -> bool {
         let mut counts = BTreeMap::<_, usize>::new();
-        for run in review.cells(false, |_| false).chunk_by(PartialEq::eq) {
-            *counts.entry(run[0].map(|(shard, _)| shard)).or_default() += run.len();
+        for run in self.cells(false, |_| false).chunk_by(PartialEq::eq) {
+            let owner = run[0].map(|(shard, _)| shard);
+            *counts.entry(owner).or_default() += run.len();
         }
-        let matches = |shard: &ShardChangeView| *counts.get(&Some(&shard.id)).unwrap_or(&0) == shard.before as usize;
-        Self { table: table.filter(|_| plan.shards.iter().all(matches)), ..review }
+        self.plan.shards.iter().all(|shard| *counts.get(&Some(&shard.id)).unwrap_or(&0) == shard.before as usize)
     }
 
     /// Describes the change in one sentence.
@@ -122,6 +136,7 @@ impl<'a> Review<'a> {
         &self.plan.moves[..self.limit.min(self.plan.moves.len())]
     }
 
+    /// Returns the rows of the shard table: first the shard that the user has selected, then those that change most.
     fn rows(&self) -> Vec<Row<'a>> {
         let mut shards: Vec<_> = self.plan.shards.iter().collect();
         let max = shards.iter().map(|shard| shard.before.max(shard.after).max(quota(shard))).max().unwrap_or(0);
@@ -181,10 +196,11 @@ impl<'a> Review<'a> {
         self.plan.checks.iter().filter(|check| check.code == FindingCode::Fault).collect()
     }
 
-    /// Returns the plan checks that did not pass: first the failures, then the warnings.
+    /// Returns the plan checks that did not pass: first the failures, then the warnings that need an acknowledgement,
+    /// then the other warnings.
     fn findings(&self) -> Vec<&FindingView> {
         let mut checks: Vec<_> = self.plan.checks.iter().filter(|check| check.level != CheckLevel::Ok).collect();
-        checks.sort_by_key(|check| (check.level != CheckLevel::Fail, !check.needs_ack));
+        checks.sort_by_key(|check| Reverse((check.level == CheckLevel::Fail, check.needs_ack)));
         checks
     }
 
@@ -220,6 +236,7 @@ impl<'a> Review<'a> {
         describe_keys(self.plan.driver, self.plan.migrates_keys).sentence()
     }
 
+    /// Formats the estimated duration. Without an estimate, the rate limit gives a lower bound.
     fn eta(&self) -> String {
         match (self.plan.summary.eta_seconds, self.plan.limits.slots_per_second) {
             (Some((low, high)), _) => span(low, high),
@@ -234,6 +251,7 @@ impl<'a> Review<'a> {
         if limits.is_empty() { "No rate limit".to_owned() } else { format!("At most {}/s", limits.join("/s, ")) }
     }
 
+    /// Says what the planner has aimed for.
     fn goal(&self) -> String {
         let percent = |ppm: u32| format!("{}.{:02}%", ppm / 10_000, ppm / 100 % 100);
         let goal = match self.plan.intent.rebalance {
@@ -257,6 +275,7 @@ impl<'a> Review<'a> {
         all.into_iter().filter_map(|(label, id)| Some((label, id.as_ref()?))).collect()
     }
 
+    /// Returns the text of the plan's badge.
     pub(super) fn state(&self) -> &'static str {
         match self.plan.rollout_state {
             _ if !self.plan.shortfalls.is_empty() => "not fulfilled",
@@ -269,6 +288,8 @@ impl<'a> Review<'a> {
         }
     }
 
+    /// Returns whether the rollout has succeeded, but the controller has yet to confirm on the servers that the request
+    /// is fulfilled.
     pub(super) fn awaits_verdict(&self) -> bool {
         self.plan.state == PlanState::Succeeded && self.reviewer().is_some_and(|reviewer| !reviewer.is_fulfilled)
     }
@@ -285,6 +306,7 @@ impl<'a> Review<'a> {
         if let Mode::Interactive(reviewer) = self.mode { Some(reviewer) } else { None }
     }
 
+    /// Tells the reader what happens next.
     const fn guidance(&self) -> &'static str {
         match self.plan.state {
             PlanState::Proposed if self.plan.starts_on_approval && self.plan.urgent => {
@@ -312,6 +334,7 @@ impl<'a> Review<'a> {
             .disable_if(self.plan.has_failures(), "A check failed. Fix the cause, then refresh the plan.")
     }
 
+    /// Returns the Approve button, disabled with the reason if `user` cannot approve the plan.
     fn approve_button(&self, user: &WhoAmI) -> Button {
         let plan = self.plan;
         let button =

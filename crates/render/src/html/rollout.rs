@@ -1,4 +1,7 @@
-//! The rollout page.
+//! The page of the web console that shows the progress of a *rollout*, the execution of a plan, with the buttons to
+//! pause, resume, abort or roll it back.
+//!
+//! It reuses the names and the slot map of the plan's review page. The template `rollout.html` calls the methods.
 
 use askama::Template;
 use slotkeeper_core::domain::{Instant, Permission, RolloutState, RolloutVerb, SlotSet};
@@ -26,6 +29,7 @@ pub struct RolloutPage<'a> {
 }
 
 impl RolloutPage<'_> {
+    /// Returns how many slots of `entry` have reached their target.
     fn moved(&self, entry: &MoveView) -> usize {
         entry.ranges.iter().flat_map(|range| range.slots()).filter(|slot| self.moved.contains(*slot)).count()
     }
@@ -35,12 +39,13 @@ impl RolloutPage<'_> {
         SlotMap::new("Slots moved so far", &cells, &self.review.shards)
     }
 
+    /// Returns the value of the progress bar. A plan that moves no slots is measured by its actions.
     fn percent(&self) -> u32 {
         let progress = &self.rollout.progress;
         let by_actions = 100 * progress.actions_done / progress.actions_total.max(1);
         let by_slots = (100 * progress.slots_done).checked_div(progress.slots_total).unwrap_or(by_actions);
-        // Both slots and keys take time, and only keys show the progress within a large slot. Their total is an
-        // estimate.
+        // Both slots and keys take time, and only keys show the progress within a large slot, so the result is the mean
+        // of both. The total of the keys is an estimate, so they never count as complete.
         let by_keys = self.keys_est().and_then(|keys| progress.keys_moved.saturating_mul(100).checked_div(keys));
         by_keys.map_or(by_slots, |percent| by_slots.midpoint(percent.min(99) as u32))
     }
@@ -62,6 +67,7 @@ impl RolloutPage<'_> {
         duration(self.elapsed_seconds())
     }
 
+    /// Formats the slots per second so far, with one decimal.
     fn rate(&self) -> String {
         let tenths = u64::from(self.rollout.progress.slots_done) * 10 / self.elapsed_seconds().max(1);
         format!("{}.{}", (tenths / 10).grouped(), tenths % 10)
@@ -87,20 +93,23 @@ impl RolloutPage<'_> {
         let path = review_path(&self.reviewer.cluster.name, &self.rollout.plan);
         let allows = |verb| self.rollout.state.after(verb).is_some();
         let resume = Button::new("resume", "Resume", "primary");
-        let buttons = [
-            if allows(RolloutVerb::Pause) {
-                Some(Button::new("pause", "Pause", "primary"))
-            } else if self.rollout.cause.is_some() {
-                // Link to the confirmation page instead of resuming directly. The user may have to acknowledge what
-                // stopped the rollout, even during an abort or a rollback.
-                Some(resume.page_of(&path))
-            } else {
-                allows(RolloutVerb::Resume).then_some(resume)
-            },
-            allows(RolloutVerb::Abort).then(|| Button::new("abort", "Abort", "danger").page_of(&path)),
-            allows(RolloutVerb::RollBack).then(|| Button::new("rollback", "Roll back", "danger").page_of(&path)),
-        ];
-        let buttons = buttons.into_iter().flatten();
-        Buttons { buttons: buttons.map(|button| button.require(self.reviewer.user, Permission::Operate)).collect() }
+        let mut buttons = Vec::new();
+        if allows(RolloutVerb::Pause) {
+            buttons.push(Button::new("pause", "Pause", "primary"));
+        } else if self.rollout.cause.is_some() {
+            // Link to the confirmation page instead of resuming directly. The user may have to acknowledge what
+            // stopped the rollout, even during an abort or a rollback.
+            buttons.push(resume.page_of(&path));
+        } else if allows(RolloutVerb::Resume) {
+            buttons.push(resume);
+        }
+        if allows(RolloutVerb::Abort) {
+            buttons.push(Button::new("abort", "Abort", "danger").page_of(&path));
+        }
+        if allows(RolloutVerb::RollBack) {
+            buttons.push(Button::new("rollback", "Roll back", "danger").page_of(&path));
+        }
+        let buttons = buttons.into_iter().map(|button| button.require(self.reviewer.user, Permission::Operate));
+        Buttons { buttons: buttons.collect() }
     }
 }

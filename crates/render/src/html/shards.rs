@@ -1,4 +1,8 @@
-//! The names and colours of shards, shared by all pictures and tables of a page.
+//! The names and colours of the shards on one page of the web console, so that all its pictures and tables agree.
+//!
+//! A *shard* is a primary with its replicas, and is named by the primary's address. With up to eight shards, each has
+//! its own colour. With more, the colour shows the shard's role, such as the source or the target of a move. The user
+//! can select one shard, which is then highlighted everywhere.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,6 +22,7 @@ const PALETTE: [&str; 8] = ["s0", "s1", "s2", "s3", "s4", "s5", "s6", "s7"];
 #[derive(Default)]
 pub struct Shards<'a> {
     addresses: Arc<Addresses>,
+    /// The CSS class of each shard, by ID.
     classes: BTreeMap<&'a str, &'static str>,
     /// The `(CSS class, legend label)` of each shard role, such as source or target. Empty if every shard has its own
     /// colour.
@@ -66,9 +71,11 @@ impl<'a> Shards<'a> {
         shards.with_palette()
     }
 
+    /// Gives each shard its own colour in place of that of its role, if there are enough colours.
     fn with_palette(mut self) -> Self {
         if self.classes.len() <= PALETTE.len() {
             let mut ids: Vec<_> = self.classes.keys().copied().collect();
+            // Sort by address, with the shards that have none last.
             ids.sort_by_key(|id| (self.addresses.shard(id).is_none(), self.addresses.shard(id)));
             self.classes = ids.into_iter().zip(PALETTE).collect();
             self.roles = &[];
@@ -162,6 +169,7 @@ impl<'a> Shards<'a> {
         ShortIds::within([message]).with_addresses(Arc::clone(&self.addresses)).shorten(message).sentence()
     }
 
+    /// Describes an action of a plan in one sentence.
     pub(super) fn action(&self, action: &ActionView) -> String {
         let node = |id: &NodeId| self.node_name(id).to_owned();
         match &action.kind {
@@ -193,6 +201,7 @@ impl<'a> Shards<'a> {
     }
 }
 
+/// Returns `address`, or else the abbreviated `id`.
 fn or_id<'a>(address: Option<&'a str>, id: &'a str) -> &'a str {
     address.unwrap_or_else(|| ShortIds::of([id]).show(id))
 }

@@ -1,4 +1,8 @@
-//! Draws the 16,384 slots as a 128 × 128 grid, with one SVG path per shard.
+//! Draws the owners of the 16,384 slots as a 128 × 128 grid, for the cluster, plan and rollout pages of the web
+//! console.
+//!
+//! To keep the SVG small, each run of slots with the same owner in a row is one rectangle, and all rectangles of a
+//! shard form one path.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -31,6 +35,7 @@ struct ShardPath {
 impl SlotMap {
     /// Builds the slot map from `cells`, which has one entry per slot, in slot order.
     pub fn new(label: &'static str, cells: &[Cell<'_>], shards: &Shards<'_>) -> Self {
+        // For each kind of cell: its first slot, its SVG path, and its number of slots.
         let mut outlines = BTreeMap::<_, (usize, String, usize)>::new();
         for (y, row) in cells.chunks(SIDE).enumerate() {
             let mut x = 0;

@@ -1,4 +1,7 @@
-//! Formatting methods for templates.
+//! Formatting for the templates of the web console.
+//!
+//! The helpers are extension traits, so that a template can write `slots.counted("slot")` or `state.badge()`. Templates
+//! escape every value, except for a [`Markup`].
 
 use std::fmt;
 
@@ -73,7 +76,7 @@ impl Words for str {
     fn sentence(&self) -> String {
         let mut text = self.to_owned();
         let is_word = self.bytes().take_while(|byte| *byte != b' ').all(|byte| byte.is_ascii_lowercase());
-        if let Some(first) = text.get_mut(..1).filter(|_| is_word) {
+        if is_word && let Some(first) = text.get_mut(..1) {
             first.make_ascii_uppercase();
         }
         text
@@ -109,6 +112,7 @@ impl Words for str {
             | "drift"
             | "unhealthy"
             | "lost" => "bad",
+            // The remaining conditions of a node, such as `unreachable`, are all faults.
             _ if Condition::ALL.iter().any(|condition| condition.as_str() == self) => "bad",
             _ => "",
         }
@@ -147,6 +151,7 @@ impl ToHtml for [SlotRange] {
 /// Describes the member's last contact with the leader.
 impl ToHtml for MemberView {
     fn html(&self) -> Markup {
+        // The leader has no contact with itself, and counts as just seen.
         match self.last_contact_ms.or(self.leader.then_some(0)) {
             Some(0..3000) => Markup("Just now".to_owned()),
             Some(ms) => Markup(format!("{} ago {}", duration(ms / 1000), "unreachable".badge())),

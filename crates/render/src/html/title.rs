@@ -1,4 +1,8 @@
-//! The title of a plan.
+//! The one-sentence title of a plan, such as "Add 10.0.4.15:6379 and drain 2 shards", as the web console and the API
+//! show it.
+//!
+//! The title is built from the plan's *intent*, which records the shards that it adds, drains or reweights, and from
+//! its actions on nodes. A plan with neither is a rebalance.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,7 @@
-//! Labels shards and nodes with their addresses.
+//! Names shards and nodes in the text form of a plan.
+//!
+//! A server with a Redis ID is shown by its address alone. One with a name that a user has chosen is shown by both, as
+//! in `cache-1 10.0.0.1:11211`, if there is room.
 
 use slotkeeper_core::domain::{NodeId, ShardId};
 use slotkeeper_core::wire::plan::PlanView;
@@ -28,8 +31,15 @@ impl<'a> Labels<'a> {
 
 /// Returns `name`, followed by the address if that differs and both fit in `max_width`.
 fn label(name: &str, address: Option<&str>, max_width: usize) -> String {
-    let both = address.filter(|address| *address != name).map(|address| format!("{name} {address}"));
-    both.filter(|both| both.chars().count() <= max_width).unwrap_or_else(|| name.to_owned())
+    if let Some(address) = address
+        && address != name
+    {
+        let both = format!("{name} {address}");
+        if both.chars().count() <= max_width {
+            return both;
+        }
+    }
+    name.to_owned()
 }
 
 /// Truncates a name to `max_width`. Keeps an address whole, because a truncated one could name several servers.

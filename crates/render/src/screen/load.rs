@@ -1,4 +1,8 @@
-//! The load sections of the plan screen.
+//! The parts of a plan's text form that show how evenly the shards are loaded before and after the plan.
+//!
+//! A shard's *share* is its part of the total, in proportion to its weight, and its *deviation* is how far it is from
+//! that. Most plans balance the number of slots. A plan can instead balance a *load*, which is keys, bytes or
+//! operations, to within a *tolerance*. It then gets a table of its own.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -13,10 +17,11 @@ use crate::text::{escape, plural, wrap};
 
 /// Maximum number of shards listed without `--full`.
 const SHARDS_SHOWN: usize = 20;
+/// The width of the longest note after a row of the load table.
 const NOTE_WIDTH: usize = 11;
 
 /// Formats the load lines of the summary.
-pub(super) fn lines(plan: &PlanView, names: &ShortIds) -> String {
+pub(super) fn summarize_load(plan: &PlanView, names: &ShortIds) -> String {
     let mut text = String::new();
     if let Some(load) = &plan.load {
         let percent = |ppm| Tolerance(ppm).percent();
@@ -40,12 +45,13 @@ pub(super) fn lines(plan: &PlanView, names: &ShortIds) -> String {
 
 /// Formats a line that names the shard whose slot count is farthest from its weighted share, both before and after the
 /// plan. Returns an empty string if there is no change to report.
-pub(super) fn farthest(plan: &PlanView, names: &ShortIds) -> String {
+pub(super) fn describe_largest_deviation(plan: &PlanView, names: &ShortIds) -> String {
     let worst = &plan.summary.worst_deviation;
     let is_same = worst.before == worst.after;
     if is_same && (worst.after == 0 || plan.shards.iter().all(|shard| shard.before == shard.after)) {
         return String::new();
     }
+    // The summary has only the amounts, so look for a shard that deviates by that much.
     let describe = |excess: i64, slots: fn(&ShardChangeView) -> u32| {
         if excess == 0 {
             return Some("none".to_owned());
@@ -78,7 +84,7 @@ fn deviation(shard: &ShardChangeView, slots: u32) -> Option<i64> {
 
 /// Formats a table of each shard's load before and after the plan, the deviation from its weighted share, and the
 /// minimum and maximum load allowed.
-pub(super) fn loads(
+pub(super) fn format_load_table(
     load: &LoadView,
     changes: &[ShardChangeView],
     names: &ShortIds,
@@ -107,6 +113,7 @@ pub(super) fn loads(
         cells.chain([head[column].len()]).max().unwrap_or(0)
     };
     let mut widths: [usize; 7] = std::array::from_fn(widest);
+    // The names get the width that the numbers and the note leave.
     let numbers_width: usize = widths[1..].iter().map(|width| width + 2).sum();
     let max_width = WIDTH.saturating_sub(numbers_width + NOTE_WIDTH).clamp(8, 30);
     for row in &mut rows {
@@ -122,10 +129,10 @@ pub(super) fn loads(
     };
     let mut text = line(head) + "\n";
     for (row, shard) in rows.iter().zip(&load.shards) {
-        let hot = load.hot.iter().filter(|hot| hot.shard == shard.shard).count();
+        let has_hot_slot = load.hot.iter().any(|hot| hot.shard == shard.shard);
         let note = if !(shard.min..=shard.max).contains(&shard.after) {
             "   outside"
-        } else if hot > 0 {
+        } else if has_hot_slot {
             "   hot slot"
         } else {
             ""
@@ -159,6 +166,7 @@ impl<'a> Shares<'a> {
     /// Formats how far the load `amount` is from the shard's target load, such as `+1.9%`. Returns an empty string if
     /// the target is zero.
     fn deviation(&self, shard: &ShardId, amount: u64) -> String {
+        // `target` and `excess` are both multiplied by the total weight, so that no division rounds them.
         let target = self.weights.get(shard).map_or(0, |weight| weight * self.load);
         if target <= 0 {
             return String::new();

@@ -1,4 +1,6 @@
 //! Renders a plan as GitHub Flavored Markdown, for a ticket or pull request.
+//!
+//! The shards and the plan's checks become tables. The other sections are the terminal's text in code blocks.
 
 use std::fmt::Write as _;
 
@@ -34,7 +36,8 @@ impl Screen<'_> {
         let mut text = self.shard_table(names);
         if let Some(load) = &plan.load {
             text += "\n## Load\n\n";
-            text += &code_block(&super::load::loads(load, &plan.shards, names, self.full, self.full_option()));
+            text +=
+                &code_block(&super::load::format_load_table(load, &plan.shards, names, self.full, self.full_option()));
         }
         if !self.shown_checks().is_empty() {
             text += &self.check_table(names);
@@ -87,7 +90,14 @@ impl Screen<'_> {
 /// Escapes untrusted text for a heading or table cell.
 #[must_use]
 pub fn inline(text: &str) -> String {
-    escape(text).chars().flat_map(|c| r"\`*_[]<>|&~$".contains(c).then_some('\\').into_iter().chain([c])).collect()
+    let mut escaped = String::new();
+    for c in escape(text).chars() {
+        if r"\`*_[]<>|&~$".contains(c) {
+            escaped.push('\\');
+        }
+        escaped.push(c);
+    }
+    escaped
 }
 
 /// Wraps newline-terminated text in a fence that is longer than any run of backticks in the text.

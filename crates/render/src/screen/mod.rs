@@ -1,4 +1,15 @@
-//! Renders a plan for review, followed by the next command to run.
+//! Renders a *plan*, the list of actions that a requested change needs, as text for a person to review. The CLI prints
+//! it, and the API serves it as plain text.
+//!
+//! [`Screen::render`] has these sections:
+//!
+//! 1. The header: the plan's title, author, approvals and *digest*, the hash by which an approver names it. It also
+//!    says if the plan is *stale*, because the cluster has changed since it was made.
+//! 2. The requested changes, and the faults that a repair has found.
+//! 3. The effects: a summary, the slots of each shard, the results of the plan's *checks*, and the moves.
+//! 4. The footer: what the plan waits for, and the next command to run.
+//!
+//! This file has the frame, the checks and the footer. `sections` and `load` format the rest of the effects.
 
 mod load;
 mod sections;
@@ -63,11 +74,15 @@ impl Screen<'_> {
         if self.wide { ShortIds::full() } else { ShortIds::of_plan(self.plan) }
     }
 
-    /// Lists the changes if some may come from another plan, and the limits that the summary does not show.
+    /// Lists the maintenance windows. If the plan replaces another, also names that and lists the changes, because some
+    /// of them may come from it.
     fn provenance(&self, names: &ShortIds) -> String {
-        let superseded = self.plan.supersedes.iter().map(|id| format!("supersedes {id}\n"));
-        let is_inherited = self.plan.supersedes.is_some();
-        self.windows() + &superseded.chain(is_inherited.then(|| self.changes(names))).collect::<String>()
+        let mut text = self.windows();
+        if let Some(superseded) = &self.plan.supersedes {
+            let _ = writeln!(text, "supersedes {superseded}");
+            text += &self.changes(names);
+        }
+        text
     }
 
     fn windows(&self) -> String {
@@ -86,7 +101,7 @@ impl Screen<'_> {
         }
         if let Some(load) = &self.plan.load {
             text.push('\n');
-            text += &load::loads(load, &self.plan.shards, names, self.is_detailed(), self.full_option());
+            text += &load::format_load_table(load, &self.plan.shards, names, self.is_detailed(), self.full_option());
         }
         if !self.shown_checks().is_empty() {
             text.push('\n');
@@ -129,19 +144,38 @@ impl Screen<'_> {
         style.paint(self.color, text)
     }
 
-    fn header(&self, names: &ShortIds) -> String {
+    /// Formats the first line: the plan's ID and title on the left, and its state on the right.
+    fn title_line(&self, names: &ShortIds) -> String {
+        /// The word `Plan`, the quotes and the spaces.
+        const FIXED_WIDTH: usize = 11;
         let plan = self.plan;
-        let state = plan.state.as_str().to_uppercase().replace('_', " ");
-        let state = match plan.state {
-            PlanState::Proposed | PlanState::Approved => {
-                format!("{state} ({} of {} approvals)", plan.approvals.len(), plan.approvals_required)
-            }
-            _ => state,
-        };
-        let max_width = WIDTH.saturating_sub(plan.id.as_str().len() + state.chars().count() + 11);
+        let mut state = plan.state.as_str().to_uppercase().replace('_', " ");
+        if matches!(plan.state, PlanState::Proposed | PlanState::Approved) {
+            let _ = write!(state, " ({} of {} approvals)", plan.approvals.len(), plan.approvals_required);
+        }
+        let max_width = WIDTH.saturating_sub(plan.id.as_str().len() + state.chars().count() + FIXED_WIDTH);
         let head = format!("Plan {}  \"{}\"", plan.id, fit(&sections::title(plan, names), max_width));
         let padding = WIDTH.saturating_sub(head.chars().count() + state.chars().count()).max(1);
-        let mut text = format!("{head}{:padding$}{}\n", "", self.paint(state_style(plan.state), &state));
+        format!("{head}{:padding$}{}\n", "", self.paint(state_style(plan.state), &state))
+    }
+
+    /// Says on which version (epoch) of the topology the plan is based. By default, only a stale plan says so.
+    fn epoch_line(&self) -> String {
+        let PlanView { base, freshness, state, .. } = self.plan;
+        let is_stale = !freshness.fresh && !state.is_final();
+        if !is_stale && !self.is_detailed() {
+            return String::new();
+        }
+        if state.is_final() {
+            return format!("based on epoch {}\n", base.epoch);
+        }
+        let verdict = if is_stale { self.paint(Style::Bad, "STALE") } else { self.paint(Style::Good, "FRESH") };
+        format!("based on epoch {}, now {}: {verdict}\n", base.epoch, freshness.epoch)
+    }
+
+    fn header(&self, names: &ShortIds) -> String {
+        let plan = self.plan;
+        let mut text = self.title_line(names);
         let created = sections::minute(plan.created_at);
         let author = if plan.is_offline() { "offline".to_owned() } else { format!("by {}", plan.author.describe()) };
         let _ = write!(text, "cluster {} | {author} {created}", self.cluster);
@@ -149,18 +183,7 @@ impl Screen<'_> {
             let _ = write!(text, " | {}", sections::expiry(plan.expires_at.0, self.now));
         }
         let _ = writeln!(text, "\ndigest {}", plan.digest);
-        let freshness = &plan.freshness;
-        let fresh = if plan.state.is_final() {
-            String::new()
-        } else if freshness.fresh {
-            format!(", now {}: {}", freshness.epoch, self.paint(Style::Good, "FRESH"))
-        } else {
-            format!(", now {}: {}", freshness.epoch, self.paint(Style::Bad, "STALE"))
-        };
-        let is_stale = !freshness.fresh && !fresh.is_empty();
-        if is_stale || self.is_detailed() {
-            let _ = writeln!(text, "based on epoch {}{fresh}", plan.base.epoch);
-        }
+        text += &self.epoch_line();
         if !plan.intent.reason.is_empty() {
             // Reviewers need the full reason, so wrap it instead of truncating.
             let reason = format!("reason: {}", names.shorten(&escape(&plan.intent.reason)));
@@ -181,18 +204,23 @@ impl Screen<'_> {
                 let _ = writeln!(text, "{label} {id}");
             }
         }
-        if let Some(old) = plan.supersedes.as_ref().filter(|_| self.stored)
+        if self.stored
+            && let Some(old) = &plan.supersedes
             && let Some(flags) = self.global_flags
         {
             let _ = writeln!(text, "  to compare: slotkeeper{flags} plan diff {old} {}", plan.id);
         }
-        for change in freshness.changes.iter().filter(|_| !freshness.fresh) {
-            let message = format!("changed since: {}", names.shorten(&escape(change)));
-            let _ = writeln!(text, "  {}", wrap(&message, WIDTH - 4).join("\n    "));
+        if !plan.freshness.fresh {
+            for change in &plan.freshness.changes {
+                let message = format!("changed since: {}", names.shorten(&escape(change)));
+                let _ = writeln!(text, "  {}", wrap(&message, WIDTH - 4).join("\n    "));
+            }
         }
         text
     }
 
+    /// Lists the faults that a repair has found, the requested changes, and the changes that were undone when the plan
+    /// ended.
     fn changes(&self, names: &ShortIds) -> String {
         let plan = self.plan;
         let mut text = String::new();
@@ -200,7 +228,7 @@ impl Screen<'_> {
         let faults: Vec<String> = faults.map(|check| check.message.clone()).collect();
         for (label, changes) in [("fault", &faults), ("change", &plan.changes), ("discarded", &plan.discarded)] {
             let names = names.for_texts(changes.iter().map(String::as_str));
-            let shown = if self.full || self.wide { changes.len() } else { CHANGES_SHOWN };
+            let shown = if self.is_detailed() { changes.len() } else { CHANGES_SHOWN };
             for change in changes.iter().take(shown) {
                 let line = format!("{label}: {}", names.shorten(&escape(change)));
                 let _ = writeln!(text, "{}", wrap(&line, WIDTH - 2).join("\n  "));
@@ -212,6 +240,7 @@ impl Screen<'_> {
         text
     }
 
+    /// Returns the checks to list: by default, those that did not pass. Faults are listed with the changes instead.
     fn shown_checks(&self) -> Vec<&FindingView> {
         let checks = self.plan.checks.iter().filter(|check| check.code != FindingCode::Fault);
         checks.filter(|check| self.is_detailed() || check.level != CheckLevel::Ok).collect()
@@ -262,7 +291,9 @@ impl Screen<'_> {
 
     fn footer(&self) -> String {
         let mut text = if self.is_detailed() { sections::totals(self.plan) } else { String::new() };
-        text.extend(self.undo().into_iter().flat_map(|undo| [undo, "\n"]));
+        if let Some(undo) = self.undo() {
+            let _ = writeln!(text, "{undo}");
+        }
         if self.plan.starts_on_approval {
             text += "The rollout starts as soon as the plan is approved.\n";
         }

@@ -1,4 +1,10 @@
-//! The summary, shard, move and footer sections of the plan screen.
+//! The sections of a plan's text form that say what the plan does: its title, the summary, the table of shards, and the
+//! moves. This file also suggests the next command. The parent module puts the sections together.
+//!
+//! A plan has an *intent*, which records the shards that the user wants added, drained (emptied) or reweighted, and the
+//! *actions* that achieve it. The planner also computes a *lower bound* on the slots that must move, and groups the
+//! actions into *waves* that can run concurrently. Such details, and the rest of each long list, are shown only with
+//! `--full` or `-o wide`.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,7 +13,7 @@ use std::fmt::Write as _;
 use slotkeeper_core::domain::{
     CheckLevel, DriverKind, FindingCode, Instant, PlanState, Rollback, ShardId, ShardState, Slot, SlotRange, ranges_of,
 };
-use slotkeeper_core::wire::plan::{ActionKindView, MoveView, PlanView, ShardChangeView, ShardWeight};
+use slotkeeper_core::wire::plan::{ActionKindView, MoveView, PlanView, ShardChangeView};
 use slotkeeper_core::wire::timestamp::Timestamp;
 
 use super::labels::{Labels, fit_name};
@@ -29,8 +35,15 @@ const STEPS_SHOWN: usize = 40;
 const SHARD_WIDTH: usize = 44;
 /// Maximum width in characters of a shard or node label in actions other than slot moves, such as promotions.
 const STEP_WIDTH: usize = 30;
+/// The width of the shard table's columns that have a fixed size, with all gaps.
+const FIXED_COLUMNS_WIDTH: usize = 31;
+const NOTE_WIDTH_MIN: usize = 12;
+/// Maximum number of shards that a title names after one verb.
+const TITLE_SHARDS_MAX: usize = 3;
 
 impl Screen<'_> {
+    /// Formats the summary: how many slots move, what happens to their keys, how long that takes, and how balanced the
+    /// result is.
     pub(super) fn summary(&self, names: &ShortIds) -> String {
         let summary = &self.plan.summary;
         if let Some(message) = &self.plan.no_plan_reason {
@@ -60,12 +73,24 @@ impl Screen<'_> {
         if summary.assigned > 0 {
             let _ = writeln!(text, "  {} unassigned slots get an owner", summary.assigned);
         }
+        let facts = self.list_estimates();
+        if !facts.is_empty() {
+            let _ = writeln!(text, "  {}", facts.join(" | "));
+        }
+        text += &super::load::summarize_load(self.plan, names);
+        if self.plan.load.is_none() && (self.is_detailed() || summary.worst_deviation.after != 0) {
+            text += &super::load::describe_largest_deviation(self.plan, names);
+        }
+        text
+    }
+
+    /// Returns the estimates of the amount of data, of the waves and of the duration, as far as they are shown.
+    fn list_estimates(&self) -> Vec<String> {
+        let summary = &self.plan.summary;
+        let mut sizes = Vec::new();
+        sizes.extend(summary.keys_est.map(|keys| format!("~{} keys", si(keys))));
+        sizes.extend(summary.bytes_est.map(|bytes| format!("~{}", iec(bytes))));
         let mut facts = Vec::new();
-        let sizes = [
-            summary.keys_est.map(|keys| format!("~{} keys", si(keys))),
-            summary.bytes_est.map(|b| format!("~{}", iec(b))),
-        ];
-        let sizes: Vec<String> = sizes.into_iter().flatten().collect();
         if !sizes.is_empty() {
             facts.push(sizes.join(", "));
         }
@@ -73,14 +98,7 @@ impl Screen<'_> {
             facts.push(format!("{} (bound {})", plural(u64::from(summary.waves), "wave"), summary.waves_lower_bound));
         }
         facts.extend(self.eta());
-        if !facts.is_empty() {
-            let _ = writeln!(text, "  {}", facts.join(" | "));
-        }
-        text += &super::load::lines(self.plan, names);
-        if self.plan.load.is_none() && (self.is_detailed() || summary.worst_deviation.after != 0) {
-            text += &super::load::farthest(self.plan, names);
-        }
-        text
+        facts
     }
 
     /// Compares the number of moved slots with the lower bound. The result continues the line that states the number.
@@ -132,7 +150,8 @@ impl Screen<'_> {
     /// Returns the rows of the shard table. A long table keeps only the shards that change most.
     pub(super) fn shown_shards(&self) -> Vec<&ShardChangeView> {
         let mut shards: Vec<&ShardChangeView> = self.plan.shards.iter().collect();
-        // Redis IDs are random, and the table shows addresses in their place.
+        // Redis IDs are random, and the table shows addresses in their place, so those shards are sorted by address.
+        // Shards with names follow, in the plan's order.
         shards.sort_by_key(|shard| {
             let address = shard.addresses.first().filter(|_| has_redis_id(shard.id.as_str()));
             (address.is_none(), address)
@@ -144,6 +163,8 @@ impl Screen<'_> {
         shards
     }
 
+    /// Formats the table of each shard's slots before and after the plan. The columns for memory and notes appear only
+    /// if a row has a value for them.
     pub(super) fn shards(&self, names: &ShortIds) -> String {
         let shown = self.shown_shards();
         let max_width = if self.wide { usize::MAX } else { SHARD_WIDTH };
@@ -165,7 +186,11 @@ impl Screen<'_> {
         let mut text = format!("{}\n", header.trim_end());
         for (((shard, delta), note), memory) in shown.iter().zip(deltas).zip(notes).zip(memories) {
             let flag = if self.is_new(shard) { "NEW" } else { "" };
-            let note = if self.wide { note } else { fit(&note, WIDTH.saturating_sub(width + digits + 31).max(12)) };
+            let note = if self.wide {
+                note
+            } else {
+                fit(&note, WIDTH.saturating_sub(width + digits + FIXED_COLUMNS_WIDTH).max(NOTE_WIDTH_MIN))
+            };
             let weight = shard.weight.get();
             let before = shard.before;
             let after = shard.after;
@@ -214,11 +239,33 @@ impl Screen<'_> {
         notes.join(", ")
     }
 
+    /// Formats the actions in the order in which they run: the steps that prepare nodes and repair slots, the slot
+    /// moves, and the removals.
     pub(super) fn moves(&self, names: &ShortIds) -> String {
         let plan = self.plan;
-        let everything = self.full || self.wide;
-        let mut text = "MOVES\n".to_owned();
-        let shown = if everything { plan.moves.len() } else { plan.moves.len().min(MOVES_SHOWN) };
+        let labels = Labels::of(plan, names);
+        let step_width = if self.wide { usize::MAX } else { STEP_WIDTH };
+        let mut preparations = Vec::new();
+        let mut removals = Vec::new();
+        for action in &plan.actions {
+            let Some(step) = describe_node_action(plan, &action.kind, &labels, step_width) else { continue };
+            if matches!(action.kind, ActionKindView::Remove { .. }) {
+                removals.push(step);
+            } else {
+                preparations.push(step);
+            }
+        }
+        preparations.extend(describe_slot_repairs(plan, &labels, step_width));
+        removals.extend(plan.intent.remove.iter().map(|node| format!("remove {}", labels.node(node, usize::MAX))));
+        format!("MOVES\n{}{}{}", self.steps(&preparations), self.slot_moves(&labels), self.steps(&removals))
+    }
+
+    /// Formats one line per pair of a source and a target shard, with the number of slots and their ranges.
+    fn slot_moves(&self, labels: &Labels<'_>) -> String {
+        let plan = self.plan;
+        let mut text = String::new();
+        let shown = if self.is_detailed() { plan.moves.len() } else { plan.moves.len().min(MOVES_SHOWN) };
+        // An assignment takes slots from their owner without their keys, and gets another arrow.
         let mut lossy_pairs = BTreeSet::new();
         for action in &plan.actions {
             if let ActionKindView::AssignSlots { from: Some(from), to, .. } = &action.kind {
@@ -226,14 +273,6 @@ impl Screen<'_> {
             }
         }
         let digits = plan.moves.first().map_or(0, |entry| entry.slots.to_string().len());
-        let labels = Labels::of(plan, names);
-        let step_width = if self.wide { usize::MAX } else { STEP_WIDTH };
-        // Removals run last, and all other steps before the moves.
-        let kinds = plan.actions.iter().map(|action| &action.kind);
-        let (removals, leading): (Vec<_>, Vec<_>) =
-            kinds.partition(|kind| matches!(kind, ActionKindView::Remove { .. }));
-        let describe = |kind| other_action(plan, kind, &labels, step_width);
-        text += &self.steps(leading.into_iter().filter_map(describe).chain(repairs(plan, &labels, step_width)));
         // Limit the width of the source and target labels, so that at least 20 columns remain for the slot ranges.
         let max_width = if self.wide { usize::MAX } else { (WIDTH - 32 - digits) / 2 };
         let pair = |entry: &MoveView| {
@@ -243,6 +282,7 @@ impl Screen<'_> {
             format!("{from} {} {}", if without_keys { "=>" } else { "->" }, labels.shard(&entry.to, max_width))
         };
         let width = plan.moves[..shown].iter().map(|entry| pair(entry).chars().count()).max().unwrap_or(0);
+        // The column at which the ranges begin, after the indentation, the shards, the count and their gaps.
         let start = 2 + width + 3 + digits + 3;
         // Long addresses overflow the line, and must leave room for some ranges.
         let ranges_width = WIDTH.saturating_sub(start).max(20);
@@ -267,12 +307,11 @@ impl Screen<'_> {
         if !lossy_pairs.is_empty() {
             text += "  => slots are reassigned without their keys\n";
         }
-        let records = plan.intent.remove.iter().map(|node| format!("remove {}", labels.node(node, usize::MAX)));
-        text + &self.steps(removals.into_iter().filter_map(describe).chain(records))
+        text
     }
 
-    fn steps(&self, steps: impl Iterator<Item = String>) -> String {
-        let steps: Vec<String> = steps.collect();
+    /// Formats a list of steps, and counts those that it leaves out.
+    fn steps(&self, steps: &[String]) -> String {
         let shown = if self.is_detailed() { steps.len() } else { steps.len().min(STEPS_SHOWN) };
         let mut text = String::new();
         for line in &steps[..shown] {
@@ -294,7 +333,12 @@ fn memory(shard: &ShardChangeView) -> String {
 }
 
 /// Describes an action on a node, such as a promotion. Returns `None` for actions that move, assign or repair slots.
-fn other_action(plan: &PlanView, kind: &ActionKindView, labels: &Labels<'_>, max_width: usize) -> Option<String> {
+fn describe_node_action(
+    plan: &PlanView,
+    kind: &ActionKindView,
+    labels: &Labels<'_>,
+    max_width: usize,
+) -> Option<String> {
     Some(match kind {
         ActionKindView::MoveSlots { .. } | ActionKindView::AssignSlots { .. } | ActionKindView::RepairSlot { .. } => {
             return None;
@@ -321,7 +365,7 @@ fn other_action(plan: &PlanView, kind: &ActionKindView, labels: &Labels<'_>, max
 }
 
 /// Returns one line per contiguous range of repaired slots.
-fn repairs(plan: &PlanView, labels: &Labels<'_>, max_width: usize) -> Vec<String> {
+fn describe_slot_repairs(plan: &PlanView, labels: &Labels<'_>, max_width: usize) -> Vec<String> {
     let mut owned: BTreeMap<&ShardId, Vec<Slot>> = BTreeMap::new();
     for action in &plan.actions {
         if let ActionKindView::RepairSlot { slot, owner } = &action.kind {
@@ -344,70 +388,95 @@ fn repairs(plan: &PlanView, labels: &Labels<'_>, max_width: usize) -> Vec<String
 /// joins, and skips `AssignSlots` with every driver.
 fn can_be_reverted(plan: &PlanView) -> bool {
     use ActionKindView::{MoveSlots, Promote, SetReplicaOf};
-    let removes =
-        |action: &slotkeeper_core::wire::plan::ActionView| matches!(action.kind, ActionKindView::Remove { .. });
-    if plan.state != PlanState::Aborted && (!plan.intent.remove.is_empty() || plan.actions.iter().any(removes)) {
+    let removes_nodes = !plan.intent.remove.is_empty()
+        || plan.actions.iter().any(|action| matches!(action.kind, ActionKindView::Remove { .. }));
+    // A removal is final. It runs last, so an aborted plan may not have reached it.
+    if removes_nodes && plan.state != PlanState::Aborted {
         return false;
     }
     plan.actions.iter().any(|action| matches!(action.kind, MoveSlots { .. } | Promote { .. } | SetReplicaOf { .. }))
 }
 
+/// Says in a few words what the plan does, such as `add 10.0.4.15:6379; promote 1 replica`.
 pub(super) fn title(plan: &PlanView, names: &ShortIds) -> String {
-    let list = |ids: Vec<&str>| {
-        let more = if ids.len() > 3 { format!(" and {} more", ids.len() - 3) } else { String::new() };
-        let mut shown: Vec<&str> = ids.iter().map(|id| names.shard(id)).collect();
-        shown.sort_unstable();
-        shown.truncate(3);
-        format!("{}{more}", shown.join(", "))
-    };
-    let ids = |entries: &[ShardWeight]| entries.iter().map(|entry| entry.shard.to_string()).collect::<Vec<_>>();
-    let mut words = Vec::new();
-    if let Some(reverted) = &plan.reverts {
-        words.push(format!("revert {reverted}"));
+    let phrases = list_title_phrases(plan, names);
+    if !phrases.is_empty() {
+        return phrases.join("; ");
     }
-    let repairs = plan.actions.iter().filter(|action| matches!(action.kind, ActionKindView::RepairSlot { .. })).count();
-    if repairs > 0 {
-        words.push(format!("repair {}", plural(repairs as u64, "slot")));
-    }
-    let nodes = plan.actions.iter().filter(|action| matches!(action.kind, ActionKindView::RepairNode { .. })).count();
-    if nodes > 0 {
-        words.push(format!("repair {}", plural(nodes as u64, "node")));
-    }
-    let drain: Vec<String> = plan.intent.drain.iter().map(ToString::to_string).collect();
-    let groups = [("add", ids(&plan.intent.add)), ("drain", drain), ("reweight", ids(&plan.intent.reweight))];
-    for (verb, ids) in groups {
-        if !ids.is_empty() {
-            words.push(format!("{verb} {}", list(ids.iter().map(String::as_str).collect())));
-        }
-    }
-    for (verb, noun, nodes) in membership_changes(&plan.intent, &plan.actions) {
-        if !nodes.is_empty() {
-            words.push(format!("{verb} {}", plural(nodes.len() as u64, noun)));
-        }
-    }
-    if let Some(named) = &plan.intent.move_slots {
-        let count: usize = named.ranges.iter().map(|range| range.count()).sum();
-        words.push(format!("move {} to {}", plural(count as u64, "slot"), names.shard(named.to.as_str())));
-    }
-    let moved = plan.actions.iter().filter(|action| matches!(action.kind, ActionKindView::SetReplicaOf { .. })).count();
-    if moved > 0 && words.is_empty() {
-        words.push(format!("move {}", plural(moved as u64, "replica")));
-    }
-    let promoted = plan.actions.iter().filter(|action| matches!(action.kind, ActionKindView::Promote { .. })).count();
-    if promoted > 0 {
-        words.push(format!("promote {}", plural(promoted as u64, "replica")));
-    }
-    // A plan without changes or actions uses its `reason` as the title.
-    if words.is_empty() && plan.actions.is_empty() && !plan.intent.reason.is_empty() {
+    if plan.actions.is_empty() && !plan.intent.reason.is_empty() {
         return names.shorten(&escape(&plan.intent.reason));
     }
-    if let Some(scope) = plan.intent.scope.as_ref().filter(|scope| words.is_empty() && !scope.is_empty()) {
-        return format!("resize {}", list(scope.keys().map(slotkeeper_core::domain::ShardId::as_str).collect()));
+    // The scope has the shards that the plan brings to their shares, if it does not rebalance all of them.
+    if let Some(scope) = &plan.intent.scope
+        && !scope.is_empty()
+    {
+        return format!("resize {}", name_shards(scope.keys().collect(), names));
     }
-    if words.is_empty() && !plan.moves.is_empty() && plan.moves.iter().all(|entry| entry.from.is_none()) {
+    let only_assigns_free_slots = !plan.moves.is_empty() && plan.moves.iter().all(|entry| entry.from.is_none());
+    if only_assigns_free_slots {
         return format!("assign {}", plural(u64::from(plan.summary.slots), "slot"));
     }
-    if words.is_empty() { "rebalance".to_owned() } else { words.join("; ") }
+    "rebalance".to_owned()
+}
+
+/// Returns one phrase for each kind of change that the plan makes to shards, nodes or named slots.
+fn list_title_phrases(plan: &PlanView, names: &ShortIds) -> Vec<String> {
+    let intent = &plan.intent;
+    let mut phrases = Vec::new();
+    if let Some(reverted) = &plan.reverts {
+        phrases.push(format!("revert {reverted}"));
+    }
+    let repaired_slots = count_actions(plan, |kind| matches!(kind, ActionKindView::RepairSlot { .. }));
+    if repaired_slots > 0 {
+        phrases.push(format!("repair {}", plural(repaired_slots, "slot")));
+    }
+    let repaired_nodes = count_actions(plan, |kind| matches!(kind, ActionKindView::RepairNode { .. }));
+    if repaired_nodes > 0 {
+        phrases.push(format!("repair {}", plural(repaired_nodes, "node")));
+    }
+    let shard_changes: [(&str, Vec<&ShardId>); 3] = [
+        ("add", intent.add.iter().map(|entry| &entry.shard).collect()),
+        ("drain", intent.drain.iter().collect()),
+        ("reweight", intent.reweight.iter().map(|entry| &entry.shard).collect()),
+    ];
+    for (verb, shards) in shard_changes {
+        if !shards.is_empty() {
+            phrases.push(format!("{verb} {}", name_shards(shards, names)));
+        }
+    }
+    for (verb, noun, nodes) in membership_changes(intent, &plan.actions) {
+        if !nodes.is_empty() {
+            phrases.push(format!("{verb} {}", plural(nodes.len() as u64, noun)));
+        }
+    }
+    if let Some(named) = &intent.move_slots {
+        let count: usize = named.ranges.iter().map(|range| range.count()).sum();
+        phrases.push(format!("move {} to {}", plural(count as u64, "slot"), names.shard(named.to.as_str())));
+    }
+    // Replicas that change their shard are named only if the title has nothing else so far.
+    let moved_replicas = count_actions(plan, |kind| matches!(kind, ActionKindView::SetReplicaOf { .. }));
+    if moved_replicas > 0 && phrases.is_empty() {
+        phrases.push(format!("move {}", plural(moved_replicas, "replica")));
+    }
+    let promoted = count_actions(plan, |kind| matches!(kind, ActionKindView::Promote { .. }));
+    if promoted > 0 {
+        phrases.push(format!("promote {}", plural(promoted, "replica")));
+    }
+    phrases
+}
+
+fn count_actions(plan: &PlanView, is_counted: fn(&ActionKindView) -> bool) -> u64 {
+    plan.actions.iter().filter(|action| is_counted(&action.kind)).count() as u64
+}
+
+/// Names the first few of `shards` in alphabetical order, and counts the rest.
+fn name_shards(shards: Vec<&ShardId>, names: &ShortIds) -> String {
+    let mut labels: Vec<&str> = shards.into_iter().map(|id| names.shard(id.as_str())).collect();
+    labels.sort_unstable();
+    if labels.len() <= TITLE_SHARDS_MAX {
+        return labels.join(", ");
+    }
+    format!("{} and {} more", labels[..TITLE_SHARDS_MAX].join(", "), labels.len() - TITLE_SHARDS_MAX)
 }
 
 pub(super) fn totals(plan: &PlanView) -> String {
@@ -473,9 +542,11 @@ pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
             plan.superseded_by.iter().map(|other| format!("Next: slotkeeper{global_flags} plan show {other}")).collect()
         }
         PlanState::Aborted => {
-            let undo =
-                can_be_reverted(plan).then(|| format!("To undo: slotkeeper{global_flags} plan create --revert {id}"));
-            std::iter::once(format!("To continue: slotkeeper{global_flags} plan refresh {id}")).chain(undo).collect()
+            let mut lines = vec![format!("To continue: slotkeeper{global_flags} plan refresh {id}")];
+            if can_be_reverted(plan) {
+                lines.push(format!("To undo: slotkeeper{global_flags} plan create --revert {id}"));
+            }
+            lines
         }
         state if state.is_complete() && can_be_reverted(plan) => {
             vec![format!("To undo: slotkeeper{global_flags} plan create --revert {id}")]
@@ -488,7 +559,7 @@ fn fails(plan: &PlanView, name: FindingCode) -> bool {
     plan.checks.iter().any(|check| check.level == CheckLevel::Fail && check.code == name)
 }
 
-/// Returns whether the plan fails because of a finding, for which `check` has the remedy.
+/// Returns whether the plan fails a check because of the nodes' state. `slotkeeper check` then shows what to do.
 #[must_use]
 pub fn fails_node_check(plan: &PlanView) -> bool {
     [FindingCode::Drift, FindingCode::Reachable].into_iter().any(|name| fails(plan, name))
