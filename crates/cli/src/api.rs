@@ -1,4 +1,9 @@
-//! A blocking wrapper around the controller client, and the mapping from API errors to exit codes.
+//! How commands call the controller's HTTP API.
+//!
+//! The SDK is asynchronous, and commands are not. [`Api`] blocks on each request, shows a spinner if it is slow, and
+//! turns an error into a message and an exit code. A `Problem` is the JSON body of an API error.
+//!
+//! A controller group can manage several clusters. [`select_cluster`] chooses one if the user has not.
 
 use std::fmt::Write as _;
 use std::future::Future;
@@ -41,16 +46,18 @@ pub fn select_cluster(settings: &Settings) -> Result<Settings, CliError> {
     silent.verbose = false;
     let api = Api::open(&silent)?;
     let list_names = |clusters: Vec<ClusterView>| clusters.into_iter().map(|cluster| cluster.name).collect::<Vec<_>>();
-    // A local read works without a leader, as some commands must. It can miss a cluster that has just been created.
+    // First ask for the contacted member's own copy of the list. That works without a leader, as some commands must. It
+    // can miss a cluster that has just been created, so if it gives no choice, the leader is asked too.
     match api.call(api.client.clusters_local()) {
         Ok(clusters) => choose_cluster(&list_names(clusters), settings)
             .or_else(|_| choose_cluster(&list_names(api.call(api.client.clusters())?), settings)),
+        // The command's first request reports this error, after the command has checked its arguments.
         Err(CliError::Exit(Exit::Unavailable, message)) => {
             let mut settings = settings.clone();
             settings.connection_error = Some(message);
             Ok(settings)
         }
-        // Not every role may list the clusters.
+        // Not every role may list the clusters, but a token that is limited to some clusters names them.
         Err(CliError::Exit(Exit::Denied, _)) => {
             match api.call(api.client.whoami())?.grants.scope(Permission::ReadTopology).names() {
                 Some(names) => choose_cluster(&names.iter().cloned().collect::<Vec<_>>(), settings),
@@ -75,7 +82,9 @@ fn choose_cluster(names: &[ClusterName], settings: &Settings) -> Result<Settings
         }
         (None, _) => {
             let mut shown: Vec<&str> = names.iter().take(CLUSTERS_MAX).map(ClusterName::as_str).collect();
-            shown.extend((names.len() > CLUSTERS_MAX).then_some("and more"));
+            if names.len() > CLUSTERS_MAX {
+                shown.push("and more");
+            }
             Err(CliError::invalid(format!(
                 "the group has several clusters ({}); select one with --cluster or SLOTKEEPER_CLUSTER",
                 shown.join(", ")
@@ -261,7 +270,7 @@ const fn exit_for_status(status: u16) -> Exit {
     }
 }
 
-/// Formats an API error response for the terminal.
+/// Formats an API error for the terminal. Leaves out the fields that its `detail` already mentions.
 fn describe(problem: &Problem) -> String {
     let mut text = String::new();
     if let Some(field) = problem.field.as_ref().filter(|field| !problem.detail.starts_with(field.as_str())) {
@@ -273,14 +282,12 @@ fn describe(problem: &Problem) -> String {
         &problem.detail
     };
     let _ = write!(text, "{detail} ({})", problem.code);
-    let is_unlisted = |change: &&String| !detail.contains(change.as_str());
-    for change in problem.changes.iter().filter(is_unlisted).take(CHANGES_MAX) {
+    let changes: Vec<&String> = problem.changes.iter().filter(|change| !detail.contains(change.as_str())).collect();
+    for change in changes.iter().take(CHANGES_MAX) {
         let _ = write!(text, "\n  changed since: {change}");
     }
-    if let Some(more) =
-        problem.changes.iter().filter(is_unlisted).count().checked_sub(CHANGES_MAX).filter(|more| *more > 0)
-    {
-        let _ = write!(text, "\n  … and {more} more changes");
+    if changes.len() > CHANGES_MAX {
+        let _ = write!(text, "\n  … and {} more changes", changes.len() - CHANGES_MAX);
     }
     for missing in problem.missing.iter().filter(|missing| !problem.detail.contains(missing.as_str())) {
         let _ = write!(text, "\n  missing: {missing}");

@@ -1,7 +1,8 @@
-//! The layout of the help pages.
+//! The layout of the help pages. The binary passes its clap command through [`with_layout`] before it parses the
+//! arguments.
 //!
 //! `-h` fits on one screen and has an example. `--help` adds the rare options. Only the top level lists the global
-//! options.
+//! options. The tables in this file refer to a command by its *path*, such as `plan create`.
 
 use std::fmt::Write as _;
 
@@ -119,27 +120,31 @@ const GLOBAL_OPTIONS_NOTE: &str = "Global options, such as --endpoint and --outp
 /// Applies the layout to `program`, the root command.
 #[must_use]
 pub fn with_layout(program: Command) -> Command {
-    // clap does not propagate a global option to a subcommand that already has an option with the same ID. Unlike
-    // `hide`, these two settings keep the copies in completions and man pages.
+    // Each subcommand gets hidden copies of the global options, because clap does not propagate a global option to a
+    // subcommand that already has one with the same ID. Unlike `hide`, these two settings keep the copies in
+    // completions and man pages.
     let unlisted = |arg: &Arg| arg.clone().hide_short_help(true).hide_long_help(true);
     let globals: Vec<Arg> = program.get_arguments().filter(|arg| arg.is_global_set()).map(unlisted).collect();
     let program = program.mut_subcommands(|command| {
         let is_missing = |global: &&Arg| command.get_arguments().all(|arg| arg.get_id() != global.get_id());
         let copies: Vec<&Arg> = globals.iter().filter(is_missing).collect();
-        let note = (!copies.is_empty()).then_some(GLOBAL_OPTIONS_NOTE);
+        let note = if copies.is_empty() { None } else { Some(GLOBAL_OPTIONS_NOTE) };
         let path = command.get_name().to_owned();
         lay_out(command.args(copies), &path, note)
     });
+    // clap cannot group subcommands. The template leaves out its list, and shows the grouped one as `before-help`.
     let header = *program.get_styles().get_header();
     let template = format!(
         "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{{before-help}}{header}Global options:{header:#}\n\
          {{options}}{{after-help}}"
     );
-    let [brief, full] = [true, false].map(|is_brief| list_commands(&program, is_brief));
+    let brief = list_commands(&program, true);
+    let full = list_commands(&program, false);
     let program = program.help_template(template).before_help(brief).before_long_help(full);
     with_footer(hide_rare_options(program, ""), "", None)
 }
 
+/// Applies the layout to `command` and all commands below it.
 fn lay_out(command: Command, path: &str, note: Option<&str>) -> Command {
     let command = command.mut_subcommands(|child| {
         let path = format!("{path} {}", child.get_name());
@@ -177,6 +182,7 @@ fn with_footer(command: Command, path: &str, note: Option<&str>) -> Command {
     command.after_help(brief).after_long_help(full)
 }
 
+/// Lists the top-level commands by group. `is_brief` is for `-h`.
 fn list_commands(program: &Command, is_brief: bool) -> String {
     let header = program.get_styles().get_header();
     let literal = program.get_styles().get_literal();

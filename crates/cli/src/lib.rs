@@ -1,4 +1,8 @@
-//! The command line interface. It reaches controllers only through `client`.
+//! The client commands of the `slotkeeper` binary.
+//!
+//! The binary parses the command line and calls [`run`], which resolves the settings, runs the command, and turns its
+//! error into an exit code. Commands reach a controller only through the SDK's HTTP client. Those that work without a
+//! controller group get a controller in their own process from the binary, through the hooks in [`local`].
 
 mod error;
 mod term;

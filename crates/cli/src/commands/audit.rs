@@ -1,4 +1,8 @@
-//! `slotkeeper audit`: reads the audit log.
+//! `slotkeeper audit list`: prints the audit log, in which the controller group records who has changed what.
+//!
+//! Records have consecutive sequence numbers, and each includes the hash of the previous one. The API pages forward
+//! only, so the command reads the whole log and keeps the latest matching records. *System records* are those that the
+//! controller writes by itself, such as one for each action of a rollout.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -21,11 +25,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Subcommand, Clone, Debug)]
 pub enum AuditCommand {
     /// List the latest records, oldest first
-    List(ListArgs),
+    List(AuditListArgs),
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct ListArgs {
+pub struct AuditListArgs {
     /// Maximum number of records
     #[arg(long, value_name = "N", default_value_t = 50)]
     pub limit: usize,
@@ -40,7 +44,7 @@ pub struct ListArgs {
     pub watch: bool,
 }
 
-impl ListArgs {
+impl AuditListArgs {
     /// Returns whether to print `record`. JSON output includes system records so that scripts can verify the hash
     /// chain.
     fn matches(&self, record: &AuditView, is_human_readable: bool) -> bool {
@@ -54,7 +58,8 @@ impl ListArgs {
 pub fn run(command: &AuditCommand, settings: &Settings) -> Result<(), CliError> {
     let api = Api::open(settings)?;
     let AuditCommand::List(args) = command;
-    // The cluster of the configuration file does not count, or its users could never list the group's own records.
+    // Only the flag or the variable selects a cluster here. If the configuration file did too, its users could never
+    // list the records that belong to no cluster, such as those about tokens.
     let cluster = settings.cluster_flag.clone().or_else(|| std::env::var("SLOTKEEPER_CLUSTER").ok());
     let cluster = cluster.as_deref().map(str::parse::<ClusterName>).transpose()?;
     let mut reader =
@@ -70,6 +75,7 @@ pub fn run(command: &AuditCommand, settings: &Settings) -> Result<(), CliError> 
     if !args.watch && !settings.output.is_human_readable() {
         return settings.output.json_list(&latest);
     }
+    // A log that starts after record 1 has lost its oldest records, but only if this reader can see every record.
     if settings.output.is_human_readable()
         && reader.cluster.is_none()
         && let Some(first @ 2..) = reader.first
@@ -99,13 +105,14 @@ struct Reader {
     last_seq: u64,
     /// Sequence number of the oldest retained record.
     first: Option<u64>,
+    /// The number of records that the filter has left out.
     hidden: u64,
     is_human_readable: bool,
 }
 
 impl Reader {
     /// Reads all new records and passes those that match the filter to `take`.
-    fn read(&mut self, api: &Api, args: &ListArgs, mut take: impl FnMut(AuditView)) -> Result<(), CliError> {
+    fn read(&mut self, api: &Api, args: &AuditListArgs, mut take: impl FnMut(AuditView)) -> Result<(), CliError> {
         loop {
             let page = api.call(api.client.audit(self.cluster.as_ref(), self.last_seq, PAGE_SIZE))?;
             let before = self.last_seq;
@@ -130,16 +137,14 @@ fn print(records: &[AuditView], settings: &Settings) -> Result<(), CliError> {
     if !settings.output.is_human_readable() {
         return records.iter().try_for_each(|record| settings.output.json(record));
     }
-    let lines: Vec<String> = records.iter().map(line).collect();
-    let names = match settings.output.format {
-        Format::Wide => ShortIds::full(),
-        _ => ShortIds::within(lines.iter().map(String::as_str)),
-    };
+    let lines: Vec<String> = records.iter().map(format_record).collect();
     let is_wide = settings.output.format == Format::Wide;
-    lines.iter().map(|line| names.shorten(line)).try_for_each(|line| {
-        let line = if is_wide { line } else { wrap_record(&line) };
-        settings.output.text(&line)
-    })
+    let names = if is_wide { ShortIds::full() } else { ShortIds::within(lines.iter().map(String::as_str)) };
+    for line in &lines {
+        let line = names.shorten(line);
+        settings.output.text(&if is_wide { line } else { wrap_record(&line) })?;
+    }
+    Ok(())
 }
 
 /// Wraps a record with a hanging indent.
@@ -152,7 +157,7 @@ fn wrap_record(line: &str) -> String {
     before.to_owned() + &wrap(text, WIDTH - INDENT).join(&format!("\n{:INDENT$}", ""))
 }
 
-fn line(record: &AuditView) -> String {
+fn format_record(record: &AuditView) -> String {
     let target = [record.cluster.as_ref().map(ToString::to_string), record.subject.clone()];
     let target: Vec<String> = target.into_iter().flatten().collect();
     let reason = record.reason.as_ref().map(|reason| format!(" | {reason}")).unwrap_or_default();
@@ -204,7 +209,7 @@ mod tests {
             (Some("action.begin"), false, true, [false, true]),
             (Some("rollout.start"), true, false, [true, false]),
         ] {
-            let args = ListArgs { limit: 50, action: action.map(str::to_owned), all, watch: false };
+            let args = AuditListArgs { limit: 50, action: action.map(str::to_owned), all, watch: false };
             let found = records.each_ref().map(|record| args.matches(record, is_human_readable));
             assert_eq!(found, shown, "{args:?} {is_human_readable}");
         }

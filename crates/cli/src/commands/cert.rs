@@ -1,4 +1,8 @@
-//! Creates the CA and the certificates of `slotkeeper init`, and renews them.
+//! Creates the TLS certificates of `slotkeeper init`, and renews them for `init --certs-only`.
+//!
+//! A controller group gets a private CA (`ca.pem`) and two certificates that all its members share: `server.pem` for
+//! the HTTP API, and `peer.pem` for the Raft connections between members. A renewal signs new certificates with the
+//! existing CA, so that members and clients keep trusting them.
 
 use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;
@@ -89,6 +93,7 @@ fn read_ca_key(dir: &Path) -> Result<Option<KeyPair>, CliError> {
     if !names.iter().any(|name| dir.join(name).exists()) {
         return Ok(None);
     }
+    // `generate` rebuilds the issuer from `CA_NAME` and the key, so only a CA that this command has created will do.
     let load = || {
         let key = KeyPair::from_pem(&std::fs::read_to_string(dir.join("ca.key")).ok()?).ok()?;
         let (_, pem) = x509_parser::pem::parse_x509_pem(&std::fs::read(dir.join("ca.pem")).ok()?).ok()?;

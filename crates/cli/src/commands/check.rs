@@ -1,4 +1,16 @@
-//! `slotkeeper check`: reports unassigned slots, unhealthy nodes, topology drift and standing risks.
+//! `slotkeeper check`: reports what is wrong with a cluster, and exits with 3 if anything is.
+//!
+//! The report has these parts:
+//!
+//! - *Violations*, which the controller knows without asking the servers: unassigned slots, and failed health checks.
+//! - *Drift*: each difference between the servers and the topology that the controller has recorded, such as an
+//!   unreachable node or an open slot.
+//! - The cause of a blocked *rollout*, which is the execution of a plan.
+//! - Warnings about standing risks, such as a shard without a replica. They do not affect the exit code.
+//!
+//! A problem can have a *remedy*, which is printed as a hint. What can be checked depends on the cluster's *driver*:
+//! only Redis nodes are queried for drift. `apply` uses [`Health`] for its summary. With `--seed`, a *local* controller
+//! in this process first reads the topology from the servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -9,10 +21,11 @@ use serde_json::json;
 use slotkeeper_core::domain::{
     CauseCode, Condition, FindingCode, NodeId, Remedy, RolloutState, Serving, Topology, Zone,
 };
-use slotkeeper_core::wire::{CauseView, DriftView, FindingView, NodeRole, NodeStatusView, NodeView, RolloutView};
+use slotkeeper_core::wire::{
+    CauseView, ClusterView, DriftView, FindingView, NodeRole, NodeStatusView, NodeView, RolloutView,
+};
 use slotkeeper_render::addresses::Addresses;
 
-use super::cluster::health_problems;
 use crate::api::Api;
 use crate::error::{CliError, Exit};
 use crate::local::StartLocal;
@@ -45,11 +58,13 @@ pub fn run(args: &CheckArgs, settings: &Settings, start: StartLocal) -> Result<(
     let mut session = Session::open(&args.servers, Vec::new(), StateUse::Ignore, settings, start)?;
     session.infers_replicas = true;
     session.read_cluster()?;
-    session.local.iter().for_each(|local| local.start_monitor());
+    if let Some(local) = &session.local {
+        local.start_monitor();
+    }
     let mut health = Health::read(&session.api)?;
     health.lacks_replica = session.local.is_some() && health.has_forgotten_replica();
-    // A controller group shows the nodes with `node list`.
-    let nodes = session.local.as_ref().map(|_| read_nodes(&session.api)).transpose()?;
+    // The users of a controller group have `node list`, so only a local check includes the table of nodes.
+    let nodes = if session.local.is_some() { Some(read_nodes(&session.api)?) } else { None };
     health.report(nodes.as_deref(), &health.name_servers(&session.settings))?;
     if health.is_ok() { Ok(()) } else { Err(CliError::Exit(Exit::Conflict, String::new())) }
 }
@@ -69,7 +84,11 @@ fn read_nodes(api: &Api) -> Result<Vec<NodeView>, CliError> {
     })?;
     let primaries = nodes.iter().filter(|node| node.role == NodeRole::Primary);
     let primaries: BTreeMap<_, _> = primaries.map(|node| (node.shard.clone(), node.address.clone())).collect();
-    nodes.sort_by_cached_key(|node| (primaries.get(&node.shard), node.role != NodeRole::Primary, node.address.clone()));
+    nodes.sort_by_cached_key(|node| {
+        let primary_address = primaries.get(&node.shard);
+        let is_replica = node.role != NodeRole::Primary;
+        (primary_address, is_replica, node.address.clone())
+    });
     Ok(nodes)
 }
 
@@ -88,23 +107,17 @@ pub struct Health {
 impl Health {
     pub fn read(api: &Api) -> Result<Self, CliError> {
         let topology = api.call(api.cluster.topology_linearizable())?;
-        let view = api.call(api.cluster.show())?;
-        let is_monitored = view.driver.capabilities().observes_nodes && !topology.shards.is_empty();
-        let drift = is_monitored.then(|| api.call_while(CHECKING, api.cluster.drift())).transpose()?;
-        let mut violations = violations(&topology);
-        violations.extend_from_slice(health_problems(&view));
-        let has_movers = view.driver.capabilities().external_movers;
-        // The nodes of a plain slot table need not be servers that the controller can reach.
-        let needs_probes = has_movers || view.driver.capabilities().caches_values;
-        if needs_probes && view.health.is_none() && !topology.shards.is_empty() {
-            let probe = if view.driver.capabilities().caches_values { "auto" } else { "tcp" };
-            violations.push(format!(
-                "the nodes are not probed, so they may be down; run `slotkeeper cluster set {} --probe {probe}`",
-                view.name
-            ));
-        }
-        let active = view.active_plan.as_ref().filter(|_| is_monitored || has_movers);
-        let rollout = active.map(|plan| api.call(api.cluster.plan(plan).rollout())).transpose()?;
+        let cluster = api.call(api.cluster.show())?;
+        let capabilities = cluster.driver.capabilities();
+        let is_monitored = capabilities.observes_nodes && !topology.shards.is_empty();
+        let drift = if is_monitored { Some(api.call_while(CHECKING, api.cluster.drift())?) } else { None };
+        let violations = list_violations(&topology, &cluster);
+        let rollout = match &cluster.active_plan {
+            Some(plan) if is_monitored || capabilities.external_movers => {
+                Some(api.call(api.cluster.plan(plan).rollout())?)
+            }
+            _ => None,
+        };
         Ok(Self { topology, drift, violations, rollout, lacks_replica: false })
     }
 
@@ -112,7 +125,8 @@ impl Health {
         self.violations.is_empty() && self.items().is_empty() && self.find_blockage().is_none() && !self.lacks_replica
     }
 
-    /// Returns whether an unknown replica is probably a node. Beside equal replica counts, it is more likely a tool.
+    /// Returns whether a replica that no node lists is probably a forgotten node of the cluster. If all shards have the
+    /// same number of known replicas, none is missing, and it is more likely a backup tool.
     fn has_forgotten_replica(&self) -> bool {
         let mut warnings = self.drift.iter().flat_map(|drift| &drift.warnings);
         let owners = self.topology.shards.iter().filter(|shard| self.topology.table.count_of(&shard.id) > 0);
@@ -120,13 +134,20 @@ impl Health {
         replica_counts.len() > 1 && warnings.any(|warning| warning.code == FindingCode::UnknownReplica)
     }
 
-    /// Returns what blocks the rollout. Its open slots are no drift, so nothing else would report them.
+    /// Returns what blocks the rollout. The slots that it has opened do not count as drift, so nothing else would
+    /// report that they stay open.
     fn find_blockage(&self) -> Option<&CauseView> {
         let rollout = self.rollout.as_ref()?;
+        let cause = rollout.cause.as_ref()?;
+        // Without drift, the rollout was read because *movers*, programs of the user, execute its actions.
         let has_movers = self.drift.is_none();
-        // A mover reports a wait only when a step has failed, and then retries it without end.
-        let is_stuck = |code| code == CauseCode::NoMover || has_movers && code == CauseCode::ActionWaiting;
-        rollout.cause.as_ref().filter(|cause| rollout.state == RolloutState::Blocked || is_stuck(cause.code))
+        let is_stuck = match cause.code {
+            CauseCode::NoMover => true,
+            // A mover reports a wait only when a step has failed, and then retries it without end.
+            CauseCode::ActionWaiting => has_movers,
+            _ => false,
+        };
+        (rollout.state == RolloutState::Blocked || is_stuck).then_some(cause)
     }
 
     pub fn name_servers(&self, settings: &Settings) -> Settings {
@@ -142,7 +163,8 @@ impl Health {
     /// Returns one entry per problem, with its hint.
     pub fn problems(&self, settings: &Settings) -> String {
         let mut report = Report::default();
-        // The unassigned slots come first. The remedy of a drift item takes precedence, because it knows their cause.
+        // The first violation is about unassigned slots, if there are any. It gets the general advice to assign them
+        // only if no drift item has a remedy, because such an item knows why they are unassigned.
         let lacks_hint = self.drift.is_some() && self.items().iter().all(|item| item.remedy.is_none());
         let needs_cover = lacks_hint && self.topology.table.unassigned_count() > 0;
         let rollout = self.rollout.as_ref().map(|rollout| (&rollout.plan, rollout.state));
@@ -165,15 +187,19 @@ impl Health {
         report.render(settings)
     }
 
+    /// Returns the drift, one item per difference.
     pub fn items(&self) -> &[FindingView] {
         self.drift.as_ref().map_or(&[], |drift| &drift.drift)
     }
 
+    /// Prints the whole report, with a table of `nodes` if they are given.
     fn report(&self, nodes: Option<&[NodeView]>, settings: &Settings) -> Result<(), CliError> {
         let warnings = self.drift.as_ref().map_or(&[][..], |drift| &drift.warnings);
         if !settings.output.is_human_readable() {
             let mut violations = self.violations.clone();
-            violations.extend(self.lacks_replica.then(|| FORGOTTEN_REPLICA.to_owned()));
+            if self.lacks_replica {
+                violations.push(FORGOTTEN_REPLICA.to_owned());
+            }
             let (ok, drift) = (self.is_ok(), self.items());
             let mut report = json!({"ok": ok, "violations": violations, "drift": drift, "warnings": warnings});
             if let Some(cause) = self.find_blockage() {
@@ -185,7 +211,9 @@ impl Health {
             return settings.output.json(&report);
         }
         let mut text = heading(&self.topology, self.drift.as_ref(), settings);
-        text.extend(nodes.map(|nodes| format!("\n{}\n", format_nodes(nodes, &self.topology))));
+        if let Some(nodes) = nodes {
+            let _ = writeln!(text, "\n{}", format_nodes(nodes, &self.topology));
+        }
         for moving in &self.topology.moving {
             let from = settings.addresses.name_shard(moving.from.as_str());
             let to = settings.addresses.name_shard(moving.to.as_str());
@@ -252,24 +280,23 @@ fn heading(topology: &Topology, drift: Option<&DriftView>, settings: &Settings) 
 /// Formats drift items, and each distinct hint once. If more than `MAX_ITEMS` items have the same kind, lists
 /// only the first `MAX_ITEMS`, or one summary per zone for unreachable nodes without slots. `-o wide` lists every item.
 pub fn format_drift(topology: &Topology, items: &[FindingView], settings: &Settings) -> Report {
-    let mut printed = BTreeSet::new();
+    let mut printed_hints = BTreeSet::new();
     let mut format_item = |message: &str, item: &FindingView| {
-        let remedy = item.remedy().filter(|remedy| printed.insert(remedy.to_string()));
+        let remedy = item.remedy().filter(|remedy| printed_hints.insert(remedy.to_string()));
         Report::entry(&format!("FAIL  {}: {}", item.label(), escape(message)), remedy, settings)
     };
     let mut text = Report::default();
-    for group in
-        items.chunk_by(|one, other| (one.label(), one.ranges.is_empty()) == (other.label(), other.ranges.is_empty()))
-    {
-        let all = settings.output.format == Format::Wide || group.len() <= MAX_ITEMS;
-        if !all && group[0].condition == Some(Condition::Unreachable) && group[0].ranges.is_empty() {
-            for (message, item) in by_zone(topology, items, group) {
+    for group in items.chunk_by(is_same_kind) {
+        let lists_all = settings.output.format == Format::Wide || group.len() <= MAX_ITEMS;
+        let are_down_without_slots = group[0].condition == Some(Condition::Unreachable) && group[0].ranges.is_empty();
+        if !lists_all && are_down_without_slots {
+            for (message, item) in summarize_by_zone(topology, items, group) {
                 text.append(format_item(&message, item));
             }
             text.push_str("      -o wide lists all\n");
             continue;
         }
-        let shown = if all { group.len() } else { MAX_ITEMS };
+        let shown = if lists_all { group.len() } else { MAX_ITEMS };
         for item in &group[..shown] {
             text.append(format_item(&item.message, item));
         }
@@ -280,9 +307,15 @@ pub fn format_drift(topology: &Topology, items: &[FindingView], settings: &Setti
     text
 }
 
+/// Returns whether two drift items may be abbreviated together. An item that affects slots must not disappear among
+/// those that do not.
+fn is_same_kind(one: &FindingView, other: &FindingView) -> bool {
+    one.label() == other.label() && one.ranges.is_empty() == other.ranges.is_empty()
+}
+
 /// Returns a summary line for each zone that has a node in `candidates`, paired with that node's drift item. The line
 /// counts the zone's unreachable nodes in `items` and quotes the paired item as an example.
-fn by_zone<'a>(
+fn summarize_by_zone<'a>(
     topology: &Topology,
     items: &[FindingView],
     candidates: &'a [FindingView],
@@ -297,26 +330,42 @@ fn by_zone<'a>(
     for node in nodes {
         zones.entry(node.zone.as_ref()).or_default().insert(&node.id);
     }
-    let summaries = zones.into_iter().filter_map(|(zone, nodes)| {
-        let first = candidates.iter().find(|item| item.nodes.first().is_some_and(|node| nodes.contains(node)))?;
-        let unreachable = nodes.iter().filter(|node| unreachable.contains(*node)).count();
+    let mut summaries = Vec::new();
+    for (zone, nodes) in zones {
+        let is_in_zone = |item: &&FindingView| item.nodes.first().is_some_and(|node| nodes.contains(node));
+        let Some(example) = candidates.iter().find(is_in_zone) else { continue };
+        let down = nodes.iter().filter(|node| unreachable.contains(*node)).count();
+        let total = plural(nodes.len() as u64, "node");
         let place = zone.map_or_else(|| "without a zone".to_owned(), |zone| format!("in zone {zone}"));
-        Some((
-            format!("{unreachable} of {} {place}, such as {}", plural(nodes.len() as u64, "node"), first.message),
-            first,
-        ))
-    });
-    summaries.collect()
+        summaries.push((format!("{down} of {total} {place}, such as {}", example.message), example));
+    }
+    summaries
 }
 
-fn violations(topology: &Topology) -> Vec<String> {
+/// Lists the problems that the controller knows without querying the nodes.
+fn list_violations(topology: &Topology, cluster: &ClusterView) -> Vec<String> {
     let mut violations = Vec::new();
     let unassigned = topology.table.unassigned();
     if !unassigned.is_empty() {
         let ranges = unassigned.ranges();
         let mut listed: Vec<String> = ranges.iter().take(MAX_RANGES).map(ToString::to_string).collect();
-        listed.extend((ranges.len() > MAX_RANGES).then(|| "…".to_owned()));
+        if ranges.len() > MAX_RANGES {
+            listed.push("…".to_owned());
+        }
         violations.push(format!("{} unassigned: {}", plural(unassigned.len() as u64, "slot"), listed.join(",")));
+    }
+    // Health checks (probes) are the only evidence that the nodes of a cache or of the user's own service are up. The
+    // nodes of a plain slot table need not be servers that the controller can reach.
+    let capabilities = cluster.driver.capabilities();
+    let needs_probes = capabilities.external_movers || capabilities.caches_values;
+    if let Some(health) = &cluster.health {
+        violations.extend_from_slice(&health.problems);
+    } else if needs_probes && !topology.shards.is_empty() {
+        let probe = if capabilities.caches_values { "auto" } else { "tcp" };
+        violations.push(format!(
+            "the nodes are not probed, so they may be down; run `slotkeeper cluster set {} --probe {probe}`",
+            cluster.name
+        ));
     }
     violations
 }

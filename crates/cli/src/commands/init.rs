@@ -1,4 +1,10 @@
-//! `slotkeeper init`: writes the configuration, certificates and secrets of a new group.
+//! `slotkeeper init`: writes everything that a new *group* of controllers needs. It contacts no host.
+//!
+//! The output directory has:
+//!
+//! - `hosts/HOST/`, the files to copy to each *member* of the group: its configuration, certificates and secrets.
+//! - `tls/`, the CA and the certificates. The CA's key stays here.
+//! - `admin.token` and `client.toml`, with which the user reaches the group.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write as _};
@@ -58,6 +64,7 @@ fn parse_network(text: &str) -> Result<IpNet, &'static str> {
 
 pub fn run(args: &InitArgs, settings: &Settings) -> Result<(), CliError> {
     if args.certs_only {
+        // `--dir` can be the output of an earlier full run, which has its certificates in `tls/`.
         let of_group = args.dir.join("tls");
         let dir = if of_group.join("ca.key").exists() { &of_group } else { &args.dir };
         return cert::issue(dir, &args.host, args.expires_in, settings);
@@ -107,6 +114,7 @@ fn build_files(args: &InitArgs, hosts: &[Host], dir: &Path) -> Result<Vec<Output
         certificates.into_iter().map(|(name, pem)| (Path::new("tls").join(name), pem)).collect();
     files.push(("admin.token".into(), format!("sk_first_{}\n", hex(&rand::random::<[u8; 32]>()))));
 
+    // Every member gets the same secrets, except for the CA's key.
     let mut shared = files.clone();
     shared.retain(|(path, _)| !path.ends_with("ca.key"));
     if let Some(path) = &args.redis_password_file {
@@ -134,7 +142,8 @@ fn format_address(host: &Host, port: u16) -> String {
 }
 
 fn format_member_config(args: &InitArgs, hosts: &[Host], id: u32, host: &Host) -> String {
-    // A host can resolve its own name to a loopback address, as Debian does.
+    // A member with a host name listens on all interfaces, because a host can resolve its own name to a loopback
+    // address, as Debian does.
     let is_ip = host.as_str().parse::<IpAddr>().is_ok();
     let listen = |port| if is_ip { format_address(host, port) } else { format!("0.0.0.0:{port}") };
     let members = (1..).zip(hosts).map(|(id, host)| format!("{id}={}", format_address(host, PEER_PORT)));

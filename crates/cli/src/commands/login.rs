@@ -1,6 +1,11 @@
-//! `slotkeeper login` and `slotkeeper logout`.
+//! `slotkeeper login` and `slotkeeper logout`: sign a person in to a controller group with OIDC.
 //!
-//! The provider sends the browser to a loopback port of this process, as in RFC 8252. A controller redeems the code.
+//! 1. The command asks a controller for the URL of the identity provider's page, and opens it in a browser.
+//! 2. The provider sends the browser to a loopback port of this process, as in RFC 8252. If the browser runs on another
+//!    machine, the user pastes that URL instead.
+//! 3. The command passes the URL's query to a controller, which redeems the code in it and returns a *session*, a token
+//!    that expires.
+//! 4. The command stores the session's secret for each endpoint, where later commands find it.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -42,7 +47,7 @@ pub fn login(args: &LoginArgs, settings: &Settings) -> Result<(), CliError> {
     let session: TokenCreated = api.call(api.client.call(request.with_nodes_timeout()))?;
     let replaced = list_sessions(settings);
     sessions::write(&settings.endpoints, &session.secret)?;
-    // `logout` could no longer end a session whose file has been replaced.
+    // End the previous sessions now. Their secrets have just been overwritten, so `logout` could not do it.
     if let Err(CliError::Exit(_, message)) = replaced.iter().try_for_each(end_session) {
         warn_line(&format!("warning: cannot end the previous session: {message}"));
     }
@@ -122,6 +127,7 @@ fn wait_for_browser(page: &str, port: u16) -> Result<String, CliError> {
     let page = Url::parse(page).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
     let page =
         page.ok_or_else(|| CliError::error("the controller returned an invalid URL of the identity provider"))?;
+    // The query arrives either at the port or on stdin, each of which has a thread.
     let (sender, receiver) = channel();
     match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
         Ok(listener) => accept_callbacks(listener, sender.clone()),
@@ -143,13 +149,16 @@ fn wait_for_browser(page: &str, port: u16) -> Result<String, CliError> {
     let deadline = Instant::now() + BROWSER_TIMEOUT;
     let state = find_parameter(page.query().unwrap_or_default(), "state");
     // An old tab or another web page can also request the callback.
-    let is_response = |query: &String| {
+    let is_response = |query: &str| {
         find_parameter(query, "state") == state
             && ["code", "error"].iter().any(|name| find_parameter(query, name).is_some())
     };
-    let mut queries =
-        std::iter::from_fn(|| receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok());
-    queries.find(is_response).ok_or_else(|| CliError::Exit(Exit::Unavailable, "the browser did not return".to_owned()))
+    while let Ok(query) = receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+        if is_response(&query) {
+            return Ok(query);
+        }
+    }
+    Err(CliError::Exit(Exit::Unavailable, "the browser did not return".to_owned()))
 }
 
 fn find_parameter(query: &str, name: &str) -> Option<String> {
@@ -159,7 +168,7 @@ fn find_parameter(query: &str, name: &str) -> Option<String> {
 fn accept_callbacks(listener: TcpListener, sender: Sender<String>) {
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            // Browsers open spare connections on which they send nothing.
+            // Each connection gets a thread, because browsers open spare connections on which they send nothing.
             let sender = sender.clone();
             std::thread::spawn(move || serve_callback(&stream, &sender));
         }

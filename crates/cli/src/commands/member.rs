@@ -1,4 +1,8 @@
-//! `slotkeeper member`: manages Raft group membership.
+//! `slotkeeper member`: changes which controllers are the *members* of the Raft group. It does not concern Redis nodes.
+//!
+//! A new member passes through three roles. `member add` makes it *invited*, and returns a join token. When its process
+//! starts with that token, it becomes a *learner*, which receives the log. `member promote` or `add --voter` makes it a
+//! *voter* once it has caught up.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -30,9 +34,9 @@ pub enum MemberCommand {
     /// Promote a learner to voter once it has caught up
     Promote(MemberArgs),
     /// Change a member's peer address; restart the member at the new address first
-    Set(SetArgs),
+    Set(MemberSetArgs),
     /// Permanently remove a member, whether or not it is running
-    Remove(RemoveArgs),
+    Remove(MemberRemoveArgs),
     /// Transfer leadership to a voter
     Transfer(MemberArgs),
 }
@@ -65,7 +69,7 @@ pub struct MemberArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct SetArgs {
+pub struct MemberSetArgs {
     /// Member id
     #[arg(value_name = "MEMBER")]
     pub member: MemberId,
@@ -77,7 +81,7 @@ pub struct SetArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct RemoveArgs {
+pub struct MemberRemoveArgs {
     /// Member id
     #[arg(value_name = "MEMBER")]
     pub member: MemberId,
@@ -121,7 +125,7 @@ pub fn run(command: MemberCommand, settings: &Settings) -> Result<(), CliError> 
     }
 }
 
-fn remove(args: &RemoveArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
+fn remove(args: &MemberRemoveArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
     if args.force {
         let members = api.call(api.client.members())?;
         if members.iter().all(|member| !member.leader) {
@@ -135,6 +139,7 @@ fn remove(args: &RemoveArgs, api: &Api, settings: &Settings) -> Result<(), CliEr
         "changing the membership",
         api.client.remove_member(args.member, args.force, args.reason.text()?),
     )?;
+    // A forced removal can return before it has committed, because the remaining voters may have no quorum.
     if args.force && members.iter().any(|member| member.id == args.member) {
         let quorum_warning = quorum_warning(&members, args.member);
         let message =
@@ -152,13 +157,14 @@ fn quorum_warning(members: &[MemberView], leaving: MemberId) -> Option<String> {
         |member: &&&MemberView| member.leader || member.last_contact_ms.is_some_and(|ms| ms < MAX_CONTACT_AGE_MS);
     let reachable = remaining.iter().filter(is_reachable).count();
     let needed = remaining.len() / 2 + 1;
-    (reachable < needed && !remaining.is_empty()).then(|| {
-        format!(
-            "{reachable} of {} remaining voters reachable, {needed} required; writes and the removal of member \
-             {leaving} are blocked until quorum is restored",
-            remaining.len()
-        )
-    })
+    if remaining.is_empty() || reachable >= needed {
+        return None;
+    }
+    Some(format!(
+        "{reachable} of {} remaining voters reachable, {needed} required; writes and the removal of member \
+         {leaving} are blocked until quorum is restored",
+        remaining.len()
+    ))
 }
 
 fn print_result(message: &str, members: &[MemberView], settings: &Settings) -> Result<(), CliError> {
@@ -187,10 +193,10 @@ fn add(args: &AddArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
     let body = MemberRequest { peer_address: args.peer_address.clone(), reason: args.reason.text()? };
     // Open the token file before adding the member. The API returns the join token only once, so the token would be
     // lost if the file could not be opened afterwards.
-    let file = args.join_token_file.as_deref();
-    let file = file
-        .map(|path| open_secret(path).map_err(|error| CliError::from(error).context(path.display())))
-        .transpose()?;
+    let file = match &args.join_token_file {
+        Some(path) => Some(open_secret(path).map_err(|error| CliError::from(error).context(path.display()))?),
+        None => None,
+    };
     let added = api.call_while("changing the membership", api.client.add_member(&body))?;
     if let (Some(file), Some(path)) = (file, &args.join_token_file) {
         write_secret(&file, &added.token).map_err(|error| CliError::from(error).context(path.display()))?;
@@ -207,6 +213,7 @@ fn add(args: &AddArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
     if args.voter { promote_when_ready(args, &added, api, settings) } else { Ok(()) }
 }
 
+/// Returns the text that tells the user how to start the new member.
 fn join_instructions(added: &MemberAdded, args: &AddArgs, endpoint: &str) -> String {
     let file = args.join_token_file.as_deref().unwrap_or(Path::new("join.token")).display().to_string();
     let hint = match args.join_token_file {

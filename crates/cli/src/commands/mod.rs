@@ -1,4 +1,5 @@
-//! One module per top-level command.
+//! One module per top-level command of `slotkeeper`. Each module defines the command's arguments and its entry point,
+//! which `dispatch` in the crate root calls.
 
 pub mod rollout;
 pub mod plan;

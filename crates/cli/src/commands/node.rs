@@ -1,4 +1,8 @@
-//! `slotkeeper node`: manages the nodes of a cluster.
+//! `slotkeeper node`: lists and changes the data servers, or *nodes*, of a cluster.
+//!
+//! Three columns describe a node. Its *state* is what the controller intends, such as active or draining (being emptied
+//! for removal). Its *condition* is what the controller observes on a Redis server. Its *health* is the result of the
+//! health checks, if the cluster has any. Adding and draining nodes needs a plan, so `plan create` and `apply` do that.
 
 use std::num::NonZeroU16;
 
@@ -30,9 +34,9 @@ pub enum NodeCommand {
     /// Show a node
     Show(NodeArgs),
     /// Change a node's address or zone
-    Set(SetArgs),
+    Set(NodeSetArgs),
     /// Remove a node that owns no slots; with the redis driver, propose a plan to do so
-    Remove(RemoveArgs),
+    Remove(NodeRemoveArgs),
 }
 
 #[derive(Args, Clone, Debug)]
@@ -43,7 +47,7 @@ pub struct NodeArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct RemoveArgs {
+pub struct NodeRemoveArgs {
     /// Node id, unique id prefix or HOST:PORT
     #[arg(value_name = "NODE")]
     pub node: String,
@@ -52,7 +56,7 @@ pub struct RemoveArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct SetArgs {
+pub struct NodeSetArgs {
     /// Node id, unique id prefix or HOST:PORT
     #[arg(value_name = "NODE")]
     pub node: String,
@@ -92,10 +96,10 @@ pub fn run(command: NodeCommand, settings: &Settings) -> Result<(), CliError> {
     }
 }
 
-fn remove(args: &RemoveArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
+fn remove(args: &NodeRemoveArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
     require_interactive(settings)?;
     let node = api.call(api.cluster.node(&api.node(&args.node)?))?;
-    // The request is a drain, but a user who only wants to remove a node does not expect slots to move.
+    // The controller removes a node by draining it, but a user who asks for a removal does not expect slots to move.
     if node.role == NodeRole::Primary && api.call(api.cluster.shard(&node.shard))?.slots > 0 {
         return Err(CliError::conflict(format!(
             "node \"{}\" is in use: it serves slots; drain it instead",
@@ -113,7 +117,8 @@ fn remove(args: &RemoveArgs, api: &Api, settings: &Settings) -> Result<(), CliEr
     proposal::print(&response, &effect, settings)
 }
 
-fn set(args: &SetArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
+fn set(args: &NodeSetArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
+    // In the patch, `None` keeps the zone and `Some(None)` clears it.
     let zone = match args.zone.as_deref() {
         Some("none") => Some(None),
         other => parse_optional(other)?.map(Some),
@@ -175,22 +180,30 @@ fn list(nodes: &[NodeView], settings: &Settings) -> Result<(), CliError> {
             state_name(node).to_owned(),
             zone_name(node),
         ];
-        cells.extend(has_health.then(|| node.health.as_ref().map_or_else(|| "-".to_owned(), describe_health)));
+        if has_health {
+            cells.push(node.health.as_ref().map_or_else(|| "-".to_owned(), describe_health));
+        }
         if has_status {
             let status = node.status.as_ref();
             cells.push(status.map_or("-", |status| status.condition.as_str()).to_owned());
             cells.extend(load::cells(status.and_then(NodeStatusView::current_load)));
-            let server = status.and_then(|status| status.server.as_ref());
-            cells.extend(is_wide.then(|| server.map_or_else(|| "-".to_owned(), describe_server)));
+            if is_wide {
+                let server = status.and_then(|status| status.server.as_ref());
+                cells.push(server.map_or_else(|| "-".to_owned(), describe_server));
+            }
         }
         cells
     };
     let mut columns = vec![left("NODE"), left("ADDRESS"), left("SHARD"), left("ROLE"), left("STATE"), left("ZONE")];
-    columns.extend(has_health.then(|| left("HEALTH")));
+    if has_health {
+        columns.push(left("HEALTH"));
+    }
     if has_status {
         columns.push(left("CONDITION"));
         columns.extend(load::COLUMNS);
-        columns.extend(is_wide.then(|| left("SERVER")));
+        if is_wide {
+            columns.push(left("SERVER"));
+        }
     }
     settings.output.text(&render(&columns, &nodes.iter().map(row).collect::<Vec<_>>()))
 }
@@ -211,9 +224,9 @@ fn show(node: &NodeView, settings: &Settings) -> Result<(), CliError> {
     ];
     let explain =
         |name: &str, detail: Option<&String>| detail.map_or_else(|| name.to_owned(), |why| format!("{name}: {why}"));
-    rows.extend(
-        node.health.as_ref().map(|health| ("health", explain(&describe_health(health), health.error.as_ref()))),
-    );
+    if let Some(health) = &node.health {
+        rows.push(("health", explain(&describe_health(health), health.error.as_ref())));
+    }
     if let Some(status) = &node.status {
         if let Some(server) = &status.server {
             rows.push(("server", describe_server(server)));

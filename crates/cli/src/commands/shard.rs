@@ -1,4 +1,9 @@
-//! `slotkeeper shard`: manages the shards of a cluster.
+//! `slotkeeper shard`: lists and changes the *shards* of a cluster, each a primary with its replicas.
+//!
+//! A shard's *weight* sets its share of the slots. Its *bounds* are a minimum and a maximum number of slots, and the
+//! slots that are *pinned* to it. A change that needs slots to move does not take effect at once: the controller
+//! proposes a plan, which must be approved and started. The same goes for a *switchover*, the planned promotion of a
+//! replica.
 
 use clap::{Args, Subcommand};
 use slotkeeper_core::domain::{Condition, Exposure, ShardState, SlotRange};
@@ -6,7 +11,7 @@ use slotkeeper_core::wire::{BoundsPatch, PlanRequest, ShardView, SwitchoverReque
 use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::short_ids::ShortIds;
 
-use super::plan::{self, CreateArgs};
+use super::plan::{self, PlanCreateArgs};
 use crate::api::{Api, PLANNING, select_cluster};
 use crate::error::CliError;
 use crate::settings::Settings;
@@ -14,14 +19,14 @@ use crate::shared::args::{Bound, ReasonArgs, number_or_none};
 use crate::shared::node_spec::parse_weight;
 use crate::shared::{load, proposal};
 use crate::term::output::Format;
-use crate::term::table::{left, render, right};
+use crate::term::table::{format_ranges, left, render, right};
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum ShardCommand {
     /// List shards with their load; -o wide shows all their slots
     List,
     /// Change a shard's weight, slot limits or pins and propose a plan
-    Set(SetArgs),
+    Set(ShardSetArgs),
     /// Propose a plan that makes a replica the shard's primary
     Switchover(SwitchoverArgs),
 }
@@ -34,7 +39,7 @@ pub struct ShardArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct SetArgs {
+pub struct ShardSetArgs {
     /// Shard id, unique id prefix or the HOST:PORT of one of its nodes
     #[arg(value_name = "SHARD")]
     pub shard: String,
@@ -84,23 +89,12 @@ pub fn run(command: ShardCommand, settings: &Settings) -> Result<(), CliError> {
             let to = args.to.as_deref().map(|node| api.node(node)).transpose()?.map(Into::into);
             let switchover = Some(SwitchoverRequest { shard, to });
             let request = PlanRequest { switchover, reason: args.reason.text()?, ..PlanRequest::default() };
-            plan::propose(&api, &request, &CreateArgs::default(), settings)
+            plan::propose(&api, &request, &PlanCreateArgs::default(), settings)
         }
     }
 }
 
-fn set(args: &SetArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
-    let bound = |name: &str, bound: Option<Bound>| {
-        bound
-            .map(|Bound(number)| {
-                number
-                    .map(|number| {
-                        u16::try_from(number).map_err(|_| CliError::invalid(format!("{name}: must be at most 16384")))
-                    })
-                    .transpose()
-            })
-            .transpose()
-    };
+fn set(args: &ShardSetArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
     let pinned = match args.pin.as_deref() {
         None => None,
         Some("none") => Some(Vec::new()),
@@ -108,8 +102,8 @@ fn set(args: &SetArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
     };
     let weight = args.weight.as_deref().map(parse_weight).transpose()?;
     let bounds = BoundsPatch {
-        min_slots: bound("--min-slots", args.min_slots)?,
-        max_slots: bound("--max-slots", args.max_slots)?,
+        min_slots: args.min_slots.map(|bound| parse_slot_bound("--min-slots", bound)).transpose()?,
+        max_slots: args.max_slots.map(|bound| parse_slot_bound("--max-slots", bound)).transpose()?,
         pinned,
     };
     bounds.validate().map_err(|error| CliError::invalid(error.to_string()))?;
@@ -129,15 +123,18 @@ fn set(args: &SetArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
     proposal::print(&response, &format!("Shard {shard} is updated"), &api.name_servers(settings))
 }
 
+/// Returns the number of slots that a flag gives, or `None` if it removes the bound.
+fn parse_slot_bound(flag: &str, bound: Bound) -> Result<Option<u16>, CliError> {
+    let Bound(Some(number)) = bound else { return Ok(None) };
+    u16::try_from(number).map(Some).map_err(|_| CliError::invalid(format!("{flag}: must be at most 16384")))
+}
+
 fn list(shards: &[ShardView], addresses: &Addresses, wide: bool) -> String {
     let ids = shards.iter().flat_map(|shard| [shard.id.as_str(), shard.primary.as_str()]);
     let names = if wide { ShortIds::full() } else { ShortIds::of(ids) };
     let has_status = shards.iter().any(|shard| shard.status.is_some());
     let has_notes = shards.iter().any(|shard| !note(shard).is_empty());
     let row = |shard: &ShardView| {
-        let ranges: Vec<String> = shard.ranges.iter().map(ToString::to_string).collect();
-        let shown = if wide { ranges.len() } else { ranges.len().min(3) };
-        let more = if shown < ranges.len() { format!(",… {} more", ranges.len() - shown) } else { String::new() };
         let state = if shard.state == ShardState::Draining { "draining" } else { "active" };
         let mut cells = vec![
             names.show(shard.id.as_str()).to_owned(),
@@ -150,8 +147,10 @@ fn list(shards: &[ShardView], addresses: &Addresses, wide: bool) -> String {
         if has_status {
             cells.extend(load::cells(shard.status.and_then(|status| status.load)));
         }
-        cells.push(format!("{}{more}", ranges[..shown].join(",")));
-        cells.extend(has_notes.then(|| note(shard)));
+        cells.push(format_ranges(&shard.ranges, wide));
+        if has_notes {
+            cells.push(note(shard));
+        }
         cells
     };
     let mut columns =
@@ -160,11 +159,14 @@ fn list(shards: &[ShardView], addresses: &Addresses, wide: bool) -> String {
         columns.extend(load::COLUMNS);
     }
     columns.push(left("RANGES"));
-    columns.extend(has_notes.then(|| left("NOTE")));
+    if has_notes {
+        columns.push(left("NOTE"));
+    }
     render(&columns, &shards.iter().map(row).collect::<Vec<_>>())
 }
 
-/// Names the shard's condition, unless it is healthy, and its exposure.
+/// Names the shard's condition, unless it is healthy, and its exposure: the single failure that would take all its
+/// nodes.
 fn note(shard: &ShardView) -> String {
     let condition = shard.status.map(|status| status.condition).filter(|condition| *condition != Condition::Healthy);
     let names = condition.map(Condition::as_str).into_iter().chain(shard.exposure.map(Exposure::as_str));

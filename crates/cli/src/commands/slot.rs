@@ -1,11 +1,14 @@
-//! `slotkeeper slot`: looks up slots and keys.
+//! `slotkeeper slot`: looks up the 16,384 hash slots.
+//!
+//! `slot show` asks the controller which shard owns a slot, why, and what a pending plan would do with it. `slot
+//! of-key` computes the slots of keys as Redis Cluster does, and needs no controller.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
-use slotkeeper_core::domain::{PlanId, Slot, hash_tag};
+use slotkeeper_core::domain::{PlanId, Slot, hash_tag, hex};
 use slotkeeper_core::wire::SlotView;
 use slotkeeper_render::addresses::Addresses;
 
@@ -20,7 +23,7 @@ pub enum SlotCommand {
     /// Show a slot's owner, why it is there, and how the open plan affects it
     Show(SlotArgs),
     /// Compute the hash slots of keys (no controller needed)
-    OfKey(KeyArgs),
+    OfKey(SlotKeyArgs),
 }
 
 #[derive(Args, Clone, Debug)]
@@ -31,7 +34,7 @@ pub struct SlotArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct KeyArgs {
+pub struct SlotKeyArgs {
     /// Keys to hash; a single - reads them from stdin, one per line
     #[arg(value_name = "KEY", required = true)]
     pub keys: Vec<OsString>,
@@ -77,7 +80,7 @@ fn show(slot: Slot, settings: &Settings) -> Result<(), CliError> {
 }
 
 /// Prints one line per key, with the slot and the key. For a single key argument, prints only the slot.
-fn hash_keys(args: &KeyArgs, output: Output) -> Result<(), CliError> {
+fn hash_keys(args: &SlotKeyArgs, output: Output) -> Result<(), CliError> {
     let from_stdin = args.keys.len() == 1 && args.keys[0] == "-";
     let keys: Vec<Vec<u8>> = if from_stdin {
         lines(&input::read("-")?, if args.null { 0 } else { b'\n' })
@@ -124,8 +127,7 @@ impl KeySlot {
     fn of(key: &[u8]) -> Self {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let is_text = std::str::from_utf8(key).is_ok();
-        let digit = |nibble: u8| char::from_digit(nibble.into(), 16).expect("a nibble is a hex digit");
-        let key_hex = (!is_text).then(|| key.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect());
+        let key_hex = if is_text { None } else { Some(hex(key)) };
         Self { key: text(key), key_hex, hash_tag: text(hash_tag(key)), slot: Slot::of_key(key) }
     }
 }

@@ -1,5 +1,8 @@
-//! `slotkeeper snapshot`. The caller supplies the functions that read snapshot files, because `cli` must not depend on
-//! `raft`.
+//! The client side of `slotkeeper snapshot`: saves, verifies and restores backups of a controller group's state.
+//!
+//! Only the server code can read a snapshot file, and this crate must not depend on it. The binary therefore calls
+//! these functions itself, and passes the part that reads the file as a closure. Each function prints its own errors
+//! and returns the exit code of the process.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -94,6 +97,7 @@ pub fn create_group<V: Serialize>(
     outcome.err().unwrap_or(ExitCode::SUCCESS)
 }
 
+/// Prints an error about a snapshot, with the file's name unless the message has it, and returns the exit code.
 fn report_invalid(file: &Path, (code, message): SnapshotError) -> ExitCode {
     let message =
         if message.contains(&*file.to_string_lossy()) { message } else { format!("{}: {message}", file.display()) };
@@ -122,6 +126,7 @@ fn download(settings: &Settings, args: &SaveArgs, temp_path: &Path) -> Result<()
     file.sync_all().map_err(|error| CliError::from(error).context(temp_path.display()))
 }
 
+/// Renames the file, and syncs its directory so that the new name survives a crash.
 fn persist(temp_path: &Path, file: &Path) -> Result<(), CliError> {
     fs::rename(temp_path, file)?;
     let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));

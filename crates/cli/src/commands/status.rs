@@ -1,4 +1,6 @@
-//! `slotkeeper status`: shows a controller, its Raft group and its clusters.
+//! `slotkeeper status`: shows the controller that answers, its place in the Raft group, and the group's clusters.
+//!
+//! It also works while the group has no leader, when an operator needs it most.
 
 use std::fmt::Write as _;
 
@@ -7,6 +9,9 @@ use crate::commands::{cluster, whoami};
 use crate::error::CliError;
 use crate::settings::Settings;
 use crate::term::output::escape;
+
+/// The number of characters of the state hash that are shown.
+const STATE_HASH_SHOWN: usize = 19;
 
 pub fn run(settings: &Settings) -> Result<(), CliError> {
     let api = Api::open(settings)?;
@@ -32,7 +37,7 @@ pub fn run(settings: &Settings) -> Result<(), CliError> {
         "committed {} | applied {} | state {} at {}",
         status.committed,
         status.applied,
-        escape(status.state_hash.get(..19).unwrap_or(&status.state_hash)),
+        escape(status.state_hash.get(..STATE_HASH_SHOWN).unwrap_or(&status.state_hash)),
         status.state_hash_index
     );
     let _ = writeln!(text, "authenticated as {}\n", whoami::describe(&principal));

@@ -1,11 +1,15 @@
-//! `slotkeeper token`: manages bearer tokens.
+//! `slotkeeper token`: creates, lists and revokes the bearer tokens with which programs call the controller's API.
+//!
+//! A token has one role, and can be limited to some clusters. A *session* is a token that a person has received by
+//! signing in.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use slotkeeper_core::domain::{ClusterName, ClusterScope, Instant, PrincipalName, Role, TokenId};
+use slotkeeper_core::domain::{ClusterName, ClusterScope, PrincipalName, Role, TokenId};
 use slotkeeper_core::wire::{Timestamp, TokenCreate, TokenView};
 
+use super::plan::now;
 use crate::api::Api;
 use crate::error::CliError;
 use crate::settings::{Settings, duration};
@@ -16,7 +20,7 @@ use crate::term::table::{left, render};
 #[derive(Subcommand, Clone, Debug)]
 pub enum TokenCommand {
     /// Create a token; its secret is shown only once
-    Create(CreateArgs),
+    Create(TokenCreateArgs),
     /// List tokens and sessions
     List,
     /// Revoke a token or a session
@@ -24,7 +28,7 @@ pub enum TokenCommand {
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct CreateArgs {
+pub struct TokenCreateArgs {
     /// Name of the user or service
     #[arg(value_name = "NAME")]
     pub name: PrincipalName,
@@ -57,7 +61,7 @@ pub fn run(command: TokenCommand, settings: &Settings) -> Result<(), CliError> {
             if let (Some(name), None) = (&settings.cluster_flag, &args.clusters) {
                 return Err(CliError::invalid(format!("--cluster does not limit a token; use --clusters {name}")));
             }
-            let expires_at = args.expires_in.map(|after| Timestamp(Instant(now_ms()).plus_ms(ms(after))));
+            let expires_at = args.expires_in.map(|after| Timestamp(now().plus_ms(to_millis(after))));
             let clusters = args.clusters.map_or(ClusterScope::ALL, ClusterScope::only);
             let body =
                 TokenCreate { name: args.name, role: args.role, clusters, expires_at, reason: args.reason.text()? };
@@ -110,10 +114,6 @@ pub fn run(command: TokenCommand, settings: &Settings) -> Result<(), CliError> {
     }
 }
 
-fn now_ms() -> u64 {
-    ms(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
-}
-
-fn ms(duration: Duration) -> u64 {
+fn to_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

@@ -1,4 +1,8 @@
-//! `slotkeeper topology`: shows the topology that is published to clients.
+//! `slotkeeper topology`: shows the *topology* that clients fetch: each slot's shard, and the addresses of the nodes.
+//!
+//! Its version has an *epoch*, which rises with each change, and a *generation*, which rises with each restore from a
+//! backup. `topology watch` prints each new version. It can also keep a file up to date and run a command after each
+//! write, for programs that cannot use the SDK.
 
 use std::collections::HashSet;
 use std::fmt::Write as _;
@@ -11,7 +15,7 @@ use clap::{Args, Subcommand};
 use slotkeeper_client::{
     CacheError, CacheOptions, ClientError, TopologyCache, read_topology_file, write_topology_file,
 };
-use slotkeeper_core::domain::{ShardState, Topology};
+use slotkeeper_core::domain::{ShardId, ShardState, Topology};
 use slotkeeper_core::wire::TopologyBody;
 use slotkeeper_render::short_ids::ShortIds;
 
@@ -19,7 +23,7 @@ use crate::api::{Api, select_cluster};
 use crate::error::CliError;
 use crate::settings::Settings;
 use crate::term::output::{Format, warn_line};
-use crate::term::table::{left, render, right};
+use crate::term::table::{format_ranges, left, render, right};
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum TopologyCommand {
@@ -121,6 +125,7 @@ fn watch(api: &Api, args: &WatchArgs, settings: &Settings) -> Result<(), CliErro
                 print(topology, settings)?;
                 needs_retry = !args.run_command(topology).await;
             }
+            // Wait for the next version. Meanwhile, report errors of the cache, and retry a command that has failed.
             loop {
                 tokio::select! {
                     changed = versions.changed() => {
@@ -129,7 +134,9 @@ fn watch(api: &Api, args: &WatchArgs, settings: &Settings) -> Result<(), CliErro
                     }
                     () = tokio::time::sleep(HEALTH_CHECK_INTERVAL) => {
                         report_new_error(cache.status().error, &mut reported, settings);
-                        needs_retry = needs_retry && !args.run_command(topology).await;
+                        if needs_retry {
+                            needs_retry = !args.run_command(topology).await;
+                        }
                     }
                 }
             }
@@ -170,14 +177,9 @@ fn print(topology: &Topology, settings: &Settings) -> Result<(), CliError> {
 
 fn one_line(topology: &Topology) -> String {
     let slots_moving: usize = topology.moving.iter().map(|moving| moving.range.count()).sum();
-    let counts = topology.table.counts();
-    let shards: Vec<String> =
-        topology.table.shards().iter().zip(counts).map(|(shard, count)| format!("{shard}:{count}")).collect();
-    let ids = ShortIds::of(topology.table.shards().iter().map(slotkeeper_core::domain::ShardId::as_str));
-    let shards: Vec<String> = shards
-        .iter()
-        .map(|entry| entry.split_once(':').map_or(entry.clone(), |(id, count)| format!("{}:{count}", ids.show(id))))
-        .collect();
+    let ids = ShortIds::of(topology.table.shards().iter().map(ShardId::as_str));
+    let counts = topology.table.shards().iter().zip(topology.table.counts());
+    let shards: Vec<String> = counts.map(|(shard, count)| format!("{}:{count}", ids.show(shard.as_str()))).collect();
     format!(
         "epoch {} generation {}  {} ranges  {slots_moving} slots moving  {}",
         topology.version.epoch,
@@ -196,9 +198,6 @@ fn table(topology: &Topology, wide: bool) -> String {
         .iter()
         .zip(counts)
         .map(|(shard, count)| {
-            let ranges: Vec<String> = topology.table.ranges_of(&shard.id).iter().map(ToString::to_string).collect();
-            let shown = if wide { ranges.len() } else { ranges.len().min(3) };
-            let more = if shown < ranges.len() { format!(",… {} more", ranges.len() - shown) } else { String::new() };
             let state = if shard.state == ShardState::Draining { "draining" } else { "active" };
             vec![
                 names.show(shard.id.as_str()).to_owned(),
@@ -206,7 +205,7 @@ fn table(topology: &Topology, wide: bool) -> String {
                 shard.primary.to_string(),
                 shard.replicas.len().to_string(),
                 count.to_string(),
-                format!("{}{more}", ranges[..shown].join(",")),
+                format_ranges(&topology.table.ranges_of(&shard.id), wide),
             ]
         })
         .collect();

@@ -1,4 +1,12 @@
-//! Client settings. Flags override `SLOTKEEPER_*` variables, which override the configuration file.
+//! The settings of one run of the CLI: which controllers to contact, with which token, for which cluster, and how to
+//! print.
+//!
+//! [`Settings::resolve`] builds them before any command runs. A flag overrides its `SLOTKEEPER_*` variable, which
+//! overrides the configuration file. clap has already merged the flags and the variables into [`GlobalArgs`].
+//!
+//! Messages often suggest a next command, which must reach the same cluster when the user pastes it. The settings
+//! therefore also record what a command without flags would use, the *implied* values, so that
+//! [`Settings::global_flags`] can add only the flags that differ.
 
 pub mod sessions;
 mod tls;
@@ -91,6 +99,7 @@ pub struct GlobalArgs {
     pub verbose: bool,
 }
 
+/// The configuration file.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ClientConfig {
@@ -119,15 +128,16 @@ pub struct Settings {
     /// invalid arguments first and does not wait for a second timeout.
     pub connection_error: Option<String>,
     pub token: Option<SecretString>,
-    /// Where the token comes from if no session is stored.
+    /// Where the token comes from if `slotkeeper login` has stored no session.
     pub token_without_session: Option<TokenSource>,
     pub endpoint_source: EndpointSource,
     pub tls: Tls,
-    /// The TLS files that flags and variables name. Those of the configuration file are only for controllers.
+    /// The TLS files that flags and variables name. With `--seed`, only these apply to the Redis servers, because those
+    /// of the configuration file are for controllers.
     pub given_tls: TlsFiles,
     /// The flags with which `apply` and `check` reach the same servers, if the controller runs in this process.
     pub seed_flags: Option<String>,
-    /// The flags that state the request of the running `apply`.
+    /// The flags that state the request of the running `apply`, for hints that tell the user to repeat it.
     pub request_flags: String,
     pub timeout: Duration,
     /// Whether the user set `timeout`. If not, API requests that make the controller query the cluster's nodes get a
@@ -213,65 +223,36 @@ impl Settings {
         Self::resolve_for(args, false)
     }
 
+    /// Without `online`, reads neither the token nor the TLS files.
     fn resolve_for(args: &GlobalArgs, online: bool) -> Result<Self, CliError> {
         let (path, file) = read_file(args.client_config.as_deref())?;
-        let invalid = |key: &str, message: String| {
-            let file_name = path.as_ref().map_or(String::new(), |path| path.display().to_string());
-            CliError::invalid(format!("{file_name}: {key}: {message}"))
-        };
-        let format = match (args.output, &file.output) {
-            (Some(format), _) => format,
-            (None, Some(text)) => Format::from_str(text, false).map_err(|message| invalid("output", message))?,
-            (None, None) => Format::Table,
-        };
-        let color = match (args.color, &file.color) {
-            (Some(color), _) => color,
-            (None, Some(text)) => Color::from_str(text, false).map_err(|message| invalid("color", message))?,
-            (None, None) => Color::Auto,
-        };
-        let timeout_given = args.timeout.is_some() || file.timeout.is_some();
-        let timeout = match (args.timeout, &file.timeout) {
-            (Some(timeout), _) => timeout,
-            (None, Some(text)) => duration(text).map_err(|message| invalid("timeout", message))?,
-            (None, None) => DEFAULT_TIMEOUT,
-        };
-        let endpoint_source = match (args.endpoint.is_empty(), file.endpoints.is_empty()) {
-            (false, _) => EndpointSource::Given,
-            (true, false) => EndpointSource::File,
-            (true, true) => EndpointSource::Default,
-        };
-        let configured = if file.endpoints.is_empty() { vec![DEFAULT_ENDPOINT.to_owned()] } else { file.endpoints };
-        let endpoints = if args.endpoint.is_empty() { configured.clone() } else { args.endpoint.clone() };
-        let output = Output { format, color: color.on_stdout(), quiet: args.quiet };
-        let given_tls = TlsFiles { cacert: args.cacert.clone(), cert: args.cert.clone(), key: args.key.clone() };
-        let token_without_session = TokenSource::select(args.token_file.clone(), file.token_file);
-        let ((token, token_from), tls) = if online {
-            let token = read_token(token_without_session.as_ref(), &endpoints)?;
-            let TlsFiles { cacert, cert, key } = given_tls.clone();
-            let files = TlsFiles { cacert: cacert.or(file.cacert), cert: cert.or(file.cert), key: key.or(file.key) };
-            // This is no error, because the user may be unable to change the mode, as with a mounted Kubernetes Secret.
-            if let Some(key) = files.key.as_deref().filter(|key| input::is_world_readable(key)) {
-                output.note(&format!("warning: {}: key file is world-readable", key.display()));
-            }
-            (token, files.read()?)
+        let (output, given_timeout) = resolve_output_and_timeout(args, &file, path.as_deref())?;
+        let (endpoints, endpoint_source) = if !args.endpoint.is_empty() {
+            (args.endpoint.clone(), EndpointSource::Given)
+        } else if !file.endpoints.is_empty() {
+            (file.endpoints.clone(), EndpointSource::File)
         } else {
-            ((None, None), Tls::default())
+            (vec![DEFAULT_ENDPOINT.to_owned()], EndpointSource::Default)
         };
-        let is_cluster_selected = args.cluster.is_some() || file.cluster.is_some();
-        let cluster = args.cluster.clone().or(file.cluster.clone()).unwrap_or_else(|| DEFAULT_CLUSTER.to_owned());
-        // Work out which cluster and endpoints a follow-up command suggested by the CLI would use by default. Suggested
-        // commands omit `--client-config`, so the configuration file counts only if it would also be loaded without
-        // that flag.
-        let explicit = args.client_config.as_ref().map(|path| path.as_os_str().to_owned());
-        let is_read = explicit.is_none() || explicit == std::env::var_os("SLOTKEEPER_CLIENT_CONFIG");
-        let from_env = std::env::var("SLOTKEEPER_CLUSTER").ok();
-        let cluster_flag = args.cluster.clone().filter(|_| args.cluster != from_env);
-        let implied_cluster =
-            from_env.or(file.cluster.filter(|_| is_read)).unwrap_or_else(|| DEFAULT_CLUSTER.to_owned());
-        let from_env = std::env::var("SLOTKEEPER_ENDPOINT").ok().filter(|text| !text.is_empty());
-        let from_env = from_env.map(|text| text.split(',').map(str::to_owned).collect());
-        let implied_endpoints =
-            from_env.unwrap_or(if is_read { configured } else { vec![DEFAULT_ENDPOINT.to_owned()] });
+
+        let given_tls = TlsFiles { cacert: args.cacert.clone(), cert: args.cert.clone(), key: args.key.clone() };
+        let token_without_session = TokenSource::select(args.token_file.clone(), file.token_file.clone());
+        let (token, token_from) =
+            if online { read_token(token_without_session.as_ref(), &endpoints)? } else { (None, None) };
+        let tls = if online { read_tls(given_tls.clone(), &file, output)? } else { Tls::default() };
+
+        let selected_cluster = args.cluster.clone().or(file.cluster.clone());
+        let is_cluster_selected = selected_cluster.is_some();
+        let cluster = selected_cluster.unwrap_or_else(|| DEFAULT_CLUSTER.to_owned());
+        // clap does not say whether a value comes from the flag or from the variable.
+        let cluster_variable = std::env::var("SLOTKEEPER_CLUSTER").ok();
+        let cluster_flag = if args.cluster == cluster_variable { None } else { args.cluster.clone() };
+
+        // Suggested commands omit `--client-config`, so the file counts for them only if it is loaded without that
+        // flag.
+        let implied_file = if is_file_read_without_flag(args) { file } else { ClientConfig::default() };
+        let implied_cluster = cluster_variable.or(implied_file.cluster).unwrap_or_else(|| DEFAULT_CLUSTER.to_owned());
+        let implied_endpoints = find_implied_endpoints(implied_file.endpoints);
         Ok(Self {
             endpoints,
             cluster,
@@ -284,8 +265,8 @@ impl Settings {
             given_tls,
             seed_flags: None,
             request_flags: String::new(),
-            timeout,
-            timeout_given,
+            timeout: given_timeout.unwrap_or(DEFAULT_TIMEOUT),
+            timeout_given: given_timeout.is_some(),
             output,
             addresses: Arc::default(),
             yes: args.yes,
@@ -301,14 +282,14 @@ impl Settings {
     /// Returns the flags that a suggested command needs to reach the same controllers and cluster.
     #[must_use]
     pub fn global_flags(&self) -> String {
-        let endpoint = (self.endpoints != self.implied_endpoints).then(|| ("endpoint", self.endpoints.join(",")));
-        let cluster = (self.cluster != self.implied_cluster).then(|| ("cluster", self.cluster.clone()));
-        endpoint
-            .into_iter()
-            .chain(cluster)
-            .map(|(flag, value)| format!(" --{flag} {value}"))
-            .collect::<Vec<_>>()
-            .concat()
+        let mut flags = String::new();
+        if self.endpoints != self.implied_endpoints {
+            flags.extend([" --endpoint ", &self.endpoints.join(",")]);
+        }
+        if self.cluster != self.implied_cluster {
+            flags.extend([" --cluster ", &self.cluster]);
+        }
+        flags
     }
 
     #[must_use]
@@ -324,6 +305,63 @@ impl Settings {
             output: output.unwrap_or_default(),
             timeout_ms: self.timeout.as_millis(),
         }
+    }
+}
+
+/// Returns how to print, and the timeout if the user has set one. `path` names the configuration file in errors.
+fn resolve_output_and_timeout(
+    args: &GlobalArgs,
+    file: &ClientConfig,
+    path: Option<&Path>,
+) -> Result<(Output, Option<Duration>), CliError> {
+    let invalid = |key: &str, message: String| {
+        let file_name = path.map_or(String::new(), |path| path.display().to_string());
+        CliError::invalid(format!("{file_name}: {key}: {message}"))
+    };
+    let format = match (args.output, &file.output) {
+        (Some(format), _) => format,
+        (None, Some(text)) => Format::from_str(text, false).map_err(|message| invalid("output", message))?,
+        (None, None) => Format::Table,
+    };
+    let color = match (args.color, &file.color) {
+        (Some(color), _) => color,
+        (None, Some(text)) => Color::from_str(text, false).map_err(|message| invalid("color", message))?,
+        (None, None) => Color::Auto,
+    };
+    let timeout = match (args.timeout, &file.timeout) {
+        (Some(timeout), _) => Some(timeout),
+        (None, Some(text)) => Some(duration(text).map_err(|message| invalid("timeout", message))?),
+        (None, None) => None,
+    };
+    Ok((Output { format, color: color.on_stdout(), quiet: args.quiet }, timeout))
+}
+
+/// Reads the TLS files for the controllers: the `given` ones, and for the rest those of the configuration file.
+fn read_tls(given: TlsFiles, file: &ClientConfig, output: Output) -> Result<Tls, CliError> {
+    let files = TlsFiles {
+        cacert: given.cacert.or(file.cacert.clone()),
+        cert: given.cert.or(file.cert.clone()),
+        key: given.key.or(file.key.clone()),
+    };
+    // This is no error, because the user may be unable to change the mode, as with a mounted Kubernetes Secret.
+    if let Some(key) = files.key.as_deref().filter(|key| input::is_world_readable(key)) {
+        output.note(&format!("warning: {}: key file is world-readable", key.display()));
+    }
+    files.read()
+}
+
+/// Returns whether a command without `--client-config` would read the same configuration file as this one.
+fn is_file_read_without_flag(args: &GlobalArgs) -> bool {
+    let Some(path) = &args.client_config else { return true };
+    std::env::var_os("SLOTKEEPER_CLIENT_CONFIG").is_some_and(|variable| variable == path.as_os_str())
+}
+
+/// Returns the endpoints that a command without flags would use, if its configuration file lists `configured`.
+fn find_implied_endpoints(configured: Vec<String>) -> Vec<String> {
+    match std::env::var("SLOTKEEPER_ENDPOINT") {
+        Ok(list) if !list.is_empty() => list.split(',').map(str::to_owned).collect(),
+        _ if configured.is_empty() => vec![DEFAULT_ENDPOINT.to_owned()],
+        _ => configured,
     }
 }
 
@@ -390,7 +428,8 @@ impl fmt::Display for TokenSource {
     }
 }
 
-/// Returns the token that commands use, and the name of its source.
+/// Returns the token that commands use, and the name of its source. A session of `slotkeeper login` takes precedence
+/// over the configuration file, but not over a flag or a variable.
 fn read_token(
     source: Option<&TokenSource>,
     endpoints: &[String],

@@ -1,4 +1,7 @@
-//! The sessions that `slotkeeper login` has stored, one file per controller URL.
+//! Stores the secrets of *sessions*, the tokens that a person gets from `slotkeeper login`.
+//!
+//! Each controller URL has its own file in `~/.config/slotkeeper/sessions`, named by a hash of the URL. A secret is
+//! thereby sent only to the URLs at which the user has signed in.
 
 use std::io::Write as _;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -14,7 +17,8 @@ fn path_of(endpoint: &str) -> Option<PathBuf> {
     Some(super::config_dir()?.join("sessions").join(name))
 }
 
-/// Returns the session that all `endpoints` share. No other URL must receive its secret.
+/// Returns the secret that is stored for all of `endpoints`, if there is one. A command can fail over to any of them,
+/// so a secret that only some have must not be used.
 pub fn read(endpoints: &[String]) -> Option<String> {
     let mut secrets = endpoints.iter().map(|endpoint| std::fs::read_to_string(path_of(endpoint)?).ok());
     let first = secrets.next()??;

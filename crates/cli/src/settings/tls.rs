@@ -1,4 +1,8 @@
-//! Loads the files for `--cacert`, `--cert` and `--key`.
+//! Loads the files of `--cacert`, `--cert` and `--key`, for TLS connections to controllers or, with `--seed`, to Redis
+//! servers.
+//!
+//! [`TlsFiles`] has the paths, and [`Tls`] the contents. The contents keep their file names, so that an error from the
+//! TLS library can say which file is wrong.
 
 use std::path::{Path, PathBuf};
 

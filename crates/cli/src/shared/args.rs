@@ -1,4 +1,8 @@
-//! Arguments and value parsers shared by several commands.
+//! Groups of flags that several commands share, and their conversion to API requests.
+//!
+//! The doc comments of the fields are help text. Most groups become a *patch*, a partial update in which a missing
+//! field keeps its value. Where a flag accepts `none`, the patch has `Some(None)`, which removes the limit. The
+//! *driver* of a cluster says who moves its data, and a *rollout* is the execution of a plan.
 
 use std::time::Duration;
 
@@ -141,11 +145,11 @@ fn variant<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, serde_json::
 pub struct Bound<T = u32>(pub Option<T>);
 
 fn bytes_or_none(text: &str) -> Result<Bound<u64>, &'static str> {
-    (text != "none").then(|| parse_bytes(text)).transpose().map(Bound)
+    if text == "none" { Ok(Bound(None)) } else { Ok(Bound(Some(parse_bytes(text)?))) }
 }
 
 fn millis_or_none(text: &str) -> Result<Bound<u64>, String> {
-    (text != "none").then(|| duration_ms(text)).transpose().map(Bound)
+    if text == "none" { Ok(Bound(None)) } else { Ok(Bound(Some(duration_ms(text)?))) }
 }
 
 pub fn number_or_none(text: &str) -> Result<Bound, String> {

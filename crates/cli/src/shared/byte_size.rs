@@ -26,6 +26,7 @@ fn count_bytes(text: &str) -> Option<u64> {
         _ => return None,
     };
     let number = number.trim_end();
+    // A number such as `1.5` is computed as 15 / 10, because a float would lose digits.
     let (integer, decimals) = number.split_once('.').unwrap_or((number, ""));
     let digits: u128 = format!("{integer}{decimals}").parse().ok()?;
     let divisor = 10_u128.checked_pow(decimals.len().try_into().ok()?)?;

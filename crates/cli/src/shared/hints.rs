@@ -1,4 +1,8 @@
-//! Formats remedies as hints, so that the commands in them can be pasted into a shell.
+//! Prints *remedies*, the controller's advice on what to do about a problem, as `hint:` lines.
+//!
+//! A remedy arrives as data. The commands in its hint depend on how the user reaches the cluster: through a controller
+//! group, or with `--seed`. They must work when pasted into a shell, so [`Report`] keeps hints apart from the text that
+//! is wrapped and abbreviated.
 
 use std::fmt;
 use std::sync::Arc;
@@ -27,8 +31,11 @@ pub fn line(remedy: Option<Remedy>, settings: &Settings) -> String {
 /// Words a remedy for the way in which this command reaches the cluster.
 pub fn render(remedy: &Remedy, settings: &Settings) -> String {
     let global_flags = settings.global_flags();
-    let for_seed = |flags| Shell::Seed(flags, &settings.request_flags);
-    settings.seed_flags.as_deref().map_or(Shell::Group(&global_flags), for_seed).render(remedy)
+    let shell = match &settings.seed_flags {
+        Some(seed_flags) => Shell::Seed(seed_flags, &settings.request_flags),
+        None => Shell::Group(&global_flags),
+    };
+    shell.render(remedy)
 }
 
 /// Terminal output that consists of ordinary text and hints (advice on how to fix a problem). Hints contain commands

@@ -1,4 +1,4 @@
-//! The table columns for the load of a node or a shard.
+//! The table columns for the load of a node or a shard, which `node list`, `shard list` and `check` share.
 
 use slotkeeper_core::domain::LoadFigures;
 use slotkeeper_render::format::{iec, si, used_memory};
@@ -9,9 +9,7 @@ pub const COLUMNS: [Column; 4] = [right("MEMORY"), right("KEYS"), right("OPS/S")
 
 /// Returns one cell per entry of [`COLUMNS`].
 pub fn cells(load: Option<LoadFigures>) -> [String; 4] {
-    let cells = load.map(|load| {
-        let memory = used_memory(load.used_bytes, load.max_bytes);
-        [Some(memory), Some(si(load.keys)), Some(si(load.ops_per_second)), load.lag_bytes.map(iec)]
-    });
-    cells.unwrap_or_default().map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
+    let Some(load) = load else { return ["-"; 4].map(str::to_owned) };
+    let lag = load.lag_bytes.map_or_else(|| "-".to_owned(), iec);
+    [used_memory(load.used_bytes, load.max_bytes), si(load.keys), si(load.ops_per_second), lag]
 }

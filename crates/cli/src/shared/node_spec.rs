@@ -1,8 +1,9 @@
-//! Parses node addresses, weights and `--add` specifications.
+//! Parses the value of `--add`: the address of a new node, followed by options.
+//!
+//! The options give the node a name and a zone, make it the replica of a shard, or set the ID and the *weight* of its
+//! new shard. A weight is the shard's share of the slots, relative to the other shards.
 
-use std::num::NonZeroU16;
-
-use slotkeeper_core::domain::{Address, Host, Invalid, Weight};
+use slotkeeper_core::domain::{Address, Invalid, Weight};
 use slotkeeper_core::wire::NodeSpec;
 
 use crate::error::CliError;
@@ -10,8 +11,8 @@ use crate::error::CliError;
 /// Parses `HOST:PORT[,weight=W][,name=N][,zone=Z][,shard=S][,replica-of=S]`.
 pub fn parse_spec(text: &str) -> Result<NodeSpec, CliError> {
     let mut parts = text.split(',');
-    let (host, port) = parse_address(parts.next().unwrap_or_default())?;
-    let mut spec = NodeSpec { address: Some(Address { host, port: port.get() }), ..NodeSpec::default() };
+    let address: Address = parts.next().unwrap_or_default().parse()?;
+    let mut spec = NodeSpec { address: Some(address), ..NodeSpec::default() };
     for part in parts {
         let reject_duplicate =
             |set: bool| if set { Err(CliError::invalid(format!("{part}: duplicate option"))) } else { Ok(()) };
@@ -56,12 +57,6 @@ pub fn parse_weight(text: &str) -> Result<Weight, CliError> {
 
 pub fn parse_optional<T: std::str::FromStr<Err = Invalid>>(text: Option<&str>) -> Result<Option<T>, CliError> {
     Ok(text.map(str::parse).transpose()?)
-}
-
-/// Parses `host:port`. Brackets around an IPv6 host are optional.
-fn parse_address(text: &str) -> Result<(Host, NonZeroU16), CliError> {
-    let Address { host, port } = text.parse()?;
-    Ok((host, NonZeroU16::new(port).expect("a parsed address has a port above 0")))
 }
 
 #[cfg(test)]

@@ -1,4 +1,8 @@
-//! Summarizes the plan that the controller proposes after a command such as `shard set` or `node remove`.
+//! Prints the controller's answer to a command such as `shard set` or `node remove`.
+//!
+//! If the change needs actions on the servers, the controller *proposes* a plan for review, and the command summarizes
+//! that plan with a link. Otherwise the change has already taken effect. A plan carries *checks*, and cannot be
+//! approved if one has failed. `plan create` and `apply` use the helpers in this file too.
 
 use std::fmt::Write as _;
 
@@ -39,21 +43,17 @@ pub fn describe_changes(changes: &[String]) -> String {
 /// Describes the proposed plan and its failing checks, or why no plan is needed. Empty if no plan was requested.
 #[must_use]
 fn summary(plan: Option<&PlanView>, no_plan_reason: Option<&str>, settings: &Settings) -> String {
-    match (plan, no_plan_reason) {
-        (Some(plan), _) => format!(
-            "Plan {} is {}: {}.\n{}{}Review: {}\nNext: slotkeeper{} plan show {}\n",
-            plan.id,
-            plan.state.as_str(),
-            moves(plan),
-            plan.supersedes.as_ref().map_or_else(String::new, |old| { format!("It supersedes {old}.\n") }),
-            failing(&plan.checks, settings),
-            review_url(plan, settings),
-            settings.global_flags(),
-            plan.id
-        ),
-        (None, Some(message)) => format!("No plan is needed: {}.\n", escape(message)),
-        (None, None) => String::new(),
+    let Some(plan) = plan else {
+        return no_plan_reason.map_or_else(String::new, |reason| format!("No plan is needed: {}.\n", escape(reason)));
+    };
+    let mut text = format!("Plan {} is {}: {}.\n", plan.id, plan.state.as_str(), describe_moves(plan));
+    if let Some(old) = &plan.supersedes {
+        let _ = writeln!(text, "It supersedes {old}.");
     }
+    text += &format_failed_checks(&plan.checks, settings);
+    let _ = writeln!(text, "Review: {}", review_url(plan, settings));
+    let _ = writeln!(text, "Next: slotkeeper{} plan show {}", settings.global_flags(), plan.id);
+    text
 }
 
 /// Fails with exit code 3 if any of a plan's checks has failed.
@@ -69,17 +69,22 @@ pub fn require_approvable(checks: &[FindingView]) -> Result<(), CliError> {
 
 /// Returns the absolute URL of the plan's review page.
 pub fn review_url(plan: &PlanView, settings: &Settings) -> String {
-    let endpoint = settings.endpoints.first().filter(|_| plan.review_url.starts_with('/'));
-    escape(&format!("{}{}", endpoint.map_or("", |url| url.trim_end_matches('/')), plan.review_url))
+    // The controller returns only a path unless it knows its public URL.
+    match settings.endpoints.first() {
+        Some(endpoint) if plan.review_url.starts_with('/') => {
+            escape(&format!("{}{}", endpoint.trim_end_matches('/'), plan.review_url))
+        }
+        _ => escape(&plan.review_url),
+    }
 }
 
-fn moves(plan: &PlanView) -> String {
+fn describe_moves(plan: &PlanView) -> String {
     let slots = plan.slots;
     let keys = if slots > 0 { format!("; {}", describe_keys(plan.driver, plan.migrates_keys)) } else { String::new() };
     format!("{} {}{keys}", plural(slots, "slot"), if slots == 1 { "moves" } else { "move" })
 }
 
-fn failing(checks: &[FindingView], settings: &Settings) -> String {
+fn format_failed_checks(checks: &[FindingView], settings: &Settings) -> String {
     let failing: Vec<&FindingView> = checks.iter().filter(|check| check.level == CheckLevel::Fail).collect();
     let mut text = match failing.len() {
         0 => return String::new(),
@@ -103,20 +108,20 @@ mod tests {
         let mut settings = Settings::resolve_offline(&crate::settings::GlobalArgs::default()).unwrap();
         let check = |name: &str, level, text: &str| FindingView::new(name.parse().unwrap(), level, text.to_owned());
         let passing = [check("reachable", CheckLevel::Ok, "all"), check("durability", CheckLevel::Warn, "lossy")];
-        assert_eq!(failing(&passing, &settings), "");
+        assert_eq!(format_failed_checks(&passing, &settings), "");
         let [ok, warning] = passing;
         let one = [ok, check("memory", CheckLevel::Fail, "h:1 is\u{1b} full"), warning];
         let expected = "1 check FAILS; the plan cannot be approved:\n  memory: h:1 is\\u{1b} full\n";
-        assert_eq!(failing(&one, &settings), expected);
+        assert_eq!(format_failed_checks(&one, &settings), expected);
 
         let two = [check("driver", CheckLevel::Fail, &"word ".repeat(40)), check("nodes", CheckLevel::Fail, "c")];
-        let message = failing(&two, &settings);
+        let message = format_failed_checks(&two, &settings);
         assert!(message.starts_with("2 checks FAIL; the plan cannot be approved:\n  driver: word "), "{message}");
         assert!(
             message.ends_with("\n  nodes: c\n") && message.lines().all(|line| line.chars().count() <= WIDTH),
             "{message}"
         );
         settings.output.format = Format::Wide;
-        assert_eq!(failing(&two, &settings).lines().count(), 3);
+        assert_eq!(format_failed_checks(&two, &settings).lines().count(), 3);
     }
 }

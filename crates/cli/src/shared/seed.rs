@@ -1,4 +1,7 @@
-//! Parses `--seed`. No error quotes the input, which may hold a password.
+//! Parses `--seed`, the Redis server from which the rest of a cluster is found. The value is a host, an address or a
+//! Redis URL.
+//!
+//! No error quotes the input, because a URL may hold a password.
 
 use std::net::Ipv6Addr;
 use std::str::FromStr;

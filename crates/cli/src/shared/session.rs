@@ -1,4 +1,11 @@
-//! Connects a command to a controller group, or to a controller in this process if the command names a Redis server.
+//! Connects a command to its controller. `apply`, `check`, `maintenance` and `cluster export` use this.
+//!
+//! These commands work in two ways, with the same API client:
+//!
+//! - With a controller *group*, which runs on other machines and holds the cluster's topology.
+//! - With a *local* controller, which the command starts in its own process if the user names a Redis server, the
+//!   *seed*. The servers can change between two commands, so this controller *imports* the topology from them in each
+//!   run. Its *state* directory keeps what they do not know: an unfinished rollout, weights and zones.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -65,16 +72,18 @@ pub struct Session {
     pub settings: Settings,
     /// The controller, if it runs in this process.
     pub local: Option<Box<dyn LocalController>>,
-    /// The servers that the user has named.
+    /// The servers that the user has named. An import also asks these, because the seed may not lead to them.
     pub named: Vec<Address>,
-    /// The servers that the user has declared lost.
+    /// The servers that the user has declared lost. An import records them even if they have no slots, so that a plan
+    /// can remove them.
     pub lost: Vec<Address>,
-    /// Whether an empty primary counts as the missing replica of a shard.
+    /// Whether an import takes a primary without slots for the missing replica of a shard.
     pub infers_replicas: bool,
 }
 
 impl Session {
-    /// Opens a session. `listed` has the servers that stand in for `--seed` if no controller group is configured.
+    /// Opens a session. `listed` has the servers of the user's cluster file, which stand in for `--seed` if no
+    /// controller group is configured.
     pub fn open(
         args: &ServerArgs,
         listed: Vec<Address>,
@@ -98,24 +107,14 @@ impl Session {
             return Err(CliError::invalid("--sni and --insecure need --tls or a rediss:// URL"));
         }
         let named = listed.iter().chain(args.seed.as_ref().map(|seed| &seed.address)).cloned().collect();
-        let seeds = match &args.seed {
-            // A command that changes the cluster must not bypass the review of a group that the user has named.
-            Some(_) if settings.endpoint_source == EndpointSource::Given && state != StateUse::Ignore => Vec::new(),
-            // A listed seed is empty while it rejoins, and the other servers then lead to the cluster.
-            Some(seed) if listed.contains(&seed.address) => {
-                let others = listed.into_iter().filter(|address| *address != seed.address);
-                std::iter::once(seed.address.clone()).chain(others).collect()
-            }
-            Some(seed) => vec![seed.address.clone()],
-            None if settings.endpoint_source != EndpointSource::Default => Vec::new(),
-            None => listed,
-        };
+        let seeds = choose_seeds(args, listed, state, settings.endpoint_source);
         let Some(first) = seeds.first() else { return Self::open_group(args, settings) };
         let mut settings = settings.clone();
         settings.seed_flags = Some(args.flags(first, &settings));
         let options = args.options(seeds, state, pace, &settings)?;
         let local = settings.output.while_waiting(READING, || start(&options))?;
         let seed = &local.seed().address;
+        // The controller may have found the cluster through another seed than the first.
         settings.seed_flags = Some(args.flags(seed, &settings));
         settings.cluster = seed.to_string();
         let api = Api::with_client(local.client(), "default", &settings)?;
@@ -130,6 +129,7 @@ impl Session {
         }
         let settings = &select_cluster(settings)?;
         let api = Api::open(settings)?;
+        // With a group, `--seed` only guards against acting on the wrong cluster.
         if let Some(seed) = args.seed.as_ref().map(|seed| seed.address_for_group(settings.output))
             && let Err(CliError::Exit(Exit::NotFound, _)) = api.node(&seed.to_string())
         {
@@ -161,9 +161,12 @@ impl Session {
         }
     }
 
-    /// Fails early if the controller is local and another slotkeeper holds the cluster.
+    /// Fails early if the controller is local and another slotkeeper is changing the cluster.
     pub fn require_no_holder(&self) -> Result<(), CliError> {
-        Ok(self.local.iter().try_for_each(|local| local.require_no_holder())?)
+        if let Some(local) = &self.local {
+            local.require_no_holder()?;
+        }
+        Ok(())
     }
 
     /// Reads a local controller's topology from the servers again, and keeps its weights and zones. Does nothing
@@ -173,7 +176,8 @@ impl Session {
         if self.api.call(self.api.cluster.show())?.active_plan.is_some() {
             return Ok(());
         }
-        // The servers have been reset since the last run, which keeps their IDs.
+        // The state is found by node IDs, which a reset of the servers keeps. It then describes a cluster that no
+        // longer exists.
         if !local.seed().has_slots {
             self.forget_cluster()?;
         }
@@ -200,7 +204,8 @@ impl Session {
         }
     }
 
-    /// Withdraws the plan that an earlier run has stored but not started.
+    /// Withdraws the plans that an earlier run has stored but not started. The controller replaces no topology while a
+    /// plan waits.
     fn withdraw_open_plan(&self) -> Result<(), CliError> {
         let Self { api, .. } = self;
         for plan in api.call(api.cluster.plans())?.iter().filter(|plan| is_open(plan.state)) {
@@ -209,19 +214,37 @@ impl Session {
         Ok(())
     }
 
-    /// Empties the local controller's cluster.
+    /// Empties the local controller's cluster, by deleting it and creating it again. Changes no server.
     pub fn forget_cluster(&self) -> Result<(), CliError> {
         let Self { api, .. } = self;
         self.withdraw_open_plan()?;
         let cluster = api.call(api.cluster.show())?;
         if cluster.nodes > 0 {
             api.call(api.cluster.delete(cluster.revision))?;
+            // The only user of a local controller both proposes and approves its plans.
             let policy = Some(PolicyPatch { author_may_approve: Some(true), ..PolicyPatch::default() });
             let request = ClusterCreate { name: cluster.name, driver: DriverKind::Redis, policy, reason: None };
             api.call(api.client.create_cluster(&request))?;
         }
         Ok(())
     }
+}
+
+/// Returns the servers through which a local controller looks for the cluster, or none if the command uses a group.
+fn choose_seeds(args: &ServerArgs, listed: Vec<Address>, state: StateUse, endpoints: EndpointSource) -> Vec<Address> {
+    let Some(seed) = &args.seed else {
+        return if endpoints == EndpointSource::Default { listed } else { Vec::new() };
+    };
+    // A command that changes the cluster must not bypass the review of a group that the user has named.
+    if endpoints == EndpointSource::Given && state != StateUse::Ignore {
+        return Vec::new();
+    }
+    let mut seeds = vec![seed.address.clone()];
+    // A seed that the cluster file lists is empty while it rejoins, and the other servers then lead to the cluster.
+    if listed.contains(&seed.address) {
+        seeds.extend(listed.into_iter().filter(|address| *address != seed.address));
+    }
+    seeds
 }
 
 /// Returns whether a plan in this state is waiting to be approved or started.
@@ -256,12 +279,16 @@ impl ServerArgs {
         if self.user.is_some() && password.is_none() {
             return Err(CliError::invalid("--user needs a password: set REDISCLI_AUTH, or pass --askpass"));
         }
-        let tls = self.uses_tls().then(|| settings.given_tls.read()).transpose()?.map(|files| LocalTls {
-            authorities: files.authorities.map(|(_, pem)| pem),
-            identity: files.identity.map(|(_, pem)| pem),
-            server_name: self.sni.clone(),
-            insecure: self.insecure,
-        });
+        let mut tls = None;
+        if self.uses_tls() {
+            let files = settings.given_tls.read()?;
+            tls = Some(LocalTls {
+                authorities: files.authorities.map(|(_, pem)| pem),
+                identity: files.identity.map(|(_, pem)| pem),
+                server_name: self.sni.clone(),
+                insecure: self.insecure,
+            });
+        }
         let state = match state {
             StateUse::Write => LocalState::Kept(self.state_root()?),
             StateUse::Preview => self.state_root().map_or(LocalState::Temporary, LocalState::KeptIfPresent),
@@ -270,6 +297,7 @@ impl ServerArgs {
         Ok(LocalOptions { seeds, user: self.user(), password, tls, state, verbose: settings.verbose, pace })
     }
 
+    /// Returns the password from the prompt, `--pass`, the seed's URL or the environment, in this order.
     fn password(&self) -> Result<Option<SecretString>, CliError> {
         if !self.askpass {
             let mut variables = PASSWORD_VARIABLES.iter().filter_map(|name| std::env::var(name).ok());
@@ -293,14 +321,15 @@ impl ServerArgs {
     /// Returns the flags that a suggested command needs to reach the same servers, except for the password.
     fn flags(&self, seed: &Address, settings: &Settings) -> String {
         let mut flags = format!(" --seed {seed}");
+        // A directory that comes from the environment needs no flag.
         let is_inherited = |dir: &&PathBuf| std::env::var_os("SLOTKEEPER_STATE_DIR").is_some_and(|set| set == **dir);
         let state_dir = self.state_dir.as_ref().filter(|dir| !is_inherited(dir)).map(|dir| dir.display().to_string());
         for (flag, value) in [("user", &self.user()), ("sni", &self.sni), ("state-dir", &state_dir)] {
             flags.extend(value.as_ref().map(|value| format!(" --{flag} {value}")));
         }
         if self.uses_tls() {
-            let _ =
-                write!(flags, " --tls{}{}", settings.given_tls.flags(), if self.insecure { " --insecure" } else { "" });
+            let insecure = if self.insecure { " --insecure" } else { "" };
+            let _ = write!(flags, " --tls{}{insecure}", settings.given_tls.flags());
         }
         flags
     }

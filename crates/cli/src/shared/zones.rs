@@ -1,4 +1,5 @@
-//! `--zones` and `--zone-pattern`: supply node zones, which Redis does not report.
+//! `--zones` and `--zone-pattern`: tell `cluster adopt` and `plan create --offline` the availability zone of each node,
+//! which Redis does not report. The zones come from a file, or from a pattern for the host names.
 
 use std::collections::BTreeMap;
 
@@ -46,7 +47,8 @@ fn zones(text: &str) -> Result<BTreeMap<String, Zone>, CliError> {
     let mut zones = BTreeMap::new();
     for (number, line) in (1..).zip(text.lines()) {
         let line = line.split('#').next().unwrap_or_default().trim();
-        if line.is_empty() || number == 1 && line.eq_ignore_ascii_case("host,zone") {
+        let is_header = number == 1 && line.eq_ignore_ascii_case("host,zone");
+        if line.is_empty() || is_header {
             continue;
         }
         let error = |message: &str| CliError::invalid(format!("line {number}: {message}"));

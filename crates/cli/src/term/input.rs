@@ -1,4 +1,4 @@
-//! Size-limited reading of files and stdin.
+//! Reads the files that the user names in flags, where `-` means stdin. The size is limited, and errors name the file.
 
 use std::fs::File;
 use std::io::{self, Read};

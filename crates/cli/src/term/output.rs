@@ -1,4 +1,5 @@
-//! Writes data to stdout and diagnostics to stderr.
+//! What commands print with. Results go to stdout, in the format that `-o` selects. Notes, warnings and errors go to
+//! stderr, so that they never corrupt the JSON that a script reads.
 
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write};
@@ -112,7 +113,7 @@ impl Output {
 pub fn report_error(error: CliError) -> ExitCode {
     let CliError::Exit(exit, message) = error else { return ExitCode::SUCCESS };
     if !message.is_empty() {
-        // The user has asked for an interruption.
+        // An interruption is not labeled as an error, because the user has asked for it.
         let label = if exit == Exit::Interrupted { "interrupted" } else { "error" };
         warn_line(&format!("{label}: {message}"));
     }

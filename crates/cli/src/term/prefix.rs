@@ -1,4 +1,4 @@
-//! Resolves a name prefix that was given as an argument.
+//! Lets the user abbreviate the ID of a node or a shard, as Git does with commit hashes.
 
 use crate::error::{CliError, Exit};
 

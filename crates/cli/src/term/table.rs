@@ -1,8 +1,14 @@
-//! Borderless text tables.
+//! Formats the tables that the `list` commands print: aligned columns without borders.
 
 use std::fmt::Write as _;
 
+use slotkeeper_core::domain::SlotRange;
+use slotkeeper_render::format::join_ranges;
+
 use crate::term::output::escape;
+
+/// The number of slot ranges in a cell, without `-o wide`.
+const RANGES_SHOWN: usize = 3;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Column {
@@ -36,6 +42,15 @@ pub fn render(columns: &[Column], rows: &[Vec<String>]) -> String {
         text += &line(columns, &widths, row.iter().map(String::as_str));
     }
     text
+}
+
+/// Formats a cell with a shard's slot ranges. Unless `wide` is set, lists only the first few and counts the rest.
+#[must_use]
+pub fn format_ranges(ranges: &[SlotRange], wide: bool) -> String {
+    if wide || ranges.len() <= RANGES_SHOWN {
+        return join_ranges(ranges);
+    }
+    format!("{},… {} more", join_ranges(&ranges[..RANGES_SHOWN]), ranges.len() - RANGES_SHOWN)
 }
 
 /// Formats notes, one per line.

@@ -1,4 +1,8 @@
-//! Arguments of `slotkeeper apply`, and the request that they state.
+//! The arguments of `slotkeeper apply`, the command that plans a change to a cluster and runs it.
+//!
+//! [`ApplyArgs::request`] turns the flags into the *request* that the controller plans, such as "add this server" or
+//! "make the cluster match this file". To *drain* a node is to move its slots or its role away, so that it can be
+//! removed. The doc comments of the fields are the command's help text.
 
 use clap::{Args, ValueEnum as _};
 use slotkeeper_core::domain::{Ack, Address, DriverKind, Pace};
@@ -92,6 +96,8 @@ impl ApplyArgs {
         let mut add = Vec::new();
         for text in &self.add {
             let spec = parse_spec(text).map_err(|error| error.context("--add"))?;
+            // With `--repair`, the two flags can mean different servers: a lost node, and the one that has its address
+            // now.
             if let Some(address) = &spec.address
                 && self.drain.contains(address)
                 && !self.repair
@@ -100,7 +106,7 @@ impl ApplyArgs {
             }
             add.push(spec);
         }
-        // Without this, a command that asks for nothing would ask for a rebalance.
+        // The controller takes an empty request for a rebalance. An empty desired state asks for no change instead.
         if self.asks_for_nothing() {
             desired = Some(DesiredState::default());
         }
@@ -146,10 +152,15 @@ impl ApplyArgs {
         let mut flags: Vec<String> = self.add.iter().map(|spec| format!(" --add {spec}")).collect();
         flags.extend(self.drain.iter().map(|address| format!(" --drain {address}")));
         flags.extend(self.drain_shard.iter().map(|address| format!(" --drain-shard {address}")));
-        flags.extend(self.file.iter().flat_map(|path| shlex::try_quote(path)).map(|path| format!(" -f {path}")));
+        if let Some(path) = &self.file
+            && let Ok(path) = shlex::try_quote(path)
+        {
+            flags.push(format!(" -f {path}"));
+        }
         flags.extend(self.moves.flags());
-        let measure = self.rebalance.and_then(|measure| measure.to_possible_value());
-        flags.extend(measure.map(|measure| format!(" --rebalance={}", measure.get_name())));
+        if let Some(measure) = self.rebalance.and_then(|measure| measure.to_possible_value()) {
+            flags.push(format!(" --rebalance={}", measure.get_name()));
+        }
         let switches = [
             ("keep", self.keep),
             ("shutdown", self.shutdown),
@@ -165,7 +176,7 @@ impl ApplyArgs {
         flags.concat()
     }
 
-    /// Returns the pace of a local controller.
+    /// Returns the pace, which is a preset of the limits that decide how fast slots move.
     pub fn pace(&self) -> Pace {
         self.limits.pace.unwrap_or_default()
     }

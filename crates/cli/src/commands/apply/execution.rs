@@ -1,4 +1,14 @@
-//! Starts a rollout and follows it. A local rollout ends with this process, so it is paused first.
+//! The step of `slotkeeper apply` that starts an approved plan and follows its execution, the *rollout*.
+//!
+//! Where the rollout runs decides what Ctrl-C does:
+//!
+//! - In a controller *group*, the rollout runs on the group's leader. The command only watches, and the rollout goes on
+//!   without it.
+//! - With `--seed`, a *local* controller runs the rollout in this process. An exit in the middle of a move would leave
+//!   slots *open* (marked `MIGRATING` or `IMPORTING`). So the command first pauses the rollout and waits for the moves
+//!   in flight. Then it restores the server settings that the rollout has changed, and lists what remains.
+//!
+//! A *blocked* rollout starts no new action, and its *cause* says why. Its moves in flight may still be retrying.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +26,9 @@ use crate::term::output::{escape, warn_line};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const BLOCKED_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How often the status of a blocked rollout is repeated while its cause stays the same.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
+/// How often the progress is shown while the command waits for the moves in flight.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 /// How long to wait for the moves in flight of a rollout that is stalled and makes no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -28,8 +40,9 @@ impl Apply<'_> {
         let rollout = self.follow(handle, || {
             let request = ReasonRequest { reason: args.reason.text()? };
             match api.call_while("checking the nodes again", handle.start(&request)) {
-                // Another user may have started the plan.
+                // A refusal does not matter if another user has started the plan meanwhile.
                 Err(error) if !has_started(api.call(handle.show())?.state) => Err(error),
+                // The plan is queued behind other work.
                 Ok(None) => rollout::wait_for_start(api, handle, self.settings).map(drop),
                 _ => Ok(()),
             }
@@ -37,10 +50,11 @@ impl Apply<'_> {
         self.require_success(&rollout)
     }
 
-    /// Calls `begin`, and follows the rollout until it ends or is blocked.
+    /// Calls `begin`, which starts or steers the rollout, and follows the rollout until it ends or is blocked. Signals
+    /// do not end the process meanwhile.
     ///
     /// # Errors
-    /// Returns [`Exit::Interrupted`] after a signal.
+    /// Returns [`Exit::Interrupted`] after a signal, or if the rollout has been paused.
     pub(super) fn follow(
         &self,
         handle: &PlanHandle,
@@ -48,7 +62,8 @@ impl Apply<'_> {
     ) -> Result<RolloutView, CliError> {
         let deferral = self.interrupts.defer();
         begin()?;
-        // The cluster has the new nodes only after the start.
+        // Messages name servers by address. The addresses are read after `begin`, because the start adds the new nodes
+        // to the cluster.
         let mut settings = self.api.name_servers(self.settings);
         settings.request_flags = self.args.request_flags();
         let settings = &settings;
@@ -57,7 +72,7 @@ impl Apply<'_> {
             local.start_executor();
             let rollout = self.follow_locally(local.as_ref(), handle, &deferral, settings)?;
             if !rollout.state.is_complete() {
-                leave_servers(local.as_ref(), &rollout, settings);
+                restore_settings_and_list_changes(local.as_ref(), &rollout, settings);
             }
             rollout
         } else {
@@ -89,6 +104,8 @@ impl Apply<'_> {
         })
     }
 
+    /// Follows the rollout of a local controller until the process can exit: the rollout has ended or is paused, or it
+    /// is blocked and waiting would not help.
     fn follow_locally(
         &self,
         local: &dyn LocalController,
@@ -98,28 +115,29 @@ impl Apply<'_> {
     ) -> Result<RolloutView, CliError> {
         let api = self.api;
         loop {
-            // This also fails if the output is closed, as it is after a lost SSH connection.
-            let followed = self.watch(handle, deferral, settings).ok();
-            if followed.is_none() {
+            // The watch fails after a signal, and also if the output is closed, as it is after a lost SSH connection.
+            let Ok(watched) = self.watch(handle, deferral, settings) else {
                 self.pause(handle);
-            }
+                let rollout = api.wait(wait_until_idle(handle, settings))?;
+                warn_about_new_data_loss(&rollout, 0, settings);
+                return Ok(rollout);
+            };
             let mut rollout = api.wait(wait_until_idle(handle, settings))?;
-            if followed.is_some() && can_continue(&rollout) {
+            if can_continue(&rollout) {
                 rollout = self.wait_while_blocked(local, handle, rollout, settings)?;
             }
-            // The moves in flight can report more than the watch has shown.
-            if rollout.data_loss.len() > followed.as_ref().map_or(0, |shown| shown.data_loss.len()) {
-                warn_line(rollout::render_status(&rollout, settings).trim_end());
-            }
-            // A blocked rollout continues by itself once an outage is over.
-            if followed.is_none() || rollout.state != RolloutState::Running {
+            // The moves that were in flight can have reported more than the watch has shown.
+            warn_about_new_data_loss(&rollout, watched.data_loss.len(), settings);
+            // A blocked rollout runs again by itself once an outage is over. In that case, the watch resumes.
+            if rollout.state != RolloutState::Running {
                 return Ok(rollout);
             }
         }
     }
 
-    /// Waits for the stalled moves of a blocked rollout if they have left a temporary change on the servers. Nothing else
-    /// would undo it. Returns when they have ended, need a decision, or a signal has arrived.
+    /// Waits for the stalled moves of a blocked rollout if they have left a temporary change on the servers, such as an
+    /// open slot. After the exit, no process would undo that change. Returns when the moves have ended or need the
+    /// user's decision, or when a signal has arrived.
     fn wait_while_blocked(
         &self,
         local: &dyn LocalController,
@@ -170,18 +188,29 @@ impl Apply<'_> {
     }
 }
 
+/// Prints the rollout's status if it has more reports of data loss than the user has seen.
+fn warn_about_new_data_loss(rollout: &RolloutView, reports_shown: usize, settings: &Settings) {
+    if rollout.data_loss.len() > reports_shown {
+        warn_line(rollout::render_status(rollout, settings).trim_end());
+    }
+}
+
 /// Returns whether a blocked rollout has moves that can go on without a decision, or is about to resume after them.
 fn can_continue(rollout: &RolloutView) -> bool {
-    let Some(cause) = rollout.cause.as_ref().filter(|_| rollout.state == RolloutState::Blocked) else { return false };
+    if rollout.state != RolloutState::Blocked {
+        return false;
+    }
+    let Some(cause) = &rollout.cause else { return false };
     if rollout.progress.actions_in_flight == 0 {
         return cause.code == CauseCode::ActionIncomplete;
     }
-    // The servers belong to whoever has the hold.
+    // If fencing has failed, another slotkeeper may be changing the servers, so this one must leave them alone.
     rollout.progress.slots_in_flight > 0 && !cause.needs_decision && cause.code != CauseCode::FencingFailed
 }
 
-/// Restores the settings, and lists what a rollout that has not completed leaves on the servers.
-fn leave_servers(local: &dyn LocalController, rollout: &RolloutView, settings: &Settings) {
+/// Restores the server settings that an incomplete rollout has changed, and lists the changes that remain.
+fn restore_settings_and_list_changes(local: &dyn LocalController, rollout: &RolloutView, settings: &Settings) {
+    // Another slotkeeper may be changing the servers now, and may rely on these settings.
     if rollout.cause.as_ref().is_some_and(|cause| cause.code == CauseCode::FencingFailed) {
         return;
     }

@@ -1,4 +1,8 @@
-//! Lets a local rollout finish its moves when the user interrupts the command or the terminal goes away.
+//! Signal handling for `slotkeeper apply`.
+//!
+//! With `--seed`, this process moves the slots itself, and an immediate exit would leave them half moved. While the
+//! command follows a rollout, it therefore holds a [`Deferral`]. A signal is then only recorded, so that the command
+//! can pause the rollout and finish the moves in flight. At any other time, a signal ends the process at once.
 
 use std::io::IsTerminal as _;
 use std::sync::Arc;
@@ -26,11 +30,11 @@ impl Interrupts {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
         // If SIGHUP is already ignored, a handler for it would defeat `nohup`.
-        let mut hangup = (!is_hangup_ignored()).then(|| signal(SignalKind::hangup())).transpose()?;
+        let mut hangup = if is_hangup_ignored() { None } else { Some(signal(SignalKind::hangup())?) };
         drop(guard);
         let (received, is_received) = watch::channel(false);
         let is_deferred = Arc::new(AtomicBool::new(false));
-        let defers = Arc::clone(&is_deferred);
+        let is_deferred_in_thread = Arc::clone(&is_deferred);
         let receive = async move {
             loop {
                 let is_ctrl_c = tokio::select! {
@@ -39,7 +43,8 @@ impl Interrupts {
                     () = wait_for(hangup.as_mut()) => false,
                 };
                 let is_repeated = received.send_replace(true);
-                if !defers.load(Ordering::SeqCst) || is_repeated && is_ctrl_c {
+                let user_insists = is_repeated && is_ctrl_c;
+                if !is_deferred_in_thread.load(Ordering::SeqCst) || user_insists {
                     std::process::exit(Exit::Interrupted as i32);
                 }
             }
@@ -80,6 +85,7 @@ fn is_hangup_ignored() -> bool {
     mask.map_or_else(|| !std::io::stderr().is_terminal(), |mask| mask & bit != 0)
 }
 
+/// Waits for `signal`, or forever if there is none.
 async fn wait_for(signal: Option<&mut Signal>) {
     match signal {
         Some(signal) => drop(signal.recv().await),

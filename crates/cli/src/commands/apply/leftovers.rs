@@ -1,4 +1,9 @@
-//! Waits for what an interrupted run has set in motion, before a local controller plans anything new.
+//! The steps of `slotkeeper apply` that deal with the aftermath of an interrupted run.
+//!
+//! With `--seed`, a *local* controller runs inside the command, and dies with it. What it has set in motion can go on:
+//! an atomic slot migration, or the gossip about a server that it has reset. A plan made meanwhile would start from a
+//! state that is about to change, so `Apply::run` calls the waits in this file before it plans. None of them applies to
+//! a controller group, which keeps running between commands.
 
 use std::time::{Duration, Instant};
 
@@ -21,7 +26,10 @@ const GOSSIP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 impl Apply<'_> {
     /// Waits for the atomic migrations that are running. They outlive the process that has started them.
     pub(super) fn wait_for_atomic_migrations(&self) {
-        let Some(local) = self.session.local.as_ref().filter(|_| !self.args.dry_run) else { return };
+        if self.args.dry_run {
+            return;
+        }
+        let Some(local) = &self.session.local else { return };
         let Some(migration) = local.find_atomic_migration() else { return };
         let started = Instant::now();
         self.settings.output.while_waiting(&format!("waiting for {migration}"), || {
@@ -31,8 +39,8 @@ impl Apply<'_> {
         });
     }
 
-    /// Waits until a local controller has judged the last rollout. It would otherwise propose a follow-up while the command
-    /// reads the cluster.
+    /// Waits until a local controller has given its verdict on the last rollout, which says whether the request is
+    /// fulfilled. The controller could otherwise propose a follow-up plan while the command reads the cluster.
     pub(super) fn wait_for_earlier_verdict(&self) -> Result<(), CliError> {
         let api = self.api;
         if self.session.local.is_some()
@@ -44,14 +52,15 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// Waits until all peers have noticed the reset of an interrupted removal. No repair forgets a node while a peer still
-    /// takes it for running.
+    /// Waits until the other nodes have noticed that an interrupted removal has reset a server. The controller does not
+    /// make them forget a node while one of them still considers it running.
     pub(super) fn wait_for_reset_servers(&self, request: &PlanRequest) -> Result<(), CliError> {
         if self.session.local.is_none() || request.repair || !request.drains() {
             return Ok(());
         }
         let started = Instant::now();
-        while started.elapsed() < GOSSIP_TIMEOUT && Health::read(self.api)?.items().iter().any(is_running_stranger) {
+        while started.elapsed() < GOSSIP_TIMEOUT && Health::read(self.api)?.items().iter().any(is_running_unknown_node)
+        {
             self.print_notes(vec!["waiting for the nodes to agree on a server that may have been reset".to_owned()])?;
             std::thread::sleep(GOSSIP_POLL_INTERVAL);
         }
@@ -71,8 +80,9 @@ impl Apply<'_> {
     }
 }
 
-/// Returns whether `finding` is about an unknown node that its peers take for running.
-fn is_running_stranger(finding: &FindingView) -> bool {
+/// Returns whether `finding` is about a node outside the recorded topology that its peers consider running. The
+/// controller advises an import for such a node.
+fn is_running_unknown_node(finding: &FindingView) -> bool {
     let steps = finding.remedy().map(|remedy| remedy.steps()).unwrap_or_default();
     finding.code == FindingCode::UnknownNode && steps.iter().any(|step| matches!(step, RemedyStep::Import { .. }))
 }

@@ -1,6 +1,17 @@
 //! `slotkeeper apply`: plans a change, shows it, asks for confirmation and runs it.
 //!
-//! It uses only the HTTP API, whether the controller is a group or runs in this process.
+//! The command is a client of the controller's HTTP API. That controller is either a *group* of long-running processes
+//! or, with `--seed`, a *local* controller that runs in this process and keeps its state in a directory.
+//!
+//! One run has these steps:
+//!
+//! 1. Deal with a *rollout*, the execution of a plan, that is still unfinished (`unfinished`).
+//! 2. With a local controller, wait for what an interrupted run has set in motion (`leftovers`), and read the topology
+//!    from the servers.
+//! 3. Send the request, show its plan and get it approved (`review`).
+//! 4. Start the plan and follow its rollout (`execution`).
+//! 5. Run follow-up plans until the controller has judged whether the request is fulfilled (`verification`).
+//! 6. Print a summary with the problems that remain, and choose the exit code.
 
 mod args;
 mod execution;
@@ -14,7 +25,7 @@ use std::cell::RefCell;
 
 use secrecy::ExposeSecret as _;
 use serde::Serialize;
-use slotkeeper_core::domain::{Address, FindingCode};
+use slotkeeper_core::domain::{Address, FindingCode, PlanId};
 use slotkeeper_core::wire::{
     ClusterPatch, DataLossView, DesiredState, LimitsPatch, PlanRequest, PlanView, PolicyPatch, RolloutView,
     ShortfallView,
@@ -38,12 +49,12 @@ struct Apply<'a> {
     api: &'a Api,
     settings: &'a Settings,
     interrupts: Interrupts,
-    outcome: RefCell<Outcome>,
+    outcome: RefCell<ApplyReport>,
 }
 
 /// What the command has done. This is its JSON output.
 #[derive(Default, Serialize)]
-struct Outcome {
+struct ApplyReport {
     /// Whether the cluster has changed, or would without `--dry-run`.
     changed: bool,
     /// The last plan.
@@ -74,66 +85,92 @@ pub fn run(args: &ApplyArgs, settings: &Settings, start: StartLocal) -> Result<(
     if is_json && !args.dry_run && !settings.yes {
         return Err(CliError::invalid("JSON output needs --dry-run or --yes, because it shows no plan to confirm"));
     }
-    let desired = request.desired.iter();
-    let listed = desired.flat_map(DesiredState::listed).cloned().collect();
+    let session = &open_session(args, &request, settings, start)?;
+    session.require_no_holder()?;
+    let interrupts = Interrupts::listen()?;
+    let Session { api, settings, .. } = session;
+    let apply = Apply { args, session, api, settings, interrupts, outcome: RefCell::default() };
+    let result = apply.run(&request).map_err(|error| session.name_log(error));
+
+    let outcome = apply.outcome.into_inner();
+    let has_report = result.is_ok() || outcome.plan.is_some() || outcome.rollout.is_some();
+    if is_json && has_report {
+        settings.output.json(&outcome)?;
+    }
+    match result {
+        Ok(()) if args.detailed_exitcode && outcome.changed => Err(CliError::Exit(Exit::NotEmpty, String::new())),
+        // Other commands exit with 0 when their output is closed. Here, that would claim that the change was made.
+        Err(CliError::ClosedPipe) if !args.dry_run => Err(CliError::Exit(Exit::Interrupted, String::new())),
+        result => result,
+    }
+}
+
+/// Connects to the controller group, or starts a local controller.
+fn open_session(
+    args: &ApplyArgs,
+    request: &PlanRequest,
+    settings: &Settings,
+    start: StartLocal,
+) -> Result<Session, CliError> {
+    let listed = request.desired.iter().flat_map(DesiredState::listed).cloned().collect();
     let state = if args.dry_run { StateUse::Preview } else { StateUse::Write };
     let mut session = Session::open_with_pace(&args.servers, listed, state, args.pace(), settings, start)?;
     // Without a controller at the default endpoint, the user has most likely forgotten to name the cluster.
     if session.settings.connection_error.is_some() && settings.endpoint_source == EndpointSource::Default {
         return Err(CliError::invalid("name a node of the cluster with --seed, or a controller with --endpoint"));
     }
-    session.lost = args.drain.iter().filter(|_| args.lost).cloned().collect();
+    if args.lost {
+        session.lost.clone_from(&args.drain);
+    }
     if args.repair {
         session.named.extend(request.add.iter().filter_map(|spec| spec.address.clone()));
     }
     session.infers_replicas = args.repair;
-    let session = &session;
-    session.require_no_holder()?;
-    let interrupts = Interrupts::listen()?;
-    let Session { api, settings, .. } = session;
-    let apply = Apply { args, session, api, settings, interrupts, outcome: RefCell::default() };
-    let result = apply.run(&request).map_err(|error| session.name_log(error));
-    let outcome = apply.outcome.into_inner();
-    if is_json && (result.is_ok() || outcome.plan.is_some() || outcome.rollout.is_some()) {
-        settings.output.json(&outcome)?;
-    }
-    match result {
-        Ok(()) if args.detailed_exitcode && outcome.changed => Err(CliError::Exit(Exit::NotEmpty, String::new())),
-        // Exit code 0 would claim that the change was made.
-        Err(CliError::ClosedPipe) if !args.dry_run => Err(CliError::Exit(Exit::Interrupted, String::new())),
-        result => result,
-    }
+    Ok(session)
 }
 
 impl Apply<'_> {
     fn run(&self, request: &PlanRequest) -> Result<(), CliError> {
         let Self { api, args, .. } = *self;
         self.open_console()?;
-        let cluster = api.call(api.cluster.show())?;
-        let mut interrupted = None;
-        match cluster.active_plan {
-            Some(plan) if args.abort || args.rollback => return self.end_unfinished(&plan),
-            Some(plan) if self.can_plan_beside(&plan, request)? => interrupted = self.hold_local_rollout(plan)?,
-            Some(plan) => self.finish_unfinished(&plan, request)?,
-            None if args.abort || args.rollback => {
+        let active_plan = api.call(api.cluster.show())?.active_plan;
+        if args.abort || args.rollback {
+            let Some(plan) = active_plan else {
                 let message = format!("cluster {} has no unfinished rollout", self.settings.cluster);
                 return Err(CliError::Exit(Exit::NotFound, message));
-            }
+            };
+            return self.end_unfinished(&plan);
+        }
+
+        let interrupted_plan = self.prepare_cluster(active_plan, request)?;
+        self.set_local_policy()?;
+        self.wait_for_reset_servers(request)?;
+        self.wait_for_probes()?;
+
+        let no_plan_reason = self.plan_and_run(request).inspect_err(|_| self.show_open_slots())?;
+        if !args.dry_run && no_plan_reason.is_none() {
+            self.finish_request()?;
+        }
+        self.summarize(no_plan_reason.as_deref())?;
+        if let Some(plan) = interrupted_plan {
+            self.offer_to_continue(&plan)?;
+        }
+        Ok(())
+    }
+
+    /// Brings the controller into a state in which it can plan `request`. Returns the plan of a local rollout that is
+    /// paused because the request is urgent and goes first.
+    fn prepare_cluster(&self, active_plan: Option<PlanId>, request: &PlanRequest) -> Result<Option<PlanId>, CliError> {
+        match active_plan {
+            Some(plan) if self.can_plan_beside(&plan, request)? => return self.pause_local_rollout(plan),
+            Some(plan) => self.finish_unfinished(&plan, request)?,
             None => {
                 self.wait_for_atomic_migrations();
                 self.wait_for_earlier_verdict()?;
                 self.read_cluster(request)?;
             }
         }
-        self.set_local_policy()?;
-        self.wait_for_reset_servers(request)?;
-        self.wait_for_probes()?;
-        let no_plan_reason = self.apply(request).inspect_err(|_| self.show_open_slots())?;
-        if !args.dry_run && no_plan_reason.is_none() {
-            self.finish_request()?;
-        }
-        self.summarize(no_plan_reason.as_deref())?;
-        interrupted.map_or(Ok(()), |plan| self.offer_to_continue(&plan))
+        Ok(None)
     }
 
     /// Gives a local controller the speed of this run, because a plan cannot exceed the cluster's policy.
@@ -159,16 +196,21 @@ impl Apply<'_> {
 
     fn open_console(&self) -> Result<(), CliError> {
         let Some(port) = self.args.console else { return Ok(()) };
-        let has_own = || CliError::invalid("--console needs --seed and no --endpoint: a controller group has its own");
-        let (address, token) = self.session.local.as_ref().ok_or_else(has_own)?.open_console(port)?;
+        let Some(local) = &self.session.local else {
+            return Err(CliError::invalid("--console needs --seed and no --endpoint: a controller group has its own"));
+        };
+        let (address, token) = local.open_console(port)?;
         let token = token.expose_secret();
         crate::term::output::warn_line(&format!("Console: http://{address}/ui\nToken for this run: {token}\n"));
         Ok(())
     }
 
+    /// Makes a local controller read the topology from the servers. If the seed knows no node with slots, only a file
+    /// that lists the seed may go on: it creates a new cluster.
     fn read_cluster(&self, request: &PlanRequest) -> Result<(), CliError> {
-        let Some(seed) = self.session.local.as_ref().map(|local| local.seed()).filter(|seed| !seed.has_slots) else {
-            return self.session.read_cluster();
+        let seed = match &self.session.local {
+            Some(local) if !local.seed().has_slots => local.seed(),
+            _ => return self.session.read_cluster(),
         };
         let listed: Vec<&Address> = request.desired.iter().flat_map(DesiredState::listed).collect();
         if self.args.file.is_some() && listed.contains(&&seed.address) {
@@ -182,7 +224,7 @@ impl Apply<'_> {
                 seed.address
             )));
         }
-        // A name that covers all servers can lead to a new one, so `--add` never creates a cluster.
+        // `--add` never creates a cluster: a seed name that resolves to all servers can lead to the new, empty one.
         Err(CliError::conflict(format!(
             "{} belongs to no cluster that has slots: use a node of the cluster as the seed, or create a cluster with \
              -f and a file that lists this server",
@@ -190,38 +232,52 @@ impl Apply<'_> {
         )))
     }
 
-    /// Prints what has changed, and the problems that remain.
+    /// Prints what has changed and the problems that remain. Fails if the result is not what the user has asked for.
     fn summarize(&self, no_plan_reason: Option<&str>) -> Result<(), CliError> {
         let changed = self.outcome.borrow().changed;
-        let output = self.settings.output;
         if changed && self.args.dry_run {
             return Ok(());
         }
-        // A rollout would have done this.
-        if let Some(local) = self.session.local.as_ref().filter(|_| !changed && !self.args.dry_run) {
+        // An interrupted run can have left server settings changed. A rollout restores them, but none has run.
+        if !changed
+            && !self.args.dry_run
+            && let Some(local) = &self.session.local
+        {
             local.restore_settings();
         }
-        let mut health = Health::read(self.api)?;
-        // The hints must suit the next run, which reads the servers again.
-        if let Some(local) = self.session.local.as_ref().filter(|_| changed && !health.is_ok())
-            && self.read_cluster_again(&local.seed().address).is_ok()
-        {
-            health = Health::read(self.api)?;
-        }
+        let health = self.read_final_health(changed)?;
         let settings = &health.name_servers(self.settings);
-        let has_earlier_loss = !self.outcome.borrow().earlier_data_loss.is_empty();
         let shortfall = describe_shortfalls(&self.outcome.borrow().shortfalls, settings);
-        if !matches!(output.format, Format::Json | Format::Jsonl) {
-            let verdict = match no_plan_reason.filter(|_| !changed) {
-                Some(reason) => format!("No changes: {}.", settings.describe(reason)),
-                None if shortfall.is_some() || has_earlier_loss => "The plan has run.".to_owned(),
-                None => "Done.".to_owned(),
+        if !matches!(settings.output.format, Format::Json | Format::Jsonl) {
+            let outcome = self.outcome.borrow();
+            let verdict = match no_plan_reason {
+                Some(reason) if !changed => format!("No changes: {}.", settings.describe(reason)),
+                _ if shortfall.is_some() || !outcome.earlier_data_loss.is_empty() => "The plan has run.".to_owned(),
+                _ => "Done.".to_owned(),
             };
-            output.text(&format!("{verdict} The cluster has {}.\n{}", health.size(), health.problems(settings)))?;
-            if let Some(rollout) = &self.outcome.borrow().rollout {
-                output.text(&describe_running_servers(rollout, settings))?;
+            let problems = health.problems(settings);
+            settings.output.text(&format!("{verdict} The cluster has {}.\n{problems}", health.size()))?;
+            if let Some(rollout) = &outcome.rollout {
+                settings.output.text(&describe_running_servers(rollout, settings))?;
             }
         }
+        self.require_fulfilled(&health, shortfall)
+    }
+
+    /// Reads the problems that the cluster has at the end of the command.
+    fn read_final_health(&self, changed: bool) -> Result<Health, CliError> {
+        let health = Health::read(self.api)?;
+        let Some(local) = &self.session.local else { return Ok(health) };
+        // The hints of the problems must work in the next run, which begins by reading the topology from the servers.
+        if changed && !health.is_ok() && self.read_cluster_again(&local.seed().address).is_ok() {
+            return Health::read(self.api);
+        }
+        Ok(health)
+    }
+
+    /// Fails unless the cluster is as the user has asked. `shortfall` is the controller's reason why it is not.
+    fn require_fulfilled(&self, health: &Health, shortfall: Option<String>) -> Result<(), CliError> {
+        let outcome = self.outcome.borrow();
         if self.args.repair && !health.is_ok() {
             return Err(CliError::conflict("problems remain that a repair cannot fix"));
         }
@@ -232,11 +288,14 @@ impl Apply<'_> {
                 "the cluster still knows a node that the file does not list, as shown above",
             ));
         }
-        if has_earlier_loss {
+        if !outcome.earlier_data_loss.is_empty() {
             let message = "the cluster is repaired, but the aborted rollout may have lost keys, as reported above";
             return Err(CliError::Exit(Exit::RolloutStopped, message.to_owned()));
         }
-        let exit = if changed { Exit::RolloutStopped } else { Exit::Conflict };
-        shortfall.map_or(Ok(()), |reason| Err(CliError::Exit(exit, reason)))
+        match shortfall {
+            None => Ok(()),
+            Some(reason) if outcome.changed => Err(CliError::Exit(Exit::RolloutStopped, reason)),
+            Some(reason) => Err(CliError::Exit(Exit::Conflict, reason)),
+        }
     }
 }

@@ -1,4 +1,13 @@
-//! Shows a plan and gets it approved: by the user if the controller is local, and otherwise by the group's approvers.
+//! The step of `slotkeeper apply` that turns the user's request into an approved plan, and hands that to `execution`.
+//!
+//! 1. Ask the controller for a preview, which stores nothing. Show it, and ask the user to confirm.
+//! 2. Send the real request. If the stored plan differs from the preview, show it and ask again.
+//! 3. Get the plan approved. With a *local* controller, which runs in this process, the command approves the plan
+//!    itself. With a controller *group*, it prints a link and waits for the group's approvers.
+//!
+//! A plan carries *checks*. A failed check stops it, and some warnings need an *acknowledgement* (`--ack`), by which
+//! the approver accepts that risk. If the cluster changes while a plan waits, the controller replaces the plan by a
+//! *refresh* of the same request, so the plan that runs can have another ID than the one that was shown.
 
 use slotkeeper_client::PlanHandle;
 use slotkeeper_core::domain::{Ack, Address, FindingCode, NodeRepair, PlanState, Remedy, RemedyStep, RequestStatus};
@@ -14,6 +23,7 @@ use crate::api::PLANNING;
 use crate::commands::plan::now;
 use crate::commands::rollout::{describe_shortfalls, wait_in_queue};
 use crate::error::{CliError, Exit};
+use crate::settings::Settings;
 use crate::shared::hints;
 use crate::shared::prompt::confirm;
 use crate::shared::proposal::{describe_changes, review_url};
@@ -25,27 +35,24 @@ const NAMES_MAX: usize = 5;
 
 impl Apply<'_> {
     /// Plans `request`, and runs the plan unless this is a dry run. Returns the reason if no plan is needed.
-    pub(super) fn apply(&self, request: &PlanRequest) -> Result<Option<String>, CliError> {
+    pub(super) fn plan_and_run(&self, request: &PlanRequest) -> Result<Option<String>, CliError> {
         let Self { args, settings, .. } = *self;
-        if let Some(local) = self.session.local.as_ref().filter(|_| !args.dry_run) {
+        if args.dry_run {
+            return self.preview(request);
+        }
+        if let Some(local) = &self.session.local {
             local.start_executor();
         }
-        // Ask before anything is stored, unless the console must show the plan.
+        // Ask before anything is stored, unless the web console must show the plan, which needs a stored one.
         let mut confirmed = None;
-        if args.dry_run || !settings.yes && args.console.is_none() {
-            let response = self.propose(request, true)?;
-            match response.plan {
-                Some(plan) => confirmed = Some(self.review(plan)?),
-                None if response.changes.is_empty() && args.dry_run => {
-                    return Ok(Some(response.no_plan_reason.unwrap_or_default()));
-                }
-                None if response.changes.is_empty() || args.dry_run => {}
-                None => confirm(settings, "Apply this change?")?,
+        if !settings.yes && args.console.is_none() {
+            let preview = self.propose(request, true)?;
+            if let Some(plan) = preview.plan {
+                confirmed = Some(self.review(plan)?);
+            } else if !preview.changes.is_empty() {
+                // A change that needs no action, such as a new zone, takes effect with the real request.
+                confirm(settings, "Apply this change?")?;
             }
-        }
-        if args.dry_run {
-            self.outcome.borrow_mut().changed = true;
-            return Ok(None);
         }
         let response = self.propose(request, false)?;
         self.outcome.borrow_mut().changed |= !response.changes.is_empty();
@@ -53,10 +60,21 @@ impl Apply<'_> {
         self.run_plan(plan, confirmed).map(|()| None)
     }
 
+    /// Implements `--dry-run`. Returns the reason if the request would change nothing.
+    fn preview(&self, request: &PlanRequest) -> Result<Option<String>, CliError> {
+        let response = self.propose(request, true)?;
+        if let Some(plan) = response.plan {
+            self.review(plan)?;
+        } else if response.changes.is_empty() {
+            return Ok(Some(response.no_plan_reason.unwrap_or_default()));
+        }
+        self.outcome.borrow_mut().changed = true;
+        Ok(None)
+    }
+
     /// Shows a stored plan unless the user has `confirmed` the same, gets it approved, and runs it.
     pub(super) fn run_plan(&self, mut plan: PlanView, confirmed: Option<PlanView>) -> Result<(), CliError> {
         let Self { api, args, settings, .. } = *self;
-        let mut handle = api.cluster.plan(&plan.id);
         match confirmed {
             Some(confirmed) if is_same_proposal(&confirmed, &plan) => {
                 self.outcome.borrow_mut().plan = Some(plan.clone());
@@ -70,50 +88,50 @@ impl Apply<'_> {
         let start = ReasonRequest { reason: args.reason.text()? };
         let is_beside_rollout = api.call(api.cluster.show())?.active_plan.is_some();
         if self.session.local.is_some() {
-            self.approve(&handle, &plan)?;
-            self.outcome.borrow_mut().has_connected_nodes |= introduces_nodes(&plan);
-            if is_beside_rollout {
-                api.call(handle.start_on_approval(&start))?;
-                let newest = self.wait_for_local_turn(&handle)?;
-                // The moves that had to stop first can have changed the plan.
-                if newest.state == PlanState::Proposed {
-                    return self.run_plan(newest, None);
-                }
-                handle = api.cluster.plan(&newest.id);
-                self.outcome.borrow_mut().plan = Some(newest);
-            }
+            self.run_locally(&plan, &start, is_beside_rollout)
         } else {
-            // Reviewers must see that their approval starts the rollout.
-            if plan.state == PlanState::Proposed || is_beside_rollout {
-                api.call(handle.start_on_approval(&start))?;
-            }
-            let link = review_url(&plan, settings);
-            if settings.output.is_human_readable() {
-                settings.output.text(&format!("Review: {link}"))?;
-            } else {
-                settings.output.note(&format!("Review: {link}"));
-            }
-            let acks: Vec<String> = required_acks(&plan).map(|ack| format!("--ack {ack}")).collect();
-            if plan.state == PlanState::Proposed && !acks.is_empty() {
-                settings.output.note(&format!(
-                    "An approver must acknowledge the warnings:\n  slotkeeper{} plan approve {} --digest {} {}",
-                    settings.global_flags(),
-                    plan.id,
-                    plan.digest,
-                    acks.join(" ")
-                ));
-            }
-            let outcome = self.wait_for_approval(&handle)?;
-            handle = api.cluster.plan(&outcome.plan.id);
-            if outcome.plan.id != plan.id {
-                settings
-                    .output
-                    .note(&format!("The cluster has changed, and plan {} has replaced {}.", outcome.plan.id, plan.id));
-                self.outcome.borrow_mut().plan = Some(api.call(handle.show())?);
-            }
-            if outcome.plan.state == PlanState::Withdrawn {
-                return self.print_notes(vec!["another plan has done what this request asks for".to_owned()]);
-            }
+            self.run_in_group(&plan, &start, is_beside_rollout)
+        }
+    }
+
+    /// Approves and runs a plan of the local controller. If another rollout is unfinished, the plan is urgent, and
+    /// starts as soon as that rollout has stopped.
+    fn run_locally(&self, plan: &PlanView, start: &ReasonRequest, is_beside_rollout: bool) -> Result<(), CliError> {
+        let api = self.api;
+        let handle = api.cluster.plan(&plan.id);
+        self.approve(&handle, plan)?;
+        self.outcome.borrow_mut().has_connected_nodes |= introduces_nodes(plan);
+        if !is_beside_rollout {
+            return self.execute(&handle);
+        }
+        api.call(handle.start_on_approval(start))?;
+        let newest = self.wait_for_local_turn(&handle)?;
+        // The moves that had to stop first can have changed the plan so much that it needs a new approval.
+        if newest.state == PlanState::Proposed {
+            return self.run_plan(newest, None);
+        }
+        let handle = api.cluster.plan(&newest.id);
+        self.outcome.borrow_mut().plan = Some(newest);
+        self.execute(&handle)
+    }
+
+    /// Waits until the group has approved the plan and its turn has come, and follows its rollout.
+    fn run_in_group(&self, plan: &PlanView, start: &ReasonRequest, is_beside_rollout: bool) -> Result<(), CliError> {
+        let Self { api, settings, .. } = *self;
+        let handle = api.cluster.plan(&plan.id);
+        // A plan that must wait is set to start by itself. Reviewers then see that their approval starts the rollout.
+        if plan.state == PlanState::Proposed || is_beside_rollout {
+            api.call(handle.start_on_approval(start))?;
+        }
+        show_how_to_approve(plan, settings)?;
+        let newest = self.wait_for_approval(&handle)?.plan;
+        let handle = api.cluster.plan(&newest.id);
+        if newest.id != plan.id {
+            settings.output.note(&format!("The cluster has changed, and plan {} has replaced {}.", newest.id, plan.id));
+            self.outcome.borrow_mut().plan = Some(api.call(handle.show())?);
+        }
+        if newest.state == PlanState::Withdrawn {
+            return self.print_notes(vec!["another plan has done what this request asks for".to_owned()]);
         }
         self.execute(&handle)
     }
@@ -143,7 +161,7 @@ impl Apply<'_> {
         self.outcome.borrow_mut().rejoining.clone_from(&response.rejoining);
         self.outcome.borrow_mut().shortfalls.clone_from(&response.shortfalls);
         self.print_notes(notes)?;
-        // The real request repeats the changes of its preview.
+        // The real request returns the same changes as its preview, and they should be printed only once.
         let shown = std::mem::replace(&mut self.outcome.borrow_mut().changes, response.changes.clone());
         let is_json = matches!(self.settings.output.format, Format::Json | Format::Jsonl);
         if shown != response.changes && !is_json {
@@ -191,8 +209,10 @@ impl Apply<'_> {
         Ok(plan)
     }
 
-    /// Returns the nodes that are down although a repair has named new addresses. `check --seed` lacks those addresses,
-    /// so it could not tell these nodes from the ones that have moved.
+    /// Returns the nodes that are still down after a local `--repair --add` has named the new addresses of the others.
+    ///
+    /// The usual hint, `check --seed`, would not help: it lacks those addresses, so it could not tell these nodes from
+    /// the ones that have only moved.
     fn list_nodes_left_behind(&self) -> Option<Vec<Address>> {
         if !self.args.repair || self.session.local.is_none() || self.session.named.is_empty() {
             return None;
@@ -241,13 +261,12 @@ impl Apply<'_> {
             return Ok(());
         }
         let mut acks: Vec<Ack> = required_acks(plan).collect();
-        // These also cover what only the rollout finds.
-        let optional = plan.checks.iter().filter(|check| !check.needs_ack).map(|check| check.code);
-        let optional = optional.filter(|name| matches!(name, FindingCode::Memory | FindingCode::BigKey));
-        acks.extend(optional.map(Ack::from).chain([Ack::HiddenKeys]).filter(|ack| args.ack.contains(ack)));
-        // Servers that start from backups claim only the slots in which they have keys. The file lists all of them.
-        let is_formed = args.file.is_some() && self.outcome.borrow().has_connected_nodes;
-        let is_given = |ack: &Ack| args.ack.contains(ack) || is_formed && *ack == FindingCode::UnknownOwner.into();
+        acks.extend(optional_acks(plan).into_iter().filter(|ack| args.ack.contains(ack)));
+        // Servers that start from backups claim only the slots in which they have keys, so the other slots seem to have
+        // an unknown owner. If a file lists the servers and this command has connected them, there is no such owner.
+        let knows_all_owners = args.file.is_some() && self.outcome.borrow().has_connected_nodes;
+        let is_given =
+            |ack: &Ack| args.ack.contains(ack) || (knows_all_owners && *ack == FindingCode::UnknownOwner.into());
         let missing: Vec<&Ack> = acks.iter().filter(|ack| !is_given(ack)).collect();
         if settings.yes && !missing.is_empty() {
             let flags: Vec<String> = missing.iter().map(|ack| format!("--ack {ack}")).collect();
@@ -285,20 +304,56 @@ impl Apply<'_> {
         };
         let outcome = wait_in_queue(self.api, handle, &activity, self.settings, is_waiting)?;
         let reason = describe_shortfalls(&outcome.shortfalls, &self.api.name_servers(self.settings));
-        reason
-            .filter(|_| !has_started(outcome.plan.state))
-            .map_or(Ok(outcome), |reason| Err(CliError::conflict(reason)))
+        match reason {
+            Some(reason) if !has_started(outcome.plan.state) => Err(CliError::conflict(reason)),
+            _ => Ok(outcome),
+        }
     }
+}
+
+/// Prints the link to the plan's review page, and the command to approve it if that needs acknowledgements.
+fn show_how_to_approve(plan: &PlanView, settings: &Settings) -> Result<(), CliError> {
+    let link = review_url(plan, settings);
+    if settings.output.is_human_readable() {
+        settings.output.text(&format!("Review: {link}"))?;
+    } else {
+        settings.output.note(&format!("Review: {link}"));
+    }
+    let acks: Vec<String> = required_acks(plan).map(|ack| format!("--ack {ack}")).collect();
+    if plan.state == PlanState::Proposed && !acks.is_empty() {
+        settings.output.note(&format!(
+            "An approver must acknowledge the warnings:\n  slotkeeper{} plan approve {} --digest {} {}",
+            settings.global_flags(),
+            plan.id,
+            plan.digest,
+            acks.join(" ")
+        ));
+    }
+    Ok(())
 }
 
 fn format_addresses(addresses: &[Address]) -> String {
     let mut names: Vec<String> = addresses.iter().take(NAMES_MAX).map(ToString::to_string).collect();
-    names.extend((addresses.len() > NAMES_MAX).then(|| "and more".to_owned()));
+    if addresses.len() > NAMES_MAX {
+        names.push("and more".to_owned());
+    }
     names.join(", ")
 }
 
 fn required_acks(plan: &PlanView) -> impl Iterator<Item = Ack> {
     plan.checks.iter().filter(|check| check.needs_ack).map(|check| check.code.into())
+}
+
+/// Returns the acknowledgements that the plan does not need, but that accept in advance what only its rollout may find.
+fn optional_acks(plan: &PlanView) -> Vec<Ack> {
+    let mut acks = Vec::new();
+    for check in &plan.checks {
+        if !check.needs_ack && matches!(check.code, FindingCode::Memory | FindingCode::BigKey) {
+            acks.push(Ack::from(check.code));
+        }
+    }
+    acks.push(Ack::HiddenKeys);
+    acks
 }
 
 /// Returns whether a user who has confirmed `confirmed` has seen what `plan` does and risks.
@@ -310,6 +365,7 @@ fn is_same_proposal(confirmed: &PlanView, plan: &PlanView) -> bool {
         && !plan.has_failures()
 }
 
+/// Returns whether the plan connects servers that do not know each other, with `CLUSTER MEET`.
 fn introduces_nodes(plan: &PlanView) -> bool {
     plan.actions.iter().any(|action| matches!(action.kind, ActionKindView::RepairNode { repair: NodeRepair::Meet, .. }))
 }

@@ -1,11 +1,26 @@
-//! Deals with an unfinished rollout: one that an earlier run has left, or one that is running in a controller group.
+//! What `slotkeeper apply` does if the cluster already has an unfinished *rollout*, the execution of an earlier plan.
+//!
+//! The answer depends on the controller. In a controller *group*, the rollout is still running and may belong to
+//! another user. A *local* controller runs inside this command, so its rollout was left by an interrupted run, and
+//! nothing is executing it. `Apply::run` takes one of three ways:
+//!
+//! - With `--abort` or `--rollback`, `end_unfinished` ends the rollout, and the command does nothing else. An abort
+//!   keeps the moved slots on their targets, and a rollback returns them.
+//! - If `can_plan_beside` agrees, the new request is planned at once. A group queues the plan. A local controller
+//!   accepts only an *urgent* plan, such as a new replica, and offers to continue the old rollout afterwards.
+//! - Otherwise, `finish_unfinished` brings the rollout to its end before the new request is planned.
+//!
+//! A rollout can be *blocked* by a risk that the user must accept with `--ack`. *Drift* is a difference between the
+//! servers and the topology that the controller has recorded.
 
 use slotkeeper_client::{ClientError, PlanHandle, Steer};
 use slotkeeper_core::domain::{
-    Ack, Address, CauseCode, FindingCode, NodeState, PlanId, PlanState, RemedyStep, RolloutState, SlotSet,
+    Ack, Address, CauseCode, FindingCode, NodeState, PlanId, PlanState, RemedyStep, RolloutState, ShardId, SlotSet,
 };
 use slotkeeper_core::wire::plan::ActionKindView;
-use slotkeeper_core::wire::{ActionStatus, FindingView, NodeRole, NodeView, PlanRequest, RolloutView, SteerRequest};
+use slotkeeper_core::wire::{
+    ActionStatus, FindingView, NodeRole, PlanRequest, RolloutAction, RolloutView, SteerRequest,
+};
 
 use super::Apply;
 use crate::api;
@@ -44,17 +59,24 @@ impl Apply<'_> {
     pub(super) fn can_plan_beside(&self, plan: &PlanId, request: &PlanRequest) -> Result<bool, CliError> {
         let Self { api, args, .. } = *self;
         let rollout = api.call(api.cluster.plan(plan).rollout())?;
-        if args.asks_for_nothing() || self.answers_block(&rollout) || args.repair && self.yields_to_repair(&rollout)? {
+        // These commands are about the unfinished rollout itself: they continue it, or replace it by a repair.
+        if args.asks_for_nothing() || self.answers_block(&rollout) {
+            return Ok(false);
+        }
+        if args.repair && self.yields_to_repair(&rollout)? {
             return Ok(false);
         }
         let is_local = self.session.local.is_some();
-        if is_local && matches!(rollout.state, RolloutState::Aborting | RolloutState::RollingBack) {
+        // An abort or a rollback cannot pause for an urgent plan.
+        if is_local && is_ending(&rollout) {
             return Ok(false);
         }
-        // The moves of a killed run cannot stop without that primary. An abort gives up on them, and names their slots.
+        // An urgent plan waits until the moves in flight have stopped, which they cannot do if a primary is lost. The
+        // rollout must be aborted instead, which gives up on those moves and reports their slots.
         if is_local && rollout.progress.actions_in_flight > 0 && self.gives_up_primary(request)? {
             return Ok(false);
         }
+        // A dry run shows what kind of plan the request would get.
         match api.try_while(api::PLANNING, api.cluster.propose(request, true)) {
             Ok(response) => Ok(match response.plan {
                 // The controller answers an equal request with the running plan.
@@ -62,12 +84,13 @@ impl Apply<'_> {
                 Some(new) => new.urgent || !is_local,
                 None => !is_local || args.repair,
             }),
-            // The real request reports the problem, unless the end of the rollout can remove it.
+            // The refusal may disappear with the end of the rollout. If it cannot, the real request will report it.
             Err(ClientError::Problem(problem)) => Ok(!is_local && problem.code != "rollout-active"),
             Err(error) => Err(error.into()),
         }
     }
 
+    /// Returns whether the request declares a primary lost, alone or with its whole shard.
     fn gives_up_primary(&self, request: &PlanRequest) -> Result<bool, CliError> {
         if !request.lost {
             return Ok(false);
@@ -77,8 +100,9 @@ impl Apply<'_> {
         Ok(!request.drain_shards.is_empty() || primaries.any(|node| self.args.drain.contains(&node.address)))
     }
 
-    /// Keeps a local rollout from going on by itself after the urgent request, and returns its plan.
-    pub(super) fn hold_local_rollout(&self, plan: PlanId) -> Result<Option<PlanId>, CliError> {
+    /// Pauses a local rollout, which would otherwise go on by itself after the urgent request. Returns its plan, or
+    /// `None` for a group or a dry run.
+    pub(super) fn pause_local_rollout(&self, plan: PlanId) -> Result<Option<PlanId>, CliError> {
         if self.session.local.is_none() || self.args.dry_run {
             return Ok(None);
         }
@@ -98,6 +122,7 @@ impl Apply<'_> {
         let Self { api, settings, .. } = *self;
         let handle = api.cluster.plan(plan);
         let rollout = api.call(handle.rollout())?;
+        // The urgent plan can have changed the nodes or slots of the remaining actions, so that none of them can run.
         let has_obsolete = rollout.warnings.iter().any(|warning| warning.code == CauseCode::ActionsObsolete);
         let is_exhausted = has_obsolete && rollout.progress.actions_done == rollout.progress.actions_total;
         if is_exhausted && rollout.data_loss.is_empty() {
@@ -119,55 +144,79 @@ impl Apply<'_> {
     /// # Errors
     /// Fails if the user aborts or rolls it back, or if it does not succeed.
     pub(super) fn finish_unfinished(&self, plan: &PlanId, request: &PlanRequest) -> Result<(), CliError> {
-        let Self { api, settings, .. } = *self;
+        let api = self.api;
         let handle = api.cluster.plan(plan);
-        let before = self.show_unfinished(&handle)?;
+        let rollout = self.show_unfinished(&handle)?;
         if self.args.dry_run {
             return Err(CliError::conflict("no plan can be shown until this rollout has ended"));
         }
-        let has_chosen = self.answers_block(&before);
-        if self.args.repair && !has_chosen && self.yields_to_repair(&before)? {
+        if self.args.repair && !self.answers_block(&rollout) && self.yields_to_repair(&rollout)? {
             return self.abort_for_repair(&handle);
         }
         let Some(local) = &self.session.local else {
-            // The rollout may belong to another user, so it is neither resumed nor ended.
+            // The rollout may belong to another user, so the command only watches it.
             self.require_success(&self.follow(&handle, || Ok(()))?)?;
             return rollout::wait_for_verdict(api, &handle).map(drop);
         };
+        self.finish_local_rollout(&handle, &rollout, request, &local.seed().address)
+    }
+
+    /// Asks the user what should happen to the rollout of an interrupted run, and carries that out.
+    fn finish_local_rollout(
+        &self,
+        handle: &PlanHandle,
+        rollout: &RolloutView,
+        request: &PlanRequest,
+        seed: &Address,
+    ) -> Result<(), CliError> {
+        let Self { api, settings, .. } = *self;
         let options = [("continue", Decision::Continue), ("abort", Decision::Abort), ("roll back", Decision::RollBack)];
         let decision = choose(settings, "Continue, abort (keep the moved slots) or roll back?", &options)?;
-        let is_ending = matches!(before.state, RolloutState::Aborting | RolloutState::RollingBack);
-        let may_replace = decision == Decision::Continue && !is_ending && !has_chosen;
-        let changes = if may_replace { self.find_other_changes(&handle)? } else { Vec::new() };
-        if let Some(change) = changes.first() {
-            let change = escape(&api.name_servers(settings).describe(&change.message));
-            settings.output.note(&format!("The cluster has changed since: {change}."));
-            settings.output.note("A new plan replaces the rest of this rollout.");
-            let rollout = self.carry_out(Decision::Abort, &handle)?;
-            if rollout.state != RolloutState::Aborted {
-                return self.require_success(&rollout);
-            }
-            if !rollout.data_loss.is_empty() {
-                let message =
-                    "the rollout may have lost keys, as reported above\n  run the same command to plan the rest";
-                return Err(CliError::Exit(Exit::RolloutStopped, message.to_owned()));
-            }
-        } else {
-            if settings.yes && !is_ending {
-                self.require_same_request(&handle, request)?;
-            }
-            let pace = api.call(handle.show())?.limits.pace;
-            if request.limits.as_ref().and_then(|limits| limits.pace).is_some_and(|asked| asked != pace) {
-                settings.output.note(&format!(
-                    "The rollout keeps the batches and the keys at risk of its pace, {}.",
-                    pace.as_str()
-                ));
-            }
-            self.require_success(&self.carry_out(decision, &handle)?)?;
-            // The controller would otherwise propose a follow-up while the command reads the cluster again.
-            rollout::wait_for_verdict(api, &handle)?;
+
+        // The remaining actions may no longer fit the servers. That is not checked if the rollout is ending anyway, or
+        // if the user has told it with `--ack` how to go on.
+        let continues_as_planned =
+            decision == Decision::Continue && !is_ending(rollout) && !self.answers_block(rollout);
+        if continues_as_planned && let Some(change) = self.find_conflicting_drift(handle)? {
+            return self.abort_outdated_rollout(handle, &change, seed);
         }
-        self.read_cluster_again(&local.seed().address)
+        // `--yes` has chosen to continue, but it confirms only the request of this command.
+        if settings.yes && !is_ending(rollout) {
+            self.require_same_request(handle, request)?;
+        }
+        let pace = api.call(handle.show())?.limits.pace;
+        let requested_pace = request.limits.as_ref().and_then(|limits| limits.pace);
+        if requested_pace.is_some_and(|requested| requested != pace) {
+            settings
+                .output
+                .note(&format!("The rollout keeps the batches and the keys at risk of its pace, {}.", pace.as_str()));
+        }
+        self.require_success(&self.carry_out(decision, handle)?)?;
+        // Without this wait, the controller could propose a follow-up plan while the command reads the cluster again.
+        rollout::wait_for_verdict(api, handle)?;
+        self.read_cluster_again(seed)
+    }
+
+    /// Aborts a rollout that cannot finish because of `change`, so that a new plan can do the rest.
+    fn abort_outdated_rollout(
+        &self,
+        handle: &PlanHandle,
+        change: &FindingView,
+        seed: &Address,
+    ) -> Result<(), CliError> {
+        let Self { api, settings, .. } = *self;
+        let change = escape(&api.name_servers(settings).describe(&change.message));
+        settings.output.note(&format!("The cluster has changed since: {change}."));
+        settings.output.note("A new plan replaces the rest of this rollout.");
+        let rollout = self.carry_out(Decision::Abort, handle)?;
+        if rollout.state != RolloutState::Aborted {
+            return self.require_success(&rollout);
+        }
+        if !rollout.data_loss.is_empty() {
+            let message = "the rollout may have lost keys, as reported above\n  run the same command to plan the rest";
+            return Err(CliError::Exit(Exit::RolloutStopped, message.to_owned()));
+        }
+        self.read_cluster_again(seed)
     }
 
     /// Returns whether an `--ack` of this command answers what has blocked the rollout.
@@ -175,17 +224,17 @@ impl Apply<'_> {
         let steps = rollout.remedy().map(|remedy| remedy.steps()).unwrap_or_default();
         self.args.ack.iter().any(|ack| {
             let is_offered = steps.contains(&RemedyStep::Resume { ack: Some(ack.clone()) });
-            matches!(ack, Ack::DiscardValues(_)) || ack.answers_action() && is_offered
+            matches!(ack, Ack::DiscardValues(_)) || (ack.answers_action() && is_offered)
         })
     }
 
-    /// Returns whether a repair replaces the rollout, because that is stuck. Any other rollout goes on after the repair.
+    /// Returns whether the rollout is stuck, so that `--repair` aborts it. Any other rollout goes on after the repair.
     fn yields_to_repair(&self, rollout: &RolloutView) -> Result<bool, CliError> {
         // No process is running a local rollout, so only a complete pause shows that it has left nothing half done.
         if self.session.local.is_some() {
             return Ok(rollout.state != RolloutState::Paused || rollout.cause.is_some());
         }
-        // The controller refuses the repair of such a cluster, so nothing may be aborted for it.
+        // The controller cannot repair a cluster whose nodes it cannot query, so an abort would gain nothing.
         if !self.api.call(self.api.cluster.show())?.driver.capabilities().observes_nodes {
             return Ok(false);
         }
@@ -194,6 +243,7 @@ impl Apply<'_> {
             RolloutState::Blocked | RolloutState::Aborting => true,
             // A pause that waits for a server leaves slots open.
             RolloutState::Pausing => cause.is_some(),
+            // These two causes are ordinary waits.
             _ => !matches!(cause, None | Some(CauseCode::ActionWaiting | CauseCode::BackingOff)),
         })
     }
@@ -206,7 +256,7 @@ impl Apply<'_> {
         if !rollout.state.is_final() {
             return self.require_success(&rollout);
         }
-        // The cluster may be down, so the repair runs before these reports fail the command.
+        // The cluster may be down, so the repair runs first. The reports of lost keys fail the command afterwards.
         self.outcome.borrow_mut().earlier_data_loss = rollout.data_loss;
         match &self.session.local {
             Some(local) => self.read_cluster_again(&local.seed().address),
@@ -217,7 +267,8 @@ impl Apply<'_> {
     /// Refuses to continue a rollout without asking, unless it carries out the request of this command.
     fn require_same_request(&self, handle: &PlanHandle, request: &PlanRequest) -> Result<(), CliError> {
         let Self { api, args, .. } = *self;
-        // A repair that gets here has answered the rollout's question, and a pruning file undoes whatever it does not list.
+        // These commands may continue any rollout. One that names no change asks for just that. A repair gets here only
+        // with the `--ack` that the rollout waits for. `--prune` later undoes whatever the file does not list.
         if args.asks_for_nothing() || args.repair || args.prune {
             return Ok(());
         }
@@ -243,11 +294,15 @@ impl Apply<'_> {
     /// Returns `seed` if it is still a node, and otherwise a primary.
     fn choose_seed(&self, seed: &Address) -> Result<Address, CliError> {
         let nodes = self.api.call(self.api.cluster.nodes())?;
-        let is_member = |node: &NodeView| node.address == *seed;
-        let primary = self.primaries()?.into_iter().next().filter(|_| !nodes.iter().any(is_member));
-        Ok(primary.unwrap_or_else(|| seed.clone()))
+        let topology = self.api.call(self.api.cluster.topology_linearizable())?;
+        if nodes.iter().any(|node| node.address == *seed) {
+            return Ok(seed.clone());
+        }
+        let owner = topology.shards.iter().find(|shard| topology.table.count_of(&shard.id) > 0);
+        Ok(owner.map_or_else(|| seed.clone(), |shard| Address::from(&shard.primary)))
     }
 
+    /// Prints the status of the rollout, and returns the rollout.
     fn show_unfinished(&self, handle: &PlanHandle) -> Result<RolloutView, CliError> {
         let Self { api, .. } = *self;
         let settings = &api.name_servers(self.settings);
@@ -261,7 +316,7 @@ impl Apply<'_> {
         if let Some(local) = &self.session.local {
             text.extend(["Its state is in ", &local.state_dir().display().to_string(), "\n"]);
         }
-        // No process has been running a local rollout.
+        // The stored state of a killed run still says `running`, but no process has been executing the rollout.
         let is_interrupted =
             self.session.local.is_some() && matches!(rollout.state, RolloutState::Running | RolloutState::Pausing);
         let shown = if is_interrupted {
@@ -274,87 +329,106 @@ impl Apply<'_> {
         Ok(rollout)
     }
 
-    /// Returns what keeps the rollout from finishing: changes to the slots that it has not made, and with `--lost`, the
-    /// dead nodes that it still counts on.
-    fn find_other_changes(&self, handle: &PlanHandle) -> Result<Vec<FindingView>, CliError> {
-        let mut drift = self.api.call_while("checking the nodes", self.api.cluster.drift())?.drift;
+    /// Returns the first drift that keeps the rollout from finishing. That is a change to the slots that the rollout
+    /// has not made, or with `--lost`, a dead node that the rollout still counts on.
+    fn find_conflicting_drift(&self, handle: &PlanHandle) -> Result<Option<FindingView>, CliError> {
+        let drift = self.api.call_while("checking the nodes", self.api.cluster.drift())?.drift;
         let nodes = self.api.call(self.api.cluster.nodes())?;
-        let is_known_lost = |item: &FindingView| {
-            nodes.iter().any(|node| item.nodes.first() == Some(&node.id) && node.state == NodeState::Lost)
-        };
         let actions = self.api.call(handle.rollout_in_full())?.actions;
-        let repaired = actions.iter().filter_map(|action| match action.action.kind {
-            ActionKindView::RepairSlot { slot, .. } => Some(slot),
-            _ => None,
-        });
-        let repaired: SlotSet = repaired.collect();
-        let is_planned = |slot| repaired.contains(slot);
-        // A move that has failed while its target was down could not close the slots there. Its retry does.
-        let is_open_at_target = |item: &FindingView| {
-            let shard = nodes.iter().find(|node| item.nodes.first() == Some(&node.id)).map(|node| &node.shard);
-            let remaining = actions.iter().filter(|action| action.state != ActionStatus::Done);
-            let incoming = remaining.filter_map(|action| match &action.action.kind {
-                ActionKindView::MoveSlots { to, ranges, .. } if Some(to) == shard => Some(ranges),
-                _ => None,
-            });
-            let incoming: SlotSet = incoming.flatten().flat_map(|range| range.slots()).collect();
-            item.ranges.iter().flat_map(|range| range.slots()).all(|slot| incoming.contains(slot))
-        };
-        drift.retain(|item| match item.code {
-            FindingCode::OpenSlot if is_open_at_target(item) => false,
-            FindingCode::Unreachable => self.args.lost && !is_known_lost(item),
-            kind => kind.affects_ownership() && !item.ranges.iter().flat_map(|range| range.slots()).all(is_planned),
-        });
-        Ok(drift)
-    }
-
-    /// Returns the addresses of the primaries that own slots.
-    fn primaries(&self) -> Result<Vec<Address>, CliError> {
-        let topology = self.api.call(self.api.cluster.topology_linearizable())?;
-        let owners = topology.shards.iter().filter(|shard| topology.table.count_of(&shard.id) > 0);
-        Ok(owners.map(|shard| Address::from(&shard.primary)).collect())
-    }
-
-    fn carry_out(&self, decision: Decision, handle: &PlanHandle) -> Result<RolloutView, CliError> {
-        let Self { api, args, .. } = *self;
-        let rollout = api.call(handle.rollout())?;
-        let answers_action = args.ack.iter().any(Ack::answers_action);
-        let commands: &[Steer] = match (decision, rollout.state) {
-            (Decision::Continue, RolloutState::Pausing | RolloutState::Paused | RolloutState::Blocked) => {
-                &[Steer::Resume]
-            }
-            // Only a resume retries failed actions.
-            (Decision::Continue, RolloutState::Running) => &[Steer::Pause, Steer::Resume],
-            (Decision::Continue, _)
-            | (Decision::Abort, RolloutState::Aborting)
-            | (Decision::RollBack, RolloutState::RollingBack) => {
-                if answers_action {
-                    &[Steer::Resume]
-                } else {
-                    &[]
+        let repaired_slots = list_repaired_slots(&actions);
+        for finding in drift {
+            let node = nodes.iter().find(|node| finding.nodes.first() == Some(&node.id));
+            // A move that has failed while its target was down could not close the slots there. Its retry does.
+            if finding.code == FindingCode::OpenSlot {
+                let incoming_slots = list_incoming_slots(&actions, node.map(|node| &node.shard));
+                if is_within(&finding, &incoming_slots) {
+                    continue;
                 }
             }
-            (Decision::Abort, _) => &[Steer::Abort],
-            (Decision::RollBack, _) => &[Steer::RollBack],
-        };
+            let is_conflict = if finding.code == FindingCode::Unreachable {
+                let is_marked_lost = node.is_some_and(|node| node.state == NodeState::Lost);
+                self.args.lost && !is_marked_lost
+            } else {
+                finding.code.affects_ownership() && !is_within(&finding, &repaired_slots)
+            };
+            if is_conflict {
+                return Ok(Some(finding));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Sends the commands that `decision` needs, and follows the rollout until it ends or is blocked.
+    fn carry_out(&self, decision: Decision, handle: &PlanHandle) -> Result<RolloutView, CliError> {
+        let Self { api, args, .. } = *self;
+        let state = api.call(handle.rollout())?.state;
+        let commands = select_commands(decision, state, &args.ack);
         let request = SteerRequest { acks: args.ack.clone(), reason: args.reason.text()? };
         self.follow(handle, || {
             for command in commands {
-                api.try_while(api::CONTROLLER_WAIT, handle.steer(*command, &request)).map_err(
-                    |error| match &error {
-                        ClientError::Problem(problem) if !problem.missing.is_empty() => {
-                            let flags: Vec<String> =
-                                problem.missing.iter().map(|name| format!("--ack {name}")).collect();
-                            CliError::Exit(
-                                Exit::Declined,
-                                format!("to accept what is reported above, add {}", flags.join(" ")),
-                            )
-                        }
-                        _ => error.into(),
-                    },
-                )?;
+                api.try_while(api::CONTROLLER_WAIT, handle.steer(*command, &request)).map_err(explain_missing_acks)?;
             }
             Ok(())
         })
     }
+}
+
+/// Returns the commands that make a rollout in `state` do what the user has decided.
+fn select_commands(decision: Decision, state: RolloutState, acks: &[Ack]) -> &'static [Steer] {
+    match (decision, state) {
+        (Decision::Continue, RolloutState::Pausing | RolloutState::Paused | RolloutState::Blocked) => &[Steer::Resume],
+        // Only a resume retries failed actions, and a running rollout must be paused before it can be resumed.
+        (Decision::Continue, RolloutState::Running) => &[Steer::Pause, Steer::Resume],
+        // The rollout already does what was decided. A resume only delivers acknowledgements to its actions.
+        (Decision::Continue, _)
+        | (Decision::Abort, RolloutState::Aborting)
+        | (Decision::RollBack, RolloutState::RollingBack) => {
+            if acks.iter().any(Ack::answers_action) {
+                &[Steer::Resume]
+            } else {
+                &[]
+            }
+        }
+        (Decision::Abort, _) => &[Steer::Abort],
+        (Decision::RollBack, _) => &[Steer::RollBack],
+    }
+}
+
+/// Converts `error`, and names the `--ack` flags to add if the controller has refused a command for lack of them.
+fn explain_missing_acks(error: ClientError) -> CliError {
+    match &error {
+        ClientError::Problem(problem) if !problem.missing.is_empty() => {
+            let flags: Vec<String> = problem.missing.iter().map(|name| format!("--ack {name}")).collect();
+            CliError::Exit(Exit::Declined, format!("to accept what is reported above, add {}", flags.join(" ")))
+        }
+        _ => error.into(),
+    }
+}
+
+const fn is_ending(rollout: &RolloutView) -> bool {
+    matches!(rollout.state, RolloutState::Aborting | RolloutState::RollingBack)
+}
+
+/// Returns the slots that `actions` repair. Drift in these slots is the reason for the rollout, not an obstacle.
+fn list_repaired_slots(actions: &[RolloutAction]) -> SlotSet {
+    let slots = actions.iter().filter_map(|action| match action.action.kind {
+        ActionKindView::RepairSlot { slot, .. } => Some(slot),
+        _ => None,
+    });
+    slots.collect()
+}
+
+/// Returns the slots that the unfinished ones of `actions` move to `shard`.
+fn list_incoming_slots(actions: &[RolloutAction], shard: Option<&ShardId>) -> SlotSet {
+    let remaining = actions.iter().filter(|action| action.state != ActionStatus::Done);
+    let incoming = remaining.filter_map(|action| match &action.action.kind {
+        ActionKindView::MoveSlots { to, ranges, .. } if Some(to) == shard => Some(ranges),
+        _ => None,
+    });
+    incoming.flatten().flat_map(|range| range.slots()).collect()
+}
+
+/// Returns whether every slot that `finding` is about is one of `slots`.
+fn is_within(finding: &FindingView, slots: &SlotSet) -> bool {
+    finding.ranges.iter().flat_map(|range| range.slots()).all(|slot| slots.contains(slot))
 }

@@ -1,4 +1,9 @@
-//! Waits for the controller's verdict on the request, and runs the follow-ups that it proposes.
+//! The last step of `slotkeeper apply`: waits until the user's request is fulfilled.
+//!
+//! A plan can succeed and still leave work, for example because a replica has followed another primary meanwhile. After
+//! each rollout, the controller therefore looks at the servers again. It either gives its *verdict*, with a *shortfall*
+//! for each part of the request that is not fulfilled, or proposes a *follow-up* plan. The command shows, confirms and
+//! runs a follow-up like the first plan.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +18,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Apply<'_> {
-    /// Brings the request of the last plan to its end, and records the verdict.
+    /// Runs follow-up plans until the request has a verdict, and records its shortfalls.
     pub(super) fn finish_request(&self) -> Result<(), CliError> {
         loop {
             let Some(id) = self.outcome.borrow().plan.as_ref().map(|plan| plan.id.clone()) else { return Ok(()) };
@@ -28,7 +33,8 @@ impl Apply<'_> {
         }
     }
 
-    /// Waits until each node of a cache with a probe has a result. Until then, the controller can give no verdict.
+    /// Waits for the first health check of each node, if the cluster has health checks. Until then, the controller can
+    /// give no verdict.
     pub(super) fn wait_for_probes(&self) -> Result<(), CliError> {
         let is_unprobed = |node: &NodeView| {
             node.health.as_ref().is_some_and(|health| health.status == HealthStatus::Unknown && health.error.is_none())

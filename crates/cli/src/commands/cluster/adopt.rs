@@ -1,4 +1,10 @@
-//! `slotkeeper cluster adopt`: imports a running cluster, with the weights and zones that `apply` knows.
+//! `slotkeeper cluster adopt`: makes a controller group manage a cluster that already exists.
+//!
+//! The controller reads the topology from a running server (the *seed*), or from a file. It changes no server.
+//!
+//! Redis does not store the zones of nodes or the *weights* of shards, which set their shares of the slots. A user who
+//! has worked without a group, with `apply --seed`, has them in a cluster file or in the state directory of that
+//! command. An adoption from a seed takes them over. The file takes precedence over the state.
 
 use std::collections::BTreeMap;
 use std::net::ToSocketAddrs as _;
@@ -85,16 +91,16 @@ pub fn adopt(args: &AdoptArgs, api: &Api, settings: &Settings, read_local: ReadL
         Some(_) => Source::ClusterNodes,
     };
     let response = if args.replace {
-        // The group's own weights and zones are newer than those of `apply`.
+        // The group's own weights and zones are newer than those of `apply`, so those are not read.
         let name = api.cluster.name();
         confirm(settings, &format!("Replace the topology of cluster {name} with the adopted one?"))?;
         let response = api.call_while(ADOPTING, api.cluster.adopt(&request));
         response.map_err(|error| add_withdrawal_hint(error, api, settings))?
     } else if source == Source::Seed {
         let created = create_if_missing(args, api)?;
-        import(args, &file, request, api, read_local).inspect_err(|_| {
-            // The revision protects a cluster that another run has imported meanwhile. If the deletion fails, the
-            // next run uses the empty cluster.
+        adopt_with_placement(args, &file, request, api, read_local).inspect_err(|_| {
+            // Remove the cluster that this run has created. The revision makes the deletion fail if another run has
+            // imported into it meanwhile. If it stays empty, the next run uses it.
             if let Some(created) = created {
                 drop(api.call(api.cluster.delete(created.revision)));
             }
@@ -117,9 +123,9 @@ fn create_if_missing(args: &AdoptArgs, api: &Api) -> Result<Option<ClusterView>,
     Ok(Some(api.call(api.client.create_cluster(&create))?))
 }
 
-/// Imports the cluster in one commit, so that an interruption cannot leave it without its weights and zones. Only the
-/// node IDs lead to the state of `apply`, so a dry run comes first.
-fn import(
+/// Adopts the cluster together with its weights and zones, in one request, so that an interruption cannot lose them.
+/// The state of `apply` is found by node IDs, so a dry run first reads the nodes.
+fn adopt_with_placement(
     args: &AdoptArgs,
     file: &DesiredState,
     request: AdoptRequest,
@@ -130,7 +136,7 @@ fn import(
     let nodes = api.call_while(ADOPTING, api.cluster.adopt(&preview))?.nodes;
     let mut placement = Placement::default();
     placement.add_file(file, &nodes);
-    if let Some(record) = read_state(args, &nodes, read_local)? {
+    if let Some(record) = read_apply_state(args, &nodes, read_local)? {
         placement.add_record(&record, &nodes);
     }
     let Placement { zones, weights, notes } = placement;
@@ -141,7 +147,12 @@ fn import(
     Ok(response)
 }
 
-fn read_state(args: &AdoptArgs, nodes: &[NodeView], read_local: ReadLocal) -> Result<Option<LocalRecord>, CliError> {
+/// Returns what the state directory of `apply` has recorded about the cluster with these nodes, if anything.
+fn read_apply_state(
+    args: &AdoptArgs,
+    nodes: &[NodeView],
+    read_local: ReadLocal,
+) -> Result<Option<LocalRecord>, CliError> {
     let Some(root) = find_state_root(args.state_dir.as_deref()) else { return Ok(None) };
     let ids: Vec<NodeId> = nodes.iter().map(|node| node.id.clone()).collect();
     match read_local(&root, &ids)? {
@@ -160,19 +171,21 @@ impl Placement {
     /// Adds the weights of a cluster file, and its zones for the nodes that have none yet.
     fn add_file(&mut self, file: &DesiredState, nodes: &[NodeView]) {
         let weighted = file.shards.iter().flat_map(|shard| shard.nodes.iter().map(|address| (address, shard.weight)));
-        let mut ids = BTreeMap::new();
+        let mut ids_without_zone = BTreeMap::new();
         for (address, weight) in weighted.chain(file.nodes.iter().map(|address| (address, None))) {
             let Some(node) = find_node(nodes, address) else {
                 self.notes.push(format!("{address} is in the file but is no node; its weight and zone are not kept"));
                 continue;
             };
-            self.weights.extend(weight.map(|weight| (node.id.to_string(), weight)));
+            if let Some(weight) = weight {
+                self.weights.insert(node.id.to_string(), weight);
+            }
             if node.zone.is_none() {
-                ids.insert(address, node.id.to_string());
+                ids_without_zone.insert(address, node.id.to_string());
             }
         }
         for (zone, addresses) in &file.zones {
-            for id in addresses.iter().filter_map(|address| ids.get(address)) {
+            for id in addresses.iter().filter_map(|address| ids_without_zone.get(address)) {
                 self.zones.entry(id.clone()).or_insert_with(|| zone.clone());
             }
         }
@@ -181,26 +194,26 @@ impl Placement {
     /// Adds what the state knows about the nodes and shards that have no zone or weight yet.
     fn add_record(&mut self, record: &LocalRecord, nodes: &[NodeView]) {
         let has_weight = |node: &&NodeView| self.weights.contains_key(node.id.as_str());
-        let weighted: Vec<_> = nodes.iter().filter(has_weight).map(|node| &node.shard).collect();
-        let (mut zones, mut weights) = (0_usize, 0_usize);
+        let weighted_shards: Vec<_> = nodes.iter().filter(has_weight).map(|node| &node.shard).collect();
+        let (mut zones_kept, mut weights_kept) = (0_usize, 0_usize);
         for node in nodes {
             let id = node.id.to_string();
-            if let Some(zone) =
-                record.zones.get(&node.id).filter(|_| node.zone.is_none() && !self.zones.contains_key(&id))
-            {
+            let lacks_zone = node.zone.is_none() && !self.zones.contains_key(&id);
+            if lacks_zone && let Some(zone) = record.zones.get(&node.id) {
                 self.zones.insert(id.clone(), zone.clone());
-                zones += 1;
+                zones_kept += 1;
             }
-            let lacks_weight = node.role == NodeRole::Primary && !weighted.contains(&&node.shard);
-            if let Some(weight) = record.weights.get(&node.id).filter(|_| lacks_weight) {
+            // A weight belongs to the shard, so it is given only for the primary.
+            let lacks_weight = node.role == NodeRole::Primary && !weighted_shards.contains(&&node.shard);
+            if lacks_weight && let Some(weight) = record.weights.get(&node.id) {
                 self.weights.insert(id, *weight);
-                weights += 1;
+                weights_kept += 1;
             }
         }
         self.notes.push(format!(
             "kept the weights of {} and the zones of {} from {}",
-            plural(weights, "shard"),
-            plural(zones, "node"),
+            plural(weights_kept, "shard"),
+            plural(zones_kept, "node"),
             record.dir.display()
         ));
     }
@@ -211,8 +224,9 @@ fn find_node<'a>(nodes: &'a [NodeView], address: &Address) -> Option<&'a NodeVie
     let find = |address: &Address| {
         nodes.iter().find(|node| node.address == *address || node.announced.as_ref() == Some(address))
     };
-    find(address).or_else(|| {
-        let mut resolved = (address.host.as_str(), address.port).to_socket_addrs().ok()?;
-        resolved.find_map(|resolved| find(&resolved.to_string().parse().ok()?))
-    })
+    if let Some(node) = find(address) {
+        return Some(node);
+    }
+    let mut resolved = (address.host.as_str(), address.port).to_socket_addrs().ok()?;
+    resolved.find_map(|resolved| find(&resolved.to_string().parse().ok()?))
 }

@@ -1,10 +1,14 @@
-//! The output of `slotkeeper cluster adopt`.
+//! The output of `slotkeeper cluster adopt`, the command that imports an existing cluster into a controller group.
+//!
+//! It says what was imported and what to do next. After an import from a running server, it also lists the *drift*: the
+//! problems that the controller finds when it compares the servers with the imported topology.
 
 use std::fmt::Write as _;
 
 use slotkeeper_core::wire::AdoptResponse;
 
 use crate::api::Api;
+use crate::commands::check::format_drift;
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;
 use crate::shared::session::is_open;
@@ -51,7 +55,8 @@ pub fn report(response: &AdoptResponse, source: Source, api: &Api, settings: &Se
     show_problems(api, settings).map_err(|error| error.context("the cluster was adopted, but it could not be checked"))
 }
 
-/// Adds the command that withdraws a waiting plan to a conflict, because no topology is replaced while there is one.
+/// Adds the command that withdraws a waiting plan to a conflict of `--replace`. The controller refuses to replace the
+/// topology while a plan waits.
 pub fn add_withdrawal_hint(error: CliError, api: &Api, settings: &Settings) -> CliError {
     let CliError::Exit(Exit::Conflict, message) = &error else { return error };
     let plans = api.call(api.cluster.plans()).unwrap_or_default();
@@ -79,8 +84,9 @@ fn show_problems(api: &Api, settings: &Settings) -> Result<(), CliError> {
         return Ok(());
     }
     settings.output.text("The cluster is degraded. The adoption changed nothing on the servers.")?;
+    // The only problem is unassigned slots, and a plan assigns them.
     if drift.is_empty() {
         return settings.output.text(&create);
     }
-    settings.output.text(&crate::commands::check::format_drift(&topology, &drift, settings).render(settings))
+    settings.output.text(&format_drift(&topology, &drift, settings).render(settings))
 }

@@ -1,12 +1,19 @@
-//! `slotkeeper cluster`: creates, inspects and configures clusters.
+//! `slotkeeper cluster`: creates, inspects and configures the clusters that a controller group manages.
+//!
+//! A cluster has a *driver*, which says who moves its data, and a *policy* with its review rules, rollout limits and
+//! health checks (*probes*). Its *epoch* rises with each change of the topology. Its *revision* guards updates: a
+//! request that names an old revision is refused, so that two users cannot overwrite each other's changes.
+//!
+//! `adopt` and `stats` have their own modules. `slotkeeper status` also prints the cluster table of this file.
 
 mod adopt;
 mod adoption_report;
 mod stats;
 
 use clap::{Args, Subcommand};
+use slotkeeper_client::Cluster;
 use slotkeeper_cluster_nodes as cluster_nodes;
-use slotkeeper_core::domain::{ClusterName, DriverKind, NodeState, ProbeKind, Remedy, Window, format_millis};
+use slotkeeper_core::domain::{ClusterName, DriverKind, NodeState, ProbeKind, Remedy, Topology, Window, format_millis};
 use slotkeeper_core::wire::{
     CauseView, ClusterCreate, ClusterPatch, ClusterView, HealthPolicyBody, NodeRole, NodeView, StatusView, TopologyBody,
 };
@@ -30,13 +37,13 @@ pub enum ClusterCommand {
     /// Take over a running cluster from one of its servers, or from a file
     Adopt(AdoptArgs),
     /// Create an empty cluster
-    Create(CreateArgs),
+    Create(ClusterCreateArgs),
     /// List clusters
     List,
     /// Show a cluster
     Show(NameArgs),
     /// Change a cluster's driver, review policy, rollout limits or health checks
-    Set(SetArgs),
+    Set(ClusterSetArgs),
     /// Print per-slot statistics as CSV for plan create --stats
     Stats(StatsArgs),
     /// Print the cluster file for apply -f
@@ -53,7 +60,7 @@ pub struct NameArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct CreateArgs {
+pub struct ClusterCreateArgs {
     /// Cluster name
     #[arg(value_name = "NAME")]
     pub name: ClusterName,
@@ -67,7 +74,7 @@ pub struct CreateArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct SetArgs {
+pub struct ClusterSetArgs {
     /// Cluster name [default: the value of --cluster]
     #[arg(value_name = "NAME")]
     pub name: Option<ClusterName>,
@@ -99,10 +106,11 @@ pub struct ExportArgs {
 }
 
 pub fn run(command: ClusterCommand, settings: &Settings, local: LocalHooks) -> Result<(), CliError> {
+    // Only the commands that need a cluster and name none look for the default one, which can fail.
     let settings = &match &command {
         ClusterCommand::Adopt(AdoptArgs { name: Some(name), .. }) => settings.for_cluster(name),
         ClusterCommand::Show(NameArgs { name: None })
-        | ClusterCommand::Set(SetArgs { name: None, .. })
+        | ClusterCommand::Set(ClusterSetArgs { name: None, .. })
         | ClusterCommand::Stats(StatsArgs { name: None, .. })
         | ClusterCommand::Adopt(_) => select_cluster(settings)?,
         _ => settings.clone(),
@@ -125,49 +133,44 @@ pub fn run(command: ClusterCommand, settings: &Settings, local: LocalHooks) -> R
             let cluster = api.call(select(args.name).show())?;
             show(&cluster, &name_servers(&api, std::slice::from_ref(&cluster), settings))
         }
-        ClusterCommand::Set(args) => {
-            let cluster = select(args.name);
-            let body = ClusterPatch {
-                driver: args.driver.map(Driver::kind),
-                policy: args.policy.patch(),
-                reason: args.reason.text()?,
-            };
-            if body.driver.is_none() && body.policy.is_none() {
-                return Err(CliError::invalid("nothing to change: see slotkeeper cluster set --help"));
-            }
-            let before = api.call(cluster.show())?;
-            if empties_cache(&before, &body) {
-                let warning =
-                    format!("Clients of {} will look for keys elsewhere, and miss cached values.", before.name);
-                settings.output.note(&warning);
-                confirm(settings, "Change the cluster?")?;
-            }
-            let response = api.call(cluster.configure(before.revision, &body))?;
-            if settings.output.is_human_readable() {
-                show(&response, settings)
-            } else {
-                settings.output.json(&response)
-            }
-        }
+        ClusterCommand::Set(args) => set(&args, &select(args.name.clone()), &api, settings),
         ClusterCommand::Stats(args) => stats::stats(&args, &select(args.name.clone()), &api, settings),
         ClusterCommand::Export(args) => export(&args, settings, local.start),
-        ClusterCommand::Delete(args) => {
-            require_interactive(settings)?;
-            let cluster = api.client.cluster(&args.name);
-            let revision = api.call(cluster.show())?.revision;
-            confirm(settings, &format!("Delete cluster {} and its plans?", args.name))?;
-            let response = api.call(cluster.delete(revision))?;
-            if settings.output.is_human_readable() {
-                settings.output.text(&format!(
-                    "Cluster {} deleted. Clients keep their cached topology; restart them if you recreate the \
-                     cluster.",
-                    args.name
-                ))
-            } else {
-                settings.output.json(&response)
-            }
-        }
+        ClusterCommand::Delete(args) => delete(&args, &api, settings),
     }
+}
+
+fn set(args: &ClusterSetArgs, cluster: &Cluster, api: &Api, settings: &Settings) -> Result<(), CliError> {
+    let patch = ClusterPatch {
+        driver: args.driver.map(Driver::kind),
+        policy: args.policy.patch(),
+        reason: args.reason.text()?,
+    };
+    if patch.driver.is_none() && patch.policy.is_none() {
+        return Err(CliError::invalid("nothing to change: see slotkeeper cluster set --help"));
+    }
+    let before = api.call(cluster.show())?;
+    if empties_cache(&before, &patch) {
+        let warning = format!("Clients of {} will look for keys elsewhere, and miss cached values.", before.name);
+        settings.output.note(&warning);
+        confirm(settings, "Change the cluster?")?;
+    }
+    show(&api.call(cluster.configure(before.revision, &patch))?, settings)
+}
+
+fn delete(args: &DeleteArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
+    require_interactive(settings)?;
+    let cluster = api.client.cluster(&args.name);
+    let revision = api.call(cluster.show())?.revision;
+    confirm(settings, &format!("Delete cluster {} and its plans?", args.name))?;
+    let response = api.call(cluster.delete(revision))?;
+    if !settings.output.is_human_readable() {
+        return settings.output.json(&response);
+    }
+    settings.output.text(&format!(
+        "Cluster {} deleted. Clients keep their cached topology; restart them if you recreate the cluster.",
+        args.name
+    ))
 }
 
 /// Returns whether `patch` changes where the clients of a cache store their keys.
@@ -176,28 +179,30 @@ fn empties_cache(before: &ClusterView, patch: &ClusterPatch) -> bool {
     let changes_keys = patch.policy.as_ref().is_some_and(|policy| {
         differs(policy.hash_tags, before.policy.hash_tags) || differs(policy.plain_keys, before.policy.plain_keys)
     });
-    // Another driver has other ownership numbers, or none.
+    // Unless its keys are plain, a cache stores each key with its slot's ownership number, which counts the slot's
+    // owners. Another driver has other numbers, or none.
     let loses_numbers = !before.policy.plain_keys && patch.driver.is_some_and(|driver| driver != DriverKind::Cache);
     before.driver == DriverKind::Cache && before.nodes > 0 && (changes_keys || loses_numbers)
 }
 
-fn create(args: &CreateArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
+fn create(args: &ClusterCreateArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
     let name = args.name.clone();
     let driver = args.driver.kind();
     let body = ClusterCreate { name, driver, policy: args.policy.patch(), reason: args.reason.text()? };
-    let response = api.call(api.client.create_cluster(&body))?;
-    if settings.output.is_human_readable() { show(&response, settings) } else { settings.output.json(&response) }
+    show(&api.call(api.client.create_cluster(&body))?, settings)
 }
 
-/// Returns settings that name by address the servers which a stalled rollout mentions by ID.
+/// Returns settings that show addresses in place of the node IDs in the causes of stalled rollouts. This takes one
+/// request per cluster, so it skips the clusters whose causes mention no ID.
 pub fn name_servers(api: &Api, clusters: &[ClusterView], settings: &Settings) -> Settings {
-    let mentions_id = |cluster: &&ClusterView| {
+    let mut settings = settings.clone();
+    for cluster in clusters {
         let cause = cluster.rollout.as_ref().and_then(|rollout| rollout.cause.as_ref());
-        cause.is_some_and(|cause| has_redis_id(&cause.message))
-    };
-    clusters.iter().filter(mentions_id).fold(settings.clone(), |settings, cluster| {
-        settings.with_addresses(api.addresses(&api.client.cluster(&cluster.name)))
-    })
+        if cause.is_some_and(|cause| has_redis_id(&cause.message)) {
+            settings = settings.with_addresses(api.addresses(&api.client.cluster(&cluster.name)));
+        }
+    }
+    settings
 }
 
 /// Formats the cluster table, followed by node problems and stalled rollouts.
@@ -220,16 +225,17 @@ pub fn list(clusters: &[ClusterView], status: &StatusView, settings: &Settings) 
             cluster.nodes.to_string(),
             cluster.shards.to_string(),
             cluster.unassigned.to_string(),
-            rollout(cluster).unwrap_or_else(|| "-".to_owned()),
+            format_rollout(cluster).unwrap_or_else(|| "-".to_owned()),
         ]
     };
-    let causes: String = clusters.iter().map(|cluster| health(cluster) + &cause(cluster, settings)).collect();
-    let text = nodes(status, settings) + &causes;
+    let causes: String =
+        clusters.iter().map(|cluster| format_problems(cluster) + &format_stall(cluster, settings)).collect();
+    let text = format_node_problems(status, settings) + &causes;
     render(&columns, &clusters.iter().map(row).collect::<Vec<_>>()) + &text
 }
 
 /// Formats node problems with their hints.
-fn nodes(status: &StatusView, settings: &Settings) -> String {
+fn format_node_problems(status: &StatusView, settings: &Settings) -> String {
     let mut text = String::new();
     for brief in &status.nodes {
         text.extend([brief.cluster.as_str(), ": ", &escape(&brief.message), "\n"]);
@@ -240,14 +246,14 @@ fn nodes(status: &StatusView, settings: &Settings) -> String {
 }
 
 /// Formats the active plan and its rollout state: `p-7q2m4xkz blocked`.
-fn rollout(cluster: &ClusterView) -> Option<String> {
+fn format_rollout(cluster: &ClusterView) -> Option<String> {
     let plan = cluster.active_plan.as_ref()?;
     let state = cluster.rollout.as_ref().map(|rollout| rollout.state.as_str().replace('_', " "));
     Some(state.map_or_else(|| plan.to_string(), |state| format!("{plan} {state}")))
 }
 
 /// Explains why the cluster's rollout is stalled. Returns an empty string if it is not.
-fn cause(cluster: &ClusterView, settings: &Settings) -> String {
+fn format_stall(cluster: &ClusterView, settings: &Settings) -> String {
     let Some(rollout) = &cluster.rollout else { return String::new() };
     let Some(detail) = hints::reason_and_cause(rollout.reason.as_deref(), rollout.cause.as_ref()) else {
         return String::new();
@@ -304,17 +310,17 @@ fn show(cluster: &ClusterView, settings: &Settings) -> Result<(), CliError> {
                 limits.pace.as_str()
             ),
         ),
-        ("windows", windows(&limits.windows)),
+        ("windows", format_windows(&limits.windows)),
         ("healing", policy.healing.as_str().to_owned()),
-        ("probes", probes(&policy.health)),
-        ("rollout", rollout(cluster).unwrap_or_else(|| "none".to_owned())),
+        ("probes", format_probes(&policy.health)),
+        ("rollout", format_rollout(cluster).unwrap_or_else(|| "none".to_owned())),
     ];
     let text: Vec<String> =
         rows.iter().chain([&driver_settings(cluster)]).map(|(name, value)| format!("{name:<9}{value}\n")).collect();
-    settings.output.text(&(text.concat() + &health(cluster) + &cause(cluster, settings)))
+    settings.output.text(&(text.concat() + &format_problems(cluster) + &format_stall(cluster, settings)))
 }
 
-fn probes(policy: &HealthPolicyBody) -> String {
+fn format_probes(policy: &HealthPolicyBody) -> String {
     if policy.probe == ProbeKind::Off {
         return "off".to_owned();
     }
@@ -329,16 +335,13 @@ fn probes(policy: &HealthPolicyBody) -> String {
     )
 }
 
-pub fn health_problems(cluster: &ClusterView) -> &[String] {
-    cluster.health.as_ref().map_or(&[], |health| &health.problems)
-}
-
-fn health(cluster: &ClusterView) -> String {
-    let mut messages: Vec<&String> = health_problems(cluster).iter().collect();
-    // With probes, the lasting problems only repeat the results of the health checks.
-    if cluster.health.is_none() {
-        messages.extend(cluster.problems.iter().map(|problem| &problem.message));
-    }
+/// Formats one line per problem of the cluster.
+fn format_problems(cluster: &ClusterView) -> String {
+    let messages: Vec<&String> = match &cluster.health {
+        // With health checks, the controller's list of lasting problems would only repeat their results.
+        Some(health) => health.problems.iter().collect(),
+        None => cluster.problems.iter().map(|problem| &problem.message).collect(),
+    };
     let lines: Vec<String> =
         messages.iter().map(|message| format!("{}: {}\n", cluster.name, escape(message))).collect();
     lines.concat()
@@ -365,39 +368,52 @@ fn driver_settings(cluster: &ClusterView) -> (&'static str, String) {
     }
 }
 
-fn windows(windows: &[Window]) -> String {
+fn format_windows(windows: &[Window]) -> String {
     let texts: Vec<String> = windows.iter().map(ToString::to_string).collect();
     if texts.is_empty() { "any time".to_owned() } else { format!("{} (UTC)", texts.join(", ")) }
 }
 
+/// Prints the topology as a file for `apply -f`, as `CLUSTER NODES` output, or as JSON.
 fn export(args: &ExportArgs, settings: &Settings, start: StartLocal) -> Result<(), CliError> {
-    let settings = &args.cluster.name.as_ref().map_or_else(|| settings.clone(), |name| settings.for_cluster(name));
-    let (topology, nodes) = {
-        let session = Session::open(&args.servers, Vec::new(), StateUse::Preview, settings, start)?;
-        session.read_cluster()?;
-        let api = &session.api;
-        let topology = api.call(api.cluster.topology_linearizable())?;
-        let is_file = settings.output.is_human_readable() && !args.cluster_nodes;
-        let has_replicas = topology.shards.iter().any(|shard| !shard.replicas.is_empty());
-        let may_have_kept_nodes = has_replicas || topology.table.counts().contains(&0);
-        (topology, if is_file && may_have_kept_nodes { api.call(api.cluster.nodes())? } else { Vec::new() })
+    let settings = &match &args.cluster.name {
+        Some(name) => settings.for_cluster(name),
+        None => settings.clone(),
     };
+    let session = Session::open(&args.servers, Vec::new(), StateUse::Preview, settings, start)?;
+    session.read_cluster()?;
+    let topology = session.api.call(session.api.cluster.topology_linearizable())?;
+    // `apply -f` would make a drained node active again if the file listed it.
+    let is_cluster_file = settings.output.is_human_readable() && !args.cluster_nodes;
+    let drained = if is_cluster_file { list_drained_nodes(&session.api, &topology)? } else { Vec::new() };
+    drop(session);
+
     if !settings.output.is_human_readable() {
         return settings.output.json(&TopologyBody::from(&topology));
     }
-    // The topology has no node states, and a file that listed a kept node would undrain it.
-    let is_serving = |node: &NodeView| node.role == NodeRole::Primary && topology.table.count_of(&node.shard) > 0;
-    let kept = nodes.iter().filter(|node| node.state != NodeState::Active && !is_serving(node));
-    let kept: Vec<&NodeView> = kept.collect();
-    let topology = topology.without(|id| kept.iter().any(|node| node.id == *id));
-    let write = if args.cluster_nodes { cluster_nodes::print } else { cluster_toml::write };
-    let mut text = write(&topology);
-    if !kept.is_empty() {
-        let addresses: Vec<String> = kept.iter().map(|node| node.address.to_string()).collect();
+    let topology = topology.without(|id| drained.iter().any(|node| node.id == *id));
+    let mut text = if args.cluster_nodes { cluster_nodes::print(&topology) } else { cluster_toml::write(&topology) };
+    if !drained.is_empty() {
+        let addresses: Vec<String> = drained.iter().map(|node| node.address.to_string()).collect();
         text += "\n# These nodes are drained and therefore not listed. `apply --prune` removes them: ";
         text += &addresses.join(", ");
     }
     settings.output.text(&text)
+}
+
+/// Returns the nodes that are still in the cluster, but are no longer active and serve no slots.
+fn list_drained_nodes(api: &Api, topology: &Topology) -> Result<Vec<NodeView>, CliError> {
+    // The topology has no node states. They need another request, unless every node is a primary with slots.
+    let has_replicas = topology.shards.iter().any(|shard| !shard.replicas.is_empty());
+    let has_empty_shard = topology.table.counts().contains(&0);
+    if !has_replicas && !has_empty_shard {
+        return Ok(Vec::new());
+    }
+    let mut nodes = api.call(api.cluster.nodes())?;
+    nodes.retain(|node| {
+        let is_serving = node.role == NodeRole::Primary && topology.table.count_of(&node.shard) > 0;
+        node.state != NodeState::Active && !is_serving
+    });
+    Ok(nodes)
 }
 
 #[cfg(test)]

@@ -1,4 +1,8 @@
-//! `slotkeeper cluster stats`: prints per-slot statistics in the format that `plan create --stats` reads.
+//! `slotkeeper cluster stats`: prints the keys, bytes and load of each slot, in the format that `plan create --stats`
+//! reads to balance a cluster by them.
+//!
+//! The controller reads the numbers from the servers. They report load only as a counter of CPU time, so `--duration`
+//! takes two samples and prints the difference.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -35,6 +39,7 @@ pub fn stats(args: &StatsArgs, cluster: &Cluster, api: &Api, settings: &Settings
         sample = api.call_while("reading the slot statistics", cluster.statistics())?;
         load = Some(deltas(&before, &cpu_times(&sample)?));
     }
+    // A column is printed only if every slot has a value for it.
     let with_bytes = sample.slots.iter().all(|entry| entry.bytes.is_some());
     if settings.output.is_human_readable() {
         return settings.output.text(&csv(&sample, with_bytes, load.as_ref()));
@@ -82,13 +87,19 @@ fn deltas(before: &BTreeMap<Slot, u64>, after: &BTreeMap<Slot, u64>) -> BTreeMap
 
 fn csv(sample: &LiveStatisticsView, with_bytes: bool, load: Option<&BTreeMap<Slot, u64>>) -> String {
     let mut text = format!("# taken_at: {}\nslot,keys", sample.taken_at);
-    for (column, present) in [(",bytes", with_bytes), (",ops", load.is_some())] {
-        text += if present { column } else { "" };
+    if with_bytes {
+        text += ",bytes";
+    }
+    if load.is_some() {
+        text += ",ops";
     }
     for entry in &sample.slots {
-        write!(text, "\n{},{}", entry.slot, entry.keys).expect("writing to a String cannot fail");
-        for value in [entry.bytes.filter(|_| with_bytes), load.map(|load| load[&entry.slot])].into_iter().flatten() {
-            write!(text, ",{value}").expect("writing to a String cannot fail");
+        let _ = write!(text, "\n{},{}", entry.slot, entry.keys);
+        if with_bytes && let Some(bytes) = entry.bytes {
+            let _ = write!(text, ",{bytes}");
+        }
+        if let Some(load) = load {
+            let _ = write!(text, ",{}", load[&entry.slot]);
         }
     }
     text

@@ -1,4 +1,8 @@
-//! The JSON output of `compare`.
+//! The JSON output of `slotkeeper compare`.
+//!
+//! That command simulates a change of nodes under several *hash families*, which are ways to place keys on nodes, such
+//! as a ring or slots. The `slotkeeper_hashing` crate computes and documents the figures. It keeps ratios as integer
+//! millionths and times as picoseconds, which this file converts to plain numbers and nanoseconds.
 
 use serde_json::{Value, json};
 use slotkeeper_hashing::{Comparison, FamilyMetrics, Millionths, Outcome, PlacedNode};

@@ -1,11 +1,14 @@
-//! Reads or generates the keys for a comparison.
+//! Provides the keys on which `slotkeeper compare` measures the ways to place keys on nodes.
+//!
+//! They come from the user's file, in which each occurrence of a key counts as one request, or from a seeded generator.
+//! Only a key's hashes are kept.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read as _};
 
 use slotkeeper_hashing::{self as hashing, KEYS_MAX, Key, Sample};
 
-use super::KeyArgs;
+use super::CompareKeyArgs;
 use crate::error::CliError;
 use crate::term::input;
 
@@ -13,7 +16,7 @@ const DEFAULT_SAMPLE: usize = 100_000;
 const KEY_MAX_BYTES: usize = 64 * 1024;
 const FILE_MAX_BYTES: u64 = 1 << 30;
 
-pub fn sample(args: &KeyArgs) -> Result<Sample, CliError> {
+pub fn sample(args: &CompareKeyArgs) -> Result<Sample, CliError> {
     if let Some(path) = &args.keys {
         let name = if path == "-" { "stdin" } else { path };
         let terminator = if args.null { 0 } else { b'\n' };
@@ -34,10 +37,12 @@ pub fn sample(args: &KeyArgs) -> Result<Sample, CliError> {
     }
 }
 
+/// Returns the number of threads to compute with.
 pub fn processors() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from).min(16)
 }
 
+/// Generates `count` keys in parallel. The result does not depend on the number of threads.
 fn generate(seed: u64, count: u64) -> Vec<Key> {
     let parts = processors() as u64;
     std::thread::scope(|scope| {
@@ -50,18 +55,20 @@ fn generate(seed: u64, count: u64) -> Vec<Key> {
 /// Hashes keys while reading, so that the file is never held in memory.
 fn read(mut source: impl BufRead, terminator: u8) -> Result<Vec<Key>, CliError> {
     // NUL-terminated keys are binary: skip the encoding check and keep any BOM or CR.
-    let lines = terminator == b'\n';
+    let is_text = terminator == b'\n';
     let prefix = source.fill_buf().map_err(|error| CliError::invalid(error.to_string()))?;
-    if lines {
+    if is_text {
         input::ensure_plain_text(prefix)?;
     }
-    let bom_len = if lines { prefix.len() - input::without_bom(prefix).len() } else { 0 };
+    let bom_len = if is_text { prefix.len() - input::without_bom(prefix).len() } else { 0 };
     source.consume(bom_len);
+    // One byte more than the limit shows whether the file exceeds it.
     let mut source = source.take(FILE_MAX_BYTES + 1);
     let mut keys = Vec::new();
     let mut line = Vec::new();
     loop {
         line.clear();
+        // Leave room for CR and LF. Without a limit, an endless line would fill the memory.
         let limit = KEY_MAX_BYTES as u64 + 2;
         let read = (&mut source).take(limit).read_until(terminator, &mut line);
         read.map_err(|error| CliError::invalid(error.to_string()))?;
@@ -70,7 +77,7 @@ fn read(mut source: impl BufRead, terminator: u8) -> Result<Vec<Key>, CliError> 
         }
         if line.last() == Some(&terminator) {
             line.pop();
-            if lines && line.last() == Some(&b'\r') {
+            if is_text && line.last() == Some(&b'\r') {
                 line.pop();
             }
         }

@@ -1,5 +1,12 @@
-//! `slotkeeper compare`: compares the cost of adding, draining or reweighting nodes under different key placement
-//! methods ("hash families"). Only `--current` needs a controller.
+//! `slotkeeper compare`: simulates what adding, draining or reweighting nodes costs under different *hash families*,
+//! which are ways to place keys on nodes, such as a ring, rendezvous hashing or slots.
+//!
+//! 1. Build the *scenario*: the nodes before and after the change, which is called the *event*.
+//! 2. Read or generate a sample of keys (`keys`).
+//! 3. Let `slotkeeper_hashing` evaluate each family, in parallel.
+//! 4. Print tables (`show`), JSON (`json`) or a chart.
+//!
+//! Only `--current`, which starts from a real cluster, needs a controller.
 
 mod json;
 mod keys;
@@ -68,14 +75,14 @@ pub struct CompareArgs {
     #[arg(long, value_name = "FILE")]
     pub svg: Option<PathBuf>,
     #[command(flatten)]
-    pub keys: KeyArgs,
+    pub keys: CompareKeyArgs,
     #[command(flatten)]
     pub options: ModelArgs,
 }
 
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Keys")]
-pub struct KeyArgs {
+pub struct CompareKeyArgs {
     /// Read keys from a file (- for stdin), one per line; each occurrence counts as a request
     #[arg(long, value_name = "FILE", conflicts_with_all = ["sample", "seed", "zipf"])]
     pub keys: Option<String>,
@@ -115,7 +122,7 @@ pub fn run(args: &CompareArgs, settings: &Settings) -> Result<(), CliError> {
     if only_chart && !settings.output.is_human_readable() {
         return Err(CliError::invalid("--svg - conflicts with JSON output on stdout; write the chart to a file"));
     }
-    let scenario = scenario(args, settings)?;
+    let scenario = build_scenario(args, settings)?;
     let sample = keys::sample(&args.keys)?;
     let comparison = settings.output.while_waiting("comparing the hash families", || compare(&scenario, &sample));
     if only_chart {
@@ -135,9 +142,11 @@ pub fn run(args: &CompareArgs, settings: &Settings) -> Result<(), CliError> {
 
 /// Evaluates the scenario for each hash family, using one thread per CPU. The slowest families start first.
 fn compare(scenario: &Scenario, sample: &Sample) -> Comparison {
-    let slowest_first = |family: &Family| !matches!(family, Family::MultiProbe | Family::Rendezvous | Family::Anchor);
-    let mut families = scenario.families().to_vec();
-    families.sort_by_key(slowest_first);
+    let (mut families, fast): (Vec<Family>, Vec<Family>) = scenario
+        .families()
+        .iter()
+        .partition(|family| matches!(family, Family::MultiProbe | Family::Rendezvous | Family::Anchor));
+    families.extend(fast);
     let next = AtomicUsize::new(0);
     let started = Instant::now();
     let clock = || u64::try_from(started.elapsed().as_nanos()).unwrap_or(u64::MAX);
@@ -155,20 +164,21 @@ fn compare(scenario: &Scenario, sample: &Sample) -> Comparison {
     hashing::summarize(scenario, sample, outcomes)
 }
 
-fn scenario(args: &CompareArgs, settings: &Settings) -> Result<Scenario, CliError> {
-    let options = options(args)?;
-    let mut event = event(args)?;
-    let (before, mut after, table) = if let Some(nodes) = &args.nodes {
-        let before = parse_nodes(nodes, args.to)?;
-        (before.clone(), before, None)
+fn build_scenario(args: &CompareArgs, settings: &Settings) -> Result<Scenario, CliError> {
+    let options = parse_options(args)?;
+    let mut event = parse_event(args)?;
+    // `remaining` lacks the shards of a real cluster that are draining already. They leave in addition to the event.
+    let (before, remaining, table) = if let Some(nodes) = &args.nodes {
+        let nodes = parse_nodes(nodes, args.to)?;
+        (nodes.clone(), nodes, None)
     } else {
-        let baseline = current(settings)?;
-        event = resolve_prefixes(event, &baseline.0, &baseline.1)?;
-        baseline
+        let (shards, active, table) = read_current_cluster(settings)?;
+        event = resolve_prefixes(event, &shards, &active)?;
+        (shards, active, Some(table))
     };
-    after = match args.to {
-        Some(to) => hashing::resized(&after, to)?,
-        None => event.apply(&after)?,
+    let after = match args.to {
+        Some(to) => hashing::resized(&remaining, to)?,
+        None => event.apply(&remaining)?,
     };
     Ok(Scenario::new(before, after, options, table)?)
 }
@@ -186,7 +196,7 @@ fn parse_nodes(text: &str, to: Option<usize>) -> Result<Vec<PlacedNode>, CliErro
         return Ok(hashing::numbered(count, to.unwrap_or(count).min(hashing::NODES_MAX))?);
     }
     let named = |entry| {
-        let node = node("--nodes", entry)?;
+        let node = parse_node("--nodes", entry)?;
         if node.name.as_str().bytes().all(|byte| byte.is_ascii_digit()) {
             let message = "a node count cannot be combined with a weight, zone or list";
             return Err(CliError::invalid(format!("--nodes {entry:?}: {message}")));
@@ -198,7 +208,7 @@ fn parse_nodes(text: &str, to: Option<usize>) -> Result<Vec<PlacedNode>, CliErro
 
 /// Parses `--add`. Numeric names are rejected because `plan create --add` reads a number as a count.
 fn parse_added_node(text: &String) -> Result<PlacedNode, CliError> {
-    let node = node("--add", text)?;
+    let node = parse_node("--add", text)?;
     if node.name.as_str().bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(CliError::invalid(format!(
             "--add {text:?}: expected a node name; use --to to set the final node count"
@@ -208,7 +218,7 @@ fn parse_added_node(text: &String) -> Result<PlacedNode, CliError> {
 }
 
 /// Parses `NAME[=WEIGHT][@ZONE]`.
-fn node(flag: &str, text: &str) -> Result<PlacedNode, CliError> {
+fn parse_node(flag: &str, text: &str) -> Result<PlacedNode, CliError> {
     let context = |error: Invalid| CliError::invalid(format!("{flag} {text:?}: {error}"));
     let (rest, zone) = text.split_once('@').map_or((text, None), |(rest, zone)| (rest, Some(zone)));
     let (name, weight) = rest.split_once('=').map_or((rest, None), |(name, weight)| (name, Some(weight)));
@@ -225,7 +235,7 @@ fn parse_weight(flag: &str, argument: &str, weight: &str) -> Result<Weight, CliE
     weight.ok_or_else(|| CliError::invalid(format!("{flag} {argument:?}: weight must be an integer in 0..=10000")))
 }
 
-fn event(args: &CompareArgs) -> Result<Event, CliError> {
+fn parse_event(args: &CompareArgs) -> Result<Event, CliError> {
     let reweight = |text: &String| {
         let (name, weight) =
             text.split_once('=').ok_or_else(|| CliError::invalid(format!("--weight {text:?}: expected NAME=W")))?;
@@ -253,7 +263,7 @@ fn resolve_prefixes(event: Event, shards: &[PlacedNode], active: &[PlacedNode]) 
     Ok(Event { reweight: reweight.collect::<Result<_, CliError>>()?, drain, add: event.add })
 }
 
-fn options(args: &CompareArgs) -> Result<Options, CliError> {
+fn parse_options(args: &CompareArgs) -> Result<Options, CliError> {
     let families: Vec<Family> = args.family.iter().map(|name| name.parse()).collect::<Result<_, Invalid>>()?;
     let options = &args.options;
     let options = Options {
@@ -268,15 +278,14 @@ fn options(args: &CompareArgs) -> Result<Options, CliError> {
     Ok(options)
 }
 
-type Baseline = (Vec<PlacedNode>, Vec<PlacedNode>, Option<SlotTable>);
-
 /// Fetches the cluster's topology and returns `(shards, shards that are not draining, slot table)`.
-fn current(settings: &Settings) -> Result<Baseline, CliError> {
+fn read_current_cluster(settings: &Settings) -> Result<(Vec<PlacedNode>, Vec<PlacedNode>, SlotTable), CliError> {
     let settings = &select_cluster(settings)?;
     let api = Api::open(settings)?;
     let topology = api.call(api.cluster.topology())?;
     let mut table = topology.table;
-    let mut baseline: Baseline = (Vec::new(), Vec::new(), None);
+    let mut shards = Vec::new();
+    let mut active = Vec::new();
     for shard in topology.shards {
         // Leave a fully drained shard out of the comparison, because it has no slots to move.
         if shard.state == ShardState::Draining && table.count_of(&shard.id) == 0 {
@@ -289,12 +298,11 @@ fn current(settings: &Settings) -> Result<Baseline, CliError> {
             zone: shard.primary.zone.clone(),
         };
         if shard.state == ShardState::Active {
-            baseline.1.push(node.clone());
+            active.push(node.clone());
         }
-        baseline.0.push(node);
+        shards.push(node);
     }
-    baseline.2 = Some(table);
-    Ok(baseline)
+    Ok((shards, active, table))
 }
 
 #[cfg(test)]

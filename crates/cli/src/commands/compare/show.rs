@@ -1,4 +1,9 @@
-//! Renders a comparison as two tables and a recommendation.
+//! The text output of `slotkeeper compare`, which simulates a change of nodes (the *event*) under several *hash
+//! families*, such as a ring or slots.
+//!
+//! The first table shows what the event costs with each family, and the second what the family costs clients. A few
+//! sentences on hot keys and a recommendation follow. The constant `COLUMNS` in the parent module explains each column,
+//! and `slotkeeper compare --help` prints it.
 
 use slotkeeper_hashing::{Comparison, FamilyMetrics, Millionths};
 
@@ -26,8 +31,8 @@ pub fn text(comparison: &Comparison) -> String {
             push_wrapped(&mut text, &format!("{}: {message}", outcome.family));
         }
     }
-    push_wrapped(&mut text, &evenness(comparison));
-    push_wrapped(&mut text, &hot(comparison));
+    push_wrapped(&mut text, &describe_evenness(comparison));
+    push_wrapped(&mut text, &describe_hot_keys(comparison));
     for sentence in &comparison.advice {
         push_wrapped(&mut text, sentence);
     }
@@ -104,8 +109,8 @@ fn client_table(comparison: &Comparison) -> String {
             copies.distinct_zones.map_or_else(|| "-".to_owned(), percent),
             percent(copies.moved),
             format!("{:.1} ns", Millionths(metrics.lookup_ps.saturating_mul(1000))),
-            bytes(metrics.memory_bytes),
-            bytes(metrics.metadata_bytes),
+            format_bytes(metrics.memory_bytes),
+            format_bytes(metrics.metadata_bytes),
         ]
     };
     render(&columns, &rows(comparison, columns.len(), row))
@@ -124,7 +129,8 @@ fn percent(ratio: Millionths) -> String {
     format!("{:.1}%", Millionths(ratio.0.saturating_mul(100)))
 }
 
-fn bytes(count: u64) -> String {
+/// Formats a size with one decimal, or in bytes if it is below 10 KiB.
+fn format_bytes(count: u64) -> String {
     const UNITS: [&str; 3] = ["KiB", "MiB", "GiB"];
     let mut tenths = count * 10;
     if count < 10_240 {
@@ -141,7 +147,8 @@ fn bytes(count: u64) -> String {
     format!("{}.{} {unit}", tenths / 10, tenths % 10)
 }
 
-fn evenness(comparison: &Comparison) -> String {
+/// Says how evenly the slot hash spreads the sample, as chi-squared per degree of freedom.
+fn describe_evenness(comparison: &Comparison) -> String {
     let shards = comparison.evenness.per_shard.map_or_else(String::new, |chi| format!(", {chi} per shard"));
     format!(
         "CRC16 over these keys: chi2/df {} per slot{shards} (a random function gives 1; lower is more even)",
@@ -149,7 +156,9 @@ fn evenness(comparison: &Comparison) -> String {
     )
 }
 
-fn hot(comparison: &Comparison) -> String {
+/// Says how far the hottest keys overload their owner, and how much it would help to cache each of them on a tree of
+/// other nodes.
+fn describe_hot_keys(comparison: &Comparison) -> String {
     let hot = &comparison.hot;
     let keys = if hot.keys == 1 { "the hottest key".to_owned() } else { format!("the {} hottest keys", hot.keys) };
     format!(

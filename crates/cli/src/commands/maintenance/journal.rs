@@ -1,4 +1,9 @@
-//! The progress of a roll, kept in a file so that the command continues when it is run again.
+//! The progress of `slotkeeper maintenance roll`, kept in a file so that the command continues when it is run again.
+//!
+//! A *roll* restarts every node of a cluster with a shell command that the user supplies. Each *step* reserves one node
+//! or host at the controller (a *maintenance*), runs the command, and waits until the servers are back. The controller
+//! does not know which steps are done, so `roll.rs` records that here. A lock file keeps a second roll of the same
+//! cluster from using the journal.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, TryLockError};
@@ -16,9 +21,9 @@ use crate::error::CliError;
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Progress {
     pub started_at: Timestamp,
-    /// The name under which a group approves the roll.
+    /// The name of the roll. In a controller group, one approval covers all switchovers with this name.
     pub id: String,
-    /// The SHA-256 of the command, which may contain a password.
+    /// The SHA-256 of the shell command. The command itself is not stored, because it may contain a password.
     pub command_sha256: String,
     /// The nodes that have restarted and are back in service.
     pub done: BTreeSet<NodeId>,
@@ -30,9 +35,11 @@ pub struct Progress {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CurrentStep {
     pub target: MaintenanceTarget,
-    /// The run IDs from before the command, if it has started and is not known to have failed.
+    /// Each server's `run_id`, which changes in a restart, from before the shell command. It is `None` until the
+    /// command starts, and again if the command fails.
     pub run_ids: Option<Vec<String>>,
-    /// Whether `run_ids` are from an abandoned roll, whose restart does not count for this one.
+    /// Whether an earlier roll with another shell command has begun this step. Its restart is awaited, but the nodes
+    /// must then restart again with the new command.
     pub is_abandoned: bool,
 }
 
@@ -51,13 +58,13 @@ impl Journal {
         let path = dir.join(name).with_extension("json");
         let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
         let lock = created.and_then(|()| File::create(path.with_extension("lock")));
-        let lock = lock.map_err(|error| describe(&path, &error))?;
+        let lock = lock.map_err(|error| describe_io_error(&path, &error))?;
         match lock.try_lock() {
             Ok(()) => Ok(Self { path, _lock: lock }),
             Err(TryLockError::WouldBlock) => {
                 Err(CliError::conflict(format!("another roll of this cluster is running: it holds {}", path.display())))
             }
-            Err(TryLockError::Error(error)) => Err(describe(&path, &error)),
+            Err(TryLockError::Error(error)) => Err(describe_io_error(&path, &error)),
         }
     }
 
@@ -65,13 +72,14 @@ impl Journal {
     pub fn read(&self) -> Result<Option<Progress>, CliError> {
         match fs::read(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(describe(&self.path, &error)),
+            Err(error) => Err(describe_io_error(&self.path, &error)),
             Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(|error| {
                 CliError::invalid(format!("{} is damaged ({error}): pass --start-over", self.path.display()))
             }),
         }
     }
 
+    /// Replaces the file atomically, so that a crash leaves either the old or the new progress.
     pub fn write(&self, progress: &Progress) -> Result<(), CliError> {
         let write = || {
             let staged = self.path.with_extension("new");
@@ -80,14 +88,14 @@ impl Journal {
             file.sync_all()?;
             fs::rename(staged, &self.path)
         };
-        write().map_err(|error| describe(&self.path, &error))
+        write().map_err(|error| describe_io_error(&self.path, &error))
     }
 
     pub fn remove(&self) -> Result<(), CliError> {
-        fs::remove_file(&self.path).map_err(|error| describe(&self.path, &error))
+        fs::remove_file(&self.path).map_err(|error| describe_io_error(&self.path, &error))
     }
 }
 
-fn describe(path: &Path, error: &io::Error) -> CliError {
+fn describe_io_error(path: &Path, error: &io::Error) -> CliError {
     CliError::error(format!("cannot keep the progress in {}: {error}", path.display()))
 }

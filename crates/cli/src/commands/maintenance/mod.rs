@@ -1,4 +1,13 @@
 //! `slotkeeper maintenance`: asks whether servers may be stopped, and restarts them in a safe order.
+//!
+//! A *maintenance* is a reservation of a node, or of all nodes of a host or zone (its *target*).
+//!
+//! - `begin` asks the controller for one. The controller first switches the target's primaries over to replicas
+//!   elsewhere, and grants the maintenance only if stopping the nodes is safe.
+//! - `end` waits until the nodes are synchronized again, and releases them.
+//! - `roll` does both around a shell command, for every node in turn.
+//!
+//! This file has the arguments and the output. `requests` repeats a request until the controller is ready for it.
 
 mod journal;
 mod requests;
@@ -32,9 +41,9 @@ pub enum MaintenanceCommand {
     /// Move the primaries away; succeeds only if the nodes may be stopped
     Begin(BeginArgs),
     /// Wait until the nodes are synchronized again, and return them to service
-    End(EndArgs),
+    End(MaintenanceEndArgs),
     /// List the nodes that are in maintenance
-    List(ListArgs),
+    List(MaintenanceListArgs),
 }
 
 #[derive(Args, Clone, Debug)]
@@ -70,7 +79,7 @@ pub struct BeginArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct EndArgs {
+pub struct MaintenanceEndArgs {
     #[command(flatten)]
     target: TargetArgs,
     /// Make the former primaries primaries again
@@ -105,7 +114,7 @@ struct WaitArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct ListArgs {
+pub struct MaintenanceListArgs {
     #[command(flatten)]
     servers: ServerArgs,
 }
@@ -151,7 +160,7 @@ fn begin(args: &BeginArgs, session: &Session) -> Result<(), CliError> {
     output.text(&format!("Granted. You may stop {}.\nAfterwards: {next}", list_addresses(maintenance)))
 }
 
-fn end(args: &EndArgs, session: &Session) -> Result<(), CliError> {
+fn end(args: &MaintenanceEndArgs, session: &Session) -> Result<(), CliError> {
     let requests = Requests::prepare(session, &args.acks.ack)?;
     let target = args.target.resolve(&session.api)?;
     let title = session.api.name_servers(&session.settings).describe(&target.to_string());
@@ -172,14 +181,20 @@ fn end(args: &EndArgs, session: &Session) -> Result<(), CliError> {
     }
 }
 
-/// Returns the target under which `target` is in maintenance. The ID of a rejoining node can disappear during a wait.
+/// Returns the target under which the controller has recorded the maintenance of `target`.
+///
+/// A server that has lost its data rejoins with a new node ID, which can also disappear during the wait. Its address
+/// leads to the ID with which the maintenance began.
 fn find_begun_target(api: &Api, target: MaintenanceTarget) -> Result<MaintenanceTarget, CliError> {
     let MaintenanceTarget::Node(id) = &target else { return Ok(target) };
     let nodes = api.call(api.cluster.nodes())?;
     let Some(node) = nodes.iter().find(|node| node.id == *id) else { return Ok(target) };
-    let mut begun = api.call(api.cluster.show())?.maintenance.into_iter();
-    let own = begun.find(|own| own.target.kind() == target.kind() && own.addresses.contains(&node.address));
-    Ok(own.map_or(target, |own| own.target))
+    for maintenance in api.call(api.cluster.show())?.maintenance {
+        if maintenance.target.kind() == target.kind() && maintenance.addresses.contains(&node.address) {
+            return Ok(maintenance.target);
+        }
+    }
+    Ok(target)
 }
 
 fn list(session: &Session) -> Result<(), CliError> {

@@ -1,4 +1,12 @@
-//! Repeats a request to begin or end a maintenance until it succeeds.
+//! Repeats a request to begin or end a maintenance until it succeeds. `maintenance begin`, `end` and `roll` use this.
+//!
+//! A *maintenance* reserves nodes so that they may be stopped. Before the controller grants one, it must replace their
+//! primaries by replicas. It proposes a plan for these *switchovers*, and answers `maintenance-pending` until the plan
+//! has run. It also refuses while something else is in the way, such as another rollout. The request is safe to repeat,
+//! so the command polls with it.
+//!
+//! A controller *group* has its own reviewers for the plan. A *local* controller runs inside this command, which
+//! therefore approves the plan itself.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -22,6 +30,7 @@ const SILENT_PERIOD: Duration = Duration::from_secs(2);
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// A wait is reported as stalled, at this interval, while it has only reasons that it has had before.
 const STALL_INTERVAL: Duration = Duration::from_secs(30);
+/// The error code with which the controller says that it is still working on the request.
 const PENDING: &str = "maintenance-pending";
 /// The other error codes of conditions that can be temporary.
 const OBSTACLES: [&str; 3] = ["maintenance-refused", "rollout-active", "checks-failed"];
@@ -35,7 +44,7 @@ pub enum WaitPolicy {
     AnyObstacle,
 }
 
-/// A session that is ready to run switchovers.
+/// A session that is ready to run switchovers, and the risks that the user has accepted with `--ack`.
 pub struct Requests<'a> {
     session: &'a Session,
     acks: &'a [Ack],
@@ -53,8 +62,9 @@ impl<'a> Requests<'a> {
             return Err(CliError::conflict(format!("{seed} knows no node with slots: pass another node as --seed")));
         }
         let cluster = api.call(api.cluster.show())?;
-        let is_own = |plan: &PlanId| cluster.maintenance.iter().any(|own| own.plan.as_ref() == Some(plan));
-        if cluster.active_plan.as_ref().is_some_and(|plan| !is_own(plan)) {
+        let is_for_maintenance =
+            |plan: &PlanId| cluster.maintenance.iter().any(|maintenance| maintenance.plan.as_ref() == Some(plan));
+        if cluster.active_plan.as_ref().is_some_and(|plan| !is_for_maintenance(plan)) {
             let resume = hints::render(&Remedy::Resume, &session.settings);
             return Err(CliError::conflict(format!("a rollout is unfinished: {resume} first")));
         }
@@ -63,8 +73,8 @@ impl<'a> Requests<'a> {
         Ok(Self { session, acks })
     }
 
-    /// Begins a maintenance, and prints the warnings of its switchover plan, which may have had no reviewer. Omits those
-    /// with the code `omitted`.
+    /// Begins a maintenance. Prints the warnings of its switchover plan, because nobody may have reviewed that plan. A
+    /// warning with the code `omitted` is left out.
     pub fn begin(
         &self,
         request: &MaintenanceBegin,
@@ -75,10 +85,11 @@ impl<'a> Requests<'a> {
         let Session { api, settings, .. } = self.session;
         let send = async || api.cluster.begin_maintenance(request).await;
         let grant = self.repeat(policy, timeout, send)?;
-        // Old plans are pruned, and the grant holds without its plan.
+        // The controller deletes old plans. The maintenance is granted even if its plan cannot be read.
         let plan = grant.maintenance.plan.as_ref().and_then(|id| api.wait(api.cluster.plan(id).show()).ok());
         let checks = plan.iter().flat_map(|plan| &plan.checks);
         for check in checks.filter(|check| check.level == CheckLevel::Warn) {
+            // The `roll` warning only tells a reviewer how much the approval covers.
             if check.code == FindingCode::Roll || Some(check.code) == omitted {
                 continue;
             }
@@ -93,6 +104,7 @@ impl<'a> Requests<'a> {
         self.repeat(WaitPolicy::AnyObstacle, timeout, send)
     }
 
+    /// Calls `send` until it succeeds. Fails on an error that `policy` does not wait for, or after `timeout`.
     fn repeat<T>(
         &self,
         policy: WaitPolicy,
@@ -102,25 +114,33 @@ impl<'a> Requests<'a> {
         let Session { api, settings, local, .. } = self.session;
         let started = Instant::now();
         let mut answered_at = started;
-        let mut report = Report::start(started);
+        let mut report = WaitReporter::start(started);
         let mut plan: Option<PlanHandle> = None;
-        // The last reply, while its plan awaits a reviewer. A request that crossed a rejection would propose it again.
-        let mut under_review = None;
+        // While the plan awaits a reviewer, the last refusal is reused and only the plan is polled. A request that
+        // arrived just after the reviewer's rejection would propose the plan again.
+        let mut refusal_under_review = None;
         loop {
-            let error = match under_review.take().map_or_else(|| api.wait(send()), Err) {
-                Ok(response) => return Ok(response),
-                Err(error) => error,
+            let error = match refusal_under_review.take() {
+                Some(error) => error,
+                None => match api.wait(send()) {
+                    Ok(response) => return Ok(response),
+                    Err(error) => error,
+                },
             };
             let mut reason = error.to_string();
             let may_wait = match &error {
+                // No controller has answered, as during a leader election.
                 _ if is_transient(&error) => answered_at.elapsed() < RETRY_TIMEOUT,
                 ClientError::Problem(problem) => {
                     answered_at = Instant::now();
                     reason.clone_from(&problem.detail);
-                    let id = problem.plan.as_deref().filter(|_| problem.code == PENDING);
-                    plan = id.map(PlanId::new).transpose()?.map(|id| api.cluster.plan(&id));
-                    let is_obstacle = policy == WaitPolicy::AnyObstacle && OBSTACLES.contains(&problem.code.as_str());
-                    problem.code == PENDING || is_obstacle
+                    let is_pending = problem.code == PENDING;
+                    plan = match &problem.plan {
+                        Some(id) if is_pending => Some(api.cluster.plan(&PlanId::new(id.as_str())?)),
+                        _ => None,
+                    };
+                    let is_obstacle = OBSTACLES.contains(&problem.code.as_str());
+                    is_pending || (is_obstacle && policy == WaitPolicy::AnyObstacle)
                 }
                 _ => false,
             };
@@ -133,11 +153,15 @@ impl<'a> Requests<'a> {
             }
             api.pause(RETRY_INTERVAL);
             // An unreadable plan is no reason to stop: the next request tells whether the controller is back.
-            if let Some((handle, Ok(view))) = plan.as_ref().map(|handle| (handle, api.wait(handle.show()))) {
-                self.attend(handle, &view, policy, &reason)?;
+            if let Some(handle) = &plan
+                && let Ok(view) = api.wait(handle.show())
+            {
+                self.approve_or_check_plan(handle, &view, policy, &reason)?;
                 let awaits_reviewer = local.is_none() && view.state == PlanState::Proposed && view.freshness.fresh;
-                under_review = Some(error).filter(|error| awaits_reviewer && !is_transient(error));
-                // The command has just approved the plan.
+                if awaits_reviewer && !is_transient(&error) {
+                    refusal_under_review = Some(error);
+                }
+                // The command has just approved the plan, so `reason` is out of date and is not printed.
                 if local.is_some() && view.state == PlanState::Proposed {
                     continue;
                 }
@@ -149,9 +173,18 @@ impl<'a> Requests<'a> {
         }
     }
 
-    /// Approves the plan of a local controller. Fails if the plan has been stopped, so that the next request does not
-    /// propose it again, or if it needs a person and the command does not wait for one.
-    fn attend(&self, handle: &PlanHandle, plan: &PlanView, policy: WaitPolicy, reason: &str) -> Result<(), CliError> {
+    /// Approves the switchover plan if the controller is local, and otherwise checks that waiting for it makes sense.
+    ///
+    /// # Errors
+    /// Fails if somebody has ended the plan, because the next request would propose it again. Also fails if the plan
+    /// needs a person and `policy` does not wait for one.
+    fn approve_or_check_plan(
+        &self,
+        handle: &PlanHandle,
+        plan: &PlanView,
+        policy: WaitPolicy,
+        reason: &str,
+    ) -> Result<(), CliError> {
         let Session { api, local, .. } = self.session;
         let is_stopped =
             matches!(plan.rollout_state, Some(RolloutState::Pausing | RolloutState::Paused | RolloutState::Blocked));
@@ -184,6 +217,7 @@ impl<'a> Requests<'a> {
         Err(CliError::Exit(Exit::Declined, message))
     }
 
+    /// Replaces the node IDs in the message of `error` by addresses.
     fn name_servers(&self, error: CliError) -> CliError {
         let CliError::Exit(exit, message) = error else { return error };
         CliError::Exit(exit, self.session.api.addresses(&self.session.api.cluster).replace_ids(&message))
@@ -191,15 +225,16 @@ impl<'a> Requests<'a> {
 }
 
 /// Limits how often the reason for a wait is printed.
-struct Report {
+struct WaitReporter {
     due_at: Instant,
     last: String,
-    /// A reason includes its measure of progress, so one that recurs, as in a sync that starts over, is no progress.
+    /// All reasons so far. A reason includes its measure of progress, so only a new one shows progress. One that
+    /// recurs, as in a synchronization that starts over, does not.
     seen: BTreeSet<String>,
     progressed_at: Instant,
 }
 
-impl Report {
+impl WaitReporter {
     fn start(now: Instant) -> Self {
         Self { due_at: now + SILENT_PERIOD, last: String::new(), seen: BTreeSet::new(), progressed_at: now }
     }
@@ -211,7 +246,8 @@ impl Report {
         }
         let idle = now - self.progressed_at;
         let is_stalled = idle >= STALL_INTERVAL;
-        if now < self.due_at || self.last == reason && !is_stalled {
+        let has_news = self.last != reason || is_stalled;
+        if now < self.due_at || !has_news {
             return None;
         }
         reason.clone_into(&mut self.last);
@@ -228,7 +264,7 @@ mod tests {
     fn wait_stalls_when_its_reasons_recur() {
         for (period_s, expected_stalls) in [(1, 2), (7, 2), (100, 0)] {
             let start = Instant::now();
-            let mut report = Report::start(start);
+            let mut report = WaitReporter::start(start);
             let update = |s: u64| report.update(&(s % period_s).to_string(), start + Duration::from_secs(s));
             assert_eq!((0..80).filter_map(update).filter(|heading| heading != "waiting").count(), expected_stalls);
         }

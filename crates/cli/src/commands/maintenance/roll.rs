@@ -1,4 +1,14 @@
-//! `slotkeeper maintenance roll`: runs the user's command for one node or host at a time, each in its own maintenance.
+//! `slotkeeper maintenance roll`: restarts every node of a cluster with the user's shell command, without an outage.
+//!
+//! A *step* covers one node, or one host if the command cannot tell the nodes of a host apart. For each step, the roll:
+//!
+//! 1. Begins a *maintenance*, in which the controller reserves the nodes and switches their primaries over to replicas.
+//! 2. Records each server's `run_id`, which changes in a restart, and runs the shell command.
+//! 3. Ends the maintenance. The controller waits until the servers have new run IDs and are synchronized, and makes the
+//!    former primaries primaries again.
+//!
+//! Steps without primaries go first. The progress is written to a journal file, so that the same command continues an
+//! interrupted roll. The controller is a group, or with `--seed` a *local* one inside this process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Stdio};
@@ -47,8 +57,8 @@ pub struct RollArgs {
     servers: ServerArgs,
 }
 
-/// The nodes that one run of the command restarts.
-struct Step {
+/// The nodes that one run of the shell command restarts.
+struct RollStep {
     target: MaintenanceTarget,
     /// Not empty.
     nodes: Vec<NodeView>,
@@ -78,8 +88,8 @@ pub fn run(args: &RollArgs, settings: &Settings, start: StartLocal) -> Result<()
     Roll { args, session, journal, progress }.run().map_err(|error| session.name_log(error))
 }
 
-/// Continues the `unfinished` roll if it has the same command. Otherwise, returns a new roll that takes over only the
-/// maintenance that is left.
+/// Continues the `unfinished` roll if it has the same shell command. Otherwise, returns a new roll. If the old one has
+/// left nodes in maintenance, the new one takes over that step.
 fn select_progress(command: &str, unfinished: Option<Progress>, session: &Session) -> Result<Progress, CliError> {
     let Session { api, settings, .. } = session;
     let command_sha256 = hex(&Sha256::digest(command));
@@ -90,8 +100,9 @@ fn select_progress(command: &str, unfinished: Option<Progress>, session: &Sessio
                 "The unfinished roll of {started_at} had another command, so this one restarts every node."
             ));
             let begun = api.call(api.cluster.show())?.maintenance;
-            let left = current.filter(|step| begun.iter().any(|maintenance| maintenance.target == step.target));
-            left.map(|step| CurrentStep { is_abandoned: step.run_ids.is_some(), ..step })
+            let still_reserved =
+                current.filter(|step| begun.iter().any(|maintenance| maintenance.target == step.target));
+            still_reserved.map(|step| CurrentStep { is_abandoned: step.run_ids.is_some(), ..step })
         }
         None => None,
     };
@@ -107,7 +118,7 @@ impl RollArgs {
     }
 }
 
-impl Step {
+impl RollStep {
     fn ids(&self) -> BTreeSet<NodeId> {
         self.nodes.iter().map(|node| node.id.clone()).collect()
     }
@@ -147,7 +158,8 @@ impl Roll<'_> {
         let requests = Requests::prepare(self.session, &self.args.acks.ack)?;
         let steps = self.plan_steps()?;
         if api.call(api.cluster.show())?.driver.capabilities().observes_nodes {
-            // The first switchover would find the same, but only after the replicas have restarted.
+            // A `lockout` means that a replica would refuse logins after its promotion. The first switchover would find
+            // the same, but only after all replicas have restarted.
             let warnings = api.call_while("checking the nodes", api.cluster.drift())?.warnings;
             requests.require_acks(warnings.iter().filter(|warning| warning.code == FindingCode::Lockout))?;
         }
@@ -177,44 +189,69 @@ impl Roll<'_> {
     /// # Errors
     /// Fails if a step has every node of a shard, or a node that is in another maintenance, so that the roll does not
     /// stop halfway for those reasons.
-    fn plan_steps(&self) -> Result<Vec<Step>, CliError> {
+    fn plan_steps(&self) -> Result<Vec<RollStep>, CliError> {
         let Session { api, settings, .. } = self.session;
         let mut nodes = api.call(api.cluster.nodes())?;
         let begun = api.call(api.cluster.show())?.maintenance;
-        let current = self.progress.current.as_ref();
-        let own = begun.iter().find(|maintenance| current.is_some_and(|step| step.target == maintenance.target));
-        // A server that has lost its ID in the restart is a new node in the same maintenance.
-        let find_own = |node: &NodeView| own.filter(|own| own.addresses.contains(&node.address));
-        nodes.retain(|node| node.state != NodeState::Lost && (!node.unjoined || find_own(node).is_some()));
+        let own_maintenance = self.find_own_maintenance(&begun);
+        nodes.retain(|node| takes_part(node, own_maintenance));
         nodes.sort_by(|one, other| one.address.cmp(&other.address));
+
         let mut groups: BTreeMap<MaintenanceTarget, Vec<NodeView>> = BTreeMap::new();
         for node in &nodes {
-            let host = || MaintenanceTarget::Host(node.address.host.clone());
-            let target = if self.args.is_per_node() { MaintenanceTarget::Node(node.id.clone()) } else { host() };
-            let own = find_own(node).filter(|own| own.target.kind() == target.kind());
-            groups.entry(own.map_or(target, |own| own.target.clone())).or_default().push(node.clone());
+            groups.entry(self.choose_target(node, own_maintenance)).or_default().push(node.clone());
         }
-        let mut steps: Vec<Step> = groups.into_iter().map(|(target, nodes)| Step { target, nodes }).collect();
+        let mut steps: Vec<RollStep> = groups.into_iter().map(|(target, nodes)| RollStep { target, nodes }).collect();
         steps.retain(|step| !step.ids().is_subset(&self.progress.done));
+
         let shards = api.call(api.cluster.shards())?;
         let owners: BTreeSet<&ShardId> = shards.iter().filter(|shard| shard.slots > 0).map(|shard| &shard.id).collect();
-        steps.iter().try_for_each(|step| check_copies(step, &nodes, &owners))?;
-        let is_new = |step: &&Step| self.find_current(step).is_none();
-        steps.iter().filter(is_new).try_for_each(|step| check_unreserved(step, &begun, settings))?;
-        steps.sort_by_cached_key(|step| (is_new(&step), step.count_primaries(), step.nodes[0].address.clone()));
-        Ok(steps)
+        for step in &steps {
+            require_copy_outside_step(step, &nodes, &owners)?;
+        }
+        let (mut ordered, mut new_steps): (Vec<_>, Vec<_>) =
+            steps.into_iter().partition(|step| self.find_current(step).is_some());
+        for step in &new_steps {
+            require_no_other_maintenance(step, &begun, settings)?;
+        }
+        new_steps.sort_by_cached_key(|step| (step.count_primaries(), step.nodes[0].address.clone()));
+        ordered.append(&mut new_steps);
+        Ok(ordered)
     }
 
-    fn find_current(&self, step: &Step) -> Option<&CurrentStep> {
+    /// Returns the maintenance of the step that this roll has begun but not finished.
+    fn find_own_maintenance<'m>(&self, begun: &'m [MaintenanceView]) -> Option<&'m MaintenanceView> {
+        let current = self.progress.current.as_ref()?;
+        begun.iter().find(|maintenance| maintenance.target == current.target)
+    }
+
+    /// Returns the target of the maintenance in which `node` restarts: the node itself, or its host.
+    fn choose_target(&self, node: &NodeView, own_maintenance: Option<&MaintenanceView>) -> MaintenanceTarget {
+        let target = if self.args.is_per_node() {
+            MaintenanceTarget::Node(node.id.clone())
+        } else {
+            MaintenanceTarget::Host(node.address.host.clone())
+        };
+        match own_maintenance {
+            // A server can lose its ID in the restart, but its maintenance still goes by the old ID.
+            Some(own) if own.addresses.contains(&node.address) && own.target.kind() == target.kind() => {
+                own.target.clone()
+            }
+            _ => target,
+        }
+    }
+
+    /// Returns the journal's record of `step`, if the step has begun.
+    fn find_current(&self, step: &RollStep) -> Option<&CurrentStep> {
         self.progress.current.as_ref().filter(|current| current.target == step.target)
     }
 
-    fn record_current(&mut self, step: &Step, run_ids: Option<Vec<String>>) -> Result<(), CliError> {
+    fn record_current(&mut self, step: &RollStep, run_ids: Option<Vec<String>>) -> Result<(), CliError> {
         self.progress.current = Some(CurrentStep { target: step.target.clone(), run_ids, is_abandoned: false });
         self.journal.write(&self.progress)
     }
 
-    fn show(&self, steps: &[Step]) -> Result<(), CliError> {
+    fn show(&self, steps: &[RollStep]) -> Result<(), CliError> {
         let Session { api, settings, .. } = self.session;
         let commands = steps.iter().map(|step| (step, step.expand(&self.args.exec)));
         if !settings.output.is_human_readable() {
@@ -228,71 +265,82 @@ impl Roll<'_> {
             let done = plural(done.len(), "node");
             lines.push(format!("Continuing the roll of {started_at}, which has restarted {done}."));
         }
-        let lost = api
-            .call(api.cluster.nodes())?
-            .into_iter()
-            .filter(|node| node.state == NodeState::Lost && !node.address.is_placeholder());
-        lines.extend(lost.map(|node| format!("{} is skipped, because it is marked as lost.", node.address)));
+        for node in api.call(api.cluster.nodes())? {
+            if node.state == NodeState::Lost && !node.address.is_placeholder() {
+                lines.push(format!("{} is skipped, because it is marked as lost.", node.address));
+            }
+        }
         let width = steps.iter().map(|step| step.title().len()).max().unwrap_or(0);
-        let numbered = (1..).zip(commands);
-        lines.extend(
-            numbered.map(|(number, (step, command))| format!("{number:>3}. {:width$}  {command}", step.title())),
-        );
+        for (number, (step, command)) in (1..).zip(commands) {
+            lines.push(format!("{number:>3}. {:width$}  {command}", step.title()));
+        }
         settings.output.text(&lines.join("\n"))
     }
 
-    fn run_step(&mut self, requests: &Requests<'_>, step: &Step, label: &str) -> Result<(), CliError> {
+    /// Begins the maintenance of `step`, restarts its servers, and ends the maintenance.
+    fn run_step(&mut self, requests: &Requests<'_>, step: &RollStep, label: &str) -> Result<(), CliError> {
         let output = self.session.settings.output;
         let report = |activity: &str| output.note(&format!("{label}: {activity}"));
-        let (timeout, reason) = (self.args.wait.wait, self.args.reason.text()?);
+        let timeout = self.args.wait.wait;
+        let reason = self.args.reason.text()?;
         if step.count_primaries() > 0 {
             report("switching over");
         }
-        // The command approves the plans of a local controller itself.
-        let roll = self.session.local.is_none().then(|| Text::new(&self.progress.id)).transpose()?;
+        // With the roll's name, a group needs only one approval for all switchovers. A local controller needs no name,
+        // because the command approves each plan itself.
+        let roll = if self.session.local.is_none() { Some(Text::new(&self.progress.id)?) } else { None };
         let begin =
             MaintenanceBegin { target: step.target.clone().into(), duration_ms: None, roll, reason: reason.clone() };
-        let earlier = self.find_current(step).and_then(|current| current.run_ids.clone());
-        if earlier.is_none() {
+        let recorded_run_ids = self.find_current(step).and_then(|current| current.run_ids.clone());
+        if recorded_run_ids.is_none() {
             self.record_current(step, None)?;
         }
-        // The roll upgrades the former primary next, so that node will not need a full copy in the newer format.
+        // This warning says that the former primary could not load a full copy from a newer server. The roll upgrades
+        // that node next, so the warning does not apply.
         let omitted = Some(FindingCode::DataFormat);
-        let running = requests.begin(&begin, WaitPolicy::AnyObstacle, timeout, omitted)?.run_ids;
-        // The restart of an earlier command can still come. A second command would let it hit a restored primary.
-        let run_ids = if let Some(earlier) = earlier {
+        let grant = requests.begin(&begin, WaitPolicy::AnyObstacle, timeout, omitted)?;
+
+        let run_ids = if let Some(recorded) = recorded_run_ids {
+            // An interrupted run has already started the shell command, and that restart can still come. After a second
+            // command, it could hit a node that is a primary again.
             report("the command is not run twice; restart the server yourself if it has not done that");
-            earlier
+            recorded
         } else {
             report("restarting");
-            self.record_current(step, Some(running.clone()))?;
-            if let Err(error) = self.execute(&step.expand(&self.args.exec)) {
-                self.record_current(step, None)?;
-                return Err(error);
-            }
-            running
+            self.restart(step, &grant.run_ids)?;
+            grant.run_ids
         };
+
         report("synchronizing");
-        requests
-            .end(
-                &MaintenanceEnd {
-                    target: begin.target,
-                    restore: true,
-                    force: false,
-                    run_ids,
-                    roll: begin.roll,
-                    reason,
-                },
-                timeout,
-            )
-            .map_err(|error| explain_absence(error, step, self.session))?;
-        if self.progress.current.take().is_some_and(|current| !current.is_abandoned) {
+        let end =
+            MaintenanceEnd { target: begin.target, restore: true, force: false, run_ids, roll: begin.roll, reason };
+        requests.end(&end, timeout).map_err(|error| explain_absence(error, step, self.session))?;
+        self.record_done(step)
+    }
+
+    /// Runs the shell command. The journal has the `run_ids` before it starts, so that it is not run twice after an
+    /// interruption. If the command fails, they are removed again, so that the next run retries it.
+    fn restart(&mut self, step: &RollStep, run_ids: &[String]) -> Result<(), CliError> {
+        self.record_current(step, Some(run_ids.to_vec()))?;
+        if let Err(error) = self.execute(&step.expand(&self.args.exec)) {
+            self.record_current(step, None)?;
+            return Err(error);
+        }
+        Ok(())
+    }
+
+    /// Records the end of `step`. Its nodes count as restarted, unless an abandoned roll has restarted them.
+    fn record_done(&mut self, step: &RollStep) -> Result<(), CliError> {
+        let finished = self.progress.current.take();
+        if finished.is_some_and(|current| !current.is_abandoned) {
             let api = &self.session.api;
             let nodes = api.call(api.cluster.nodes())?;
             for old in &step.nodes {
-                let same = nodes.iter().find(|node| node.id == old.id);
-                let node = same.or_else(|| nodes.iter().find(|node| node.address == old.address));
-                self.progress.done.extend(node.map(|node| node.id.clone()));
+                // The restart can have changed the server's address or its ID.
+                let same_id = nodes.iter().find(|node| node.id == old.id);
+                if let Some(node) = same_id.or_else(|| nodes.iter().find(|node| node.address == old.address)) {
+                    self.progress.done.insert(node.id.clone());
+                }
             }
         }
         self.journal.write(&self.progress)
@@ -308,12 +356,21 @@ impl Roll<'_> {
     }
 }
 
-/// Fails if `step` has every one of `nodes` that is in one of the shards in `owners`.
-fn check_copies(step: &Step, nodes: &[NodeView], owners: &BTreeSet<&ShardId>) -> Result<(), CliError> {
+/// Returns whether the roll restarts `node`.
+fn takes_part(node: &NodeView, own_maintenance: Option<&MaintenanceView>) -> bool {
+    if node.state == NodeState::Lost {
+        return false;
+    }
+    // A server that has lost its ID in this roll's restart appears as a node that has yet to join.
+    !node.unjoined || own_maintenance.is_some_and(|own| own.addresses.contains(&node.address))
+}
+
+/// Fails if `step` would stop all nodes of a shard in `owners`, the shards that own slots.
+fn require_copy_outside_step(step: &RollStep, nodes: &[NodeView], owners: &BTreeSet<&ShardId>) -> Result<(), CliError> {
     let ids = step.ids();
     let has_copy = |shard: &ShardId| nodes.iter().any(|node| node.shard == *shard && !ids.contains(&node.id));
-    let primaries = step.nodes.iter().filter(|node| node.role == NodeRole::Primary && owners.contains(&node.shard));
-    let Some(primary) = primaries.into_iter().find(|node| !has_copy(&node.shard)) else { return Ok(()) };
+    let mut primaries = step.nodes.iter().filter(|node| node.role == NodeRole::Primary && owners.contains(&node.shard));
+    let Some(primary) = primaries.find(|node| !has_copy(&node.shard)) else { return Ok(()) };
     let has_replica = step.nodes.iter().any(|node| node.shard == primary.shard && node.id != primary.id);
     let reason = if has_replica {
         "all of its nodes are on one host; with {port}, the command runs once per node"
@@ -324,7 +381,11 @@ fn check_copies(step: &Step, nodes: &[NodeView], owners: &BTreeSet<&ShardId>) ->
 }
 
 /// Fails if a node of `step` is in one of the maintenances in `begun`, whose owner may be working on it.
-fn check_unreserved(step: &Step, begun: &[MaintenanceView], settings: &Settings) -> Result<(), CliError> {
+fn require_no_other_maintenance(
+    step: &RollStep,
+    begun: &[MaintenanceView],
+    settings: &Settings,
+) -> Result<(), CliError> {
     for address in step.nodes.iter().map(|node| node.address.clone()) {
         if let Some(maintenance) = begun.iter().find(|maintenance| maintenance.addresses.contains(&address)) {
             let end = super::format_command("end", maintenance, settings);
@@ -335,9 +396,9 @@ fn check_unreserved(step: &Step, begun: &[MaintenanceView], settings: &Settings)
     Ok(())
 }
 
-/// Adds the way on for each server of `step` that has not returned at its address. Nothing identifies a server that has
-/// lost both its ID and its address, so repeating the roll would not find it.
-fn explain_absence(error: CliError, step: &Step, session: &Session) -> CliError {
+/// Adds advice to `error` for each server of `step` that has not returned at its address. Nothing identifies a server
+/// that has lost both its ID and its address, so repeating the roll would not find it.
+fn explain_absence(error: CliError, step: &RollStep, session: &Session) -> CliError {
     let CliError::Exit(exit, message) = error else { return error };
     let Session { api, settings, .. } = session;
     let nodes = api.call(api.cluster.nodes()).unwrap_or_default();
@@ -361,13 +422,14 @@ fn explain_absence(error: CliError, step: &Step, session: &Session) -> CliError 
 }
 
 /// Adds where the roll has stopped, and how to go on.
-fn explain_stop(error: CliError, step: &Step, api: &Api, settings: &Settings) -> CliError {
+fn explain_stop(error: CliError, step: &RollStep, api: &Api, settings: &Settings) -> CliError {
     let CliError::Exit(exit, message) = error else { return error };
     let begun = api.call(api.cluster.show()).map(|cluster| cluster.maintenance).unwrap_or_default();
-    let is_own = |maintenance: &&MaintenanceView| maintenance.target == step.target;
-    let held = begun.iter().find(is_own).map(|maintenance| {
-        format!("\n  it stays in maintenance; to end that: {}", super::format_command("end", maintenance, settings))
-    });
-    let held = held.unwrap_or_default();
+    let held = match begun.iter().find(|maintenance| maintenance.target == step.target) {
+        Some(maintenance) => {
+            format!("\n  it stays in maintenance; to end that: {}", super::format_command("end", maintenance, settings))
+        }
+        None => String::new(),
+    };
     CliError::Exit(exit, format!("stopped at {}: {message}\n  run the same command to continue{held}", step.title()))
 }

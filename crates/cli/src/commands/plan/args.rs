@@ -1,4 +1,8 @@
-//! Arguments of `slotkeeper plan`.
+//! The arguments of `slotkeeper plan`. Their doc comments are the command's help text.
+//!
+//! A *plan* is the list of actions, such as slot moves, that the controller computes for a requested change. It has no
+//! effect until someone approves it by its *digest*, a hash of its content, and starts it. Its execution is a
+//! *rollout*. To *drain* a node or shard is to move its work away, and a shard's *weight* sets its share of the slots.
 
 use clap::{Args, Subcommand};
 use slotkeeper_core::domain::Ack;
@@ -15,19 +19,19 @@ const GOAL_FLAGS: [&str; 8] =
 #[derive(Subcommand, Clone, Debug)]
 pub enum PlanCommand {
     /// Propose a plan, or compute one offline from a file
-    Create(Box<CreateArgs>),
+    Create(Box<PlanCreateArgs>),
     /// List plans, newest first
-    List(ListArgs),
+    List(PlanListArgs),
     /// Show a plan for review
-    Show(ShowArgs),
+    Show(PlanShowArgs),
     /// Compare two plans
     Diff(DiffArgs),
     /// Approve a plan by its digest
     Approve(ApproveArgs),
     /// Reject a plan
-    Reject(EndArgs),
+    Reject(PlanEndArgs),
     /// Withdraw a plan
-    Withdraw(EndArgs),
+    Withdraw(PlanEndArgs),
     /// Recompute an open plan, or propose the rest of an aborted one
     Refresh(PlanArgs),
     /// Start the rollout of an approved plan
@@ -43,7 +47,7 @@ pub struct PlanArgs {
 
 #[expect(clippy::struct_excessive_bools, reason = "one field per command line flag")]
 #[derive(Args, Clone, Debug, Default)]
-pub struct CreateArgs {
+pub struct PlanCreateArgs {
     /// Plan without a controller from CLUSTER NODES output or topology JSON (- for stdin)
     #[arg(long, value_name = "FILE")]
     pub offline: Option<String>,
@@ -119,14 +123,14 @@ pub struct CreateArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct ListArgs {
+pub struct PlanListArgs {
     /// Only plans in this state
     #[arg(long, value_name = "STATE")]
     pub state: Option<String>,
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct ShowArgs {
+pub struct PlanShowArgs {
     /// Plan id
     #[arg(value_name = "PLAN")]
     pub plan: String,
@@ -168,7 +172,7 @@ pub struct ApproveArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct EndArgs {
+pub struct PlanEndArgs {
     /// Plan id
     #[arg(value_name = "PLAN")]
     pub plan: String,

@@ -1,4 +1,8 @@
-//! Loads a cluster from `CLUSTER NODES` output or topology JSON.
+//! Loads the cluster for `slotkeeper plan create --offline`, which plans without a controller or any server.
+//!
+//! The file is either the output of `CLUSTER NODES` or the JSON of `topology show`. Both become a [`ClusterFile`],
+//! which also resolves the names by which the user's flags refer to nodes and shards. A *shard* is a primary with its
+//! replicas.
 
 use std::collections::BTreeMap;
 
@@ -71,6 +75,7 @@ impl ClusterFile {
         let body: TopologyBody = serde_json::from_slice(text)
             .map_err(|error| CliError::invalid(format!("invalid topology JSON: {error}")))?;
         let topology = Topology::try_from(body)?;
+        // A move whose source still serves the slots is incomplete. A plan needs a settled owner for each slot.
         if let Some(moving) = topology.moving.iter().find(|moving| moving.serving == Serving::From) {
             let range = moving.range;
             let from = &moving.from;

@@ -1,4 +1,7 @@
-//! `plan diff`: compares the properties, moves and final slot counts of two plans.
+//! `slotkeeper plan diff`: compares two plans, for example a plan and the refresh that has replaced it.
+//!
+//! The controller computes the difference. This file prints its three parts: the properties that differ, the slot moves
+//! that only one plan has, and the number of slots that each plan leaves on each shard.
 
 use std::fmt::Write as _;
 
@@ -26,11 +29,11 @@ pub fn run(args: &DiffArgs, settings: &Settings) -> Result<(), CliError> {
     // The plans have the addresses of the shards that the difference names.
     let first = api.call(api.cluster.plan(&one).show())?;
     let second = api.call(api.cluster.plan(&other).show())?;
-    let body = text(&diff, [&first, &second], settings.output.format == Format::Wide);
+    let body = format_diff(&diff, [&first, &second], settings.output.format == Format::Wide);
     settings.output.text(&format!("first {one}, second {other}\n{body}"))
 }
 
-fn text(diff: &PlanDiff, [first, second]: [&PlanView; 2], wide: bool) -> String {
+fn format_diff(diff: &PlanDiff, [first, second]: [&PlanView; 2], wide: bool) -> String {
     let shards = [first, second].into_iter().flat_map(|plan| &plan.shards);
     let ids = shards.flat_map(|shard| shard.nodes.iter().map(NodeId::as_str).chain([shard.id.as_str()]));
     let names = if wide { ShortIds::full() } else { ShortIds::of(ids) };
@@ -53,7 +56,7 @@ fn text(diff: &PlanDiff, [first, second]: [&PlanView; 2], wide: bool) -> String 
             let slots = if slots == 1 { "1 slot".to_owned() } else { format!("{slots} slots") };
             let _ = writeln!(text, "moved only by the {which}: {slots}");
             for entry in moves {
-                text += &line(entry, sign, &servers);
+                text += &format_move(entry, sign, &servers);
             }
         }
     }
@@ -75,7 +78,7 @@ fn text(diff: &PlanDiff, [first, second]: [&PlanView; 2], wide: bool) -> String 
     text
 }
 
-fn line(entry: &MoveView, sign: char, names: &ShortIds) -> String {
+fn format_move(entry: &MoveView, sign: char, names: &ShortIds) -> String {
     let from = entry.from.as_ref().map_or("(unassigned)", |from| names.shard(from.as_str()));
     let ranges: Vec<String> = entry.ranges.iter().map(ToString::to_string).collect();
     format!("  {sign} {from} -> {}  {}  {}\n", names.shard(entry.to.as_str()), entry.slots, ranges.join(","))

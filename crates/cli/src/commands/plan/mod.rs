@@ -1,4 +1,9 @@
-//! `slotkeeper plan`: proposing and reviewing plans.
+//! `slotkeeper plan`: proposes, reviews and starts plans one step at a time, where `apply` does all steps in one
+//! command.
+//!
+//! A *plan* is the list of actions, such as slot moves, that fulfills a requested change. This file dispatches the
+//! subcommands and prints a plan. `online` has those that use a controller. `offline` runs the planner in this process,
+//! on a cluster that it reads from a file.
 
 mod args;
 mod diff;
@@ -9,7 +14,7 @@ mod statistics;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-pub use args::{CreateArgs, PlanCommand};
+pub use args::{PlanCommand, PlanCreateArgs};
 pub use online::propose;
 use slotkeeper_core::domain::{Instant, SlotTable};
 use slotkeeper_core::wire::plan::{PlanStatus, PlanView};
@@ -38,12 +43,12 @@ pub fn run(command: PlanCommand, settings: &Settings) -> Result<(), CliError> {
     }
 }
 
-fn create_offline(file: &str, args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
+fn create_offline(file: &str, args: &PlanCreateArgs, settings: &Settings) -> Result<(), CliError> {
     let offline::OfflinePlan { plan, table } = offline::create(file, args, settings.output)?;
     let mut view = PlanView::new(&plan, PlanStatus::proposed(&plan));
     view.title = slotkeeper_render::screen::plan_title(&view);
     if settings.output.format == Format::Html {
-        export(&view, Some(&table), cluster_file::OFFLINE, settings)?;
+        print_html(&view, Some(&table), cluster_file::OFFLINE, settings)?;
     } else if settings.output.is_human_readable() {
         let options = ShowOptions { cluster: cluster_file::OFFLINE, full: args.full, stored: true };
         show(&view, &options, settings)?;
@@ -64,7 +69,7 @@ pub fn supports_html(command: &PlanCommand) -> bool {
 }
 
 /// Prints the review page as a self-contained file.
-fn export(plan: &PlanView, table: Option<&SlotTable>, cluster: &str, settings: &Settings) -> Result<(), CliError> {
+fn print_html(plan: &PlanView, table: Option<&SlotTable>, cluster: &str, settings: &Settings) -> Result<(), CliError> {
     let page = Export { review: Review::new(plan, table, Mode::Export), cluster, now: now().into() };
     settings.output.text(&page.to_string())
 }
@@ -86,10 +91,13 @@ fn show(plan: &PlanView, options: &ShowOptions<'_>, settings: &Settings) -> Resu
 
 struct ShowOptions<'a> {
     cluster: &'a str,
+    /// Whether to list every shard and range.
     full: bool,
+    /// False for a dry run, whose plan cannot be approved or started.
     stored: bool,
 }
 
+/// Returns the wall-clock time.
 pub fn now() -> Instant {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Instant(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))

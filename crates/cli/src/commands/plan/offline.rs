@@ -1,4 +1,12 @@
-//! `plan create --offline`: computes a plan from a file, without network access.
+//! `slotkeeper plan create --offline`: shows what a change would do to a cluster, without a controller or any server.
+//!
+//! 1. Read the cluster from a file.
+//! 2. Apply the flags to that copy: add shards, mark nodes and shards as *draining* (to be emptied), and change the
+//!    *weights* that set each shard's share of the slots.
+//! 3. Run the same planner and review checks as a controller, and wrap the result in a [`Plan`], so that it can be
+//!    printed like any other. Nothing stores or runs it.
+//!
+//! A *goal* asks for a rebalance of all shards. Without one, the plan moves only the slots that the changes need.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +17,7 @@ use slotkeeper_core::domain::{
 };
 use slotkeeper_planner::{self as planner, AssemblyError, AssemblyInput, Input, OwnerHistory, ReviewInput};
 
-use super::args::CreateArgs;
+use super::args::PlanCreateArgs;
 use super::cluster_file::ClusterFile;
 use super::statistics;
 use crate::error::CliError;
@@ -17,11 +25,15 @@ use crate::shared::rebalance::Measure;
 use crate::term::input;
 use crate::term::output::Output;
 
-/// A file does not say how its slots move. This driver assumes nothing about the servers.
+/// A file does not say what kind of servers it describes. The `manual` driver assumes nothing about them.
 const DRIVER: DriverKind = DriverKind::Manual;
+/// Every plan must have an expiry time, although this one is never stored.
 const TTL_MS: u64 = 24 * 3600 * 1000;
 /// Maximum shard count for one `--add`.
 const ADD_MAX: u32 = 4096;
+/// The length of a Redis node ID, and of its abbreviation in the output.
+const REDIS_ID_LEN: usize = 40;
+const SHORT_ID_LEN: usize = 8;
 
 pub struct OfflinePlan {
     pub plan: Plan,
@@ -31,12 +43,15 @@ pub struct OfflinePlan {
 
 /// Reads the cluster in `file`, applies the shard additions, drains and weight changes in `args`, and computes a plan
 /// for the changed cluster.
-pub fn create(file: &str, args: &CreateArgs, output: Output) -> Result<OfflinePlan, CliError> {
+pub fn create(file: &str, args: &PlanCreateArgs, output: Output) -> Result<OfflinePlan, CliError> {
     let changes = [&args.add, &args.drain, &args.drain_shard, &args.weight];
-    let named = args.moves.request()?;
-    let has_changes = named.is_some() || changes.iter().any(|values| !values.is_empty());
+    let requested_move = args.moves.request()?;
+    let has_changes = requested_move.is_some() || changes.iter().any(|values| !values.is_empty());
+    let mut goal = goal(args)?;
     // As for a controller, a request without a change can only mean a rebalance.
-    let goal = goal(args)?.or((!has_changes).then_some(Goal::EXACT_BALANCE));
+    if goal.is_none() && !has_changes {
+        goal = Some(Goal::EXACT_BALANCE);
+    }
     let limits = limits(args)?;
     let files = [args.offline.as_ref(), args.stats.as_ref(), args.zones.zones.as_ref()];
     input::ensure_single_stdin("--offline, --stats and --zones", files)?;
@@ -49,11 +64,11 @@ pub fn create(file: &str, args: &CreateArgs, output: Output) -> Result<OfflinePl
     let reason = args
         .reason
         .clone()
-        .or_else(|| desired.replicas().map(|description| format!("drain {description}")))
+        .or_else(|| desired.describe_drained_replicas().map(|description| format!("drain {description}")))
         .unwrap_or_default();
     let table = desired.source.table.clone();
     let mut move_slots = None;
-    if let Some(named) = named {
+    if let Some(named) = requested_move {
         let to = desired.source.shard(&named.to.to_string()).map_err(|error| error.context("--to"))?;
         move_slots = Some(SlotMove { ranges: named.ranges, to });
     }
@@ -63,7 +78,7 @@ pub fn create(file: &str, args: &CreateArgs, output: Output) -> Result<OfflinePl
 }
 
 /// Returns the goal of the rebalance that the flags ask for, if any.
-pub fn goal(args: &CreateArgs) -> Result<Option<Goal>, CliError> {
+pub fn goal(args: &PlanCreateArgs) -> Result<Option<Goal>, CliError> {
     let tolerance = args.tolerance.as_deref().map(Tolerance::from_percent).transpose()?;
     match (args.max_moves, args.rebalance) {
         (None, None) => Ok(tolerance.map(|tolerance| Goal::Balance { tolerance })),
@@ -73,7 +88,7 @@ pub fn goal(args: &CreateArgs) -> Result<Option<Goal>, CliError> {
     }
 }
 
-fn limits(args: &CreateArgs) -> Result<Limits, CliError> {
+fn limits(args: &PlanCreateArgs) -> Result<Limits, CliError> {
     let mut limits = DRIVER.default_limits();
     args.limits.apply(&mut limits);
     limits.validate()?;
@@ -87,6 +102,7 @@ struct DesiredCluster {
     reweight: Vec<(ShardId, Weight)>,
     /// The shards before the changes.
     former: Vec<Shard>,
+    /// One promotion for each drained primary whose shard keeps its slots.
     promotions: Vec<ActionKind>,
     /// Drained replicas, which require no slot moves.
     replicas: Vec<NodeId>,
@@ -115,6 +131,7 @@ impl DesiredCluster {
             let count = value.parse::<u32>().ok().filter(|count| (1..=ADD_MAX).contains(count)).ok_or_else(|| {
                 CliError::invalid(format!("--add {value:?}: expected a count in 1..={ADD_MAX} or NAME=WEIGHT"))
             })?;
+            // The shards are named `new-1`, `new-2` and so on, skipping the names that are taken.
             let mut number = 0;
             for _ in 0..count {
                 let free = loop {
@@ -137,10 +154,12 @@ impl DesiredCluster {
         };
         // Redis ids are displayed as 8-character prefixes. Reject a name that equals such a prefix, because the two
         // shards would look the same in the output.
-        let is_short_for = |shard: &&Shard| id.as_str().len() == 8 && shard.id.as_str().len() == 40;
-        if let Some(existing) =
-            shards.iter().filter(is_short_for).find(|shard| shard.id.as_str().starts_with(id.as_str()))
-        {
+        let is_short_for = |shard: &&Shard| {
+            id.as_str().len() == SHORT_ID_LEN
+                && shard.id.as_str().len() == REDIS_ID_LEN
+                && shard.id.as_str().starts_with(id.as_str())
+        };
+        if let Some(existing) = shards.iter().find(is_short_for) {
             return Err(CliError::invalid(format!(
                 "--add: {id} is the abbreviated id of existing shard {}",
                 existing.id
@@ -157,7 +176,7 @@ impl DesiredCluster {
 
     /// Applies `--drain` and `--drain-shard`. Draining all active nodes of a shard drains the shard. If the primary is
     /// drained but an active replica remains, the shard keeps its slots and that replica is promoted.
-    fn drain(&mut self, args: &CreateArgs) -> Result<(), CliError> {
+    fn drain(&mut self, args: &PlanCreateArgs) -> Result<(), CliError> {
         let mut nodes: BTreeSet<NodeId> = BTreeSet::new();
         for text in &args.drain {
             nodes.insert(self.source.node(text).map_err(|error| error.context("--drain"))?);
@@ -175,7 +194,9 @@ impl DesiredCluster {
                 continue;
             }
             self.replicas.extend(shard.replicas.iter().filter(|node| nodes.contains(*node)).cloned());
-            if let Some(successor) = successor.filter(|_| nodes.contains(&shard.primary)) {
+            if nodes.contains(&shard.primary)
+                && let Some(successor) = successor
+            {
                 let from = shard.primary.clone();
                 let to = successor.clone();
                 self.promotions.push(ActionKind::Promote { shard: shard.id.clone(), from, to });
@@ -188,7 +209,7 @@ impl DesiredCluster {
     }
 
     /// Describes the drained replicas: `replica r-1` or `3 replicas`.
-    fn replicas(&self) -> Option<String> {
+    fn describe_drained_replicas(&self) -> Option<String> {
         match self.replicas.as_slice() {
             [] => None,
             [one] => Some(format!("replica {one}")),
@@ -201,6 +222,7 @@ impl DesiredCluster {
             let (shard, weight) = self.shard_and_value("--weight", value)?;
             let weight = parse_weight("--weight", value, weight)?;
             let shard = &mut self.source.shards[shard];
+            // A new shard is simply added with this weight. Only an existing shard counts as reweighted.
             if let Some(entry) = self.add.iter_mut().find(|(id, _)| *id == shard.id) {
                 entry.1 = weight;
             } else if shard.weight != weight {
@@ -222,6 +244,7 @@ impl DesiredCluster {
         Ok((index, value))
     }
 
+    /// Runs the planner and the review checks on the changed cluster.
     fn plan(
         mut self,
         goal: Option<Goal>,
@@ -232,13 +255,15 @@ impl DesiredCluster {
     ) -> Result<Plan, CliError> {
         self.add.sort();
         self.reweight.sort();
-        let replicas = self.replicas();
+        let replicas = self.describe_drained_replicas();
         let ClusterFile { shards, table, .. } = &self.source;
         let lost = BTreeSet::new();
         let input = Input { table, shards, lost: &lost, statistics };
         let nodes: BTreeMap<_, _> = self.source.nodes.iter().map(|node| (&node.id, node)).collect();
         let history = &OwnerHistory::default();
         let promotions = &self.promotions;
+        // The scope limits a plan without a goal to the shards that were added or reweighted. A request that names its
+        // slots needs none.
         let scope = &if move_slots.is_some() { BTreeMap::new() } else { planner::find_resizes(&input, &self.former) };
         let assembly =
             AssemblyInput { input, goal, scope, move_slots: move_slots.as_ref(), limits, history, promotions };
@@ -248,6 +273,7 @@ impl DesiredCluster {
         }
         let eta = planner::EtaInput { body: &body, limits, driver: DRIVER, shards: input.shards, facts: None };
         body.summary.eta_seconds = planner::eta_seconds(&eta);
+        // The plan records the scope only if it has used it.
         let scope = goal.is_none().then(|| scope.clone());
         let goal = goal.unwrap_or(Goal::EXACT_BALANCE);
         let mut checks = planner::checks(&ReviewInput {
@@ -266,7 +292,10 @@ impl DesiredCluster {
             probe: ProbeKind::Off,
             returning: &[],
         });
-        checks.retain(|check| move_slots.is_none() || check.name != FindingCode::OffBalance);
+        // A user who names the slots to move has not asked for balance.
+        if move_slots.is_some() {
+            checks.retain(|check| check.name != FindingCode::OffBalance);
+        }
         let fingerprint = Fingerprint::of(table, shards, &body.moved_slots());
         let drain = shards.iter().filter(|shard| shard.state == ShardState::Draining);
         let drain = drain.map(|shard| shard.id.clone()).collect();
@@ -304,10 +333,11 @@ impl DesiredCluster {
     }
 }
 
+/// Returns the nodes of each shard with their addresses, for display.
 fn list_plan_nodes(source: &ClusterFile) -> BTreeMap<ShardId, Vec<PlanNode>> {
     let addresses: BTreeMap<_, _> = source.nodes.iter().map(|node| (&node.id, Address::from(node))).collect();
     let node = |id: &NodeId| Some(PlanNode { id: id.clone(), address: addresses.get(id)?.clone() });
-    // A new shard has only a placeholder for its primary.
+    // A new shard is left out, because its primary is only a placeholder without an address.
     let members = |shard: &Shard| Some((shard.id.clone(), shard.nodes().map(node).collect::<Option<_>>()?));
     source.shards.iter().filter_map(members).collect()
 }

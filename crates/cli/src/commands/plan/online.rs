@@ -1,4 +1,12 @@
-//! Plan commands that use a controller.
+//! The subcommands of `slotkeeper plan` that use a controller. They follow the life of a plan:
+//!
+//! 1. `create` sends a *request*, such as "add this node". The controller answers with a plan, the list of actions that
+//!    fulfills it. A change that needs no action applies at once, without a plan.
+//! 2. `list` and `show` display plans, and `approve`, `reject` and `withdraw` decide on them.
+//! 3. `refresh` plans the same request again, after the cluster has changed.
+//! 4. `start` begins the plan's execution, the *rollout*, or queues it behind other work.
+//!
+//! A *shortfall* is the controller's reason why a request cannot be fulfilled.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -12,7 +20,7 @@ use slotkeeper_core::wire::{
 use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::screen::fit;
 
-use super::args::{ApproveArgs, CreateArgs, EndArgs, ListArgs, PlanArgs, ShowArgs, StartArgs};
+use super::args::{ApproveArgs, PlanArgs, PlanCreateArgs, PlanEndArgs, PlanListArgs, PlanShowArgs, StartArgs};
 use super::{ShowOptions, detailed_exit, offline, show, statistics};
 use crate::api::{self, Api, CONTROLLER_WAIT, PLANNING, select_cluster};
 use crate::commands::rollout;
@@ -26,9 +34,10 @@ use crate::term::output::{Format, escape, format_explanation};
 use crate::term::prefix::resolve_prefix;
 use crate::term::table::{left, render, right};
 
+/// The width of the title and reason columns of `plan list`, in characters.
 const REASON_SHOWN: usize = 30;
 
-pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
+pub fn create(args: &PlanCreateArgs, settings: &Settings) -> Result<(), CliError> {
     if !args.zones.is_empty() {
         return Err(CliError::invalid(
             "--zones and --zone-pattern describe the file of --offline. With a controller, run: slotkeeper node set \
@@ -58,27 +67,40 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
     };
     let settings = &select_cluster(settings)?;
     let api = Api::open(settings)?;
-    // The command only expands abbreviated IDs. One that it cannot expand may name a shard that this request adds.
-    let replicated = body.add.iter_mut().filter_map(|node| node.replica_of.as_mut());
-    for named in replicated.chain(body.move_slots.as_mut().map(|named| &mut named.to)) {
-        if let ShardRef::Id(id) = named
+    expand_shard_prefixes(&mut body, &api);
+    // An address that no node has is passed on, because the controller also resolves host names, published ports and
+    // the addresses of removed nodes.
+    for text in &args.drain {
+        let node = match api.node(text) {
+            Ok(id) => id.into(),
+            Err(error) => NodeRef::Address(text.parse().or(Err(error))?),
+        };
+        body.drain.push(node);
+    }
+    for text in &args.drain_shard {
+        let shard = match api.shard(text) {
+            Ok(id) => id.into(),
+            Err(error) => ShardRef::Address(text.parse().or(Err(error))?),
+        };
+        body.drain_shards.push(shard);
+    }
+    body.reweight = parse_weights(&args.weight, &api)?;
+    body.validate().map_err(|error| CliError::invalid(error.to_string()))?;
+    propose(&api, &body, args, settings)
+}
+
+/// Expands the abbreviated shard IDs in `replica-of` and `--to`. One that matches no shard stays as it is, because it
+/// may name a shard that the request adds.
+fn expand_shard_prefixes(request: &mut PlanRequest, api: &Api) {
+    let replicated_shards = request.add.iter_mut().filter_map(|node| node.replica_of.as_mut());
+    let move_target = request.move_slots.as_mut().map(|slot_move| &mut slot_move.to);
+    for reference in replicated_shards.chain(move_target) {
+        if let ShardRef::Id(id) = reference
             && let Ok(shard) = api.shard(id.as_str())
         {
             *id = shard;
         }
     }
-    // The controller also resolves host names, published ports and the addresses of removed nodes.
-    for text in &args.drain {
-        body.drain
-            .push(api.node(text).map(Into::into).or_else(|error| text.parse().map(NodeRef::Address).or(Err(error)))?);
-    }
-    for text in &args.drain_shard {
-        let shard = api.shard(text).map(Into::into);
-        body.drain_shards.push(shard.or_else(|error| text.parse().map(ShardRef::Address).or(Err(error)))?);
-    }
-    body.reweight = reweight(&args.weight, &api)?;
-    body.validate().map_err(|error| CliError::invalid(error.to_string()))?;
-    propose(&api, &body, args, settings)
 }
 
 /// Fails if the plan cannot be approved, or if the request is not fulfilled although no plan can do more.
@@ -97,20 +119,25 @@ fn print_notes(response: &PlanResponse, settings: &Settings) {
 }
 
 /// Proposes a plan and shows it as `args` asks.
-pub fn propose(api: &Api, body: &PlanRequest, args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
+pub fn propose(api: &Api, body: &PlanRequest, args: &PlanCreateArgs, settings: &Settings) -> Result<(), CliError> {
     let response = api.call_while(PLANNING, api.cluster.propose(body, args.dry_run))?;
     print_notes(&response, settings);
-    let link = response.plan.as_ref().filter(|_| !args.dry_run).map(|plan| review_url(plan, settings));
     let not_empty = response.plan.is_some() || !response.changes.is_empty();
     show_response(api, &response, args.full, !args.dry_run, settings)?;
-    if let Some(link) = link.filter(|_| settings.output.is_human_readable()) {
-        settings.output.text(&format!("Review: {link}"))?;
+    if !args.dry_run
+        && settings.output.is_human_readable()
+        && let Some(plan) = &response.plan
+    {
+        settings.output.text(&format!("Review: {}", review_url(plan, settings)))?;
     }
     require_feasible(&response)?;
     detailed_exit(args.detailed_exitcode && not_empty)
 }
 
-fn reweight(values: &[String], api: &Api) -> Result<BTreeMap<ShardRef, slotkeeper_core::domain::Weight>, CliError> {
+fn parse_weights(
+    values: &[String],
+    api: &Api,
+) -> Result<BTreeMap<ShardRef, slotkeeper_core::domain::Weight>, CliError> {
     let mut weights = BTreeMap::new();
     for value in values {
         let (shard, number) = value
@@ -142,7 +169,7 @@ fn show_response(
     api.name_servers(settings).prose(&format!("No plan is needed: {}.", escape(message)))
 }
 
-pub fn list(args: &ListArgs, settings: &Settings) -> Result<(), CliError> {
+pub fn list(args: &PlanListArgs, settings: &Settings) -> Result<(), CliError> {
     let settings = &select_cluster(settings)?;
     let api = Api::open(settings)?;
     let mut plans = api.call(api.cluster.plans())?;
@@ -155,13 +182,15 @@ pub fn list(args: &ListArgs, settings: &Settings) -> Result<(), CliError> {
     }
     let max_width = if settings.output.format == Format::Wide { usize::MAX } else { REASON_SHOWN };
     let row = |plan: &PlanItem| {
-        let state = if plan.shortfalls.is_empty() { plan.state.as_str() } else { "not fulfilled" };
+        let state = match plan.rollout_state {
+            // The rollout's state says more, such as `paused` or `blocked`.
+            Some(rollout_state) if plan.state == PlanState::Running => rollout_state.as_str(),
+            _ if plan.shortfalls.is_empty() => plan.state.as_str(),
+            _ => "not fulfilled",
+        };
         vec![
             plan.id.to_string(),
-            plan.rollout_state
-                .filter(|_| plan.state == PlanState::Running)
-                .map_or(state, |state| state.as_str())
-                .to_owned(),
+            state.to_owned(),
             plan.slots.to_string(),
             format!("{}/{}", plan.approvals.len(), plan.approvals_required),
             plan.author.to_string(),
@@ -190,7 +219,7 @@ pub fn list(args: &ListArgs, settings: &Settings) -> Result<(), CliError> {
     settings.output.text(&text)
 }
 
-pub fn show_one(args: &ShowArgs, settings: &Settings) -> Result<(), CliError> {
+pub fn show_one(args: &PlanShowArgs, settings: &Settings) -> Result<(), CliError> {
     let settings = &select_cluster(settings)?;
     let api = Api::open(settings)?;
     let handle = api.cluster.plan(&PlanId::new(&args.plan)?);
@@ -206,7 +235,7 @@ pub fn show_one(args: &ShowArgs, settings: &Settings) -> Result<(), CliError> {
         return settings.output.text(&format_explanation(&response.explanation, settings.output, addresses));
     }
     if settings.output.format == Format::Html {
-        super::export(&plan, Some(&api.call(api.cluster.topology())?.table), &settings.cluster, settings)
+        super::print_html(&plan, Some(&api.call(api.cluster.topology())?.table), &settings.cluster, settings)
     } else if settings.output.is_human_readable() {
         show(&plan, &ShowOptions { cluster: &settings.cluster, full: args.full, stored: true }, settings)
     } else {
@@ -254,7 +283,8 @@ fn review_error(error: ClientError, plan: &PlanHandle, settings: &Settings) -> C
     })
 }
 
-pub fn end(args: &EndArgs, withdraw: bool, settings: &Settings) -> Result<(), CliError> {
+/// Implements `plan withdraw`, or without `withdraw`, `plan reject`.
+pub fn end(args: &PlanEndArgs, withdraw: bool, settings: &Settings) -> Result<(), CliError> {
     let body = ReasonRequest { reason: parse_reason(args.reason.as_deref())? };
     let settings = &select_cluster(settings)?;
     let api = Api::open(settings)?;
@@ -316,6 +346,7 @@ pub fn start(args: &StartArgs, settings: &Settings) -> Result<(), CliError> {
     let response = api
         .try_while("checking the nodes and rehearsing the moves", handle.start(&body))
         .map_err(|error| review_error(error, &handle, settings))?;
+    // There is no response if the plan has been queued instead of started.
     if args.watch {
         let started = if response.is_some() { handle } else { rollout::wait_for_start(&api, &handle, settings)? };
         return rollout::watch(&api, &started, settings);

@@ -1,4 +1,8 @@
-//! Parses per-slot statistics from CSV or JSON. Errors include the line number.
+//! Reads the file of `plan create --stats`: the keys, bytes or operations of each slot, by which the planner can
+//! balance a cluster.
+//!
+//! The file is JSON, or CSV with a header such as `slot,keys,bytes` in any order. A CSV line that starts with `#` is a
+//! comment, and `# taken_at: TIME` says when the numbers were collected. `cluster stats` writes this format.
 
 use std::time::UNIX_EPOCH;
 
@@ -10,6 +14,7 @@ use crate::term::input;
 
 /// Prefix of the CSV comment that holds the collection time.
 const TAKEN_AT: &str = "# taken_at:";
+const HOUR_MS: u64 = 3_600_000;
 
 /// Reads per-slot statistics for planning. Fails if their collection time is more than 24 hours ago or in the future.
 /// If the file does not state a collection time, uses its modification time, or the current time for stdin.
@@ -18,7 +23,7 @@ pub fn read(path: &str) -> Result<Statistics, CliError> {
     let now = super::now();
     let taken_at = statistics.taken_at().or_else(|| modified(path)).unwrap_or(now);
     statistics.set_taken_at(taken_at);
-    let hours = now.since_ms(taken_at) / 3_600_000;
+    let hours = now.since_ms(taken_at) / HOUR_MS;
     if now.since_ms(taken_at) > Statistics::AGE_MAX_MS {
         let message = format!("the statistics are {hours} hours old (limit 24); collect them again");
         return Err(CliError::invalid(message).context(display_name(path)));
@@ -64,29 +69,32 @@ fn from_csv(text: &[u8]) -> Result<Statistics, String> {
         let line = text[..error.valid_up_to()].split(|b| *b == b'\n').count();
         format!("line {line}: not UTF-8")
     })?;
-    let mut columns: Option<Vec<Column>> = None;
     let mut taken_at = None;
-    let mut statistics: Option<Statistics> = None;
+    // The columns and the rows so far, once the header has been read.
+    let mut table: Option<(Vec<Column>, Statistics)> = None;
     for (number, line) in (1..).zip(text.lines()) {
-        let at = |message: &dyn std::fmt::Display| format!("line {number}: {message}");
+        let at_line = |message: &dyn std::fmt::Display| format!("line {number}: {message}");
         let line = line.trim_end_matches('\r');
-        let is_comment = line.is_empty() || line.starts_with('#');
         if let Some(time) = line.strip_prefix(TAKEN_AT) {
-            let time: Timestamp = time.trim().parse().map_err(|error: Invalid| at(&error))?;
+            let time: Timestamp = time.trim().parse().map_err(|error: Invalid| at_line(&error))?;
             if taken_at.replace(time.0).is_some() {
-                return Err(at(&"duplicate taken_at"));
+                return Err(at_line(&"duplicate taken_at"));
             }
-        } else if let (Some(columns), Some(statistics), false) = (&columns, &mut statistics, is_comment) {
-            let (slot, values) = row(columns, line).map_err(|message| at(&message))?;
-            statistics.add(slot, &values).map_err(|error| at(&error))?;
-        } else if !is_comment {
-            let found = header(line).map_err(|message| at(&message))?;
-            let metrics: Vec<LoadMetric> = found.iter().filter_map(|column| column.metric()).collect();
-            statistics = Some(Statistics::new(&metrics, None).map_err(|error| at(&error))?);
-            columns = Some(found);
+        }
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        if let Some((columns, statistics)) = &mut table {
+            let (slot, values) = parse_row(columns, line).map_err(|message| at_line(&message))?;
+            statistics.add(slot, &values).map_err(|error| at_line(&error))?;
+        } else {
+            let columns = parse_header(line).map_err(|message| at_line(&message))?;
+            let metrics: Vec<LoadMetric> = columns.iter().filter_map(|column| column.metric()).collect();
+            let statistics = Statistics::new(&metrics, None).map_err(|error| at_line(&error))?;
+            table = Some((columns, statistics));
         }
     }
-    let mut statistics = statistics.ok_or("line 1: missing header, such as slot,keys,bytes,ops")?;
+    let (_, mut statistics) = table.ok_or("line 1: missing header, such as slot,keys,bytes,ops")?;
     if let Some(at) = taken_at {
         statistics.set_taken_at(at);
     }
@@ -102,7 +110,7 @@ impl Column {
     }
 }
 
-fn header(line: &str) -> Result<Vec<Column>, String> {
+fn parse_header(line: &str) -> Result<Vec<Column>, String> {
     let mut columns = Vec::new();
     for name in line.split(',').map(str::trim) {
         let metric_column = LoadMetric::ALL.into_iter().find(|metric| metric.unit() == name).map(Column::Metric);
@@ -122,7 +130,8 @@ fn header(line: &str) -> Result<Vec<Column>, String> {
     Ok(columns)
 }
 
-fn row(columns: &[Column], line: &str) -> Result<(Slot, Vec<u64>), String> {
+/// Returns the slot of a row, and its other values in the order of their columns.
+fn parse_row(columns: &[Column], line: &str) -> Result<(Slot, Vec<u64>), String> {
     let cells: Vec<&str> = line.split(',').map(str::trim).collect();
     if cells.len() != columns.len() {
         return Err(format!("{} fields, but the header has {} columns", cells.len(), columns.len()));
@@ -130,8 +139,8 @@ fn row(columns: &[Column], line: &str) -> Result<(Slot, Vec<u64>), String> {
     let mut slot = None;
     let mut values = Vec::with_capacity(columns.len());
     for (column, cell) in columns.iter().zip(cells) {
-        let is_number = !cell.is_empty() && cell.bytes().all(|b| b.is_ascii_digit());
-        let number = is_number.then(|| cell.parse::<u64>().ok()).flatten();
+        // `parse` alone would also accept a leading `+`.
+        let number = if cell.bytes().all(|b| b.is_ascii_digit()) { cell.parse::<u64>().ok() } else { None };
         let name = column.metric().map_or("slot", LoadMetric::unit);
         let number = number.ok_or_else(|| {
             let excerpt: String = cell.chars().take(32).collect();

@@ -1,4 +1,11 @@
-//! `slotkeeper rollout`: monitors and controls rollouts.
+//! `slotkeeper rollout`: shows and controls rollouts.
+//!
+//! A *rollout* is the execution of an approved plan by the controller. It consists of *actions*, such as joining a
+//! server or moving a batch of slots. To *steer* it is to pause, resume, abort or roll it back. A rollout that waits or
+//! is blocked has a *cause*, and a cause can have a *remedy*, which the CLI prints as a `hint:` line.
+//!
+//! The first half of this file runs the subcommands. The second half formats a rollout's status, also for `apply` and
+//! `rollout watch`.
 
 mod pause;
 mod retry;
@@ -9,7 +16,7 @@ use std::fmt::Write as _;
 
 use clap::{Args, Subcommand};
 use slotkeeper_client::{ClientError, PlanHandle, Steer};
-use slotkeeper_core::domain::{Ack, CauseCode, PlanId, PlanState, Remedy, Rollback, RolloutState};
+use slotkeeper_core::domain::{Ack, CauseCode, PlanId, PlanState, Rollback, RolloutState};
 use slotkeeper_core::wire::plan::ActionKindView;
 use slotkeeper_core::wire::{
     ActionStatus, RolloutAction, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest, UnhealthyNode,
@@ -35,7 +42,7 @@ const ACTIONS_SHOWN: usize = 20;
 #[derive(Subcommand, Clone, Debug)]
 pub enum RolloutCommand {
     /// Show a rollout's progress and failed actions
-    Show(ShowArgs),
+    Show(RolloutShowArgs),
     /// Watch a rollout until it ends or is blocked
     Watch(RolloutArgs),
     /// Pause a rollout; only the open slots still move
@@ -58,7 +65,7 @@ pub struct RolloutArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct ShowArgs {
+pub struct RolloutShowArgs {
     /// Plan id [default: the active or else the last rollout]
     #[arg(value_name = "PLAN")]
     pub plan: Option<PlanId>,
@@ -106,7 +113,7 @@ pub fn run(command: RolloutCommand, settings: &Settings) -> Result<(), CliError>
     let api = Api::open(settings)?;
     match command {
         RolloutCommand::Show(args) => {
-            let handle = latest_handle(&api, args.plan)?;
+            let handle = find_latest_plan(&api, args.plan)?;
             let rollout = if args.full { api.call(handle.rollout_in_full())? } else { api.call(handle.rollout())? };
             // Only the plan has the addresses of the nodes that the rollout has removed.
             let needs_plan = args.full && settings.output.is_human_readable();
@@ -114,7 +121,7 @@ pub fn run(command: RolloutCommand, settings: &Settings) -> Result<(), CliError>
             show(&rollout, args.full, &api.name_servers(&settings.with_addresses(planned)))
         }
         RolloutCommand::Watch(args) => {
-            let mut handle = latest_handle(&api, args.plan)?;
+            let mut handle = find_latest_plan(&api, args.plan)?;
             let plan = api.call(handle.show())?;
             if plan.state == PlanState::Approved && plan.starts_on_approval {
                 handle = wait_for_start(&api, &handle, settings)?;
@@ -130,7 +137,7 @@ pub fn run(command: RolloutCommand, settings: &Settings) -> Result<(), CliError>
             let reason = args.reason.text()?;
             let body = ThrottleRequest { slots_per_second: args.slots_per_second.0, reason };
             body.validate().map_err(|error| CliError::invalid(error.to_string()))?;
-            let response = api.call(handle(&api, args.plan)?.throttle(&body))?;
+            let response = api.call(find_active_plan(&api, args.plan)?.throttle(&body))?;
             show_response(&response, &api.name_servers(settings))
         }
     }
@@ -143,7 +150,7 @@ impl SteerArgs {
 }
 
 /// Returns a handle to `plan`, or to the cluster's active plan.
-fn handle(api: &Api, plan: Option<PlanId>) -> Result<PlanHandle, CliError> {
+fn find_active_plan(api: &Api, plan: Option<PlanId>) -> Result<PlanHandle, CliError> {
     if let Some(plan) = plan {
         return Ok(api.cluster.plan(&plan));
     }
@@ -155,7 +162,7 @@ fn handle(api: &Api, plan: Option<PlanId>) -> Result<PlanHandle, CliError> {
 }
 
 /// Returns a handle to `plan`, or to the active plan, or else to the newest plan that has run.
-fn latest_handle(api: &Api, plan: Option<PlanId>) -> Result<PlanHandle, CliError> {
+fn find_latest_plan(api: &Api, plan: Option<PlanId>) -> Result<PlanHandle, CliError> {
     if let Some(plan) = plan {
         return Ok(api.cluster.plan(&plan));
     }
@@ -173,7 +180,7 @@ fn steer(api: &Api, args: SteerArgs, verb: Steer, settings: &Settings) -> Result
         require_interactive(settings)?;
     }
     let body = args.body()?;
-    let handle = handle(api, args.plan)?;
+    let handle = find_active_plan(api, args.plan)?;
     let plan = handle.id();
     let cluster = &settings.cluster;
     match verb {
@@ -184,16 +191,20 @@ fn steer(api: &Api, args: SteerArgs, verb: Steer, settings: &Settings) -> Result
                  slot that cannot finish stays open, unless you acknowledge hidden-keys."
             ),
         )?,
+        // The question needs the plan, which is not worth reading if `--yes` skips the question.
         Steer::RollBack if !settings.yes => {
             let effect = describe_rollback(api.call(handle.show())?.rollback);
             confirm(settings, &format!("Roll back {plan} in cluster {cluster}? {effect}"))?;
         }
         Steer::Pause | Steer::Resume | Steer::RollBack => {}
     }
-    let response = api.try_while(CONTROLLER_WAIT, handle.steer(verb, &body)).or_else(|error| {
-        retry::already_applied(&error, verb, api, &handle, settings)?
-            .ok_or_else(|| steer_error(error, verb, plan, settings))
-    })?;
+    let response = match api.try_while(CONTROLLER_WAIT, handle.steer(verb, &body)) {
+        Ok(response) => response,
+        Err(error) => match retry::already_applied(&error, verb, api, &handle, settings)? {
+            Some(response) => response,
+            None => return Err(steer_error(error, verb, plan, settings)),
+        },
+    };
     show_response(&response, &api.name_servers(settings))?;
     if matches!(verb, Steer::Abort) && settings.output.is_human_readable() {
         let flags = settings.global_flags();
@@ -202,6 +213,7 @@ fn steer(api: &Api, args: SteerArgs, verb: Steer, settings: &Settings) -> Result
     Ok(())
 }
 
+/// Says what a rollback of the plan would undo, for the confirmation prompt.
 const fn describe_rollback(rollback: Rollback) -> &'static str {
     match rollback {
         Rollback::Full => "Moved slots return to their sources.",
@@ -269,6 +281,7 @@ pub fn render_status(rollout: &RolloutView, settings: &Settings) -> String {
     text.render(settings)
 }
 
+/// Formats the output of `rollout show`. With `full`, it lists every action.
 fn render(rollout: &RolloutView, full: bool, settings: &Settings) -> String {
     let heading = format!("Rollout of {} in cluster {}: {}", rollout.plan, settings.cluster, line(rollout));
     let mut text = Report::entry(&heading, rollout.remedy(), settings);
@@ -280,14 +293,12 @@ fn render(rollout: &RolloutView, full: bool, settings: &Settings) -> String {
     for warning in format_warnings(rollout, settings) {
         text.append(warning);
     }
-    let rate = |rate: Option<u32>| rate.map_or_else(|| "no limit".to_owned(), |rate| format!("{rate} slots/s"));
-    if rollout.slots_per_second.is_some() {
-        let _ = writeln!(
-            text,
-            "throttled to {} (approved: {})",
-            rate(rollout.slots_per_second),
-            rate(rollout.slots_per_second_max)
-        );
+    if let Some(rate) = rollout.slots_per_second {
+        let approved = match rollout.slots_per_second_max {
+            Some(approved) => format!("{approved} slots/s"),
+            None => "no limit".to_owned(),
+        };
+        let _ = writeln!(text, "throttled to {rate} slots/s (approved: {approved})");
     }
     // List failures first so that truncation does not hide them.
     let mut actions: Vec<&RolloutAction> = rollout.actions.iter().collect();
@@ -296,15 +307,7 @@ fn render(rollout: &RolloutView, full: bool, settings: &Settings) -> String {
         actions.sort_by_key(|action| !(is_failed(action.state) || action.error.is_some()));
     }
     for action in &actions[..shown] {
-        // Show the time of the failure, because the problem that the error describes may have been fixed since then.
-        let failed_at = action.since.filter(|_| is_failed(action.state));
-        let when = failed_at.map(|at| format!(" (at {at})")).unwrap_or_default();
-        let hint = action_remedy(action, rollout.state).filter(|_| action.hint() != rollout.hint());
-        text.append(Report::entry(
-            &format!("  {}{when}", watch::action_line(action, &settings.addresses)),
-            hint,
-            settings,
-        ));
+        text.append(format_action(action, rollout, settings));
     }
     if shown < actions.len() {
         let more = actions.len() - shown;
@@ -314,19 +317,32 @@ fn render(rollout: &RolloutView, full: bool, settings: &Settings) -> String {
     text.render(settings)
 }
 
-/// Returns the remedy to show the operator for `action`. Returns `None` for a failed action during an abort or
-/// rollback, because that action will not be retried.
-fn action_remedy(action: &RolloutAction, state: RolloutState) -> Option<Remedy> {
-    let is_over = is_failed(action.state) && matches!(state, RolloutState::Aborting | RolloutState::RollingBack);
-    action.remedy().filter(|_| !is_over)
+/// Formats one action of `rollout show`, with its hint.
+fn format_action(action: &RolloutAction, rollout: &RolloutView, settings: &Settings) -> Report {
+    let mut line = format!("  {}", watch::action_line(action, &settings.addresses));
+    // Show the time of a failure, because the problem that the error describes may have been fixed since then.
+    if is_failed(action.state)
+        && let Some(failed_at) = action.since
+    {
+        let _ = write!(line, " (at {failed_at})");
+    }
+    // An abort or a rollback does not retry a failed action, so the action's remedy would not help.
+    let is_abandoned =
+        is_failed(action.state) && matches!(rollout.state, RolloutState::Aborting | RolloutState::RollingBack);
+    let repeats_rollout_hint = action.hint() == rollout.hint();
+    let remedy = if is_abandoned || repeats_rollout_hint { None } else { action.remedy() };
+    Report::entry(&line, remedy, settings)
 }
 
 /// Formats the nodes that are not healthy now. The rollout's cause may be older.
 fn format_unhealthy_nodes(rollout: &RolloutView, settings: &Settings) -> Report {
     let mut report = Report::default();
     for UnhealthyNode { address, status } in &rollout.unhealthy_nodes {
-        let is_shown = rollout.hint().zip(status.hint.as_deref()).is_some_and(|(shown, hint)| shown.contains(hint));
-        let hint = status.condition.remedy().filter(|_| !is_shown);
+        let repeats_rollout_hint = match (rollout.hint(), status.hint.as_deref()) {
+            (Some(rollout_hint), Some(node_hint)) => rollout_hint.contains(node_hint),
+            _ => false,
+        };
+        let hint = if repeats_rollout_hint { None } else { status.condition.remedy() };
         report.append(Report::entry(&format!("node {address}: {}", status.condition.as_str()), hint, settings));
     }
     report
@@ -345,16 +361,22 @@ pub fn describe_running_servers(rollout: &RolloutView, settings: &Settings) -> S
 
 /// Formats each data loss report and each warning, with its hint.
 fn format_warnings(rollout: &RolloutView, settings: &Settings) -> Vec<Report> {
-    let losses = rollout.data_loss.iter().map(|report| {
-        let slots: Vec<String> = report.slots.iter().map(ToString::to_string).collect();
-        let certainty = if report.is_shown() { "" } else { "possible " };
-        // The list grows while the rollout runs, and a watch would print each version.
-        let has_keys = !report.keys.is_empty() && outcome(rollout.state).is_some();
-        let keys = if has_keys { format!("; keys: {}", report.format_keys()) } else { String::new() };
-        (format!("{certainty}data loss in slots {}: {}{keys}", slots.join(","), report.evidence), &report.evidence)
-    });
-    let warnings = rollout.warnings.iter().map(|warning| (format!("warning: {warning}"), warning));
-    losses.chain(warnings).map(|(text, cause)| Report::entry(&escape(&text), cause.remedy(), settings)).collect()
+    let mut entries = Vec::new();
+    for loss in &rollout.data_loss {
+        let slots: Vec<String> = loss.slots.iter().map(ToString::to_string).collect();
+        let certainty = if loss.is_shown() { "" } else { "possible " };
+        let mut text = format!("{certainty}data loss in slots {}: {}", slots.join(","), loss.evidence);
+        // The list of keys grows while the rollout runs, and a watch would print each version of it.
+        let has_stopped = watch_result(rollout.state).is_some();
+        if has_stopped && !loss.keys.is_empty() {
+            let _ = write!(text, "; keys: {}", loss.format_keys());
+        }
+        entries.push(Report::entry(&escape(&text), loss.evidence.remedy(), settings));
+    }
+    for warning in &rollout.warnings {
+        entries.push(Report::entry(&escape(&format!("warning: {warning}")), warning.remedy(), settings));
+    }
+    entries
 }
 
 /// Returns the unit of progress and the counts `[done, in flight, total]`. The unit is slots, or actions if the plan
@@ -388,17 +410,23 @@ fn describe_progress(rollout: &RolloutView) -> String {
     let (_, [_, in_flight, _]) = progress_counts(rollout);
     let mut text = String::new();
     if rollout.ended_at.is_none() {
-        let step = rollout.actions.iter().filter(|_| in_flight == 0).find_map(describe_step);
+        let node_action = if in_flight == 0 { rollout.actions.iter().find_map(describe_node_action) } else { None };
+        // The overlap is the time after a cache move in which clients can still read from the previous owner.
         let phase = if rollout.overlap_ends_at.is_some() { "moved and in their overlap" } else { "in flight" };
-        let _ = write!(text, ", {}", step.unwrap_or_else(|| format!("{in_flight} {phase}")));
+        let _ = match node_action {
+            Some(activity) => write!(text, ", {activity}"),
+            None => write!(text, ", {in_flight} {phase}"),
+        };
     }
     if progress.keys_moved > 0 {
         let is_moving = matches!(
             rollout.state,
             RolloutState::Running | RolloutState::Pausing | RolloutState::Paused | RolloutState::Blocked
         );
-        let total =
-            progress.keys_est.filter(|_| is_moving).map(|keys| format!(" of ~{}", si(keys))).unwrap_or_default();
+        let total = match progress.keys_est {
+            Some(keys) if is_moving => format!(" of ~{}", si(keys)),
+            _ => String::new(),
+        };
         let _ = write!(text, ", {}{total} keys, {}", si(progress.keys_moved), iec(progress.bytes_moved));
         if matches!(rollout.state, RolloutState::RollingBack | RolloutState::RolledBack) {
             text += " in both directions";
@@ -411,11 +439,8 @@ fn describe_progress(rollout: &RolloutView) -> String {
         let actions = if progress.actions_failed == 1 { "action" } else { "actions" };
         let _ = write!(text, ", {} {actions} failed", progress.actions_failed);
     }
-    if let Some(rate) = rollout
-        .slots_per_second
-        .or(rollout.slots_per_second_max)
-        .filter(|_| progress.slots_total > 0 && rollout.ended_at.is_none())
-    {
+    let is_rate_relevant = progress.slots_total > 0 && rollout.ended_at.is_none();
+    if is_rate_relevant && let Some(rate) = rollout.slots_per_second.or(rollout.slots_per_second_max) {
         let _ = write!(text, ", {rate} slots/s");
     }
     if let Some(until) = rollout.next_window_at {
@@ -425,14 +450,15 @@ fn describe_progress(rollout: &RolloutView) -> String {
         let _ = write!(text, ", waiting for {}", escape(&wait.message));
     }
     let is_stalled = rollout.state == RolloutState::Running && rollout.cause.is_some();
-    if let Some((low, high)) = rollout.eta_seconds.filter(|_| !rollout.state.is_final() && !is_stalled) {
+    let can_estimate = !rollout.state.is_final() && !is_stalled;
+    if can_estimate && let Some((low, high)) = rollout.eta_seconds {
         let _ = write!(text, ", ETA {}", span(low, high));
     }
     text
 }
 
 /// Says what an action in flight does to a node, because the slot counts do not change meanwhile.
-fn describe_step(action: &RolloutAction) -> Option<String> {
+fn describe_node_action(action: &RolloutAction) -> Option<String> {
     match (&action.action.kind, action.state) {
         (ActionKindView::Join { node, .. }, ActionStatus::Begun) => Some(format!("joining {node}")),
         (ActionKindView::Join { node, .. }, ActionStatus::Reverting)
@@ -444,7 +470,7 @@ fn describe_step(action: &RolloutAction) -> Option<String> {
 }
 
 /// Returns the result that `rollout watch` exits with in this state, or `None` if it should keep watching.
-fn outcome(state: RolloutState) -> Option<Result<(), CliError>> {
+fn watch_result(state: RolloutState) -> Option<Result<(), CliError>> {
     match state {
         RolloutState::Succeeded => Some(Ok(())),
         RolloutState::Aborted
@@ -484,7 +510,7 @@ mod tests {
         let text = render(&rollout, false, &settings);
         assert!(text.contains(": completed with data loss, "), "{text}");
         assert!(text.ends_with("data loss in slots 0-3: action a-1: 7 keys are missing\n"), "{text}");
-        assert!(matches!(outcome(rollout.state), Some(Err(CliError::Exit(Exit::RolloutStopped, _)))));
+        assert!(matches!(watch_result(rollout.state), Some(Err(CliError::Exit(Exit::RolloutStopped, _)))));
     }
 
     #[test]

@@ -1,4 +1,6 @@
-//! `rollout pause --all`: pauses the rollouts of all clusters.
+//! `slotkeeper rollout pause --all`: pauses the running plan, or *rollout*, of every cluster in the controller group.
+//!
+//! A failure in one cluster does not keep the command from trying the others. It prints one result per cluster.
 
 use serde::Serialize;
 use slotkeeper_client::{ClientError, Steer};
@@ -7,12 +9,26 @@ use slotkeeper_core::wire::SteerRequest;
 
 use super::steer_error;
 use crate::api::{Api, CONTROLLER_WAIT};
-use crate::error::{CliError, Exit};
+use crate::error::CliError;
 use crate::settings::Settings;
 use crate::term::output::escape_lines;
 
+/// The states, as an API error names them, in which a rollout needs no pause.
+const INACTIVE_STATES: [&str; 9] = [
+    "pausing",
+    "paused",
+    "blocked",
+    "aborting",
+    "succeeded",
+    "completed_with_data_loss",
+    "completed_with_possible_loss",
+    "aborted",
+    "rolled_back",
+];
+
+/// What happened in one cluster. This is the JSON output.
 #[derive(Serialize)]
-struct Outcome {
+struct PauseResult {
     cluster: ClusterName,
     plan: PlanId,
     /// The rollout's state, or `None` if the request failed.
@@ -24,62 +40,66 @@ struct Outcome {
 
 /// Tries to pause every active rollout. Exits with the code of the first failure.
 pub fn all(api: &Api, body: &SteerRequest, settings: &Settings) -> Result<(), CliError> {
-    let clusters = api.call(api.client.clusters())?;
-    let mut outcomes = Vec::new();
+    let mut results = Vec::new();
     let mut first_failure = None;
-    for (cluster, plan) in clusters.into_iter().filter_map(|cluster| Some((cluster.name, cluster.active_plan?))) {
-        let response =
-            api.try_while(CONTROLLER_WAIT, api.client.cluster(&cluster).plan(&plan).steer(Steer::Pause, body));
-        let (state, message) = match response {
-            Ok(response) => (Some(response.rollout.state.as_str().to_owned()), None),
-            Err(error) => match inactive_state(&error) {
-                Some(state) => (Some(state), None),
-                None => match steer_error(error, Steer::Pause, &plan, &settings.for_cluster(&cluster)) {
-                    CliError::Exit(exit, message) => {
-                        first_failure.get_or_insert(exit);
-                        (None, Some(message))
-                    }
-                    CliError::ClosedPipe => return Err(CliError::ClosedPipe),
-                },
-            },
+    for cluster in api.call(api.client.clusters())? {
+        let Some(plan) = cluster.active_plan else { continue };
+        let (state, error) = match pause_one(api, &cluster.name, &plan, body, settings) {
+            Ok(state) => (Some(state), None),
+            Err(CliError::Exit(exit, message)) => {
+                first_failure.get_or_insert(exit);
+                (None, Some(message))
+            }
+            Err(CliError::ClosedPipe) => return Err(CliError::ClosedPipe),
         };
-        let outcome = Outcome { cluster, plan, state, error: message };
+        let result = PauseResult { cluster: cluster.name, plan, state, error };
         if settings.output.is_human_readable() {
-            settings.output.text(&line(&outcome))?;
+            settings.output.text(&format_result(&result))?;
         }
-        outcomes.push(outcome);
+        results.push(result);
     }
     if !settings.output.is_human_readable() {
-        settings.output.json_list(&outcomes)?;
-    } else if outcomes.is_empty() {
+        settings.output.json_list(&results)?;
+    } else if results.is_empty() {
         settings.output.text("No active rollouts.")?;
     }
-    first_failure.map_or(Ok(()), |exit: Exit| Err(CliError::Exit(exit, "failed to pause some rollouts".to_owned())))
+    match first_failure {
+        Some(exit) => Err(CliError::Exit(exit, "failed to pause some rollouts".to_owned())),
+        None => Ok(()),
+    }
+}
+
+/// Pauses one rollout and returns its state. A rollout that needs no pause is not an error.
+fn pause_one(
+    api: &Api,
+    cluster: &ClusterName,
+    plan: &PlanId,
+    body: &SteerRequest,
+    settings: &Settings,
+) -> Result<String, CliError> {
+    let handle = api.client.cluster(cluster).plan(plan);
+    match api.try_while(CONTROLLER_WAIT, handle.steer(Steer::Pause, body)) {
+        Ok(response) => Ok(response.rollout.state.as_str().to_owned()),
+        Err(error) => match inactive_state(&error) {
+            Some(state) => Ok(state),
+            None => Err(steer_error(error, Steer::Pause, plan, &settings.for_cluster(cluster))),
+        },
+    }
 }
 
 /// Returns the rollout's state if `error` shows that no pause is needed, because the rollout is already paused,
 /// blocked, aborting or finished.
 fn inactive_state(error: &ClientError) -> Option<String> {
     let ClientError::Problem(problem) = error else { return None };
-    let state = problem.state.as_deref().filter(|_| problem.code == "invalid-rollout-state")?;
-    [
-        "pausing",
-        "paused",
-        "blocked",
-        "aborting",
-        "succeeded",
-        "completed_with_data_loss",
-        "completed_with_possible_loss",
-        "aborted",
-        "rolled_back",
-    ]
-    .contains(&state)
-    .then(|| state.to_owned())
+    if problem.code != "invalid-rollout-state" {
+        return None;
+    }
+    problem.state.clone().filter(|state| INACTIVE_STATES.contains(&state.as_str()))
 }
 
-fn line(outcome: &Outcome) -> String {
-    let Outcome { cluster, plan, .. } = outcome;
-    match (&outcome.state, &outcome.error) {
+fn format_result(result: &PauseResult) -> String {
+    let PauseResult { cluster, plan, .. } = result;
+    match (&result.state, &result.error) {
         (Some(state), _) => format!("{cluster}: {plan} is {}", state.replace('_', " ")),
         (None, message) => {
             format!("{cluster}: {plan} is NOT paused: {}", escape_lines(message.as_deref().unwrap_or_default()))

@@ -1,5 +1,7 @@
-//! Makes rollout commands idempotent: a retry after a lost response succeeds if the rollout is already in the requested
-//! state.
+//! Makes `slotkeeper rollout pause`, `resume`, `abort` and `rollback` safe to repeat.
+//!
+//! If the response to such a command is lost, the retry finds the rollout already in the requested state, and the
+//! controller refuses it. The CLI reports that refusal as a success, so that a script does not fail.
 
 use slotkeeper_client::{ClientError, PlanHandle, Steer};
 use slotkeeper_core::wire::RolloutResponse;
@@ -18,7 +20,10 @@ pub fn already_applied(
     settings: &Settings,
 ) -> Result<Option<RolloutResponse>, CliError> {
     let ClientError::Problem(problem) = error else { return Ok(None) };
-    let state = problem.state.as_deref().filter(|_| problem.code == "invalid-rollout-state");
+    if problem.code != "invalid-rollout-state" {
+        return Ok(None);
+    }
+    let state = problem.state.as_deref();
     let is_in_state = match verb {
         Steer::Pause => matches!(state, Some("pausing" | "paused")),
         Steer::Resume => state == Some("running"),
@@ -28,10 +33,14 @@ pub fn already_applied(
     if !is_in_state {
         return Ok(None);
     }
-    // `resume` should also retry failed actions. If any action is still failed, keep the error even though the rollout
+    let response = fetch(api, plan)?;
+    // `resume` should also retry failed actions. If an action is still failed, the error stands even though the rollout
     // is running.
-    let is_done = |response: &RolloutResponse| verb != Steer::Resume || response.rollout.progress.actions_failed == 0;
-    Ok(Some(fetch(api, plan)?).filter(is_done).inspect(|response| note_unchanged(response, settings)))
+    if verb == Steer::Resume && response.rollout.progress.actions_failed > 0 {
+        return Ok(None);
+    }
+    note_unchanged(&response, settings);
+    Ok(Some(response))
 }
 
 fn fetch(api: &Api, plan: &PlanHandle) -> Result<RolloutResponse, CliError> {

@@ -1,4 +1,10 @@
-//! Waits for the outcome of a request.
+//! Polls the controller until a user's request has come far enough. `apply`, `plan start` and `rollout watch` wait
+//! here.
+//!
+//! A request can outlive its first plan. If the cluster changes while the plan waits in the queue, the controller
+//! replaces it by a *refresh*. If work remains after the plan has run, it proposes a *follow-up*. The *outcome* of a
+//! plan therefore names the newest plan of the same request. In the end it holds the *verdict*: the request is
+//! fulfilled, or each *shortfall* gives a reason why it is not.
 
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
@@ -17,7 +23,7 @@ pub const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
-/// Returns the first outcome for which `is_waiting` is false.
+/// Returns the first outcome for which `is_waiting` is false. The polls become less frequent as the wait goes on.
 pub async fn poll_outcome(
     handle: &PlanHandle,
     is_waiting: impl Fn(&OutcomeView) -> bool,
@@ -34,7 +40,8 @@ pub async fn poll_outcome(
     }
 }
 
-/// Waits while `is_waiting` holds for the outcome, and says whenever the request waits for other work or for a server.
+/// Waits while `is_waiting` holds for the outcome. Until the plan starts, prints a note each time that it begins to
+/// wait for other work or for a server.
 pub fn wait_in_queue(
     api: &Api,
     handle: &PlanHandle,
@@ -42,11 +49,12 @@ pub fn wait_in_queue(
     settings: &Settings,
     is_waiting: impl Fn(&OutcomeView) -> bool,
 ) -> Result<OutcomeView, CliError> {
-    let shown = RefCell::new(None);
+    let last_wait = RefCell::new(None);
     let is_still_waiting = |outcome: &OutcomeView| {
         let wait = outcome.waiting_for.as_ref().filter(|wait| wait.is_for_turn() || wait.code == WaitKind::Server);
-        let is_new = shown.replace(wait.cloned()).as_ref() != wait;
-        if let Some(wait) = wait.filter(|_| is_new && outcome.plan.rollout_state.is_none()) {
+        let previous = last_wait.replace(wait.cloned());
+        let is_news = previous.as_ref() != wait && outcome.plan.rollout_state.is_none();
+        if is_news && let Some(wait) = wait {
             settings.output.note(&format!("Plan {} waits for {}.", outcome.plan.id, escape(&wait.message)));
         }
         is_waiting(outcome)
@@ -82,6 +90,7 @@ pub fn describe_shortfalls(shortfalls: &[ShortfallView], settings: &Settings) ->
     lines.reduce(|text, line| format!("{text}\n  {line}"))
 }
 
+/// Returns whether a request may succeed if it is repeated, as after a leader election.
 pub fn is_transient(error: &ClientError) -> bool {
     match error {
         ClientError::Unreachable { .. } | ClientError::Timeout { .. } => true,

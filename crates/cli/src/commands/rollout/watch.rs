@@ -1,4 +1,13 @@
-//! `rollout watch`: shows a progress bar on a terminal, and otherwise one line or JSONL document per change.
+//! `slotkeeper rollout watch`: polls a *rollout*, the execution of a plan, and shows its progress until it ends or is
+//! blocked. `apply` and `plan start --watch` use the same display.
+//!
+//! The output depends on where it goes:
+//!
+//! - A terminal gets a progress bar, with a status line above it whenever the rollout stops or waits for a new reason.
+//! - Other text output gets one status line per change, and at most one per [`LINE_INTERVAL`] for progress alone.
+//! - JSON Lines output gets one document per change.
+//!
+//! Text output also has each failed action and each warning, once.
 
 use std::collections::BTreeSet;
 use std::io::IsTerminal;
@@ -12,7 +21,7 @@ use slotkeeper_core::wire::{RolloutAction, RolloutView, WaitView};
 use slotkeeper_render::addresses::Addresses;
 
 use super::verdict::{RETRY_TIMEOUT, describe_shortfalls, is_transient, wait_for_verdict};
-use super::{describe_progress, describe_state, format_warnings, is_failed, line, outcome, progress_counts};
+use super::{describe_progress, describe_state, format_warnings, is_failed, line, progress_counts, watch_result};
 use crate::api::Api;
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;
@@ -45,13 +54,17 @@ pub fn watch(api: &Api, handle: &PlanHandle, settings: &Settings) -> Result<(), 
     if settings.output.format == Format::Json {
         settings.output.json(&rollout)?;
     }
-    outcome(rollout.state).transpose()?;
+    // A rollout that has not succeeded fails the command here. After a success, the controller still checks on the
+    // servers whether the user's request is fulfilled, and may propose another plan for the rest.
+    watch_result(rollout.state).transpose()?;
     let verdict = wait_for_verdict(api, handle)?;
     if verdict.plan.id != *handle.id() {
         settings.output.note(&format!("Plan {} does the rest of the request.", verdict.plan.id));
     }
-    let reason = describe_shortfalls(&verdict.shortfalls, settings);
-    reason.map_or(Ok(()), |reason| Err(CliError::Exit(Exit::RolloutStopped, format!("the plan has run, but {reason}"))))
+    match describe_shortfalls(&verdict.shortfalls, settings) {
+        Some(reason) => Err(CliError::Exit(Exit::RolloutStopped, format!("the plan has run, but {reason}"))),
+        None => Ok(()),
+    }
 }
 
 /// Returns the error for a watch that the user has interrupted.
@@ -62,21 +75,25 @@ pub fn stopped_watching(handle: &PlanHandle, settings: &Settings) -> CliError {
 
 /// Shows the rollout's progress, and returns the rollout once it has ended or is blocked.
 pub async fn follow(handle: &PlanHandle, settings: &Settings) -> Result<RolloutView, CliError> {
-    let mut view = View::new(settings);
+    let mut view = ProgressDisplay::new(settings);
     let mut last_response = Instant::now();
     let mut finishing_since: Option<Instant> = None;
     loop {
         match handle.rollout().await {
             Ok(rollout) => {
                 last_response = Instant::now();
-                finishing_since = is_finishing(&rollout).then(|| finishing_since.unwrap_or(last_response));
+                if is_finishing(&rollout) {
+                    finishing_since.get_or_insert(last_response);
+                } else {
+                    finishing_since = None;
+                }
                 view.update(&rollout)?;
-                if outcome(rollout.state).is_some() {
+                if watch_result(rollout.state).is_some() {
                     view.end(&rollout)?;
                     return Ok(rollout);
                 }
             }
-            Err(error) if is_transient(&error) && last_response.elapsed() < RETRY_TIMEOUT => view.unreachable(&error),
+            Err(error) if is_transient(&error) && last_response.elapsed() < RETRY_TIMEOUT => view.report_outage(&error),
             Err(error) => return Err(CliError::from(error)),
         }
         let ends_soon = finishing_since.is_some_and(|since| since.elapsed() < FAST_POLL_PERIOD);
@@ -90,7 +107,8 @@ fn is_finishing(rollout: &RolloutView) -> bool {
     rollout.state == RolloutState::Running && progress.slots_done + progress.slots_in_flight >= progress.slots_total
 }
 
-struct View<'a> {
+/// The output of one watch. It remembers what it has shown, so that it prints only changes.
+struct ProgressDisplay<'a> {
     settings: &'a Settings,
     output: Output,
     bar: Option<ProgressBar>,
@@ -103,7 +121,7 @@ struct View<'a> {
     unreachable: bool,
 }
 
-impl<'a> View<'a> {
+impl<'a> ProgressDisplay<'a> {
     fn new(settings: &'a Settings) -> Self {
         let output = settings.output;
         let on_terminal = output.is_human_readable() && !output.quiet && std::io::stderr().is_terminal();
@@ -118,20 +136,12 @@ impl<'a> View<'a> {
         Self { settings, output, bar, last: None, printed_at: None, reported: BTreeSet::new(), unreachable: false }
     }
 
+    /// Shows what is new in `rollout`.
     fn update(&mut self, rollout: &RolloutView) -> Result<(), CliError> {
         self.unreachable = false;
-        for action in rollout.actions.iter().filter(|action| is_failed(action.state)) {
-            if self.reported.insert((action.action.id.0.0, action.attempts)) && self.output.is_human_readable() {
-                // Omit the action's hint if the rollout has the same hint, which is printed with the rollout's status.
-                let hint = action.remedy().filter(|_| action.hint() != rollout.hint());
-                self.print(&Report::entry(&action_line(action, &self.settings.addresses), hint, self.settings))?;
-            }
-        }
-        let printed = self.last.as_ref().map(|last| format_warnings(last, self.settings)).unwrap_or_default();
-        for warning in format_warnings(rollout, self.settings) {
-            if self.output.is_human_readable() && !printed.contains(&warning) {
-                self.print(&warning)?;
-            }
+        if self.output.is_human_readable() {
+            self.print_new_failures(rollout)?;
+            self.print_new_warnings(rollout)?;
         }
         if let Some(bar) = &self.bar {
             let (unit, [done, _, total]) = progress_counts(rollout);
@@ -146,20 +156,54 @@ impl<'a> View<'a> {
         match self.output.format {
             Format::Jsonl => self.output.json(rollout)?,
             Format::Json | Format::Html | Format::Markdown => {}
+            Format::Table | Format::Wide if self.bar.is_some() => {
+                if should_announce(self.last.as_ref(), rollout) {
+                    self.print_status(rollout)?;
+                }
+            }
             Format::Table | Format::Wide => {
-                let is_due = self.printed_at.is_none_or(|at| at.elapsed() >= LINE_INTERVAL)
-                    || self.last.as_ref().is_some_and(|last| !displays_same(&with_progress(last, rollout), rollout));
-                if self.bar.is_none() && !is_due {
+                // `last` stays as it is, so that the skipped progress still counts as a change when a line is due.
+                if !self.is_line_due(rollout) {
                     return Ok(());
                 }
-                if self.bar.is_none() || should_announce(self.last.as_ref(), rollout) {
-                    self.printed_at = Some(Instant::now());
-                    self.print(&Report::entry(&line(rollout), rollout.remedy(), self.settings))?;
-                }
+                self.print_status(rollout)?;
             }
         }
         self.last = Some(rollout.clone());
         Ok(())
+    }
+
+    fn print_new_failures(&mut self, rollout: &RolloutView) -> Result<(), CliError> {
+        for action in rollout.actions.iter().filter(|action| is_failed(action.state)) {
+            let is_new = self.reported.insert((action.action.id.0.0, action.attempts));
+            if is_new {
+                // Omit the action's hint if the rollout has the same hint, which is printed with the rollout's status.
+                let hint = if action.hint() == rollout.hint() { None } else { action.remedy() };
+                self.print(&Report::entry(&action_line(action, &self.settings.addresses), hint, self.settings))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn print_new_warnings(&self, rollout: &RolloutView) -> Result<(), CliError> {
+        let printed = self.last.as_ref().map(|last| format_warnings(last, self.settings)).unwrap_or_default();
+        for warning in format_warnings(rollout, self.settings) {
+            if !printed.contains(&warning) {
+                self.print(&warning)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether a changed rollout gets a status line in output without a progress bar.
+    fn is_line_due(&self, rollout: &RolloutView) -> bool {
+        let has_interval_passed = self.printed_at.is_none_or(|at| at.elapsed() >= LINE_INTERVAL);
+        has_interval_passed || self.last.as_ref().is_some_and(|last| !differs_only_in_progress(last, rollout))
+    }
+
+    fn print_status(&mut self, rollout: &RolloutView) -> Result<(), CliError> {
+        self.printed_at = Some(Instant::now());
+        self.print(&Report::entry(&line(rollout), rollout.remedy(), self.settings))
     }
 
     /// Prints above the progress bar, or to stdout if there is none.
@@ -171,8 +215,10 @@ impl<'a> View<'a> {
         self.output.text(&report.render(self.settings))
     }
 
-    fn unreachable(&mut self, error: &ClientError) {
-        if !std::mem::replace(&mut self.unreachable, true) && !self.output.quiet {
+    /// Says once per outage that no controller responds.
+    fn report_outage(&mut self, error: &ClientError) {
+        let was_reported = std::mem::replace(&mut self.unreachable, true);
+        if !was_reported && !self.output.quiet {
             let text = escape(&format!("request failed, retrying: {error}"));
             match &self.bar {
                 Some(bar) => bar.println(wrap_lines(&text)),
@@ -181,6 +227,7 @@ impl<'a> View<'a> {
         }
     }
 
+    /// Replaces the progress bar by the final status line.
     fn end(&self, rollout: &RolloutView) -> Result<(), CliError> {
         let Some(bar) = &self.bar else { return Ok(()) };
         bar.finish_and_clear();
@@ -189,20 +236,21 @@ impl<'a> View<'a> {
 }
 
 /// Returns whether to print a status line above the progress bar, because the rollout's state or its reason for waiting
-/// has changed. Excludes normal progress and the final state, which [`View::end`] prints.
+/// has changed. Excludes normal progress, and the final state, which [`ProgressDisplay::end`] prints.
 fn should_announce(last: Option<&RolloutView>, rollout: &RolloutView) -> bool {
     let differs = |last: &RolloutView| {
         last.state != rollout.state
             || last.cause != rollout.cause
             || last.reason != rollout.reason
-            || find_turn(last) != find_turn(rollout)
+            || find_wait_for_turn(last) != find_wait_for_turn(rollout)
     };
-    let is_notable = rollout.state != RolloutState::Running || rollout.cause.is_some() || find_turn(rollout).is_some();
-    is_notable && outcome(rollout.state).is_none() && last.is_none_or(differs)
+    let is_notable =
+        rollout.state != RolloutState::Running || rollout.cause.is_some() || find_wait_for_turn(rollout).is_some();
+    is_notable && watch_result(rollout.state).is_none() && last.is_none_or(differs)
 }
 
-/// Returns the work that goes before the rollout. The other fields already show every other kind of wait.
-fn find_turn(rollout: &RolloutView) -> Option<&WaitView> {
+/// Returns the rollout's wait for other work that goes first. Its other fields already show every other kind of wait.
+fn find_wait_for_turn(rollout: &RolloutView) -> Option<&WaitView> {
     rollout.waiting_for.as_ref().filter(|wait| wait.is_for_turn())
 }
 
@@ -217,15 +265,16 @@ fn message(rollout: &RolloutView) -> String {
     wrap_lines(&(describe_state(rollout) + &describe_progress(rollout)))
 }
 
-fn with_progress(rollout: &RolloutView, of: &RolloutView) -> RolloutView {
-    RolloutView { progress: of.progress, ..rollout.clone() }
+/// Returns whether `rollout` would be displayed like `last`, apart from its progress.
+fn differs_only_in_progress(last: &RolloutView, rollout: &RolloutView) -> bool {
+    displays_same(&RolloutView { progress: rollout.progress, ..last.clone() }, rollout)
 }
 
 /// Returns whether `a` and `b` are equal in the fields that `rollout watch` displays.
 fn displays_same(a: &RolloutView, b: &RolloutView) -> bool {
     a.state == b.state
         && a.next_window_at == b.next_window_at
-        && find_turn(a) == find_turn(b)
+        && find_wait_for_turn(a) == find_wait_for_turn(b)
         && a.progress == b.progress
         && a.cause == b.cause
         && a.reason == b.reason
@@ -234,6 +283,7 @@ fn displays_same(a: &RolloutView, b: &RolloutView) -> bool {
         && a.slots_per_second == b.slots_per_second
 }
 
+/// Formats an action with its state and its error, such as `a-3 join 10.0.0.5:6379: failed, attempt 2: timeout`.
 pub(super) fn action_line(action: &RolloutAction, addresses: &Addresses) -> String {
     let name_node = |id: &NodeId| addresses.name_node(id.as_str()).to_owned();
     let name_shard = |id: &ShardId| addresses.name_shard(id.as_str()).to_owned();

@@ -1,4 +1,9 @@
-//! Reads and writes the cluster file of `apply -f`. `docs/reference/cluster-file.md` describes the format.
+//! Reads and writes the *cluster file*, which says what a cluster should look like. `apply -f` reads it, and `cluster
+//! export` writes it.
+//!
+//! The file has one of two forms: a `[[shard]]` table for each shard, with its nodes and its weight, or one list of
+//! `nodes` with a number of `replicas`, from which the controller forms the shards. Both can have a `[zones]` table.
+//! Each address can be a pattern such as `valkey-{0..7}:6379`. `docs/reference/cluster-file.md` describes the format.
 
 mod pattern;
 
@@ -124,14 +129,18 @@ pub fn write(topology: &Topology) -> String {
         let quoted: Vec<String> = addresses.iter().map(|address| format!("\"{address}\"")).collect();
         format!("[{}]", quoted.join(", "))
     };
-    let shards = topology.shards.iter().map(|shard| {
-        let nodes = std::iter::once(&shard.primary).chain(&shard.replicas).filter(is_active);
-        // With any other weight, the file would ask to fill an empty shard.
+    let mut weights_by_nodes = BTreeMap::new();
+    for shard in &topology.shards {
+        let nodes: BTreeSet<Address> =
+            std::iter::once(&shard.primary).chain(&shard.replicas).filter(is_active).map(Address::from).collect();
+        // An empty shard gets the weight 0. With any other weight, the file would ask to fill it.
         let stays_empty = topology.table.unassigned_count() == 0 && topology.table.count_of(&shard.id) == 0;
-        (nodes.map(Address::from).collect::<BTreeSet<_>>(), if stays_empty { 0 } else { shard.weight.get() })
-    });
+        if !nodes.is_empty() {
+            weights_by_nodes.insert(nodes, if stays_empty { 0 } else { shard.weight.get() });
+        }
+    }
     let mut text = String::new();
-    for (nodes, weight) in shards.filter(|(nodes, _)| !nodes.is_empty()).collect::<BTreeMap<_, _>>() {
+    for (nodes, weight) in weights_by_nodes {
         let _ = writeln!(text, "[[shard]]\nnodes = {}", list(&nodes));
         if weight != 1 {
             let _ = writeln!(text, "weight = {weight}");
@@ -139,8 +148,10 @@ pub fn write(topology: &Topology) -> String {
         text.push('\n');
     }
     let mut zones: BTreeMap<&Zone, BTreeSet<Address>> = BTreeMap::new();
-    for (zone, node) in topology.nodes().filter(is_active).filter_map(|node| Some((node.zone.as_ref()?, node))) {
-        zones.entry(zone).or_default().insert(node.into());
+    for node in topology.nodes().filter(is_active) {
+        if let Some(zone) = &node.zone {
+            zones.entry(zone).or_default().insert(node.into());
+        }
     }
     if !zones.is_empty() {
         text += "[zones]\n";

@@ -1,4 +1,5 @@
-//! Expands address patterns such as `valkey-{0..7}.valkey:6379`.
+//! Expands the address patterns of a cluster file, such as `valkey-{0..7}.valkey:6379`, so that the user need not list
+//! each server.
 
 use slotkeeper_core::domain::{Address, is_plain_number};
 use slotkeeper_core::wire::DESIRED_NODES_MAX;
@@ -6,6 +7,7 @@ use slotkeeper_core::wire::DESIRED_NODES_MAX;
 /// Returns the addresses that `text` stands for, in order. Expands each `{FIRST..LAST}` as a shell does: both ends are
 /// included, and a leading zero sets the width.
 pub fn expand(text: &str) -> Result<Vec<Address>, String> {
+    // `expanded` has every expansion of the text before `rest`.
     let mut expanded = vec![String::new()];
     let mut rest = text;
     while let Some((before, after)) = rest.split_once('{') {
@@ -25,10 +27,14 @@ pub fn expand(text: &str) -> Result<Vec<Address>, String> {
 
 /// Parses `FIRST..LAST` into both numbers and the minimum number of digits.
 fn parse_range(text: &str) -> Option<(u16, u16, usize)> {
-    let parse = |digits: &str| digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok()).flatten();
     let (first, last) = text.split_once("..")?;
+    // `parse` alone would also accept a leading `+`.
+    if !first.bytes().chain(last.bytes()).all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
     let width = if is_plain_number(first) { 0 } else { first.len() };
-    Some((parse(first)?, parse(last)?, width)).filter(|(first, last, _)| first <= last)
+    let (first, last) = (first.parse().ok()?, last.parse().ok()?);
+    (first <= last).then_some((first, last, width))
 }
 
 #[cfg(test)]
