@@ -1,8 +1,14 @@
-//! Merges the `CLUSTER NODES` outputs ("views") of a running cluster's nodes, which may disagree. Starts with the view
-//! of the seed, the node from which the import started, and corrects it with the other views.
+//! Merges the `CLUSTER NODES` outputs of a running cluster, which may disagree, when slotkeeper imports the cluster.
 //!
-//! A node that supplied a view is trusted about its own role and slots. For a node that supplied none, the reports of
-//! its peers are used.
+//! Each output is a *view*. The *seed* is the node from which the import started, and a *reporter* is a node that
+//! supplied a view. A reporter is trusted about its own role and slots. For any other node, the views of its peers are
+//! used. The merge corrects the lines of the seed's view in these steps:
+//!
+//! 1. Decide which node owns each slot.
+//! 2. Add the nodes that the seed has forgotten.
+//! 3. Give each line its slots and its role.
+//! 4. Point each replica directly at a primary.
+//! 5. Keep the dead primaries that may still hold keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,10 +38,14 @@ pub(super) fn merge(lines: &mut Lines, views: &[&View]) -> (Vec<String>, bool) {
     let reporters: Reporters<'_> = views.iter().filter_map(|view| view.myself()).map(|me| (&me.id, me)).collect();
     let (mut owned, rivals) = resolve_owners(views, &reporters);
     let may_hold_keys = |id: &NodeId| rivals.contains(id) || views.iter().any(|view| view.depends_on(id));
-    // The seed may have forgotten a node.
+    // The seed may have forgotten a node. Add it if it runs, owns slots or may hold keys.
+    // It has no line number in the seed's output.
     for entry in views.iter().flat_map(|view| &view.nodes) {
         let id = &entry.id;
-        if !lines.contains_key(id) && (reporters.contains_key(id) || owned.contains_key(id) || may_hold_keys(id)) {
+        if lines.contains_key(id) {
+            continue;
+        }
+        if reporters.contains_key(id) || owned.contains_key(id) || may_hold_keys(id) {
             lines.insert(id.clone(), (0, Line::from(entry)));
         }
     }
@@ -43,26 +53,37 @@ pub(super) fn merge(lines: &mut Lines, views: &[&View]) -> (Vec<String>, bool) {
         line.ranges = ranges_of(owned.remove(id).unwrap_or_default());
         line.open = Vec::new();
         line.orphaned = false;
-        if let Some(me) = reporters.get(id).filter(|_| line.host.is_some()) {
-            line.role = me.role.clone();
-            line.health = Health::Good;
-        } else if !line.ranges.is_empty() {
-            line.role = Role::Master;
-        } else if line.role == Role::Unknown {
-            // If the seed joined after this replica failed, the seed does not know the replica's primary. Take the role
-            // from another node's view.
-            let mut roles = views.iter().filter_map(|view| Some(view.node(id)?.role.clone()));
-            line.role = roles.find(|role| *role != Role::Unknown).unwrap_or(Role::Unknown);
-        }
+        correct_role(line, reporters.get(id).copied(), views);
     }
     flatten_replication(lines);
-    // A running replica whose primary no node knows is as good as an empty primary, which a repair can attach.
-    for (_, (_, line)) in
-        lines.iter_mut().filter(|(id, (_, line))| reporters.contains_key(id) && line.role == Role::Unknown)
-    {
-        line.role = Role::Master;
+    // A running replica whose primary no node knows is imported as an empty primary. A repair can attach it later.
+    for (id, (_, line)) in lines.iter_mut() {
+        if reporters.contains_key(id) && line.role == Role::Unknown {
+            line.role = Role::Master;
+        }
     }
-    (keep_dead_primaries(lines, may_hold_keys, &reporters), !rivals.is_empty())
+    let notes = keep_dead_primaries(lines, may_hold_keys, &reporters);
+    let is_contested = !rivals.is_empty();
+    (notes, is_contested)
+}
+
+/// Sets the role in `line` from the best evidence. `own_entry` is what the node says about itself, if it is a reporter.
+fn correct_role(line: &mut Line, own_entry: Option<&NodeEntry>, views: &[&View]) {
+    if let Some(own_entry) = own_entry
+        && line.host.is_some()
+    {
+        line.role = own_entry.role.clone();
+        line.health = Health::Good;
+    } else if !line.ranges.is_empty() {
+        line.role = Role::Master;
+    } else if line.role == Role::Unknown {
+        // If the seed joined after this replica failed, the seed does not know the replica's primary. Take the role
+        // from another node's view.
+        let mut entries = views.iter().filter_map(|view| view.node(&line.id));
+        if let Some(entry) = entries.find(|entry| entry.role != Role::Unknown) {
+            line.role = entry.role.clone();
+        }
+    }
 }
 
 impl From<&NodeEntry> for Line {
@@ -97,6 +118,7 @@ fn resolve_owners<'a>(
         let evidence = match reporters.get(&entry.id) {
             _ if entry.myself => Evidence::Claimed,
             Some(me) if me.role == Role::Master => Evidence::Disowned,
+            // The node itself says that it is no primary, so the slots that this peer lists for it are outdated.
             Some(_) => continue,
             None => Evidence::Reported,
         };
@@ -104,13 +126,15 @@ fn resolve_owners<'a>(
     }
     let mut owners = vec![None; SLOT_COUNT];
     let mut rivals = BTreeSet::new();
+    // The strongest claims come first, so the first claim to a slot wins.
     for (evidence, epoch, node, range) in claims.into_iter().rev() {
         for slot in range.slots() {
             let (best, best_epoch, owner) = *owners[slot.index()].get_or_insert((evidence, epoch, node));
             // Ownership is ambiguous if `node` has the same evidence as the chosen owner. It is also ambiguous if
             // `node` is unreachable and has a higher config epoch, because Redis gives the slot back to that node when
             // it returns.
-            if node != owner && (evidence == best || evidence == Evidence::Reported && epoch > best_epoch) {
+            let wins_on_return = evidence == Evidence::Reported && epoch > best_epoch;
+            if node != owner && (evidence == best || wins_on_return) {
                 rivals.insert(node);
             }
         }
@@ -133,6 +157,7 @@ fn flatten_replication(lines: &mut Lines) {
             Some(Role::ReplicaOf(primary)) => Some(primary),
             _ => None,
         });
+        // The limit ends the walk if replicas follow each other in a cycle.
         let primary = chain.take(roles.len()).find(|id| roles.get(*id) == Some(&Role::Master));
         line.role = primary.cloned().map_or(Role::Unknown, Role::ReplicaOf);
     }
@@ -149,12 +174,15 @@ fn keep_dead_primaries(
     let mut addresses: BTreeSet<_> = running.map(|(_, (_, line))| (line.host.clone(), line.port)).collect();
     let mut notes = Vec::new();
     for (id, (_, line)) in lines.iter_mut().filter(|(id, _)| !reporters.contains_key(id)) {
-        if line.role != Role::Master || line.ranges.is_empty() && !may_hold_keys(id) {
+        if line.role != Role::Master {
+            continue;
+        }
+        if line.ranges.is_empty() && !may_hold_keys(id) {
             continue;
         }
         if line.health == Health::Addressless || !addresses.insert((line.host.clone(), line.port)) {
-            // The node has no address of its own, so give it a placeholder host. A name under `.invalid` never resolves
-            // (RFC 6761).
+            // The node has no address, or another node has taken it, so give it a placeholder host. A name under
+            // `.invalid` never resolves (RFC 6761).
             let Ok(host) = Host::new(&format!("{id}.invalid")) else { continue };
             notes.push(format!("primary {id} has no address: recorded with a placeholder that ends in .invalid"));
             line.host = Some(host);

@@ -1,8 +1,14 @@
-//! Scaling events.
+//! Scaling events: changes to a list of nodes.
+//!
+//! `slotkeeper compare` measures how many keys each placement algorithm moves between a node list before and after an
+//! event. This module builds the two lists from what the user asks for, and describes their difference.
 
 use slotkeeper_core::domain::{Invalid, NodeId, Weight};
 
 use crate::PlacedNode;
+
+/// A description lists at most this many nodes per kind of change.
+const LISTED_MAX: usize = 4;
 
 /// Node additions, removals and weight changes that are applied together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,14 +37,14 @@ impl Event {
             node.weight = weight.get();
         }
         for name in &self.drain {
-            let index = after.iter().position(|node| node.name == *name);
-            after.remove(index.ok_or_else(|| {
-                if before.iter().any(|node| node.name == *name) {
-                    Invalid::new("drain", format!("{name} is given twice"))
-                } else {
-                    unknown("drain", name, before)
+            let Some(index) = after.iter().position(|node| node.name == *name) else {
+                // If the node was in the list at first, an earlier entry of `drain` has removed it.
+                if find_node(before, name).is_some() {
+                    return Err(Invalid::new("drain", format!("{name} is given twice")));
                 }
-            })?);
+                return Err(unknown("drain", name, before));
+            };
+            after.remove(index);
         }
         for node in &self.add {
             if before.iter().chain(&after).any(|other| other.name == node.name) {
@@ -50,16 +56,25 @@ impl Event {
     }
 }
 
+fn find_node<'a>(nodes: &'a [PlacedNode], name: &NodeId) -> Option<&'a PlacedNode> {
+    nodes.iter().find(|node| node.name == *name)
+}
+
+/// Returns the error for a `name` that is not among `nodes`.
 fn unknown(field: &'static str, name: &NodeId, nodes: &[PlacedNode]) -> Invalid {
     // If the user omitted the leading zeros, suggest the full name, such as `node-03` for `node-3`.
-    let split_number = |text: &str| {
-        text.rsplit_once('-').and_then(|(before, digits)| Some((before.to_owned(), digits.parse::<u32>().ok()?)))
-    };
-    let suggestion = nodes.iter().find(|node| {
-        split_number(name.as_str()).is_some() && split_number(node.name.as_str()) == split_number(name.as_str())
-    });
-    let suggestion = suggestion.map_or_else(String::new, |node| format!(" (did you mean {}?)", node.name));
-    Invalid::new(field, format!("unknown node {name}{suggestion}"))
+    if let Some(parts) = split_number(name)
+        && let Some(node) = nodes.iter().find(|node| split_number(&node.name) == Some(parts))
+    {
+        return Invalid::new(field, format!("unknown node {name} (did you mean {}?)", node.name));
+    }
+    Invalid::new(field, format!("unknown node {name}"))
+}
+
+/// Splits a name such as `node-03` into `("node", 3)`.
+fn split_number(name: &NodeId) -> Option<(&str, u32)> {
+    let (prefix, digits) = name.as_str().rsplit_once('-')?;
+    Some((prefix, digits.parse().ok()?))
 }
 
 /// Returns `count` nodes of weight 1, named `node-1` and so on, zero-padded to the width of `max(count, widest)`.
@@ -81,34 +96,39 @@ pub fn numbered(count: usize, widest: usize) -> Result<Vec<PlacedNode>, Invalid>
 /// Summarizes the difference between two node lists.
 #[must_use]
 pub fn describe(before: &[PlacedNode], after: &[PlacedNode]) -> String {
-    let names = |nodes: Vec<&PlacedNode>| -> String {
-        let shown: Vec<&str> = nodes.iter().take(4).map(|node| node.name.as_str()).collect();
-        let rest = nodes.len().saturating_sub(4);
-        if rest == 0 { shown.join(", ") } else { format!("{} and {rest} more", shown.join(", ")) }
-    };
-    let is_in = |nodes: &[PlacedNode], name: &NodeId| nodes.iter().any(|node| node.name == *name);
-    let joined: Vec<&PlacedNode> = after.iter().filter(|node| !is_in(before, &node.name)).collect();
-    let left: Vec<&PlacedNode> = before.iter().filter(|node| !is_in(after, &node.name)).collect();
-    let weight = |node: &PlacedNode| before.iter().find(|other| other.name == node.name).map(|other| other.weight);
-    let reweighted: Vec<String> = after
-        .iter()
-        .filter_map(|node| Some((node, weight(node)?)))
-        .filter(|(node, weight)| node.weight != *weight)
-        .map(|(node, weight)| format!("{} {weight} -> {}", node.name, node.weight))
-        .collect();
+    let mut added = Vec::new();
+    let mut reweighted = Vec::new();
+    for node in after {
+        match find_node(before, &node.name) {
+            None => added.push(node.name.as_str().to_owned()),
+            Some(old) if old.weight != node.weight => {
+                reweighted.push(format!("{} {} -> {}", node.name, old.weight, node.weight));
+            }
+            Some(_) => {}
+        }
+    }
+    let mut drained = Vec::new();
+    for node in before {
+        if find_node(after, &node.name).is_none() {
+            drained.push(node.name.as_str().to_owned());
+        }
+    }
+
     let mut parts = vec![format!("{} -> {} nodes", before.len(), after.len())];
-    if !joined.is_empty() {
-        parts.push(format!("add {}", names(joined)));
-    }
-    if !left.is_empty() {
-        parts.push(format!("drain {}", names(left)));
-    }
-    if !reweighted.is_empty() {
-        let rest = reweighted.len().saturating_sub(4);
-        let more = if rest == 0 { String::new() } else { format!(" and {rest} more") };
-        parts.push(format!("weight {}{more}", reweighted[..reweighted.len().min(4)].join(", ")));
+    for (change, nodes) in [("add", added), ("drain", drained), ("weight", reweighted)] {
+        if !nodes.is_empty() {
+            parts.push(format!("{change} {}", list_first(&nodes)));
+        }
     }
     parts.join("; ")
+}
+
+/// Joins the first few `items`, and counts the rest.
+fn list_first(items: &[String]) -> String {
+    if items.len() <= LISTED_MAX {
+        return items.join(", ");
+    }
+    format!("{} and {} more", items[..LISTED_MAX].join(", "), items.len() - LISTED_MAX)
 }
 
 /// Truncates the list to `to` nodes, or extends it with numbered nodes of weight 1.

@@ -1,4 +1,6 @@
-//! Data nodes and their host names.
+//! A data node as the topology records it: its ID, address, zone and desired state.
+//!
+//! A *node* is a server that holds data, such as a Redis instance. What a node reports about itself is in `facts`.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -7,6 +9,10 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::domain::{Address, Invalid, NodeId, Zone};
+
+/// The limits of DNS for a whole name, and for each label between its dots.
+const NAME_MAX_BYTES: usize = 253;
+const LABEL_MAX_BYTES: usize = 63;
 
 /// A host name or IP address without port or brackets, at most 253 bytes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -20,20 +26,9 @@ impl Host {
     /// # Errors
     /// Returns [`Invalid`] if `text` is none of these.
     pub fn new(text: &str) -> Result<Self, Invalid> {
-        let label = |l: &str| {
-            !l.is_empty()
-                && l.len() <= 63
-                && !l.starts_with('-')
-                && !l.ends_with('-')
-                && l.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
-        };
-        // Digits and dots are a mistyped IPv4 address, such as `10.0.0.256`, and never a name (RFC 1123, section 2.1).
-        let is_dotted_number = text.contains('.') && text.bytes().all(|b| b.is_ascii_digit() || b == b'.');
-        let is_name =
-            text.len() <= 253 && !is_dotted_number && text.strip_suffix('.').unwrap_or(text).split('.').all(label);
         if let Ok(ip) = text.parse::<IpAddr>() {
             Ok(Self(ip.to_string().into()))
-        } else if is_name {
+        } else if is_host_name(text) {
             Ok(Self(text.to_ascii_lowercase().into()))
         } else {
             let shown: String = text.chars().take(64).collect();
@@ -46,6 +41,27 @@ impl Host {
     pub fn as_str(&self) -> &str {
         &self.0
     }
+}
+
+fn is_host_name(text: &str) -> bool {
+    // Digits and dots are a mistyped IPv4 address, such as `10.0.0.256`, and never a name (RFC 1123, section 2.1).
+    let is_dotted_number = text.contains('.') && text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    if text.len() > NAME_MAX_BYTES || is_dotted_number {
+        return false;
+    }
+    // A fully qualified name may end with a dot.
+    let labels = text.strip_suffix('.').unwrap_or(text);
+    labels.split('.').all(is_label)
+}
+
+fn is_label(label: &str) -> bool {
+    if label.is_empty() || label.len() > LABEL_MAX_BYTES {
+        return false;
+    }
+    if label.starts_with('-') || label.ends_with('-') {
+        return false;
+    }
+    label.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
 }
 
 impl fmt::Display for Host {

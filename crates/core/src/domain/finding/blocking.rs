@@ -1,4 +1,11 @@
-//! Decides which findings stand in the way of which operation. A finding never blocks its own remedy.
+//! Decides which drift prevents which operation.
+//!
+//! *Drift* is a difference between the Redis nodes and the topology that slotkeeper has recorded, such as a slot with
+//! two owners. Three operations ask [`Drift::blocks`] about each piece of drift: the start of a plan, the maintenance
+//! of a node (during which it may be stopped), and the decision that a rollout has succeeded.
+//!
+//! Drift blocks an operation unless it is known to be harmless there. It never blocks the plan that repairs it, or else
+//! it could never be repaired. [`PlanEffects`] therefore summarizes what a plan fixes and which nodes it relies on.
 
 use std::collections::BTreeSet;
 
@@ -20,8 +27,11 @@ pub enum Operation<'a> {
 /// What a plan fixes and what it relies on.
 #[derive(Debug, Default)]
 pub struct PlanEffects<'a> {
+    /// Whether the plan repairs any slot or node.
     has_repairs: bool,
+    /// The slots that are closed and given to their recorded owners.
     repaired: SlotSet,
+    /// The slots that get an owner without a migration.
     assigned: SlotSet,
     /// The nodes that are introduced to their peers.
     met: BTreeSet<&'a NodeId>,
@@ -33,6 +43,7 @@ pub struct PlanEffects<'a> {
     receivers: BTreeSet<&'a NodeId>,
     /// The shards that get another primary.
     promoted: BTreeSet<&'a ShardId>,
+    /// Whether slots are taken from a shard without their keys.
     abandons_keys: bool,
 }
 
@@ -64,6 +75,11 @@ impl<'a> PlanEffects<'a> {
         }
         effects
     }
+
+    /// Returns whether the plan repairs or assigns each of `slots`.
+    fn settles(&self, slots: &SlotSet) -> bool {
+        slots.iter().all(|slot| self.repaired.contains(slot) || self.assigned.contains(slot))
+    }
 }
 
 impl Drift {
@@ -79,38 +95,53 @@ impl Drift {
     }
 
     fn blocks_start(&self, plan: &PlanEffects<'_>) -> bool {
-        let is_among = |nodes: &BTreeSet<&NodeId>| self.node.as_ref().is_some_and(|node| nodes.contains(node));
-        let is_repaired = self.slots.is_subset(&plan.repaired);
-        let is_covered = || self.slots.iter().all(|slot| plan.repaired.contains(slot) || plan.assigned.contains(slot));
-        let reconnects = !plan.met.is_empty();
+        let reconnects_nodes = !plan.met.is_empty();
         match self.code() {
-            // The check `reachable` knows which nodes matter.
+            // The plan check `reachable` judges unavailable nodes, because it knows which of them the plan needs.
             FindingCode::Unreachable | FindingCode::UnknownNode | FindingCode::UnhealthyNode => false,
-            // A classic migration would show the keys to clients, and an atomic one deletes them.
-            FindingCode::StrayKeys => is_among(&plan.targets) && !is_among(&plan.cleared),
-            // The leader reconnects all nodes during the rollout, including those that move after the planning.
+            // Stray keys are keys in slots that the node does not own. If it receives such a slot, a classic migration
+            // would show them to clients, and an atomic one would delete them.
+            FindingCode::StrayKeys => self.is_about_any(&plan.targets) && !self.is_about_any(&plan.cleared),
+            // During a repair, the leader reconnects all nodes, including those whose address changes after planning.
             FindingCode::StaleAddress => !plan.has_repairs,
-            FindingCode::MarkedFailed => !reconnects,
+            FindingCode::MarkedFailed => !reconnects_nodes,
             FindingCode::ClusterDown => {
-                !reconnects && (self.slots.is_empty() || plan.repaired.is_empty() && !is_covered())
+                if reconnects_nodes {
+                    return false;
+                }
+                // `slots` has the unassigned slots. If there are none, the cluster is down for another reason, which no
+                // change of slots would end.
+                if self.slots.is_empty() {
+                    return true;
+                }
+                plan.repaired.is_empty() && !plan.settles(&self.slots)
             }
             FindingCode::Uncovered => {
+                // If the primary of these slots is gone for good, promoting one of its replicas covers them again.
                 let has_successor = self.shard.as_ref().is_some_and(|shard| plan.promoted.contains(shard));
-                !(is_covered() || has_successor && matches!(self.remedy, Remedy::GiveUp { .. }))
+                let replaces_dead_owner = has_successor && matches!(self.remedy, Remedy::GiveUp { .. });
+                !plan.settles(&self.slots) && !replaces_dead_owner
             }
-            FindingCode::Disagreement => !reconnects && !is_covered(),
-            FindingCode::TwoOwners | FindingCode::ForeignClaim | FindingCode::OpenSlot => !is_repaired,
-            FindingCode::OtherNode => !is_among(&plan.met),
-            // Such a replica may have the last copy of the keys that the plan gives up.
+            FindingCode::Disagreement => !reconnects_nodes && !plan.settles(&self.slots),
+            FindingCode::TwoOwners | FindingCode::ForeignClaim | FindingCode::OpenSlot => {
+                !self.slots.is_subset(&plan.repaired)
+            }
+            FindingCode::OtherNode => !self.is_about_any(&plan.met),
             FindingCode::ReplicaElsewhere => {
-                is_among(&plan.targets) || plan.abandons_keys && matches!(self.remedy, Remedy::Import(_))
+                // A node whose role differs from the topology may have the last copy of keys that the plan gives up.
+                let may_lose_last_copy = plan.abandons_keys && matches!(self.remedy, Remedy::Import(_));
+                self.is_about_any(&plan.targets) || may_lose_last_copy
             }
-            // Clients would never be redirected to a missing node.
-            FindingCode::MissingNode => is_among(&plan.receivers) && !is_among(&plan.met),
+            // Peers that do not know a node would never redirect clients to it.
+            FindingCode::MissingNode => self.is_about_any(&plan.receivers) && !self.is_about_any(&plan.met),
             // Once promoted, the replica would redirect clients in a loop.
-            FindingCode::OpenAtReplica => is_among(&plan.receivers),
+            FindingCode::OpenAtReplica => self.is_about_any(&plan.receivers),
             _ => true,
         }
+    }
+
+    fn is_about_any(&self, nodes: &BTreeSet<&NodeId>) -> bool {
+        self.node.as_ref().is_some_and(|node| nodes.contains(node))
     }
 
     fn blocks_maintenance(&self, topology: &Topology) -> bool {
@@ -118,7 +149,8 @@ impl Drift {
             FindingCode::MarkedFailed => {
                 topology.shards.iter().any(|shard| self.node.as_ref() == Some(&shard.primary.id))
             }
-            // The choice of a successor considers the nodes of its shard, and the voters.
+            // A maintenance has its own checks of the nodes that matter: each shard must keep a synchronized copy, and
+            // a majority of the primaries must be up.
             FindingCode::StaleAddress
             | FindingCode::Uncovered
             | FindingCode::Unreachable
@@ -135,18 +167,19 @@ impl Drift {
     }
 
     fn blocks_completion(&self, topology: &Topology) -> bool {
-        let mut live = topology.shards.iter().filter(|shard| shard.primary.state != NodeState::Lost);
-        let led = live.clone().find(|shard| self.node.as_ref() == Some(&shard.primary.id));
+        // Most drift of a node counts only if that node is a primary which is not marked as lost.
+        let mut live_shards = topology.shards.iter().filter(|shard| shard.primary.state != NodeState::Lost);
+        let shard_of_primary = live_shards.clone().find(|shard| self.node.as_ref() == Some(&shard.primary.id));
         match self.code() {
-            FindingCode::Uncovered => live.any(|shard| self.shard.as_ref() == Some(&shard.id)),
+            FindingCode::Uncovered => live_shards.any(|shard| self.shard.as_ref() == Some(&shard.id)),
             // The slots that the plan leaves unassigned are expected to take the cluster down.
             FindingCode::ClusterDown => self.slots.is_empty(),
             FindingCode::OpenSlot
             | FindingCode::Disagreement
             | FindingCode::MarkedFailed
-            | FindingCode::StaleAddress => led.is_some(),
+            | FindingCode::StaleAddress => shard_of_primary.is_some(),
             FindingCode::Unreachable | FindingCode::OtherNode | FindingCode::ReplicaElsewhere => {
-                led.is_some_and(|shard| topology.table.count_of(&shard.id) > 0)
+                shard_of_primary.is_some_and(|shard| topology.table.count_of(&shard.id) > 0)
             }
             FindingCode::UnhealthyNode
             | FindingCode::UnknownNode

@@ -1,4 +1,8 @@
-//! The sentence of each finding. No other code words a finding.
+//! The text that people read for each [`Finding`], in the CLI, the API and the web console.
+//!
+//! The `Display` implementation is one table with an arm per variant, in the order and the groups of the enum, where
+//! each variant is explained. No other code words a finding, so a finding reads the same everywhere. Long lists are cut
+//! off, as in "a, b, c and 4 more". The helpers for that follow the table.
 
 use std::fmt::{self, Display, Formatter};
 
@@ -8,7 +12,7 @@ use crate::domain::{
     format_size, inflect, plural,
 };
 
-/// A text lists at most this many names, peers, slot ranges and findings.
+// A text lists at most this many names, peers, slot ranges and findings.
 const NAMES_MAX: usize = 5;
 const PEERS_MAX: usize = 3;
 const RANGES_MAX: usize = 4;
@@ -21,6 +25,7 @@ impl Display for Finding {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
             Self::Recorded(check) => f.write_str(&check.text),
+            // These findings already hold their whole sentence.
             Self::ToleranceNotReached(evidence)
             | Self::InputNote(evidence)
             | Self::OtherMigration(evidence)
@@ -51,7 +56,7 @@ impl Display for Finding {
             Self::Revert { slots } => write!(f, "{slots} slots return to their previous owners"),
             Self::AllSlotsOwned => f.write_str("every slot has an owner afterwards"),
             Self::Unassigned(slots) => {
-                let remain = inflect(count(slots), "slot remains", "slots remain");
+                let remain = inflect(count_slots(slots), "slot remains", "slots remain");
                 write!(f, "{remain} unassigned after this plan: {}", list_ranges(slots))
             }
             Self::ShareMissed { slots, is_above } => {
@@ -88,9 +93,14 @@ impl Display for Finding {
                 write!(f, "driver {} does not support action {action}", driver.as_str())
             }
             Self::UnenforcedLimits { driver, slots_per_second, bytes_per_second } => {
-                let slots = slots_per_second.map(|rate| format!("slots_per_second {rate}"));
-                let bytes = bytes_per_second.map(|rate| format!("bytes_per_second {rate}"));
-                write!(f, "driver {} does not enforce {}", driver.as_str(), join(slots.iter().chain(&bytes), " or "))
+                let mut limits = Vec::new();
+                if let Some(rate) = slots_per_second {
+                    limits.push(format!("slots_per_second {rate}"));
+                }
+                if let Some(rate) = bytes_per_second {
+                    limits.push(format!("bytes_per_second {rate}"));
+                }
+                write!(f, "driver {} does not enforce {}", driver.as_str(), limits.join(" or "))
             }
             Self::TimeWindows(windows) => write!(f, "actions start {} UTC only", join(windows, ", ")),
             Self::WideWindow(pace) => write!(
@@ -123,10 +133,14 @@ impl Display for Finding {
                     (*repaired_nodes, "node", "repaired"),
                     (*removed_nodes, "node", "reset and removed"),
                 ];
-                let effects = effects.into_iter().filter(|(count, ..)| *count > 0).map(|(count, noun, effect)| {
-                    format!("{} {} {effect}", plural(count, noun), if count == 1 { "is" } else { "are" })
-                });
-                write!(f, "{}: a rollback does not undo that", join(effects, ", and "))
+                let mut phrases = Vec::new();
+                for (count, noun, effect) in effects {
+                    if count > 0 {
+                        let verb = if count == 1 { "is" } else { "are" };
+                        phrases.push(format!("{} {verb} {effect}", plural(count, noun)));
+                    }
+                }
+                write!(f, "{}: a rollback does not undo that", phrases.join(", and "))
             }
             Self::AbortEffects => f.write_str(
                 "an abort completes the slots in flight where possible and rolls back the others; keys that already \
@@ -207,7 +221,7 @@ impl Display for Finding {
             Self::MovedKeysLost(slots) => write!(
                 f,
                 "the keys that had already moved to a lost node are lost, in {} ({}), unless its replica has taken over",
-                plural(count(slots), "slot"),
+                plural(count_slots(slots), "slot"),
                 list_ranges(slots)
             ),
             Self::EmptyHeirs(nodes) => {
@@ -217,7 +231,7 @@ impl Display for Finding {
                 f,
                 "no known node owns {} ({}); if the cluster has forgotten a server that does, its keys there are lost, \
                  unless a repair takes it back with the option `add`",
-                plural(count(slots), "slot"),
+                plural(count_slots(slots), "slot"),
                 list_ranges(slots)
             ),
             Self::LostNodesRunning(nodes) => write!(
@@ -390,7 +404,10 @@ impl Display for Finding {
                     keys.iter().map(|key| format!("slot {}: \"{}\" {}", key.slot, key.name, format_size(key.bytes)));
                 let block_ms = keys.first().map_or(0, |key| key.bytes / MIGRATE_BYTES_PER_MS);
                 write!(f, "{}; migrating such a key blocks both nodes for up to {block_ms} ms", list(sizes))?;
-                node_timeout_ms.map_or(Ok(()), |timeout_ms| write!(f, " (cluster-node-timeout: {timeout_ms} ms)"))
+                if let Some(timeout_ms) = node_timeout_ms {
+write!(f, " (cluster-node-timeout: {timeout_ms} ms)")?;
+}
+Ok(())
             }
             Self::SampleErrors(errors) => write!(f, "could not sample keys: {}", list(errors)),
             Self::UnexplainedMemory(nodes) => write!(
@@ -456,9 +473,14 @@ impl Display for Finding {
                 )
             }
             Self::Lockout { replica, primary, users, refuses_primary, .. } => {
-                let users = users.iter().map(|user| format!("the ACL user {user:?}, which it lacks"));
-                let former = refuses_primary.then(|| "its former primary, which has no masterauth".to_owned());
-                write!(f, "in place of {primary}, {replica} would refuse {}", join(users.chain(former), ", and "))
+                let mut refused = Vec::new();
+                for user in users {
+                    refused.push(format!("the ACL user {user:?}, which it lacks"));
+                }
+                if *refuses_primary {
+                    refused.push("its former primary, which has no masterauth".to_owned());
+                }
+                write!(f, "in place of {primary}, {replica} would refuse {}", refused.join(", and "))
             }
             Self::OrphanedPrimaries(nodes) => write!(
                 f,
@@ -477,6 +499,9 @@ impl Display for Finding {
             ),
 
             // Stray keys, and what a repair does.
+            Self::Fault(finding) => finding.fmt(f),
+            Self::Restarted(node) => write!(f, "{node} has lost its node ID, and is no longer a member of the cluster"),
+            Self::GivenUp(node) => write!(f, "{node} is declared lost"),
             Self::UncountedStrayKeys(node) => {
                 write!(f, "cannot count the stray keys of {node}, which the change could delete")
             }
@@ -535,9 +560,6 @@ impl Display for Finding {
 
             // Risks that a cluster has without any plan.
             Self::InMaintenance(nodes) => write!(f, "in maintenance, and possibly stopped: {}", list(nodes)),
-            Self::Fault(finding) => finding.fmt(f),
-            Self::Restarted(node) => write!(f, "{node} has lost its node ID, and is no longer a member of the cluster"),
-            Self::GivenUp(node) => write!(f, "{node} is declared lost"),
             Self::NearlyFull { usage, .. } => {
                 let (node, used, capacity) = (&usage.node, format_size(usage.bytes), format_size(usage.capacity_bytes));
                 if usage.is_host_memory {
@@ -699,10 +721,12 @@ fn describe_absence(node: &str, absence: &Absence) -> String {
 
 /// Says how to end the condition of the first node.
 fn describe_treatment(nodes: &[(Name, Diagnosis)]) -> String {
-    let remedy = nodes.first().and_then(|(_, diagnosis)| diagnosis.condition.remedy());
-    // A stored check cannot show the commands of a user interface.
-    let prose = remedy.filter(|remedy| remedy.steps().is_empty());
-    prose.map_or_else(|| "check the cluster".to_owned(), |remedy| remedy.to_string())
+    match nodes.first().and_then(|(_, diagnosis)| diagnosis.condition.remedy()) {
+        // Each user interface shows the steps of a remedy as its own commands or buttons. This text is stored with the
+        // plan for all of them, so it can only quote a remedy that has no steps.
+        Some(remedy) if remedy.steps().is_empty() => remedy.to_string(),
+        _ => "check the cluster".to_owned(),
+    }
 }
 
 fn count_keys(keys: Option<u64>) -> String {
@@ -724,13 +748,13 @@ fn name_owner(owner: Option<&Name>) -> String {
 
 /// Formats slots as `slot 5` or `7 slots (5-9,11,13)`.
 fn name_slots(slots: &[SlotRange]) -> String {
-    match count(slots) {
+    match count_slots(slots) {
         1 => format!("slot {}", list_ranges(slots)),
         count => format!("{count} slots ({})", list_ranges(slots)),
     }
 }
 
-fn count(slots: &[SlotRange]) -> usize {
+fn count_slots(slots: &[SlotRange]) -> usize {
     slots.iter().map(|range| range.count()).sum()
 }
 
@@ -755,6 +779,7 @@ pub(super) fn summarize(findings: &[Finding]) -> String {
     join_first(findings, FINDINGS_MAX, "; ", "; ")
 }
 
+/// Joins the first `max` items. If there are more, appends `before_rest` and their number, as in "and 4 more".
 fn join_first(items: impl IntoIterator<Item: Display>, max: usize, separator: &str, before_rest: &str) -> String {
     let mut items = items.into_iter();
     let shown = join(items.by_ref().take(max), separator);
