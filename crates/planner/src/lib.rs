@@ -2,7 +2,11 @@
 //! and performs no I/O.
 //!
 //! A shard's *share* `q` is its exact fraction of the slots, and its *band* is the range of counts that the goal
-//! accepts. *Donors* give slots to *receivers*. The *imbalance* is Σ(t−q)²/w over slot counts `t` and weights `w`.
+//! accepts. *Donors* give slots to *receivers*. The *imbalance* is Σ(t−q)²/w over slot counts `t` and weights `w`. A
+//! *pinned* slot must stay with its owner. A *draining* shard is being emptied, and a *lost* one has been declared
+//! dead.
+//!
+//! A plan is made in these steps:
 //!
 //! 1. `model` decides how many slots each shard should own.
 //! 2. `select` and `ranges` decide which slots move. For load goals, `load` makes both decisions.
@@ -142,19 +146,21 @@ pub fn plan_scoped(
     Ok(body)
 }
 
-/// Returns those of `resizes` that still call for moves. Here, a draining shard must be listed as shrinking for its
-/// slots to count as released.
+/// Returns those of `resizes` that still call for moves. A shard that replaces others or inherits their slots has work
+/// left only while some shard still releases slots. For that purpose, the caller must list a draining shard as
+/// shrinking.
 ///
 /// # Errors
 /// Returns [`PlanError`] if the input is invalid or the shards' bounds are infeasible.
 pub fn find_unfinished(input: &Input<'_>, mut resizes: Resizes) -> Result<Resizes, PlanError> {
     let indexed = IndexedInput::new(input)?;
     resizes.retain(|id, resize| {
-        input.table.index_of(id).map(usize::from).is_some_and(|shard| match resize {
+        let Some(shard) = input.table.index_of(id).map(usize::from) else { return false };
+        match resize {
             Resize::Growing | Resize::Inheriting => indexed.counts[shard] < indexed.shares.floor(shard),
             Resize::Shrinking => indexed.counts[shard] > indexed.shares.ceil(shard),
             Resize::Replacing => !indexed.draining(shard),
-        })
+        }
     });
     let has_release = resizes.values().any(|resize| *resize == Resize::Shrinking);
     resizes.retain(|_, resize| has_release || !resize.needs_release());
@@ -176,6 +182,7 @@ fn select_moves(
     schedule::build_body(indexed, preferred, &after, limits)
 }
 
+/// Tells the user why a plan for `goal` has no actions.
 fn empty_reason(goal: Goal, indexed: &IndexedInput<'_>) -> String {
     match goal {
         Goal::DrainOnly => {

@@ -1,4 +1,7 @@
-//! The input of the preflight checks.
+//! The input of the preflight checks, which compare a plan with the live state of the nodes.
+//!
+//! The planner does no I/O, so the controller queries the nodes and collects the results in [`Facts`]. A *route* is a
+//! pair of a source shard and a target shard between which the plan moves slots.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,6 +58,16 @@ impl Facts {
     /// Returns the address of a node, or its ID if it was not queried.
     pub(super) fn name_node(&self, id: &NodeId) -> String {
         self.nodes.get(id).map_or_else(|| id.to_string(), |node| node.address.clone())
+    }
+
+    /// Returns the facts of a node if it runs the controller's commands.
+    pub(super) fn find_available(&self, id: &NodeId) -> Option<&NodeFacts> {
+        self.nodes.get(id).filter(|node| node.outage().is_none())
+    }
+
+    /// Returns whether the node is marked as lost, which means that it was declared dead.
+    pub(super) fn is_lost(&self, id: &NodeId) -> bool {
+        self.nodes.get(id).is_some_and(|node| node.lost)
     }
 
     /// Returns whether the slots of `route` are known to move key by key.

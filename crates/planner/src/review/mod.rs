@@ -1,4 +1,17 @@
 //! The checks that are attached to a plan for the operator to review before approval.
+//!
+//! The verifier proves that a plan is correct. This module tells the reviewer what running it means: whether it moves
+//! the fewest slots, which keys or cached values it gives up, what a rollback cannot undo, and so on. The controller
+//! calls [`checks`] for each new plan, and so does the CLI for an offline plan. Each function here returns the
+//! *findings* about one topic, and [`checks`] combines them.
+//!
+//! The checks in this file mostly need only the plan. `preflight` adds those that need the live state of the nodes, and
+//! `result` those that compare the cluster before and after the plan.
+//!
+//! A *driver* executes the plan on one kind of cluster, such as Redis Cluster or a fleet of caches. A *lost* shard has
+//! been declared dead, and a *draining* one is being emptied. A *revert* is a plan that undoes another. Cache clients
+//! normally put a slot's ownership number into each key, so that they never find a value from an earlier owner. *Plain
+//! keys* lack that number.
 
 pub(super) mod facts;
 pub(super) mod preflight;
@@ -10,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
     ActionKind, Address, Check, DriverKind, Finding, FindingCode, Goal, Limits, Name, Node, NodeFacts, NodeId,
-    NodeState, Pace, PlanBody, ProbeKind, ShardChange, ShardId, ShardState, Slot, SlotSet, ValueHandling, is_redis_id,
+    NodeState, Pace, PlanBody, ProbeKind, ShardId, ShardState, Slot, SlotSet, ValueHandling, is_redis_id,
 };
 
 use self::facts::Facts;
@@ -123,21 +136,25 @@ fn if_any<T>(subjects: impl IntoIterator<Item = T>, finding: impl FnOnce(Vec<T>)
     (!subjects.is_empty()).then(|| finding(subjects))
 }
 
-/// States the window of a pace that widens it.
+/// Warns if the plan's pace lets more moved keys than usual await the confirmation of the target's replicas. A failover
+/// of the target can lose those keys.
 fn keys_at_risk(review: &ReviewInput<'_>) -> Option<Finding> {
     let pace = review.limits.pace;
-    let has_window = |kind: &ActionKind| match kind {
-        ActionKind::MoveSlots { from, to, .. } => {
-            let has_replicas = review.input.shards.iter().any(|shard| shard.id == *to && !shard.replicas.is_empty());
-            has_replicas && review.facts.is_none_or(|facts| facts.is_classic(&(from.clone(), to.clone())))
+    if !review.driver.capabilities().counts_bytes || pace <= Pace::Normal {
+        return None;
+    }
+    for action in &review.body.actions {
+        let ActionKind::MoveSlots { from, to, .. } = &action.kind else { continue };
+        let has_replicas = review.input.shards.iter().any(|shard| shard.id == *to && !shard.replicas.is_empty());
+        // The limit on unconfirmed keys belongs to key-by-key migration. Without facts, assume that method.
+        if has_replicas && review.facts.is_none_or(|facts| facts.is_classic(&(from.clone(), to.clone()))) {
+            return Some(Finding::WideWindow(pace));
         }
-        _ => false,
-    };
-    let is_widened = review.driver.capabilities().counts_bytes && pace > Pace::Normal;
-    let applies = is_widened && review.body.actions.iter().any(|action| has_window(&action.kind));
-    applies.then_some(Finding::WideWindow(pace))
+    }
+    None
 }
 
+/// Compares the plan's moves with the lower bound that the verifier has confirmed.
 fn minimal(review: &ReviewInput<'_>) -> Finding {
     let slots = review.body.summary.slots;
     let bound = review.body.summary.lower_bound;
@@ -243,23 +260,37 @@ fn unknown_owner(review: &ReviewInput<'_>) -> Option<Finding> {
 
 /// Reports shards that a revert empties but does not remove.
 fn emptied(review: &ReviewInput<'_>) -> Option<Finding> {
-    let changes = review.body.shards.iter().filter(|_| review.reverts);
-    let emptied = changes.filter(|change| change.before > 0 && change.after == 0);
+    if !review.reverts {
+        return None;
+    }
+    let emptied = review.body.shards.iter().filter(|change| change.before > 0 && change.after == 0);
     if_any(emptied.map(|change| review.name_shard(&change.id)), Finding::Emptied)
 }
 
 /// Warns about draining shards that still own slots after the plan, because the slots are pinned or the number of moves
 /// is limited.
 fn not_emptied(review: &ReviewInput<'_>) -> Vec<Finding> {
-    let pins = |change: &ShardChange| change.bounds.pinned.iter().map(|range| range.count()).sum::<usize>();
-    let drained = review.body.shards.iter().filter(|c| c.state == ShardState::Draining && c.after > 0);
-    let drained = drained.filter(|_| !review.body.is_removal());
-    let (pinned, remaining): (Vec<_>, Vec<_>) = drained.partition(|change| change.after as usize == pins(change));
-    let name = |change: &ShardChange| review.name_shard(&change.id);
-    let slots = remaining.iter().map(|change| change.after).sum();
-    let pinned = if_any(pinned.into_iter().map(name), Finding::OnlyPinsRemain);
-    let remaining = if_any(remaining.into_iter().map(name), |shards| Finding::SlotsRemain { shards, slots });
-    pinned.into_iter().chain(remaining).collect()
+    if review.body.is_removal() {
+        return Vec::new();
+    }
+    let mut with_only_pins = Vec::new();
+    let mut with_movable_slots = Vec::new();
+    let mut slots = 0;
+    for change in &review.body.shards {
+        if change.state != ShardState::Draining || change.after == 0 {
+            continue;
+        }
+        let pins: usize = change.bounds.pinned.iter().map(|range| range.count()).sum();
+        if change.after as usize == pins {
+            with_only_pins.push(review.name_shard(&change.id));
+        } else {
+            with_movable_slots.push(review.name_shard(&change.id));
+            slots += change.after;
+        }
+    }
+    let mut findings = Vec::from_iter(if_any(with_only_pins, Finding::OnlyPinsRemain));
+    findings.extend(if_any(with_movable_slots, |shards| Finding::SlotsRemain { shards, slots }));
+    findings
 }
 
 /// Warns if a shard will temporarily have no in-sync replica: all of its replicas are replaced, and no new one joins
@@ -292,10 +323,12 @@ fn all_replicas_replaced(review: &ReviewInput<'_>) -> Option<Finding> {
             *replicas.entry(target).or_default() += 1;
         }
     }
+    // A shard that ends without any replica has a lasting risk, which `result` reports.
     let shards = unreplicated.into_iter().filter(|id| replicas[id] > 0).map(|id| review.name_shard(id));
     if_any(shards, Finding::AllReplicasReplaced)
 }
 
+/// Warns that a cache with plain keys can serve outdated values from a server that gets slots.
 fn stale_cache(review: &ReviewInput<'_>) -> Option<Finding> {
     if review.driver.capabilities().moves_data || !review.plain_keys {
         return None;
@@ -352,6 +385,7 @@ fn one_way(review: &ReviewInput<'_>) -> Option<Finding> {
     has_any.then_some(Finding::Irreversible { assigned_slots, repaired_slots, repaired_nodes, removed_nodes })
 }
 
+/// Reports the slots that have no owner after the plan.
 fn coverage(review: &ReviewInput<'_>) -> Finding {
     let mut remaining = review.input.table.unassigned();
     for slot in review.body.moved_slots().iter().chain(review.body.repaired_slots().iter()) {
@@ -384,6 +418,7 @@ pub(crate) fn find_imbalance(body: &PlanBody) -> Option<Finding> {
     Some(Finding::ShareMissed { slots, is_above })
 }
 
+/// Warns if the slot counts stay uneven, unless the goal allows that, as a tolerance or a balance by load does.
 fn off_balance(review: &ReviewInput<'_>) -> Option<Finding> {
     // A plan that moves no slot neither causes an imbalance nor claims to end one.
     if review.body.moved_slots().is_empty() {

@@ -1,4 +1,9 @@
-//! Judges a plan by the cluster that it leaves: applies the standing rules before and after it, and compares.
+//! Judges a plan by the cluster that it leaves behind.
+//!
+//! A *standing risk* follows from which nodes form a shard: for example, the shard has no replica, or all of its nodes
+//! are in one zone (see `standing`). The review of a plan should show only the risks that the plan introduces. This
+//! module therefore derives the *layout* (the nodes of each shard) before and after the plan, applies the same rules to
+//! both, and reports the difference. A *copy* is a node that has a shard's keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,6 +37,7 @@ struct Comparison<'a> {
 }
 
 impl<'a> Comparison<'a> {
+    /// Reports the shards that have `risk` only after the plan.
     fn find_new(&self, risk: ShardRisk) -> Vec<Finding> {
         let Self { review, rules, before, after } = self;
         if risk == ShardRisk::NoReplica && !review.driver.capabilities().moves_data {
@@ -41,16 +47,19 @@ impl<'a> Comparison<'a> {
         let mut affected = BTreeMap::new();
         for (id, shard) in *after {
             let former = before.get(id);
+            // A shard that gets its first slots has no former state. Its risk is not new if all existing shards have
+            // it.
             let is_known = former.map_or(is_usual, |former| rules.has(risk, former));
             if !is_known && rules.reports(risk, shard) && !self.is_left_to_preflight(risk, former, shard) {
                 affected.insert(id, shard);
             }
         }
-        // In a cluster without replicas, a shard has one only while its node is replaced.
+        // No acknowledgement is needed if the affected shards only become like all others. In a cluster without
+        // replicas, for example, a shard has one only while its node is being replaced.
         let others = before.iter().filter(|(id, _)| !affected.contains_key(id));
         let others: Vec<_> = others.map(|(_, shard)| shard).collect();
         let is_like_others = !others.is_empty() && self.is_by_design(risk, others);
-        // A repair only restores what was there.
+        // A repair needs no acknowledgement either, because it only restores what was there.
         let needs_ack = review.facts.is_some() && !review.body.has_repairs() && !is_like_others;
         rules.describe(risk, &affected.into_values().collect::<Vec<_>>(), needs_ack)
     }
@@ -76,6 +85,8 @@ impl<'a> Comparison<'a> {
         }
     }
 
+    /// Reports a zone or host that gets so many primaries that its failure would leave no majority to elect their
+    /// replicas.
     fn find_new_concentration(&self) -> Option<Finding> {
         let has_replicas = self.after.values().any(|shard| shard.copies.len() > 1);
         if self.review.driver != DriverKind::Redis || !has_replicas {
@@ -85,7 +96,8 @@ impl<'a> Comparison<'a> {
             let Some(new) = new else { continue };
             let is_new = match old {
                 Some(old) => new.is_avoidable && !old.is_avoidable,
-                // `check` is silent about what no layout avoids, but the reviewer can still keep the present cluster.
+                // The standing warnings omit a concentration that no choice of primaries avoids. Here it is reported
+                // for an existing cluster, because the reviewer can still avoid it by rejecting the plan.
                 None => new.is_avoidable || !self.before.is_empty(),
             };
             if is_new {
@@ -96,6 +108,7 @@ impl<'a> Comparison<'a> {
         None
     }
 
+    /// Returns the zone and the host that have too many primaries, if any.
     fn list_concentrations(&self, layout: &Layout<'_>) -> [Option<Concentration<'a>>; 2] {
         let primaries: Vec<&Node> = layout.values().filter_map(|shard| self.find_node(shard.primary)).collect();
         let copies = layout.values().flat_map(|shard| &shard.copies);

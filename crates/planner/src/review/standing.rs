@@ -1,5 +1,11 @@
-//! Risks that a cluster has without any plan. `slotkeeper check` and the cluster page show them. A plan shows those
-//! that only its result has.
+//! Finds the *standing risks* of a cluster: those that it has without any plan, such as a shard without a replica.
+//!
+//! The controller calls [`standing_warnings`] for `slotkeeper check` and the cluster page. The review of a plan applies
+//! the same [`RiskRules`] to the cluster before and after the plan (see `result`), and shows only the risks that are
+//! new.
+//!
+//! Only shards that own slots count. A *copy* is a node that has a shard's keys, which is its primary or a replica. A
+//! node is *reserved* while it is in maintenance, and may then be stopped at any time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,30 +27,46 @@ pub fn standing_warnings(topology: &Topology, facts: &Facts, reserved: &BTreeSet
     let nodes = &facts.nodes;
     let shards: Vec<&TopologyShard> =
         topology.shards.iter().filter(|shard| topology.table.count_of(&shard.id) > 0).collect();
-    let available = |node: &Node| nodes.get(&node.id).filter(|node| node.outage().is_none());
-    let replicas = topology.shards.iter().flat_map(|shard| &shard.replicas).filter_map(available);
-    let in_maintenance = topology.nodes().filter(|node| reserved.contains(&node.id));
 
-    let mut layout: Vec<ShardLayout<'_>> = shards.iter().map(|shard| ShardLayout::of(shard)).collect();
-    for shard in &mut layout {
-        // A dead replica cannot take over. One in maintenance has its own warning.
-        let primary = shard.primary;
-        shard.copies.retain(|id| *id == primary || reserved.contains(*id) || !is_down(nodes, id));
-    }
-    let by_id = topology.nodes().map(|node| (&node.id, node)).collect();
-    let rules = RiskRules::new(&by_id, nodes, &layout);
     let mut findings: Vec<Finding> = find_full_shards(topology, nodes).into_values().collect();
-    for risk in ShardRisk::ALL {
-        let affected: Vec<_> = layout.iter().filter(|shard| rules.reports(risk, shard)).collect();
-        findings.extend(rules.describe(risk, &affected, false));
-    }
+    findings.extend(find_shard_risks(topology, &shards, nodes, reserved));
     findings.extend(Roles { topology, facts: Some(facts), reserved }.check_concentration());
-    findings.extend(shards.iter().filter_map(|shard| unknown_replica(shard, nodes)));
+    for shard in &shards {
+        findings.extend(unknown_replica(shard, nodes));
+    }
+    let in_maintenance = topology.nodes().filter(|node| reserved.contains(&node.id));
     findings.extend(if_any(in_maintenance.map(ToString::to_string), Finding::InMaintenance));
-    findings.extend(replicas.filter_map(lag));
+    for replica in topology.shards.iter().flat_map(|shard| &shard.replicas) {
+        findings.extend(facts.find_available(&replica.id).and_then(lag));
+    }
     findings.extend(if_any(list_slot_loss_nodes(facts), |nodes| Finding::SlotLossBug { nodes, returning: Vec::new() }));
     findings.extend(unknown_facts(nodes));
     Check::list(&findings)
+}
+
+/// Reports each [`ShardRisk`] that any of `shards` has.
+fn find_shard_risks(
+    topology: &Topology,
+    shards: &[&TopologyShard],
+    nodes: &BTreeMap<NodeId, NodeFacts>,
+    reserved: &BTreeSet<NodeId>,
+) -> Vec<Finding> {
+    let mut layouts = Vec::new();
+    for shard in shards {
+        let mut layout = ShardLayout::of(shard);
+        // A dead replica cannot take over, so it is no copy. One in maintenance still counts, because the maintenance
+        // has its own warning.
+        layout.copies.retain(|id| **id == shard.primary.id || reserved.contains(*id) || !is_down(nodes, id));
+        layouts.push(layout);
+    }
+    let nodes_by_id = topology.nodes().map(|node| (&node.id, node)).collect();
+    let rules = RiskRules::new(&nodes_by_id, nodes, &layouts);
+    let mut findings = Vec::new();
+    for risk in ShardRisk::ALL {
+        let affected: Vec<_> = layouts.iter().filter(|shard| rules.reports(risk, shard)).collect();
+        findings.extend(rules.describe(risk, &affected, false));
+    }
+    findings
 }
 
 fn is_down(nodes: &BTreeMap<NodeId, NodeFacts>, id: &NodeId) -> bool {
@@ -122,6 +144,7 @@ pub(super) enum ShardRisk {
     NoReplica,
     OneZone,
     OneHost,
+    /// After a failover, a replica would refuse logins that its primary accepts.
     Lockout,
     NoPersistence,
 }
@@ -130,7 +153,7 @@ impl ShardRisk {
     pub const ALL: [Self; 5] = [Self::NoReplica, Self::OneZone, Self::OneHost, Self::Lockout, Self::NoPersistence];
 }
 
-/// Judges the shards of a cluster.
+/// Decides which [`ShardRisk`]s a shard has, and turns them into findings.
 pub(super) struct RiskRules<'a> {
     nodes: &'a BTreeMap<&'a NodeId, &'a Node>,
     facts: &'a BTreeMap<NodeId, NodeFacts>,
@@ -207,7 +230,7 @@ fn has_one_host<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> bool {
 fn unknown_replica(shard: &TopologyShard, nodes: &BTreeMap<NodeId, NodeFacts>) -> Option<Finding> {
     let replicas = shard.replicas.len();
     let primary = nodes.get(&shard.primary.id).filter(|node| node.downstream.len() > replicas)?;
-    // The servers of an emptied shard can follow this primary too.
+    // Redis can turn the servers of an emptied shard into replicas of this primary. Those guests are known nodes.
     let follows = |node: &NodeFacts| node.is_linked_replica() && node.replication_id == primary.replication_id;
     let is_guest = |id: &NodeId| shard.replicas.iter().all(|replica| replica.id != *id);
     let guests = nodes.iter().filter(|(id, node)| follows(node) && is_guest(id)).count();

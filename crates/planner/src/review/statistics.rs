@@ -1,4 +1,7 @@
-//! Checks for gaps in the slot statistics.
+//! Plan checks that warn about gaps in the slot statistics.
+//!
+//! The statistics give the keys, bytes or operations of each slot. They can come from a user's file, so they may omit
+//! slots or whole shards. The planner balances load by them, and estimates from them how much data a plan moves.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +13,7 @@ use super::{ReviewInput, if_any};
 pub(super) fn missing_load(review: &ReviewInput<'_>) -> Option<Finding> {
     let load = review.body.figures.load.as_ref()?;
     let owners: BTreeSet<&ShardId> =
-        review.body.shards.iter().filter(|c| c.before > 0).map(|change| &change.id).collect();
+        review.body.shards.iter().filter(|change| change.before > 0).map(|change| &change.id).collect();
     let idle = load.shards.iter().filter(|shard| shard.before == 0 && owners.contains(&shard.shard));
     if_any(idle.map(|shard| review.name_shard(&shard.shard)), |shards| Finding::NoLoad { metric: load.metric, shards })
 }

@@ -1,4 +1,11 @@
 //! Checks the sizes of the keys that move, and the memory of the nodes that get them.
+//!
+//! These are preflight checks: they compare a plan with what the controller has read from the nodes, once for the
+//! plan's review and again at its start. A *source* is a primary that gives up slots, and a *target* is one that
+//! receives them.
+//!
+//! The sizes come from a *sample*: the controller counts the keys of each moving slot and measures some of them. Memory
+//! that the measured keys do not explain could be in any slot, so each target gets an expected and a worst-case figure.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +38,8 @@ pub(super) fn big_keys(participants: &Participants<'_>, body: &PlanBody, facts: 
         let sources = participants.sources.keys().copied().cloned().collect();
         return Some(Finding::UnknownKeySizes { limit_bytes, sources });
     }
-    // The plan needs this finding, so that the operator can acknowledge it if the driver finds a big key later.
+    // No keys were found, but the driver may meet a big one later. The plan needs a finding even so, because an
+    // operator can only allow big keys by acknowledging one.
     let sends_keys = kinds.any(|kind| matches!(kind, ActionKind::MoveSlots { .. } | ActionKind::RepairSlot { .. }));
     sends_keys.then_some(Finding::NoKeysSampled { limit_bytes })
 }
@@ -51,8 +59,12 @@ pub(super) fn memory(participants: &Participants<'_>, body: &PlanBody, facts: &F
             counts: SlotCounts { source_before, source_now: source_before, target_after },
         });
     }
-    let check = |(id, moves): (_, Vec<_>)| check_target(id, participants.targets.get(id)?, &moves, &facts.sample);
-    let mut findings: Vec<Finding> = incoming.into_iter().filter_map(check).collect();
+    let mut findings = Vec::new();
+    for (id, moves) in incoming {
+        if let Some(target) = participants.targets.get(id) {
+            findings.extend(check_target(id, target, &moves, &facts.sample));
+        }
+    }
     let worst = findings.iter().map(Finding::severity).max();
     findings.retain(|finding| Some(finding.severity()) == worst);
     findings.dedup();
@@ -74,7 +86,8 @@ impl Move<'_> {
     }
 }
 
-/// Returns `None` if the target has no known limit, or if the size of `moves` is unknown.
+/// Predicts the memory of the target `node` after `moves`. Returns `None` if it has no known limit, or if the size of
+/// `moves` is unknown.
 fn check_target(shard: &ShardId, node: &NodeFacts, moves: &[Move<'_>], sample: &Sample) -> Option<Finding> {
     let Some(memory) = &node.memory else { return Some(Finding::UnknownMemory(node.address.clone())) };
     let capacity_bytes = memory.capacity_bytes();
@@ -87,17 +100,20 @@ fn check_target(shard: &ShardId, node: &NodeFacts, moves: &[Move<'_>], sample: &
     let is_host_memory = memory.max_bytes == 0;
     let used_bytes = if is_host_memory { memory.used_bytes } else { memory.counted_bytes() };
     let final_bytes = used_bytes.saturating_add(incoming_bytes);
+    // A move needs extra memory while it runs. On a server that evicts, even that short peak would cost keys.
     let bytes =
         if memory.may_evict() { final_bytes.max(predict_peak_bytes(memory, moves, sample)) } else { final_bytes };
     let worst_bytes = bytes.saturating_add(hidden_bytes);
     let usage = MemoryUsage { node: node.address.clone(), bytes, capacity_bytes, is_host_memory };
-    Some(if final_bytes.saturating_sub(estimate_evictable_bytes(node, memory, moves, sample)) > capacity_bytes {
+    let unevictable_bytes = final_bytes.saturating_sub(estimate_evictable_bytes(node, memory, moves, sample));
+    let nearly_full_bytes = capacity_bytes / 10 * 9;
+    Some(if unevictable_bytes > capacity_bytes {
         Finding::OutOfMemory(usage)
     } else if bytes > capacity_bytes {
         Finding::Eviction { usage, shard: shard.clone() }
     } else if worst_bytes > capacity_bytes {
         Finding::LittleMemory { usage, worst_bytes: Some(worst_bytes) }
-    } else if bytes > capacity_bytes / 10 * 9 {
+    } else if bytes > nearly_full_bytes {
         Finding::LittleMemory { usage, worst_bytes: None }
     } else {
         Finding::EnoughMemory
@@ -111,6 +127,7 @@ fn predict_peak_bytes(target: &MemoryFacts, moves: &[Move<'_>], sample: &Sample)
     for next in moves {
         let payload = next.payload(sample);
         let source = next.source.and_then(|source| source.memory.as_ref());
+        // A full cache evicts anyway, so the executor demands no free memory if the move gives its slots more room.
         let is_exempt = source.is_some_and(|source| source.is_relieved_by(&target, next.counts));
         if payload.bytes > 0 && !is_exempt {
             peak_bytes = peak_bytes.max(target.counted_bytes().saturating_add(target.needed_bytes_to_begin(payload)));
@@ -149,6 +166,7 @@ pub(super) fn promotion_memory(body: &PlanBody, facts: &Facts) -> Vec<Finding> {
     list_promotions(body).filter_map(find_shortage).collect()
 }
 
+/// Reports the gaps in the sample, which make the other findings of this module less certain.
 pub(super) fn unsampled(facts: &Facts) -> impl Iterator<Item = Finding> {
     let errors = if_any(facts.sample.errors.clone(), Finding::SampleErrors);
     let unexplained = facts.sample.unexplained.iter().map(|(address, memory)| (address.clone(), memory.bytes));

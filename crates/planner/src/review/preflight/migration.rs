@@ -1,4 +1,8 @@
 //! Checks the migration method, its effects on clients, rollback support and known server bugs.
+//!
+//! These are preflight checks: they compare a plan with what the controller has read from the nodes, once for the
+//! plan's review and again at its start. A *route* is a pair of a source shard and a target shard. For each route, the
+//! driver has chosen a method (atomic, or key by key) or reported why none works.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +23,7 @@ pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     findings
 }
 
+/// Reports the methods that the routes use. If any route or repair has no working method, reports only that.
 fn methods(routes: &BTreeSet<Route>, facts: &Facts) -> Vec<Finding> {
     let mut errors: BTreeSet<String> = facts.repair_errors.iter().cloned().collect();
     let mut choices: BTreeMap<&MethodChoice, usize> = BTreeMap::new();
@@ -42,6 +47,7 @@ fn methods(routes: &BTreeSet<Route>, facts: &Facts) -> Vec<Finding> {
     choices.into_iter().map(report).collect()
 }
 
+/// Reports whether clients that read from replicas could get nil for existing keys during the rollout.
 fn replica_reads(facts: &Facts) -> Option<Finding> {
     let reads = &facts.replica_reads;
     if reads.has_readers == Some(false) {
@@ -63,6 +69,7 @@ fn subscribers(routes: &BTreeSet<Route>, shards: &[Shard], facts: &Facts) -> Vec
     let select = |is_affected: fn(&NodeFacts) -> bool| {
         nodes.iter().filter(move |node| is_affected(node)).map(|node| node.address.clone())
     };
+    // The flags `K` and `E` of `notify-keyspace-events` turn the two kinds of notification channel on.
     let sends_events = |node: &NodeFacts| {
         node.subscriptions > 0 && node.keyspace_events.as_ref().is_some_and(|classes| classes.contains(['K', 'E']))
     };
@@ -74,24 +81,33 @@ fn subscribers(routes: &BTreeSet<Route>, shards: &[Shard], facts: &Facts) -> Vec
     findings.into_iter().flatten().collect()
 }
 
+/// Finds the routes that work, but not in the opposite direction, which a rollback would need.
 fn rollback(routes: &BTreeSet<Route>, facts: &Facts) -> Vec<Finding> {
-    let usable = routes.iter().filter(|route| facts.methods.get(*route).is_some_and(Result::is_ok));
-    let errors = usable.filter_map(|(from, to)| facts.methods.get(&(to.clone(), from.clone()))?.as_ref().err());
-    let errors: BTreeSet<String> = errors.map(ToString::to_string).collect();
+    let mut errors = BTreeSet::new();
+    for route @ (from, to) in routes {
+        if let Some(Ok(_)) = facts.methods.get(route)
+            && let Some(Err(error)) = facts.methods.get(&(to.clone(), from.clone()))
+        {
+            errors.insert(error.to_string());
+        }
+    }
     errors.into_iter().map(Finding::NoWayBack).collect()
 }
 
-/// Requires an acknowledgement if the plan can trigger the bug, which needs a slot that returns to a node.
+/// Requires an acknowledgement if the plan can trigger redis#12564. With that bug, a node can delete the keys of a slot
+/// that it has owned or imported before, and now gets back.
 fn slot_loss_bug(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Finding> {
     let mut returning = SlotSet::new();
-    // The slots of a lost shard were not rolled back, and their keys are gone already.
+    // First case: a slot moves again after an aborted move, in which a node has already imported it. This does not
+    // apply to the slots of a lost shard. They were not rolled back, and their keys are gone already.
     let reassigned = body.reassigned_slots();
     for slot in body.moved_slots().iter() {
         if facts.aborted_slots.contains(slot) && !reassigned.contains_key(&slot) {
             returning.insert(slot);
         }
     }
-    // The node that deletes the keys is the one that takes the slot back.
+    // Second case: a repair takes a slot from a foreign claimant and returns it to its recorded owner. Only the
+    // release of that owner matters, because it is the node that would delete the keys.
     let mut repaired = SlotSet::new();
     for action in &body.actions {
         let ActionKind::RepairSlot { slot, owner } = &action.kind else { continue };

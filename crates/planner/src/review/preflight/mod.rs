@@ -1,4 +1,11 @@
-//! Preflight checks, which compare a plan with the live state of the nodes. They run again when the plan starts.
+//! Preflight checks, which compare a plan with the live state of the Redis nodes.
+//!
+//! The controller queries the nodes and passes what it has read as [`Facts`], so this module does no I/O. The checks
+//! run for the review of a new plan. They run again when the plan starts, through [`obstacles`] and [`unacknowledged`],
+//! because the nodes may have changed since the approval.
+//!
+//! Each check returns *findings*. A finding passes, warns, fails, or names a risk that a reviewer must *acknowledge*
+//! (accept) before the plan can start. The submodules hold the checks, grouped by topic.
 
 mod capacity;
 mod migration;
@@ -11,7 +18,7 @@ mod servers;
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Ack, ActionKind, Check, CheckLevel, Finding, Named, NodeFacts, NodeId, PlanBody, Shard, ShardId,
+    Ack, ActionKind, Check, CheckLevel, Condition, Finding, Named, NodeFacts, NodeId, PlanBody, Shard, ShardId,
 };
 
 pub(super) use self::migration::list_slot_loss_nodes;
@@ -37,12 +44,22 @@ pub fn unacknowledged(
     reviewed: &[Check],
     acks: &BTreeSet<Ack>,
 ) -> Vec<String> {
-    let required = Check::list(&findings(body, shards, facts)).into_iter().filter(|check| check.needs_ack);
     let hint = "refresh the plan, and acknowledge this in its approval";
-    let missing = required.filter(|check| {
-        !acks.contains(&check.name.into()) || check.risks.iter().any(|risk| !risk.is_accepted(reviewed, acks))
-    });
-    missing.map(|Check { name, text, .. }| format!("{name}: {text}: {hint} {name}")).collect()
+    let mut messages = Vec::new();
+    for check in Check::list(&findings(body, shards, facts)) {
+        if !check.needs_ack {
+            continue;
+        }
+        // An acknowledgement covers only the risks that the reviewer saw. The same check may since have found another,
+        // for example on a different node.
+        let is_accepted =
+            acks.contains(&check.name.into()) && check.risks.iter().all(|risk| risk.is_accepted(reviewed, acks));
+        if !is_accepted {
+            let Check { name, text, .. } = check;
+            messages.push(format!("{name}: {text}: {hint} {name}"));
+        }
+    }
+    messages
 }
 
 /// Runs all preflight checks.
@@ -51,6 +68,7 @@ pub(crate) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     let mut findings = servers::missing_modules(participants, body, facts);
     findings.extend(readiness::refused_replicas(participants, body, facts));
     findings.extend(readiness::running_lost_nodes(facts));
+    // A plan that only adds or removes nodes moves no slots, so it skips the checks of a migration.
     if body.changes_only_membership() {
         findings.extend(readiness::membership(body, facts));
         findings.extend(replicas::orphaned_primaries(body, shards, facts));
@@ -59,7 +77,7 @@ pub(crate) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     findings.push(readiness::reachable(participants, shards, facts));
     findings.push(readiness::agreement(body, shards, facts));
     findings.extend(readiness::permissions(participants));
-    // Neither side would know about the moves of the other.
+    // If another tool migrates slots at the same time, neither it nor this rollout knows about the moves of the other.
     findings.extend(facts.other_migrations.first().cloned().map(Finding::OtherMigration));
     findings.extend(readiness::membership(body, facts));
     findings.extend(repairs::findings(body, shards, facts));
@@ -89,38 +107,53 @@ pub(crate) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     findings
 }
 
-/// The reachable primaries that the plan's actions involve.
+/// The shards that the plan's actions involve. A shard whose primary is unavailable is neither a source nor a target.
 struct Participants<'a> {
+    /// The primaries of the shards that give up slots.
     sources: BTreeMap<&'a ShardId, &'a NodeFacts>,
+    /// The primaries of the shards that receive slots, or whose nodes the plan changes or repairs.
     targets: BTreeMap<&'a ShardId, &'a NodeFacts>,
+    /// Every shard of the cluster.
     shards: BTreeMap<&'a ShardId, &'a Shard>,
 }
 
 impl<'a> Participants<'a> {
     fn of(body: &'a PlanBody, shards: &'a [Shard], facts: &'a Facts) -> Self {
         let shards: BTreeMap<&ShardId, &Shard> = shards.iter().map(|shard| (&shard.id, shard)).collect();
-        let primary = |id: &ShardId| {
-            let node = facts.nodes.get(&shards.get(id)?.primary)?;
-            node.outage().is_none().then_some(node)
-        };
-        let mut sources = BTreeMap::new();
-        let mut targets = BTreeMap::new();
+        let mut source_ids = BTreeSet::new();
+        let mut target_ids = BTreeSet::new();
         for action in &body.actions {
-            let (from, to) = match &action.kind {
-                ActionKind::MoveSlots { from, to, .. } => (Some(from), Some(to)),
-                ActionKind::AssignSlots { to, .. } => (None, Some(to)),
-                ActionKind::RepairNode { .. } => {
-                    targets.extend(shards.keys().filter_map(|&id| Some((id, primary(id)?))));
-                    continue;
+            match &action.kind {
+                ActionKind::MoveSlots { from, to, .. } => {
+                    source_ids.insert(from);
+                    target_ids.insert(to);
                 }
-                ActionKind::Join { .. } | ActionKind::Remove { .. } => continue,
-                ActionKind::RepairSlot { owner, .. } => (None, Some(owner)),
-                ActionKind::Promote { shard, .. } | ActionKind::SetReplicaOf { shard, .. } => (None, Some(shard)),
-            };
-            sources.extend(from.and_then(|from| Some((from, primary(from)?))));
-            targets.extend(to.and_then(|to| Some((to, primary(to)?))));
+                ActionKind::AssignSlots { to: shard, .. }
+                | ActionKind::RepairSlot { owner: shard, .. }
+                | ActionKind::Promote { shard, .. }
+                | ActionKind::SetReplicaOf { shard, .. } => _ = target_ids.insert(shard),
+                // The repair of a node can involve any shard, for example to take back the keys of its slots.
+                ActionKind::RepairNode { .. } => target_ids.extend(shards.keys().copied()),
+                ActionKind::Join { .. } | ActionKind::Remove { .. } => {}
+            }
         }
+        let with_primary = |id: &'a ShardId| Some((id, facts.find_available(&shards.get(id)?.primary)?));
+        let sources = source_ids.into_iter().filter_map(with_primary).collect();
+        let targets = target_ids.into_iter().filter_map(with_primary).collect();
         Self { sources, targets, shards }
+    }
+
+    fn primary_of(&self, shard: &ShardId) -> Option<&'a NodeId> {
+        self.shards.get(shard).copied().map(|shard| &shard.primary)
+    }
+
+    /// Returns the shard's replicas, including those that have yet to join.
+    fn replicas_of(&self, shard: &ShardId) -> &'a [NodeId] {
+        self.shards.get(shard).copied().map_or(&[], |shard| &shard.replicas)
+    }
+
+    fn nodes_of(&self, shard: &ShardId) -> Vec<&'a NodeId> {
+        self.primary_of(shard).into_iter().chain(self.replicas_of(shard)).collect()
     }
 
     /// Returns the union of sources and targets.
@@ -143,6 +176,10 @@ fn list_joining_nodes(body: &PlanBody) -> BTreeSet<&NodeId> {
         _ => None,
     });
     nodes.collect()
+}
+
+fn refuses_writes(node: &NodeFacts) -> bool {
+    node.diagnosis.as_ref().is_some_and(|diagnosis| diagnosis.condition == Condition::RefusingWrites)
 }
 
 /// Names `id` by the address of `node`.

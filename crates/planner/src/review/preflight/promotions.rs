@@ -1,4 +1,9 @@
-//! Checks the replicas that a plan promotes, and the primaries that it gives up.
+//! Checks the replicas that a plan promotes to primaries.
+//!
+//! These are preflight checks: they compare a plan with what the controller has read from the nodes, once for the
+//! plan's review and again at its start. A promotion is either a switchover from a running primary, or replaces a
+//! *lost* primary, which has been declared dead. The checks ask whether the replica has all writes, whether the other
+//! primaries can elect it, whether clients can log in to it, and whether it is ready.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -13,57 +18,79 @@ use crate::review::if_any;
 pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<Finding> {
     let mut findings = stale_replicas(body, facts);
     findings.extend(takeovers(body, shards, facts));
-    findings.extend(list_promotions(body).filter_map(|(from, to)| {
-        let stays = body.removed_nodes().all(|removed| removed != from);
-        find_lockout(facts.nodes.get(from)?, facts.nodes.get_key_value(to)?, stays, true)
-    }));
+    for (from, to) in list_promotions(body) {
+        let (Some(primary), Some(replica)) = (facts.nodes.get(from), facts.nodes.get_key_value(to)) else { continue };
+        let primary_stays = body.removed_nodes().all(|removed| removed != from);
+        findings.extend(find_lockout(primary, replica, primary_stays, true));
+    }
     findings.extend(unready_replicas(body, shards, facts));
     findings
 }
 
 /// Finds the successors of lost primaries that have missed writes, the stalest first.
 fn stale_replicas(body: &PlanBody, facts: &Facts) -> Vec<Finding> {
-    let found = list_promotions(body).filter_map(|(from, to)| {
-        let primary = facts.nodes.get(from).filter(|node| node.lost)?.address.clone();
-        let node = facts.nodes.get(to)?;
-        let replica = name(to, node);
-        if node.outage().is_none() && !node.is_replica() {
-            return Some((MissedWrites::Unknown, Finding::DetachedReplica { replica, primary, keys: node.keys }));
+    let mut found = Vec::new();
+    for (from, to) in list_promotions(body) {
+        let (Some(old), Some(new)) = (facts.nodes.get(from), facts.nodes.get(to)) else { continue };
+        if !old.lost {
+            continue;
         }
-        let missed = match node.missed_s? {
-            u64::MAX if node.is_empty() => MissedWrites::All,
-            u64::MAX => MissedWrites::Unknown,
-            seconds => MissedWrites::Seconds(seconds),
+        let primary = old.address.clone();
+        let replica = name(to, new);
+        if new.outage().is_none() && !new.is_replica() {
+            // The node has stopped replicating, so it cannot tell how old its data is.
+            found.push((MissedWrites::Unknown, Finding::DetachedReplica { replica, primary, keys: new.keys }));
+            continue;
+        }
+        let missed = match new.missed_s {
+            // The replica was in sync.
+            None => continue,
+            // The time is unknown.
+            Some(u64::MAX) if new.is_empty() => MissedWrites::All,
+            Some(u64::MAX) => MissedWrites::Unknown,
+            Some(seconds) => MissedWrites::Seconds(seconds),
         };
-        Some((missed, Finding::StaleReplica { replica, primary, missed }))
-    });
-    let mut found: Vec<_> = found.collect();
+        found.push((missed, Finding::StaleReplica { replica, primary, missed }));
+    }
     found.sort_by_key(|(missed, _)| Reverse(*missed));
     found.into_iter().map(|(_, finding)| finding).collect()
 }
 
 /// Finds the replicas that replace lost primaries although the other primaries cannot elect them.
 fn takeovers(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Finding> {
-    let is_lost = |id: &NodeId| facts.nodes.get(id).is_some_and(|node| node.lost);
-    let owners: BTreeSet<&ShardId> =
-        body.shards.iter().filter(|change| change.before > 0).map(|change| &change.id).collect();
-    let left = shards.iter().filter(|shard| owners.contains(&shard.id) && !is_lost(&shard.primary)).count();
-    let minority = (2 * left <= owners.len()).then_some((left, owners.len()));
-    // The primaries do not vote on a node that they have forgotten.
-    let is_forgotten = |change: &ShardChange| {
-        let mut uncovered = facts.drift.iter().filter(|drift| drift.code() == FindingCode::Uncovered);
-        uncovered.any(|drift| drift.shard.as_ref() == Some(&change.id) && drift.slots.len() == change.before as usize)
-    };
-    if minority.is_none() && !body.shards.iter().any(is_forgotten) {
+    let minority = find_minority(body, shards, facts);
+    // Even a majority does not vote on replacing a primary that it has forgotten.
+    let has_forgotten_primary = body.shards.iter().any(|change| is_forgotten(change, facts));
+    if minority.is_none() && !has_forgotten_primary {
         return None;
     }
-    let successors = list_promotions(body).filter(|(from, _)| is_lost(from));
-    let successors = successors.map(|(_, to)| Named { id: to.clone(), name: facts.name_node(to) });
+    let mut successors = Vec::new();
+    for (from, to) in list_promotions(body) {
+        if facts.is_lost(from) {
+            successors.push(Named { id: to.clone(), name: facts.name_node(to) });
+        }
+    }
     if_any(successors, |successors| Finding::Takeover { successors, minority })
 }
 
+/// Returns the numbers of remaining and of all voters, if the remaining ones are no majority. In Redis Cluster, the
+/// voters are the primaries that own slots.
+fn find_minority(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<(usize, usize)> {
+    let voters: BTreeSet<&ShardId> =
+        body.shards.iter().filter(|change| change.before > 0).map(|change| &change.id).collect();
+    let remaining = shards.iter().filter(|shard| voters.contains(&shard.id) && !facts.is_lost(&shard.primary)).count();
+    if 2 * remaining > voters.len() { None } else { Some((remaining, voters.len())) }
+}
+
+/// Returns whether the nodes know no owner for any slot of the shard, which shows that they have forgotten its primary.
+fn is_forgotten(shard: &ShardChange, facts: &Facts) -> bool {
+    let mut uncovered = facts.drift.iter().filter(|drift| drift.code() == FindingCode::Uncovered);
+    uncovered.any(|drift| drift.shard.as_ref() == Some(&shard.id) && drift.slots.len() == shard.before as usize)
+}
+
 /// Finds who could not log in to `replica` once it has replaced `primary`, because the servers replicate neither ACL
-/// users nor settings. `stays` says whether `primary` then replicates it.
+/// users nor settings. `stays` says whether `primary` then replicates it. `is_planned` says whether a plan promotes the
+/// replica, or only a failover would.
 pub(in crate::review) fn find_lockout(
     primary: &NodeFacts,
     (id, replica): (&NodeId, &NodeFacts),
@@ -82,18 +109,27 @@ pub(in crate::review) fn find_lockout(
 /// Finds the replicas to promote that are unreachable or do not replicate their running primary.
 fn unready_replicas(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<Finding> {
     let joining = list_joining_nodes(body);
-    let findings = list_promotions(body).filter(|(_, to)| !joining.contains(to)).filter_map(|(from, to)| {
-        // Skip replicas that the plan first moves from another shard.
-        shards.iter().find(|shard| shard.primary == *from && shard.replicas.contains(to))?;
-        let from = facts.nodes.get(from)?;
-        let to = facts.nodes.get(to)?;
-        let reason = match to.outage() {
+    let mut findings = Vec::new();
+    for (from, to) in list_promotions(body) {
+        // Skip replicas that the plan first adds, or moves from another shard. They cannot be in sync yet.
+        let is_replica_today = shards.iter().any(|shard| shard.primary == *from && shard.replicas.contains(to));
+        if joining.contains(to) || !is_replica_today {
+            continue;
+        }
+        let (Some(primary), Some(replica)) = (facts.nodes.get(from), facts.nodes.get(to)) else { continue };
+        let reason = match replica.outage() {
             Some(outage) => Unready::Unavailable(outage.clone()),
-            None if !to.is_replica() && !from.lost => Unready::NoReplica,
-            None if !from.lost && from.outage().is_none() && !to.is_linked_replica() => Unready::Unlinked,
-            None => return None,
+            // No node can replicate a lost primary. `stale_replicas` judges its successor.
+            None if primary.lost => continue,
+            None if !replica.is_replica() => Unready::NoReplica,
+            None if primary.outage().is_none() && !replica.is_linked_replica() => Unready::Unlinked,
+            None => continue,
         };
-        Some(Finding::ReplicaUnready { replica: to.address.clone(), primary: from.address.clone(), reason })
-    });
-    findings.collect()
+        findings.push(Finding::ReplicaUnready {
+            replica: replica.address.clone(),
+            primary: primary.address.clone(),
+            reason,
+        });
+    }
+    findings
 }

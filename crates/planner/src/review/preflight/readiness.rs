@@ -1,4 +1,9 @@
 //! Checks that the servers are up, agree with the slot table and accept the plan's commands.
+//!
+//! These are preflight checks: they compare a plan with what the controller has read from the nodes, once for the
+//! plan's review and again at its start. *Drift* is a difference between the nodes and the recorded topology. A *lost*
+//! node has been declared dead. *Stray keys* are keys in slots that their node does not own, so clients cannot read
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +12,7 @@ use slotkeeper_core::domain::{
     ShardState,
 };
 
-use super::{Facts, Participants, list_joining_nodes, list_promotions, name};
+use super::{Facts, Participants, list_joining_nodes, list_promotions, name, refuses_writes};
 use crate::review::if_any;
 
 /// Reports unavailable primaries, or else the unavailable replicas of the shards that the plan involves.
@@ -40,6 +45,7 @@ pub(super) fn agreement(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Fin
     if_any(blocking.map(|drift| drift.finding.clone()), Finding::BlockingDrift).unwrap_or(Finding::NoDrift)
 }
 
+/// Reports whether the controller's ACL user may run the commands that it needs on the plan's primaries.
 pub(super) fn permissions(participants: &Participants<'_>) -> Vec<Finding> {
     let nodes = participants.all();
     let restricted = nodes.values().filter(|node| !node.denied_commands().is_empty());
@@ -56,7 +62,8 @@ pub(super) fn permissions(participants: &Participants<'_>) -> Vec<Finding> {
     } else if nodes.values().any(|node| node.denied.is_none() && !is_too_old(node)) {
         vec![Finding::PermissionsHidden]
     } else if nodes.values().any(|node| is_too_old(node)) {
-        // The operator can do nothing about this, and the rehearsal tries the migration itself.
+        // This is no warning, because the operator cannot change it. The start of the plan also rehearses each
+        // migration path, which reveals a missing permission.
         vec![Finding::PermissionsUncheckable]
     } else {
         vec![Finding::AllPermitted]
@@ -79,6 +86,25 @@ pub(super) fn membership(body: &PlanBody, facts: &Facts) -> Vec<Finding> {
 /// Finds the primaries that reject all writes, if keys must move from or to them.
 /// `MIGRATE` is a write on both servers.
 pub(super) fn writable(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Vec<Finding> {
+    let migrating = list_shards_with_moving_keys(body, facts);
+    let joining = list_joining_nodes(body);
+    let mut findings = Vec::new();
+    for (id, primary) in participants.all() {
+        let Some(diagnosis) = &primary.diagnosis else { continue };
+        if diagnosis.condition != Condition::RefusingWrites || !migrating.contains(id) {
+            continue;
+        }
+        // A primary also rejects writes while it has fewer replicas than `min-replicas-to-write`. New replicas join
+        // before any slot moves, so the plan itself may end that in time.
+        if !gains_enough_replicas(primary, participants.replicas_of(id), &joining, facts) {
+            findings.push(Finding::RejectsWrites { node: primary.address.clone(), detail: diagnosis.detail.clone() });
+        }
+    }
+    findings
+}
+
+/// Returns the sources and targets of all moves, except those whose slots are known to be empty.
+fn list_shards_with_moving_keys<'a>(body: &'a PlanBody, facts: &Facts) -> BTreeSet<&'a ShardId> {
     let mut shards = BTreeSet::new();
     for action in &body.actions {
         if let ActionKind::MoveSlots { from, to, ranges } = &action.kind
@@ -87,46 +113,49 @@ pub(super) fn writable(participants: &Participants<'_>, body: &PlanBody, facts: 
             shards.extend([from, to]);
         }
     }
-    let joining = list_joining_nodes(body);
-    // Replicas join before any slot moves.
-    let gains_enough_replicas = |id: &ShardId, primary: &NodeFacts| {
-        let replicas = participants.shards.get(id).map_or(&[][..], |shard| &shard.replicas);
-        let is_linked = |id: &&NodeId| facts.nodes.get(*id).is_some_and(NodeFacts::is_linked_replica);
-        let before = replicas.iter().filter(is_linked).count() as u64;
-        let after = replicas.iter().filter(|id| is_linked(id) || joining.contains(id)).count() as u64;
-        before < primary.min_replicas && primary.min_replicas <= after
-    };
-    let nodes = participants.all().into_iter();
-    let nodes = nodes.filter(|(id, node)| shards.contains(id) && !gains_enough_replicas(id, node));
-    let findings = nodes.filter_map(|(_, node)| {
-        let diagnosis = node.diagnosis.as_ref().filter(|diagnosis| diagnosis.condition == Condition::RefusingWrites)?;
-        Some(Finding::RejectsWrites { node: node.address.clone(), detail: diagnosis.detail.clone() })
-    });
-    findings.collect()
+    shards
 }
 
-/// Finds a primary that a disk error has stopped and a new replica must copy. Such a primary rejects its handshake.
+/// Returns whether `primary` has too few linked replicas to accept writes now, but enough once `joining` have joined.
+fn gains_enough_replicas(primary: &NodeFacts, replicas: &[NodeId], joining: &BTreeSet<&NodeId>, facts: &Facts) -> bool {
+    let mut linked = 0;
+    let mut arriving = 0;
+    for id in replicas {
+        if facts.nodes.get(id).is_some_and(NodeFacts::is_linked_replica) {
+            linked += 1;
+        } else if joining.contains(id) {
+            arriving += 1;
+        }
+    }
+    linked < primary.min_replicas && primary.min_replicas <= linked + arriving
+}
+
+/// Finds a primary that gets a new replica but refuses writes after a disk error. It would also reject the replica's
+/// handshake.
 pub(super) fn refused_replicas(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Finding> {
+    // A replica copies the node that is the primary at its point in the plan, so follow the promotions.
     let mut promoted = BTreeMap::new();
-    body.actions.iter().find_map(|action| match &action.kind {
-        ActionKind::Promote { shard, to, .. } => {
-            promoted.insert(shard, to);
-            None
+    for action in &body.actions {
+        match &action.kind {
+            ActionKind::Promote { shard, to, .. } => _ = promoted.insert(shard, to),
+            ActionKind::Join { replica_of: Some(shard), .. } | ActionKind::SetReplicaOf { shard, .. } => {
+                let Some(recorded) = participants.primary_of(shard) else { continue };
+                let id = promoted.get(shard).copied().unwrap_or(recorded);
+                let Some(primary) = facts.nodes.get(id) else { continue };
+                if primary.has_disk_error && refuses_writes(primary) {
+                    return Some(Finding::RejectsReplica(primary.address.clone()));
+                }
+            }
+            _ => {}
         }
-        ActionKind::Join { replica_of: Some(shard), .. } | ActionKind::SetReplicaOf { shard, .. } => {
-            let primary = promoted.get(shard).copied().unwrap_or(&participants.shards.get(shard)?.primary);
-            let primary = facts.nodes.get(primary).filter(|node| node.has_disk_error)?;
-            primary.diagnosis.as_ref().filter(|diagnosis| diagnosis.condition == Condition::RefusingWrites)?;
-            Some(Finding::RejectsReplica(primary.address.clone()))
-        }
-        _ => None,
-    })
+    }
+    None
 }
 
 /// Finds a target or a promoted replica that may have stray keys that no other check knows of.
 pub(super) fn uncounted_keys(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Finding> {
     let routes = body.routes();
-    let targets = routes.iter().filter_map(|(_, to)| Some(&participants.shards.get(to)?.primary));
+    let targets = routes.iter().filter_map(|(_, to)| participants.primary_of(to));
     let mut nodes = targets.chain(list_promotions(body).map(|(_, to)| to)).filter_map(|id| facts.nodes.get(id));
     nodes.find_map(NodeFacts::find_uncounted_keys)
 }

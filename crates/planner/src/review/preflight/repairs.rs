@@ -1,12 +1,19 @@
-//! The acknowledgements for what a repair does with keys that clients cannot read.
+//! Checks whether a plan that repairs a cluster could lose keys, or bring back deleted ones.
+//!
+//! These are preflight checks: they compare a plan with what the controller has read from the nodes, once for the
+//! plan's review and again at its start. Most findings here are risks that a reviewer must acknowledge.
+//!
+//! *Stray keys* are keys in slots that their node, the *holder*, does not own, so clients cannot read them. A repair
+//! can move them to the owners of their slots or delete them. It can also return a slot to its recorded owner, and
+//! reconnect nodes, after which a replica replaces its data with that of its primary.
 
 use std::collections::BTreeMap;
 
 use slotkeeper_core::domain::{
-    ActionKind, Condition, Finding, FindingCode, NodeFacts, NodeId, NodeRepair, Payload, PlanBody, Shard, SlotSet,
+    ActionKind, Finding, FindingCode, NodeFacts, NodeId, NodeRepair, Payload, PlanBody, Shard, SlotSet,
 };
 
-use super::{Facts, list_promotions, name};
+use super::{Facts, list_promotions, name, refuses_writes};
 use crate::review::if_any;
 
 pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<Finding> {
@@ -22,18 +29,24 @@ pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
 
 /// Fails if a slot returns to a shard whose replica may have stray keys in it. No check could find them afterwards.
 fn hidden_keys(body: &PlanBody, facts: &Facts) -> Option<Finding> {
-    let holder = facts.drift.iter().filter(|drift| drift.code() == FindingCode::StrayKeys).find_map(|drift| {
-        let node = facts.nodes.get(drift.node.as_ref()?).filter(|node| node.is_replica_with_stray_keys())?;
-        let returns_slot = body.actions.iter().any(|action| {
-            let ActionKind::RepairSlot { slot, owner } = &action.kind else { return false };
-            drift.shard.as_ref() == Some(owner) && node.foreign_slots.contains(*slot)
-        });
-        returns_slot.then_some(node)
-    })?;
-    Some(Finding::StrayKeysOnReplica(holder.address.clone()))
+    for drift in facts.drift.iter().filter(|drift| drift.code() == FindingCode::StrayKeys) {
+        let Some(holder) = drift.node.as_ref().and_then(|id| facts.nodes.get(id)) else { continue };
+        if !holder.is_replica_with_stray_keys() {
+            continue;
+        }
+        for action in &body.actions {
+            if let ActionKind::RepairSlot { slot, owner } = &action.kind
+                && drift.shard.as_ref() == Some(owner)
+                && holder.foreign_slots.contains(*slot)
+            {
+                return Some(Finding::StrayKeysOnReplica(holder.address.clone()));
+            }
+        }
+    }
+    None
 }
 
-/// Reports the servers that join with whichever keys they have.
+/// Reports the servers that were nodes of the cluster under another ID, and rejoin with any keys that they have.
 fn new_identities(facts: &Facts) -> Option<Finding> {
     let servers = facts.returning.iter().filter_map(|id| facts.nodes.get_key_value(id));
     let are_empty = servers.clone().all(|(_, node)| node.is_empty());
@@ -64,6 +77,7 @@ fn replicas_ahead(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<Findi
                 primary_keys: primary.keys,
             });
         } else if replica.outage().is_some() && !replica.lost && primary.is_empty() {
+            // The replica may have the last copy of the keys, and would replace it with an empty one.
             findings
                 .push(Finding::UnreadReplica { replica: name(id, replica), empty_primary: primary.address.clone() });
         }
@@ -75,7 +89,8 @@ fn replicas_ahead(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<Findi
 fn stray_keys(body: &PlanBody, facts: &Facts) -> Option<Finding> {
     let repairs = body.node_repairs().filter(|(repair, _)| repair.clears_keys());
     let holders: Vec<_> = repairs.filter_map(|(repair, id)| Some((repair, id, facts.nodes.get(id)?))).collect();
-    if holders.first()?.0 == NodeRepair::DiscardKeys {
+    let (first_repair, ..) = *holders.first()?;
+    if first_repair == NodeRepair::DiscardKeys {
         let holders = holders
             .into_iter()
             .map(|(_, id, node)| (name(id, node), node.stray_keys.found(), node.foreign_slots.ranges()));
@@ -95,7 +110,7 @@ fn keys_lost_on_promotion(body: &PlanBody, facts: &Facts) -> Option<Finding> {
     for (from, to) in list_promotions(body) {
         let Some(node) = facts.nodes.get(to).filter(|node| node.keys_lost_on_promotion.found() > 0) else { continue };
         replicas.push((node.address.clone(), node.keys_lost_on_promotion.found()));
-        // No command can read the stray keys of a replica.
+        // No command can read the stray keys of a replica, so a repair can save them only from its primary.
         can_repair &= facts.nodes.get(from).is_some_and(|primary| primary.stray_keys.found() > 0);
     }
     if_any(replicas, |replicas| Finding::KeysLostOnPromotion { replicas, can_repair })
@@ -109,6 +124,7 @@ fn evictions(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Finding
         let payload = Payload { bytes: estimate_returning_bytes(body, shard, facts), largest_key_bytes: 0 };
         let may_evict = match &node.memory {
             Some(memory) => !memory.has_room_for(payload),
+            // The memory of a running server is unknown, so assume the worst.
             None => node.outage().is_none(),
         };
         if payload.bytes > 0 && may_evict {
@@ -139,31 +155,35 @@ fn estimate_returning_bytes(body: &PlanBody, shard: &Shard, facts: &Facts) -> u6
             bytes_by_holder.insert(id, used_bytes(node));
         }
     }
+    // The keys that are already on the shard's primary need no more memory.
     bytes_by_holder.remove(&shard.primary);
     bytes_by_holder.into_values().fold(0, u64::saturating_add)
 }
 
-/// Fails if a node that should be a replica cannot give up its stray keys, because as a primary it demands replicas.
+/// Fails if a node must give up its stray keys before it becomes a replica again, but cannot. Until then it is a
+/// primary without replicas, so `min-replicas-to-write` makes it reject writes.
 fn unwritable_holders(body: &PlanBody, facts: &Facts) -> Option<Finding> {
-    let holders = body.node_repairs().filter(|(repair, _)| repair.clears_keys()).map(|(_, id)| id);
-    let holders = holders.filter(|id| body.node_repairs().any(|other| other == (NodeRepair::Reattach, id)));
-    let node = holders.filter_map(|id| facts.nodes.get(id)).find(|node| {
-        node.min_replicas > 0
-            && node.diagnosis.as_ref().is_some_and(|found| found.condition == Condition::RefusingWrites)
-    })?;
-    Some(Finding::StrayKeysNeedReplica(node.address.clone()))
+    for (_, id) in body.node_repairs().filter(|(repair, _)| repair.clears_keys()) {
+        let Some(node) = facts.nodes.get(id) else { continue };
+        let becomes_replica = body.node_repairs().any(|repair| repair == (NodeRepair::Reattach, id));
+        if becomes_replica && node.min_replicas > 0 && refuses_writes(node) {
+            return Some(Finding::StrayKeysNeedReplica(node.address.clone()));
+        }
+    }
+    None
 }
 
 /// Requires the acknowledgement of data loss if an empty server that is no replica takes the slots of a lost primary.
 fn empty_heirs(body: &PlanBody, facts: &Facts) -> Option<Finding> {
-    let heirs = body.actions.iter().filter_map(|action| {
-        let ActionKind::Promote { shard, from, to } = &action.kind else { return None };
+    let mut heirs = Vec::new();
+    for action in &body.actions {
+        let ActionKind::Promote { shard, from, to } = &action.kind else { continue };
+        let Some(heir) = facts.find_available(to) else { continue };
         let has_slots = body.shards.iter().any(|change| change.id == *shard && change.before > 0);
-        let heir = facts
-            .nodes
-            .get(to)
-            .filter(|node| node.outage().is_none() && !node.is_replica() && node.keys.unwrap_or(0) == 0)?;
-        (has_slots && facts.nodes.get(from)?.lost).then(|| heir.address.clone())
-    });
+        let is_empty_primary = !heir.is_replica() && heir.keys.unwrap_or(0) == 0;
+        if has_slots && facts.is_lost(from) && is_empty_primary {
+            heirs.push(heir.address.clone());
+        }
+    }
     if_any(heirs, Finding::EmptyHeirs)
 }

@@ -1,4 +1,9 @@
-//! Checks how well replicas and persistence protect the keys that a plan moves.
+//! Checks how well replicas and persistence protect the keys that a plan moves, and whether Redis would rearrange
+//! replicas by itself as a result of the plan.
+//!
+//! These are preflight checks: they compare a plan with what the controller has read from the nodes, once for the
+//! plan's review and again at its start. A *source* is a shard that gives up slots, and a *target* is one that receives
+//! them. A *lost* node has been declared dead.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,54 +19,86 @@ pub(crate) const LAG_MAX_BYTES: u64 = 16 << 20;
 
 /// Finds the targets that protect keys less than their source does, or whose replicas cannot confirm them.
 pub(super) fn less_durable(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Vec<Finding> {
-    let replicas = |id: &ShardId| {
-        let ids = participants.shards.get(id).map_or(&[][..], |shard| &shard.replicas);
-        ids.iter().filter_map(|id| facts.nodes.get_key_value(id)).filter(|(_, node)| !node.lost)
-    };
-    let has_replica = |id: &ShardId| replicas(id).any(|(_, node)| node.outage().is_none());
-    // A server that has yet to join does not protect the source's keys today.
+    let mut sources_by_target = BTreeMap::<ShardId, Vec<&ShardId>>::new();
+    for (from, to) in body.routes() {
+        if let Some((&from, _)) = participants.sources.get_key_value(&from) {
+            sources_by_target.entry(to).or_default().push(from);
+        }
+    }
     let joining = list_joining_nodes(body);
-    let has_joined_replica = |id: &ShardId| {
-        participants.shards.get(id).is_some_and(|shard| shard.replicas.iter().any(|node| !joining.contains(node)))
-    };
-    let gains_replica = |id: &ShardId| {
-        body.actions.iter().any(|action| matches!(&action.kind, ActionKind::SetReplicaOf { shard, .. } if shard == id))
-    };
-    let routes = body.routes();
-    let targets: BTreeSet<&ShardId> = routes.iter().map(|(_, to)| to).collect();
     let mut findings = Vec::new();
-    for to in targets {
-        let Some(target) = participants.targets.get(to) else { continue };
-        let sources = routes.iter().filter(|route| route.1 == *to);
-        let sources: Vec<_> = sources.filter_map(|(from, _)| participants.sources.get_key_value(from)).collect();
-        if !sources.is_empty() && !has_replica(to) && !gains_replica(to) {
-            let unreachable: Vec<NodeId> = replicas(to).map(|(id, _)| id.clone()).collect();
-            let protected = sources.iter().find(|(from, _)| has_replica(from) && has_joined_replica(from));
-            if !unreachable.is_empty() {
-                findings.push(Finding::NoReachableReplica { target: target.address.clone(), replicas: unreachable });
-            } else if let Some((_, source)) = protected {
-                findings.push(Finding::NoReplica { target: name(to, target), source: source.address.clone() });
-            }
+    for (to, sources) in &sources_by_target {
+        if !gains_replica(body, to) {
+            findings.extend(check_target_replicas(participants, facts, &joining, to, sources));
         }
-        if target.durability <= Durability::None
-            && let Some((_, source)) = sources.iter().find(|(_, source)| source.durability > Durability::None)
-        {
-            findings.push(Finding::NoPersistence {
-                target: name(&participants.shards[to].primary, target),
-                source: source.address.clone(),
-                is_known: target.durability == Durability::None,
-            });
-        }
+        findings.extend(check_target_persistence(participants, to, sources));
     }
     findings
 }
 
+/// Returns whether the plan moves a replica of another shard to `id`.
+fn gains_replica(body: &PlanBody, id: &ShardId) -> bool {
+    body.actions.iter().any(|action| matches!(&action.kind, ActionKind::SetReplicaOf { shard, .. } if shard == id))
+}
+
+/// Reports the target `to` if all of its replicas are unreachable, or if it has none while one of its `sources` has.
+fn check_target_replicas(
+    participants: &Participants<'_>,
+    facts: &Facts,
+    joining: &BTreeSet<&NodeId>,
+    to: &ShardId,
+    sources: &[&ShardId],
+) -> Option<Finding> {
+    let target = participants.targets.get(to)?;
+    let replicas = participants.replicas_of(to);
+    if has_working_node(replicas, facts) {
+        return None;
+    }
+    let mut unreachable = replicas.to_vec();
+    unreachable.retain(|id| facts.nodes.get(id).is_some_and(|node| !node.lost));
+    if !unreachable.is_empty() {
+        return Some(Finding::NoReachableReplica { target: target.address.clone(), replicas: unreachable });
+    }
+    // The target has no replica at all. That is a step down only for keys that have a replica today.
+    for &from in sources {
+        let source_replicas = participants.replicas_of(from);
+        // A server that has yet to join does not protect the source's keys.
+        let has_joined_replica = source_replicas.iter().any(|id| !joining.contains(id));
+        if has_joined_replica && has_working_node(source_replicas, facts) {
+            let source = participants.sources[from].address.clone();
+            return Some(Finding::NoReplica { target: name(to, target), source });
+        }
+    }
+    None
+}
+
+fn has_working_node(nodes: &[NodeId], facts: &Facts) -> bool {
+    nodes.iter().any(|id| facts.find_available(id).is_some() && !facts.is_lost(id))
+}
+
+/// Reports the target `to` if it is not known to write keys to disk while one of its `sources` does.
+fn check_target_persistence(participants: &Participants<'_>, to: &ShardId, sources: &[&ShardId]) -> Option<Finding> {
+    let target = participants.targets.get(to)?;
+    if target.durability > Durability::None {
+        return None;
+    }
+    let mut source_primaries = sources.iter().map(|from| participants.sources[from]);
+    let source = source_primaries.find(|source| source.durability > Durability::None)?;
+    Some(Finding::NoPersistence {
+        target: name(&participants.shards[to].primary, target),
+        source: source.address.clone(),
+        is_known: target.durability == Durability::None,
+    })
+}
+
+/// Finds the replicas of the plan's shards that are not in sync with their primaries.
 pub(super) fn lag(participants: &Participants<'_>, facts: &Facts) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (id, primary) in participants.all() {
-        let ids = participants.shards.get(id).into_iter().flat_map(|shard| &shard.replicas);
-        let replicas = ids.filter_map(|node| facts.nodes.get(node));
-        for replica in replicas.filter(|node| node.outage().is_none() && !node.lost) {
+        for replica in participants.replicas_of(id).iter().filter_map(|node| facts.find_available(node)) {
+            if replica.lost {
+                continue;
+            }
             let node = replica.address.clone();
             let offsets = primary.offset.zip(replica.offset);
             let lag_bytes = offsets.map_or(0, |(written, applied)| written.saturating_sub(applied));
@@ -80,46 +117,82 @@ pub(super) fn lag(participants: &Participants<'_>, facts: &Facts) -> Vec<Finding
 /// Warns if the plan leaves a primary without a replica while another shard has one to spare. The servers then move
 /// that replica by themselves. See `clusterHandleSlaveMigration` in Redis 7.0.
 pub(super) fn orphaned_primaries(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Finding> {
-    let mut places: BTreeMap<&NodeId, &ShardId> =
-        shards.iter().flat_map(|shard| shard.nodes().map(move |node| (node, &shard.id))).collect();
+    let members = predict_members(body, shards, facts);
+    if !members.values().any(|nodes| has_spare_replica(nodes)) {
+        return None;
+    }
+    // Replicas move only to primaries that they take for orphans, and a primary that has long run without a replica is
+    // none. But a new replica cannot tell whether a primary has ever had one.
+    let adds_replica =
+        body.actions.iter().any(|action| matches!(action.kind, ActionKind::Join { replica_of: Some(_), .. }));
+    let mut orphans = Vec::new();
+    for change in body.shards.iter().filter(|change| change.after > 0) {
+        let Some([primary]) = members.get(&change.id).map(Vec::as_slice) else { continue };
+        let gets_first_slots = change.before == 0;
+        if adds_replica || gets_first_slots || has_replicas(shards, &change.id) {
+            orphans.push(primary.address.clone());
+        }
+    }
+    if_any(orphans, Finding::OrphanedPrimaries)
+}
+
+/// Returns the nodes that each shard has after the plan.
+fn predict_members<'a>(
+    body: &'a PlanBody,
+    shards: &'a [Shard],
+    facts: &'a Facts,
+) -> BTreeMap<&'a ShardId, Vec<&'a NodeFacts>> {
+    let mut shard_by_node = BTreeMap::new();
+    for shard in shards {
+        for node in shard.nodes() {
+            shard_by_node.insert(node, &shard.id);
+        }
+    }
     for action in &body.actions {
         match &action.kind {
-            ActionKind::SetReplicaOf { node, shard } => _ = places.insert(node, shard),
-            ActionKind::Remove { node } => _ = places.remove(node),
+            ActionKind::SetReplicaOf { node, shard } => _ = shard_by_node.insert(node, shard),
+            ActionKind::Remove { node } => _ = shard_by_node.remove(node),
             _ => {}
         }
     }
     let mut members = BTreeMap::<&ShardId, Vec<&NodeFacts>>::new();
-    for (node, shard) in places {
+    for (node, shard) in shard_by_node {
         members.entry(shard).or_default().extend(facts.nodes.get(node));
     }
-    let may_migrate = |node: &&NodeFacts| node.replica_migration != Some(false);
-    members.values().find(|nodes| nodes.len() > 2 && nodes.iter().any(may_migrate))?;
-    let had_replicas = |id: &ShardId| shards.iter().any(|shard| shard.id == *id && !shard.replicas.is_empty());
-    // A new replica cannot tell whether a primary has ever had one.
-    let adds_replica =
-        body.actions.iter().any(|action| matches!(action.kind, ActionKind::Join { replica_of: Some(_), .. }));
-    let owners = body.shards.iter().filter(|change| change.after > 0);
-    let orphans = owners.filter_map(|change| match members.get(&change.id)?.as_slice() {
-        [only] if adds_replica || change.before == 0 || had_replicas(&change.id) => Some(only.address.clone()),
-        _ => None,
-    });
-    if_any(orphans, Finding::OrphanedPrimaries)
+    members
+}
+
+/// Returns whether a shard with these `nodes` could lose a replica to another shard, and still have one.
+fn has_spare_replica(nodes: &[&NodeFacts]) -> bool {
+    nodes.len() > 2 && nodes.iter().any(|node| may_migrate(node))
+}
+
+/// Returns whether `cluster-allow-replica-migration` is on, or could not be read.
+fn may_migrate(node: &NodeFacts) -> bool {
+    node.replica_migration != Some(false)
+}
+
+fn has_replicas(shards: &[Shard], id: &ShardId) -> bool {
+    shards.iter().any(|shard| shard.id == *id && !shard.replicas.is_empty())
 }
 
 /// Tells the reviewer about replica migration, which turns an emptied primary into a replica of the node that takes its
 /// last slot.
 pub(super) fn emptied_primaries(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Finding> {
     let is_repair = body.actions.iter().any(|action| matches!(action.kind, ActionKind::RepairSlot { .. }));
-    // For a repair, include shards that own no slots in the slot table. Their nodes may still claim slots, which the
-    // repair takes away.
-    let emptied = body.shards.iter().filter(|change| (change.before > 0 || is_repair) && change.after == 0);
-    let migrates = |node: &&NodeFacts| node.replica_migration != Some(false);
-    let primary =
-        |id: &ShardId| facts.nodes.get(&participants.shards.get(id)?.primary).filter(|node| node.outage().is_none());
-    let stays = |id: &ShardId| {
-        participants.shards.get(id).is_some_and(|shard| body.removed_nodes().all(|node| *node != shard.primary))
-    };
-    let nodes = emptied.filter(|change| stays(&change.id)).filter_map(|change| primary(&change.id)).filter(migrates);
-    if_any(nodes.map(|node| node.address.clone()), |nodes| Finding::EmptiedNodesFollow { nodes, is_repair })
+    let mut emptied = Vec::new();
+    for change in body.shards.iter().filter(|change| change.after == 0) {
+        // For a repair, include shards that own no slots in the slot table. Their nodes may still claim slots, which
+        // the repair takes away.
+        if change.before == 0 && !is_repair {
+            continue;
+        }
+        let Some(id) = participants.primary_of(&change.id) else { continue };
+        let Some(primary) = facts.find_available(id) else { continue };
+        let is_removed = body.removed_nodes().any(|node| node == id);
+        if !is_removed && may_migrate(primary) {
+            emptied.push(primary.address.clone());
+        }
+    }
+    if_any(emptied, |nodes| Finding::EmptiedNodesFollow { nodes, is_repair })
 }

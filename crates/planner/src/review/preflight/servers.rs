@@ -1,4 +1,9 @@
 //! Compares the versions, modules and settings of the servers between which keys move.
+//!
+//! These are preflight checks: they compare a plan with what the controller has read from the nodes, once for the
+//! plan's review and again at its start. A *source* is a primary that gives up slots, and a *target* is one that
+//! receives them. A target, or a replica that is promoted, must be able to load the keys and should serve clients as
+//! its predecessor did.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,29 +20,14 @@ const VERSION_MIN: (u32, u32) = (6, 2);
 /// Finds the nodes that get the slots or keys of a server without having all of its modules. No server tells whether a
 /// module is in use.
 pub(super) fn missing_modules(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Vec<Finding> {
-    let available = |id: &NodeId| facts.nodes.get(id).filter(|node| node.outage().is_none() && !node.lost);
-    let primary = |id: &ShardId| Some(&participants.shards.get(id)?.primary);
-    let members = |id: &ShardId| participants.shards.get(id).into_iter().flat_map(|shard| shard.nodes());
-    // A slot without a running owner is likely to be used like the others.
-    let owners = body.shards.iter().filter(|change| change.before > 0);
-    let any_owner = owners.filter_map(|change| primary(&change.id)).find(|id| available(id).is_some());
-    let mut pairs = BTreeSet::new();
-    for action in &body.actions {
-        match &action.kind {
-            ActionKind::MoveSlots { from, to, .. } => pairs.extend(members(to).map(|node| (node, primary(from)))),
-            ActionKind::AssignSlots { to, .. } => pairs.extend(members(to).map(|node| (node, any_owner))),
-            ActionKind::Join { node, replica_of: Some(shard) } | ActionKind::SetReplicaOf { node, shard } => {
-                pairs.insert((node, primary(shard)));
-            }
-            ActionKind::Promote { from, to, .. } => _ = pairs.insert((to, Some(from))),
-            _ => {}
-        }
-    }
+    // Report each missing module once per node, even if several of the node's sources have it.
     let mut found = BTreeMap::new();
-    for (id, source) in pairs {
-        let Some((node, source)) = available(id).zip(source.and_then(available)) else { continue };
-        let is_missing = |module: &&String| node.modules.as_ref().is_none_or(|own| !own.contains(*module));
-        for module in source.modules.iter().flatten().filter(is_missing) {
+    for (id, source_id) in list_receivers_with_sources(participants, body, facts) {
+        let (Some(node), Some(source)) = (find_working(facts, id), find_working(facts, source_id)) else { continue };
+        for module in source.modules.iter().flatten() {
+            if node.modules.as_ref().is_some_and(|own| own.contains(module)) {
+                continue;
+            }
             let finding = Finding::MissingModule {
                 node: name(id, node),
                 source: source.address.clone(),
@@ -50,39 +40,76 @@ pub(super) fn missing_modules(participants: &Participants<'_>, body: &PlanBody, 
     found.into_values().collect()
 }
 
+/// Pairs each node that gets slots or keys with each server whose modules it should have.
+fn list_receivers_with_sources<'a>(
+    participants: &Participants<'a>,
+    body: &'a PlanBody,
+    facts: &Facts,
+) -> BTreeSet<(&'a NodeId, &'a NodeId)> {
+    // An assigned slot has no running source. Its clients are likely to use the same modules as those of other slots,
+    // so any running owner of slots stands in for the source.
+    let owners = body.shards.iter().filter(|change| change.before > 0);
+    let mut primaries = owners.filter_map(|change| participants.primary_of(&change.id));
+    let any_owner = primaries.find(|id| find_working(facts, id).is_some());
+
+    let mut pairs = BTreeSet::new();
+    for action in &body.actions {
+        let (receivers, source): (Vec<&NodeId>, _) = match &action.kind {
+            ActionKind::MoveSlots { from, to, .. } => (participants.nodes_of(to), participants.primary_of(from)),
+            ActionKind::AssignSlots { to, .. } => (participants.nodes_of(to), any_owner),
+            ActionKind::Join { node, replica_of: Some(shard) } | ActionKind::SetReplicaOf { node, shard } => {
+                (vec![node], participants.primary_of(shard))
+            }
+            ActionKind::Promote { from, to, .. } => (vec![to], Some(from)),
+            _ => continue,
+        };
+        if let Some(source) = source {
+            pairs.extend(receivers.into_iter().map(|node| (node, source)));
+        }
+    }
+    pairs
+}
+
+/// Returns the facts of a node that is available and not marked as lost.
+fn find_working<'a>(facts: &'a Facts, id: &NodeId) -> Option<&'a NodeFacts> {
+    facts.find_available(id).filter(|node| !node.lost)
+}
+
 /// Compares the servers of a shard that receives its first slots with its sources, and a replica to promote with its
 /// primary.
 pub(super) fn different_settings(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Vec<Finding> {
     let new_shards: BTreeSet<&ShardId> =
         body.shards.iter().filter(|change| change.before == 0).map(|change| &change.id).collect();
-    let available = |id: &NodeId| facts.nodes.get(id).filter(|node| node.outage().is_none());
-    let report = |node: &NodeFacts, model: &NodeFacts, differences: Vec<String>| {
-        if_any(differences, |differences| Finding::DifferentSettings {
-            node: node.address.clone(),
-            model: model.address.clone(),
-            differences,
-        })
-    };
+    // A shard can have several sources. Report each difference only once per node.
     let mut seen = BTreeSet::new();
     let mut findings = Vec::new();
     for (from, to) in body.routes().iter().filter(|(_, to)| new_shards.contains(to)) {
         let (Some(source), Some(shard)) = (participants.sources.get(from), participants.shards.get(to)) else {
             continue;
         };
-        for node in shard.nodes().filter_map(available) {
+        for node in shard.nodes().filter_map(|id| facts.find_available(id)) {
             let mut differences = node.compare_with(source);
             differences.retain(|difference| seen.insert((&node.address, difference.clone())));
-            findings.extend(report(node, source, differences));
+            findings.extend(report_differences(node, source, differences));
         }
     }
-    for (old, new) in list_promotions(body).filter_map(|(from, to)| available(from).zip(available(to))) {
+    for (from, to) in list_promotions(body) {
+        let (Some(old), Some(new)) = (facts.find_available(from), facts.find_available(to)) else { continue };
         let mut differences = new.compare_with(old);
         if new.durability != Durability::Unknown && new.durability < old.durability {
             differences.push(format!("has {} instead of {}", new.durability.as_str(), old.durability.as_str()));
         }
-        findings.extend(report(new, old, differences));
+        findings.extend(report_differences(new, old, differences));
     }
     findings
+}
+
+fn report_differences(node: &NodeFacts, model: &NodeFacts, differences: Vec<String>) -> Option<Finding> {
+    if_any(differences, |differences| Finding::DifferentSettings {
+        node: node.address.clone(),
+        model: model.address.clone(),
+        differences,
+    })
 }
 
 /// Checks that the servers are supported and that no target is older than a source.
@@ -127,11 +154,12 @@ pub(super) fn data_format(body: &PlanBody, shards: &[Shard], facts: &Facts) -> V
     let is_removed = |id: &NodeId| body.removed_nodes().any(|removed| removed == id);
     let mut findings = Vec::new();
     for (from, to) in list_promotions(body) {
-        let Some((new, written)) = facts.nodes.get(to).and_then(|node| Some((node, node.release()?))) else { continue };
+        let Some(new) = facts.nodes.get(to) else { continue };
+        let Some(new_release) = new.release() else { continue };
         let followers = shards.iter().filter(|shard| shard.primary == *from).flat_map(Shard::nodes);
         for node in followers.filter(|id| !is_removed(id)).filter_map(|id| facts.nodes.get(id)) {
-            if let Some(own) = node.release().filter(|own| !own.can_load(written)) {
-                let primary = (new.address.clone(), written);
+            if let Some(own) = node.release().filter(|own| !own.can_load(new_release)) {
+                let primary = (new.address.clone(), new_release);
                 findings.push(Finding::UnloadableCopy { node: (node.address.clone(), own), primary });
             }
         }
@@ -139,12 +167,14 @@ pub(super) fn data_format(body: &PlanBody, shards: &[Shard], facts: &Facts) -> V
     findings
 }
 
+/// Finds the primaries that their peers could take for failed while a `MIGRATE` blocks them.
 pub(super) fn node_timeout(participants: &Participants<'_>) -> Option<Finding> {
     let timeouts =
         participants.all().into_values().filter_map(|node| Some((node.address.clone(), node.node_timeout_ms?)));
     if_any(timeouts.filter(|(_, timeout_ms)| *timeout_ms < NODE_TIMEOUT_MIN_MS), Finding::ShortNodeTimeouts)
 }
 
+/// Reports the settings and `INFO` fields that could not be read from each available node.
 pub(in crate::review) fn unknown_facts(nodes: &BTreeMap<NodeId, NodeFacts>) -> Vec<Finding> {
     let mut available: Vec<&NodeFacts> = nodes.values().filter(|node| node.outage().is_none()).collect();
     available.sort_by_key(|node| &node.address);
