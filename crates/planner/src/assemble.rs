@@ -1,4 +1,7 @@
-//! Combines slot moves and role changes into one verified plan, for the controller and for offline plans alike.
+//! Combines slot moves and role changes into one verified plan.
+//!
+//! The controller and the CLI's offline plans both call [`assemble`]. It picks the planner function for the kind of
+//! request, puts the promotions before the slot moves, and has the independent verifier check the result.
 
 use slotkeeper_core::domain::{ActionKind, Goal, Limits, PlanBody, Resizes, SlotMove};
 

@@ -1,4 +1,8 @@
-//! Hosts and zones, and how many primaries one of them may have.
+//! Failure domains (hosts and zones), and how many primaries one of them may have.
+//!
+//! Redis Cluster can elect a replica only while a majority of the primaries is up. A domain with too many primaries,
+//! called a *concentration*, therefore takes its shards down when it fails, even if they have replicas elsewhere. The
+//! placement of servers avoids concentrations, and the checks of plans and clusters report them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -1,8 +1,18 @@
 //! Integer minimum-cost flow by the primal-dual method (Ahuja, Magnanti and Orlin, "Network Flows", chapter 9).
 //!
-//! Each phase updates the node potentials with Dijkstra's algorithm, then sends Dinic blocking flows along edges of
-//! zero reduced cost. Invariant: no residual edge has a negative reduced cost. There is one phase per distinct path
-//! cost, and the planner's networks have few of them.
+//! The planner uses it for assignment problems: which slots return to previous owners, and which nodes become
+//! primaries. A caller adds arcs with a capacity and a cost per unit, calls [`Network::send`], and reads the flow on
+//! each arc.
+//!
+//! The *residual* capacity of an edge is how much more it can carry, and each arc has a reverse edge that can take its
+//! flow back. Each node has a *potential*. The *reduced cost* of an edge is its cost plus the potential of its start,
+//! minus that of its end. No edge with residual capacity ever has a negative reduced cost, so Dijkstra's algorithm
+//! applies. Each phase takes two steps:
+//!
+//! 1. Update the potentials by Dijkstra's algorithm, so that the cheapest paths have a reduced cost of zero.
+//! 2. Send as much as possible along those paths, by Dinic's blocking flows.
+//!
+//! There is one phase per distinct path cost, and the planner's networks have few of them.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -51,7 +61,7 @@ impl Network {
 
     /// Sends up to `demand` units at minimum cost and returns the amount sent.
     pub fn send(&mut self, source: usize, sink: usize, demand: u32) -> u32 {
-        self.index();
+        self.index_edges();
         let mut sent = 0;
         while sent < demand && self.update_potentials(source, sink) {
             loop {
@@ -65,7 +75,8 @@ impl Network {
         sent
     }
 
-    fn index(&mut self) {
+    /// Fills `first` and `out` by a counting sort of the edges by their start. An edge starts where its reverse ends.
+    fn index_edges(&mut self) {
         let mut first = vec![0_u32; self.nodes + 1];
         for index in 0..self.edges.len() {
             first[self.edges[index ^ 1].to as usize + 1] += 1;
@@ -155,6 +166,7 @@ impl Network {
     /// Sends flow along paths of increasing `levels` until no such path remains or `demand` is met. Returns the amount
     /// sent.
     fn blocking_flow(&mut self, source: usize, sink: usize, demand: u32, levels: &mut [u32]) -> u32 {
+        // This is a depth-first search. `current_arc` keeps each node from trying the same useless edge twice.
         let mut current_arc = self.first.clone();
         let mut path: Vec<usize> = Vec::new();
         let mut at: usize = source;
@@ -167,6 +179,7 @@ impl Network {
                     self.edges[arc].residual -= units;
                     self.edges[arc ^ 1].residual += units;
                 }
+                // Continue from the start of the first edge that is now full.
                 let full = path.iter().position(|&arc| self.edges[arc].residual == 0).unwrap_or(0);
                 at = self.edges[path[full] ^ 1].to as usize;
                 path.truncate(full);
@@ -184,6 +197,7 @@ impl Network {
                 path.push(arc);
                 at = self.edges[arc].to as usize;
             } else {
+                // This node is a dead end. Exclude it, and step back.
                 levels[at] = u32::MAX;
                 let Some(arc) = path.pop() else { break };
                 at = self.edges[arc ^ 1].to as usize;

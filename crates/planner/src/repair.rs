@@ -1,4 +1,8 @@
-//! Plans the repair of slots whose state on the nodes differs from the slot table.
+//! Plans the repair of slots whose state on the Redis nodes differs from the slot table.
+//!
+//! Such a slot is, for example, still marked as migrating, or claimed by another node or by none. The controller finds
+//! these slots and decides their owners. This module only turns that list into a plan: each `RepairSlot` action closes
+//! one slot and gives it, with its keys, to its owner. A *wave* is a set of actions that can run concurrently.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +30,7 @@ pub fn repair(input: &Input<'_>, slots: &BTreeMap<Slot, ShardId>, limits: &Limit
     let indexed = IndexedInput::new(input)?;
     let mut after = indexed.owners.clone();
     let mut targets = indexed.counts.clone();
-    let mut adopted = 0;
+    let mut newly_assigned = 0;
     for (slot, owner) in slots {
         let now = &mut after[slot.index()];
         let owner = input.table.index_of(owner);
@@ -35,14 +39,15 @@ pub fn repair(input: &Input<'_>, slots: &BTreeMap<Slot, ShardId>, limits: &Limit
             .expect("a repair must not change an existing owner");
         if *now == indexed.no_owner {
             *now = owner;
-            adopted += 1;
+            newly_assigned += 1;
             targets[usize::from(owner)] += 1;
         }
     }
+    // A repair has no balance goal and no moves. Build an empty plan for the resulting counts, and append the repairs.
     let desired =
-        TargetCounts { bands: Bands::fixed(&targets), targets, left_unassigned: indexed.unassigned - adopted };
+        TargetCounts { bands: Bands::fixed(&targets), targets, left_unassigned: indexed.unassigned - newly_assigned };
     let mut body = schedule::body_from_steps(&indexed, &desired, &after, &[], limits);
-    body.summary.assigned = adopted;
+    body.summary.assigned = newly_assigned;
     if slots.is_empty() {
         body.no_plan_reason = Some("no slot is open, and the nodes match the slot table".to_owned());
         return Ok(body);

@@ -1,5 +1,8 @@
-//! Builds plans that undo another plan's slot moves. Also inserts other actions, such as failovers, at the start of a
-//! plan.
+//! Builds plans that undo another plan's slot moves, and adds actions that move no slots to any plan.
+//!
+//! The controller calls [`revert`] to take back the moves of an earlier plan. The other functions put actions such as
+//! joins, promotions and removals before or after the slot moves of a plan. They do so in whole *waves*, which are sets
+//! of actions that can run concurrently.
 
 use slotkeeper_core::domain::{Action, ActionId, ActionKind, Limits, NodeId, PlanBody, ShardId, Slot};
 

@@ -1,7 +1,19 @@
-//! The slot assignment that the load search modifies, and the greedy steps that bring each shard into its *band* (its
-//! allowed load range).
+//! The slot assignment that the load search modifies, and the greedy steps that build its first version.
+//!
+//! The search balances keys, bytes or operations (the *load*) with few moves. A shard's *band* is the range of loads
+//! that the goal accepts for it. In `LoadBands`, it is `lo..=hi`, around the fair share `mid`. A shard also has a
+//! minimum and a maximum slot count, `lb` and `ub`. *Pinned* slots may not move. Shards and slots are identified by
+//! their indexes.
+//!
+//! `search` calls the greedy steps in this order, and then improves the result:
+//!
+//! 1. [`Assignment::place_hot`] places the *hot* slots, whose load alone exceeds every band.
+//! 2. [`Assignment::place_large`] places the slots that fit only some shards.
+//! 3. [`Assignment::place_orphans`] places the slots that have no owner, or whose owner is being emptied.
+//! 4. [`Assignment::level`] moves slots from overloaded to underloaded shards.
 
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, BinaryHeap};
 
 use slotkeeper_core::domain::Slot;
 
@@ -13,14 +25,21 @@ use crate::model::index::IndexedInput;
 /// How many other shards to try as the donor or receiver of a move before giving up on a shard.
 const PARTNERS_MAX: usize = 24;
 
+/// Clusters with more than this many shards get a shorter search, to limit planning time.
+pub(super) const FULL_SEARCH_SHARDS_MAX: usize = 500;
+
 /// The working state of the load search: each slot's owner, each shard's load and slot count, and priority queues of
 /// shards. All changes go through [`Self::transfer`], which keeps them consistent.
 pub(crate) struct Assignment<'a> {
     pub indexed: &'a IndexedInput<'a>,
+    /// Each slot's load.
     pub loads: &'a [u64],
     pub bands: &'a LoadBands,
+    /// Each slot's current owner. `indexed.owners` keeps the original ones.
     pub owner: Vec<u16>,
+    /// Each shard's current load.
     pub load: Vec<u64>,
+    /// Each shard's current slot count.
     pub count: Vec<u32>,
     /// For each slot, whether it is hot: its load alone exceeds what any shard may hold. Hot slots stay on the shards
     /// that [`LoadBands`] chose for them.
@@ -49,10 +68,13 @@ pub(crate) struct Assignment<'a> {
 impl<'a> Assignment<'a> {
     /// Returns each shard's load under `owners`.
     pub fn loads(indexed: &IndexedInput<'_>, loads: &[u64], owners: &[u16]) -> Vec<u64> {
-        let mut of = vec![0_u64; indexed.shards.len() + 1];
-        owners.iter().zip(loads).for_each(|(&owner, load)| of[usize::from(owner)] += load);
-        of.truncate(indexed.shards.len());
-        of
+        // The extra entry collects the load of unassigned slots.
+        let mut shard_loads = vec![0_u64; indexed.shards.len() + 1];
+        for (&owner, load) in owners.iter().zip(loads) {
+            shard_loads[usize::from(owner)] += load;
+        }
+        shard_loads.truncate(indexed.shards.len());
+        shard_loads
     }
 
     pub fn new(indexed: &'a IndexedInput<'a>, loads: &'a [u64], bands: &'a LoadBands) -> Self {
@@ -108,14 +130,32 @@ impl<'a> Assignment<'a> {
 
     /// Returns how much load the shard can give away without becoming underloaded, or `None` if it cannot give a slot.
     pub fn may_give(&self, shard: usize) -> Option<u64> {
-        let may = self.is_weighted(shard) && self.count[shard] > self.indexed.bounds[shard].lb;
-        may.then(|| self.load[shard].checked_sub(self.bands.lo[shard])).flatten()
+        if !self.is_weighted(shard) || self.count[shard] <= self.indexed.bounds[shard].lb {
+            return None;
+        }
+        self.load[shard].checked_sub(self.bands.lo[shard])
     }
 
     /// Returns how much load the shard can receive without becoming overloaded, or `None` if it cannot receive a slot.
     pub fn may_take(&self, shard: usize) -> Option<u64> {
-        let may = self.is_weighted(shard) && self.count[shard] < self.indexed.bounds[shard].ub;
-        may.then(|| self.bands.hi[shard].checked_sub(self.load[shard])).flatten()
+        if !self.has_room_for_slot(shard) {
+            return None;
+        }
+        self.bands.hi[shard].checked_sub(self.load[shard])
+    }
+
+    /// Whether the shard's weight and `max_slots` allow it another slot, whatever its load.
+    fn has_room_for_slot(&self, shard: usize) -> bool {
+        self.is_weighted(shard) && self.count[shard] < self.indexed.bounds[shard].ub
+    }
+
+    /// Returns how much load the shard lacks to its fair share. The result is negative if it has more.
+    fn shortfall(&self, shard: usize) -> i128 {
+        i128::from(self.bands.mid[shard]) - i128::from(self.load[shard])
+    }
+
+    fn is_pinned(&self, slot: u16) -> bool {
+        self.indexed.pinned.contains(Slot::at(usize::from(slot)))
     }
 
     pub fn excess(&self, shard: usize) -> u64 {
@@ -163,12 +203,13 @@ impl<'a> Assignment<'a> {
         [above, below].into_iter().flatten().filter(fits).min_by_key(|(load, slot)| (load.abs_diff(wanted), *slot))
     }
 
+    /// Gives `slot` to the shard `to`, and records that in the journal.
     pub fn transfer(&mut self, slot: u16, to: usize) {
         let index = usize::from(slot);
         let load = self.loads[usize::from(slot)];
         let from = usize::from(self.owner[index]);
-        let with_owner = from < self.load.len();
-        if with_owner {
+        let had_owner = from < self.load.len();
+        if had_owner {
             self.load[from] -= load;
             self.count[from] -= 1;
             for slots in [&mut self.own[from], &mut self.received[from]] {
@@ -187,14 +228,15 @@ impl<'a> Assignment<'a> {
         self.count[to] += 1;
         self.owner[index] = u16::try_from(to).expect("a shard index fits in u16");
         let is_at_origin = self.indexed.owners[index] == self.owner[index];
-        let stays = if is_at_origin { self.indexed.pinned.contains(Slot::at(index)) } else { self.hot[index] };
+        // `own` and `received` list only slots that the search may move again.
+        let stays = if is_at_origin { self.is_pinned(slot) } else { self.hot[index] };
         if !stays {
             let slots = if is_at_origin { &mut self.own[to] } else { &mut self.received[to] };
             let at = slots.binary_search(&(load, slot)).unwrap_or_else(|at| at);
             slots.insert(at, (load, slot));
         }
         self.refresh(to);
-        if with_owner {
+        if had_owner {
             self.refresh(from);
         }
     }
@@ -204,6 +246,7 @@ impl<'a> Assignment<'a> {
         while self.journal.len() > length {
             let (slot, from) = self.journal.pop().expect("the journal is not empty");
             self.transfer(slot, usize::from(from));
+            // Undoing is itself a transfer, so remove the entry that it has just added.
             self.journal.pop();
         }
     }
@@ -231,6 +274,7 @@ impl<'a> Assignment<'a> {
         u32::try_from(self.moved.len()).expect("a slot count is at most 16384") - self.indexed.unassigned
     }
 
+    /// Whether the assignment is feasible, and has no more moves than the lower bound `bound`.
     pub fn is_optimal(&self, bound: u32) -> bool {
         self.is_feasible() && self.moves() <= bound
     }
@@ -240,8 +284,11 @@ impl<'a> Assignment<'a> {
     pub fn origin(&self, slot: u16) -> Option<usize> {
         let before = self.indexed.owners[usize::from(slot)];
         let load = self.loads[usize::from(slot)];
-        let has_capacity = |shard: &usize| self.is_weighted(*shard) && load <= self.bands.hi[*shard];
-        Some(usize::from(before)).filter(|shard| before != self.indexed.no_owner && has_capacity(shard))
+        if before == self.indexed.no_owner {
+            return None;
+        }
+        let origin = usize::from(before);
+        if self.is_weighted(origin) && load <= self.bands.hi[origin] { Some(origin) } else { None }
     }
 
     /// Whether `max_slots` would let the shard take another slot if it gave away all the movable slots that it started
@@ -250,6 +297,7 @@ impl<'a> Assignment<'a> {
         (self.count[shard] as usize - self.own[shard].len()) < self.indexed.bounds[shard].ub as usize
     }
 
+    /// Moves each hot slot to the shard that [`LoadBands`] has chosen for it.
     pub fn place_hot(&mut self) {
         for &(slot, shard) in &self.bands.hot {
             if self.owner[usize::from(slot)] != shard && self.may_have_others(usize::from(shard)) {
@@ -264,27 +312,30 @@ impl<'a> Assignment<'a> {
     pub fn place_large(&mut self, ranking: &Ranking) {
         let open: Vec<usize> =
             (0..self.load.len()).filter(|&i| self.is_weighted(i) && self.may_have_others(i)).collect();
-        let least = open.iter().map(|&shard| self.bands.hi[shard]).min().unwrap_or(0);
+        let smallest_limit = open.iter().map(|&shard| self.bands.hi[shard]).min().unwrap_or(0);
         // Compute how much load each shard could receive if it gave away all of its movable slots.
         let mut capacities = vec![0; self.load.len()];
         for &shard in &open {
-            let offers: u64 = self.own[shard].iter().map(|(load, _)| load).sum();
-            capacities[shard] = (self.bands.hi[shard] + offers).saturating_sub(self.load[shard]);
+            let movable_load: u64 = self.own[shard].iter().map(|(load, _)| load).sum();
+            capacities[shard] = (self.bands.hi[shard] + movable_load).saturating_sub(self.load[shard]);
         }
-        let load = |slot: u16| self.loads[usize::from(slot)];
-        let is_free =
-            |slot: &u16| !self.hot[usize::from(*slot)] && !self.indexed.pinned.contains(Slot::at(usize::from(*slot)));
-        let large: Vec<u16> =
-            ranking.slots.iter().copied().take_while(|&slot| load(slot) > least).filter(is_free).collect();
-        for slot in large {
+        for &slot in &ranking.slots {
             let load = self.loads[usize::from(slot)];
+            if load <= smallest_limit {
+                break;
+            }
+            if self.hot[usize::from(slot)] || self.is_pinned(slot) {
+                continue;
+            }
+            // The owner of an unassigned slot has no entry in `capacities`.
             let owner = usize::from(self.owner[usize::from(slot)]);
-            let fits = |shard: &usize| capacities.get(*shard).is_some_and(|capacity| load <= *capacity);
-            let shortfall = |shard: &usize| i128::from(self.bands.mid[*shard]) - i128::from(self.load[*shard]);
-            let least_loaded = || open.iter().copied().filter(fits).max_by_key(shortfall);
-            let Some(to) = Some(owner).filter(fits).or_else(least_loaded) else { continue };
-            capacities[to] -= load;
-            if to != owner {
+            if owner < capacities.len() && load <= capacities[owner] {
+                capacities[owner] -= load;
+                continue;
+            }
+            let with_room = open.iter().copied().filter(|&shard| load <= capacities[shard]);
+            if let Some(to) = with_room.max_by_key(|&shard| self.shortfall(shard)) {
+                capacities[to] -= load;
                 self.transfer(slot, to);
             }
         }
@@ -294,15 +345,14 @@ impl<'a> Assignment<'a> {
     /// load, each slot goes to the shard that is farthest below its fair share. This is the longest-processing-time
     /// rule (Graham, 1969).
     pub fn place_orphans(&mut self) {
-        let no_owner = self.indexed.no_owner;
-        let is_orphan = |&(slot, &owner): &(u16, &u16)| match owner {
-            owner if owner == no_owner => true,
-            owner => {
-                !self.is_weighted(usize::from(owner)) && !self.indexed.pinned.contains(Slot::at(usize::from(slot)))
+        let mut orphans = Vec::new();
+        for (slot, &owner) in (0_u16..).zip(&self.owner) {
+            let is_unassigned = owner == self.indexed.no_owner;
+            if is_unassigned || (!self.is_weighted(usize::from(owner)) && !self.is_pinned(slot)) {
+                orphans.push(slot);
             }
-        };
-        let mut orphans: Vec<u16> = (0_u16..).zip(&self.owner).filter(is_orphan).map(|(slot, _)| slot).collect();
-        orphans.sort_by_key(|&slot| std::cmp::Reverse(self.loads[usize::from(slot)]));
+        }
+        orphans.sort_by_key(|&slot| Reverse(self.loads[usize::from(slot)]));
         // First give the slots with the least load to shards that are below their `min_slots`.
         for (shard, bounds) in self.indexed.bounds.iter().enumerate() {
             while self.count[shard] < bounds.lb
@@ -311,42 +361,41 @@ impl<'a> Assignment<'a> {
                 self.transfer(slot, shard);
             }
         }
-        let key = |assignment: &Self, shard: usize| {
-            let below = i128::from(assignment.bands.mid[shard]) - i128::from(assignment.load[shard]);
-            let missing = i64::from(assignment.indexed.shares.floor(shard)) - i64::from(assignment.count[shard]);
-            (below, missing, std::cmp::Reverse(shard))
-        };
-        let has_capacity = |assignment: &Self, shard: usize| {
-            assignment.is_weighted(shard) && assignment.count[shard] < assignment.indexed.bounds[shard].ub
-        };
-        let open = (0..self.load.len()).filter(|&shard| has_capacity(self, shard));
-        let mut queue: std::collections::BinaryHeap<_> = open.map(|shard| key(self, shard)).collect();
+        let open = (0..self.load.len()).filter(|&shard| self.has_room_for_slot(shard));
+        let mut queue: BinaryHeap<_> = open.map(|shard| self.rank_receiver(shard)).collect();
         for slot in orphans {
-            let (_, _, std::cmp::Reverse(to)) =
-                queue.pop().expect("the slot limits were validated, so some shard has room");
+            let (_, _, Reverse(to)) = queue.pop().expect("the slot limits were validated, so some shard has room");
             self.transfer(slot, to);
-            if has_capacity(self, to) {
-                queue.push(key(self, to));
+            if self.has_room_for_slot(to) {
+                queue.push(self.rank_receiver(to));
             }
         }
+    }
+
+    /// Returns the shard's priority for the next orphaned slot. The shard that lacks the most load comes first, then
+    /// the one that lacks the most slots, and then the lowest index.
+    fn rank_receiver(&self, shard: usize) -> (i128, i64, Reverse<usize>) {
+        let missing_slots = i64::from(self.indexed.shares.floor(shard)) - i64::from(self.count[shard]);
+        (self.shortfall(shard), missing_slots, Reverse(shard))
     }
 
     /// Moves slots greedily, overloaded shards first, until each shard is within its allowed load range or no move
     /// brings it closer.
     pub fn level(&mut self) {
+        // The queue entries for which no move was found. An entry includes the distance from the band, so a shard is
+        // tried again once its load has changed.
         let mut stuck = BTreeSet::new();
         loop {
             let over = self.over.iter().rev().find(|entry| !stuck.contains(*entry)).copied();
             let under = self.under.iter().rev().find(|entry| !stuck.contains(*entry)).copied();
-            let found = match (over, under) {
+            let (entry, found) = match (over, under) {
                 (None, None) => return,
-                (Some((_, from)), _) => self.find_move_from(from),
-                (None, Some((_, to))) => self.find_move_to(to),
+                (Some(entry @ (_, from)), _) => (entry, self.find_move_from(from)),
+                (None, Some(entry @ (_, to))) => (entry, self.find_move_to(to)),
             };
-            match (found, over.or(under)) {
-                (Some((slot, to)), _) => self.transfer(slot, to),
-                (None, Some(entry)) => drop(stuck.insert(entry)),
-                (None, None) => unreachable!("the loop has already returned if no shard is left to balance"),
+            match found {
+                Some((slot, to)) => self.transfer(slot, to),
+                None => _ = stuck.insert(entry),
             }
         }
     }
@@ -370,6 +419,7 @@ impl<'a> Assignment<'a> {
         let end = slots.partition_point(|(load, _)| *load <= most);
         let start = slots.partition_point(|(load, _)| *load < need);
         slots[start..end].iter().rev().find_map(|&(load, slot)| {
+            // Take the shard with the largest deficit that this slot covers.
             let underloaded = self.under.split((load, usize::MAX)).0.last()?.1;
             self.may_take(underloaded).is_some_and(|capacity| load <= capacity).then_some((slot, underloaded))
         })
@@ -389,8 +439,9 @@ impl<'a> Assignment<'a> {
     fn find_slot(&self, from: usize, to: usize) -> Option<u16> {
         let most = self.may_give(from)?.min(self.may_take(to)?);
         let need = self.excess(from).max(self.deficit(to));
-        let gap = |above: u64, below: u64| above.saturating_sub(below);
-        let wanted = gap(self.load[from], self.bands.mid[from]).min(gap(self.bands.mid[to], self.load[to]));
+        let above_share = self.load[from].saturating_sub(self.bands.mid[from]);
+        let below_share = self.bands.mid[to].saturating_sub(self.load[to]);
+        let wanted = above_share.min(below_share);
         let both = if need <= most { self.nearest(from, need, most, wanted.clamp(need, most)) } else { None };
         both.or_else(|| self.largest(from, most)).map(|(_, slot)| slot)
     }
@@ -401,6 +452,3 @@ impl<'a> Assignment<'a> {
         (shards(&self.over), shards(&self.under))
     }
 }
-
-/// Clusters with more than this many shards get a shorter search, to limit planning time.
-pub(super) const FULL_SEARCH_SHARDS_MAX: usize = 500;

@@ -1,5 +1,14 @@
-//! Computes each shard's share of the load, its *band* (the load range that the tolerance allows around the share), and
-//! a lower bound on the tolerance that any plan can reach.
+//! Computes how much load each shard may have in a plan that balances load. This is the first step of such a plan.
+//!
+//! A shard's *share* is its part of the total load by weight, and its *band* is the range that the tolerance allows
+//! around the share. Two things can make a band unreachable: *pinned* slots, which may not move, and a *hot* slot,
+//! whose load alone is too much for any shard. The shard with such a load is *clamped*: that load becomes its share,
+//! and the other shards divide the rest. Their shares then shrink, so further shards may have to be clamped.
+//!
+//! The module also computes a lower bound on the tolerance that any plan can reach. To avoid floating point, tolerances
+//! are in parts per million (`ppm`), and fractions are compared by cross-multiplication.
+
+use std::cmp::Reverse;
 
 use slotkeeper_core::domain::{Slot, Tolerance};
 
@@ -8,11 +17,7 @@ use crate::model::index::IndexedInput;
 
 const MILLION: u128 = 1_000_000;
 
-/// The allowed load range of each shard.
-///
-/// A shard may be forced above its range by its pinned slots, or by a *hot* slot, whose load alone is too large for any
-/// shard. Such a shard is *clamped*: its share is set to that load, and the other shards divide the rest. A shard that
-/// is being emptied keeps only the load of its pinned slots.
+/// The band `lo..=hi` of each shard. A shard of weight 0 is being emptied, and keeps only the load of its pinned slots.
 #[derive(Clone)]
 pub(crate) struct LoadBands {
     pub lo: Vec<u64>,
@@ -38,6 +43,19 @@ struct Remainder {
 }
 
 impl Remainder {
+    /// Starts with all load. Only the shards of weight 0 are clamped, to the load of their `pinned` slots.
+    fn new(indexed: &IndexedInput<'_>, loads: &[u64], pinned: &[u64]) -> Self {
+        let load = u128::from(loads.iter().sum::<u64>());
+        let weight = indexed.bounds.iter().map(|bounds| u128::from(bounds.weight)).sum();
+        let mut rest = Self { load, weight, clamped: vec![false; pinned.len()] };
+        for (shard, bounds) in indexed.bounds.iter().enumerate() {
+            if bounds.weight == 0 {
+                rest.clamp(shard, pinned[shard], 0);
+            }
+        }
+        rest
+    }
+
     /// Whether `load` is too much for a shard of this `weight`: it exceeds the shard's share of the remaining load by
     /// more than the tolerance (`ppm`, in parts per million), and by at least 1.
     fn exceeds(&self, load: u64, weight: u32, ppm: u128) -> bool {
@@ -55,62 +73,20 @@ impl Remainder {
 
 impl LoadBands {
     pub fn new(indexed: &IndexedInput<'_>, loads: &[u64], ranking: &Ranking, tolerance: Tolerance) -> Self {
-        let shards = indexed.shards.len();
-        let weight = |shard: usize| indexed.bounds[shard].weight;
         let ppm = u128::from(tolerance.0).min(MILLION);
-        let mut base = vec![0_u64; shards];
+        let mut pinned = vec![0_u64; indexed.shards.len()];
         for slot in indexed.pinned.iter() {
-            base[usize::from(indexed.owners[slot.index()])] += loads[slot.index()];
+            pinned[usize::from(indexed.owners[slot.index()])] += loads[slot.index()];
         }
-        let unweighted: u64 = (0..shards).filter(|&i| weight(i) == 0).map(|i| base[i]).sum();
-        let load = u128::from(loads.iter().sum::<u64>() - unweighted);
-        let unit: u128 = (0..shards).map(|i| u128::from(weight(i))).sum();
-        let nums: Vec<u128> = (0..shards).map(|i| load * u128::from(weight(i))).collect();
-        let pinned = base.clone();
-        let mut rest = Remainder { load, weight: unit, clamped: (0..shards).map(|i| weight(i) == 0).collect() };
-        let mut hot = Vec::new();
-        let mut hottest = ranking.slots.iter().copied().filter(|&s| !indexed.pinned.contains(Slot::at(usize::from(s))));
-        let mut next = hottest.next();
-        // `with_pins` and `candidates` depend on `base`, but need computing only once: the loop changes `base[i]` only
-        // when it fixes the share of shard `i`, and skips that shard afterwards.
-        let mut with_pins: Vec<usize> = (0..shards).filter(|&i| base[i] > 0).collect();
-        let pins = pin_counts(indexed);
-        // Count the slots that no shard needs to reach its minimum slot count. Placing a hot slot uses up one of them,
-        // unless that slot counts toward the `min_slots` of the shard that gets it.
-        let mut spare = indexed.total - indexed.bounds.iter().map(|bounds| bounds.lb).sum::<u32>();
-        let has_capacity = |i: usize, spare: u32| indexed.bounds[i].ub.min(indexed.bounds[i].lb + spare) > pins[i];
-        // Count each shard's slots with non-zero load. A shard that gets a hot slot must give these away, so prefer
-        // shards that have few.
-        let loaded = |i: usize| ranking.movable[i].partition_point(|&slot| loads[usize::from(slot)] > 0);
-        let others: Vec<usize> = (0..shards).map(loaded).collect();
-        let mut candidates: Vec<usize> = (0..shards).collect();
-        candidates.sort_by_key(|&i| (std::cmp::Reverse(weight(i)), others[i], base[i], i));
-        let mut candidates = candidates.into_iter().peekable();
-        while rest.weight > 0 {
-            with_pins.retain(|&i| !rest.clamped[i]);
-            if let Some(&i) = with_pins.iter().find(|&&i| rest.exceeds(base[i], weight(i), ppm)) {
-                rest.clamp(i, base[i], weight(i));
-                continue;
-            }
-            let Some(slot) = next else { break };
-            while candidates.next_if(|&i| rest.clamped[i] || !has_capacity(i, spare)).is_some() {}
-            let Some(&first) = candidates.peek() else { break };
-            let load = loads[usize::from(slot)];
-            if !rest.exceeds(load, weight(first), ppm) {
-                break;
-            }
-            let owner = usize::from(indexed.owners[usize::from(slot)]);
-            let is_open = owner < shards && !rest.clamped[owner] && has_capacity(owner, spare);
-            let may_stay = is_open && weight(owner) == weight(first);
-            let stays = may_stay && others[owner] <= others[first] + 2;
-            let holder = if stays { owner } else { first };
-            spare -= u32::from(pins[holder] == indexed.bounds[holder].lb);
-            base[holder] += load;
-            hot.push((slot, u16::try_from(holder).expect("a shard index fits in u16")));
-            rest.clamp(holder, base[holder], weight(holder));
-            next = hottest.next();
-        }
-        let mut bands = Self { lo: base.clone(), hi: base.clone(), mid: base, hot, pinned, nums, unit: unit.max(1) };
+        let mut rest = Remainder::new(indexed, loads, &pinned);
+        // Record the shares by weight alone, before clamping changes `rest`. Deviations are reported against them.
+        let nums = indexed.bounds.iter().map(|bounds| rest.load * u128::from(bounds.weight)).collect();
+        let unit = rest.weight.max(1);
+
+        let mut fixed_loads = pinned.clone();
+        let hot = clamp_shards(indexed, loads, ranking, ppm, &mut rest, &mut fixed_loads);
+        let mut bands =
+            Self { lo: fixed_loads.clone(), hi: fixed_loads.clone(), mid: fixed_loads, hot, pinned, nums, unit };
         bands.widen(indexed, &rest, ppm);
         bands
     }
@@ -121,26 +97,28 @@ impl LoadBands {
         if rest.weight == 0 {
             return;
         }
-        let number = |load: u128| u64::try_from(load).expect("a load limit is at most twice the total load");
+        let to_u64 = |load: u128| u64::try_from(load).expect("a load limit is at most twice the total load");
         let band = |weight: u32| {
             let share = rest.load * u128::from(weight);
             let floor = share / rest.weight;
             let ceil = share.div_ceil(rest.weight);
             let lo = (share * (MILLION - ppm)).div_ceil(rest.weight * MILLION).min(floor);
             let hi = (share * (MILLION + ppm) / (rest.weight * MILLION)).max(ceil);
-            (number(floor), number(lo), number(hi))
+            (to_u64(floor), to_u64(lo), to_u64(hi))
         };
-        // Cache the last computed range with its weight, because consecutive shards usually have equal weights.
-        let mut last = (0, (0, 0, 0));
+        // Reuse the last band, because consecutive shards usually have equal weights.
+        let mut last_weight = 0;
+        let mut last_band = (0, 0, 0);
         for (i, bounds) in indexed.bounds.iter().enumerate().filter(|(_, bounds)| bounds.weight > 0) {
             if rest.clamped[i] {
-                self.hi[i] += number(rest.load * u128::from(bounds.weight) * ppm / (rest.weight * MILLION));
+                self.hi[i] += to_u64(rest.load * u128::from(bounds.weight) * ppm / (rest.weight * MILLION));
                 continue;
             }
-            if last.0 != bounds.weight {
-                last = (bounds.weight, band(bounds.weight));
+            if last_weight != bounds.weight {
+                last_weight = bounds.weight;
+                last_band = band(bounds.weight);
             }
-            (self.mid[i], self.lo[i], self.hi[i]) = last.1;
+            (self.mid[i], self.lo[i], self.hi[i]) = last_band;
         }
     }
 
@@ -151,29 +129,39 @@ impl LoadBands {
     /// `j`-th largest share. Third, the load by which those slots overload their shards is missing from the others.
     pub fn floor(&self, indexed: &IndexedInput<'_>, loads: &[u64], ranking: &Ranking) -> Tolerance {
         let nums = &self.nums;
-        let unit = self.unit;
-        let above = |load: u128, num: u128| match num {
-            0 => 0,
-            num => gap((load * unit).saturating_sub(num), unit) * MILLION / num,
-        };
-        let pins = (0..nums.len()).map(|i| above(u128::from(self.pinned[i]), nums[i])).max().unwrap_or(0);
-        let mut largest: Vec<u128> = nums.iter().copied().filter(|num| *num > 0).collect();
-        largest.sort_unstable_by(|a, b| b.cmp(a));
-        if largest.is_empty() {
+        let pins = (0..nums.len()).map(|i| self.overload_ppm(self.pinned[i].into(), nums[i])).max().unwrap_or(0);
+        let mut shares: Vec<u128> = nums.iter().copied().filter(|num| *num > 0).collect();
+        shares.sort_unstable_by(|a, b| b.cmp(a));
+        if shares.is_empty() {
             return Tolerance(u32::try_from(pins).unwrap_or(u32::MAX));
         }
-        let is_unweighted = |slot: &&u16| {
-            let slot = usize::from(**slot);
-            indexed.pinned.contains(Slot::at(slot)) && indexed.bounds[usize::from(indexed.owners[slot])].weight == 0
+
+        // Slots that are pinned to a shard of weight 0 are not part of the load that is divided.
+        let is_divided = |slot: &usize| {
+            !indexed.pinned.contains(Slot::at(*slot)) || indexed.bounds[usize::from(indexed.owners[*slot])].weight > 0
         };
-        let hottest =
-            ranking.slots.iter().filter(|slot| !is_unweighted(slot)).map(|&slot| u128::from(loads[usize::from(slot)]));
-        let at_least = hottest.clone().take(largest.len() + 1).enumerate().map(|(j, load)| {
-            let together = above(2 * load, largest[0]);
-            largest.get(j).map_or(together, |&share| above(load, share).min(together))
-        });
-        let ppm = at_least.max().unwrap_or(0).max(shortfall(&largest, hottest, unit)).max(pins);
+        let slots = ranking.slots.iter().copied().map(usize::from).filter(is_divided);
+        let hottest: Vec<u128> = slots.take(shares.len() + 1).map(|slot| u128::from(loads[slot])).collect();
+        let mut crowding = 0;
+        for (j, &load) in hottest.iter().enumerate() {
+            let if_together = self.overload_ppm(2 * load, shares[0]);
+            let unavoidable = match shares.get(j) {
+                Some(&share) => self.overload_ppm(load, share).min(if_together),
+                // There are more such slots than shards, so two of them must be together.
+                None => if_together,
+            };
+            crowding = crowding.max(unavoidable);
+        }
+        let ppm = crowding.max(shortfall(&shares, hottest.into_iter(), self.unit)).max(pins);
         Tolerance(u32::try_from(ppm).unwrap_or(u32::MAX))
+    }
+
+    /// Returns by how many parts per million `load` exceeds the share `num / self.unit`.
+    fn overload_ppm(&self, load: u128, num: u128) -> u128 {
+        if num == 0 {
+            return 0;
+        }
+        gap((load * self.unit).saturating_sub(num), self.unit) * MILLION / num
     }
 
     /// Finds the shard whose entry in `loads` deviates most from its fair share by weight. Returns the relative
@@ -189,6 +177,80 @@ impl LoadBands {
         }
         farthest
     }
+}
+
+/// Clamps each shard that its pinned slots overload, and one shard per hot slot. Returns the hot slots with their
+/// *holders*, the shards chosen for them. `fixed_loads` starts as each shard's pinned load, and gains its hot slot.
+fn clamp_shards(
+    indexed: &IndexedInput<'_>,
+    loads: &[u64],
+    ranking: &Ranking,
+    ppm: u128,
+    rest: &mut Remainder,
+    fixed_loads: &mut [u64],
+) -> Vec<(u16, u16)> {
+    let bounds = &indexed.bounds;
+    let pins = pin_counts(indexed);
+    let loaded_slots = count_loaded_slots(loads, ranking);
+    // These two lists depend on `fixed_loads`, but need computing only once: the loop changes a shard's entry only when
+    // it clamps the shard, and skips that shard afterwards.
+    let mut with_pins: Vec<usize> = (0..bounds.len()).filter(|&shard| fixed_loads[shard] > 0).collect();
+    let mut holders = rank_holders(indexed, &loaded_slots, fixed_loads).into_iter();
+    let mut best_holder = holders.next();
+    // Count the slots that no shard needs to reach its minimum slot count. Placing a hot slot uses up one of them,
+    // unless that slot counts toward the `min_slots` of its holder.
+    let mut spare_slots = indexed.total - bounds.iter().map(|bounds| bounds.lb).sum::<u32>();
+    let mut hottest = ranking.slots.iter().filter(|&&slot| !indexed.pinned.contains(Slot::at(usize::from(slot))));
+    let mut hot = Vec::new();
+    while rest.weight > 0 {
+        // Clamping a shard lowers the shares of the others, so check their pinned loads again in each round.
+        with_pins.retain(|&shard| !rest.clamped[shard]);
+        if let Some(&shard) = with_pins.iter().find(|&&i| rest.exceeds(fixed_loads[i], bounds[i].weight, ppm)) {
+            rest.clamp(shard, fixed_loads[shard], bounds[shard].weight);
+            continue;
+        }
+
+        let Some(&slot) = hottest.next() else { break };
+        let can_hold = |shard: usize| {
+            let slots_max = bounds[shard].ub.min(bounds[shard].lb + spare_slots);
+            !rest.clamped[shard] && pins[shard] < slots_max
+        };
+        while best_holder.is_some_and(|shard| !can_hold(shard)) {
+            best_holder = holders.next();
+        }
+        let Some(best) = best_holder else { break };
+        let load = loads[usize::from(slot)];
+        if !rest.exceeds(load, bounds[best].weight, ppm) {
+            // The slot fits into a band, and so do all smaller ones.
+            break;
+        }
+
+        // A holder gives away its other slots that have load. Keeping the hot slot on its owner thus takes
+        // `loaded_slots[owner] - 1` moves, and sending it to `best` takes `loaded_slots[best] + 1`.
+        let owner = usize::from(indexed.owners[usize::from(slot)]);
+        let may_stay = owner < bounds.len() && can_hold(owner) && bounds[owner].weight == bounds[best].weight;
+        let holder = if may_stay && loaded_slots[owner] <= loaded_slots[best] + 2 { owner } else { best };
+        if pins[holder] == bounds[holder].lb {
+            spare_slots -= 1;
+        }
+        fixed_loads[holder] += load;
+        hot.push((slot, u16::try_from(holder).expect("a shard index fits in u16")));
+        rest.clamp(holder, fixed_loads[holder], bounds[holder].weight);
+    }
+    hot
+}
+
+/// Counts each shard's movable slots that have any load.
+fn count_loaded_slots(loads: &[u64], ranking: &Ranking) -> Vec<usize> {
+    ranking.movable.iter().map(|slots| slots.partition_point(|&slot| loads[usize::from(slot)] > 0)).collect()
+}
+
+/// Orders the shards by how well they suit a hot slot: the highest weight first, then the fewest slots to give away,
+/// and then the least pinned load.
+fn rank_holders(indexed: &IndexedInput<'_>, loaded_slots: &[usize], pinned_loads: &[u64]) -> Vec<usize> {
+    let mut shards: Vec<usize> = (0..indexed.bounds.len()).collect();
+    shards.sort_by_key(|&shard| (Reverse(indexed.bounds[shard].weight), loaded_slots[shard], pinned_loads[shard]));
+    shards
 }
 
 fn pin_counts(indexed: &IndexedInput<'_>) -> Vec<u32> {

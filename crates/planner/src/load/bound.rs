@@ -1,6 +1,9 @@
 //! The *covering bound*: a lower bound on the number of moves that bring every shard into its band (its allowed load
 //! range).
 //!
+//! A plan that balances load is heuristic. It reports this bound, so that a reviewer can see how many moves a better
+//! plan could save at most. The search also stops once it reaches the bound.
+//!
 //! In every move, a slot leaves one shard and arrives at another. This module computes one lower bound on departures
 //! (`shed`) and one on arrivals (`fill`), and uses the larger.
 //!
@@ -57,6 +60,7 @@ impl Bound {
         };
         let total_deficit: u64 = shards.clone().map(deficit).sum();
         let total_excess: u64 = shards.clone().map(excess).sum();
+        // Unassigned slots can fill deficits without leaving a shard, but they must all arrive somewhere.
         let shed = fewest(shards.clone().map(departures).collect(), total_deficit.saturating_sub(unassigned_load));
         let fill = fewest(shards.map(arrivals).collect(), total_excess + unassigned_load);
         let moves = shed.iter().sum::<u32>().max(fill.iter().sum::<u32>().saturating_sub(indexed.unassigned));

@@ -1,5 +1,10 @@
-//! Reduces the number of slot ranges that a load-balancing plan leaves. If slots have similar loads, moving contiguous
-//! ranges balances as well as moving scattered slots, and keeps the topology small.
+//! Reduces the number of slot ranges that a plan for balanced load leaves, without adding moves.
+//!
+//! The search for such a plan picks slots by their load and ignores their positions. If slots have similar loads,
+//! moving the same number of slots in contiguous ranges balances as well, and keeps the topology small. This step
+//! therefore asks `ranges` for such a selection, and uses it if the balance does not suffer.
+//!
+//! A *hot* slot has more load than any shard may hold, so it stays where the search has put it.
 
 use slotkeeper_core::domain::Slot;
 
@@ -19,23 +24,29 @@ pub(super) fn owners(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBand
         initial[usize::from(slot)] = after[usize::from(slot)];
         stays.insert(Slot::at(usize::from(slot)));
     }
-    let counts = |owners: &[u16]| {
-        let mut counts = vec![0_u32; indexed.shards.len() + 1];
-        for &owner in owners {
-            counts[usize::from(owner)] += 1;
-        }
-        counts
-    };
-    let has = counts(&initial);
-    let gets = counts(&after);
-    let more = |a: &[u32], b: &[u32]| a.iter().zip(b).map(|(a, b)| a.saturating_sub(*b)).collect();
-    let transfers = Transfers { give: more(&has, &gets), take: more(&gets, &has) };
+    let counts_before = indexed.count_slots(&initial);
+    let counts_after = indexed.count_slots(&after);
+    let mut transfers = Transfers { give: Vec::new(), take: Vec::new() };
+    for (&before, &after) in counts_before.iter().zip(&counts_after) {
+        transfers.give.push(before.saturating_sub(after));
+        transfers.take.push(after.saturating_sub(before));
+    }
     let compacted = ranges::choose(&initial, |slot| stays.contains(Slot::at(slot)), &transfers);
-    let outside = |owners: &[u16]| {
-        let loads = Assignment::loads(indexed, loads, owners);
-        let deviation = |(i, load): (usize, &u64)| load.saturating_sub(bands.hi[i]) + bands.lo[i].saturating_sub(*load);
-        loads.iter().enumerate().map(deviation).sum::<u64>()
-    };
-    let ranges = |owners: &[u16]| schedule::ranges(owners, indexed.no_owner);
-    if ranges(&compacted) < ranges(&after) && outside(&compacted) <= outside(&after) { compacted } else { after }
+
+    if schedule::ranges(&compacted, indexed.no_owner) >= schedule::ranges(&after, indexed.no_owner) {
+        return after;
+    }
+    if sum_load_outside(indexed, loads, bands, &compacted) > sum_load_outside(indexed, loads, bands, &after) {
+        return after;
+    }
+    compacted
+}
+
+/// Returns the total load by which the shards miss their allowed ranges under `owners`.
+fn sum_load_outside(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBands, owners: &[u16]) -> u64 {
+    let mut outside = 0;
+    for (shard, load) in Assignment::loads(indexed, loads, owners).into_iter().enumerate() {
+        outside += load.saturating_sub(bands.hi[shard]) + bands.lo[shard].saturating_sub(load);
+    }
+    outside
 }

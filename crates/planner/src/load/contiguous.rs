@@ -1,6 +1,12 @@
-//! Finds a load plan that leaves fewer slot ranges at the cost of more moves. The plan with the fewest moves, the
-//! *baseline*, takes the largest slots wherever they are. Contiguous ranges often transfer the same load with about the
-//! same amount of data.
+//! Turns a plan that balances load into one that leaves fewer slot ranges, at the cost of more moves.
+//!
+//! The plan with the fewest moves, the *baseline*, takes the largest slots wherever they are, which can turn a few
+//! ranges into thousands. A move is paid for once, but clients read every range on each refresh. Contiguous ranges
+//! often transfer the same load with about the same amount of data.
+//!
+//! [`owners`] tries several candidates. Each copies the baseline's moves of its largest slots, lets a [`Sweep`] move
+//! the remaining load in ranges, and fixes what is left with single slots. A shard's *band* is the range of loads that
+//! the goal accepts for it. A *hot* slot has more load than any band allows.
 
 use std::cmp::Reverse;
 
@@ -20,6 +26,10 @@ const EXTRA_DATA_PERCENT: u64 = 10;
 /// swapping slots would be too slow, because each swap scans the entire slot table.
 const UNBALANCED_MAX: usize = 128;
 
+/// How many of the baseline's moves each candidate copies, in 256ths, from none to three quarters. Large slots are
+/// worth moving individually: they are hard to fit into a range, and they transfer much load per move.
+const KEPT_PER_256: [usize; 7] = [0, 1, 4, 16, 64, 128, 192];
+
 /// What an assignment moves, and how many slot ranges it leaves.
 #[derive(Clone, Copy)]
 pub(super) struct LoadCost {
@@ -27,6 +37,23 @@ pub(super) struct LoadCost {
     ranges: u32,
     keys: Option<u64>,
     bytes: Option<u64>,
+}
+
+impl LoadCost {
+    /// Returns the moved data in the most precise unit that the statistics have.
+    fn data(self) -> u64 {
+        self.bytes.or(self.keys).unwrap_or_else(|| self.slots.into())
+    }
+
+    /// Weighs the ranges against the moves. Lower is better.
+    fn score(self) -> usize {
+        self.ranges as usize * MOVES_PER_RANGE + self.slots as usize
+    }
+
+    /// Returns whether this leaves fewer ranges than `baseline`, without moving much more data.
+    fn may_replace(self, baseline: Self) -> bool {
+        self.ranges < baseline.ranges && self.data() * 100 <= baseline.data() * (100 + EXTRA_DATA_PERCENT)
+    }
 }
 
 /// Returns how many slots, keys and bytes move if the slot owners change to `after`, and how many slot ranges result.
@@ -45,6 +72,7 @@ pub(super) fn cost(indexed: &IndexedInput<'_>, after: &[u16]) -> LoadCost {
 /// load range than in `baseline`, and hot slots have the same owners.
 pub(super) fn owners(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBands, baseline: &[u16]) -> Vec<u16> {
     let targets = Assignment::loads(indexed, loads, baseline);
+    // A shard that the baseline leaves outside its band may stay that far outside, but no farther.
     let mut bands = bands.clone();
     for (shard, &target) in targets.iter().enumerate() {
         bands.lo[shard] = bands.lo[shard].min(target);
@@ -52,40 +80,36 @@ pub(super) fn owners(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBand
     }
     let mut moved: Vec<usize> = (0..baseline.len()).filter(|&slot| baseline[slot] != indexed.owners[slot]).collect();
     moved.sort_by_key(|&slot| Reverse(loads[slot]));
-    let hot = || bands.hot.iter().map(|&(slot, _)| usize::from(slot));
-    let data = |cost: LoadCost| cost.bytes.or(cost.keys).unwrap_or_else(|| cost.slots.into());
-    let score = |cost: LoadCost| cost.ranges as usize * MOVES_PER_RANGE + cost.slots as usize;
-    let limit = cost(indexed, baseline);
+    let hot: Vec<usize> = bands.hot.iter().map(|&(slot, _)| usize::from(slot)).collect();
+    let mut kept_counts = KEPT_PER_256.map(|part| (moved.len() * part).div_ceil(256)).to_vec();
+    kept_counts.dedup();
+
+    let baseline_cost = cost(indexed, baseline);
     let mut best = baseline.to_vec();
-    let mut best_score = score(limit);
-    // Each candidate copies the baseline's moves for the `kept` largest moved slots (0% to 75% of them), and moves the
-    // remaining load in contiguous ranges. Large slots are worth moving individually: they are hard to fit into a
-    // range, and they transfer much load per move.
-    let mut sizes = [0, 1, 4, 16, 64, 128, 192].map(|part| (moved.len() * part).div_ceil(256)).to_vec();
-    sizes.dedup();
-    for kept in sizes {
+    let mut best_score = baseline_cost.score();
+    for kept in kept_counts {
         let mut owners = indexed.owners.clone();
         let mut fixed = vec![false; baseline.len()];
-        for slot in moved[..kept].iter().copied().chain(hot()).chain(indexed.pinned.iter().map(Slot::index)) {
+        for slot in moved[..kept].iter().chain(&hot).copied().chain(indexed.pinned.iter().map(Slot::index)) {
             owners[slot] = baseline[slot];
             fixed[slot] = true;
         }
-        let is_better = |owners: &[u16]| {
-            let cost = cost(indexed, owners);
-            score(cost) < best_score
-                && cost.ranges < limit.ranges
-                && data(cost) * 100 <= data(limit) * (100 + EXTRA_DATA_PERCENT)
-                && hot().all(|slot| owners[slot] == baseline[slot])
-        };
         let mut sweep = Sweep::new(indexed, loads, &bands, &fixed, owners);
         sweep.run(&targets);
-        if sweep.unbalanced() <= UNBALANCED_MAX
-            && is_better(&sweep.owners)
-            && let Some(owners) = complete(indexed, loads, &bands, &sweep.owners)
-            && is_better(&owners)
-        {
-            best_score = score(cost(indexed, &owners));
-            best = owners;
+
+        let is_better = |owners: &[u16]| {
+            let cost = cost(indexed, owners);
+            let keeps_hot_slots = hot.iter().all(|&slot| owners[slot] == baseline[slot]);
+            cost.score() < best_score && cost.may_replace(baseline_cost) && keeps_hot_slots
+        };
+        // Completing a candidate is slow, so first discard it if it is already no better.
+        if sweep.unbalanced() > UNBALANCED_MAX || !is_better(&sweep.owners) {
+            continue;
+        }
+        let Some(completed) = complete(indexed, loads, &bands, &sweep.owners) else { continue };
+        if is_better(&completed) {
+            best_score = cost(indexed, &completed).score();
+            best = completed;
         }
     }
     best
@@ -94,10 +118,7 @@ pub(super) fn owners(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBand
 /// Starting from `owners`, moves and swaps single slots until every shard is within its allowed load range and its slot
 /// count limits. Returns the new owners, or `None` if that fails.
 fn complete(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBands, owners: &[u16]) -> Option<Vec<u16>> {
-    let mut counts = vec![0; indexed.shards.len() + 1];
-    for &owner in owners {
-        counts[usize::from(owner)] += 1;
-    }
+    let mut counts = indexed.count_slots(owners);
     let unassigned = counts.pop()?;
     // Treat `owners` as the original table, so that the search can also move slots that a shard has just received. A
     // new shard has only such slots.

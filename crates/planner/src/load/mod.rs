@@ -1,12 +1,16 @@
-//! Balances keys, bytes or operations instead of slot counts.
+//! Plans the moves that balance keys, bytes or operations instead of slot counts.
+//!
+//! The planner calls [`plan`] for the goal `BalanceLoad`. Each slot has a *load*, which the statistics give. A shard's
+//! *share* is its part of the total load by weight, and its *band* is that share plus or minus the tolerance. The task
+//! is to bring every shard into its band with few moves.
 //!
 //! Minimizing the moves is NP-hard, so the plan reports a proven lower bound next to its heuristic result:
 //!
-//! 1. [`bands`] computes each shard's allowed load. A *hot slot* has more load than any available shard may hold.
+//! 1. [`bands`] computes the bands. A *hot slot* has more load than any band allows, and gets a shard of its own.
 //! 2. [`bound`] computes the lower bound on slot moves.
 //! 3. [`search`] finds an assignment of slots to shards.
 //! 4. [`compact`] reduces the number of slot ranges without adding moves.
-//! 5. [`contiguous`] accepts a few more moves for fewer ranges.
+//! 5. [`contiguous`] accepts a few more moves for fewer ranges, because clients read every range on each refresh.
 //! 6. [`order`] orders the moves.
 
 use assignment::Assignment;
@@ -56,6 +60,7 @@ pub(super) fn plan_fewest_moves(
     })
 }
 
+/// Runs the steps of this module. `reduce_ranges` is step 5, which tests replace.
 fn plan_with(
     indexed: &IndexedInput<'_>,
     metric: LoadMetric,
@@ -71,17 +76,24 @@ fn plan_with(
     let after = search::owners(indexed, loads, &ranking, &bands, bound.moves);
     let baseline = compact::owners(indexed, loads, &bands, after);
     let after = reduce_ranges(indexed, loads, &bands, &baseline);
+
     let mut targets = vec![0_u32; indexed.shards.len()];
-    after.iter().filter(|&&owner| owner != indexed.no_owner).for_each(|&owner| targets[usize::from(owner)] += 1);
-    let within = indexed.bounds.iter().map(|b| (b.lb, b.ub)).unzip();
-    let desired = TargetCounts { bands: Bands { lo: within.0, hi: within.1 }, targets, left_unassigned: 0 };
+    for &owner in after.iter().filter(|&&owner| owner != indexed.no_owner) {
+        targets[usize::from(owner)] += 1;
+    }
+    // A load goal accepts any slot count within a shard's limits. The lower bound that follows from those counts says
+    // little, so the bound for the loads replaces it below.
+    let (lo, hi) = indexed.bounds.iter().map(|bounds| (bounds.lb, bounds.ub)).unzip();
+    let desired = TargetCounts { bands: Bands { lo, hi }, targets, left_unassigned: 0 };
     let steps = order::steps(indexed, loads, &bands, &after, limits.slots_per_move);
     let mut body = schedule::body_from_steps(indexed, &desired, &after, &steps, limits);
     body.summary.lower_bound = bound.moves;
-    let before = Assignment::loads(indexed, loads, &indexed.owners);
-    let after = Assignment::loads(indexed, loads, &after);
+
+    let loads_before = Assignment::loads(indexed, loads, &indexed.owners);
+    let loads_after = Assignment::loads(indexed, loads, &after);
     let floor = bands.floor(indexed, loads, &ranking);
-    let figures = figures(indexed, metric, [tolerance, floor], loads, &bands, &bound, [&before, &after]);
+    let figures =
+        build_report(indexed, metric, [tolerance, floor], loads, &bands, &bound, [&loads_before, &loads_after]);
     if body.actions.is_empty() {
         body.no_plan_reason = Some(match &figures.unreached {
             _ if figures.total == 0 => format!("{}: there is nothing to balance", no_load_message(&figures)),
@@ -97,9 +109,10 @@ fn plan_with(
 
 /// Rejects a shard of weight 0 whose `min_slots` requires more than its pinned slots.
 fn check_unweighted_shards(indexed: &IndexedInput<'_>) -> Result<(), PlanError> {
-    for (i, (shard, bounds)) in
-        indexed.shards.iter().zip(&indexed.bounds).enumerate().filter(|(_, (_, b))| b.weight == 0)
-    {
+    for (i, (shard, bounds)) in indexed.shards.iter().zip(&indexed.bounds).enumerate() {
+        if bounds.weight > 0 {
+            continue;
+        }
         let pins = indexed.pinned.iter().filter(|slot| usize::from(indexed.owners[slot.index()]) == i).count();
         let pins = u32::try_from(pins).expect("a slot count is at most 16384");
         if bounds.lb > pins {
@@ -109,7 +122,8 @@ fn check_unweighted_shards(indexed: &IndexedInput<'_>) -> Result<(), PlanError> 
     Ok(())
 }
 
-fn figures(
+/// Reports the loads before and after the plan. `floor` is a lower bound on the tolerance that any plan can reach.
+fn build_report(
     indexed: &IndexedInput<'_>,
     metric: LoadMetric,
     [tolerance, floor]: [Tolerance; 2],
@@ -152,6 +166,7 @@ fn figures(
     figures
 }
 
+/// Tells the user why the plan misses its tolerance. `farthest` is the index of the least balanced shard.
 fn unreached_reason(indexed: &IndexedInput<'_>, figures: &LoadReport, farthest: usize) -> String {
     let metric = figures.metric.unit();
     let tolerance = figures.requested.percent();

@@ -1,5 +1,10 @@
-//! Orders the steps of a load plan. Steps with the most urgent source, such as a lost or draining shard, come first.
-//! Among those, the next step is the one that reduces the imbalance Σ(load − share)²/weight fastest.
+//! Orders the moves of a plan that balances load, so that a rollout which stops early has done the most useful part.
+//!
+//! A *step* is a batch of slots that moves from one shard to another, and becomes one action of the plan. Steps with
+//! the most urgent source, such as a lost or draining shard, come first. Among those, the next step is the one that
+//! reduces the imbalance Σ(load − share)²/weight fastest, where a shard's *share* is its fair part of the load.
+//!
+//! A priority queue holds the next step of each pair of shards.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -24,6 +29,7 @@ pub(super) fn steps(
     let gain = |load: &[u64], step: &Step| Gain::of(indexed, loads, bands, load, step);
     let mut queue = BinaryHeap::with_capacity(pairs.len());
     for (pair, steps) in pairs.iter_mut().enumerate() {
+        // The steps are taken from the end of the list.
         steps.reverse();
         queue.push((gain(&load, &steps[steps.len() - 1]), Reverse(pair)));
     }
@@ -38,7 +44,7 @@ pub(super) fn steps(
             queue.push((current, Reverse(pair)));
             continue;
         }
-        let amount = amount(loads, step);
+        let amount = moved_load(loads, step);
         if step.from != indexed.no_owner {
             load[usize::from(step.from)] -= amount;
         }
@@ -51,7 +57,7 @@ pub(super) fn steps(
     ordered
 }
 
-fn amount(loads: &[u64], step: &Step) -> u64 {
+fn moved_load(loads: &[u64], step: &Step) -> u64 {
     step.sub_ranges.iter().flat_map(|&(first, last)| &loads[first as usize..=last as usize]).sum()
 }
 
@@ -62,7 +68,7 @@ struct Gain(Urgency, i128);
 
 impl Gain {
     fn of(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBands, load: &[u64], step: &Step) -> Self {
-        let moved = i128::from(amount(loads, step));
+        let moved = i128::from(moved_load(loads, step));
         let deviation = |shard: usize| i128::from(load[shard]) - i128::from(bands.mid[shard]);
         let weight = |shard: usize| i128::from(indexed.bounds[shard].weight.max(1));
         // Let `d` be a shard's load minus its share. Moving load `a` raises the target's `d²` by `a·(2d + a)` and

@@ -1,4 +1,7 @@
-//! Slots sorted by load.
+//! Slots sorted by load, which is their number of keys, bytes or operations.
+//!
+//! Most steps of a plan that balances load start with the largest slots, so the planner sorts them once and shares the
+//! result.
 
 use std::cmp::Reverse;
 
@@ -27,7 +30,9 @@ impl Ranking {
             movable[usize::from(indexed.owners[usize::from(slot)])].push(slot);
         }
         let mut load = vec![0_u64; indexed.shards.len() + 1];
-        indexed.owners.iter().zip(loads).for_each(|(&owner, load_of)| load[usize::from(owner)] += load_of);
+        for (&owner, slot_load) in indexed.owners.iter().zip(loads) {
+            load[usize::from(owner)] += slot_load;
+        }
         Self { slots, movable, load }
     }
 }

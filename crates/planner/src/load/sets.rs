@@ -1,7 +1,11 @@
-//! Set types for the inner loops of the load search.
+//! Two small set types for the inner loops of the search that balances load.
+//!
+//! The search changes its sets on each of up to millions of steps. [`SparseSet`] lets simulated annealing draw a random
+//! member in constant time. [`SortedVec`] serves as a priority queue whose entries can be changed and searched.
 
 const ABSENT: u16 = u16::MAX;
 
+/// An unordered set of small integers, whose members are also available as a slice.
 pub(super) struct SparseSet {
     entries: Vec<u16>,
     /// The position of each value in `entries`, or [`ABSENT`].

@@ -1,6 +1,11 @@
-//! Balances load by moving contiguous slot ranges. Each pass over the table (a *sweep*) visits a slot once and
-//! considers at most three target shards for it, so it takes O(slots · log shards) time. The result can leave shards
-//! outside their load limits.
+//! Balances load by moving contiguous slot ranges. `contiguous` uses this to build plans that leave few ranges.
+//!
+//! Each shard has a target load, and limits around it. A shard above its target is a *donor*, and one below it is a
+//! *receiver*. A *sweep* walks through the ranges of the donors, and offers each slot first to the owners of the
+//! adjacent slots, so that their ranges grow. Only if that is not enough does a second sweep start new ranges.
+//!
+//! A sweep visits a slot once and considers at most three receivers for it, so it takes O(slots · log shards) time. The
+//! result can leave shards outside their limits, which the caller then fixes.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -16,8 +21,7 @@ use crate::model::index::IndexedInput;
 /// range. The value equals the default number of slots per action.
 pub(super) const MOVES_PER_RANGE: usize = 64;
 
-/// The working state for balancing load with contiguous slot ranges. A shard above its target load is a *donor*, and a
-/// shard below it is a *receiver*.
+/// The working state of the sweeps. `loads` is indexed by slot, and `load` and `count` by shard.
 pub(super) struct Sweep<'a> {
     indexed: &'a IndexedInput<'a>,
     loads: &'a [u64],
@@ -44,10 +48,7 @@ impl<'a> Sweep<'a> {
         owners: Vec<u16>,
     ) -> Self {
         let load = Assignment::loads(indexed, loads, &owners);
-        let mut count = vec![0; load.len() + 1];
-        for &owner in &owners {
-            count[usize::from(owner)] += 1;
-        }
+        let count = indexed.count_slots(&owners);
         let surplus = vec![0; count.len()];
         let demand = vec![0; count.len()];
         Self { indexed, loads, bands, fixed, owners, load, count, surplus, demand, receivers: BTreeSet::new() }
@@ -84,6 +85,7 @@ impl<'a> Sweep<'a> {
                 continue;
             }
             let start = self.start(from, &run);
+            // Give slots away from `start` to the right, and then from `start` to the left.
             for slot in (start..run.end).chain((run.start..start).rev()) {
                 if !self.is_donor(from) {
                     break;
@@ -107,11 +109,14 @@ impl<'a> Sweep<'a> {
         };
         let left = penalty(run.start.wrapping_sub(1));
         let right = penalty(run.end);
+        // `best` is `(cost, start)`, where the cost is the number of slots to move plus the penalty.
         let mut best = (run.len() + left, run.start).min((run.len() + right, run.end));
         if self.must_empty(from) {
             return best.1;
         }
         let load = |slot: usize| if self.fixed[slot] { 0 } else { self.loads[slot] };
+        // Slide a window `first..=last` over the range, and rate each window that covers the surplus. Cutting one out
+        // of the middle adds two ranges. The alternative is to give everything from `first` to the right end.
         let mut first = run.start;
         let mut sum = 0;
         for last in run.clone() {
@@ -130,8 +135,8 @@ impl<'a> Sweep<'a> {
     /// shard that is furthest below its target load.
     fn offer(&mut self, slot: usize, from: usize, may_split: bool) {
         let load = self.loads[slot];
-        let largest = self.receivers.last().filter(|_| may_split).map(|&(_, Reverse(shard))| shard);
-        for to in [self.owner(slot.wrapping_sub(1)), self.owner(slot + 1), largest].into_iter().flatten() {
+        let neediest = if may_split { self.receivers.last().map(|&(_, Reverse(shard))| shard) } else { None };
+        for to in [self.owner(slot.wrapping_sub(1)), self.owner(slot + 1), neediest].into_iter().flatten() {
             if self.demand[to] > 0 && self.check_donor(from, load) && self.check_receiver(to, load) {
                 if let Some(total) = self.load.get_mut(from) {
                     *total -= load;
@@ -154,6 +159,7 @@ impl<'a> Sweep<'a> {
             return true;
         }
         let fits = self.load[shard] - load >= self.bands.lo[shard] && self.count[shard] > self.indexed.bounds[shard].lb;
+        // Giving a slot of more than twice the surplus would leave the shard farther from its target than it is now.
         if self.load[shard] <= self.bands.hi[shard] && (!fits || load / 2 > self.surplus[shard]) {
             self.surplus[shard] = 0;
         }

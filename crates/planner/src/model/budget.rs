@@ -1,5 +1,9 @@
 //! Finds the most balanced slot count for each shard when the number of moves is limited.
 //!
+//! The planner uses this if `max_moves` is too low for exact balance. The *imbalance* is Σ(slots − share)²/weight,
+//! where a shard's *share* is its ideal fractional slot count. One heap ranks the *donors* by what giving a slot gains,
+//! and another ranks the *receivers* by what taking one gains.
+//!
 //! The goal is to minimize, in order of priority, the slots left on lost shards, the slots left on shards being
 //! emptied, and the imbalance. This objective is a sum of convex per-shard terms, so repeatedly making the best single
 //! move is optimal (Fox, 1966). Invariant: after `k` iterations, the counts are the best that `k` moves can reach.
@@ -61,6 +65,7 @@ pub(crate) fn counts(indexed: &IndexedInput<'_>, moves: u32) -> Vec<u32> {
         shards.filter_map(|shard| Some((indexed.addition_gain(shard, counts[shard])?, Reverse(shard)))).collect();
     for moved in 0..indexed.unassigned + moves {
         let Some(mut receiver) = receivers.peek_mut() else { break };
+        // The unassigned slots are handed out first. They need no donor, and do not count as moves.
         if moved >= indexed.unassigned {
             let Some(mut donor) = donors.peek_mut().filter(|donor| donor.0.gains_with(&receiver.0)) else { break };
             let shard = donor.1;
@@ -81,6 +86,7 @@ pub(crate) fn counts(indexed: &IndexedInput<'_>, moves: u32) -> Vec<u32> {
 }
 
 impl IndexedInput<'_> {
+    /// Returns how urgently the shard must give up its slots.
     pub fn urgency(&self, shard: usize) -> Urgency {
         if self.lost[shard] {
             Urgency::Unserved
@@ -93,6 +99,7 @@ impl IndexedInput<'_> {
 
     /// Returns the gain from removing a slot from a shard that owns `count`, or `None` if it is at its minimum count.
     fn removal_gain(&self, shard: usize, count: u32) -> Option<MarginalGain> {
+        // With the deviation `d` from the share, the square falls by d² − (d − 1)² = 2d − 1.
         let num = 2 * self.shares.deviation(shard, count) - self.shares.unit;
         (count > self.bounds[shard].lb).then(|| MarginalGain {
             urgency: self.urgency(shard),
@@ -103,6 +110,7 @@ impl IndexedInput<'_> {
 
     /// Returns the gain from adding a slot to a shard that owns `count`, or `None` if it is at its maximum count.
     fn addition_gain(&self, shard: usize, count: u32) -> Option<MarginalGain> {
+        // With the deviation `d` from the share, the square falls by d² − (d + 1)² = −2d − 1.
         let num = -2 * self.shares.deviation(shard, count) - self.shares.unit;
         (count < self.bounds[shard].ub).then(|| MarginalGain {
             urgency: Urgency::Balance,

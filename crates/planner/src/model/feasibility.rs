@@ -1,5 +1,11 @@
-//! Checks that the shards' slot count limits can all be met. If not, computes an *adjustment*: a minimal set of changes
-//! to shard settings that the error suggests to the user.
+//! Checks that the shards' slot count limits can all be met, before any plan is made.
+//!
+//! Each shard has a minimum `lb`, from its `min_slots` and its pinned slots, and a maximum `ub`, from its `max_slots`.
+//! The minimums must fit into the 16,384 slots, and the maximums must cover them.
+//!
+//! If they do not, the error suggests an *adjustment*: a minimal set of changes to shard settings. Fixing one conflict
+//! can reveal the next, so [`complete_adjustments`] keeps applying fixes until no conflict is left, and then drops or
+//! shrinks those that are not needed.
 
 use slotkeeper_core::domain::{SLOT_COUNT, Shard, ShardState, Weight};
 
@@ -11,18 +17,18 @@ impl Adjustment {
     /// Suggests lowering the shards' `min_slots` by `excess` in total, starting with the shard that allows the largest
     /// reduction. No slot has to be unpinned, because there cannot be more pinned slots than slots in the table.
     pub(crate) fn lower_min_slots(shards: &[Shard], bounds: &[Bounds], pins: &[u32], excess: u32) -> Self {
-        let free = |i: usize| match shards[i].min_slots {
+        let reducible = |i: usize| match shards[i].min_slots {
             Some(min) if shards[i].state == ShardState::Active => {
                 u32::from(min).saturating_sub(pins[i]).min(bounds[i].lb)
             }
             _ => 0,
         };
-        let mut order: Vec<usize> = (0..shards.len()).filter(|&i| free(i) > 0).collect();
-        order.sort_by_key(|&i| (std::cmp::Reverse(free(i)), i));
+        let mut order: Vec<usize> = (0..shards.len()).filter(|&i| reducible(i) > 0).collect();
+        order.sort_by_key(|&i| (std::cmp::Reverse(reducible(i)), i));
         let mut left = excess;
         let mut changes = Vec::new();
         for i in order {
-            let less = free(i).min(left);
+            let less = reducible(i).min(left);
             if less > 0 {
                 left -= less;
                 changes.push(Change {
@@ -72,6 +78,7 @@ pub(crate) fn complete_adjustments(mut error: PlanError, shards: &[Shard], pins:
     error
 }
 
+/// Adds the fix for each further conflict to `adjustment`. Returns `None` if a conflict has no fix.
 fn complete(mut adjustment: Adjustment, shards: &[Shard], pins: &[u32]) -> Option<Adjustment> {
     // Each iteration resolves one conflict. The limit allows for two conflicts per shard and a few cluster-wide ones.
     for _ in 0..2 * shards.len() + 8 {
@@ -119,12 +126,16 @@ fn minimize(mut adjustment: Adjustment, shards: &[Shard], pins: &[u32]) -> Adjus
             Setting::Weight => None,
             Setting::Pins => Some(pins[i]),
         };
-        let mut short = before.unwrap_or(change.to);
+        let mut insufficient = before.unwrap_or(change.to);
         let mut enough = change.to;
-        while short.abs_diff(enough) > 1 {
-            let to = short.midpoint(enough);
+        while insufficient.abs_diff(enough) > 1 {
+            let to = insufficient.midpoint(enough);
             adjustment.0.insert(at, Change { to, ..change.clone() });
-            *(if check_changes(&adjustment.0, shards, pins).is_ok() { &mut enough } else { &mut short }) = to;
+            if check_changes(&adjustment.0, shards, pins).is_ok() {
+                enough = to;
+            } else {
+                insufficient = to;
+            }
             adjustment.0.remove(at);
         }
         adjustment.0.insert(at, Change { to: enough, ..change });

@@ -1,16 +1,24 @@
-//! Ranks moves by their *gain*: first by how urgently the source must give up slots, then by how much moving one slot
-//! reduces the imbalance.
+//! Ranks moves by their *gain*, so that a plan runs its most useful actions first.
+//!
+//! The gain compares first how urgently the source must give up slots, and then how much moving one slot reduces the
+//! *imbalance* Σ(slots − share)²/weight. A shard's *share* is its ideal fractional slot count. If a shard is `d` slots
+//! above its share, giving a slot *saves* (2d − 1)/weight, and taking one *costs* (2d + 1)/weight.
+//!
+//! `schedule::actions` orders the moves with one of two implementations of [`Gains`]: an exact one, and a faster
+//! approximation for plans with many pairs of shards.
 
 use std::cmp::Ordering;
 
 use super::quota::Shares;
 
-/// The priority of moving slots off a source, lowest first. `Empty` is a shard being emptied. `Unserved` is a lost
-/// shard or the unassigned slots.
+/// The priority of moving slots off a source, lowest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Urgency {
+    /// The slots move only to improve the balance.
     Balance,
+    /// The shard is being emptied.
     Empty,
+    /// No node serves the slots, because they are unassigned or their shard is lost.
     Unserved,
 }
 
@@ -39,6 +47,7 @@ pub(crate) trait Gains {
 /// Plans with more than this many (source, target) pairs use [`ApproximateGains`].
 pub(crate) const EXACT_PAIRS_MAX: usize = 256;
 
+/// Computes each gain as an exact fraction.
 pub(crate) struct ExactGains<'a> {
     pub scale: &'a GainInput<'a>,
     /// Slot counts by shard, followed by the unassigned count.
@@ -55,6 +64,7 @@ impl Gains for ExactGains<'_> {
         let cost = 2 * shares.deviation(to, self.counts[to]) + shares.unit;
         let weight = i64::from(weights[to]);
         let Some(&donor) = weights.get(from) else {
+            // The slots are unassigned, so there is no source whose balance could improve.
             return Gain { urgency: urgency[from], num: -cost, den: weight };
         };
         let saved = 2 * shares.deviation(from, self.counts[from]) - shares.unit;

@@ -1,4 +1,9 @@
-//! Translates a goal into each shard's band (its range of acceptable slot counts) and target slot count.
+//! Translates a goal into the slot count that each shard should end with.
+//!
+//! The goal is to balance the shards within a tolerance, to balance them as far as a limited number of moves can, or
+//! only to empty the draining shards. Each gives every shard a *band*, the range of slot counts that it accepts. The
+//! target counts lie within the bands and take the fewest moves. In `Bounds`, `lb` and `ub` are a shard's own minimum
+//! and maximum slot count.
 
 use slotkeeper_core::domain::{Goal, Tolerance};
 
@@ -45,20 +50,11 @@ impl TargetCounts {
     /// satisfy all of them.
     fn drain(indexed: &IndexedInput<'_>) -> Result<Self, PlanError> {
         let total = indexed.total - indexed.unassigned;
-        let bounds = |with_floors: bool| -> Vec<Bounds> {
-            let bound = |(i, b): (usize, &Bounds)| {
-                let count = indexed.counts[i];
-                let least = if with_floors { b.lb.max(count) } else { count };
-                match (indexed.draining(i), b.weight) {
-                    (true, _) => *b,
-                    (false, 0) => Bounds { weight: 0, lb: count, ub: count },
-                    (false, _) => Bounds { weight: b.weight, lb: least, ub: b.ub.max(count) },
-                }
-            };
-            indexed.bounds.iter().enumerate().map(bound).collect()
-        };
-        let floors = Some(bounds(true)).filter(|bounds| bounds.iter().map(|b| b.lb).sum::<u32>() <= total);
-        let bounds = floors.unwrap_or_else(|| bounds(false));
+        let mut bounds = drain_bounds(indexed, true);
+        if bounds.iter().map(|b| b.lb).sum::<u32>() > total {
+            bounds = drain_bounds(indexed, false);
+        }
+        // Check that the slots which no shard is bound to have fit on the shards that can take more.
         let slots = total - bounds.iter().map(|b| b.lb).sum::<u32>();
         let capacities = bounds.iter().map(|b| b.ub - b.lb);
         let capacity: u32 = capacities.clone().sum();
@@ -92,4 +88,21 @@ impl TargetCounts {
         let targets = budget::counts(indexed, max_moves);
         Self { bands: Bands::fixed(&targets), targets, left_unassigned: 0 }
     }
+}
+
+/// Returns slot count bounds under which only draining shards give slots: no other shard may fall below its current
+/// count.
+fn drain_bounds(indexed: &IndexedInput<'_>, with_min_slots: bool) -> Vec<Bounds> {
+    let mut all = Vec::with_capacity(indexed.bounds.len());
+    for (shard, (&bounds, &count)) in indexed.bounds.iter().zip(&indexed.counts).enumerate() {
+        if indexed.draining(shard) {
+            all.push(bounds);
+        } else if bounds.weight == 0 {
+            all.push(Bounds { weight: 0, lb: count, ub: count });
+        } else {
+            let lb = if with_min_slots { bounds.lb.max(count) } else { count };
+            all.push(Bounds { weight: bounds.weight, lb, ub: bounds.ub.max(count) });
+        }
+    }
+    all
 }

@@ -1,4 +1,8 @@
 //! Validates the planner's input and converts it to arrays indexed by shard or slot.
+//!
+//! Every plan starts by building an [`IndexedInput`]. The algorithms then identify a shard by its position in the slot
+//! table's sorted list of shards, instead of by its ID. Unassigned slots belong to a pseudo-owner after the last shard,
+//! so that they can be handed out like the slots of any other shard.
 
 use slotkeeper_core::domain::{
     LoadMetric, SLOT_COUNT, Shard, ShardId, ShardState, Slot, SlotSet, Statistics, UNASSIGNED, owner_runs,
@@ -12,6 +16,7 @@ use crate::{Input, PlanError};
 #[derive(Clone)]
 pub(crate) struct IndexedInput<'a> {
     pub shards: &'a [Shard],
+    /// Whether each shard has been declared dead, so that its slots are reassigned without their keys.
     pub lost: Vec<bool>,
     /// Each slot's owner, or `no_owner`.
     pub owners: Vec<u16>,
@@ -27,7 +32,9 @@ pub(crate) struct IndexedInput<'a> {
     pub total: u32,
     /// The slots that are pinned to their current owner.
     pub pinned: SlotSet,
+    /// Each shard's weight, and its minimum and maximum slot count. A draining shard has weight 0.
     pub bounds: Vec<Bounds>,
+    /// Each shard's ideal, fractional slot count.
     pub shares: Shares,
     pub statistics: Option<&'a Statistics>,
 }
@@ -100,6 +107,15 @@ impl<'a> IndexedInput<'a> {
             }
             None => Ok(figures),
         }
+    }
+
+    /// Returns each shard's slot count under `owners`, followed by the number of unassigned slots.
+    pub fn count_slots(&self, owners: &[u16]) -> Vec<u32> {
+        let mut counts = vec![0; self.shards.len() + 1];
+        for &owner in owners {
+            counts[usize::from(owner)] += 1;
+        }
+        counts
     }
 
     pub fn draining(&self, shard: usize) -> bool {

@@ -1,6 +1,8 @@
 //! Computes each shard's *share* `q`, its ideal fractional slot count, by water-filling: `q = clamp(λ·w, lb, ub)`. Here
 //! `w` is the shard's weight, and `lb` and `ub` are its minimum and maximum slot counts. The *level* λ (slots per unit
 //! of weight) is chosen so that the shares sum to the total. This minimizes Σq²/w within the bounds.
+//!
+//! Every plan starts from these shares. They are exact fractions, because the planner uses only integer arithmetic.
 
 use slotkeeper_core::domain::Quota;
 
@@ -63,6 +65,11 @@ struct Breakpoint {
     starts: bool,
 }
 
+/// Returns the level as `(numerator, denominator)` if some shards are held at their bounds.
+///
+/// The sum of the shares rises with the level, and is linear between two breakpoints: `fixed + slope · level`. Here
+/// `fixed` counts the slots of the shards at a bound, and `slope` is the total weight of the others. The function
+/// visits the breakpoints in ascending order until the sum reaches `total`, and then solves for the level.
 fn sorted_level(bounds: &[Bounds], total: u32) -> (i64, i64) {
     let mut points: Vec<Breakpoint> = Vec::with_capacity(2 * bounds.len());
     for b in bounds.iter().filter(|b| b.weight > 0) {
@@ -130,7 +137,10 @@ impl Shares {
     pub fn quotas(&self) -> impl Iterator<Item = Quota> + '_ {
         let mut last = None;
         self.nums.iter().enumerate().map(move |(shard, &num)| {
-            let (_, quota) = last.filter(|(known, _)| *known == num).unwrap_or_else(|| (num, self.quota(shard)));
+            let quota = match last {
+                Some((last_num, quota)) if last_num == num => quota,
+                _ => self.quota(shard),
+            };
             last = Some((num, quota));
             quota
         })

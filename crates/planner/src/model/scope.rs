@@ -1,4 +1,15 @@
-//! Decides which shards a request without a goal resizes, and how many slots each shard then owns. See decision 0007.
+//! Decides which shards a request without a goal resizes, and how many slots each shard then owns.
+//!
+//! A request without a goal, such as adding a server, moves only the slots that it needs, because a cluster can be
+//! uneven on purpose. Its *scope* says what it asks of each shard that it changes, relative to the shard's *share* (its
+//! ideal fractional slot count):
+//!
+//! - A *growing* shard must reach its share.
+//! - A *shrinking* shard *releases* the slots above its share, as a draining shard releases all of its slots.
+//! - A *replacing* shard takes exactly the released slots.
+//! - An *inheriting* shard is the first to take released slots, up to its share.
+//!
+//! See `docs/decisions/0007-planner.md` for the reasons.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BinaryHeap};
@@ -15,6 +26,8 @@ use crate::Input;
 pub fn find_resizes(input: &Input<'_>, former: &[Shard]) -> Resizes {
     let former: BTreeMap<_, _> = former.iter().map(|shard| (&shard.id, shard)).collect();
     let mut resizes = Resizes::new();
+    // What a new or heavier shard must do depends on whether the total weight rises, which is known only after the
+    // loop.
     let mut heavier = Vec::new();
     let mut added_weight = 0;
     for (shard, count) in input.shards.iter().zip(input.table.counts()) {
@@ -36,6 +49,7 @@ pub fn find_resizes(input: &Input<'_>, former: &[Shard]) -> Resizes {
     }
     let only_adds_and_drains =
         resizes.is_empty() && heavier.iter().all(|(_, count)| *count == 0) && input.table.unassigned_count() == 0;
+    // Unless the total weight rises, the heavier shards only stand in for others, and take no slots from the rest.
     let resize = match added_weight {
         1.. => Resize::Growing,
         0 if only_adds_and_drains => Resize::Replacing,
@@ -52,7 +66,10 @@ fn compare_bounds(old: &Shard, new: &Shard, count: u32) -> Option<Resize> {
     if is_full(old) && !is_full(new) {
         return Some(Resize::Growing);
     }
-    (is_held(old) && !is_held(new)).then_some(Resize::Shrinking)
+    if is_held(old) && !is_held(new) {
+        return Some(Resize::Shrinking);
+    }
+    None
 }
 
 /// Returns whether the plan for exact balance moves only what `scope` needs, with shares rounded either way.
@@ -67,6 +84,7 @@ pub(crate) fn permits(indexed: &IndexedInput<'_>, scope: &Resizes, exact: &PlanB
         has_other_donor |= resize != Some(Resize::Shrinking) && shard.after < shard.before.min(bounds.ub);
         has_other_receiver |= resize != Some(Resize::Growing) && shard.after > shard.before.max(bounds.lb);
     }
+    // A move is outside the scope only if neither its donor has to give nor its receiver has to take.
     !(has_other_donor && has_other_receiver)
 }
 
@@ -83,18 +101,24 @@ pub(crate) fn choose_counts(indexed: &IndexedInput<'_>, scope: &Resizes) -> Vec<
         _ => (bounds.lb, bounds.ub),
     });
     let (lo, hi) = bands.unzip();
+    // Start each shard at the lowest count that a plan with the fewest moves allows, and hand out the other slots.
     let Bands { lo: mut counts, hi } = Bands { lo, hi }.optimal_box(&indexed.counts, indexed.unassigned);
+    // Returns the claim of a shard with `count` slots to one more. The tuples compare field by field, and the greatest
+    // wins.
     let claim = |shard: usize, count: u32| {
-        let is_below_share = count < shares.floor(shard);
-        let precedence = match resizes[shard].filter(|_| count >= indexed.counts[shard]) {
-            Some(Resize::Replacing) => 2,
-            Some(Resize::Inheriting) if is_below_share => 1,
-            _ => 0,
-        };
-        // Weights are at most 10,000, so 32 binary places keep different quotients apart.
+        if count >= hi[shard] {
+            return None;
+        }
+        let is_below_floor = count < shares.floor(shard);
+        let is_below_ceiling = count < shares.ceil(shard);
+        // The scope matters only for slots that the shard receives, not for those that it keeps.
+        let receives = count >= indexed.counts[shard];
+        let replaces = receives && resizes[shard] == Some(Resize::Replacing);
+        let inherits = receives && is_below_floor && resizes[shard] == Some(Resize::Inheriting);
+        // Webster's method prefers the lowest (count + ½) / weight. Weights are at most 10,000, so 32 binary places
+        // keep different quotients apart.
         let fill = (u64::from(2 * count + 1) << 32) / u64::from(indexed.bounds[shard].weight.max(1));
-        let claim = (precedence, is_below_share, count < shares.ceil(shard), Reverse(fill), Reverse(shard));
-        (count < hi[shard]).then_some(claim)
+        Some((replaces, inherits, is_below_floor, is_below_ceiling, Reverse(fill), Reverse(shard)))
     };
     let mut claims: BinaryHeap<_> = (0..counts.len()).filter_map(|shard| claim(shard, counts[shard])).collect();
     for _ in counts.iter().sum::<u32>()..indexed.total {

@@ -1,5 +1,9 @@
 //! Computes each shard's *band* (its range of acceptable slot counts), the minimum number of moves that brings all
 //! shards into their bands, and target counts that need only that many moves.
+//!
+//! The bands lie around the shards' *shares*, their ideal fractional slot counts. Every slot above a band must leave
+//! its shard, and every slot missing from a band must arrive. One move can do both, so the larger of the two totals is
+//! the minimum. [`choose`] always meets it, which is why plans that balance slot counts are provably minimal.
 
 use std::cmp::Reverse;
 
@@ -92,12 +96,13 @@ pub(crate) fn choose(
     place: impl Fn(usize) -> u32,
 ) -> Vec<u32> {
     let bounds = bands.optimal_box(counts, unassigned);
-    let at = |level: i32| {
+    let counts_at = |level: i32| {
         let boxes = shares.floors.iter().zip(bounds.lo.iter().zip(&bounds.hi));
         boxes.map(move |(floor, (lo, hi))| floor.saturating_add_signed(level).max(*lo).min(*hi))
     };
-    let sum = |level: i32| at(level).sum::<u32>();
+    let sum = |level: i32| counts_at(level).sum::<u32>();
     let farthest = i32::try_from(total).expect("the total slot count is at most 16384") + 1;
+    // The sum is at most `total` at the level `below`. No level from `above` on needs to be tried.
     let mut below = -farthest;
     let mut above = farthest;
     let [fewest, most] = [&bounds.lo, &bounds.hi].map(|bounds| bounds.iter().sum::<u32>());
@@ -110,17 +115,19 @@ pub(crate) fn choose(
         let middle = below.midpoint(above);
         if sum(middle) <= total { below = middle } else { above = middle }
     }
-    let mut targets: Vec<u32> = at(below).collect();
+    let mut targets: Vec<u32> = counts_at(below).collect();
     let mut left = total - targets.iter().sum::<u32>();
     if left > 0 {
-        let mut next: Vec<usize> =
-            at(below + 1).zip(&targets).enumerate().filter(|(_, (next, now))| next > *now).map(|(i, _)| i).collect();
-        next.sort_by_key(|&i| (Reverse(shares.remainder(i)), place(i), i));
-        for i in next {
-            if left == 0 {
-                break;
+        // The next level would hand out too many slots, so only some of the shards that it raises get one.
+        let mut raised = Vec::new();
+        for (shard, count) in counts_at(below + 1).enumerate() {
+            if count > targets[shard] {
+                raised.push(shard);
             }
-            targets[i] += 1;
+        }
+        raised.sort_by_key(|&shard| (Reverse(shares.remainder(shard)), place(shard), shard));
+        for shard in raised.into_iter().take(left as usize) {
+            targets[shard] += 1;
             left -= 1;
         }
     }

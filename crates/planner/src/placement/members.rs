@@ -1,5 +1,14 @@
-//! Chooses the servers of each shard: keeps those that fit, fills the vacancies, and exchanges servers between shards
-//! until no shard depends on one host or zone. The time is quadratic in the number of servers.
+//! Chooses the servers of each shard. This is the first step in grouping a list of servers into shards.
+//!
+//! A *layout* says which servers form each shard, with the primary first. A *domain* is a host or a zone. A server is a
+//! *member* of the shard that it is in today, and *new* if it is in none. No shard should have all of its servers in
+//! one domain, and few members should change their shard, because each then needs a full sync.
+//!
+//! 1. Keep the existing shards that are the most expensive to give up, with the members that fit.
+//! 2. Fill the vacancies, and the new shards, with the remaining servers.
+//! 3. Exchange servers between shards until no shard depends on one host or zone.
+//!
+//! The time is quadratic in the number of servers.
 
 use std::cmp::Reverse;
 
@@ -27,7 +36,8 @@ pub(super) fn choose(model: &Model<'_>) -> Vec<PlacedShard> {
             }
         }
     }
-    // Only a new server can start a shard without leaving the cluster first.
+    // Give each new shard a new server as its future primary. A server that is in another shard today would have to
+    // leave the cluster before it could start a shard.
     for shard in 0..layout.len() {
         if layout[shard].existing.is_none() && !layout[shard].servers.iter().any(|&server| model.is_new(server)) {
             acquire(model, &mut layout, shard, |server| model.is_new(server));
@@ -36,6 +46,7 @@ pub(super) fn choose(model: &Model<'_>) -> Vec<PlacedShard> {
     layout
 }
 
+/// Returns complete shards that keep as many members as fit. A shard may still depend on one host or zone.
 fn fill_shards(model: &Model<'_>) -> Vec<PlacedShard> {
     let ranked = model.rank_shards();
     let (kept, drained) = ranked.split_at(model.shard_count.min(ranked.len()));
@@ -102,6 +113,7 @@ pub(super) fn list_offers(model: &Model<'_>, layout: &[PlacedShard], shard: usiz
     let mut origins = Vec::new();
     let mut offers = Vec::new();
     for (index, &server) in placed.servers.iter().enumerate().rev() {
+        // Servers of the same origin cost the same to give away, so one of each kind is enough.
         let origin = (model.is_member(placed, server), model.is_new(server));
         if !origins.contains(&origin) && can_leave(model, placed, server) {
             origins.push(origin);
@@ -111,6 +123,8 @@ pub(super) fn list_offers(model: &Model<'_>, layout: &[PlacedShard], shard: usiz
     offers
 }
 
+/// Returns whether `server` may be exchanged. An existing shard must keep its primary and at least one member, or it
+/// would lose its keys.
 pub(super) fn can_leave(model: &Model<'_>, shard: &PlacedShard, server: usize) -> bool {
     if !model.is_member(shard, server) {
         return true;
@@ -130,6 +144,7 @@ pub(super) fn find_exchange(
     for &first in offered {
         let own = model.rate(&layout[first.shard], size);
         for &second in wanted {
+            // Try the exchange, and undo it.
             let before = own + model.rate(&layout[second.shard], size);
             exchange(layout, first, second);
             let change = model.rate(&layout[first.shard], size) + model.rate(&layout[second.shard], size) - before;

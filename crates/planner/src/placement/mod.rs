@@ -1,9 +1,16 @@
 //! Groups a list of servers into shards of equal size, so that the cluster survives the loss of any host or zone.
 //!
-//! `members` and `primaries` construct a layout that is safe whenever one exists. `search` then looks for one with fewer
-//! changes. `docs/internals/planner.md` has the order of the goals, and explains why the construction succeeds.
+//! The controller calls [`place`] when a user gives only a list of servers and a replica count. Some of the servers may
+//! already be in shards. A Redis cluster survives the loss of a *domain* (a host or a zone) if every shard has a server
+//! outside it, and a majority of the primaries is outside it. Within that, as few servers as possible should change
+//! their shard or role, because each change costs a full sync or a switchover.
+//!
+//! 1. `members` chooses the servers of each shard.
+//! 2. `primaries` chooses which of them is the primary. The layout is now safe whenever a safe one exists.
+//! 3. `search` looks for an equally safe layout with fewer changes.
 //!
 //! A shard that continues keeps a server that has its keys: its primary if that is listed, or else one of its replicas.
+//! `docs/internals/planner.md` has the order of the goals, and explains why the construction succeeds.
 
 mod members;
 mod model;

@@ -1,4 +1,10 @@
-//! The servers of a placement by index, and the cost of a shard.
+//! The problem that the steps of a placement share: the servers by index, their hosts and zones, and the cost of a
+//! shard.
+//!
+//! A placement groups a list of servers into shards, so that the cluster survives the loss of any host or zone, with
+//! few changes to the shards that exist. A *layout* says which servers form each shard, with the primary first. A
+//! *domain* is a host or a zone. A server is a *member* of the shard that it is in before the placement, and *new* if
+//! it is in none.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -80,6 +86,7 @@ impl Sub for Cost {
     }
 }
 
+/// The input of a placement, with what is derived from it once.
 pub(super) struct Model<'a> {
     pub input: PlacementInput<'a>,
     pub shard_count: usize,
@@ -87,6 +94,7 @@ pub(super) struct Model<'a> {
     pub zones: Domains,
     /// The domains that may have at most `primaries_max` primaries each: the zones if that is possible, or the hosts.
     pub limited: Option<Domains>,
+    /// The most primaries that can fail while the others remain a majority.
     pub primaries_max: usize,
     /// The listed servers of each existing shard.
     pub members: Vec<Vec<usize>>,
@@ -114,6 +122,7 @@ impl<'a> Model<'a> {
         let primaries_max = count_tolerated_failures(shard_count);
         let mut limited = None;
         if input.has_elections && input.may_rearrange && input.shard_size > 1 {
+            // Enough primaries fit if the domains have room for one per shard, with at most `primaries_max` in each.
             let count_room =
                 |domains: &Domains| domains.sizes.iter().map(|&size| size.min(primaries_max)).sum::<usize>();
             limited = [&zones, &hosts].into_iter().find(|domains| count_room(domains) >= shard_count).cloned();
@@ -126,9 +135,12 @@ impl<'a> Model<'a> {
         let mut shards: Vec<usize> = (0..self.members.len()).collect();
         shards.sort_by_cached_key(|&shard| {
             let members = &self.members[shard];
-            let is_spread = !self.zones.is_single(members);
-            let room = self.input.shard_size - usize::from(!is_spread && self.zones.sizes.len() > 1);
-            Reverse((self.input.shards[shard], members.len().min(room.max(1)), self.find_primary(shard).is_some()))
+            // A shard within one zone must make room for a server from another zone, so it can keep one member less.
+            let needs_other_zone = self.zones.is_single(members) && self.zones.sizes.len() > 1;
+            let room = self.input.shard_size - usize::from(needs_other_zone);
+            let staying_members = members.len().min(room.max(1));
+            let keeps_primary = self.find_primary(shard).is_some();
+            Reverse((self.input.shards[shard], staying_members, keeps_primary))
         });
         shards
     }

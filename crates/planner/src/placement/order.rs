@@ -3,6 +3,8 @@
 //! A replica that moves to another shard needs a full resynchronization. A shard that will receive new replicas
 //! therefore gives up its last in-sync replica only after a new one has synchronized.
 //!
+//! The result is a list of *waves*. The moves of one wave run together, and the next wave starts after them.
+//!
 //! If shards exchange their only replicas in a cycle, no such order exists, so all of those replicas move at the same
 //! time. The exception is a shard without an active primary. It keeps its replica until a new one arrives, because
 //! losing its last active node would mark the shard as draining.
@@ -33,17 +35,19 @@ pub fn order_replica_moves(
     let number: BTreeMap<&ShardId, usize> = shards.iter().enumerate().map(|(at, shard)| (&shard.id, at)).collect();
     let origin: BTreeMap<&NodeId, usize> =
         shards.iter().enumerate().flat_map(|(at, shard)| shard.nodes().map(move |node| (node, at))).collect();
-    let led: Vec<bool> = shards.iter().map(|shard| has_active_primary(shard)).collect();
-    // An active primary does not count as a replica.
-    let copies = |(shard, led): (&&Shard, &bool)| {
-        shard.nodes().filter(|node| is_active(node)).count().saturating_sub(usize::from(*led))
-    };
+    let is_led: Vec<bool> = shards.iter().map(|shard| has_active_primary(shard)).collect();
+    let mut in_sync = Vec::new();
+    for (shard, &has_primary) in shards.iter().zip(&is_led) {
+        // An active primary does not count as a replica.
+        let active_nodes = shard.nodes().filter(|node| is_active(node)).count();
+        in_sync.push(active_nodes.saturating_sub(usize::from(has_primary)));
+    }
     let numbered = moves.into_iter().map(|(node, shard)| {
         let from = origin[&node];
         let to = number[&shard];
         Move { node, shard, from, to }
     });
-    into_waves(shards.iter().zip(&led).map(copies).collect(), |shard| led[shard], numbered.collect())
+    into_waves(in_sync, |shard| is_led[shard], numbered.collect())
 }
 
 /// Like [`order_replica_moves`], but by shard index. `in_sync` is each shard's number of in-sync replicas.
@@ -79,12 +83,15 @@ fn split(in_sync: &mut [usize], has_active_primary: impl Fn(usize) -> bool, left
     let mut goes = vec![false; left.len()];
     for index in order {
         let from = left[index].from;
-        if stay[from] != 1 || coming[from] == 0 {
+        let awaits_successor = stay[from] == 1 && coming[from] > 0;
+        if !awaits_successor {
             stay[from] = stay[from].saturating_sub(1);
             goes[index] = true;
         }
     }
     if !goes.contains(&true) {
+        // Every move waits for another, so they form cycles. Release the replicas of the shards with an active primary,
+        // or all of them if there are none.
         let (wave, later): (Vec<Move>, Vec<Move>) =
             left.into_iter().partition(|change| has_active_primary(change.from));
         for change in &wave {

@@ -1,4 +1,12 @@
-//! Chooses the primaries, so that a majority of them survives the loss of any zone or host.
+//! Chooses the primary of each shard, so that a majority of the primaries survives the loss of any zone or host.
+//!
+//! This is the second step in grouping a list of servers into shards. A *layout* says which servers form each shard,
+//! with the primary first. A *domain* is a host or a zone. Redis Cluster can elect a replica only while a majority of
+//! the primaries is up, so a domain is *crowded* if it has more than `primaries_max` of them.
+//!
+//! 1. Keep the present primaries, and spread the others evenly.
+//! 2. Use the fewest promotions that relieve the crowded domains as far as possible.
+//! 3. If a domain is still crowded, exchange two servers between shards, and repeat step 2.
 
 use super::PlacedShard;
 use super::members::{Position, can_leave, exchange, find_exchange, list_offers};
@@ -17,6 +25,7 @@ pub(super) fn choose(model: &Model<'_>, layout: &mut [PlacedShard]) {
     for _ in 0..layout.len() {
         limit_primaries(model, domains, layout);
         let counts = domains.count(layout.iter().map(|shard| shard.servers[0]));
+        // Shards with a primary in a crowded domain offer a server, in exchange for one in a domain with room.
         let mut offered = Vec::new();
         let mut wanted = Vec::new();
         for (shard, placed) in layout.iter().enumerate() {
@@ -31,6 +40,7 @@ pub(super) fn choose(model: &Model<'_>, layout: &mut [PlacedShard]) {
                 }
             }
         }
+        // Nothing is offered once no domain is crowded.
         let Some((_, first, second)) = find_exchange(model, layout, &offered, &wanted) else { return };
         exchange(layout, first, second);
     }
@@ -42,6 +52,7 @@ fn spread_evenly(model: &Model<'_>, layout: &mut [PlacedShard]) {
     let mut on_host = hosts.count([]);
     let mut in_zone = zones.count([]);
     let mut shards: Vec<&mut PlacedShard> = layout.iter_mut().collect();
+    // Count the primaries that stay first, so that the free choices can avoid their zones and hosts.
     shards.sort_by_key(|shard| shard.existing.and_then(|existing| model.find_primary(existing)).is_none());
     for shard in shards {
         let best = (0..shard.servers.len()).min_by_key(|&index| {
@@ -60,6 +71,7 @@ fn spread_evenly(model: &Model<'_>, layout: &mut [PlacedShard]) {
 fn limit_primaries(model: &Model<'_>, domains: &Domains, layout: &mut [PlacedShard]) {
     let [demand, limit] =
         [layout.len(), model.primaries_max].map(|count| u32::try_from(count).expect("a list has at most 4096 servers"));
+    // Each cost exceeds the largest possible sum of the lesser ones.
     let promotion_cost = i64::from(demand) + 1;
     let excess_cost = promotion_cost * promotion_cost;
     let first_domain = FIRST_SHARD + layout.len();

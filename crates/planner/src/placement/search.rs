@@ -1,13 +1,18 @@
-//! Looks for a cheaper layout by branch and bound.
+//! Looks for a cheaper way to group a list of servers into shards, by branch and bound.
 //!
-//! The construction chooses the shards to keep, their servers and their primaries one after another, so a tie in one
-//! step can cost a change in the next. This search makes the three choices together. Its time is exponential, so it
-//! stops after a fixed number of steps, with the best layout so far.
+//! A *layout* says which servers form each shard, with the primary first. A *domain* is a host or a zone. The [`Cost`]
+//! of a layout counts first the shards within one domain, and then the servers that change their shard or role.
+//!
+//! The earlier steps choose the shards to keep, their servers and their primaries one after another, so a tie in one
+//! step can cost a change in the next. This search makes the three choices together. It tries each set of shards to
+//! keep, and fills them one server at a time. It abandons a partial layout once a lower bound on its cost is no better
+//! than the best layout so far. Its time is exponential, so it stops after a fixed number of steps.
 
 use super::PlacedShard;
 use super::model::{Cost, Domains, Model};
 
-/// A longer list would use up the steps on its last few shards. This also bounds the recursion.
+/// Longer lists are not searched, because the search would use up its steps on their last few shards. This also bounds
+/// the recursion.
 const SERVERS_MAX: usize = 128;
 const STEPS_MAX: usize = 500_000;
 
@@ -105,9 +110,11 @@ impl Search<'_> {
         if let Some(domains) = &model.limited
             && placed.servers.is_empty()
         {
+            // The first server becomes the primary, so its domain must have room for one more.
             let counts = domains.count(self.layout[..shard].iter().map(|earlier| earlier.servers[0]));
             candidates.retain(|&server| counts[domains.of[server]] < model.primaries_max);
         }
+        // Servers with the same key are interchangeable. The members of the shard sort first.
         let classify = |server: usize| {
             let listed = &model.input.servers[server];
             let location = (model.hosts.of[server], model.zones.of[server]);
@@ -118,7 +125,8 @@ impl Search<'_> {
         candidates
     }
 
-    /// Adds the least that the shards from `first` on will cost. Returns `None` if one of them cannot keep its keys.
+    /// Returns a lower bound on the cost of any completion of the layout. `cost` is that of the shards before `first`.
+    /// Returns `None` if an existing shard can no longer keep its primary, or any server that has its keys.
     fn bound(&self, first: usize, mut cost: Cost) -> Option<Cost> {
         let model = self.model;
         let size = model.input.shard_size;
@@ -130,17 +138,22 @@ impl Search<'_> {
             if let Some(existing) = shard.existing {
                 let unused = model.members[existing].iter().filter(|&&server| !self.is_used[server]).count();
                 staying = model.count_members(shard) + unused.min(vacancies);
-                let absent = primary.filter(|primary| !shard.servers.contains(primary));
-                if staying == 0 || absent.is_some_and(|primary| self.is_used[primary] || vacancies == 0) {
+                let loses_primary = match primary {
+                    Some(primary) if !shard.servers.contains(&primary) => self.is_used[primary] || vacancies == 0,
+                    _ => false,
+                };
+                if staying == 0 || loses_primary {
                     return None;
                 }
             }
             cost.arrivals += (size - staying).cast_signed();
-            cost.promotions += isize::from(match (shard.servers.first(), shard.existing) {
+            let needs_promotion = match (shard.servers.first(), shard.existing) {
                 (Some(&chosen), _) => model.needs_promotion(shard, chosen),
                 (None, Some(_)) => primary.is_none(),
+                // A new shard avoids a promotion only if a new server is left for it.
                 (None, None) => new_servers.next().is_none(),
-            });
+            };
+            cost.promotions += isize::from(needs_promotion);
         }
         cost.shards_on_one_host = cost.shards_on_one_host.max(self.shards_on_one_host_min);
         cost.shards_in_one_zone = cost.shards_in_one_zone.max(self.shards_in_one_zone_min);

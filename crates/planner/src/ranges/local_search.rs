@@ -1,8 +1,10 @@
-//! Reduces the number of slot ranges in a planned table by swapping the new owners of two equally long groups of
-//! consecutive slots. Such an *exchange* preserves every shard's slot count.
+//! Reduces the number of slot ranges in a planned table, after the greedy heuristic of the parent module has run.
 //!
-//! The search is best-first with a fixed evaluation budget. It also follows neutral and slightly worse exchanges to
-//! escape local minima.
+//! The table is a list of [`Section`]s. An *exchange* swaps the new owners of two equally long groups of consecutive
+//! slots. It preserves every shard's slot count and the number of moves, but can join or split ranges.
+//!
+//! The search is best-first with a fixed evaluation budget: it always continues from the exchange that leaves the
+//! fewest ranges. It also follows neutral and slightly worse exchanges to escape local minima.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
@@ -21,6 +23,7 @@ const LOSS_MAX: i32 = 1;
 struct Section {
     before: u16,
     after: u16,
+    /// Whether the slots are pinned, and therefore may not move.
     fixed: bool,
     len: u32,
 }
@@ -70,6 +73,7 @@ pub(crate) fn fewest_ranges(before: &[Segment], transfers: &Transfers, layouts: 
     best.iter().map(|section| (section.after, section.len)).collect()
 }
 
+/// Overlays the current table with the planned one, and splits it wherever either changes.
 fn sections(before: &[Segment], after: &[OwnerRun]) -> Vec<Section> {
     let mut sections = Vec::new();
     let mut after = after.iter().copied();
@@ -89,6 +93,7 @@ fn sections(before: &[Segment], after: &[OwnerRun]) -> Vec<Section> {
     merged(sections.into_iter())
 }
 
+/// Drops empty sections, and joins adjacent ones that differ only in their length.
 fn merged(sections: impl Iterator<Item = Section>) -> Vec<Section> {
     let mut merged: Vec<Section> = Vec::new();
     for section in sections.filter(|section| section.len > 0) {
@@ -144,9 +149,10 @@ impl Search<'_> {
         self.tables.push(table);
     }
 
+    /// Returns whether `owner` may get slots of `section`: it already has them, or they go from a donor to a receiver.
     fn may_assign(&self, section: &Section, owner: u16) -> bool {
         let gives = self.transfers.give[usize::from(section.before)] > 0 && !section.fixed;
-        section.before == owner || gives && self.transfers.take[usize::from(owner)] > 0
+        section.before == owner || (gives && self.transfers.take[usize::from(owner)] > 0)
     }
 }
 
@@ -157,25 +163,32 @@ fn sub_ranges(section: usize, two: bool) -> impl Iterator<Item = SubRange> {
 
 /// Returns how many slot ranges the exchange removes from `table`. The result is negative if it adds ranges.
 fn gain(table: &[Section], Exchange { a, b, len, .. }: Exchange) -> i32 {
-    let neighbour = |sub_range: SubRange| {
-        let Section { after, len: of, .. } = table[sub_range.section];
-        let rest = (len < of).then_some(after);
-        let left = sub_range.section.checked_sub(1).map(|left| table[left].after);
-        let right = table.get(sub_range.section + 1).map(|right| right.after);
-        if sub_range.at_right { (rest, right) } else { (left, rest.or(right)) }
-    };
-    let (a_left, a_right) = neighbour(a);
-    let (b_left, b_right) = neighbour(b);
-    let touch = a.section + 1 == b.section && (a.at_right || len == table[a.section].len) && !b.at_right;
-    let borders = |of_a: u16, of_b: u16| {
-        let border =
-            |neighbour: Option<u16>, owner: u16| i32::from(neighbour.is_some_and(|neighbour| neighbour != owner));
-        let between = if touch { 1 } else { border(a_right, of_a) + border(b_left, of_b) };
-        border(a_left, of_a) + between + border(b_right, of_b)
+    let (a_left, a_right) = find_neighbours(table, a, len);
+    let (b_left, b_right) = find_neighbours(table, b, len);
+    let a_reaches_end = a.at_right || len == table[a.section].len;
+    let are_adjacent = a.section + 1 == b.section && a_reaches_end && !b.at_right;
+    // Only the boundaries at the ends of the two groups can change. Count them for the given owners of the groups.
+    let count_boundaries = |of_a: u16, of_b: u16| {
+        let between = if are_adjacent { 1 } else { count_boundary(a_right, of_a) + count_boundary(b_left, of_b) };
+        count_boundary(a_left, of_a) + between + count_boundary(b_right, of_b)
     };
     let of_a = table[a.section].after;
     let of_b = table[b.section].after;
-    borders(of_a, of_b) - borders(of_b, of_a)
+    count_boundaries(of_a, of_b) - count_boundaries(of_b, of_a)
+}
+
+/// Returns the planned owners of the slots just before and after the `len` slots at `sub_range`.
+fn find_neighbours(table: &[Section], sub_range: SubRange, len: u32) -> (Option<u16>, Option<u16>) {
+    let section = table[sub_range.section];
+    let rest = (len < section.len).then_some(section.after);
+    let left = sub_range.section.checked_sub(1).map(|left| table[left].after);
+    let right = table.get(sub_range.section + 1).map(|right| right.after);
+    if sub_range.at_right { (rest, right) } else { (left, rest.or(right)) }
+}
+
+/// Returns 1 if a range of `owner` ends at this `neighbour`, and otherwise 0.
+fn count_boundary(neighbour: Option<u16>, owner: u16) -> i32 {
+    i32::from(neighbour.is_some_and(|neighbour| neighbour != owner))
 }
 
 fn apply_exchange(table: &[Section], Exchange { a, b, len, .. }: Exchange) -> Vec<Section> {

@@ -1,5 +1,8 @@
 //! Chooses which slots move so that few contiguous ranges remain, given how many slots each shard gives or receives.
 //!
+//! The planner calls [`choose`] once it knows each shard's new slot count. Any choice of slots then takes the same
+//! number of moves, but clients read every range on each refresh of the table, so fewer ranges are better.
+//!
 //! *Donors* are the shards that give slots, and *receivers* take them. A *run* is a range of consecutive slots with one
 //! owner. A *junction* is the boundary between the runs of two donors. With several receivers the problem is strongly
 //! NP-hard, so this is a greedy heuristic:
@@ -9,7 +12,8 @@
 //! 3. A receiver takes the surplus slots of two adjacent donors as one range that spans their boundary.
 //! 4. The remaining slots are cut from the ends of donor ranges.
 //!
-//! Small tables are then improved by [`local_search`].
+//! On small tables, the heuristic runs in four variants: from both ends of the table, and with either of the first two
+//! steps first. [`local_search`] then improves the results.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
@@ -45,6 +49,7 @@ pub(crate) fn choose(owners: &[u16], pinned: impl Fn(usize) -> bool, transfers: 
     after
 }
 
+/// Runs as many variants of the heuristic as the size of the table allows, and returns the best result.
 fn fewest_ranges(before: &[Segment], transfers: &Transfers) -> Vec<OwnerRun> {
     let mut candidates = vec![lay_out(before.iter(), transfers.clone(), Order::AbsorbFirst)];
     let runs = before.chunk_by(|a, b| a.owner == b.owner).count();
@@ -73,52 +78,67 @@ enum Order {
     WholeFirst,
 }
 
+/// Runs one variant of the heuristic on the segments `before`, and returns the resulting table.
 fn lay_out<'a>(before: impl Iterator<Item = &'a Segment>, transfers: Transfers, order: Order) -> Vec<OwnerRun> {
     // Ignore pins on shards that give no slots, because none of their slots can move anyway.
     let fixed = |segment: &Segment| segment.fixed && transfers.give[usize::from(segment.owner)] > 0;
     let runs = Runs::new(before.map(|segment| Segment { fixed: fixed(segment), ..*segment }));
     let mut layout = Layout { runs, transfers, receivers: BTreeSet::new(), queue: BinaryHeap::new() };
-    let receivers = |layout: &Layout| {
-        let left = (0_u16..).zip(&layout.transfers.take).filter(|(_, take)| **take > 0);
-        left.map(|(shard, &take)| (take, Reverse(shard))).collect()
-    };
     if order == Order::WholeFirst {
-        layout.receivers = receivers(&layout);
+        layout.list_receivers();
         layout.assign_whole_runs();
     }
     layout.queue = layout.runs.alive().filter_map(|run| layout.absorption(run)).map(Reverse).collect();
     layout.absorb();
-    layout.receivers = receivers(&layout);
+    layout.list_receivers();
     layout.assign_whole_runs();
     layout.bridge_junctions();
     layout.cut_ends();
     layout.runs.in_order().map(|run| layout.runs.get(run)).map(|run| (run.owner, run.len)).collect()
 }
 
-/// A donor's slot range that an adjacent receiver can grow into. The lowest `class` goes first: class 0 joins two
-/// ranges of the receiver, class 1 moves an entire range, and class 2 moves part of one. Within a class, entire ranges
-/// go shortest first and parts go largest first.
+/// A donor's slot range that an adjacent receiver can grow into. Lower values go first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Absorption {
-    class: u8,
+    class: AbsorptionClass,
+    /// Orders the ranges within a class: entire ranges go shortest first, and parts go largest first.
     size: u32,
     run: u32,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum AbsorptionClass {
+    /// The range lies between two ranges of the receiver, so moving it removes two ranges from the table.
+    JoinsTwoRanges,
+    /// Moving the entire range removes one.
+    EntireRange,
+    /// Moving a part of the range only shifts a boundary.
+    Part,
+}
+
+/// The table while the heuristic changes it. `transfers` has the slots that each shard has yet to give or take.
 struct Layout {
     runs: Runs,
     transfers: Transfers,
     /// `(slots still needed, shard)` for each receiving shard. Left empty until the first step that calls `best_fit`.
     receivers: BTreeSet<(u32, Reverse<u16>)>,
+    /// The ranges that receivers may be able to grow into. An entry can be outdated, so `absorb` checks it again.
     queue: BinaryHeap<Reverse<Absorption>>,
 }
 
 impl Layout {
+    fn list_receivers(&mut self) {
+        let needy = (0_u16..).zip(&self.transfers.take).filter(|(_, take)| **take > 0);
+        self.receivers = needy.map(|(shard, &take)| (take, Reverse(shard))).collect();
+    }
+
+    /// Returns how many slots the owner of `run` has yet to give, or 0 if the range is pinned or no longer exists.
     fn give_of(&self, run: u32) -> u32 {
         let run = self.runs.get(run);
         if run.len == 0 || run.fixed { 0 } else { self.transfers.give[usize::from(run.owner)] }
     }
 
+    /// Returns how many slots the owner of `run` still needs.
     fn take_of(&self, run: u32) -> u32 {
         self.transfers.take[usize::from(self.runs.get(run).owner)]
     }
@@ -141,9 +161,9 @@ impl Layout {
         let most = sides.iter().flatten().map(|(_, take)| *take).max()?;
         let whole = len <= give && len <= most;
         let class = match sides {
-            [Some((left, _)), Some((right, _))] if whole && left == right => 0,
-            _ if whole => 1,
-            _ => 2,
+            [Some((left, _)), Some((right, _))] if whole && left == right => AbsorptionClass::JoinsTwoRanges,
+            _ if whole => AbsorptionClass::EntireRange,
+            _ => AbsorptionClass::Part,
         };
         Some(Absorption { class, size: if whole { len } else { u32::MAX - give.min(most) }, run })
     }
@@ -162,13 +182,12 @@ impl Layout {
                 self.queue.push(Reverse(current));
                 continue;
             }
-            let sides =
-                [Side::Left, Side::Right].map(|side| self.receiver(cached.run, side).map(|receiver| (receiver, side)));
-            let ((owner, take), side) = sides
-                .into_iter()
-                .flatten()
-                .max_by_key(|((_, take), side)| (*take, *side == Side::Left))
-                .expect("the slot range borders a shard that needs slots");
+            // Of two adjacent receivers, the one that needs more slots grows. A tie goes to the left one.
+            let ((owner, take), side) = match [Side::Left, Side::Right].map(|side| self.receiver(cached.run, side)) {
+                [Some((_, left_take)), Some(right @ (_, right_take))] if right_take > left_take => (right, Side::Right),
+                [Some(left), _] => (left, Side::Left),
+                [None, right] => (right.expect("the slot range borders a shard that needs slots"), Side::Right),
+            };
             let count = self.give_of(cached.run).min(take).min(self.runs.get(cached.run).len);
             self.transfer(cached.run, side, count, owner);
         }
@@ -200,6 +219,7 @@ impl Layout {
     /// Among the shards that still need at least `count` slots, returns the one that needs the fewest.
     fn best_fit(&self, count: u32) -> Option<u16> {
         let (take, _) = *self.receivers.range((count, Reverse(u16::MAX))..).next()?;
+        // If several shards need that many, take the one with the lowest index.
         let lowest = self.receivers.range(..=(take, Reverse(0))).next_back();
         lowest.map(|(_, Reverse(shard))| *shard)
     }
@@ -227,24 +247,24 @@ impl Layout {
     fn bridge_junctions(&mut self) {
         let mut junctions = Junctions::new(self);
         while let Some((left, right)) = junctions.next(self) {
-            let a = self.give_of(left);
-            let b = self.give_of(right);
-            let Some(to) = self.best_fit(a + b) else { continue };
-            self.transfer(left, Side::Right, a, to);
+            let left_give = self.give_of(left);
+            let Some(to) = self.best_fit(left_give + self.give_of(right)) else { continue };
+            self.transfer(left, Side::Right, left_give, to);
             // The second donor is now adjacent to the receiver, so `absorb` transfers its slots.
             self.absorb();
         }
     }
 
+    /// Returns whether one new range across the boundary of `left` and `right` could take all slots that their owners
+    /// have yet to give.
     fn bridgeable(&self, left: u32, right: u32) -> bool {
-        let a = self.give_of(left);
-        let b = self.give_of(right);
-        a > 0
-            && b > 0
-            && a < self.runs.get(left).len
-            && b < self.runs.get(right).len
-            && self.runs.neighbour(left, Side::Right) == Some(right)
-            && self.best_fit(a + b).is_some()
+        let left_give = self.give_of(left);
+        let right_give = self.give_of(right);
+        if !(1..self.runs.get(left).len).contains(&left_give) || !(1..self.runs.get(right).len).contains(&right_give) {
+            return false;
+        }
+        let are_adjacent = self.runs.neighbour(left, Side::Right) == Some(right);
+        are_adjacent && self.best_fit(left_give + right_give).is_some()
     }
 
     /// Cuts the remaining slots from the ends of donor ranges. The receiver that needs the most slots takes them from a
@@ -279,6 +299,7 @@ impl Layout {
     fn cut(&mut self, owned: &mut Vec<u32>, give: u32, take: u32, to: u16) {
         owned.retain(|&run| self.give_of(run) == give);
         let count = give.min(take);
+        // Cut from the shortest range that is long enough. If none is, take the longest range entirely.
         let long_enough = owned.iter().filter(|&&run| self.runs.get(run).len >= count);
         let choice = long_enough.min_by_key(|&&run| self.runs.get(run).len);
         let longest = || owned.iter().max_by_key(|&&run| self.runs.get(run).len);
@@ -318,6 +339,8 @@ impl Junctions {
         Self { of, queue, fewer: Vec::new() }
     }
 
+    /// Returns the next boundary to span: that between the donor with the fewest boundaries and its neighbour with the
+    /// fewest. Pairing those first leaves the most choices for the others.
     fn next(&mut self, layout: &Layout) -> Option<(u32, u32)> {
         for donor in std::mem::take(&mut self.fewer) {
             let degree = self.refresh(layout, donor);

@@ -1,5 +1,9 @@
-//! The slot table as a doubly linked list of *runs*: ranges of consecutive slots with one owner. Reassigning a run or
-//! one of its ends takes O(1).
+//! The slot table as a doubly linked list of *runs*: ranges of consecutive slots with one owner.
+//!
+//! The heuristic that chooses which slots move (see the parent module) keeps reassigning a run or one of its ends, and
+//! looking at its neighbours. In this list, each of those operations takes O(1). The runs live in a vector and refer to
+//! each other by index. An index stays valid after its run has been merged into another, so the heuristic can keep
+//! indexes in its queues.
 
 use slotkeeper_core::domain::owner_runs;
 

@@ -1,4 +1,8 @@
-//! Splits slot moves into steps of at most `slots_per_move` slots. The steps that improve the balance most come first.
+//! Splits the slots that change owner into *steps*, and orders them. Each step becomes one action of the plan.
+//!
+//! A step has at most `slots_per_move` slots with the same source and target shard. A rollout can be stopped at any
+//! time, so the steps with the highest *gain* come first: those from lost or draining shards, and then those that
+//! improve the balance most. Owners are shard indexes, and `before` and `after` give the owner of each slot.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -30,7 +34,8 @@ pub(crate) fn steps(
     scale: &GainInput<'_>,
 ) -> Vec<Step> {
     let steps = split_into_steps(before, after, slots_per_step);
-    if steps.chunk_by(is_same_pair).nth(EXACT_PAIRS_MAX).is_none() {
+    let has_few_pairs = steps.chunk_by(is_same_pair).nth(EXACT_PAIRS_MAX).is_none();
+    if has_few_pairs {
         order_by_gain(steps, ExactGains { scale, counts: counts.to_vec() })
     } else {
         order_by_gain(steps, ApproximateGains::new(scale, counts))
@@ -76,9 +81,9 @@ fn order_by_gain<G: Gains>(mut steps: Vec<Step>, mut gains: G) -> Vec<Step> {
 pub(crate) fn pairs(before: &[u16], after: &[u16], slots_per_step: u32) -> Vec<Vec<Step>> {
     let mut pairs: Vec<Vec<Step>> = Vec::new();
     for step in split_into_steps(before, after, slots_per_step) {
-        match pairs.last_mut().filter(|pair| (pair[0].from, pair[0].to) == (step.from, step.to)) {
-            Some(pair) => pair.push(step),
-            None => pairs.push(vec![step]),
+        match pairs.last_mut() {
+            Some(pair) if is_same_pair(&pair[0], &step) => pair.push(step),
+            _ => pairs.push(vec![step]),
         }
     }
     pairs
@@ -88,6 +93,7 @@ pub(crate) fn pairs(before: &[u16], after: &[u16], slots_per_step: u32) -> Vec<V
 fn split_into_steps(before: &[u16], after: &[u16], slots_per_step: u32) -> Vec<Step> {
     let changes = changes(before, after);
     let mut steps: Vec<Step> = Vec::with_capacity(changes.len());
+    // How many more slots the last step can take. It takes none of another pair of shards.
     let mut capacity = 0;
     for (from, to, (mut first, last)) in changes {
         if steps.last().is_some_and(|step| (step.from, step.to) != (from, to)) {
@@ -96,7 +102,9 @@ fn split_into_steps(before: &[u16], after: &[u16], slots_per_step: u32) -> Vec<S
         while first <= last {
             let count = if capacity == 0 { slots_per_step } else { capacity }.min(last - first + 1);
             let sub_range = (first, first + count - 1);
-            if let Some(step) = steps.last_mut().filter(|_| capacity > 0) {
+            if capacity > 0
+                && let Some(step) = steps.last_mut()
+            {
                 step.sub_ranges.push(sub_range);
             } else {
                 steps.push(Step { from, to, sub_ranges: vec![sub_range] });

@@ -1,4 +1,15 @@
-//! Estimates a plan's duration from the rate limits, the amount of data and the measured round trips.
+//! Estimates how long a plan takes to run, as a range from a low to a high figure.
+//!
+//! The controller stores the estimate in the plan for its reviewer, and uses parts of it for the remaining time of a
+//! rollout. The estimate adds two parts:
+//!
+//! - The slot moves take as long as the slowest of the slot rate limit, the byte rate limit and the migration itself.
+//!   `migration_time` models the last from the sizes of the slots and the measured round trips.
+//! - The other actions, called *steps* here, have fixed ranges, plus the time that a new replica needs to copy its
+//!   data. They run in *waves* of concurrent actions, so only the longest of each wave counts.
+//!
+//! The same model yields two warnings for the review: the controller is far from the servers, or a single slot takes
+//! seconds to move. Pairs of numbers are `(low, high)` throughout.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -74,6 +85,8 @@ pub fn expected_move_ms(plan: &Plan) -> Option<u64> {
     let (low_seconds, _) = plan.body.summary.eta_seconds?;
     let (steps_ms, _) = estimate_steps_ms(&plan.body, plan.driver, |_| Some(0))?;
     let low_ms = low_seconds.saturating_mul(1000).saturating_sub(steps_ms);
+    // If a rate limit has determined the low figure, that figure is exact. Otherwise it is a percentage of the expected
+    // time. The extra second allows for the rounding of the stored estimate.
     let is_limited = rate_limited_ms(&plan.body, &plan.limits, plan.driver).is_some_and(|ms| ms + 1000 > low_ms);
     Some(if is_limited { low_ms } else { low_ms.saturating_mul(100) / LOW_PERCENT })
 }
@@ -98,8 +111,15 @@ pub fn estimate_steps_ms(
             }
         }
     }
-    let longest = body.waves.iter().filter_map(|wave| wave.iter().filter_map(|id| remaining.get(id)).max());
-    Some(longest.fold((0, redirect_ms), |sum, wave| (sum.0 + wave.0, sum.1 + wave.1)))
+    let mut low_ms = 0;
+    let mut high_ms = redirect_ms;
+    for wave in &body.waves {
+        if let Some((low, high)) = wave.iter().filter_map(|id| remaining.get(id)).max() {
+            low_ms += low;
+            high_ms += high;
+        }
+    }
+    Some((low_ms, high_ms))
 }
 
 fn estimate_step_ms(body: &PlanBody, driver: DriverKind, kind: &ActionKind) -> Option<(u64, u64)> {
@@ -143,7 +163,9 @@ pub(crate) fn check_crowded_slots(input: &EtaInput<'_>) -> Option<Finding> {
         }
         let route = describe_move(body, facts, [shards.get(from)?, shards.get(to)?], slots(), Location::Measured)?;
         let estimate_us = |slots| migration_time::estimate_us(&[Move { slots, ..route }], limits, max_block_us);
+        // Subtract the time that a move takes even without slots, because the slot is not open during that time.
         let overhead_us = estimate_us(Vec::new());
+        // A slot with one key is never split between two nodes.
         for (slot, size) in slots().zip(&route.slots).filter(|(_, size)| size.keys > 1) {
             let unlimited_seconds = estimate_us(vec![*size]).saturating_sub(overhead_us) / 1_000_000;
             let limited_seconds = limits.bytes_per_second.map_or(0, |rate| size.bytes / rate);
@@ -169,6 +191,7 @@ fn estimate_seconds(input: &EtaInput<'_>, location: Location) -> Option<(u64, u6
     let expected_ms = estimate_migration_ms(input, location);
     let share_ms = |percent| expected_ms.map(|ms| ms * percent / 100);
     let waves_ms = WAVE_MS_MAX * u64::from(body.summary.waves);
+    // `None` is less than any `Some`, so `max` takes whichever of the two times is known.
     let low_ms = limited_ms.max(share_ms(LOW_PERCENT))? + steps_ms.0;
     let high_ms = limited_ms.map(|ms| ms + waves_ms).max(share_ms(HIGH_PERCENT))? + steps_ms.1 + limits.overlap_ms;
     Some((low_ms.div_ceil(1000), high_ms.div_ceil(1000)))
@@ -183,7 +206,7 @@ fn rate_limited_ms(body: &PlanBody, limits: &Limits, driver: DriverKind) -> Opti
         body.actions.iter().map(|action| &action.kind).filter(is_immediate).map(ActionKind::slots).sum();
     let slots = u64::from(body.summary.slots + body.summary.assigned).saturating_sub(immediate as u64);
     let by_slots = limits.slots_per_second.map(|rate| slots.div_ceil(rate.into()));
-    let bytes_per_second = limits.bytes_per_second.filter(|_| driver.capabilities().counts_bytes);
+    let bytes_per_second = if driver.capabilities().counts_bytes { limits.bytes_per_second } else { None };
     let by_bytes = body.summary.bytes_est.zip(bytes_per_second).map(|(bytes, rate)| bytes.div_ceil(rate));
     by_slots.max(by_bytes).map(|seconds| seconds.min(u32::MAX.into()) * 1000)
 }
@@ -191,7 +214,8 @@ fn rate_limited_ms(body: &PlanBody, limits: &Limits, driver: DriverKind) -> Opti
 /// Returns the time that the `redis` driver needs without rate limits, or `None` if the size of a slot is unknown.
 fn estimate_migration_ms(input: &EtaInput<'_>, location: Location) -> Option<u64> {
     let EtaInput { body, limits, driver, shards, facts } = *input;
-    if !driver.capabilities().counts_bytes || facts.is_none() && body.summary.keys_est.is_none() {
+    let has_sizes = facts.is_some() || body.summary.keys_est.is_some();
+    if !driver.capabilities().counts_bytes || !has_sizes {
         return None;
     }
     let no_facts = Facts::default();
@@ -214,6 +238,7 @@ fn estimate_migration_ms(input: &EtaInput<'_>, location: Location) -> Option<u64
     Some(moves_us.saturating_add(other_waves * STEP_ROUND_TRIPS * round_trip_us).div_ceil(1000))
 }
 
+/// Collects what the duration of one move depends on. Returns `None` if the size of a slot cannot be estimated.
 fn describe_move<'a>(
     body: &PlanBody,
     facts: &Facts,

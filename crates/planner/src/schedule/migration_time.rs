@@ -1,4 +1,15 @@
-//! A model of the time that the `redis` driver takes to move slots. All times are in microseconds.
+//! A model of the time that the `redis` driver takes to move slots. `eta` uses it to estimate the duration of a plan.
+//!
+//! The driver has two methods:
+//!
+//! - *Classic* migration sends the keys of a slot in *batches*, one `MIGRATE` each. It opens a few slots together,
+//!   called a *turn*, and ends the turn with a *hand-over*, which makes the target their owner. If the target has
+//!   replicas, only a *window* of keys may await their confirmation at any time. The *pace* of a plan scales these
+//!   sizes.
+//! - *Atomic* migration lets the source fork and stream whole slots to the target in one *transfer*.
+//!
+//! [`estimate_us`] computes the cost of each move, and simulates how the moves overlap under the concurrency limits.
+//! All times are in microseconds.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -81,6 +92,7 @@ pub(super) fn estimate_us(moves: &[Move<'_>], limits: &Limits, max_block_us: u64
     let mut routes = BTreeSet::new();
     let mut total_us = 0;
     for action in moves {
+        // The first move between two shards is never merged with others.
         let is_first = routes.insert((action.source, action.target));
         let cost = match action.method {
             MigrationMethod::Classic => estimate_classic(action, limits.pace, max_block_us),
@@ -106,6 +118,7 @@ fn take_place(ends: &mut EndTimes, limit: u32) -> u64 {
     if ends.len() < limit as usize { 0 } else { ends.pop().map_or(0, |end| end.0) }
 }
 
+/// Adds up the batches of each slot, the hand-over of each turn, and the fixed cost of the action.
 fn estimate_classic(action: &Move<'_>, pace: Pace, max_block_us: u64) -> Cost {
     let Move { round_trip_us, peer_round_trip_us, .. } = *action;
     let block_us =
@@ -118,11 +131,13 @@ fn estimate_classic(action: &Move<'_>, pace: Pace, max_block_us: u64) -> Cost {
         let keys = slot.keys.min(SIZE_MAX);
         let bytes = slot.bytes.min(SIZE_MAX);
         let work_us = keys * CLASSIC_KEY_US + bytes / CLASSIC_BYTES_PER_US;
+        // A batch has as many keys as the servers can process in the time for which it may block the source.
         let batch_keys = (batch_work_us.saturating_mul(keys) / work_us.max(1)).clamp(1, BATCH_KEYS_MAX * pace.width());
         let batches = keys.div_ceil(batch_keys);
         let batch_us = round_trip_us + peer_round_trip_us + (work_us + keys * LISTING_KEY_US) / batches;
         cost.alone_us = cost.alone_us.saturating_add(batches.saturating_mul(batch_us));
         if action.target_has_replicas {
+            // The window is free again once a batch has been sent and confirmed. All moves to the target share it.
             let cycle_us = batch_us + round_trip_us * CONFIRMATION_ROUND_TRIP_PERCENT / 100;
             let by_keys_us = cycle_us.saturating_mul(keys) / pace.window_keys();
             let by_bytes_us = cycle_us.saturating_mul(bytes) / pace.window_bytes();
@@ -138,12 +153,15 @@ fn estimate_classic(action: &Move<'_>, pace: Pace, max_block_us: u64) -> Cost {
     cost
 }
 
+/// Counts the turns in which `slots` move. `width` is the factor by which the pace enlarges a turn.
 fn count_turns(slots: &[SlotSize], width: u64) -> u64 {
     let mut turns = 1;
     let mut turn_slots = 0;
     let mut turn_keys = 0;
     for keys in slots.iter().map(|slot| slot.keys.min(SIZE_MAX)).filter(|keys| *keys > 0) {
-        if turn_slots == width * TURN_SLOTS_MAX || turn_slots > 0 && turn_keys + keys > width * TURN_KEYS_MAX {
+        let has_all_slots = turn_slots == width * TURN_SLOTS_MAX;
+        let would_overflow = turn_slots > 0 && turn_keys + keys > width * TURN_KEYS_MAX;
+        if has_all_slots || would_overflow {
             turns += 1;
             turn_slots = 0;
             turn_keys = 0;
@@ -154,6 +172,7 @@ fn count_turns(slots: &[SlotSize], width: u64) -> u64 {
     turns
 }
 
+/// Adds the time to load the data and the move's part of the fixed cost of a transfer, which merged moves share.
 fn estimate_atomic(action: &Move<'_>, is_first: bool) -> Cost {
     let data_us = action.slots.iter().map(|slot| slot.bytes.min(SIZE_MAX)).sum::<u64>() / ATOMIC_BYTES_PER_US;
     let fork_us = action.source_memory_bytes.min(SIZE_MAX) / FORK_BYTES_PER_US;

@@ -1,5 +1,12 @@
-//! Builds a plan body from the new slot owners: the actions, their grouping into waves of concurrent actions, a
-//! summary, and a certificate that proves the lower bound on moves.
+//! Builds the body of a plan, once the planner has decided the new owner of every slot.
+//!
+//! 1. `actions` splits the changes of owner into *steps*, batches of slots between two shards, and orders them.
+//! 2. `waves` groups the steps into *waves*, which can run concurrently. Each step becomes an action.
+//! 3. This module adds the summary and the *certificate*. That has each shard's accepted range of slot counts, from
+//!    which anyone can recompute the lower bound on moves.
+//!
+//! Owners are shard indexes, and `no_owner` stands for unassigned slots. `eta` estimates how long a finished plan
+//! takes.
 
 use actions::{Step, steps};
 use slotkeeper_core::domain::{
@@ -53,11 +60,19 @@ pub(crate) fn body_from_steps(
 ) -> PlanBody {
     let (actions, waves) = schedule(indexed, steps, limits);
     let bound = desired.bands.lower_bound(&indexed.counts, indexed.unassigned);
-    let slots_of = |step: &Step| step.sub_ranges.iter().map(|(first, last)| last - first + 1).sum::<u32>();
-    let sum = |no_owner: bool| steps.iter().filter(|s| (s.from == indexed.no_owner) == no_owner).map(slots_of).sum();
+    let mut moved_slots = 0;
+    let mut assigned_slots = 0;
+    for step in steps {
+        let slots: u32 = step.sub_ranges.iter().map(|(first, last)| last - first + 1).sum();
+        if step.from == indexed.no_owner {
+            assigned_slots += slots;
+        } else {
+            moved_slots += slots;
+        }
+    }
     let summary = Summary {
-        slots: sum(false),
-        assigned: sum(true),
+        slots: moved_slots,
+        assigned: assigned_slots,
         ranges_before: ranges(&indexed.owners, indexed.no_owner),
         ranges_after: ranges(after, indexed.no_owner),
         lower_bound: bound.moves,
@@ -95,6 +110,7 @@ pub(crate) fn body_from_steps(
     PlanBody { summary, certificate, shards, actions, waves, figures, no_plan_reason: None }
 }
 
+/// Returns the steps from the current owners to `after`, the most useful first.
 fn ordered_steps(indexed: &IndexedInput<'_>, after: &[u16], limits: &Limits) -> Vec<Step> {
     let weights: Vec<u32> = indexed.bounds.iter().map(|b| b.weight.max(1)).collect();
     let mut urgency: Vec<Urgency> = (0..indexed.shards.len()).map(|shard| indexed.urgency(shard)).collect();
@@ -133,6 +149,7 @@ fn action(indexed: &IndexedInput<'_>, step: &Step) -> ActionKind {
     let to = indexed.shards[usize::from(step.to)].id.clone();
     match from {
         Some(from) if !indexed.lost[usize::from(step.from)] => ActionKind::MoveSlots { from, to, ranges },
+        // The slots are unassigned or their shard is lost, so there are no keys to migrate.
         from => ActionKind::AssignSlots { from, to, ranges },
     }
 }

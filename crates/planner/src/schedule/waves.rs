@@ -50,6 +50,7 @@ struct Colouring {
     incident: Vec<Vec<u32>>,
     /// A bit set of free colours per vertex.
     free: Vec<u64>,
+    /// The number of words in `free` per vertex.
     words: usize,
 }
 
@@ -67,7 +68,10 @@ impl Colouring {
             .collect();
         let words = (rounds as usize).div_ceil(64);
         let mut all = vec![u64::MAX; words];
-        if let Some(last) = all.last_mut().filter(|_| !rounds.is_multiple_of(64)) {
+        // At first, each vertex has all colours free. The last word has bits only for colours that exist.
+        if !rounds.is_multiple_of(64)
+            && let Some(last) = all.last_mut()
+        {
             *last = (1 << (rounds % 64)) - 1;
         }
         let colours = vec![UNCOLOURED; edges.len()];
@@ -88,6 +92,7 @@ impl Colouring {
     fn colour(&mut self, edge: usize) {
         let [source, target] = self.ends[edge];
         let colour = self.first_common(source, target).unwrap_or_else(|| {
+            // No colour is free at both ends. Take one that is free at the source, and free it at the target too.
             let at_source = self.first_common(source, source).expect("an uncoloured edge's ends have a free colour");
             let at_target = self.first_common(target, target).expect("an uncoloured edge's ends have a free colour");
             self.flip(target, at_source, at_target);
@@ -133,14 +138,15 @@ impl Colouring {
                 break;
             }
             at = if at == source { target } else { source };
-            colour = wanted + other - colour;
+            colour = if colour == wanted { other } else { wanted };
         }
+        // `set` toggles the bits of a colour, so setting the old colour again releases it.
         let old: Vec<u32> = path.iter().map(|&edge| self.colours[edge]).collect();
         for (&edge, &colour) in path.iter().zip(&old) {
             self.set(edge, colour);
         }
         for (&edge, &colour) in path.iter().zip(&old) {
-            self.set(edge, wanted + other - colour);
+            self.set(edge, if colour == wanted { other } else { wanted });
         }
     }
 }
@@ -158,6 +164,7 @@ impl SplitVertices {
         Self { limit, assigned: vec![0; shards], of: vec![Vec::new(); shards] }
     }
 
+    /// Returns the vertex for the shard's next action. `count` is the number of all vertices so far.
     fn next(&mut self, shard: u16, count: &mut u32) -> u32 {
         let assigned = &mut self.assigned[usize::from(shard)];
         let vertices = &mut self.of[usize::from(shard)];

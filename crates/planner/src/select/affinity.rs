@@ -1,9 +1,15 @@
 //! Moves slots back to their previous owners without adding moves, so that a drained shard regains its old slots when
 //! it becomes active again.
 //!
-//! A minimum-cost flow chooses among all per-shard slot counts that need the minimum number of moves. It first
-//! maximizes the number of slots that move back, then stays close to the counts that the planner would choose without a
-//! history. `ranges::choose` selects the remaining slots to move.
+//! The controller builds an [`OwnerHistory`] from finished plans. The goal of a new plan usually leaves some freedom in
+//! how many slots each *donor* gives and each *receiver* takes, for example in how it rounds. [`owners`] uses that
+//! freedom:
+//!
+//! 1. Compute how many slots each shard may give or take in a plan with the fewest moves.
+//! 2. List the slots that could return to their previous owners.
+//! 3. Choose the counts by a minimum-cost flow. It first maximizes the slots that return, and then stays close to the
+//!    counts that the planner would choose without a history.
+//! 4. Move the returning slots, and let `ranges::choose` select the remaining ones.
 
 use std::collections::BTreeMap;
 
@@ -40,6 +46,7 @@ impl OwnerHistory {
             } else if !self.reassigned.contains(slot)
                 && self.latest_target.get(from).is_some_and(|slots| slots.contains(slot))
             {
+                // This older move took the slot from the shard to which its latest move has returned it.
                 self.previous_owner.values_mut().for_each(|slots| _ = slots.remove(slot));
             }
         }
@@ -57,10 +64,11 @@ impl OwnerHistory {
     /// Returns the slot's previous owner, if known.
     #[must_use]
     pub fn previous_owner(&self, slot: Slot) -> Option<&ShardId> {
-        self.recorded
-            .contains(slot)
-            .then(|| self.previous_owner.iter().find(|(_, slots)| slots.contains(slot)))?
-            .map(|(id, _)| id)
+        if !self.recorded.contains(slot) {
+            return None;
+        }
+        let (id, _) = self.previous_owner.iter().find(|(_, slots)| slots.contains(slot))?;
+        Some(id)
     }
 
     /// Whether no move has been recorded.
@@ -93,10 +101,7 @@ pub(crate) fn owners(
             owners[slot] = to;
         }
     }
-    let mut counts = vec![0_u32; indexed.shards.len() + 1];
-    for &owner in &owners {
-        counts[usize::from(owner)] += 1;
-    }
+    let counts = indexed.count_slots(&owners);
     let left = counts.iter().zip(desired.targets.iter().chain([&desired.left_unassigned]));
     let (give, take): (Vec<u32>, Vec<u32>) =
         left.map(|(count, target)| (count.saturating_sub(*target), target.saturating_sub(*count))).unzip();
@@ -131,6 +136,9 @@ impl TransferBounds {
     /// Returns each shard's target slot count and, for each shard pair in `returnable`, how many slots move back to
     /// their previous owner.
     fn solve(&self, indexed: &IndexedInput<'_>, returnable: &BTreeMap<(u16, u16), Vec<usize>>) -> (Vec<u32>, Vec<u32>) {
+        // Each unit of flow is a slot that goes from the source through a donor and a receiver to the sink. A slot that
+        // returns to its previous owner takes a free arc between the two. Any other slot passes through the hub, at a
+        // cost.
         let entries = self.give.len();
         let source = 0;
         let sink = 1;
@@ -141,22 +149,24 @@ impl TransferBounds {
         // Scale the costs so that mandatory transfers always outweigh returning slots to previous owners, which in turn
         // outweighs keeping the preferred slot counts.
         let non_return_cost = 2 * (i64::from(total) + 1);
-        let optional = non_return_cost * (i64::from(total) + 1);
+        let optional_cost = non_return_cost * (i64::from(total) + 1);
         let mut network = Network::new(3 + 2 * entries);
+        // Three parallel arcs carry a shard's mandatory slots, those up to its preferred number, and any further ones.
+        let split_by_cost = |[least, preferred, most]: [u32; 3]| {
+            [(least, 0), (preferred - least, optional_cost), (most - preferred, optional_cost + 1)]
+        };
         let mut sources = Vec::new();
         let mut sinks = Vec::new();
-        for shard in 0..entries {
-            let [least, preferred, most] = self.give[shard];
-            let parts = [(least, 0), (preferred - least, optional), (most - preferred, optional + 1)];
-            sources.push(parts.map(|(slots, cost)| network.arc(source, donor(shard), slots, cost)));
-            if most > 0 {
-                network.arc(donor(shard), hub, most, non_return_cost);
+        for (shard, (&give, &take)) in self.give.iter().zip(&self.take).enumerate() {
+            sources.push(split_by_cost(give).map(|(slots, cost)| network.arc(source, donor(shard), slots, cost)));
+            let [.., give_max] = give;
+            if give_max > 0 {
+                network.arc(donor(shard), hub, give_max, non_return_cost);
             }
-            let [least, preferred, most] = self.take[shard];
-            let parts = [(least, 0), (preferred - least, optional), (most - preferred, optional + 1)];
-            sinks.push(parts.map(|(slots, cost)| network.arc(receiver(shard), sink, slots, cost)));
-            if most > 0 {
-                network.arc(hub, receiver(shard), most, 0);
+            sinks.push(split_by_cost(take).map(|(slots, cost)| network.arc(receiver(shard), sink, slots, cost)));
+            let [.., take_max] = take;
+            if take_max > 0 {
+                network.arc(hub, receiver(shard), take_max, 0);
             }
         }
         let pairs: Vec<_> = returnable
@@ -183,12 +193,15 @@ fn returnable(
 ) -> BTreeMap<(u16, u16), Vec<usize>> {
     let mut returnable: BTreeMap<(u16, u16), Vec<usize>> = BTreeMap::new();
     for (to, shard) in (0_u16..).zip(indexed.shards) {
-        let Some(slots) = history.previous_owner.get(&shard.id).filter(|_| bounds.take[usize::from(to)][2] > 0) else {
+        let Some(slots) = history.previous_owner.get(&shard.id) else { continue };
+        let [.., take_max] = bounds.take[usize::from(to)];
+        if take_max == 0 {
             continue;
-        };
+        }
         for slot in slots.iter().filter(|slot| !indexed.pinned.contains(*slot)) {
             let from = indexed.owners[slot.index()];
-            if bounds.give[usize::from(from)][2] > 0 {
+            let [.., give_max] = bounds.give[usize::from(from)];
+            if give_max > 0 {
                 returnable.entry((from, to)).or_default().push(slot.index());
             }
         }

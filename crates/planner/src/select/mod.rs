@@ -1,4 +1,8 @@
-//! Selects which slots move once the number of moves is fixed.
+//! Selects which slots move, once the planner has decided how many slots each shard should own.
+//!
+//! Every selection takes the same number of moves, so other criteria decide. [`affinity`] returns slots to their
+//! previous owners if it can. Otherwise [`choose_owners`] leaves as few slot ranges as possible, and then moves as few
+//! bytes as possible. A *donor* is a shard that gives slots, and a *pinned* slot may not move.
 
 use slotkeeper_core::domain::{LoadMetric, Slot};
 
@@ -18,6 +22,7 @@ pub(super) fn choose_owners(indexed: &IndexedInput<'_>, desired: &TargetCounts) 
     };
     // The statistics must cover every assigned slot, because a missing slot would count as empty.
     let Ok(bytes) = indexed.slot_metric(LoadMetric::Bytes) else { return few_ranges };
+    // Select again, but allow only the smallest slots to move.
     let moving = mark_smallest_slots(indexed, &desired.targets, bytes);
     let few_bytes = schedule::owners(indexed, desired, |slot| moving[slot]);
     let adds_ranges = schedule::ranges(&few_bytes, indexed.no_owner) > schedule::ranges(&few_ranges, indexed.no_owner);

@@ -1,5 +1,10 @@
 //! Plans switchovers, and decides whether nodes may be stopped or are back in service.
 //!
+//! A *switchover* promotes a synchronized replica in place of a running primary, and moves no slots. The controller
+//! asks [`Roles`] for such promotions in three cases: to spread the primaries over zones and hosts, to switch named
+//! shards over, and to *evacuate* nodes before a *maintenance*, during which they may be stopped. In each case, this
+//! module lists the nodes that could be the primary of each shard, and `spread` chooses among them.
+//!
 //! Only shards that own slots count. A shard without slots has no data to protect, and cannot hold an election.
 
 mod spread;
@@ -66,7 +71,10 @@ impl<'a> Roles<'a> {
             Some((_, Some(to))) => {
                 let node = shard.replicas.iter().find(|node| node.id == *to);
                 let node = node.ok_or_else(|| format!("node {to} is not one of its replicas"))?;
-                self.find_replica_problem(shard, node).map_or_else(|| Ok(vec![node]), Err)
+                match self.find_replica_problem(shard, node) {
+                    Some(problem) => Err(problem),
+                    None => Ok(vec![node]),
+                }
             }
         };
         self.promote("cannot switch over", options)
@@ -91,7 +99,8 @@ impl<'a> Roles<'a> {
             } else if members(shard).any(|node| nodes.contains(&node.id)) {
                 Err(format!("its primary {primary} is in another maintenance"))
             } else {
-                // The other maintenance is not granted before it has switched over.
+                // Another maintenance has reserved this primary, and switches it over itself before it is granted.
+                // Only check that it still has a successor.
                 self.find_successors(shard).map(|_| vec![primary])
             }
         };
@@ -106,12 +115,16 @@ impl<'a> Roles<'a> {
     pub fn find_unready(&self, node: &Node) -> Option<String> {
         let is_primary = self.topology.shards.iter().any(|shard| shard.primary.id == node.id);
         let problem = if is_primary { self.find_outage(node) } else { self.find_sync_problem(node) };
+        if problem.is_some() {
+            return problem;
+        }
+        // The node itself is fine, but its peers may not have recognized it again yet.
         let is_disputed = |drift: &&Drift| {
             use FindingCode::{MarkedFailed, MissingNode, OtherNode, StaleAddress};
             drift.node.as_ref() == Some(&node.id)
                 && matches!(drift.code(), MarkedFailed | MissingNode | OtherNode | StaleAddress)
         };
-        problem.or_else(|| Some(self.facts?.drift.iter().find(is_disputed)?.to_string()))
+        self.facts?.drift.iter().find(is_disputed).map(ToString::to_string)
     }
 
     /// Warns if one zone or host has so many primaries that the others could not elect their replicas. That is not
@@ -130,7 +143,7 @@ impl<'a> Roles<'a> {
         counts.filter(|(_, slots)| *slots > 0).map(|(shard, _)| shard)
     }
 
-    /// Chooses each shard's primary among its `options`. `failure` is the predicate of the message if there are none.
+    /// Chooses each shard's primary among its `options`. If a shard has none, the error reads "the shard of X `failure`: why".
     fn promote(
         &self,
         failure: &str,
@@ -171,9 +184,11 @@ impl<'a> Roles<'a> {
         if node.state == NodeState::Lost {
             return Some(format!("{node} is marked as lost"));
         }
-        let find_shortage =
-            || Some(self.facts_of(node)?.find_memory_shortage(self.facts_of(&shard.primary)?)?.to_string());
-        self.find_sync_problem(node).or_else(find_shortage)
+        if let Some(problem) = self.find_sync_problem(node) {
+            return Some(problem);
+        }
+        let shortage = self.facts_of(node)?.find_memory_shortage(self.facts_of(&shard.primary)?)?;
+        Some(shortage.to_string())
     }
 
     fn find_sync_problem(&self, node: &Node) -> Option<String> {
@@ -206,7 +221,10 @@ impl<'a> Roles<'a> {
         let total = self.shards().count();
         let down: Vec<&TopologyShard> =
             self.shards().filter(|shard| self.find_outage(&shard.primary).is_some()).collect();
-        let Some(first) = down.first().filter(|_| 2 * down.len() >= total) else { return Ok(()) };
+        if 2 * down.len() < total {
+            return Ok(());
+        }
+        let Some(first) = down.first() else { return Ok(()) };
         let up = total - down.len();
         let outage = self.find_outage(&first.primary).unwrap_or_default();
         let reason = format!("only {up} of {total} primaries are up, which is no majority: {outage}");
@@ -216,14 +234,19 @@ impl<'a> Roles<'a> {
     /// Refuses while the slots may not be where the topology has them.
     fn check_agreement(&self) -> Result<(), Refusal> {
         let Some(facts) = self.facts else { return Ok(()) };
-        let drift = facts.drift.iter().find(|drift| drift.blocks(Operation::Maintenance(self.topology)));
-        let drift = drift.map(|drift| Refusal { shard: drift.shard.clone(), reason: drift.to_string() });
-        let migration = facts.other_migrations.first().map(|reason| Refusal { shard: None, reason: reason.clone() });
-        let primaries = self.topology.shards.iter().filter_map(|shard| facts.nodes.get(&shard.primary.id));
-        let uncounted = primaries
-            .filter_map(NodeFacts::find_uncounted_keys)
-            .map(|found| Refusal { shard: None, reason: found.to_string() });
-        drift.into_iter().chain(migration).chain(uncounted).next().map_or(Ok(()), Err)
+        if let Some(drift) = facts.drift.iter().find(|drift| drift.blocks(Operation::Maintenance(self.topology))) {
+            return Err(Refusal { shard: drift.shard.clone(), reason: drift.to_string() });
+        }
+        if let Some(evidence) = facts.other_migrations.first() {
+            return Err(Refusal { shard: None, reason: evidence.clone() });
+        }
+        // A switchover or a restart can delete keys in slots that a node does not own, so those must have been counted.
+        for shard in &self.topology.shards {
+            if let Some(finding) = self.facts_of(&shard.primary).and_then(NodeFacts::find_uncounted_keys) {
+                return Err(Refusal { shard: None, reason: finding.to_string() });
+            }
+        }
+        Ok(())
     }
 
     /// Refuses if stopping `nodes` would leave fewer replicas than `min-replicas-to-write` requires.

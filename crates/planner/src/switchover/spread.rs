@@ -1,4 +1,7 @@
-//! Chooses primaries by a minimum-cost flow from shards through hosts to zones.
+//! Chooses the primary of each shard so that the primaries are spread evenly over zones and hosts, with few promotions.
+//!
+//! Every switchover plan ends here, with the nodes that could be the primary of each shard. The choice is a
+//! minimum-cost flow: each shard sends one unit through the host and the zone of its chosen node to the sink.
 //!
 //! It minimizes, in this order, the sum of the squared numbers of primaries per zone, the same sum for hosts, and the
 //! number of promotions. The `k`th primary of a zone or host adds `2k − 1` to its sum, so each gets one arc per
@@ -38,6 +41,7 @@ pub(super) fn promote(choices: &[(&TopologyShard, Vec<&Node>)]) -> Vec<ActionKin
     }
     let demand = u32::try_from(choices.len()).expect("a cluster has at most 4096 shards");
     let shards = i64::from(demand);
+    // A promotion costs 1. Each weight exceeds the largest possible sum of the lesser costs.
     let host_weight = shards + 1;
     let zone_weight = host_weight * (shards * shards + 1);
     let mut network = Network::new(vertices);
@@ -59,7 +63,9 @@ pub(super) fn promote(choices: &[(&TopologyShard, Vec<&Node>)]) -> Vec<ActionKin
             let is_promotion = node.id != shard.primary.id;
             let host = &hosts[&(Domain::zone_of(node), &node.host)];
             let arc = network.arc(vertex, host.vertex, 1, i64::from(is_promotion));
-            promotions.extend(is_promotion.then_some((arc, shard, node)));
+            if is_promotion {
+                promotions.push((arc, shard, node));
+            }
         }
     }
     assert_eq!(network.send(SOURCE, SINK, demand), demand, "a shard has no node that can become its primary");

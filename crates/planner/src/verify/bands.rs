@@ -1,8 +1,13 @@
-//! Recomputes each shard's *band*: the range of slot counts that the goal accepts.
+//! Recomputes each shard's *band*: the range of slot counts that the plan's goal accepts.
+//!
+//! This is part of the verifier, which checks each plan without calling planner code. A band lies around the shard's
+//! *share*, its ideal fractional slot count. The verifier then checks that each shard ends in its band, and that the
+//! plan needs no more moves for that than the lower bound. `Replay` has the slot counts before and after the plan's
+//! actions.
 
 use std::ops::RangeInclusive;
 
-use slotkeeper_core::domain::{Goal, Shard, ShardState};
+use slotkeeper_core::domain::{Goal, ShardState, Slot};
 
 use super::share::Share;
 use super::{Input, Replay, Violations, share};
@@ -25,6 +30,8 @@ impl Expected {
                 let bands = shares.iter().map(|share| within(share, tolerance.0)).collect();
                 Self { bands, assigns: true, fixed_slots: false }
             }
+            // Exact balance is out of reach, so accept any counts here. The `budget` module checks that they are the
+            // best.
             Goal::Budget { max_moves } if max_moves < exact_balance_bound(replay, shares) => {
                 Self { assigns: true, ..Self::counts(replay) }
             }
@@ -55,28 +62,10 @@ impl Expected {
     /// the shards with the fewest slots per unit of weight. Shards below `min_slots` are filled first, if there are
     /// enough slots for all of them to reach it.
     fn drain(input: &Input<'_>, replay: &Replay, violations: &mut Violations) -> Self {
-        let shard = |floors: bool, i: usize, shard: &Shard| {
-            let count = replay.count_before[i];
-            let most = input.shards[i].max_slots.map_or(u32::MAX, u32::from);
-            if shard.state == ShardState::Draining {
-                let pins = shard
-                    .pinned
-                    .iter()
-                    .filter(|slot| input.table.owner(*slot) == Some(&shard.id) && !input.lost.contains(&shard.id));
-                let pins = u32::try_from(pins.count()).expect("a shard has at most 16384 pinned slots");
-                (0, pins..=pins)
-            } else if shard.weight.get() == 0 {
-                (0, count..=count)
-            } else {
-                let least = if floors { shard.min_slots.map_or(0, u32::from) } else { 0 };
-                (shard.weight.get(), least.max(count)..=most.min(16384).max(count))
-            }
-        };
-        let all = |floors| -> Vec<_> { input.shards.iter().enumerate().map(|(i, of)| shard(floors, i, of)).collect() };
         let owned = replay.count_before.iter().sum();
-        let mut wanted = all(true);
+        let mut wanted = list_drain_constraints(input, replay, true);
         if wanted.iter().map(|(_, bounds)| *bounds.start()).sum::<u32>() > owned {
-            wanted = all(false);
+            wanted = list_drain_constraints(input, replay, false);
         }
         let bands = match share::solve(wanted, owned) {
             Ok(shares) => shares.iter().map(|share| within(share, 0)).collect(),
@@ -87,6 +76,27 @@ impl Expected {
         };
         Self { bands, assigns: false, fixed_slots: false }
     }
+}
+
+/// Returns each shard's weight and allowed slot counts in a plan in which only draining shards give slots.
+fn list_drain_constraints(input: &Input<'_>, replay: &Replay, with_min_slots: bool) -> Vec<(u32, RangeInclusive<u32>)> {
+    let mut constraints = Vec::new();
+    for (shard, &count) in input.shards.iter().zip(&replay.count_before) {
+        if shard.state == ShardState::Draining {
+            // A lost shard cannot keep any slot, even a pinned one.
+            let stays = |slot: &Slot| input.table.owner(*slot) == Some(&shard.id) && !input.lost.contains(&shard.id);
+            let pins = shard.pinned.iter().filter(stays).count();
+            let pins = u32::try_from(pins).expect("a shard has at most 16384 pinned slots");
+            constraints.push((0, pins..=pins));
+        } else if shard.weight.get() == 0 {
+            constraints.push((0, count..=count));
+        } else {
+            let least = if with_min_slots { shard.min_slots.map_or(0, u32::from) } else { 0 };
+            let most = shard.max_slots.map_or(u32::MAX, u32::from).min(16384);
+            constraints.push((shard.weight.get(), least.max(count)..=most.max(count)));
+        }
+    }
+    constraints
 }
 
 /// Returns the minimum number of moves for exact balance.

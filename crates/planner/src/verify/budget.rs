@@ -1,5 +1,9 @@
 //! Verifies that a plan limited by `max_moves` reaches the best balance possible with that many moves.
 //!
+//! This is part of the verifier, which checks each plan without calling planner code. The *imbalance* is Σ(slots −
+//! share)²/weight, where a shard's *share* is its ideal fractional slot count. A *donor* gives slots, and a *receiver*
+//! takes them.
+//!
 //! The imbalance is a sum of convex per-shard terms, so a local optimum is also global. It suffices to show that
 //! changing one donor, changing one receiver, or adding or removing one move gives no improvement.
 
@@ -9,18 +13,22 @@ use super::bands::exact_balance_bound;
 use super::share::Share;
 use super::{Input, Replay, Violations};
 
-/// How much adding or removing one slot on a shard improves the balance. A lower priority `class` always wins. Within a
+/// How much adding or removing one slot on a shard improves the balance. A more urgent `class` always wins. Within a
 /// class, the larger `num / den` wins.
 #[derive(Clone, Copy)]
 struct MarginalGain {
-    class: u8,
+    class: Class,
     num: i128,
     den: i128,
 }
 
-/// The priority class of ordinary balancing moves. Moves off lost shards (class 0) and off shards being emptied (class
-/// 1) take precedence.
-const BALANCED: u8 = 2;
+/// Why a slot moves, the most urgent reason first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Class {
+    LostShard,
+    EmptiedShard,
+    Balance,
+}
 
 impl MarginalGain {
     fn cmp(&self, other: &Self) -> Ordering {
@@ -29,7 +37,7 @@ impl MarginalGain {
 
     /// Whether a move is worthwhile, given the gain `self` at its source shard and the gain `taken` at its target.
     const fn improves(&self, taken: &Self) -> bool {
-        self.class < BALANCED || self.num * taken.den + taken.num * self.den > 0
+        !matches!(self.class, Class::Balance) || self.num * taken.den + taken.num * self.den > 0
     }
 }
 
@@ -37,13 +45,17 @@ pub(super) fn check(input: &Input<'_>, replay: &Replay, shares: &[Share], max_mo
     if max_moves >= exact_balance_bound(replay, shares) {
         return; // The plan must then reach exact balance, which the slot count checks verify.
     }
+    // The gains of the last slot that each donor gave, and of the next one that each shard could have given.
     let mut given = Vec::new();
-    let mut kept = Vec::new();
+    let mut not_given = Vec::new();
+    // Likewise, the gains of the last slot that each receiver took, and of the next one that each shard could have
+    // taken.
     let mut taken = Vec::new();
-    let mut left = Vec::new();
+    let mut not_taken = Vec::new();
     for (i, share) in shares.iter().enumerate() {
         let from = replay.count_before[i];
         let to = replay.count_after[i];
+        // A shard that starts outside its bounds may stay there, because the budget may not suffice to fix that.
         let least = from.min(*share.bounds.start());
         let most = from.max(*share.bounds.end());
         let id = &input.shards[i].id;
@@ -55,13 +67,13 @@ pub(super) fn check(input: &Input<'_>, replay: &Replay, shares: &[Share], max_mo
             given.push(removal_gain(share, to + 1, lost));
         }
         if to <= from && to > least {
-            kept.push(removal_gain(share, to, lost));
+            not_given.push(removal_gain(share, to, lost));
         }
         if to > from {
             taken.push(addition_gain(share, to - 1));
         }
         if to >= from && to < most {
-            left.push(addition_gain(share, to));
+            not_taken.push(addition_gain(share, to));
         }
     }
     let worst = |chosen: &[MarginalGain]| chosen.iter().copied().min_by(MarginalGain::cmp);
@@ -69,10 +81,10 @@ pub(super) fn check(input: &Input<'_>, replay: &Replay, shares: &[Share], max_mo
     let is_suboptimal = |chosen: &[MarginalGain], skipped: &[MarginalGain]| {
         worst(chosen).zip(best(skipped)).is_some_and(|(chosen, skipped)| chosen.cmp(&skipped).is_lt())
     };
-    if is_suboptimal(&given, &kept) {
+    if is_suboptimal(&given, &not_given) {
         violations.add("budget: a different donor would improve the balance more");
     }
-    if is_suboptimal(&taken, &left) {
+    if is_suboptimal(&taken, &not_taken) {
         violations.add("budget: a different receiver would improve the balance more");
     }
     let moved = replay.moved;
@@ -80,7 +92,7 @@ pub(super) fn check(input: &Input<'_>, replay: &Replay, shares: &[Share], max_mo
     if moved > max_moves {
         violations.add(format_args!("budget usage: {moved} moves exceed the limit of {max_moves}"));
     }
-    if moved < max_moves && best(&kept).zip(best(&left)).is_some_and(improves) {
+    if moved < max_moves && best(&not_given).zip(best(&not_taken)).is_some_and(improves) {
         violations.add(format_args!(
             "budget usage: {moved} of {max_moves} moves used, but another would improve the balance"
         ));
@@ -93,14 +105,18 @@ pub(super) fn check(input: &Input<'_>, replay: &Replay, shares: &[Share], max_mo
 /// Returns how much the balance improves when the shard goes from `count` to `count - 1` slots.
 fn removal_gain(share: &Share, count: u32, lost: bool) -> MarginalGain {
     let class = match (lost, share.weight) {
-        (true, _) => 0,
-        (false, 0) => 1,
-        (false, _) => BALANCED,
+        (true, _) => Class::LostShard,
+        (false, 0) => Class::EmptiedShard,
+        (false, _) => Class::Balance,
     };
     MarginalGain { class, num: 2 * share.deviation(count) - share.den, den: share.den * share.weight.max(1) }
 }
 
 /// Returns how much the balance improves when the shard goes from `count` to `count + 1` slots.
 fn addition_gain(share: &Share, count: u32) -> MarginalGain {
-    MarginalGain { class: BALANCED, num: -2 * share.deviation(count) - share.den, den: share.den * share.weight.max(1) }
+    MarginalGain {
+        class: Class::Balance,
+        num: -2 * share.deviation(count) - share.den,
+        den: share.den * share.weight.max(1),
+    }
 }

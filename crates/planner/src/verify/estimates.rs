@@ -1,4 +1,8 @@
-//! Verifies the key and byte estimates.
+//! Verifies the numbers of keys and bytes that a plan's summary says will move.
+//!
+//! This is part of the verifier, which checks each plan without calling planner code. Each number is the sum of the
+//! per-slot statistics over the moved slots. It must be absent if the statistics omit any of those slots, because it
+//! would then be too low.
 
 use slotkeeper_core::domain::{LoadMetric, PlanBody, Slot};
 
@@ -12,11 +16,12 @@ pub(super) fn check(input: &Input<'_>, replay: &Replay, body: &PlanBody, violati
         }
         return;
     };
-    let unknown = |slot: &Slot| !statistics.listed().contains(*slot);
     let sum = |metric| {
-        let of = statistics.of(metric)?;
-        let all = !moved(input, replay).any(|slot| unknown(&slot));
-        all.then(|| moved(input, replay).map(|slot| of[slot.index()]).sum::<u64>())
+        let by_slot = statistics.of(metric)?;
+        if moved(input, replay).any(|slot| !statistics.listed().contains(slot)) {
+            return None;
+        }
+        Some(moved(input, replay).map(|slot| by_slot[slot.index()]).sum::<u64>())
     };
     for (field, claimed, computed) in [
         ("summary: keys_est", summary.keys_est, sum(LoadMetric::Keys)),

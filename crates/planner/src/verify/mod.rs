@@ -1,15 +1,26 @@
-//! Independent plan verifier: recomputes every claim in a plan from the planner's input.
+//! The plan verifier, which recomputes every claim in a plan from the planner's input.
 //!
-//! This module must not call planner code. It uses a different algorithm wherever possible, so that a planner bug is
-//! unlikely to be repeated here.
+//! Every plan is verified before anyone sees it, and a violation means that the planner has a bug. This module must
+//! therefore not call planner code. It uses a different algorithm wherever possible, so that the same bug is unlikely
+//! to be repeated here.
+//!
+//! There is one public function per kind of plan. Each takes these steps, and collects all violations instead of
+//! stopping at the first:
+//!
+//! 1. `check_common` *replays* the actions on a copy of the slot table, computes each shard's *share* (its ideal,
+//!    fractional slot count), and compares the plan's summary, estimates and waves with the results.
+//! 2. The rules for the kind of plan give each shard's *band*, the range of slot counts that it may end with.
+//! 3. `check_certificate` checks the plan's proof that no plan reaches those bands with fewer moves.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use bands::Expected;
 use replay::Replay;
 use share::Share;
 use slotkeeper_core::domain::{
-    ActionKind, Goal, Limits, NodeRepair, PlanBody, Resizes, ShardId, ShardState, Slot, SlotMove, SlotRange, UNASSIGNED,
+    ActionKind, Goal, Limits, NodeId, NodeRepair, PlanBody, Resizes, Shard, ShardId, ShardState, Slot, SlotMove,
+    SlotRange, UNASSIGNED,
 };
 
 use super::Input;
@@ -39,15 +50,18 @@ pub fn check(input: &Input<'_>, goal: Goal, limits: &Limits, body: &PlanBody) ->
             budget::check(input, &replay, &shares, max_moves, &mut violations);
         }
         if !expected.fixed_slots {
-            replay.both.iter().for_each(|id| violations.add(format_args!("{id} both gives and receives slots")));
+            // If only the counts matter, a shard that both gives and receives wastes moves.
+            for id in &replay.both {
+                violations.add(format_args!("{id} both gives and receives slots"));
+            }
         }
         if goal == Goal::DrainOnly {
-            only_draining_give(input, &replay, &mut violations);
+            check_only_draining_give(input, &replay, &mut violations);
         }
         if let Goal::BalanceLoad { metric, tolerance } = goal {
             load::check(metric, tolerance, input, &replay, body, &mut violations);
         }
-        certificate(input, &replay, &expected, body, &mut violations);
+        check_certificate(input, &replay, &expected, body, &mut violations);
     }
     violations.into_result()
 }
@@ -67,7 +81,7 @@ pub fn check_scoped(input: &Input<'_>, scope: &Resizes, limits: &Limits, body: &
         } else {
             Expected::of(Goal::EXACT_BALANCE, input, &replay, &shares, &mut violations)
         };
-        certificate(input, &replay, &expected, body, &mut violations);
+        check_certificate(input, &replay, &expected, body, &mut violations);
     }
     violations.into_result()
 }
@@ -92,7 +106,7 @@ pub fn check_slot_move(
         if let Some(slot) = Slot::all().find(|slot| after.owner(*slot) != replay.after.owner(*slot)) {
             violations.add(format_args!("slot {slot} ends with another owner than requested"));
         }
-        certificate(input, &replay, &Expected::counts(&replay), body, &mut violations);
+        check_certificate(input, &replay, &Expected::counts(&replay), body, &mut violations);
     }
     violations.into_result()
 }
@@ -130,7 +144,7 @@ pub fn check_revert(
         // A revert has no choice of slots, so its lower bound on moves equals the number of slots that it moves back.
         let expected = Expected { fixed_slots: true, ..Expected::counts(&replay) };
         violations.compare("summary: lower_bound", body.summary.lower_bound, replay.moved);
-        certificate(input, &replay, &expected, body, &mut violations);
+        check_certificate(input, &replay, &expected, body, &mut violations);
     }
     violations.into_result()
 }
@@ -142,38 +156,28 @@ pub fn check_revert(
 /// Returns one message per violation.
 pub fn check_repair(input: &Input<'_>, limits: &Limits, body: &PlanBody) -> Result<(), Vec<String>> {
     let mut violations = Violations::default();
-    let mut repaired = std::collections::BTreeSet::new();
+    let mut repaired = BTreeSet::new();
     for action in &body.actions {
         match &action.kind {
-            ActionKind::RepairSlot { slot, owner } if input.table.owner(*slot).is_none_or(|now| now == owner) => {
-                if !repaired.insert(*slot) {
+            ActionKind::RepairSlot { slot, owner } => {
+                if input.table.owner(*slot).is_some_and(|recorded| recorded != owner) {
+                    violations.add(format_args!("{}: slot {slot} is not owned by {owner}", action.id));
+                } else if !repaired.insert(*slot) {
                     violations.add(format_args!("slot {slot} is repaired twice"));
                 }
             }
-            ActionKind::RepairSlot { slot, owner } => {
-                violations.add(format_args!("{}: slot {slot} is not owned by {owner}", action.id));
-            }
             ActionKind::RepairNode { node, repair } => {
-                let is_valid = match repair {
-                    NodeRepair::Meet | NodeRepair::CollectKeys | NodeRepair::DiscardKeys => {
-                        input.shards.iter().any(|shard| shard.nodes().any(|id| id == node))
-                    }
-                    NodeRepair::Reattach => input.shards.iter().any(|shard| shard.replicas.contains(node)),
-                    NodeRepair::Forget => input.shards.iter().all(|shard| shard.nodes().all(|id| id != node)),
-                };
-                if !is_valid {
+                if !may_repair_node(input, node, *repair) {
                     violations.add(format_args!("{}: cannot {} node {node} in its role", action.id, repair.as_str()));
                 }
             }
             ActionKind::Promote { shard, from, to } => {
-                let known = input.shards.iter().find(|known| known.id == *shard);
-                if !known.is_some_and(|known| known.primary == *from && known.replicas.contains(to)) {
+                if !may_promote(input, shard, from, to) {
                     violations.add(format_args!("{}: {to} is not a replica of {from} in shard {shard}", action.id));
                 }
             }
             ActionKind::Remove { node } => {
-                let shard = input.shards.iter().find(|shard| shard.nodes().any(|id| id == node));
-                if shard.is_none_or(|shard| shard.primary == *node && input.table.count_of(&shard.id) > 0) {
+                if !may_remove(input, node) {
                     violations.add(format_args!("{}: node {node} is unknown or serves slots", action.id));
                 }
             }
@@ -181,9 +185,33 @@ pub fn check_repair(input: &Input<'_>, limits: &Limits, body: &PlanBody) -> Resu
         }
     }
     if let Some((replay, _)) = check_common(input, limits, body, &mut violations) {
-        certificate(input, &replay, &Expected::counts(&replay), body, &mut violations);
+        check_certificate(input, &replay, &Expected::counts(&replay), body, &mut violations);
     }
     violations.into_result()
+}
+
+fn may_repair_node(input: &Input<'_>, node: &NodeId, repair: NodeRepair) -> bool {
+    match repair {
+        NodeRepair::Meet | NodeRepair::CollectKeys | NodeRepair::DiscardKeys => find_shard_of(input, node).is_some(),
+        NodeRepair::Reattach => input.shards.iter().any(|shard| shard.replicas.contains(node)),
+        // Only a node that is not part of the cluster may be forgotten.
+        NodeRepair::Forget => find_shard_of(input, node).is_none(),
+    }
+}
+
+fn may_promote(input: &Input<'_>, id: &ShardId, from: &NodeId, to: &NodeId) -> bool {
+    let Some(shard) = input.shards.iter().find(|shard| shard.id == *id) else { return false };
+    shard.primary == *from && shard.replicas.contains(to)
+}
+
+/// Returns whether `node` is a replica, or the primary of a shard without slots.
+fn may_remove(input: &Input<'_>, node: &NodeId) -> bool {
+    let Some(shard) = find_shard_of(input, node) else { return false };
+    shard.primary != *node || input.table.count_of(&shard.id) == 0
+}
+
+fn find_shard_of<'a>(input: &Input<'a>, node: &NodeId) -> Option<&'a Shard> {
+    input.shards.iter().find(|shard| shard.nodes().any(|id| id == node))
 }
 
 /// Runs the goal-independent checks. Returns `None` if the input is too inconsistent to continue.
@@ -205,8 +233,8 @@ fn check_common(
             return None;
         }
     };
-    shards(input, &replay, &shares, body, violations);
-    summary(input, &replay, &shares, body, violations);
+    check_shards(input, &replay, &shares, body, violations);
+    check_summary(input, &replay, &shares, body, violations);
     estimates::check(input, &replay, body, violations);
     waves::check(limits, body, violations);
     if body.no_plan_reason.is_some() != body.actions.is_empty() {
@@ -215,7 +243,8 @@ fn check_common(
     Some((replay, shares))
 }
 
-fn shards(input: &Input<'_>, replay: &Replay, shares: &[Share], body: &PlanBody, violations: &mut Violations) {
+/// Verifies what the plan reports about each shard.
+fn check_shards(input: &Input<'_>, replay: &Replay, shares: &[Share], body: &PlanBody, violations: &mut Violations) {
     if !body.shards.iter().map(|change| &change.id).eq(input.table.shards()) {
         return violations.add("the plan does not list every shard once, ascending by id");
     }
@@ -231,7 +260,7 @@ fn shards(input: &Input<'_>, replay: &Replay, shares: &[Share], body: &PlanBody,
     }
 }
 
-fn summary(input: &Input<'_>, replay: &Replay, shares: &[Share], body: &PlanBody, violations: &mut Violations) {
+fn check_summary(input: &Input<'_>, replay: &Replay, shares: &[Share], body: &PlanBody, violations: &mut Violations) {
     let summary = &body.summary;
     violations.compare("summary: slots", summary.slots, replay.moved);
     violations.compare("summary: assigned", summary.assigned, replay.assigned + replay.adopted);
@@ -250,7 +279,7 @@ fn summary(input: &Input<'_>, replay: &Replay, shares: &[Share], body: &PlanBody
     }
 }
 
-fn only_draining_give(input: &Input<'_>, replay: &Replay, violations: &mut Violations) {
+fn check_only_draining_give(input: &Input<'_>, replay: &Replay, violations: &mut Violations) {
     for (i, shard) in input.shards.iter().enumerate().filter(|(_, shard)| shard.state != ShardState::Draining) {
         if replay.gave[i] > 0 {
             violations.add(format_args!("{} is not draining but gives {} slots", shard.id, replay.gave[i]));
@@ -260,7 +289,13 @@ fn only_draining_give(input: &Input<'_>, replay: &Replay, violations: &mut Viola
 
 /// Verifies the plan's proof of minimality: each shard's allowed slot counts, the lower bound on moves that follows
 /// from them, and that the plan moves exactly that many slots.
-fn certificate(input: &Input<'_>, replay: &Replay, expected: &Expected, body: &PlanBody, violations: &mut Violations) {
+fn check_certificate(
+    input: &Input<'_>,
+    replay: &Replay,
+    expected: &Expected,
+    body: &PlanBody,
+    violations: &mut Violations,
+) {
     let claimed = &body.certificate;
     let unassigned = input.table.owners().iter().filter(|owner| **owner == UNASSIGNED).count();
     violations.compare("certificate: unassigned", claimed.unassigned as usize, unassigned);
@@ -279,23 +314,23 @@ fn certificate(input: &Input<'_>, replay: &Replay, expected: &Expected, body: &P
     }
     violations.compare("certificate: surplus", claimed.surplus, surplus);
     violations.compare("certificate: deficit", claimed.deficit, deficit);
-    let bands = expected.bands.iter().zip(input.shards);
-    if !bands
-        .map(|(band, shard)| (&shard.id, *band.start(), *band.end()))
-        .eq(claimed.bands.iter().map(|band| (&band.shard, band.lo, band.hi)))
-    {
+    let expected_bands =
+        expected.bands.iter().zip(input.shards).map(|(band, shard)| (&shard.id, *band.start(), *band.end()));
+    let claimed_bands = claimed.bands.iter().map(|band| (&band.shard, band.lo, band.hi));
+    if !expected_bands.eq(claimed_bands) {
         violations.add("certificate: the bands do not match the goal; expected one per shard, sorted by id");
     }
     let unassigned = u32::try_from(unassigned).expect("at most 16384 slots are unassigned");
     if !expected.fixed_slots {
+        // Every slot above a band must move. Every slot missing from one must too, unless an unassigned slot fills it.
         let bound = surplus.max(deficit.saturating_sub(unassigned));
         violations.compare("summary: lower_bound", body.summary.lower_bound, bound);
         if replay.moved != bound {
             violations.add(format_args!("{} slots move, but the minimum is {bound}", replay.moved));
         }
     }
-    let stay = if expected.assigns { 0 } else { unassigned };
-    violations.compare("newly assigned slots", replay.assigned, unassigned - stay);
+    let expected_assigned = if expected.assigns { unassigned } else { 0 };
+    violations.compare("newly assigned slots", replay.assigned, expected_assigned);
 }
 
 /// Violation messages in the order of detection.

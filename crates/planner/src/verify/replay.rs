@@ -1,4 +1,9 @@
-//! Applies a plan's actions to a copy of the slot table and reports invalid ones.
+//! Applies a plan's actions to a copy of the slot table, and reports the invalid ones.
+//!
+//! This is part of the verifier, which checks each plan without calling planner code. It runs first, and the other
+//! checks use the resulting table and counts instead of trusting the plan's own figures. A slot may change its owner
+//! only once, and not at all if it is *pinned*. A *lost* shard has been declared dead, so its slots must be assigned
+//! without their keys, and all others must be moved with them.
 
 use slotkeeper_core::domain::{ActionKind, Limits, PlanBody, ShardId, Slot, SlotRange, SlotSet, SlotTable};
 
@@ -70,7 +75,7 @@ impl Replay {
                 for slot in range.slots() {
                     if !visited.insert(slot) {
                         violations.add(format_args!("slot {slot} changes its owner twice, again in {id}"));
-                    } else if let Err(reason) = replay.step(input, &action.kind, slot) {
+                    } else if let Err(reason) = replay.count_transfer(input, &action.kind, slot) {
                         violations.add(format_args!("{id}: slot {slot} {reason}"));
                     }
                 }
@@ -84,7 +89,8 @@ impl Replay {
         replay
     }
 
-    fn step(&mut self, input: &Input<'_>, kind: &ActionKind, slot: Slot) -> Result<(), String> {
+    /// Counts the change of owner that the action `kind` makes to `slot`. Returns why it is not allowed, if so.
+    fn count_transfer(&mut self, input: &Input<'_>, kind: &ActionKind, slot: Slot) -> Result<(), String> {
         let owner = input.table.owner(slot);
         if owner != kind.source() {
             let name = |shard: Option<&ShardId>| shard.map_or("(unassigned)".to_owned(), ToString::to_string);

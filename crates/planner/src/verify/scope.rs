@@ -1,7 +1,17 @@
-//! Verifies a plan that may move only the slots that its scope needs.
+//! Verifies the slot counts of a plan that has no goal. This is part of the verifier, which checks each plan without
+//! calling planner code.
 //!
-//! Each criterion is a sum of convex functions of the shards' slot counts. A result is therefore optimal if no shift of
-//! a single slot improves it (Murota, "Discrete Convex Analysis", theorem 6.26).
+//! A request without a goal, such as adding a server, moves only the slots that it needs. Its *scope* says what it asks
+//! of each shard that it changes, relative to the shard's *share* (its ideal fractional slot count):
+//!
+//! - A *growing* shard must reach its share.
+//! - A *shrinking* shard *releases* the slots above its share, as a draining shard releases all of its slots.
+//! - A *replacing* shard takes exactly the released slots.
+//! - An *inheriting* shard is the first to take released slots, up to its share.
+//!
+//! Among the counts that satisfy the scope, the plan must be the best by the criteria of [`Outcome::rate`], and then by
+//! Σt²/w over slot counts `t` and weights `w`. Each criterion is a sum of convex functions of the slot counts. A result
+//! is therefore optimal if no shift of a single slot improves it (Murota, "Discrete Convex Analysis", theorem 6.26).
 
 use std::cmp::Ordering;
 
@@ -20,9 +30,12 @@ struct Outcome<'a> {
 
 impl Outcome<'_> {
     fn accepts(&self, count: u32) -> bool {
-        self.share.bounds.contains(&count)
-            && (self.resize != Some(Resize::Growing) || count >= self.share.floor())
-            && (self.resize != Some(Resize::Shrinking) || count <= self.share.ceil())
+        let satisfies_scope = match self.resize {
+            Some(Resize::Growing) => count >= self.share.floor(),
+            Some(Resize::Shrinking) => count <= self.share.ceil(),
+            _ => true,
+        };
+        satisfies_scope && self.share.bounds.contains(&count)
     }
 
     /// Returns the costs of ending with `count` slots, the most important first: the moves, the slots that bypass a
@@ -37,8 +50,12 @@ impl Outcome<'_> {
 
     /// Returns the cost of ending with one slot more than `count`, if both counts are acceptable.
     fn rate_step(&self, count: u32) -> Option<Step> {
-        let [from, to] = [count, count + 1].map(|count| self.rate(count));
-        (self.accepts(count) && self.accepts(count + 1)).then(|| Step {
+        if !self.accepts(count) || !self.accepts(count + 1) {
+            return None;
+        }
+        let from = self.rate(count);
+        let to = self.rate(count + 1);
+        Some(Step {
             costs: std::array::from_fn(|index| to[index] - from[index]),
             squares: i128::from(count + 1).pow(2) - i128::from(count).pow(2),
             weight: self.share.weight.max(1),
@@ -82,6 +99,7 @@ pub(super) fn check(
     if is_rounded_to_balance(&outcomes, replay) {
         return;
     }
+    // The best shift takes the most expensive slot that any shard has, and gives it to the shard where it is cheapest.
     let last_steps = numbered().filter_map(|(i, shard)| Some((i, shard.rate_step(shard.after.checked_sub(1)?)?)));
     let next_steps = numbered().filter_map(|(i, shard)| Some((i, shard.rate_step(shard.after)?)));
     if let Some((less, saved)) = last_steps.max_by(|a, b| a.1.compare(&b.1))
@@ -100,6 +118,8 @@ pub(super) fn check(
 /// Returns whether the plan is a minimal one for exact balance, and the scope calls for each of its moves. Such a plan
 /// may round the shares of the resized shards either way.
 fn is_rounded_to_balance(outcomes: &[Outcome<'_>], replay: &Replay) -> bool {
+    // `surplus` and `deficit` count the slots that exact balance requires shards to give and to take. `released` and
+    // `demanded` count those that the scope and the bounds require.
     let [mut surplus, mut deficit, mut released, mut demanded] = [0; 4];
     for &Outcome { share, resize, before, after } in outcomes {
         if resize == Some(Resize::Replacing) || !(share.floor()..=share.ceil()).contains(&after) {

@@ -1,6 +1,10 @@
-//! Computes each shard's *share*, its ideal fractional slot count, with the variable fixing method of Bitran and Hax
-//! ("Disaggregation and resource allocation using convex knapsack problems with bounded variables", 1981). The planner
-//! uses a different algorithm, breakpoint search.
+//! Computes each shard's *share*: its ideal, fractional slot count, which is proportional to its weight as far as its
+//! minimum and maximum slot counts allow.
+//!
+//! This is part of the verifier, which checks each plan without calling planner code. The planner finds the shares by
+//! breakpoint search, so this module uses another algorithm: the variable fixing method of Bitran and Hax
+//! ("Disaggregation and resource allocation using convex knapsack problems with bounded variables", 1981). It divides
+//! the slots by weight, fixes some of the shards that violate a limit at that limit, and repeats with the others.
 
 use std::ops::RangeInclusive;
 
@@ -35,6 +39,7 @@ impl Share {
         i128::from(count) * self.den - self.num
     }
 
+    /// Returns the share in lowest terms, by Euclid's algorithm.
     pub fn quota(&self) -> Quota {
         let mut divisor = self.den;
         let mut rest = self.num;
@@ -49,22 +54,84 @@ impl Share {
 /// Computes each shard's share of all 16384 slots.
 pub(super) fn balanced(input: &Input<'_>) -> Result<Vec<Share>, String> {
     let total = u32::try_from(SLOT_COUNT).expect("SLOT_COUNT fits in u32");
-    let bounds = |shard: &Shard| {
-        let pins = |slot: &Slot| input.table.owner(*slot) == Some(&shard.id) && pinned(input, *slot);
-        let pins = shard.pinned.iter().filter(pins).count();
-        let pins = u32::try_from(pins).expect("a shard has at most 16384 pinned slots");
-        let draining = shard.state == ShardState::Draining;
-        let least = if draining { pins } else { pins.max(shard.min_slots.unwrap_or(0).into()) };
-        let most = shard.max_slots.map_or(total, u32::from);
-        let grows = !draining && shard.weight.get() > 0;
-        (if grows { shard.weight.get() } else { 0 }, least..=if grows { most.min(total) } else { least.min(most) })
-    };
-    solve(input.shards.iter().map(bounds).collect(), total)
+    solve(input.shards.iter().map(|shard| find_constraints(input, shard, total)).collect(), total)
+}
+
+/// Returns the weight with which the shard takes part in the division, and its allowed slot counts.
+fn find_constraints(input: &Input<'_>, shard: &Shard, total: u32) -> (u32, RangeInclusive<u32>) {
+    let is_pinned_here = |slot: &Slot| input.table.owner(*slot) == Some(&shard.id) && pinned(input, *slot);
+    let pins = shard.pinned.iter().filter(is_pinned_here).count();
+    let pins = u32::try_from(pins).expect("a shard has at most 16384 pinned slots");
+    let is_draining = shard.state == ShardState::Draining;
+    let least = if is_draining { pins } else { pins.max(shard.min_slots.unwrap_or(0).into()) };
+    let most = shard.max_slots.map_or(total, u32::from);
+    if is_draining || shard.weight.get() == 0 {
+        // The shard keeps exactly its minimum. The range is empty if that exceeds its maximum.
+        return (0, least..=least.min(most));
+    }
+    (shard.weight.get(), least..=most.min(total))
 }
 
 /// Divides `total` slots among the shards in proportion to weight, as far as their limits allow. `constraints` holds
 /// each shard's weight and allowed slot counts.
 pub(crate) fn solve(constraints: Vec<(u32, RangeInclusive<u32>)>, total: u32) -> Result<Vec<Share>, String> {
+    check_feasible(&constraints, total)?;
+    // Each share starts at the shard's minimum, which is final for a shard of weight 0. `free` has the shards whose
+    // shares are still open, and `left` the slots that they divide.
+    let mut shares = Vec::with_capacity(constraints.len());
+    let mut free = Vec::new();
+    let mut left = i128::from(total);
+    for (shard, (weight, bounds)) in constraints.into_iter().enumerate() {
+        let least = i128::from(*bounds.start());
+        if weight == 0 {
+            left -= least;
+        } else {
+            free.push(shard);
+        }
+        shares.push(Share { num: least, den: 1, weight: weight.into(), bounds });
+    }
+    loop {
+        // A proportional division gives a shard `left * weight / weights` slots. The amounts by which that violates its
+        // limits are multiplied by `weights`, so that they are integers.
+        let weights: i128 = free.iter().map(|&shard| shares[shard].weight).sum();
+        let mut too_low = Vec::new();
+        let mut too_high = Vec::new();
+        let mut shortfall = 0;
+        let mut excess = 0;
+        for &shard in &free {
+            let Share { weight, bounds, .. } = &shares[shard];
+            let below_minimum = i128::from(*bounds.start()) * weights - left * weight;
+            let above_maximum = left * weight - i128::from(*bounds.end()) * weights;
+            if below_minimum > 0 {
+                shortfall += below_minimum;
+                too_low.push((shard, *bounds.start()));
+            } else if above_maximum > 0 {
+                excess += above_maximum;
+                too_high.push((shard, *bounds.end()));
+            }
+        }
+        if too_low.is_empty() && too_high.is_empty() {
+            for &shard in &free {
+                shares[shard].num = left * shares[shard].weight;
+                shares[shard].den = weights;
+            }
+            return Ok(shares);
+        }
+        // If the total shortfall below the minimums is at least the total excess above the maximums, the shards that
+        // fall short get exactly their minimum in the optimum. Otherwise those in excess get their maximum. Fix these
+        // shares and repeat with the rest.
+        let mut is_fixed = vec![false; shares.len()];
+        for (shard, limit) in if shortfall >= excess { too_low } else { too_high } {
+            shares[shard].num = limit.into();
+            left -= i128::from(limit);
+            is_fixed[shard] = true;
+        }
+        free.retain(|&shard| !is_fixed[shard]);
+    }
+}
+
+/// Checks that the allowed slot counts can add up to `total`.
+fn check_feasible(constraints: &[(u32, RangeInclusive<u32>)], total: u32) -> Result<(), String> {
     let least: u32 = constraints.iter().map(|(_, bounds)| *bounds.start()).sum();
     let most: u32 = constraints.iter().map(|(_, bounds)| *bounds.end()).sum();
     if constraints.iter().any(|(_, bounds)| bounds.is_empty()) || !(least..=most).contains(&total) {
@@ -72,38 +139,7 @@ pub(crate) fn solve(constraints: Vec<(u32, RangeInclusive<u32>)>, total: u32) ->
             "the shard bounds are infeasible: they allow {least}..={most} slots, and {total} are required"
         ));
     }
-    let mut shares: Vec<Share> = constraints
-        .into_iter()
-        .map(|(weight, bounds)| Share { num: (*bounds.start()).into(), den: 1, weight: weight.into(), bounds })
-        .collect();
-    let mut free: Vec<usize> = (0..shares.len()).filter(|&i| shares[i].weight > 0).collect();
-    let mut left = i128::from(total) - shares.iter().filter(|s| s.weight == 0).map(|s| s.num).sum::<i128>();
-    loop {
-        let weights: i128 = free.iter().map(|&i| shares[i].weight).sum();
-        let short = |s: &Share| i128::from(*s.bounds.start()) * weights - left * s.weight;
-        let over = |s: &Share| left * s.weight - i128::from(*s.bounds.end()) * weights;
-        let lows: i128 = free.iter().map(|&i| short(&shares[i]).max(0)).sum();
-        let highs: i128 = free.iter().map(|&i| over(&shares[i]).max(0)).sum();
-        if lows == 0 && highs == 0 {
-            for &i in &free {
-                shares[i].num = left * shares[i].weight;
-                shares[i].den = weights;
-            }
-            return Ok(shares);
-        }
-        // If the total shortfall below the minimums is at least the total excess above the maximums, the shards that
-        // fall short get exactly their minimum in the optimum. Otherwise those in excess get their maximum. Fix these
-        // shares and repeat with the rest.
-        let cut_low = lows >= highs;
-        let (cut, rest): (Vec<usize>, Vec<usize>) =
-            free.iter().partition(|&&i| if cut_low { short(&shares[i]) > 0 } else { over(&shares[i]) > 0 });
-        for i in cut {
-            let bound = if cut_low { *shares[i].bounds.start() } else { *shares[i].bounds.end() };
-            shares[i].num = bound.into();
-            left -= i128::from(bound);
-        }
-        free = rest;
-    }
+    Ok(())
 }
 
 /// Returns `count - ideal count`, rounded toward zero, for the shard that is farthest from its ideal count and for any
@@ -111,8 +147,8 @@ pub(crate) fn solve(constraints: Vec<(u32, RangeInclusive<u32>)>, total: u32) ->
 pub(super) fn farthest(shares: &[Share], counts: &[u32]) -> Vec<i64> {
     let deviation: Vec<(i128, i128)> =
         shares.iter().zip(counts).map(|(share, &count)| (share.deviation(count), share.den)).collect();
-    let less = |a: &(i128, i128), b: &(i128, i128)| (a.0.abs() * b.1).cmp(&(b.0.abs() * a.1));
-    let Some(most) = deviation.iter().copied().max_by(less) else { return Vec::new() };
-    let equal = deviation.iter().filter(|a| less(a, &most).is_eq());
+    let compare_distance = |a: &(i128, i128), b: &(i128, i128)| (a.0.abs() * b.1).cmp(&(b.0.abs() * a.1));
+    let Some(most) = deviation.iter().copied().max_by(compare_distance) else { return Vec::new() };
+    let equal = deviation.iter().filter(|a| compare_distance(a, &most).is_eq());
     equal.map(|(num, den)| i64::try_from(num / den).expect("a shard deviates by at most 16384 slots")).collect()
 }

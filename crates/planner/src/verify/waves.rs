@@ -1,4 +1,8 @@
-//! Verifies that the waves contain each action once, respect the concurrency limits and are minimal in number.
+//! Verifies how a plan groups its actions into *waves*, which are sets of actions that can run concurrently.
+//!
+//! This is part of the verifier, which checks each plan without calling planner code. The waves must contain each
+//! action once, and respect the limits on concurrent moves per source and per target shard. There must also be no more
+//! waves than the busiest shard needs, plus those for actions that move no slots.
 
 use std::collections::BTreeMap;
 
@@ -39,12 +43,13 @@ pub(super) fn check(limits: &Limits, body: &PlanBody, violations: &mut Violation
             }
         }
     }
+
     let all: Vec<&ActionKind> = body.actions.iter().map(|action| &action.kind).collect();
-    let rounds =
+    let waves_needed =
         |end: Endpoint, limit: u32| degrees(&all, end).values().map(|d| d.div_ceil(limit.max(1))).max().unwrap_or(0);
-    let slots =
-        rounds(ActionKind::source, limits.moves_per_source).max(rounds(ActionKind::target, limits.moves_per_target));
-    let bound = slots + slotless_waves;
+    let slot_waves = waves_needed(ActionKind::source, limits.moves_per_source)
+        .max(waves_needed(ActionKind::target, limits.moves_per_target));
+    let bound = slot_waves + slotless_waves;
     violations.compare("summary: waves_lower_bound", body.summary.waves_lower_bound, bound);
     violations.compare("summary: waves", body.summary.waves as usize, body.waves.len());
     if body.waves.len() != bound as usize {

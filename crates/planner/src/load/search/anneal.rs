@@ -1,8 +1,19 @@
-//! Improves a slot assignment by simulated annealing (Kirkpatrick, Gelatt and Vecchi, 1983). It runs if the assignment
-//! uses more moves than the lower bound, or leaves a shard outside its *band* (its allowed load range).
+//! Improves the slot assignment of a plan that balances load, by simulated annealing (Kirkpatrick, Gelatt and Vecchi,
+//! 1983).
 //!
-//! Each round randomly reassigns the large slots, then moves small slots greedily to fix the remaining imbalance. A
-//! round that worsens the assignment is reverted. The seed and step counts are fixed, so results are deterministic.
+//! A shard's *band* is the range of loads that the goal accepts for it. The search calls [`improve`] after its greedy
+//! steps. Annealing runs if the assignment uses more moves than the lower bound, or leaves a shard outside its band.
+//!
+//! Only the *large* slots are hard to place, because moving one can carry a shard past its band. *Small* slots can
+//! always be moved greedily, so annealing only estimates how many such moves are needed. A round has these steps:
+//!
+//! 1. Copy the assignment into a [`Candidate`], whose cost is its estimated number of moves.
+//! 2. Let [`Search`] propose random moves and swaps of large slots. It accepts those that lower the cost, and others
+//!    with a probability that falls with the temperature.
+//! 3. Copy the owners back, move small slots to fix the remaining imbalance, and remove needless moves.
+//! 4. Undo the round if the assignment has become worse.
+//!
+//! The seed and step counts are fixed, so results are deterministic.
 
 use std::ops::RangeInclusive;
 
@@ -11,6 +22,7 @@ use crate::load::assignment::{Assignment, FULL_SEARCH_SHARDS_MAX};
 use crate::load::ranking::Ranking;
 use crate::load::sets::SparseSet;
 
+/// The parameters of one annealing round.
 struct Round {
     /// How many random moves or swaps the round tries.
     steps: usize,
@@ -58,6 +70,8 @@ const WITH_MANY_SHARDS: [Round; 2] = [
     Round { steps: 100_000, part: 1, temperature: 500, restart: false },
     Round { steps: 200_000, part: 1, temperature: 700, restart: true },
 ];
+
+/// Like [`WHEN_HOT`], for clusters with more than [`FULL_SEARCH_SHARDS_MAX`] shards.
 const WITH_MANY_SHARDS_WHEN_HOT: [Round; 1] = [Round { steps: 50_000, part: 1, temperature: 700, restart: true }];
 
 /// The maximum number of rounds once the move count is within 10% of the lower bound.
@@ -83,7 +97,7 @@ const TEMPERATURE_SCALE: i64 = 256;
 /// grows as the temperature falls.
 const REFERENCE_TEMPERATURE: i64 = 700;
 
-/// How many random slots `fixing_swap` examines when it looks for a slot to swap with.
+/// How many random slots `find_moved_partner` examines when it looks for a slot to swap with.
 const TRIES: usize = 4;
 
 /// Runs annealing rounds until the assignment's move count reaches the lower bound `bound`, or no rounds are left.
@@ -121,6 +135,7 @@ pub(crate) fn improve(assignment: &mut Assignment<'_>, ranking: &Ranking, bound:
         fixup::revert_redundant(assignment);
         if assignment.cost() > before {
             assignment.revert(mark);
+            // The revert has also undone the merging, which the greedy assignment has not had yet.
             if nth == 0 {
                 merge_moves::join(assignment);
                 fixup::revert_redundant(assignment);
@@ -134,15 +149,20 @@ fn acceptable_bound(assignment: &Assignment<'_>) -> u32 {
     (10 * assignment.moves()).div_ceil(11)
 }
 
+/// Returns how many rounds may run in total, given how good the assignment is now.
 fn round_limit(assignment: &Assignment<'_>, bound: u32) -> usize {
-    match () {
-        () if !assignment.is_feasible() => ROUNDS_WHEN_INFEASIBLE,
-        () if bound < acceptable_bound(assignment) => ROUNDS_MAX,
-        () if assignment.load.len() > FULL_SEARCH_SHARDS_MAX => 1,
-        () => ROUNDS_WHEN_NEAR,
+    if !assignment.is_feasible() {
+        ROUNDS_WHEN_INFEASIBLE
+    } else if bound < acceptable_bound(assignment) {
+        ROUNDS_MAX
+    } else if assignment.load.len() > FULL_SEARCH_SHARDS_MAX {
+        1
+    } else {
+        ROUNDS_WHEN_NEAR
     }
 }
 
+/// Proposes random changes to a [`Candidate`], and decides which of them to accept.
 struct Search {
     /// The shards with a positive weight.
     shards: Vec<u16>,
@@ -158,13 +178,11 @@ impl Search {
         for _ in 0..STAGES {
             candidate.set_granularity(4 * REFERENCE_TEMPERATURE * TEMPERATURE_SCALE / temperature, &self.shards);
             for step in 0..steps {
-                if let Some(change) = self.change(&candidate, step) {
-                    let cost_delta = candidate.cost_delta(&change);
-                    if cost_delta <= 0
-                        || cost_delta * MOVE < temperature / TEMPERATURE_SCALE * self.acceptance_threshold()
-                    {
-                        candidate.apply(&change);
-                    }
+                let Some(change) = self.propose(&candidate, step) else { continue };
+                let cost_delta = candidate.cost_delta(&change);
+                if cost_delta <= 0 || cost_delta * MOVE < temperature / TEMPERATURE_SCALE * self.acceptance_threshold()
+                {
+                    candidate.apply(&change);
                 }
             }
             temperature -= temperature / COOLING;
@@ -180,6 +198,7 @@ impl Search {
         self.rng.wrapping_mul(0x2545_F491_4F6C_DD1D)
     }
 
+    /// Returns a random number in `0..n`, or 0 if `n` is 0.
     fn below(&mut self, n: usize) -> usize {
         usize::try_from(((self.next() >> 32) * n as u64) >> 32).expect("the random number is less than `n`")
     }
@@ -197,6 +216,7 @@ impl Search {
     /// It is approximately `-log₂(U) · MOVE` for uniform `U` in (0, 1).
     fn acceptance_threshold(&mut self) -> i64 {
         let bits = self.next() | 1;
+        // The leading zeros give the integer part of the logarithm, and the ten bits after the first one its fraction.
         let zeros = bits.leading_zeros();
         let fraction = (bits << zeros << 1) >> 54;
         (i64::from(zeros) + 1) * MOVE - fraction.cast_signed()
@@ -204,7 +224,7 @@ impl Search {
 
     /// Proposes a random slot move or swap. On even steps, first looks for a swap that brings a shard into its allowed
     /// load range.
-    fn change(&mut self, candidate: &Candidate, step: usize) -> Option<Change> {
+    fn propose(&mut self, candidate: &Candidate, step: usize) -> Option<Change> {
         if step.is_multiple_of(2)
             && let Some(change) = self.fixing_swap(candidate)
         {
@@ -233,21 +253,38 @@ impl Search {
         let load = candidate.load(slot);
         let is_here = candidate.owner(slot) == shard;
         // To bring the shard into its allowed range, the loads of the two swapped slots must differ by `least..=most`.
-        let smaller = is_here == is_above;
-        let fitting =
-            if smaller { load.saturating_sub(most)..=load.checked_sub(least)? } else { load + least..=load + most };
-        let other = if self.below(2) == 0 {
-            candidate.between(candidate.return_shard(slot)?, &fitting, self.below(3))?
+        // An overloaded shard must exchange its slot for a smaller one, and an underloaded shard for a larger one. If
+        // the slot has left the shard, it returns in the swap, so the opposite holds.
+        let needs_smaller = is_here == is_above;
+        let fitting = if needs_smaller {
+            load.saturating_sub(most)..=load.checked_sub(least)?
         } else {
-            let fits = |&other: &u16| {
-                let owner = candidate.owner(other);
-                let origin = candidate.return_shard(other);
-                let apart = owner != shard && origin != Some(shard) && candidate.return_shard(slot) != Some(owner);
-                apart && fitting.contains(&candidate.load(other))
-            };
-            (0..TRIES).filter(|_| is_here).find_map(|_| self.one_of(candidate.moved.entries()).filter(fits))?
+            load + least..=load + most
         };
-        Some(if smaller { candidate.swap_slots(slot, other) } else { candidate.swap_slots(other, slot) })
+        let other = if self.below(2) == 0 {
+            candidate.find_unmoved(candidate.return_shard(slot)?, &fitting, self.below(3))?
+        } else if is_here {
+            self.find_moved_partner(candidate, slot, &fitting)?
+        } else {
+            return None;
+        };
+        Some(if needs_smaller { candidate.swap_slots(slot, other) } else { candidate.swap_slots(other, slot) })
+    }
+
+    /// Looks among a few random moved slots for one with a load in `fitting` that can trade places with `slot`.
+    fn find_moved_partner(&mut self, candidate: &Candidate, slot: u16, fitting: &RangeInclusive<u64>) -> Option<u16> {
+        let shard = candidate.owner(slot);
+        for _ in 0..TRIES {
+            let other = self.one_of(candidate.moved.entries())?;
+            let other_shard = candidate.owner(other);
+            // A swap is rated as leaving the move count unchanged, so neither slot may return to its original owner.
+            let undoes_move =
+                candidate.return_shard(other) == Some(shard) || candidate.return_shard(slot) == Some(other_shard);
+            if other_shard != shard && !undoes_move && fitting.contains(&candidate.load(other)) {
+                return Some(other);
+            }
+        }
+        None
     }
 
     /// Proposes moving a random slot away from its original owner. Favors larger slots, and shards that are outside
@@ -258,19 +295,29 @@ impl Search {
         if self.below(4) > 0
             && let Some(shard) = self.one_of(candidate.outside.entries()).map(usize::from)
         {
-            *if candidate.shards[shard].load > candidate.shards[shard].hi { &mut from } else { &mut to } = shard;
+            if candidate.shards[shard].load > candidate.shards[shard].hi {
+                from = shard;
+            } else {
+                to = shard;
+            }
         }
         let own = &candidate.slots[from].own;
+        // The list is in descending order of load, so the lower of two random indexes favors large slots.
         let slot = *own.get(self.below(own.len()).min(self.below(own.len())))?;
-        (from != to && candidate.is_at_origin(slot)).then(|| candidate.move_slot(slot, to, 1))
+        if from == to || !candidate.is_at_origin(slot) {
+            return None;
+        }
+        Some(candidate.move_slot(slot, to, 1))
     }
 
     /// Proposes sending a slot that has already moved to a different target shard.
     fn random_redirect(&mut self, candidate: &Candidate) -> Option<Change> {
         let slot = self.one_of(candidate.moved.entries())?;
         let to = self.random_shard()?;
-        (to != candidate.owner(slot) && candidate.return_shard(slot) != Some(to))
-            .then(|| candidate.move_slot(slot, to, 0))
+        if to == candidate.owner(slot) || candidate.return_shard(slot) == Some(to) {
+            return None;
+        }
+        Some(candidate.move_slot(slot, to, 0))
     }
 
     /// Proposes returning a moved slot to its original owner.
@@ -284,7 +331,7 @@ impl Search {
 /// move.
 const MOVE: i64 = 1 << 10;
 
-/// Caps the cost of a shard's remaining imbalance in `Candidate::count`, so that the sum over all shards cannot
+/// Caps the cost of a shard's remaining imbalance in `estimate_correction`, so that the sum over all shards cannot
 /// overflow.
 const PART_MAX: u64 = 1 << 36;
 
@@ -354,6 +401,18 @@ struct ShardSlots {
     moves: Vec<u16>,
 }
 
+impl ShardSlots {
+    /// Splits a shard's `unmoved` slots, which are ascending `(load, slot)` pairs, into small and large ones.
+    fn new(unmoved: &[(u64, u16)], large_load: u64) -> Self {
+        let (small, large) = unmoved.split_at(unmoved.partition_point(|(load, _)| *load < large_load));
+        Self {
+            own: large.iter().rev().map(|(_, slot)| *slot).collect(),
+            small: prefix_sums(small.iter().rev().map(|(load, _)| *load)),
+            moves: Vec::new(),
+        }
+    }
+}
+
 /// A move or swap that shifts a net `load` between two shards.
 struct Change {
     from: usize,
@@ -370,65 +429,50 @@ impl Candidate {
     /// Builds the annealing state from `assignment`. Annealing reassigns only the large slots: those that have already
     /// moved, or whose load is at least `1 / part` of the mean width of the allowed load ranges.
     fn new(assignment: &Assignment<'_>, ranking: &Ranking, part: u64) -> Self {
-        let loads = assignment.loads;
         let bands = assignment.bands;
-        let count = assignment.load.len();
-        let open = (0..count).filter(|&i| assignment.is_weighted(i));
-        let width = open.clone().map(|i| bands.hi[i] - bands.lo[i]).sum::<u64>() / open.count().max(1) as u64;
-        let large = (width / part).max(1);
-        let shard_state = |i: usize| ShardState { load: assignment.load[i], lo: bands.lo[i], hi: bands.hi[i], cost: 0 };
-        let slots = |i: usize| {
-            let (small, large) =
-                assignment.own[i].split_at(assignment.own[i].partition_point(|(load, _)| *load < large));
-            ShardSlots {
-                own: large.iter().rev().map(|(_, slot)| *slot).collect(),
-                small: prefix_sums(small.iter().rev().map(|(load, _)| *load)),
-                moves: Vec::new(),
-            }
-        };
-        // Collect only enough small slots to cover the largest possible deficit, which is the highest minimum load of
-        // any shard. A shorter list speeds up the binary searches.
-        let mut missing_load = bands.lo.iter().max().copied().unwrap_or(0);
-        let loads_of =
-            ranking.slots.iter().filter(|slot| assignment.is_own(**slot)).map(|slot| loads[usize::from(*slot)]);
-        let small = loads_of.skip_while(|load| *load >= large).take_while(|load| {
-            let is_needed = missing_load > 0;
-            missing_load = missing_load.saturating_sub(*load);
-            is_needed
-        });
-        let small = prefix_sums(small);
-        let return_shard =
-            |origin: u16| origin != assignment.indexed.no_owner && assignment.is_weighted(usize::from(origin));
-        let state = |((&load, &owner), &origin): ((&u64, &u16), &u16)| {
-            let origin = if return_shard(origin) { origin } else { NO_SHARD };
-            SlotState { load, owner, origin }
-        };
+        let shard_count = assignment.load.len();
+        let width = mean_band_width(assignment);
+        let large_load = (width / part).max(1);
+        let mut shards = Vec::with_capacity(shard_count);
+        let mut slots = Vec::with_capacity(shard_count);
+        for (shard, &load) in assignment.load.iter().enumerate() {
+            shards.push(ShardState { load, lo: bands.lo[shard], hi: bands.hi[shard], cost: 0 });
+            slots.push(ShardSlots::new(&assignment.own[shard], large_load));
+        }
         let mut candidate = Self {
-            slot_states: loads.iter().zip(&assignment.owner).zip(&assignment.indexed.owners).map(state).collect(),
-            shards: (0..count).map(shard_state).collect(),
-            slots: (0..count).map(slots).collect(),
-            moved: SparseSet::new(loads.len()),
-            outside: SparseSet::new(count),
-            fixable: SparseSet::new(count),
+            slot_states: list_slot_states(assignment),
+            shards,
+            slots,
+            moved: SparseSet::new(assignment.loads.len()),
+            outside: SparseSet::new(shard_count),
+            fixable: SparseSet::new(shard_count),
             above: 0,
             below: 0,
-            small,
+            small: sum_small_slots(assignment, ranking, large_load),
             grain: 1,
             width,
         };
-        for &slot in assignment.moved.iter().filter(|&&slot| !fixup::is_fixed(assignment, slot)) {
-            candidate.moved.set(slot, true);
-            let owner = candidate.owner(slot);
-            candidate.slots[owner].moves.push(slot);
-            if let Some(origin) = candidate.return_shard(slot) {
-                let origin = &mut candidate.slots[origin];
-                origin.moves.push(slot);
-                let load = loads[usize::from(slot)];
-                let at = origin.own.partition_point(|other| loads[usize::from(*other)] > load);
-                origin.own.insert(at, slot);
+        for &slot in assignment.moved.iter() {
+            if !fixup::is_fixed(assignment, slot) {
+                candidate.add_moved(slot, assignment.loads);
             }
         }
         candidate
+    }
+
+    /// Registers a slot that has moved before this round.
+    fn add_moved(&mut self, slot: u16, loads: &[u64]) {
+        self.moved.set(slot, true);
+        let owner = self.owner(slot);
+        self.slots[owner].moves.push(slot);
+        if let Some(origin) = self.return_shard(slot) {
+            let origin = &mut self.slots[origin];
+            origin.moves.push(slot);
+            // List the slot with its original owner too, so that it can be chosen again after it has returned there.
+            let load = loads[usize::from(slot)];
+            let at = origin.own.partition_point(|other| loads[usize::from(*other)] > load);
+            origin.own.insert(at, slot);
+        }
     }
 
     /// Sets `grain`, the imbalance that costs as much as one move, to `self.width / parts`. Then recomputes the costs
@@ -457,13 +501,14 @@ impl Candidate {
         state.owner == state.origin
     }
 
+    /// Returns the slot's original owner, if the slot may return there.
     fn return_shard(&self, slot: u16) -> Option<usize> {
         Some(self.slot_states[usize::from(slot)].origin).filter(|origin| *origin != NO_SHARD).map(usize::from)
     }
 
     /// Returns one of the shard's unmoved large slots with a load in `fitting`: the match at index `after` in
     /// descending order of load, or the last match if there are fewer.
-    fn between(&self, shard: usize, fitting: &RangeInclusive<u64>, after: usize) -> Option<u16> {
+    fn find_unmoved(&self, shard: usize, fitting: &RangeInclusive<u64>, after: usize) -> Option<u16> {
         let own = &self.slots[shard].own;
         let start = own.partition_point(|&slot| self.load(slot) > *fitting.end());
         let fits = own[start..].iter().take_while(|&&slot| self.load(slot) >= *fitting.start());
@@ -481,12 +526,13 @@ impl Candidate {
         Change { from, to, load, moves: 0, slot: larger, back: Some(smaller) }
     }
 
+    /// Returns what [`ShardState::cost`] would be if `shard` had this `load`.
     fn cost(&self, shard: usize, load: u64) -> i64 {
         let state = &self.shards[shard];
         if load > state.hi {
-            self.count(&self.slots[shard].small, load - state.hi)
+            self.estimate_correction(&self.slots[shard].small, load - state.hi)
         } else if load < state.lo {
-            -self.count(&self.small, state.lo - load)
+            -self.estimate_correction(&self.small, state.lo - load)
         } else {
             0
         }
@@ -494,7 +540,7 @@ impl Candidate {
 
     /// Estimates the cost of correcting an imbalance of `load` by moving small slots, largest first. `sums[k]` is the
     /// total load of the `k` largest. The last slot counts as a fraction of a move.
-    fn count(&self, sums: &[u64], load: u64) -> i64 {
+    fn estimate_correction(&self, sums: &[u64], load: u64) -> i64 {
         let full_slots = sums.partition_point(|sum| *sum < load) - 1;
         let slot = sums.get(full_slots + 1).map_or(self.grain, |sum| sum - sums[full_slots]);
         let part = (load - sums[full_slots]).saturating_mul(MOVE.unsigned_abs()) / slot;
@@ -503,10 +549,12 @@ impl Candidate {
             + i64::try_from(part.min(PART_MAX)).expect("PART_MAX fits in i64")
     }
 
+    /// Combines the costs of the overloaded and the underloaded shards. See [`MINOR_SIDE_DIVISOR`].
     fn total(above: i64, below: i64) -> i64 {
         above.max(below) + above.min(below) / MINOR_SIDE_DIVISOR
     }
 
+    /// Returns by how much `change` would raise the total cost.
     fn cost_delta(&self, change: &Change) -> i64 {
         let from = &self.shards[change.from];
         let to = &self.shards[change.to];
@@ -539,16 +587,16 @@ impl Candidate {
             // A moved slot is in the `moves` lists of both its original and its current owner. An unmoved slot is in no
             // such list.
             if Some(shard) == origin {
-                self.list(shard, slot, !is_in);
+                self.set_in_moves(shard, slot, !is_in);
                 self.moved.set(slot, !is_in);
             } else {
-                self.list(shard, slot, is_in);
+                self.set_in_moves(shard, slot, is_in);
             }
         }
         self.slot_states[usize::from(slot)].owner = u16::try_from(to).expect("a shard index fits in u16");
     }
 
-    fn list(&mut self, shard: usize, slot: u16, is_in: bool) {
+    fn set_in_moves(&mut self, shard: usize, slot: u16, is_in: bool) {
         let moves = &mut self.slots[shard].moves;
         if is_in {
             moves.push(slot);
@@ -557,6 +605,7 @@ impl Candidate {
         }
     }
 
+    /// Updates the shard's cost, the totals and the sets of shards after its load or the `grain` has changed.
     fn refresh(&mut self, shard: usize) {
         let state = &self.shards[shard];
         let before = state.cost;
@@ -571,11 +620,54 @@ impl Candidate {
     }
 }
 
+fn mean_band_width(assignment: &Assignment<'_>) -> u64 {
+    let mut total_width = 0;
+    let mut shards = 0_u64;
+    for shard in (0..assignment.load.len()).filter(|&shard| assignment.is_weighted(shard)) {
+        total_width += assignment.bands.hi[shard] - assignment.bands.lo[shard];
+        shards += 1;
+    }
+    total_width / shards.max(1)
+}
+
+fn list_slot_states(assignment: &Assignment<'_>) -> Vec<SlotState> {
+    let mut states = Vec::with_capacity(assignment.owner.len());
+    for (slot, &origin) in assignment.indexed.owners.iter().enumerate() {
+        // A slot cannot return if it was unassigned, or if its original owner is being emptied.
+        let can_return = origin != assignment.indexed.no_owner && assignment.is_weighted(usize::from(origin));
+        let origin = if can_return { origin } else { NO_SHARD };
+        states.push(SlotState { load: assignment.loads[slot], owner: assignment.owner[slot], origin });
+    }
+    states
+}
+
+/// Returns the prefix sums of the loads of all unmoved slots below `large_load`, largest first.
+fn sum_small_slots(assignment: &Assignment<'_>, ranking: &Ranking, large_load: u64) -> Vec<u64> {
+    // Collect only enough small slots to cover the largest possible deficit, which is the highest minimum load of any
+    // shard. A shorter list speeds up the binary searches.
+    let mut missing_load = assignment.bands.lo.iter().max().copied().unwrap_or(0);
+    let mut small = Vec::new();
+    for &slot in &ranking.slots {
+        if missing_load == 0 {
+            break;
+        }
+        let load = assignment.loads[usize::from(slot)];
+        if load < large_load && assignment.is_own(slot) {
+            small.push(load);
+            missing_load = missing_load.saturating_sub(load);
+        }
+    }
+    prefix_sums(small.into_iter())
+}
+
+/// Returns 0, followed by the running totals of `loads`.
 fn prefix_sums(loads: impl Iterator<Item = u64>) -> Vec<u64> {
-    let add = |sum: &mut u64, load| {
-        *sum += load;
-        Some(*sum)
-    };
+    let mut sums = vec![0];
+    let mut sum = 0;
     // Skip slots without load, because moving them cannot correct an imbalance.
-    std::iter::once(0).chain(loads.filter(|load| *load > 0).scan(0, add)).collect()
+    for load in loads.filter(|load| *load > 0) {
+        sum += load;
+        sums.push(sum);
+    }
+    sums
 }

@@ -1,5 +1,14 @@
-//! Improves the greedy assignment by local search: swaps slots, makes room on full receivers, enforces slot count
-//! bounds and removes redundant moves. A shard's *band* is its allowed load range.
+//! Local search that repairs and shortens the slot assignment of a plan that balances load.
+//!
+//! A shard's *band* is the range of loads that the goal accepts for it. Greedy moves of single slots can leave shards
+//! outside their bands, or make moves that later turn out to be needless. The search calls these functions after its
+//! greedy steps, and some of them again after each round of annealing:
+//!
+//! - [`swaps`] exchanges two slots where each single slot is too large.
+//! - [`eject`] forces a large slot onto a full shard, which then gives other slots away.
+//! - [`counts`] enforces each shard's minimum and maximum slot count, `lb` and `ub`.
+//! - [`revert_redundant`] undoes the moves that no shard needs.
+//! - [`minimize_moved_load`] moves smaller slots where those suffice.
 
 use std::cmp::Reverse;
 
@@ -12,6 +21,8 @@ const SHARDS_TRIED: usize = 4;
 
 /// `eject` does nothing if more than this many shards are outside their allowed load ranges.
 const STUCK_MAX: usize = 100;
+
+/// `eject` stops after this many improvements.
 const EJECTIONS_MAX: u32 = 40;
 
 /// Fixes shards that no single move can bring into their allowed load range, by swapping two slots or by changing the
@@ -20,16 +31,16 @@ pub(crate) fn swaps(assignment: &mut Assignment<'_>) {
     let (over, under) = assignment.outside();
     for shard in over {
         while assignment.excess(shard) > 0
-            && let Some((gives, takes, partner)) = swap(assignment, shard, true)
+            && let Some((gives, takes, partner)) = find_swap(assignment, shard, true)
         {
             exchange(assignment, shard, gives, takes, partner);
         }
     }
     for shard in under {
         while assignment.deficit(shard) > 0 {
-            if let Some(slot) = reroute(assignment, shard) {
+            if let Some(slot) = find_redirect(assignment, shard) {
                 assignment.transfer(slot, shard);
-            } else if let Some((takes, gives, partner)) = swap(assignment, shard, false) {
+            } else if let Some((takes, gives, partner)) = find_swap(assignment, shard, false) {
                 exchange(assignment, partner, takes, gives, shard);
             } else {
                 break;
@@ -45,20 +56,22 @@ fn exchange(assignment: &mut Assignment<'_>, from: usize, gives: u16, takes: u16
 
 /// Finds the largest slot that is already planned to move and could go to shard `to` instead. Changing its target does
 /// not increase the move count.
-fn reroute(assignment: &Assignment<'_>, to: usize) -> Option<u16> {
+fn find_redirect(assignment: &Assignment<'_>, to: usize) -> Option<u16> {
     let capacity = assignment.may_take(to)?;
-    let moved = assignment.moved.iter().map(|&slot| (slot, usize::from(assignment.owner[usize::from(slot)])));
-    let moved = moved.filter(|(slot, now)| {
-        let before = usize::from(assignment.indexed.owners[usize::from(*slot)]);
-        *now != to && before != to && !is_fixed(assignment, *slot)
-    });
-    let fits = moved.filter(|(slot, now)| {
-        let load = assignment.loads[usize::from(*slot)];
-        (1..=capacity).contains(&load) && assignment.may_give(*now).is_some_and(|most| load <= most)
-    });
-    fits.max_by_key(|(slot, _)| assignment.loads[usize::from(*slot)]).map(|(slot, _)| slot)
+    let can_redirect = |slot: &u16| {
+        let index = usize::from(*slot);
+        let owner = usize::from(assignment.owner[index]);
+        let origin = usize::from(assignment.indexed.owners[index]);
+        if owner == to || origin == to || is_fixed(assignment, *slot) {
+            return false;
+        }
+        let load = assignment.loads[index];
+        (1..=capacity).contains(&load) && assignment.may_give(owner).is_some_and(|most| load <= most)
+    };
+    assignment.moved.iter().copied().filter(can_redirect).max_by_key(|&slot| assignment.loads[usize::from(slot)])
 }
 
+/// Whether the slot is *hot*: its load alone exceeds every band, so it stays on the shard that was chosen for it.
 pub(crate) fn is_fixed(assignment: &Assignment<'_>, slot: u16) -> bool {
     assignment.hot[usize::from(slot)]
 }
@@ -92,18 +105,14 @@ fn least_constrained(assignment: &Assignment<'_>, except: usize) -> Vec<usize> {
 /// for the first shard where this improves the assignment. Returns whether anything changed.
 fn eject_once(assignment: &mut Assignment<'_>) -> bool {
     for from in assignment.outside().0.into_iter().take(SHARDS_TRIED) {
-        let received =
-            assignment.moved.iter().filter(|&&slot| usize::from(assignment.owner[usize::from(slot)]) == from);
-        let received = received
-            .filter(|&&slot| !is_fixed(assignment, slot))
-            .map(|&slot| (assignment.loads[usize::from(slot)], slot));
-        let mut largest: Vec<(u64, u16)> =
-            received.chain(assignment.own[from].iter().rev().take(SLOTS_TRIED).copied()).collect();
+        let mut largest: Vec<(u64, u16)> = list_received(assignment, from).collect();
+        largest.extend(assignment.own[from].iter().rev().take(SLOTS_TRIED));
         largest.sort_unstable_by(|a, b| b.cmp(a));
         largest.truncate(SLOTS_TRIED);
         let receivers = least_constrained(assignment, from);
         let before = assignment.cost();
         let mark = assignment.journal.len();
+        // `None` sorts before `Some`, so an attempt wins only if it costs strictly less than doing nothing.
         let mut best = (before, None);
         for (slot, to) in largest.iter().flat_map(|(_, slot)| receivers.iter().map(|to| (*slot, *to))) {
             assignment.transfer(slot, to);
@@ -123,25 +132,27 @@ fn eject_once(assignment: &mut Assignment<'_>) -> bool {
 /// Finds a slot swap between `shard` and a partner shard. Picks the one that corrects the most of `shard`'s imbalance
 /// per added move, without pushing the partner out of its allowed load range. Returns
 /// `(larger slot, smaller slot, partner)`. If `sheds` is set, `shard` is overloaded and owns the larger slot.
-fn swap(assignment: &Assignment<'_>, shard: usize, sheds: bool) -> Option<(u16, u16, usize)> {
-    let (need, ours) = if sheds {
+fn find_swap(assignment: &Assignment<'_>, shard: usize, sheds: bool) -> Option<(u16, u16, usize)> {
+    // `need` is the load that brings `shard` into its band, and `own_room` the most that does not carry it past it.
+    let (need, own_room) = if sheds {
         (assignment.excess(shard), assignment.load[shard].checked_sub(assignment.bands.lo[shard])?)
     } else {
         (assignment.deficit(shard), assignment.bands.hi[shard].checked_sub(assignment.load[shard])?)
     };
-    let is_bound = |shard: usize| {
+    let is_at_slot_limit = |shard: usize| {
         let count = assignment.count[shard];
         let bounds = &assignment.indexed.bounds[shard];
         count <= bounds.lb || bounds.ub <= count
     };
+    // The best swap so far, as `(score, larger slot, smaller slot, partner)`.
     let mut best: Option<(u64, u16, u16, usize)> = None;
     for partner in (0..assignment.load.len()).filter(|&partner| partner != shard && assignment.is_weighted(partner)) {
-        let theirs = if sheds {
+        let partner_room = if sheds {
             assignment.bands.hi[partner].saturating_sub(assignment.load[partner])
         } else {
             assignment.load[partner].saturating_sub(assignment.bands.lo[partner])
         };
-        let most = ours.min(theirs);
+        let most = own_room.min(partner_room);
         let (large, small) = if sheds { (shard, partner) } else { (partner, shard) };
         // Double a swap's score for each of its slots that has already moved, because changing such a slot's target
         // adds no move. This matters for a shard at `min_slots` or `max_slots`, which needs many swaps. Without the
@@ -153,12 +164,13 @@ fn swap(assignment: &Assignment<'_>, shard: usize, sheds: bool) -> Option<(u16, 
             (&assignment.received[large], &assignment.own[small], 2),
             (&assignment.received[large], &assignment.received[small], 4),
         ];
-        let options = if is_bound(shard) || is_bound(partner) { &options[..] } else { &options[..1] };
+        let options = if is_at_slot_limit(shard) || is_at_slot_limit(partner) { &options[..] } else { &options[..1] };
         for &(larger, smaller, factor) in options.iter().rev() {
+            // Skip the scan if even a perfect swap could not beat the best one.
             if most == 0 || best.is_some_and(|(gain, ..)| most.min(need) * factor <= gain) {
                 continue;
             }
-            if let Some((gain, larger, smaller)) = difference(larger, smaller, most)
+            if let Some((gain, larger, smaller)) = find_widest_pair(larger, smaller, most)
                 && best.is_none_or(|(found, ..)| gain.min(need) * factor > found)
             {
                 best = Some((gain.min(need) * factor, larger, smaller, partner));
@@ -171,7 +183,7 @@ fn swap(assignment: &Assignment<'_>, shard: usize, sheds: bool) -> Option<(u16, 
 /// Picks one slot from `large` and one from `small` so that the first's load exceeds the second's by as much as
 /// possible, up to `most`. Returns `(difference, first slot, second slot)`. Both lists hold `(load, slot)` pairs in
 /// ascending order.
-fn difference(large: &[(u64, u16)], small: &[(u64, u16)], most: u64) -> Option<(u64, u16, u16)> {
+fn find_widest_pair(large: &[(u64, u16)], small: &[(u64, u16)], most: u64) -> Option<(u64, u16, u16)> {
     let mut best: Option<(u64, u16, u16)> = None;
     let mut at = 0;
     for &(load, slot) in large {
@@ -224,12 +236,14 @@ pub(crate) fn counts(assignment: &mut Assignment<'_>) {
 /// Returns the shard's movable slot with the least load, as `(load, slot)`. Considers slots that the shard received
 /// during the search only if it has no others.
 fn coldest(assignment: &Assignment<'_>, shard: usize) -> Option<(u64, u16)> {
-    let received = || {
-        let here =
-            |slot: &&u16| usize::from(assignment.owner[usize::from(**slot)]) == shard && !is_fixed(assignment, **slot);
-        assignment.moved.iter().filter(here).map(|&slot| (assignment.loads[usize::from(slot)], slot)).min()
-    };
-    assignment.own[shard].first().copied().or_else(received)
+    assignment.own[shard].first().copied().or_else(|| list_received(assignment, shard).min())
+}
+
+/// Returns the `(load, slot)` pairs that the search has moved to `shard` and may move again.
+fn list_received<'a>(assignment: &'a Assignment<'_>, shard: usize) -> impl Iterator<Item = (u64, u16)> + 'a {
+    let slots = assignment.moved.iter().copied();
+    let here = slots.filter(move |&slot| usize::from(assignment.owner[usize::from(slot)]) == shard);
+    here.filter(|&slot| !is_fixed(assignment, slot)).map(|slot| (assignment.loads[usize::from(slot)], slot))
 }
 
 /// Undoes each move whose source can take the slot back and whose target can spare it, starting with the smallest slot.
@@ -257,9 +271,9 @@ pub(crate) fn minimize_moved_load(assignment: &mut Assignment<'_>) {
         let now = usize::from(assignment.owner[usize::from(slot)]);
         let capacity = assignment.bands.hi[origin].checked_sub(assignment.load[origin]);
         let spare = assignment.load[now].checked_sub(assignment.bands.lo[now]);
-        let Some(less) = capacity.min(spare) else { continue };
+        let Some(reduction_max) = capacity.min(spare) else { continue };
         let own = &assignment.own[origin];
-        let coldest = own.get(own.partition_point(|(other, _)| *other + less < load)).copied();
+        let coldest = own.get(own.partition_point(|(other, _)| *other + reduction_max < load)).copied();
         if let Some((_, colder)) = coldest.filter(|(other, _)| *other < load) {
             assignment.transfer(slot, origin);
             assignment.transfer(colder, now);
@@ -267,6 +281,7 @@ pub(crate) fn minimize_moved_load(assignment: &mut Assignment<'_>) {
     }
 }
 
+/// Undoes every move that can be undone, so that annealing can start afresh.
 pub(crate) fn revert_all(assignment: &mut Assignment<'_>) {
     for (slot, origin) in returnable(assignment) {
         assignment.transfer(slot, origin);

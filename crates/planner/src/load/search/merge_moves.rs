@@ -4,6 +4,9 @@
 //! only by its donor (source shard) and another only by its receiver (target shard). A single move from that donor to
 //! that receiver can then replace both. Other moves may be redirected to allow this, along an augmenting path in the
 //! bipartite matching of donors to receivers.
+//!
+//! Simulated annealing calls [`join`] after each round. It also merges two moves that have the same donor or the same
+//! receiver, by choosing one larger slot.
 
 use std::collections::VecDeque;
 
@@ -15,7 +18,10 @@ const COMPARISONS_MAX: u32 = 100_000;
 
 /// The minimum and maximum load of a slot that a shard can give or take and still end within its load limits.
 #[derive(Clone, Copy)]
-struct Window(u64, u64);
+struct Window {
+    least: u64,
+    most: u64,
+}
 
 /// A planned slot move. Another slot can replace `slot` if its load is within `gives` (acceptable to the source shard)
 /// and `takes` (acceptable to the target shard).
@@ -30,52 +36,72 @@ struct Move {
     takes: Window,
     /// Whether the source shard would exceed its maximum load or slot count without this move.
     donor_needs: bool,
+    /// Whether the target shard would fall below its minimum load or slot count without this move.
     receiver_needs: bool,
 }
 
 /// Merges pairs of moves until no pair can be merged or `COMPARISONS_MAX` comparisons have been made.
 pub(crate) fn join(assignment: &mut Assignment<'_>) {
     let mut budget = COMPARISONS_MAX;
-    while budget > 0
-        && (augment(assignment, &mut budget)
-            | merge_same_donor(assignment, &mut budget)
-            | merge_same_receiver(assignment, &mut budget))
-    {}
+    while budget > 0 {
+        let mut has_merged = augment(assignment, &mut budget);
+        has_merged |= merge_same_donor(assignment, &mut budget);
+        has_merged |= merge_same_receiver(assignment, &mut budget);
+        if !has_merged {
+            break;
+        }
+    }
 }
 
 /// Returns how much load `shard`, whose total is `load`, can give away to end within its load limits.
 fn gives(assignment: &Assignment<'_>, shard: usize, load: u64) -> Window {
     // The returned range is empty if the shard is already at or below its minimum load.
-    Window(load.saturating_sub(assignment.bands.hi[shard]).max(1), load.saturating_sub(assignment.bands.lo[shard]))
+    Window {
+        least: load.saturating_sub(assignment.bands.hi[shard]).max(1),
+        most: load.saturating_sub(assignment.bands.lo[shard]),
+    }
 }
 
+/// Returns how much load `shard`, whose total is `load`, can take to end within its load limits.
 fn takes(assignment: &Assignment<'_>, shard: usize, load: u64) -> Window {
-    Window(assignment.bands.lo[shard].saturating_sub(load).max(1), assignment.bands.hi[shard].saturating_sub(load))
+    Window {
+        least: assignment.bands.lo[shard].saturating_sub(load).max(1),
+        most: assignment.bands.hi[shard].saturating_sub(load),
+    }
 }
 
-fn moves(assignment: &Assignment<'_>) -> Vec<Move> {
-    let indexed = assignment.indexed;
-    let moved = (0_u16..).zip(assignment.owner.iter().zip(&indexed.owners)).filter(|(_, (now, before))| now != before);
-    let of = |(slot, (&now, &before)): (u16, (&u16, &u16))| {
-        let load = assignment.loads[usize::from(slot)];
-        let to = usize::from(now);
-        let from = Some(usize::from(before)).filter(|&from| before != indexed.no_owner && assignment.is_weighted(from));
-        let without = assignment.load[to].checked_sub(load).expect("a shard's load includes its slots");
-        let too_few = assignment.count[to] <= indexed.bounds[to].lb;
-        let with = from.map(|from| assignment.load[from] + load);
-        let too_many = from.is_some_and(|from| assignment.count[from] >= indexed.bounds[from].ub);
-        Move {
-            slot,
-            load,
-            from,
-            to,
-            gives: from.zip(with).map_or(Window(load, load), |(from, with)| gives(assignment, from, with)),
-            takes: takes(assignment, to, without),
-            donor_needs: too_many || from.zip(with).is_none_or(|(from, with)| with > assignment.bands.hi[from]),
-            receiver_needs: too_few || without < assignment.bands.lo[to],
+/// Returns the planned moves that may still be changed, in slot order.
+fn list_moves(assignment: &Assignment<'_>) -> Vec<Move> {
+    let mut moves = Vec::new();
+    for (slot, (now, before)) in (0_u16..).zip(assignment.owner.iter().zip(&assignment.indexed.owners)) {
+        if now != before && !is_fixed(assignment, slot) {
+            moves.push(describe_move(assignment, slot));
         }
-    };
-    moved.filter(|(slot, _)| !is_fixed(assignment, *slot)).map(of).collect()
+    }
+    moves
+}
+
+/// Works out what the two shards of the moved `slot` would need without that move.
+fn describe_move(assignment: &Assignment<'_>, slot: u16) -> Move {
+    let Assignment { indexed, bands, .. } = *assignment;
+    let load = assignment.loads[usize::from(slot)];
+    let origin = indexed.owners[usize::from(slot)];
+    let to = usize::from(assignment.owner[usize::from(slot)]);
+
+    let load_without_slot = assignment.load[to].checked_sub(load).expect("a shard's load includes its slots");
+    let takes = takes(assignment, to, load_without_slot);
+    let receiver_needs = assignment.count[to] <= indexed.bounds[to].lb || load_without_slot < bands.lo[to];
+
+    if origin == indexed.no_owner || !assignment.is_weighted(usize::from(origin)) {
+        // This very slot must move, so no other can replace it.
+        let gives = Window { least: load, most: load };
+        return Move { slot, load, from: None, to, gives, takes, donor_needs: true, receiver_needs };
+    }
+    let from = usize::from(origin);
+    let load_with_slot = assignment.load[from] + load;
+    let gives = gives(assignment, from, load_with_slot);
+    let donor_needs = assignment.count[from] >= indexed.bounds[from].ub || load_with_slot > bands.hi[from];
+    Move { slot, load, from: Some(from), to, gives, takes, donor_needs, receiver_needs }
 }
 
 /// Finds a slot whose load is within both `gives` and `takes`. Prefers the slot of a move in `moved`. Otherwise picks
@@ -87,8 +113,8 @@ fn find_slot(
     takes: Window,
     moved: &[&Move],
 ) -> Option<u16> {
-    let least = gives.0.max(takes.0);
-    let most = gives.1.min(takes.1);
+    let least = gives.least.max(takes.least);
+    let most = gives.most.min(takes.most);
     if least > most {
         return None;
     }
@@ -102,9 +128,11 @@ fn find_slot(
 }
 
 /// Finds a slot that the donor of one move can send to the receiver of another.
-fn between(assignment: &Assignment<'_>, donor: &Move, receiver: &Move) -> Option<u16> {
-    let apart = donor.from != Some(receiver.to);
-    apart.then(|| find_slot(assignment, donor.from, donor.gives, receiver.takes, &[donor])).flatten()
+fn find_link(assignment: &Assignment<'_>, donor: &Move, receiver: &Move) -> Option<u16> {
+    if donor.from == Some(receiver.to) {
+        return None;
+    }
+    find_slot(assignment, donor.from, donor.gives, receiver.takes, &[donor])
 }
 
 /// Replaces `moved` with a move of `slot` to `to`.
@@ -126,13 +154,16 @@ fn revert(assignment: &mut Assignment<'_>, moved: &Move) {
 /// move that its source does not need. The applied paths have no shard in common, so they cannot invalidate each other.
 /// Returns whether any path was applied.
 fn augment(assignment: &mut Assignment<'_>, budget: &mut u32) -> bool {
-    let moves = moves(assignment);
+    let moves = list_moves(assignment);
     let mut targets: Vec<usize> = (0..moves.len()).filter(|&n| moves[n].receiver_needs).collect();
+    // Try first the moves that can end a path.
     targets.sort_by_key(|&n| moves[n].donor_needs);
     let mut queue: VecDeque<usize> = (0..moves.len()).filter(|&m| !moves[m].receiver_needs).collect();
     if queue.is_empty() || targets.first().is_none_or(|&n| moves[n].donor_needs) {
         return false;
     }
+    // For each move that the search has reached: the previous move of its path with the slot that links them, and the
+    // move at which the path starts. A start is `used` once one of its paths has been applied.
     let mut came_from: Vec<Option<(usize, u16)>> = vec![None; moves.len()];
     let mut root: Vec<usize> = (0..moves.len()).collect();
     let mut used = vec![false; moves.len()];
@@ -147,12 +178,12 @@ fn augment(assignment: &mut Assignment<'_>, budget: &mut u32) -> bool {
                 continue;
             }
             *budget -= 1;
-            let Some(slot) = between(assignment, &moves[m], &moves[n]) else { continue };
+            let Some(slot) = find_link(assignment, &moves[m], &moves[n]) else { continue };
             came_from[n] = Some((m, slot));
             root[n] = root[m];
             if moves[n].donor_needs {
                 queue.push_back(n);
-            } else if apply(assignment, &moves, &came_from, n, &mut touched) {
+            } else if apply_path(assignment, &moves, &came_from, n, &mut touched) {
                 used[root[n]] = true;
                 joined = true;
             } else {
@@ -165,7 +196,7 @@ fn augment(assignment: &mut Assignment<'_>, budget: &mut u32) -> bool {
 
 /// Redirects the moves along the augmenting path that ends at move `end`. Returns false and changes nothing if the path
 /// visits a shard twice or includes a shard marked in `touched`.
-fn apply(
+fn apply_path(
     assignment: &mut Assignment<'_>,
     moves: &[Move],
     came_from: &[Option<(usize, u16)>],
@@ -197,8 +228,10 @@ fn apply(
 /// target shards stays within its limits without receiving its slot.
 fn merge_same_donor(assignment: &mut Assignment<'_>, budget: &mut u32) -> bool {
     merge(assignment, budget, |assignment, dropped, kept| {
-        let from =
-            kept.from.filter(|_| dropped.from == kept.from && !dropped.receiver_needs && dropped.to != kept.to)?;
+        let from = kept.from?;
+        if dropped.from != kept.from || dropped.to == kept.to || dropped.receiver_needs {
+            return None;
+        }
         if assignment.count[from] >= assignment.indexed.bounds[from].ub {
             return None;
         }
@@ -211,7 +244,10 @@ fn merge_same_donor(assignment: &mut Assignment<'_>, budget: &mut u32) -> bool {
 /// source shards stays within its limits when it keeps its slot.
 fn merge_same_receiver(assignment: &mut Assignment<'_>, budget: &mut u32) -> bool {
     merge(assignment, budget, |assignment, dropped, kept| {
-        let from = kept.from.filter(|_| dropped.to == kept.to && !dropped.donor_needs && dropped.from != kept.from)?;
+        let from = kept.from?;
+        if dropped.to != kept.to || dropped.from == kept.from || dropped.donor_needs {
+            return None;
+        }
         if assignment.count[kept.to] <= assignment.indexed.bounds[kept.to].lb {
             return None;
         }
@@ -227,18 +263,22 @@ fn merge(
     budget: &mut u32,
     found: impl Fn(&Assignment<'_>, &Move, &Move) -> Option<u16>,
 ) -> bool {
-    let moves = moves(assignment);
-    let mut at: Vec<Vec<usize>> = vec![Vec::new(); assignment.load.len()];
+    let moves = list_moves(assignment);
+    let mut moves_by_shard: Vec<Vec<usize>> = vec![Vec::new(); assignment.load.len()];
     for (n, each) in moves.iter().enumerate() {
         for shard in each.from.into_iter().chain([each.to]) {
-            at[shard].push(n);
+            moves_by_shard[shard].push(n);
         }
     }
+    // A merge changes the loads of its shards, so their entries in `moves` are outdated until the next call.
     let mut touched = vec![false; assignment.load.len()];
     let mut joined = false;
     for dropped in &moves {
-        let Some(origin) = dropped.from.filter(|_| !dropped.donor_needs || !dropped.receiver_needs) else { continue };
-        for &n in at[origin].iter().chain(&at[dropped.to]) {
+        let Some(origin) = dropped.from else { continue };
+        if dropped.donor_needs && dropped.receiver_needs {
+            continue;
+        }
+        for &n in moves_by_shard[origin].iter().chain(&moves_by_shard[dropped.to]) {
             let kept = &moves[n];
             let shards = [Some(origin), Some(dropped.to), kept.from, Some(kept.to)];
             if *budget == 0 || touched[origin] || touched[dropped.to] {

@@ -1,5 +1,10 @@
-//! Recomputes the lower bound on the moves of a load plan directly from its definition. See `load/bound.rs` for the
-//! proof.
+//! Recomputes the lower bound on the moves of a plan that balances load, directly from its definition.
+//!
+//! This is part of the verifier, which checks each plan without calling planner code. A shard's *band* is the range of
+//! loads that the goal accepts for it. With `k` moves, a shard gives or takes at most the load of the `k` largest slots
+//! that are available. That yields the fewest slots that must leave the shards (`shed`), and the fewest that must
+//! arrive (`fill`), before all shards can be in their bands. Every move is both, so the larger number is the bound. The
+//! planner's `load/bound.rs` has the details.
 
 use super::{Bands, LoadInput, ShardLoads};
 
@@ -16,57 +21,59 @@ pub(super) fn bound(problem: &LoadInput<'_>, bands: &Bands) -> Bound {
     let total = |of: &[u32]| of.iter().sum::<u32>();
     let shed = current.shed();
     let fill = current.fill();
-    let moves = total(&shed).max(total(&fill).saturating_sub(current.unowned.0));
+    let moves = total(&shed).max(total(&fill).saturating_sub(current.unassigned_slots));
     Bound { shed, fill, moves }
 }
 
 impl ShardLoads<'_> {
+    /// Returns how many slots must leave each shard. Together they must fill the deficits that unassigned slots cannot.
     fn shed(&self) -> Vec<u32> {
         let leaving = self.leaving();
         let total_deficit: u64 = self.shards().map(|i| self.deficit(i)).sum();
         let demand = |i: usize| Demand {
-            least: self.count[i].saturating_sub(self.counts(i).1),
-            own: self.excess(i),
-            most: self.spare_load(i),
+            moves_min: self.count[i].saturating_sub(self.counts(i).1),
+            load_min: self.excess(i),
+            load_max: self.spare_load(i),
             parts: leaving[i].iter().map(|&slot| self.problem.loads[slot]).filter(|load| *load > 0).collect(),
         };
-        fewest(&self.shards().map(demand).collect::<Vec<_>>(), total_deficit.saturating_sub(self.unowned.1))
+        fewest(&self.shards().map(demand).collect::<Vec<_>>(), total_deficit.saturating_sub(self.unassigned_load))
     }
 
+    /// Returns how many slots must arrive at each shard. Together they must take all excess and unassigned load.
     fn fill(&self) -> Vec<u32> {
         let total_excess: u64 = self.shards().map(|i| self.excess(i)).sum();
         let demand = |i: usize| {
-            let least = self.counts(i).0.saturating_sub(self.count[i]);
-            let own = self.deficit(i);
-            let most = self.capacity(i);
+            let moves_min = self.counts(i).0.saturating_sub(self.count[i]);
+            let load_min = self.deficit(i);
+            let load_max = self.capacity(i);
             // Stop collecting once the shard has enough load and enough moves, because `fewest` would ignore the rest.
             let mut sum = 0;
             let mut count = 0;
             let wanted = |load: &u64| {
-                let more = sum < most.max(own) || count < least;
+                let more = sum < load_max.max(load_min) || count < moves_min;
                 sum += load;
                 count += 1;
                 more && *load > 0
             };
             let others = self.problem.hottest.iter().filter(|&&slot| self.owner[slot] != Some(i));
             Demand {
-                least,
-                own,
-                most,
+                moves_min,
+                load_min,
+                load_max,
                 parts: others.map(|&slot| self.problem.loads[slot]).take_while(wanted).collect(),
             }
         };
-        fewest(&self.shards().map(demand).collect::<Vec<_>>(), total_excess + self.unowned.1)
+        fewest(&self.shards().map(demand).collect::<Vec<_>>(), total_excess + self.unassigned_load)
     }
 }
 
-/// What one shard must give or take: a load of at least `own`, in at least `least` moves. `parts` lists the load that
-/// each possible move transfers, largest first. A load of at most `most` counts toward the total that all shards must
+/// What one shard must give or take: a load of at least `load_min`, in at least `moves_min` moves. `parts` lists the load that
+/// each possible move transfers, largest first. A load of at most `load_max` counts toward the total that all shards must
 /// transfer together.
 struct Demand {
-    least: u32,
-    own: u64,
-    most: u64,
+    moves_min: u32,
+    load_min: u64,
+    load_max: u64,
     parts: Vec<u64>,
 }
 
@@ -80,16 +87,16 @@ fn fewest(demands: &[Demand], need: u64) -> Vec<u32> {
         let mut sum = 0_u64;
         let mut count = 0_u32;
         let mut rest = demand.parts.iter();
-        while (sum < demand.own || count < demand.least)
+        while (sum < demand.load_min || count < demand.moves_min)
             && let Some(part) = rest.next()
         {
             sum += part;
             count += 1;
         }
-        covered += sum.min(demand.most);
-        counts.push(count.max(demand.least));
+        covered += sum.min(demand.load_max);
+        counts.push(count.max(demand.moves_min));
         for part in rest {
-            let gain = (sum + part).min(demand.most) - sum.min(demand.most);
+            let gain = (sum + part).min(demand.load_max) - sum.min(demand.load_max);
             sum += part;
             if gain == 0 {
                 break;

@@ -1,5 +1,16 @@
-//! Verifies the bands (each shard's allowed load range), loads and lower bound of a load plan. Values that the planner
-//! maintains incrementally are recomputed from scratch.
+//! Verifies a plan that balances *load*, which is the keys, bytes or operations of the slots.
+//!
+//! This is part of the verifier, which checks each plan without calling planner code. The search for such a plan is
+//! heuristic, so the verifier does not demand the fewest moves. It recomputes from scratch everything that the plan
+//! reports:
+//!
+//! 1. Each shard's *band*: its share of the load by weight, plus or minus the tolerance. A shard is *fixed* if its
+//!    pinned slots, or one *hot* slot, exceed its band. It then keeps that load, and the other shards divide the rest.
+//! 2. The lower bound on moves.
+//! 3. Each shard's load before and after the plan, and the tolerance that the plan reaches.
+//! 4. The *floor*, a lower bound on the tolerance that any plan can reach.
+//!
+//! Tolerances are in parts per million (`ppm`), and fractions are compared by cross-multiplication.
 
 use std::ops::RangeInclusive;
 
@@ -50,19 +61,17 @@ pub(super) fn check(
         violations.add("load: metric or tolerance does not match the goal");
     }
     let problem = LoadInput::new(input, loads);
-    let (bands, bound) = match problem.bands(tolerance.0, &claimed.hot) {
-        Ok(bands) => {
-            let bound = bound::bound(&problem, &bands);
-            (bands, bound)
-        }
+    let bands = match problem.bands(tolerance.0, &claimed.hot) {
+        Ok(bands) => bands,
         Err(reason) => return violations.add(reason),
     };
+    let bound = bound::bound(&problem, &bands);
     let claimed_bound = body.summary.lower_bound;
     violations.compare("summary: lower_bound", claimed_bound, bound.moves);
     if body.summary.slots < claimed_bound && claimed.unreached.is_none() {
         violations.add(format_args!("{} slots move, fewer than the lower bound {claimed_bound}", body.summary.slots));
     }
-    problem.loads(replay, claimed, &bands, &bound, violations);
+    problem.check_report(replay, claimed, &bands, &bound, violations);
 }
 
 impl<'a> LoadInput<'a> {
@@ -117,56 +126,84 @@ impl<'a> LoadInput<'a> {
     fn bands(&self, ppm: u32, listed: &[HotSlot]) -> Result<Bands, String> {
         let ppm = u128::from(ppm).min(MILLION);
         let mut fixed: Vec<bool> = self.weights.iter().map(|weight| *weight == 0).collect();
-        let mut hot = self.hottest.iter().copied();
-        let mut listed = listed.iter();
-        let total: u128 = self.loads.iter().map(|load| u128::from(*load)).sum();
         let mut fixed_load = self.pinned();
-        let mut stay = vec![0_u32; fixed.len()];
-        for slot in 0..SLOT_COUNT {
-            if let Some(owner) = self.owner(slot) {
-                stay[owner] += u32::from(!self.movable[slot]);
-            }
-        }
+        let mut stay = self.count_pins();
+        let total: u128 = self.loads.iter().map(|load| u128::from(*load)).sum();
+        let mut hottest = self.hottest.iter().copied();
+        let mut listed = listed.iter();
+        // Each round fixes at least one more shard. That lowers the shares of the others, so they are checked again.
         loop {
-            let kept: u128 = (0..fixed.len()).filter(|&i| fixed[i]).map(|i| u128::from(fixed_load[i])).sum();
-            let left = total.saturating_sub(kept);
-            let weight: u128 = (0..fixed.len()).filter(|&i| !fixed[i]).map(|i| self.weights[i]).sum();
-            let exceeds_band = |load: u64, of: u128| {
+            // The shards that are not fixed have the total `weight`, and divide the load that is `left`.
+            let mut left = total;
+            let mut weight = 0;
+            for (shard, &is_fixed) in fixed.iter().enumerate() {
+                if is_fixed {
+                    left = left.saturating_sub(fixed_load[shard].into());
+                } else {
+                    weight += self.weights[shard];
+                }
+            }
+            // A load exceeds a band if it is above the share by more than the tolerance, and by at least 1.
+            let exceeds_band = |load: u64, shard: usize| {
                 let has = u128::from(load) * weight;
-                let share = left * of;
+                let share = left * self.weights[shard];
                 has * MILLION > share * (MILLION + ppm) && has - share >= weight
             };
-            let heavy: Vec<usize> =
-                (0..fixed.len()).filter(|&i| !fixed[i] && exceeds_band(fixed_load[i], self.weights[i])).collect();
-            if !heavy.is_empty() {
-                for i in heavy {
-                    fixed[i] = true;
+
+            let mut has_overloading_pins = false;
+            for (shard, is_fixed) in fixed.iter_mut().enumerate() {
+                if !*is_fixed && exceeds_band(fixed_load[shard], shard) {
+                    *is_fixed = true;
+                    has_overloading_pins = true;
                 }
+            }
+            if has_overloading_pins {
                 continue;
             }
+
             let candidates = self.candidates(&fixed, &stay);
-            let largest = candidates.first().map(|&i| self.weights[i]);
-            let next =
-                hot.next().filter(|&slot| largest.is_some_and(|largest| exceeds_band(self.loads[slot], largest)));
-            let Some(slot) = next else {
-                if listed.next().is_some() {
-                    return Err("load: a slot is incorrectly listed as hot".to_owned());
-                }
-                return Ok(self.bands_around_shares(&fixed, &fixed_load, left, weight, ppm));
-            };
-            let claimed =
-                listed.next().filter(|claimed| claimed.slot.index() == slot && claimed.load == self.loads[slot]);
-            let claimed = claimed
-                .ok_or_else(|| format!("load: hot slot {slot} is missing, out of order or has the wrong load"))?;
-            let at = self.input.table.index_of(&claimed.shard).map(usize::from);
-            let fits = at.filter(|at| candidates.contains(at));
-            let at = fits.ok_or_else(|| format!("load: hot slot {slot} cannot be placed on {}", claimed.shard))?;
-            fixed_load[at] += self.loads[slot];
-            stay[at] += 1;
-            fixed[at] = true;
+            if let (Some(slot), Some(&candidate)) = (hottest.next(), candidates.first())
+                && exceeds_band(self.loads[slot], candidate)
+            {
+                let holder = self.check_holder(slot, listed.next(), &candidates)?;
+                fixed_load[holder] += self.loads[slot];
+                stay[holder] += 1;
+                fixed[holder] = true;
+                continue;
+            }
+
+            if listed.next().is_some() {
+                return Err("load: a slot is incorrectly listed as hot".to_owned());
+            }
+            return Ok(self.bands_around_shares(&fixed, &fixed_load, left, weight, ppm));
         }
     }
 
+    fn count_pins(&self) -> Vec<u32> {
+        let mut pins = vec![0; self.weights.len()];
+        for slot in (0..SLOT_COUNT).filter(|&slot| !self.movable[slot]) {
+            if let Some(owner) = self.owner(slot) {
+                pins[owner] += 1;
+            }
+        }
+        pins
+    }
+
+    /// Checks that the plan's entry `listed` describes the hot `slot` and puts it on one of the `candidates`. Returns
+    /// that shard.
+    fn check_holder(&self, slot: usize, listed: Option<&HotSlot>, candidates: &[usize]) -> Result<usize, String> {
+        let claimed = match listed {
+            Some(claimed) if claimed.slot.index() == slot && claimed.load == self.loads[slot] => claimed,
+            _ => return Err(format!("load: hot slot {slot} is missing, out of order or has the wrong load")),
+        };
+        match self.input.table.index_of(&claimed.shard).map(usize::from) {
+            Some(holder) if candidates.contains(&holder) => Ok(holder),
+            _ => Err(format!("load: hot slot {slot} cannot be placed on {}", claimed.shard)),
+        }
+    }
+
+    /// Returns the bands once it is known which shards are `fixed`. The others have the total `weight`, and divide the
+    /// load that is `left`. Each of their bands includes the two integers nearest to the share.
     fn bands_around_shares(&self, fixed: &[bool], fixed_load: &[u64], left: u128, weight: u128, ppm: u128) -> Bands {
         let number =
             |load: u128| u64::try_from(load).expect("a load limit fits in u64: it is at most twice the total load");
@@ -199,7 +236,14 @@ impl<'a> LoadInput<'a> {
     }
 
     /// Verifies the reported loads and deviations, and that a missed tolerance is reported.
-    fn loads(&self, replay: &Replay, claimed: &LoadReport, bands: &Bands, bound: &Bound, violations: &mut Violations) {
+    fn check_report(
+        &self,
+        replay: &Replay,
+        claimed: &LoadReport,
+        bands: &Bands,
+        bound: &Bound,
+        violations: &mut Violations,
+    ) {
         let before = self.sums(self.input.table);
         let after = self.sums(&replay.after);
         if !claimed.shards.iter().map(|load| &load.shard).eq(self.input.table.shards()) {
@@ -230,11 +274,17 @@ impl<'a> LoadInput<'a> {
         }
     }
 
+    /// Returns the load that is divided among the shards, and their total weight, which is at least 1.
     fn totals(&self) -> (u128, u128) {
-        let is_unweighted =
-            |slot: usize| !self.movable[slot] && self.owner(slot).is_some_and(|owner| self.weights[owner] == 0);
-        let load = (0..SLOT_COUNT).filter(|&slot| !is_unweighted(slot)).map(|slot| u128::from(self.loads[slot])).sum();
+        let load = self.divided_loads().map(u128::from).sum();
         (load, self.weights.iter().sum::<u128>().max(1))
+    }
+
+    /// Returns the loads of all slots, except those that are pinned to a shard of weight 0.
+    fn divided_loads(&self) -> impl Iterator<Item = u64> {
+        let is_divided =
+            |slot: &usize| self.movable[*slot] || self.owner(*slot).is_none_or(|owner| self.weights[owner] > 0);
+        (0..SLOT_COUNT).filter(is_divided).map(|slot| self.loads[slot])
     }
 
     /// Returns the largest relative difference between a shard's load in `after` and its ideal load, in parts per
@@ -255,42 +305,56 @@ impl<'a> LoadInput<'a> {
     /// share a shard. Second, pinned slots can overload their shard. Third, the hottest slots can leave too little load
     /// for the other shards.
     fn floor(&self) -> u32 {
-        let (load, unit) = self.totals();
+        let (total, unit) = self.totals();
         let mut weights: Vec<u128> = self.weights.iter().copied().filter(|weight| *weight > 0).collect();
         weights.sort_unstable();
         weights.reverse();
-        if load == 0 || weights.is_empty() {
+        if total == 0 || weights.is_empty() {
             return 0;
         }
-        let above = |amount: u128, weight: u128| match (amount * unit).checked_sub(load * weight) {
-            Some(above) if above >= unit => above * MILLION / (load * weight),
+        let mut hottest: Vec<u64> = self.divided_loads().collect();
+        hottest.sort_unstable();
+        hottest.reverse();
+        hottest.truncate(weights.len() + 1);
+
+        // Loads are integers, so an overload of less than 1 cannot be avoided, and counts as none.
+        let overload_ppm = |load: u128, weight: u128| match (load * unit).checked_sub(total * weight) {
+            Some(above) if above >= unit => above * MILLION / (total * weight),
             _ => 0,
         };
-        let fixed_load = self.pinned();
-        let pins = (0..fixed_load.len())
-            .filter(|&i| self.weights[i] > 0)
-            .map(|i| above(fixed_load[i].into(), self.weights[i]));
-        let mut slots: Vec<u64> = (0..SLOT_COUNT)
-            .filter(|&s| self.movable[s] || self.owner(s).is_none_or(|owner| self.weights[owner] > 0))
-            .map(|s| self.loads[s])
-            .collect();
-        slots.sort_unstable();
-        slots.reverse();
-        slots.truncate(weights.len() + 1);
-        let crowded = slots.iter().enumerate().map(|(j, &load)| {
-            let pair = above(2 * u128::from(load), weights[0]);
-            weights.get(j).map_or(pair, |&weight| pair.min(above(load.into(), weight)))
-        });
-        let left = (1..weights.len()).map(|j| {
-            let rest = load - slots.iter().take(j).map(|&load| u128::from(load)).sum::<u128>();
-            let share = load * weights[j..].iter().sum::<u128>();
-            let ppm = share.saturating_sub(rest * unit) * MILLION / share;
-            // Loads are integers, so ignore a deviation that amounts to less than one unit of load on the smallest
-            // shard.
-            if ppm * (load * weights[weights.len() - 1] / unit) < MILLION { 0 } else { ppm }
-        });
-        u32::try_from(crowded.chain(pins).chain(left).max().unwrap_or(0)).unwrap_or(u32::MAX)
+        let mut floor = find_underload_ppm(&hottest, &weights, total, unit);
+        for (j, &load) in hottest.iter().enumerate() {
+            let if_together = overload_ppm(2 * u128::from(load), weights[0]);
+            let unavoidable = match weights.get(j) {
+                Some(&weight) => if_together.min(overload_ppm(load.into(), weight)),
+                None => if_together,
+            };
+            floor = floor.max(unavoidable);
+        }
+        for (load, &weight) in self.pinned().into_iter().zip(&self.weights) {
+            if weight > 0 {
+                floor = floor.max(overload_ppm(load.into(), weight));
+            }
+        }
+        u32::try_from(floor).unwrap_or(u32::MAX)
     }
+}
+
+/// Returns how far below their shares the other shards must stay if the `j` hottest slots are on the `j` shards of the
+/// highest weights, for the worst `j`. Both lists are in descending order. `unit` is the sum of the weights.
+fn find_underload_ppm(hottest: &[u64], weights: &[u128], total: u128, unit: u128) -> u128 {
+    let smallest_share = total * weights[weights.len() - 1] / unit;
+    let mut worst = 0;
+    for j in 1..weights.len() {
+        let rest = total - hottest.iter().take(j).map(|&load| u128::from(load)).sum::<u128>();
+        let shares = total * weights[j..].iter().sum::<u128>();
+        let ppm = shares.saturating_sub(rest * unit) * MILLION / shares;
+        // Loads are integers, so ignore a deviation that amounts to less than one unit of load on the smallest shard.
+        if ppm * smallest_share >= MILLION {
+            worst = worst.max(ppm);
+        }
+    }
+    worst
 }
 
 /// Each shard's load and slot count at the start of `problem`, from which the lower bound on moves is computed.
@@ -301,7 +365,8 @@ struct ShardLoads<'a> {
     load: Vec<u64>,
     count: Vec<u32>,
     pinned: Vec<u32>,
-    unowned: (u32, u64),
+    unassigned_slots: u32,
+    unassigned_load: u64,
 }
 
 impl<'a> ShardLoads<'a> {
@@ -310,18 +375,18 @@ impl<'a> ShardLoads<'a> {
         let owner: Vec<Option<usize>> = (0..SLOT_COUNT).map(|slot| problem.owner(slot)).collect();
         let mut load = vec![0; shards];
         let mut count = vec![0; shards];
-        let mut pinned = vec![0; shards];
-        let mut unowned = (0, 0);
+        let mut unassigned_slots = 0;
+        let mut unassigned_load = 0;
         for slot in 0..SLOT_COUNT {
             if let Some(owner) = owner[slot] {
                 load[owner] += problem.loads[slot];
                 count[owner] += 1;
-                pinned[owner] += u32::from(!problem.movable[slot]);
             } else {
-                unowned = (unowned.0 + 1, unowned.1 + problem.loads[slot]);
+                unassigned_slots += 1;
+                unassigned_load += problem.loads[slot];
             }
         }
-        Self { problem, bands, owner, load, count, pinned, unowned }
+        Self { problem, bands, owner, load, count, pinned: problem.count_pins(), unassigned_slots, unassigned_load }
     }
 
     fn shards(&self) -> std::ops::Range<usize> {
