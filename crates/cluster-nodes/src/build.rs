@@ -1,4 +1,16 @@
-//! Validates parsed lines against each other and builds the nodes, shards and slot table.
+//! Turns the lines of `CLUSTER NODES` output into what the rest of slotkeeper uses.
+//!
+//! [`view`] only checks the lines against each other. The driver uses it whenever it reads a node.
+//!
+//! [`adopt`] imports a cluster, which means building its nodes, shards and slot table:
+//!
+//! 1. Parse the output of the *seed*, the node from which the import starts.
+//! 2. If the cluster is running, correct that output with what the other nodes report.
+//! 3. Reject output that contradicts itself, or that shows a migration in progress.
+//! 4. Select the *members*, the nodes to import. Skip leftovers, such as a dead primary without slots.
+//! 5. Make a shard of each primary and its replicas, and fill the slot table.
+//!
+//! Whatever is skipped or corrected gets a *note* for the operator. Line number 0 in an error means the whole text.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,10 +37,13 @@ pub(super) fn adopt(
         for node in located {
             corrections.extend(insert_located(&mut lines, node)?);
         }
+        let seed = view(text, default_host)?;
+        let views = [&[&seed], others].concat();
         let notes;
-        (notes, is_contested) = super::merge::merge(&mut lines, &[&[&view(text, default_host)?], others].concat());
+        (notes, is_contested) = super::merge::merge(&mut lines, &views);
         corrections.extend(notes);
     }
+
     if let Some((number, _)) = lines.values().find(|(_, line)| line.orphaned) {
         return Err(malformed(*number, "the replica has no primary ID"));
     }
@@ -38,27 +53,11 @@ pub(super) fn adopt(
     let (members, mut notes) = members(&lines, running.is_some())?;
     notes.extend(corrections);
     check_addresses(&members)?;
-    // Reject a migrating or importing slot, but only on a primary. A replica can still show the marker of a finished
-    // migration.
-    let primaries = lines.values().filter(|(_, line)| line.role == Role::Master);
-    let open = primaries.filter_map(|(number, line)| Some((*number, line.open.first()?)));
-    if let Some((line, open)) = open.min_by_key(|(number, _)| *number) {
-        return Err(ParseError::OpenSlot { line, slot: open.slot.get(), reason: open.flag.to_string() });
-    }
+    check_no_open_slots(&lines)?;
+
     let mut shards = shards(&members);
-    // An unreachable primary without slots is usually a former primary whose replica took over. Set its `max_slots` to
-    // 0, so that the planner does not mistake it for a new shard and move slots to it.
-    for shard in &mut shards {
-        let id = &shard.primary;
-        let line = members[&shard.primary].line;
-        let is_reporter = |view: &&View| view.myself().is_some_and(|me| me.id == *id);
-        if line.ranges.is_empty() && !line.myself && running.is_some_and(|others| !others.iter().any(is_reporter)) {
-            notes.push(format!(
-                "primary {id} is unreachable and owns no slots: adopted with max_slots 0; if it is a new shard, \
-                 remove that limit when it recovers"
-            ));
-            shard.max_slots = Some(0);
-        }
+    if let Some(others) = running {
+        notes.extend(limit_unreachable_empty_primaries(&mut shards, &members, others));
     }
     if shards.is_empty() {
         return Err(malformed(0, "there is no primary to adopt"));
@@ -79,6 +78,45 @@ pub(super) fn adopt(
         table,
         notes,
     })
+}
+
+/// Rejects a migrating or importing slot, but only on a primary. A replica can still show the marker of a finished
+/// migration.
+fn check_no_open_slots(lines: &Lines) -> Result<(), ParseError> {
+    let primaries = lines.values().filter(|(_, line)| line.role == Role::Master);
+    let open = primaries.filter_map(|(number, line)| Some((*number, line.open.first()?)));
+    match open.min_by_key(|(number, _)| *number) {
+        Some((line, open)) => Err(ParseError::OpenSlot { line, slot: open.slot.get(), reason: open.flag.to_string() }),
+        None => Ok(()),
+    }
+}
+
+/// Sets `max_slots` to 0 for each shard whose primary owns no slots and has not replied. Returns a note for each.
+///
+/// Such a node is usually a former primary whose replica took over. Without the limit, the planner would mistake it for
+/// a new shard and move slots to it.
+fn limit_unreachable_empty_primaries(
+    shards: &mut [Shard],
+    members: &BTreeMap<&NodeId, Member<'_>>,
+    others: &[&View],
+) -> Vec<String> {
+    let mut notes = Vec::new();
+    for shard in shards {
+        let id = &shard.primary;
+        let line = members[id].line;
+        if !line.ranges.is_empty() {
+            continue;
+        }
+        let has_replied = line.myself || others.iter().any(|view| view.myself().is_some_and(|me| me.id == *id));
+        if !has_replied {
+            notes.push(format!(
+                "primary {id} is unreachable and owns no slots: adopted with max_slots 0; if it is a new shard, \
+                 remove that limit when it recovers"
+            ));
+            shard.max_slots = Some(0);
+        }
+    }
+    notes
 }
 
 /// Parses one node's `CLUSTER NODES` output into a `View`. Unlike an import, accepts replicas of replicas and replicas
@@ -131,6 +169,7 @@ impl From<Line> for NodeEntry {
 /// A node to import.
 struct Member<'a> {
     node: Node,
+    /// The line number, for errors.
     number: usize,
     line: &'a Line,
 }
@@ -144,6 +183,7 @@ fn parse_lines(text: &[u8], default_host: Option<&Host>) -> Result<Lines, ParseE
     if text.len() > TEXT_MAX_BYTES {
         return Err(malformed(0, format!("the CLUSTER NODES output is longer than {TEXT_MAX_BYTES} bytes")));
     }
+    // Skip a UTF-8 byte order mark.
     let text = text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text);
     let mut lines = Lines::new();
     let mut myself = None;
@@ -181,7 +221,10 @@ fn relocate(lines: &mut Lines, others: &[&View]) -> Option<String> {
         .filter(|entry| !entry.myself && entry.connected && entry.health == Health::Good)
         .filter_map(|entry| entry.host.as_ref())
         .collect();
-    let host = hosts.first().copied().filter(|_| hosts.len() == 1)?;
+    if hosts.len() > 1 {
+        return None;
+    }
+    let host = *hosts.first()?;
     let old = me.host.as_ref()?;
     if host == old {
         return None;
@@ -344,17 +387,25 @@ fn members(lines: &Lines, is_live: bool) -> Result<(BTreeMap<&NodeId, Member<'_>
     Ok((members, notes))
 }
 
+/// Returns the failed primaries without slots that the import skips, unless another node has their address.
 fn list_failed(lines: &Lines, members: &BTreeMap<&NodeId, Member<'_>>) -> Vec<Node> {
     let mut taken: BTreeSet<(&Host, u16)> =
         members.values().map(|member| (&member.node.host, member.node.port)).collect();
-    let skipped = lines.values().map(|(_, line)| line).filter(|line| line.role == Role::Master && is_skipped(line));
-    let nodes = skipped.filter_map(|line| {
-        let host = line.host.as_ref().filter(|&host| line.port > 0 && taken.insert((host, line.port)))?.clone();
-        Some(Node { id: line.id.clone(), host, port: line.port, zone: None, state: NodeState::Active, announced: None })
-    });
-    nodes.collect()
+    let mut failed = Vec::new();
+    for (_, line) in lines.values() {
+        if line.role != Role::Master || !is_skipped(line) || line.port == 0 {
+            continue;
+        }
+        let Some(host) = &line.host else { continue };
+        if taken.insert((host, line.port)) {
+            let (id, host) = (line.id.clone(), host.clone());
+            failed.push(Node { id, host, port: line.port, zone: None, state: NodeState::Active, announced: None });
+        }
+    }
+    failed
 }
 
+/// Whether the import leaves this primary out, because it is unhealthy and owns no slots.
 fn is_skipped(primary: &Line) -> bool {
     primary.health != Health::Good && primary.ranges.is_empty()
 }
@@ -382,6 +433,7 @@ fn shards(members: &BTreeMap<&NodeId, Member<'_>>) -> Vec<Shard> {
     for (&id, member) in members {
         if matches!(member.line.role, Role::Master) {
             let mut shard = Shard::new(shard_id(id), id.clone(), Weight::ONE);
+            // A primary that is down must not receive more slots.
             if member.line.health != Health::Good {
                 let owned: usize = member.line.ranges.iter().map(|range| range.count()).sum();
                 shard.max_slots = Some(u16::try_from(owned).expect("a node owns at most 16384 slots"));

@@ -1,4 +1,9 @@
-//! One line of `CLUSTER NODES`: `id host:port@bus[,hostname[,aux=value…]] flags master ping pong epoch link slots…`.
+//! Parses one line of `CLUSTER NODES` output, which describes one node:
+//!
+//! `id host:port@bus[,hostname[,aux=value…]] flags master ping pong epoch link slots…`
+//!
+//! Each field is checked on its own here, and an error quotes the offending text. `build` then checks the lines against
+//! each other.
 
 use std::collections::BTreeMap;
 
@@ -181,14 +186,12 @@ fn address(
     let (endpoint, extras) = text.split_once(',').unwrap_or((text, ""));
     let (client, bus) = endpoint.split_once('@').unwrap_or((endpoint, "0"));
     let (host, port) = client.rsplit_once(':').ok_or_else(|| format!("{} is not host:port", quote(text.as_bytes())))?;
-    let number =
-        |digits: &str| {
-            digits.parse::<u16>().ok().filter(|_| is_number(digits)).ok_or_else(|| {
-                format!("{} is not a port in address {}", quote(digits.as_bytes()), quote(text.as_bytes()))
-            })
-        };
-    number(bus)?;
-    let port = number(port)?;
+    let parse_port = |digits: &str| match digits.parse::<u16>() {
+        Ok(port) if is_number(digits) => Ok(port),
+        _ => Err(format!("{} is not a port in address {}", quote(digits.as_bytes()), quote(text.as_bytes()))),
+    };
+    parse_port(bus)?;
+    let port = parse_port(port)?;
     let hostname = extras.split(',').next().filter(|name| !name.is_empty() && !name.contains('='));
     // Ignore an invalid host name instead of failing. Redis checks only the characters of an announced name, so it
     // accepts names such as `a..b`.
@@ -213,6 +216,7 @@ enum RoleFlag {
     Unknown,
 }
 
+/// Parses the flags field into `(is myself, role, health)`.
 fn flags(text: &str) -> Result<(bool, RoleFlag, Health), String> {
     let mut myself = false;
     let mut role = RoleFlag::Unknown;

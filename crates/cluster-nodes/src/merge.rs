@@ -108,7 +108,8 @@ impl From<&NodeEntry> for Line {
 }
 
 /// Decides which node owns each slot, and returns the slots of each node. If the views disagree, the node with the
-/// strongest `Evidence` wins, and then the one with the highest config epoch. Also returns the losers that may hold keys.
+/// strongest `Evidence` wins, and then the one with the highest config epoch. Also returns the losers that may hold
+/// keys.
 fn resolve_owners<'a>(
     views: &[&'a View],
     reporters: &Reporters<'a>,

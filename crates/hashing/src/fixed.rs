@@ -1,4 +1,7 @@
-//! Fixed-point fractions in `0..=1`, for identical results on all platforms.
+//! Fixed-point fractions in `0..=1`, in which [`ONE`] stands for 1.
+//!
+//! The comparison of hash families computes probabilities with them, because floating-point powers can differ between
+//! platforms.
 
 /// Number of fractional bits.
 pub const BITS: u32 = 62;

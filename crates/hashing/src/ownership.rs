@@ -1,5 +1,9 @@
-//! Describes exactly which node owns each part of the key space. A sample is not enough: when one of a thousand nodes
-//! leaves, it would take a very large sample to find every node that receives some of its keys.
+//! Describes exactly which node owns each part of the key space.
+//!
+//! This is part of `slotkeeper compare`, which measures how *hash families* (algorithms that map keys to nodes) handle
+//! one change of the node list, the *scaling event*. The `takeover` metric uses it to find the nodes that receive the
+//! keys of a removed node. A sample is not enough for that: when one of a thousand nodes leaves, it would take a very
+//! large sample to find every such node.
 
 use std::collections::BTreeMap;
 
@@ -51,6 +55,8 @@ impl Ownership {
                 }
             }
             (Self::Circle(old, old_full), Self::Circle(new, new_full)) => {
+                // With bounded loads, the ring changes whenever a node becomes full. Split the insertion of all keys
+                // into the periods between those times, and compare the rings of each period, weighted by its length.
                 let mut times: Vec<u64> = old_full.iter().chain(new_full).copied().collect();
                 times.retain(|&time| time < ALL_KEYS);
                 times.extend([0, ALL_KEYS]);

@@ -1,4 +1,9 @@
-//! Recommends a hash family based on the measured results.
+//! Turns the measured results into sentences of advice, which end with a recommended hash family.
+//!
+//! This is part of `slotkeeper compare`, which measures how *hash families* (algorithms that map keys to nodes) handle
+//! one change of the node list, the *scaling event*. The families are ranked by their *waste*, which adds up needless
+//! moves and uneven load. Families whose waste differs only by sampling noise are ranked by their flexibility, cache
+//! misses and memory.
 
 use std::cmp::Reverse;
 
@@ -8,17 +13,17 @@ use super::scenario::Scenario;
 use crate::{Comparison, Family, FamilyMetrics, Millionths};
 
 /// Two hash families' `waste` scores must differ by at least this much to count as different, in millionths (1 %).
-const BAND_MIN: u64 = 10_000;
+const NOISE_MIN: u64 = 10_000;
 /// Memory use is compared in units of this many bytes.
 const MEMORY_GRANULARITY: u64 = 1 << 10;
 
 /// Returns how much a [`waste`] score can vary by chance between key samples, in millionths. A node's key count has a
 /// relative standard deviation of about `sqrt(nodes / keys)`. The result allows two standard deviations for the fullest
 /// node's load and two for the number of moved keys.
-fn band(comparison: &Comparison) -> u64 {
+fn estimate_noise(comparison: &Comparison) -> u64 {
     let nodes = u64::try_from(comparison.after.len()).expect("the node count fits in u64");
     let variance = u128::from(nodes) * 1_000_000_000_000 / u128::from(comparison.keys.max(1));
-    BAND_MIN.max(4 * u64::try_from(variance.isqrt()).unwrap_or(u64::MAX / 4))
+    NOISE_MIN.max(4 * u64::try_from(variance.isqrt()).unwrap_or(u64::MAX / 4))
 }
 
 /// Returns the findings as sentences, with the recommendation last.
@@ -30,19 +35,19 @@ pub(super) fn advice(comparison: &Comparison) -> Vec<String> {
         .collect();
     let least_waste = ranked.iter().map(|(_, metrics)| waste(metrics, comparison.keys)).min().unwrap_or(0);
     let least_peak = ranked.iter().map(|(_, metrics)| metrics.misses.peak_per_second).min().unwrap_or(0);
-    let band = band(comparison);
-    // Rank the families by `waste`, rounded down to multiples of the sampling noise (`band`) so that chance differences
-    // do not affect the order. Among ties, prefer a family that can remove any node and supports weights, then a low
-    // peak miss rate, then less memory.
+    let noise = estimate_noise(comparison);
+    // Rank the families by `waste`, rounded down to multiples of the sampling noise (`noise`) so that chance
+    // differences do not affect the order. Among ties, prefer a family that can remove any node and supports weights,
+    // then a low peak miss rate, then less memory.
     ranked.sort_by_key(|(family, metrics)| {
-        let waste = (waste(metrics, comparison.keys) - least_waste) / band;
+        let waste = (waste(metrics, comparison.keys) - least_waste) / noise;
         let flexibility = (Reverse(family.any_may_leave()), Reverse(family.has_weights()));
         let has_high_peak = metrics.misses.peak_per_second > 2 * least_peak;
         (waste, flexibility, has_high_peak, metrics.memory_bytes / MEMORY_GRANULARITY, *family)
     });
     let mut sentences = Vec::new();
     sentences.extend(unsupported(comparison));
-    sentences.extend(worst(&ranked, comparison.keys, band, comparison.requests_are_uneven()));
+    sentences.extend(worst(&ranked, comparison.keys, noise, comparison.requests_are_uneven()));
     sentences.push(hot(comparison));
     sentences.push(choice(&ranked, comparison));
     sentences
@@ -59,6 +64,7 @@ pub(super) fn imbalance_note(scenario: &Scenario) -> Option<String> {
         let owned =
             ShardId::new(member.node.name.as_str()).map_or(0, |shard| u64::from(table.count_of(&shard))) * total;
         let share = slots * u64::from(member.node.weight);
+        // Both sides are multiplied by `total`, so the limit is 5 % of the share plus one slot for rounding.
         owned.abs_diff(share) > share / 20 + total
     });
     is_unbalanced.then(|| {
@@ -87,10 +93,11 @@ fn unsupported(comparison: &Comparison) -> Option<String> {
     (!names.is_empty()).then(|| format!("Event not supported by: {}.", names.join(", ")))
 }
 
-fn worst(ranked: &[(Family, &FamilyMetrics)], keys: u64, band: u64, uneven: bool) -> Option<String> {
+/// Describes the most wasteful family, unless it differs from the best one only by noise.
+fn worst(ranked: &[(Family, &FamilyMetrics)], keys: u64, noise: u64, uneven: bool) -> Option<String> {
     let (family, metrics) = ranked.iter().max_by_key(|(_, metrics)| waste(metrics, keys))?;
     let best = ranked.first()?.1;
-    if ranked.len() < 2 || waste(metrics, keys) < waste(best, keys) + band {
+    if ranked.len() < 2 || waste(metrics, keys) < waste(best, keys) + noise {
         return None;
     }
     Some(format!("Most wasteful: {family}; it {}.", describe(metrics, uneven)))
@@ -142,14 +149,19 @@ const fn needs_coordinator(family: Family) -> bool {
     matches!(family, Family::Anchor | Family::BoundedLoad | Family::Slots)
 }
 
+/// Recommends the first of the `ranked` families.
 fn choice(ranked: &[(Family, &FamilyMetrics)], comparison: &Comparison) -> String {
     let Some((best, metrics)) = ranked.first() else {
         return "Recommendation: none of these families supports the event.".to_owned();
     };
     let uneven = comparison.requests_are_uneven();
     let mut text = format!("Recommendation: {best}, because it {}", describe(metrics, uneven));
-    let is_next = |family: Family| family != *best && (*best != Family::Slots || !needs_coordinator(family));
-    let next = ranked.iter().find(|(family, _)| *family != Family::Slots && is_next(*family));
+    // Name one alternative to fixed slots. If those are the best, name the best family that needs no coordinator.
+    let next = if *best == Family::Slots {
+        ranked.iter().find(|(family, _)| !needs_coordinator(*family))
+    } else {
+        ranked.iter().find(|(family, _)| *family != Family::Slots && family != best)
+    };
     if let Some((next, metrics)) = next {
         let role = if *best == Family::Slots { "without a coordinator" } else { "next" };
         text.extend(["; ", role, " ", next.as_str(), ", which ", &describe(metrics, uneven)]);

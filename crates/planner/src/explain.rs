@@ -1,5 +1,11 @@
-//! Explains a plan's decision for one slot or shard, using the numbers that the planner recorded to prove its lower
-//! bound on moves. A shard's *band* is the range of slot counts, or of load, that the goal allows it.
+//! Explains in sentences why a plan moves or keeps a slot, and what it does with a shard.
+//!
+//! `plan show --slot`, `plan show --shard` and the API's `explain` endpoint show these sentences. Nothing is planned
+//! again: they are built from the numbers that the planner has recorded in the plan to prove its lower bound on moves.
+//!
+//! A shard's *share* is its ideal slot count by weight, and its *band* is the range of slot counts, or of load, that
+//! the goal allows it. Its *surplus* or *deficit* is how far it starts above or below that band. A *hot* slot has more
+//! load than any band allows.
 
 use slotkeeper_core::domain::{
     Action, ActionKind, Band, Goal, HotSlot, LoadReport, Plan, ShardChange, ShardId, ShardLoad, ShardState, Slot,
@@ -20,14 +26,14 @@ pub struct SlotHistory<'a> {
 pub fn explain_slot(plan: &Plan, history: &SlotHistory<'_>, slot: Slot) -> Vec<String> {
     let explainer = Explainer::of(plan);
     if let Some(action) = plan.body.actions.iter().find(|action| action.kind.affects_slot(slot)) {
-        return explainer.moves(history, slot, action);
+        return explainer.explain_move(history, slot, action);
     }
     let Some(owner) = history.owner else {
         let reason =
             if explainer.plan.intent.goal == Goal::DrainOnly { ": a failover does not assign slots" } else { "" };
         return vec![format!("slot {slot} remains unassigned{reason}")];
     };
-    explainer.stays(slot, owner)
+    explainer.explain_stay(slot, owner)
 }
 
 /// Explains the plan's effect on `shard`. Returns `None` if the shard is not in the plan.
@@ -35,12 +41,12 @@ pub fn explain_slot(plan: &Plan, history: &SlotHistory<'_>, slot: Slot) -> Vec<S
 pub fn explain_shard(plan: &Plan, shard: &ShardId) -> Option<Vec<String>> {
     let explainer = Explainer::of(plan);
     let change = explainer.shard(shard)?;
-    let mut lines = vec![explainer.share(change), explainer.counts(change)];
-    lines.extend(explainer.hot(shard));
-    lines.extend(explainer.partners(shard));
-    lines.extend(explainer.extra_moves(change));
-    lines.extend(explainer.roles(shard));
-    lines.push(explainer.bound());
+    let mut lines = vec![explainer.describe_share(change), explainer.describe_counts(change)];
+    lines.extend(explainer.describe_hot_slots(shard));
+    lines.extend(explainer.describe_partners(shard));
+    lines.extend(explainer.explain_extra_moves(change));
+    lines.extend(explainer.describe_roles(shard));
+    lines.push(explainer.describe_bound());
     Some(lines)
 }
 
@@ -85,7 +91,7 @@ impl<'a> Explainer<'a> {
     }
 
     /// Returns a phrase that says how the planner chose which slots to move, such as "selected to minimize ranges".
-    fn choice(&self) -> String {
+    fn describe_choice(&self) -> String {
         let figures = &self.plan.body.figures;
         let summary = &self.plan.body.summary;
         match &figures.load {
@@ -106,11 +112,11 @@ impl<'a> Explainer<'a> {
         self.plan.body.actions.iter().any(from)
     }
 
-    fn repairs(&self) -> usize {
+    fn count_repairs(&self) -> usize {
         self.plan.body.repaired_slots().len()
     }
 
-    fn moves(&self, history: &SlotHistory<'_>, slot: Slot, action: &Action) -> Vec<String> {
+    fn explain_move(&self, history: &SlotHistory<'_>, slot: Slot, action: &Action) -> Vec<String> {
         let body = &self.plan.body;
         let wave = body.waves.iter().position(|wave| wave.contains(&action.id)).map_or(0, |wave| wave + 1);
         let when = format!("in action {} (wave {wave} of {})", action.id, body.waves.len());
@@ -119,7 +125,7 @@ impl<'a> Explainer<'a> {
                 Some(_) => "the nodes disagreed with the slot table",
                 None => "the nodes report this owner, but the slot table had none",
             };
-            return vec![format!("slot {slot} is repaired with owner {owner} {when}: {reason}"), self.bound()];
+            return vec![format!("slot {slot} is repaired with owner {owner} {when}: {reason}"), self.describe_bound()];
         }
         let from = action.kind.source();
         let to = action.kind.target();
@@ -139,14 +145,14 @@ impl<'a> Explainer<'a> {
             return lines;
         }
         if self.plan.intent.move_slots.is_some() {
-            lines.push(self.bound());
+            lines.push(self.describe_bound());
             return lines;
         }
         for shard in from.into_iter().chain(to) {
-            lines.extend(self.shard(shard).map(|change| self.counts(change)));
+            lines.extend(self.shard(shard).map(|change| self.describe_counts(change)));
         }
         lines.push(self.slot_reason(history, slot, from, to));
-        lines.push(self.bound());
+        lines.push(self.describe_bound());
         lines
     }
 
@@ -171,7 +177,7 @@ impl<'a> Explainer<'a> {
                 (None, Some(to)) if pairs.iter().all(|pair| pair.from.as_ref() != Some(from) || pair.to == *to) => {
                     format!("{all} move to {to}")
                 }
-                _ => format!("{all} move; their targets are {}", self.choice()),
+                _ => format!("{all} move; their targets are {}", self.describe_choice()),
             };
         }
         if let Some(previous) = previous {
@@ -181,15 +187,15 @@ impl<'a> Explainer<'a> {
         }
         match self.hot_slots().find(|(hot, _)| hot.slot == slot) {
             Some((_, description)) => format!("this slot of {from} was selected because it alone has {description}"),
-            None => format!("this slot of {from} was {}", self.choice()),
+            None => format!("this slot of {from} was {}", self.describe_choice()),
         }
     }
 
     /// If the plan empties `shard`, returns a phrase such as "all slots of shard-1". Otherwise returns `None`.
     fn all_slots_of(&self, shard: &ShardId) -> Option<String> {
         let change = self.shard(shard)?;
-        let emptied =
-            change.state == ShardState::Draining || change.weight.get() == 0 && change.bounds.min_slots.is_none();
+        let has_no_share = change.weight.get() == 0 && change.bounds.min_slots.is_none();
+        let emptied = change.state == ShardState::Draining || has_no_share;
         let at_quota = change.quota.denominator == 1 && change.quota.numerator == u64::from(change.after);
         match change.after {
             0 => Some(format!("all slots of {shard}")),
@@ -213,25 +219,20 @@ impl<'a> Explainer<'a> {
 
     /// Returns one sentence for each hot slot (a slot with more load than any shard may hold) that `shard` ends up with
     /// or gives away.
-    fn hot(&self, shard: &ShardId) -> Vec<String> {
+    fn describe_hot_slots(&self, shard: &ShardId) -> Vec<String> {
         let source = |slot| self.plan.body.actions.iter().find(|action| action.kind.affects_slot(slot))?.kind.source();
-        let describe = |(hot, description): (&HotSlot, String)| {
-            let slot = hot.slot;
-            let to = &hot.shard;
-            match source(slot) {
-                _ if to == shard => {
-                    Some(format!("its slot {slot} alone has {description}: the shard keeps little other load"))
-                }
-                Some(from) if from == shard => {
-                    Some(format!("its slot {slot} alone has {description}: the slot moves to {to}"))
-                }
-                _ => None,
+        let mut lines = Vec::new();
+        for (HotSlot { slot, shard: to, .. }, description) in self.hot_slots() {
+            if to == shard {
+                lines.push(format!("its slot {slot} alone has {description}: the shard keeps little other load"));
+            } else if source(*slot) == Some(shard) {
+                lines.push(format!("its slot {slot} alone has {description}: the slot moves to {to}"));
             }
-        };
-        self.hot_slots().filter_map(describe).collect()
+        }
+        lines
     }
 
-    fn stays(&self, slot: Slot, owner: &ShardId) -> Vec<String> {
+    fn explain_stay(&self, slot: Slot, owner: &ShardId) -> Vec<String> {
         let Some(change) = self.shard(owner) else {
             return vec![format!("slot {slot} belongs to {owner}, which is not in the plan")];
         };
@@ -240,8 +241,8 @@ impl<'a> Explainer<'a> {
             lines.push(format!("this plan reverts plan {reverted}, which did not move the slot to {owner}"));
             return lines;
         }
-        if self.repairs() > 0 || self.plan.intent.move_slots.is_some() {
-            lines.push(self.bound());
+        if self.count_repairs() > 0 || self.plan.intent.move_slots.is_some() {
+            lines.push(self.describe_bound());
             return lines;
         }
         let pinned = change.bounds.pinned.iter().any(|range| range.contains(slot));
@@ -254,24 +255,27 @@ impl<'a> Explainer<'a> {
         } else if gives > 0 {
             let before = change.before;
             let after = change.after;
-            lines.push(self.counts(change));
-            lines.push(format!("{owner} keeps {after} of its {before} slots; the slots to move are {}", self.choice()));
+            lines.push(self.describe_counts(change));
+            lines.push(format!(
+                "{owner} keeps {after} of its {before} slots; the slots to move are {}",
+                self.describe_choice()
+            ));
         } else {
-            lines.push(self.counts(change));
+            lines.push(self.describe_counts(change));
             // The next statement holds only when balancing slot counts. When balancing load, a shard may both give and
             // receive slots.
             if takes > 0 && self.plan.body.figures.load.is_none() {
                 lines.push("in a minimal plan, no shard both gives and receives slots".to_owned());
             }
         }
-        lines.extend(self.roles(owner));
-        lines.push(self.bound());
+        lines.extend(self.describe_roles(owner));
+        lines.push(self.describe_bound());
         lines
     }
 
     /// Describes the shard's weight, its fair share, its allowed range of slots or load, and its `min_slots`,
     /// `max_slots` and pinned slots.
-    fn share(&self, change: &ShardChange) -> String {
+    fn describe_share(&self, change: &ShardChange) -> String {
         let id = &change.id;
         let quota = change.quota;
         if let Some((figures, load)) = self.load(id) {
@@ -282,7 +286,7 @@ impl<'a> Explainer<'a> {
             let weight = change.weight.get();
             return format!(
                 "{id} has weight {weight}: its band is {lo}..={hi} of {total} {metric}{}",
-                constraints(change)
+                describe_constraints(change)
             );
         }
         let band = self.band(id).map_or_else(String::new, |band| format!(", its band {}..={}", band.lo, band.hi));
@@ -292,13 +296,13 @@ impl<'a> Explainer<'a> {
             }
             ShardState::Draining => format!("{id} is draining: its share is {quota} slots{band}"),
         };
-        text.push_str(&constraints(change));
+        text.push_str(&describe_constraints(change));
         text
     }
 
     /// Describes how far the shard starts outside its allowed range of slots or load, and how many slots it gives or
     /// receives.
-    fn counts(&self, change: &ShardChange) -> String {
+    fn describe_counts(&self, change: &ShardChange) -> String {
         let id = &change.id;
         let before = change.before;
         let Transfers { gives, takes } = self.transfers(id);
@@ -339,7 +343,7 @@ impl<'a> Explainer<'a> {
     }
 
     /// Lists the three shards that `shard` gives the most slots to, and the three that it receives the most from.
-    fn partners(&self, shard: &ShardId) -> Vec<String> {
+    fn describe_partners(&self, shard: &ShardId) -> Vec<String> {
         const SHOWN: usize = 3;
         let moves = self.plan.body.moves();
         let named = |other: Option<&ShardId>, slots: &SlotSet| {
@@ -349,21 +353,24 @@ impl<'a> Explainer<'a> {
         let given: Vec<String> = given.map(|pair| named(Some(&pair.to), &pair.slots)).collect();
         let taken = moves.iter().filter(|pair| pair.to == *shard);
         let taken: Vec<String> = taken.map(|pair| named(pair.from.as_ref(), &pair.slots)).collect();
-        let side = |(activity, others): (&str, Vec<String>)| {
-            let more = others.len().saturating_sub(SHOWN);
-            let more = match more {
+        let mut lines = Vec::new();
+        for (activity, others) in [("gives to", given), ("receives from", taken)] {
+            if others.is_empty() {
+                continue;
+            }
+            let (shown, rest) = others.split_at(others.len().min(SHOWN));
+            let more = match rest.len() {
                 0 => String::new(),
                 1 => " and another shard".to_owned(),
                 more => format!(" and {}", plural(more, "other shard")),
             };
-            let shown = others.iter().take(SHOWN).cloned().collect::<Vec<_>>().join(", ");
-            (!others.is_empty()).then(|| format!("it {activity}: {shown}{more}"))
-        };
-        [("gives to", given), ("receives from", taken)].into_iter().filter_map(side).collect()
+            lines.push(format!("it {activity}: {}{more}", shown.join(", ")));
+        }
+        lines
     }
 
     /// Describes the shard's promotions and replica changes.
-    fn roles(&self, shard: &ShardId) -> Vec<String> {
+    fn describe_roles(&self, shard: &ShardId) -> Vec<String> {
         let body = &self.plan.body;
         let mut lines = Vec::new();
         for action in &body.actions {
@@ -383,7 +390,7 @@ impl<'a> Explainer<'a> {
 
     /// Returns a sentence that compares the plan's total slot moves with the lower bound for its goal. For a revert or
     /// a repair, the sentence says that the plan ignores balance.
-    fn bound(&self) -> String {
+    fn describe_bound(&self) -> String {
         let summary = &self.plan.body.summary;
         let certificate = &self.plan.body.certificate;
         if let Some(reverted) = &self.plan.reverts {
@@ -392,12 +399,15 @@ impl<'a> Explainer<'a> {
                 inflect(summary.slots, "slot moves", "slots move")
             );
         }
-        if self.repairs() > 0 {
+        if self.count_repairs() > 0 {
             let changes = match summary.assigned {
                 0 => "changes no owner".to_owned(),
                 adopted => format!("assigns {adopted} previously unassigned"),
             };
-            return format!("the plan repairs {} and {changes}, regardless of balance", plural(self.repairs(), "slot"));
+            return format!(
+                "the plan repairs {} and {changes}, regardless of balance",
+                plural(self.count_repairs(), "slot")
+            );
         }
         if self.plan.intent.move_slots.is_some() {
             return "the plan moves the slots that the request names, regardless of balance".to_owned();
@@ -405,7 +415,7 @@ impl<'a> Explainer<'a> {
         let goal = if self.plan.intent.scope.is_some() && summary.worst_after != 0 {
             "these counts (the most even that the fewest moves for the request reach)".to_owned()
         } else {
-            goal(self.plan.intent.goal)
+            describe_goal(self.plan.intent.goal)
         };
         if let Some(load) = &self.plan.body.figures.load {
             let slots = summary.slots;
@@ -428,13 +438,14 @@ impl<'a> Explainer<'a> {
     }
 
     /// Explains why a shard gives or receives more slots than it needs to reach its own allowed range.
-    fn extra_moves(&self, change: &ShardChange) -> Option<String> {
-        if self.plan.reverts.is_none()
-            && let Some((_, load)) = self.load(&change.id)
-        {
-            return self.extra_load_moves(change, load);
+    fn explain_extra_moves(&self, change: &ShardChange) -> Option<String> {
+        if self.plan.reverts.is_some() {
+            return None;
         }
-        let band = self.band(&change.id).filter(|_| self.plan.reverts.is_none())?;
+        if let Some((_, load)) = self.load(&change.id) {
+            return self.explain_extra_load_moves(change, load);
+        }
+        let band = self.band(&change.id)?;
         let Transfers { gives, takes } = self.transfers(&change.id);
         let surplus = change.before.saturating_sub(band.hi);
         let deficit = band.lo.saturating_sub(change.before);
@@ -462,7 +473,7 @@ impl<'a> Explainer<'a> {
     }
 
     /// Explains why a shard gives or receives slots although its load is already within its allowed range.
-    fn extra_load_moves(&self, change: &ShardChange, load: &ShardLoad) -> Option<String> {
+    fn explain_extra_load_moves(&self, change: &ShardChange, load: &ShardLoad) -> Option<String> {
         let Transfers { gives, takes } = self.transfers(&change.id);
         if gives + takes == 0 || !(load.lo..=load.hi).contains(&load.before) {
             return None;
@@ -497,7 +508,7 @@ pub(super) fn no_load_message(load: &LoadReport) -> String {
     format!("the statistics report 0 {} for every slot", load.metric.unit())
 }
 
-fn constraints(change: &ShardChange) -> String {
+fn describe_constraints(change: &ShardChange) -> String {
     let bounds = &change.bounds;
     let pinned: usize = bounds.pinned.iter().map(|range| range.count()).sum();
     let limits = [
@@ -509,7 +520,7 @@ fn constraints(change: &ShardChange) -> String {
     if limits.is_empty() { String::new() } else { format!("; it is constrained by {}", limits.join(", ")) }
 }
 
-fn goal(goal: Goal) -> String {
+fn describe_goal(goal: Goal) -> String {
     match goal {
         Goal::Balance { tolerance: Tolerance(0) } => "exact balance".to_owned(),
         Goal::Balance { tolerance } => format!("balance within {} %", tolerance.percent()),

@@ -1,4 +1,7 @@
 //! Serde support for patch fields that distinguish "omitted" from `null`.
+//!
+//! In a `PATCH` body, an omitted field stays unchanged and `null` clears it. Such a field is an `Option<Option<T>>`,
+//! for which serde would by default read both as `None`.
 
 use serde::{Deserialize, Deserializer};
 

@@ -1,4 +1,7 @@
-//! Names and identifiers, valid by construction.
+//! The names and identifiers of clusters, shards, nodes, plans and other objects.
+//!
+//! Each kind has its own type, so that one cannot be passed for another. The constructors check the syntax, so code
+//! that holds such a value need not check it again.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,4 +1,7 @@
 //! The validation error for domain values.
+//!
+//! The constructors and parsers of names, slots, addresses and other values return [`Invalid`]. It says which kind of
+//! value was wrong and why, in words that can be shown to the user.
 
 /// A value that failed validation. Displayed as `slot: 16384 is not in 0..=16383`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -1,4 +1,7 @@
-//! Names that a newer release has added.
+//! Holds the name of an enum variant that a newer release has added.
+//!
+//! During an upgrade, releases exchange codes, such as those of checks and causes. An enum of such codes has a variant
+//! with a [`NewerName`], so that an older client or member can read an unknown code and pass it on.
 
 use std::fmt;
 

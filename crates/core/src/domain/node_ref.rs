@@ -1,4 +1,7 @@
 //! References to nodes and shards in paths and request bodies.
+//!
+//! Redis node IDs are long, so the API also accepts an address wherever it needs a node or a shard. These types hold
+//! either form until the controller resolves it.
 
 use serde::{Deserialize, Serialize};
 

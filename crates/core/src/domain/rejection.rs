@@ -1,4 +1,8 @@
-//! Reasons for which the state machine rejects a command.
+//! The reasons for which the replicated state machine rejects a command.
+//!
+//! Every change is a command in the Raft log, which each member applies. A command that does not fit the current state,
+//! such as starting a plan that is not approved, stays in the log but changes nothing. Its caller gets a [`Rejection`],
+//! which the server turns into an HTTP error.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! Formatting shared by messages.
+//! Small helpers with which all messages format numbers and nouns in the same way, such as "1 slot" and "2 slots".
 
 use std::fmt::Display;
 

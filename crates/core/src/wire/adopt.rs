@@ -1,4 +1,8 @@
-//! Adopting a running cluster.
+//! The request and the response for *adopting* a cluster: importing the nodes and the slot table of one that already
+//! runs.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 use std::collections::BTreeMap;
 

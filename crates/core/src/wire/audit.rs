@@ -1,4 +1,7 @@
-//! Audit log records.
+//! A record of the audit log, which says who has changed what and when.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 use serde::{Deserialize, Serialize};
 

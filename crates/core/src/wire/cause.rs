@@ -1,4 +1,7 @@
-//! Causes, warnings and data loss reports of a rollout.
+//! Why a *rollout* (the execution of a plan) waits or has failed, and its reports of lost keys.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 use std::fmt;
 

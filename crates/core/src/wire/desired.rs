@@ -1,4 +1,8 @@
-//! The desired state of a cluster, as part of a plan request.
+//! The part of a plan request that lists the servers which a cluster should have. The controller derives from it which
+//! servers to add and to remove.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,7 @@
 //! Strict deserialization of JSON maps.
+//!
+//! A request that names the same key twice is ambiguous, so request types read their maps with this function, through
+//! `#[serde(deserialize_with)]`.
 
 use std::collections::BTreeMap;
 use std::fmt;

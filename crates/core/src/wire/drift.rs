@@ -1,4 +1,8 @@
-//! Topology drift: differences between the data nodes and the slot table.
+//! The response to a check of a cluster. It lists the *drift*: the differences between the data nodes and the recorded
+//! topology.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,8 @@
-//! Findings: the checks of a plan, drift and standing risks.
+//! A *finding*: a fact that slotkeeper reports. It is a check of a plan, a difference between the nodes and the
+//! recorded topology (*drift*), or a risk that a cluster has without any plan.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,10 @@
-//! Health checks and failover for every driver except `redis`.
+//! The settings and results of health checks.
+//!
+//! Redis Cluster detects failures by itself. For every other driver, the leader of the controllers probes the nodes and
+//! fails them over.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,7 @@
-//! Paginated lists.
+//! One page of a list that the API returns in parts.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,7 @@
-//! Per-slot statistics collected from the data nodes.
+//! The keys, bytes and operations of each slot, as the controller has collected them from the data nodes.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,8 @@
-//! Maintenance requests and responses.
+//! The bodies that begin, end and show a *maintenance*: a period in which an operator may stop some nodes. The
+//! controller grants it once the primaries among them have been switched over.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 use serde::{Deserialize, Serialize};
 

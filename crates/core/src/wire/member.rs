@@ -1,4 +1,8 @@
-//! Raft group membership and member status.
+//! The bodies that manage the controllers themselves. Controllers that share their state through Raft are the *members*
+//! of a group, and a new one joins with a token from an invitation.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;

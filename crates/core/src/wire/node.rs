@@ -1,4 +1,8 @@
-//! Node requests and responses.
+//! The bodies that show, change and *drain* a node. A node is a data server, and draining it prepares its removal by
+//! moving its slots or its role to others.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 use std::num::NonZeroU16;
 

@@ -1,4 +1,8 @@
-//! The condition and load of Redis and Valkey nodes, from the leader's polls.
+//! The condition and the load of Redis and Valkey nodes. The leader of the controllers polls the nodes, and keeps the
+//! results in memory.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 use serde::{Deserialize, Serialize};
 

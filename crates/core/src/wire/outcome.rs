@@ -1,4 +1,8 @@
-//! The outcome of a request.
+//! How far a *request*, such as adding a server, has come: its status, what it waits for, and each reason why it is not
+//! fulfilled, called a *shortfall*.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 use serde::{Deserialize, Serialize};
 

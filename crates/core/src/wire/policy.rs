@@ -1,4 +1,7 @@
-//! Review policy and rollout limits.
+//! The bodies that show and change a cluster's *policy*: who must approve its plans, and how fast they may run.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 use serde::{Deserialize, Serialize};
 

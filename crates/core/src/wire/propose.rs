@@ -1,4 +1,11 @@
-//! Plan proposal requests and responses. The plan document is defined in `plan`.
+//! The request that proposes a plan, and its response.
+//!
+//! The request says what should change in a cluster, such as servers to add or to drain. The controller answers with a
+//! *plan*, a list of actions that has no effect until it is approved and started. The plan document itself is defined
+//! in `plan`.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 use std::collections::BTreeMap;
 
@@ -313,15 +320,20 @@ impl PlanRequest {
     fn validate_kind(&self) -> Result<(), FieldError> {
         // A repair gives `add` and `drain` a meaning of its own.
         let names_nodes = !self.add.is_empty() || !self.drain.is_empty();
-        let mut has_other = names_nodes && !self.repair
-            || !self.undrain.is_empty()
-            || !self.drain_shards.is_empty()
-            || !self.reweight.is_empty()
-            || !self.bounds.is_empty()
-            || self.desired.is_some()
-            || self.move_slots.is_some()
-            || self.rebalance.is_some()
-            || self.statistics.is_some();
+        let ordinary_fields = [
+            names_nodes && !self.repair,
+            !self.undrain.is_empty(),
+            !self.drain_shards.is_empty(),
+            !self.reweight.is_empty(),
+            !self.bounds.is_empty(),
+            self.desired.is_some(),
+            self.move_slots.is_some(),
+            self.rebalance.is_some(),
+            self.statistics.is_some(),
+        ];
+        // Each of the fields below selects a special kind of plan, which excludes the ordinary fields and the other
+        // kinds.
+        let mut has_other = ordinary_fields.contains(&true);
         for (field, is_set, allowed) in [
             ("revert", self.revert.is_some(), "reason and limits"),
             ("repair", self.repair, "add, drain, lost, reason and limits"),

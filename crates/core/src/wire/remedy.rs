@@ -1,4 +1,10 @@
-//! The remedy of a finding, as requests that a client can send.
+//! The *remedy* of a finding: what an operator can do about a problem that slotkeeper has reported.
+//!
+//! Besides a sentence, the API returns ready-made requests, so that a program can carry out the remedy without parsing
+//! text. This module builds them from the typed steps of the remedy.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};

@@ -1,4 +1,7 @@
-//! Plan review requests.
+//! The request with which a reviewer approves a plan.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 use serde::{Deserialize, Serialize};
 

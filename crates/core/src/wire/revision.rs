@@ -1,4 +1,7 @@
 //! Revisions of resources: `r<n>` in bodies, quoted in `ETag` and `If-Match`.
+//!
+//! A client sends the revision that it has read in `If-Match`. Its change then fails if someone else has changed the
+//! resource meanwhile.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,4 +1,10 @@
-//! Rollouts and their actions.
+//! The bodies that show and steer a *rollout*, which is the execution of an approved plan.
+//!
+//! Operators pause, resume, throttle, abort or roll back a rollout. With the `manual` driver, the user's own programs,
+//! called *movers*, also claim its actions and report their results.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,7 @@
-//! Shard requests and responses.
+//! The bodies that show and change a *shard*: a primary node with its replicas, which owns slots.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,7 @@
-//! Slot lookups, key lookups and ownership explanations.
+//! The responses that say which slot a key has, which shard owns a slot, and why.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,8 @@
-//! Per-slot statistics supplied in a request or a file.
+//! The keys, bytes and operations of each slot, as a user supplies them in a request or a file. The planner balances
+//! load by them, and estimates how much data a plan moves.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};

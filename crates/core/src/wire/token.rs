@@ -1,4 +1,7 @@
-//! API tokens and caller identity.
+//! The bodies that create and list API tokens, sign a person in, and tell callers who they are.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,7 @@
 //! The lower panel of the chart: cache misses over time.
+//!
+//! `slotkeeper compare` draws one curve per hash family (an algorithm that maps keys to nodes). It shows the misses
+//! that follow a change of the node list.
 
 use super::svg::{Anchor, Svg};
 use super::{Scale, group_digits, round_step};

@@ -1,4 +1,10 @@
-//! `AnchorHash` (Mendelson et al. 2020, algorithm 3). Any bucket can be removed; buckets are reused in LIFO order.
+//! `AnchorHash` (Mendelson et al. 2020, algorithm 3), a consistent hash from which any node can be removed.
+//!
+//! A key hashes to one of a fixed number of *buckets*, each of which holds a node or is removed. If its bucket is
+//! removed, the key hashes again, among the buckets that were in use just after that removal. Only the keys of a
+//! removed node therefore move. A new node takes the most recently removed bucket.
+//!
+//! This is one of the key placement algorithms that `slotkeeper compare` measures.
 
 use crate::Family;
 use crate::error::HashingError;
@@ -80,6 +86,8 @@ impl Placement for Anchor {
         while self.size_after[bucket] > 0 {
             let after = self.size_after[bucket];
             let mut next = index(combine(key.hash, bucket as u64), after.into());
+            // If `next` was removed no later than `bucket`, follow its successors to the bucket that stood in its
+            // place.
             while self.size_after[next] >= after {
                 next = self.successor[next] as usize;
             }

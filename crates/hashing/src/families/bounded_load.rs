@@ -1,5 +1,7 @@
 //! Consistent hashing with bounded loads (Mirrokni, Thorup and Zadimoghaddam 2016): a node that holds (1 + ε) times its
 //! share passes further keys to the next node on the ring.
+//!
+//! This is one of the key placement algorithms that `slotkeeper compare` measures.
 
 use crate::circle::Circle;
 use crate::error::HashingError;
@@ -50,6 +52,8 @@ impl BoundedLoad {
         let mut loads = vec![0; self.weights.len()];
         let mut time = 0;
         for _ in 0..=FILL_WORK / self.circle.len() {
+            // Keys flow to each node that is not full, at a rate proportional to its part of the ring. Advance to the
+            // time at which the next node is full.
             let flows = self.circle.lengths(|node| full_at[usize::from(node)] == u64::MAX);
             let flowing = flows.iter().enumerate().filter(|(_, flow)| **flow > 0);
             let (wait, next) =

@@ -1,5 +1,7 @@
 //! Maglev hashing (Eisenbud et al. 2016): nodes take turns filling a prime-sized table, each following its own
 //! permutation.
+//!
+//! This is one of the key placement algorithms that `slotkeeper compare` measures.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,8 @@
 //! Rendezvous hashing (Thaler and Ravishankar 1996). A key belongs to the node with the highest score `−w / ln(h)`,
 //! where `w` is the node's weight and `h` is a hash of the key and the node in (0, 1). The logarithm comes from `libm`,
 //! so that it is the same on all platforms.
+//!
+//! This is one of the key placement algorithms that `slotkeeper compare` measures.
 
 use std::cmp::Ordering;
 
@@ -37,6 +39,7 @@ impl Rendezvous {
 
 /// Maps a hash to the interval (0, 1).
 fn unit(hash: u64) -> f64 {
+    // 2⁵³, the number of values that the top 53 bits of the hash can have.
     const STEPS: f64 = 9_007_199_254_740_992.0;
     ((hash >> 11) as f64 + 0.5) / STEPS
 }
@@ -109,6 +112,8 @@ impl Placement for Rendezvous {
         for key in keys {
             best.clear();
             best.resize(clients.len(), (0.0, 0));
+            // `best` has each client's highest `(score, node)` so far. A score below the lowest of those can win for no
+            // client.
             let mut lowest = 0.0;
             for (node, known_by) in self.candidates.iter().zip(&known_by) {
                 let Some(score) = node.score_above(key, lowest) else { continue };

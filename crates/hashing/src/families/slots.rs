@@ -1,4 +1,6 @@
 //! Fixed slots: keys hash to slots, a table maps slots to shards, and the planner updates it with the fewest moves.
+//!
+//! This is one of the key placement algorithms that `slotkeeper compare` measures.
 
 use std::collections::BTreeSet;
 
@@ -18,6 +20,7 @@ pub struct Slots {
     owners: Vec<u16>,
     /// Ids of the members that own slots, sorted.
     active: Vec<u16>,
+    /// The slots that the last change has moved, in the order of the plan.
     moved: Vec<u16>,
 }
 
@@ -40,6 +43,7 @@ impl Slots {
             after.insert_shard(id.clone());
             shards.push(Shard::new(id, NodeId::new(member.name())?, Weight::new(member.node.weight)?));
         }
+        // A node that has left still owns slots. The planner empties its shard if that is draining.
         for id in table.shards().iter().filter(|id| members.iter().all(|member| member.name() != id.as_str())) {
             let mut shard = Shard::new(id.clone(), NodeId::new(id.as_str())?, Weight::ONE);
             shard.state = ShardState::Draining;

@@ -1,5 +1,13 @@
-//! Simulates requests for hot keys that are cached in a random tree of nodes (Karger et al. 1997). After a miss, either
-//! the node or the client asks the parent in the tree.
+//! Simulates how a random tree of caches (Karger et al. 1997) relieves the owner of a *hot key*, which alone gets more
+//! than one node's share of the requests.
+//!
+//! Each key has its own tree, whose positions map to random nodes and whose root is the key's owner. A request starts
+//! at a random leaf. After a miss, either the node or the client *climbs* to the parent. The result is the load of the
+//! busiest node without a tree, and with each way of climbing.
+//!
+//! This is part of `slotkeeper compare`, which measures how *hash families* (algorithms that map keys to nodes) handle
+//! one change of the node list, the *scaling event*. No family can spread a single key, so this simulation runs once
+//! for all of them.
 
 use slotkeeper_core::domain::tree::Tree;
 
@@ -30,13 +38,12 @@ pub fn analyze(scenario: &Scenario, sample: &Sample) -> HotKeys {
 fn hottest(sample: &Sample, nodes: usize) -> Vec<(Key, u64)> {
     let nodes = u64::try_from(nodes).expect("the node count fits in u64");
     let is_hot = |count: u64| u128::from(count) * u128::from(nodes) > u128::from(sample.requests);
-    let mut hot: Vec<(u64, usize)> = sample
-        .counts
-        .iter()
-        .enumerate()
-        .filter(|(_, count)| is_hot(**count))
-        .map(|(index, count)| (*count, index))
-        .collect();
+    let mut hot = Vec::new();
+    for (index, &count) in sample.counts.iter().enumerate() {
+        if is_hot(count) {
+            hot.push((count, index));
+        }
+    }
     if hot.is_empty() {
         let first = sample.counts.iter().enumerate().max_by_key(|(index, count)| (**count, std::cmp::Reverse(*index)));
         hot.extend(first.map(|(index, count)| (*count, index)));

@@ -1,4 +1,11 @@
-//! Metrics for one hash family: moved keys, balance, the effect of outdated client node lists, and replica placement.
+//! Metrics for one hash family: moved keys, balance, the effect of clients that know only some nodes, and replica
+//! placement.
+//!
+//! This is part of `slotkeeper compare`, which measures how *hash families* (algorithms that map keys to nodes) handle
+//! one change of the node list, the *scaling event*. Nodes are identified by small numeric ids, and a list of `owners`
+//! has the node of each key. A node's *fair share* is proportional to its weight.
+
+use std::collections::BTreeSet;
 
 use slotkeeper_core::domain::Zone;
 
@@ -83,6 +90,7 @@ pub fn least_moves(scenario: &Scenario, keys: usize) -> u64 {
     let total = |members: &[Member]| members.iter().map(|member| u128::from(member.node.weight)).sum::<u128>();
     let before = total(&scenario.before);
     let after = total(&scenario.after);
+    // Shares are weights divided by the total weight. Multiply both by the other total, to compare integers.
     let shrinks = |member: &Member| {
         let old = u128::from(member.node.weight) * after;
         let new = scenario.after.iter().find(|other| other.id == member.id);
@@ -150,6 +158,7 @@ fn view(members: &[Member], part: u32, rng: &mut SplitMix64) -> Vec<Member> {
     let count = u64::try_from(members.len()).expect("the node count fits in u64");
     let least = count.div_ceil(part.into());
     let size = least + rng.below(count - least + 1);
+    // Shuffle by sorting on random numbers.
     let mut order: Vec<(u64, usize)> = (0..members.len()).map(|index| (rng.next(), index)).collect();
     order.sort_unstable();
     let mut chosen: Vec<usize> =
@@ -162,41 +171,53 @@ fn view(members: &[Member], part: u32, rng: &mut SplitMix64) -> Vec<Member> {
 /// Measures how often a key's copies are on distinct nodes and in distinct zones, and the fraction of copies that the
 /// scaling event moves.
 pub fn copies(scenario: &Scenario, before: &dyn Placement, after: &dyn Placement, keys: &[Key]) -> ReplicaMetrics {
-    let side = |members: &[Member]| {
-        let mut zones: Vec<Option<Zone>> = vec![None; scenario.node_count];
-        for member in members {
-            zones[usize::from(member.id)].clone_from(&member.node.zone);
-        }
-        let active = members.iter().filter(|member| member.node.weight > 0);
-        let mut distinct: Vec<&Zone> = active.clone().filter_map(|member| member.node.zone.as_ref()).collect();
-        distinct.sort_unstable();
-        distinct.dedup();
-        let copies = active.count().min(scenario.options.copies as usize);
-        (copies, distinct.len(), zones)
-    };
-    let old = side(&scenario.before);
-    let new = side(&scenario.after);
-    let mut apart = 0;
-    let mut in_zones = 0;
+    let old = ReplicaRules::of(scenario, &scenario.before);
+    let new = ReplicaRules::of(scenario, &scenario.after);
+    let mut keys_on_distinct_nodes = 0;
+    let mut keys_in_distinct_zones = 0;
     let mut moved = 0;
     let mut placed = 0;
     for key in keys {
-        let old_nodes = preference(before, key, old.0, &old.2, old.1);
-        let new_nodes = preference(after, key, new.0, &new.2, new.1);
-        apart += u64::from(new_nodes.len() >= new.0);
-        let mut zones: Vec<&Zone> = new_nodes.iter().filter_map(|&node| new.2[usize::from(node)].as_ref()).collect();
-        zones.sort_unstable();
-        zones.dedup();
-        in_zones += u64::from(zones.len() >= new.0.min(new.1));
+        let old_nodes = preference(before, key, old.copies, &old.zones, old.zone_count);
+        let new_nodes = preference(after, key, new.copies, &new.zones, new.zone_count);
+        keys_on_distinct_nodes += u64::from(new_nodes.len() >= new.copies);
+        let zone_count = count_distinct(new_nodes.iter().filter_map(|&node| new.zones[usize::from(node)].as_ref()));
+        keys_in_distinct_zones += u64::from(zone_count >= new.copies.min(new.zone_count));
         let fresh = new_nodes.iter().filter(|node| !old_nodes.contains(node)).count();
         moved += u64::try_from(fresh).expect("the replica count fits in u64");
         placed += u64::try_from(new_nodes.len()).expect("the replica count fits in u64");
     }
     let count = u64::try_from(keys.len()).expect("the key count fits in u64");
     ReplicaMetrics {
-        copies: u32::try_from(new.0).expect("the replica count fits in u32"),
-        distinct_nodes: Millionths::ratio(apart, count),
-        distinct_zones: (new.1 > 0).then(|| Millionths::ratio(in_zones, count)),
+        copies: u32::try_from(new.copies).expect("the replica count fits in u32"),
+        distinct_nodes: Millionths::ratio(keys_on_distinct_nodes, count),
+        distinct_zones: (new.zone_count > 0).then(|| Millionths::ratio(keys_in_distinct_zones, count)),
         moved: Millionths::ratio(moved, placed),
     }
+}
+
+/// What decides the nodes for a key's copies, either before or after the scaling event.
+struct ReplicaRules {
+    /// The copies of each key. There cannot be more than nodes of non-zero weight.
+    copies: usize,
+    /// The zone of each node, indexed by node id.
+    zones: Vec<Option<Zone>>,
+    /// The number of zones that have a node of non-zero weight.
+    zone_count: usize,
+}
+
+impl ReplicaRules {
+    fn of(scenario: &Scenario, members: &[Member]) -> Self {
+        let mut zones = vec![None; scenario.node_count];
+        for member in members {
+            zones[usize::from(member.id)].clone_from(&member.node.zone);
+        }
+        let active = members.iter().filter(|member| member.node.weight > 0);
+        let zone_count = count_distinct(active.clone().filter_map(|member| member.node.zone.as_ref()));
+        Self { copies: active.count().min(scenario.options.copies as usize), zones, zone_count }
+    }
+}
+
+fn count_distinct<'a>(zones: impl Iterator<Item = &'a Zone>) -> usize {
+    zones.collect::<BTreeSet<_>>().len()
 }

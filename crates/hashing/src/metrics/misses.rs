@@ -2,6 +2,10 @@
 //!
 //! A moved key misses once, on its first request at the new node. Requests are drawn at random from the sample. If a
 //! key has `c` of the sample's `T` requests, it is still uncached after `r` requests with probability `(1 − c/T)^r`.
+//!
+//! This is part of `slotkeeper compare`, which measures how *hash families* (algorithms that map keys to nodes) handle
+//! one change of the node list, the *scaling event*. The result is a curve of [`STEPS`] time steps for each family.
+//! With fixed slots, the keys move gradually with a rollout. With the other families, they all move at once.
 
 use std::collections::BTreeMap;
 
@@ -20,6 +24,7 @@ pub fn step_ms(scenario: &Scenario, sample: &Sample, least_keys: u64) -> u64 {
     let keys = u128::try_from(sample.len()).expect("the key count fits in u128");
     let slots = u128::from(least_keys) * 16_384 / keys;
     let rollout_ms = slots * 1000 / u128::from(scenario.options.slots_per_second);
+    // The time that clients take to send as many requests as the sample has.
     let pass_ms = u128::from(sample.requests) * 1000 / u128::from(scenario.options.requests_per_second);
     let horizon = pass_ms.clamp(rollout_ms * 3 / 2, rollout_ms * 4).clamp(10_000, 86_400_000);
     u64::try_from(horizon / u128::from(STEPS)).expect("a time step is at most one day, so it fits in u64")
@@ -61,6 +66,8 @@ pub fn curve(
             total_decay = cold_probability(count, sample.requests, until(STEPS.into()));
         }
         total += (ONE - total_decay) * u128::from(keys);
+        // `cold` is the probability that a key has not been requested since its move. Its decrease in a step is the
+        // probability of a miss in that step.
         let mut cold = ONE;
         for (step, has_more) in expected.iter_mut().zip(&has_more).skip(start as usize) {
             let still = (cold * decay[usize::from(*has_more)]) >> BITS;

@@ -1,5 +1,9 @@
-//! Measures how many nodes take over the keys of a removed node, and the largest factor by which such a node's key
-//! count grows. Uses the entire key space instead of a sample.
+//! Measures what the failure of one node does to the others: how many nodes take over its keys, and by what factor the
+//! most affected one grows.
+//!
+//! This is part of `slotkeeper compare`, which measures how *hash families* (algorithms that map keys to nodes) handle
+//! one change of the node list, the *scaling event*. This metric uses the nodes before the event, and the entire key
+//! space instead of a sample.
 
 use std::cmp::Reverse;
 
@@ -26,7 +30,8 @@ pub fn takeover(scenario: &Scenario, before: &dyn Placement) -> Option<Takeover>
         if rest.iter().all(|member| member.node.weight == 0) {
             return None;
         }
-        measure_removal(&old, &before.with_members(&rest).ok()?.ownership()?, removed, scenario.node_count)
+        let new = before.with_members(&rest).ok()?.ownership()?;
+        measure_removal(&old, &new, removed, scenario.node_count)
     });
     found.max_by_key(|takeover| (takeover.receiver_growth, Reverse(takeover.receivers)))
 }
@@ -47,7 +52,10 @@ fn measure_removal(old: &Ownership, new: &Ownership, removed: u16, node_count: u
         let ratio = (new_sizes[node] * 1_000_000 + old_sizes[node] / 2).checked_div(old_sizes[node])?;
         Some(Millionths(u64::try_from(ratio).unwrap_or(u64::MAX)))
     };
-    (!receivers.is_empty()).then(|| Takeover {
+    if receivers.is_empty() {
+        return None;
+    }
+    Some(Takeover {
         receivers: u32::try_from(receivers.len()).expect("the node count fits in u32"),
         receiver_growth: receivers.iter().filter_map(growth).max(),
     })

@@ -179,14 +179,20 @@ fn bounds_of(shard: &Shard, pins: u32) -> Result<Bounds, PlanError> {
     Ok(Bounds { weight: shard.weight.get(), lb, ub })
 }
 
+/// Checks that the shards' minimums fit into `total` slots, and that their maximums cover them.
 fn check_feasible(shards: &[Shard], bounds: &[Bounds], pins: &[u32], total: u32) -> Result<(), PlanError> {
     let required: u32 = bounds.iter().map(|b| b.lb).sum();
-    let named = |of: fn(&Bounds) -> u32| shards.iter().zip(bounds).map(move |(s, b)| (s.id.clone(), of(b)));
     if required > total {
         let adjustment = Adjustment::lower_min_slots(shards, bounds, pins, required - total);
-        let mut bounds: Vec<_> = named(|b| b.lb).filter(|(_, lb)| *lb > 0).collect();
-        bounds.sort_by_key(|(_, lb)| std::cmp::Reverse(*lb));
-        return Err(PlanError::TooManyRequired { required, total, bounds, adjustment });
+        // The error lists the shards that contribute most to the conflict first.
+        let mut minimums = Vec::new();
+        for (shard, bounds) in shards.iter().zip(bounds) {
+            if bounds.lb > 0 {
+                minimums.push((shard.id.clone(), bounds.lb));
+            }
+        }
+        minimums.sort_by_key(|(_, lb)| std::cmp::Reverse(*lb));
+        return Err(PlanError::TooManyRequired { required, total, bounds: minimums, adjustment });
     }
     let capacity: u32 = bounds.iter().map(|b| b.ub).sum();
     if capacity >= total {
@@ -198,8 +204,12 @@ fn check_feasible(shards: &[Shard], bounds: &[Bounds], pins: &[u32], total: u32)
         return Err(PlanError::NoActiveShard { shards: shards.len(), unplaced, adjustment });
     }
     let adjustment = Adjustment::raise_max_slots(shards, |i| bounds[i].ub, total - capacity);
-    let active = |(i, _): &(usize, _)| shards[*i].state == ShardState::Active;
-    let mut bounds: Vec<_> = named(|b| b.ub).enumerate().filter(active).map(|(_, bound)| bound).collect();
-    bounds.sort_by_key(|(_, ub)| *ub);
-    Err(PlanError::InsufficientCapacity { capacity, total, bounds, adjustment })
+    let mut maximums = Vec::new();
+    for (shard, bounds) in shards.iter().zip(bounds) {
+        if shard.state == ShardState::Active {
+            maximums.push((shard.id.clone(), bounds.ub));
+        }
+    }
+    maximums.sort_by_key(|(_, ub)| *ub);
+    Err(PlanError::InsufficientCapacity { capacity, total, bounds: maximums, adjustment })
 }

@@ -56,21 +56,21 @@ impl TargetCounts {
         }
         // Check that the slots which no shard is bound to have fit on the shards that can take more.
         let slots = total - bounds.iter().map(|b| b.lb).sum::<u32>();
-        let capacities = bounds.iter().map(|b| b.ub - b.lb);
-        let capacity: u32 = capacities.clone().sum();
+        let capacity: u32 = bounds.iter().map(|b| b.ub - b.lb).sum();
         if slots > capacity && bounds.iter().all(|b| b.weight == 0) {
             let adjustment = Adjustment::raise_weight(indexed.shards, |i| indexed.counts[i], slots);
             return Err(PlanError::NoActiveShard { shards: indexed.shards.len(), unplaced: slots, adjustment });
         }
         if slots > capacity {
             let adjustment = Adjustment::raise_max_slots(indexed.shards, |i| bounds[i].ub, slots - capacity);
-            let named = indexed.shards.iter().zip(capacities).zip(&bounds);
-            let mut bounds: Vec<_> = named
-                .filter(|(_, b)| b.weight > 0)
-                .map(|((shard, capacity), _)| (shard.id.clone(), capacity))
-                .collect();
-            bounds.sort_by_key(|(_, capacity)| *capacity);
-            return Err(PlanError::InsufficientDrainCapacity { slots, capacity, bounds, adjustment });
+            let mut capacities = Vec::new();
+            for (shard, bounds) in indexed.shards.iter().zip(&bounds) {
+                if bounds.weight > 0 {
+                    capacities.push((shard.id.clone(), bounds.ub - bounds.lb));
+                }
+            }
+            capacities.sort_by_key(|(_, capacity)| *capacity);
+            return Err(PlanError::InsufficientDrainCapacity { slots, capacity, bounds: capacities, adjustment });
         }
         let shares = water_fill(&bounds, total);
         let bands = Bands::exact(&shares);

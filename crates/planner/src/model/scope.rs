@@ -91,7 +91,8 @@ pub(crate) fn permits(indexed: &IndexedInput<'_>, scope: &Resizes, exact: &PlanB
 /// Returns the slot counts that satisfy `scope` with the fewest moves, and among them the most even.
 ///
 /// Each slot goes to the shard with the best claim to it, as in Webster's method of apportionment (Balinski and Young,
-/// "Fair Representation"). The claims do not depend on the current counts, so a half-done plan leads to the same result.
+/// "Fair Representation"). The claims do not depend on the current counts, so a half-done plan leads to the same
+/// result.
 pub(crate) fn choose_counts(indexed: &IndexedInput<'_>, scope: &Resizes) -> Vec<u32> {
     let shares = &indexed.shares;
     let resizes: Vec<Option<Resize>> = indexed.shards.iter().map(|shard| scope.get(&shard.id).copied()).collect();

@@ -66,8 +66,8 @@ fn spread_evenly(model: &Model<'_>, layout: &mut [PlacedShard]) {
     }
 }
 
-/// Chooses the primaries by a minimum-cost flow from shards to domains. It minimizes the primaries above the limit, then
-/// the promotions, and then the differences from the previous choice.
+/// Chooses the primaries by a minimum-cost flow from shards to domains. It minimizes the primaries above the limit,
+/// then the promotions, and then the differences from the previous choice.
 fn limit_primaries(model: &Model<'_>, domains: &Domains, layout: &mut [PlacedShard]) {
     let [demand, limit] =
         [layout.len(), model.primaries_max].map(|count| u32::try_from(count).expect("a list has at most 4096 servers"));

@@ -56,7 +56,8 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Tries each way to complete `kept` from `ranked[first..]` that moves no more slots than keeping the highest ranks.
+    /// Tries each way to complete `kept` from `ranked[first..]` that moves no more slots than keeping the highest
+    /// ranks.
     fn choose_shards(&mut self, ranked: &[usize], first: usize, kept: &mut Vec<usize>) {
         self.steps += 1;
         if kept.len() == self.model.shard_count.min(ranked.len()) {

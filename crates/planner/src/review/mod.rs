@@ -191,7 +191,8 @@ fn new_cache_replicas(review: &ReviewInput<'_>) -> Option<Finding> {
     }
 }
 
-/// Reports the cache replicas that the plan promotes, unless the controller first copies their primary's values to them.
+/// Reports the cache replicas that the plan promotes, unless the controller first copies their primary's values to
+/// them.
 fn cache_promotion(review: &ReviewInput<'_>) -> Option<Finding> {
     if !review.driver.capabilities().caches_values {
         return None;

@@ -143,7 +143,8 @@ impl<'a> Roles<'a> {
         counts.filter(|(_, slots)| *slots > 0).map(|(shard, _)| shard)
     }
 
-    /// Chooses each shard's primary among its `options`. If a shard has none, the error reads "the shard of X `failure`: why".
+    /// Chooses each shard's primary among its `options`. If a shard has none, the error reads "the shard of X
+    /// `failure`: why".
     fn promote(
         &self,
         failure: &str,

@@ -85,25 +85,34 @@ pub(super) fn check(
     violations: &mut Violations,
 ) {
     let id = |shard: usize| &input.shards[shard].id;
-    let outcome = |(i, share)| Outcome {
-        share,
-        resize: scope.get(id(i)).copied(),
-        before: replay.count_before[i],
-        after: replay.count_after[i],
-    };
-    let outcomes: Vec<Outcome<'_>> = shares.iter().enumerate().map(outcome).collect();
-    let numbered = || outcomes.iter().enumerate();
-    for (i, shard) in numbered().filter(|(_, shard)| !shard.accepts(shard.after)) {
-        violations.add(format_args!("{} ends with {} slots, against its bounds or its share", id(i), shard.after));
+    let mut outcomes = Vec::new();
+    for (i, share) in shares.iter().enumerate() {
+        let resize = scope.get(id(i)).copied();
+        let after = replay.count_after[i];
+        let outcome = Outcome { share, resize, before: replay.count_before[i], after };
+        if !outcome.accepts(after) {
+            violations.add(format_args!("{} ends with {after} slots, against its bounds or its share", id(i)));
+        }
+        outcomes.push(outcome);
     }
     if is_rounded_to_balance(&outcomes, replay) {
         return;
     }
     // The best shift takes the most expensive slot that any shard has, and gives it to the shard where it is cheapest.
-    let last_steps = numbered().filter_map(|(i, shard)| Some((i, shard.rate_step(shard.after.checked_sub(1)?)?)));
-    let next_steps = numbered().filter_map(|(i, shard)| Some((i, shard.rate_step(shard.after)?)));
-    if let Some((less, saved)) = last_steps.max_by(|a, b| a.1.compare(&b.1))
-        && let Some((more, spent)) = next_steps.min_by(|a, b| a.1.compare(&b.1))
+    let mut last_steps = Vec::new();
+    let mut next_steps = Vec::new();
+    for (i, outcome) in outcomes.iter().enumerate() {
+        if outcome.after > 0
+            && let Some(step) = outcome.rate_step(outcome.after - 1)
+        {
+            last_steps.push((i, step));
+        }
+        if let Some(step) = outcome.rate_step(outcome.after) {
+            next_steps.push((i, step));
+        }
+    }
+    if let Some((less, saved)) = last_steps.into_iter().max_by(|(_, a), (_, b)| a.compare(b))
+        && let Some((more, spent)) = next_steps.into_iter().min_by(|(_, a), (_, b)| a.compare(b))
         && spent.compare(&saved).is_lt()
     {
         let benefit = if spent.costs[0] < saved.costs[0] { "move fewer slots" } else { "distribute its slots better" };

@@ -1,4 +1,7 @@
-//! The roles that a token or a session has on each cluster.
+//! The roles that a caller of the API has on each cluster.
+//!
+//! A *grant* is one role on some or all clusters. A token has one grant, and a person who has signed in can have
+//! several. The server asks [`Grants`] whether any of them permits a request.
 
 use std::collections::BTreeMap;
 use std::fmt;

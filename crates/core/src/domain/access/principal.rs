@@ -1,4 +1,6 @@
-//! People, programs and the system.
+//! Who does something: a person who has signed in, a program that holds a token, or slotkeeper itself.
+//!
+//! Such a party is called a *principal*. Plans, approvals and audit records store the principal that made them.
 
 use std::fmt;
 use std::sync::Arc;
@@ -37,14 +39,22 @@ impl fmt::Display for Person {
 /// Keeps letters, digits and ordinary punctuation. With other characters, a name could imitate the angle brackets, push
 /// them out of sight, or reorder the text around it.
 fn sanitize_name(name: &str) -> String {
+    let kept: String = name.chars().filter(|&character| is_allowed_in_name(character)).collect();
+    kept.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+fn is_allowed_in_name(character: char) -> bool {
     /// The Hangul fillers are letters that look like spaces.
     const BLANK_LETTERS: &str = "\u{115f}\u{1160}\u{3164}\u{ffa0}";
-    // `str::escape_debug` escapes a combining mark at the start, and keeps it after a letter.
-    let is_mark = |c: char| c.escape_debug().len() > 1 && format!("a{c}").escape_debug().count() == 2;
-    let is_plain = |c: char| c.is_alphanumeric() || c.is_ascii_graphic() || " ’·・".contains(c) || is_mark(c);
-    let kept: String =
-        name.chars().filter(|&c| is_plain(c) && !"<>".contains(c) && !BLANK_LETTERS.contains(c)).collect();
-    kept.split_whitespace().collect::<Vec<_>>().join(" ")
+    if "<>".contains(character) || BLANK_LETTERS.contains(character) {
+        return false;
+    }
+    if character.is_alphanumeric() || character.is_ascii_graphic() || " ’·・".contains(character) {
+        return true;
+    }
+    // Also keep combining marks, such as accents. `str::escape_debug` escapes such a mark at the start, and keeps it
+    // after a letter.
+    character.escape_debug().len() > 1 && format!("a{character}").escape_debug().count() == 2
 }
 
 /// Escapes everything but visible ASCII, so that two different addresses or subjects never look the same.

@@ -1,4 +1,8 @@
-//! Whose approval of a plan counts.
+//! Decides whose approval of a plan counts.
+//!
+//! A cluster's policy can require several approvals, exclude the plan's author, and accept only people. A *principal*
+//! is a person who has signed in, or a program that holds a *token*. One person must not count twice by using a token
+//! or a second account.
 
 use super::Principal;
 
@@ -50,10 +54,15 @@ impl ApprovalRules<'_> {
 /// A token counts as the person who created it, because that person has seen its secret. Two accounts with one
 /// verified address are one person, as after a change of the provider.
 fn count_as_one(one: &Principal, other: &Principal) -> bool {
-    let is_same_person = one.person().zip(other.person()).is_some_and(|(one, other)| {
-        let has_same_account = one.issuer == other.issuer && one.subject == other.subject;
-        let emails = one.email.as_ref().zip(other.email.as_ref());
-        has_same_account || emails.is_some_and(|(one, other)| one.eq_ignore_ascii_case(other))
-    });
-    is_same_person || one.is(other)
+    if one.is(other) {
+        return true;
+    }
+    let (Some(one), Some(other)) = (one.person(), other.person()) else { return false };
+    if one.issuer == other.issuer && one.subject == other.subject {
+        return true;
+    }
+    match (&one.email, &other.email) {
+        (Some(one), Some(other)) => one.eq_ignore_ascii_case(other),
+        _ => false,
+    }
 }

@@ -1,4 +1,7 @@
-//! Roles and permissions.
+//! Roles, and the permissions that each of them has.
+//!
+//! Every API route requires a [`Permission`]. A token has one [`Role`], and a person who has signed in can have
+//! several. `docs/reference/concepts.md` describes the purpose of each role.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,4 +1,7 @@
 //! The clusters on which a role applies.
+//!
+//! A role applies either to all clusters or to a list of named ones. A token with such a list can see and change only
+//! those clusters.
 
 use std::collections::BTreeSet;
 use std::fmt;

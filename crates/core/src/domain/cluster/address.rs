@@ -1,4 +1,7 @@
 //! Network addresses of data nodes.
+//!
+//! An address is a host and a port, written `HOST:PORT`, with an IPv6 host in brackets. Users name servers this way in
+//! requests, so different spellings of one address compare equal.
 
 use std::fmt;
 use std::str::FromStr;
@@ -92,9 +95,12 @@ impl FromStr for Address {
         let invalid = |reason: &str| Invalid::new("address", format!("{shown:?} {reason}"));
         let (host, port) = text.rsplit_once(':').ok_or_else(|| invalid("is not HOST:PORT"))?;
         let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
-        let digits = !port.is_empty() && port.bytes().all(|b| b.is_ascii_digit());
-        let port = port.parse().ok().filter(|port| digits && *port > 0);
-        let port = port.ok_or_else(|| invalid("has no port in 1..=65535"))?;
+        // `parse` alone would accept a leading `+`.
+        let has_only_digits = port.bytes().all(|byte| byte.is_ascii_digit());
+        let port = match port.parse::<u16>() {
+            Ok(port @ 1..) if has_only_digits => port,
+            _ => return Err(invalid("has no port in 1..=65535")),
+        };
         Ok(Self { host: Host::new(host)?, port })
     }
 }

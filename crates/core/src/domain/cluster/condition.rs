@@ -1,4 +1,7 @@
 //! What a data node is doing, and what an operator can do about it.
+//!
+//! The driver derives one [`Condition`] from a Redis node's replies, or from their absence. The status pages show it,
+//! and plans and rollouts use it to decide whether they can rely on the node.
 
 use std::fmt;
 

@@ -1,4 +1,8 @@
-//! Driver kinds and their capabilities.
+//! The kinds of *driver*, and what each can do.
+//!
+//! Each cluster has a driver, which executes the actions of its plans and determines who moves the data. Plans, reviews
+//! and rollouts are the same for all drivers. Where the code must differ, it reads a flag of [`Capabilities`] instead
+//! of naming a driver.
 
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;

@@ -1,4 +1,7 @@
-//! Topology versions.
+//! The version of a *topology*, which is the slot table and the node addresses that clients see.
+//!
+//! A version is written `GENERATION.EPOCH`. The epoch rises with each change. A restore from a backup can take the
+//! epoch back, so it starts a new generation. Clients can therefore always tell which of two topologies is newer.
 
 use std::fmt;
 use std::str::FromStr;

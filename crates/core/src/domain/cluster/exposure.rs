@@ -1,4 +1,7 @@
 //! Whether one failure can take down a whole shard.
+//!
+//! A shard is *exposed* if it has no replica, or if all of its nodes are in one zone. The checks of plans and of
+//! clusters warn about both.
 
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;

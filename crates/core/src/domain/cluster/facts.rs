@@ -1,4 +1,11 @@
-//! What drivers read from the data nodes, and preflight checks evaluate.
+//! What a driver has read from the data nodes, and simple questions about it.
+//!
+//! [`NodeFacts`] has the state and the settings of one Redis server, mostly from `INFO` and `CONFIG GET`. A [`Sample`]
+//! has the key counts and sizes of the slots that a plan moves. The planner's *preflight* checks judge a plan by both,
+//! before its review and again at its start.
+//!
+//! A *survey* is one reading of all nodes. A *lost* node has been declared dead. *Stray keys* are keys in slots that
+//! their node does not own, so clients cannot read them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -216,8 +223,8 @@ impl NodeFacts {
         self.replica().is_some_and(|replica| !replica.is_linked)
     }
 
-    /// Returns whether the node is a replica and has stray keys that its primary lacks. Before Redis 7.2, a primary that
-    /// loses a slot deletes its keys without telling its replicas.
+    /// Returns whether the node is a replica and has stray keys that its primary lacks. Before Redis 7.2, a primary
+    /// that loses a slot deletes its keys without telling its replicas.
     #[must_use]
     pub const fn is_replica_with_stray_keys(&self) -> bool {
         self.stray_keys.found() > 0 && self.is_replica()
@@ -294,7 +301,9 @@ impl NodeFacts {
         let mut differences: Vec<String> = users.map(|user| format!("lacks the ACL user {user:?}")).collect();
         if let Some((own, expected)) = self.memory.as_ref().zip(member.memory.as_ref()) {
             // More memory is a common reason to add a server, but no limit at all lets it exhaust its host.
-            if own.max_bytes < expected.max_bytes || own.max_bytes > 0 && expected.max_bytes == 0 {
+            let is_lower_or_unlimited = own.max_bytes < expected.max_bytes;
+            let is_newly_limited = own.max_bytes > 0 && expected.max_bytes == 0;
+            if is_lower_or_unlimited || is_newly_limited {
                 differences.push(format!("has maxmemory {} instead of {}", own.max_bytes, expected.max_bytes));
             }
             let (own, expected) = (&own.eviction_policy, &expected.eviction_policy);

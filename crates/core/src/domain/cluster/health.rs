@@ -1,4 +1,8 @@
-//! Health checks and failover for every driver except `redis`.
+//! The settings for health checks and failover, in clusters that cannot fail over by themselves.
+//!
+//! Redis Cluster detects failures on its own. For every other driver, such as a fleet of caches, the leader of the
+//! controllers sends each node a *probe* at a fixed interval. A node that fails several in a row is unhealthy, and the
+//! leader fails it over. [`HealthPolicy`] configures that for one cluster.
 
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;

@@ -1,4 +1,8 @@
-//! Maintenance: a period in which some nodes may be stopped.
+//! A *maintenance*: a period in which an operator may stop some nodes, for example to upgrade them.
+//!
+//! The operator requests it for a node, a host or a zone. The nodes are then *reserved*, so no plan relies on them. The
+//! controller *grants* the maintenance once the primaries among them have been switched over. When the operator ends
+//! it, a plan can make those nodes primaries again. A *principal* is a person or a program that uses the API.
 
 use std::collections::BTreeSet;
 use std::fmt;

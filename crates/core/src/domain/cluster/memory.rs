@@ -1,5 +1,11 @@
-//! The memory rule: which servers evict keys, and how much room arriving keys need. The planner, the executor and the
-//! driver all decide by it. See `docs/decisions/0011-memory.md`.
+//! The rules for memory: which Redis servers evict keys, and how much room arriving keys need.
+//!
+//! A target that reaches its `maxmemory` during a move evicts keys or rejects writes. The planner applies these rules
+//! to warn about a plan, the executor before it begins each move, and the driver while it sends keys. They are in one
+//! place so that all three agree.
+//!
+//! A *full cache* is a server that evicts all the time by design, so further evictions there are no harm done by a
+//! move. See `docs/decisions/0011-memory.md`.
 
 use serde::{Deserialize, Serialize};
 
@@ -141,7 +147,8 @@ impl MemoryFacts {
     pub fn is_nearly_full_at(&self, bytes: u64, keys: u64) -> bool {
         let has_evictable_keys = !self.evicts_only_expiring_keys()
             || u128::from(self.expiring_keys) * 100 >= u128::from(keys) * EVICTABLE_MIN_PERCENT;
-        if self.capacity_bytes() == 0 || self.may_evict() && has_evictable_keys {
+        let makes_room = self.may_evict() && has_evictable_keys;
+        if self.capacity_bytes() == 0 || makes_room {
             return false;
         }
         u128::from(bytes) * 100 >= u128::from(self.capacity_bytes()) * NEARLY_FULL_PERCENT

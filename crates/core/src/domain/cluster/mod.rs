@@ -1,4 +1,8 @@
-//! Nodes, shards, topologies and the settings of a cluster.
+//! The types that describe a cluster.
+//!
+//! A *node* is a data server. A *shard* is a primary node with its replicas, and owns slots. The *topology* is the slot
+//! table with the shards and their nodes. Other modules here hold the settings of a cluster, and what has been read
+//! from its servers.
 
 mod address;
 mod condition;

@@ -1,4 +1,7 @@
-//! The approval policy and rollout limits of a cluster.
+//! The *policy* of a cluster: the settings that an administrator chooses for all of its plans.
+//!
+//! It says who must approve a plan, how fast a rollout (the execution of a plan) may run, and what the leader does by
+//! itself about problems that it finds.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,7 @@
 //! Redis and Valkey versions, their data formats and their known incompatibilities.
+//!
+//! Keys move between servers in the RDB format, which an older release may be unable to read, and some releases have
+//! bugs that affect migrations. The checks of a plan ask this module about such cases before any key moves.
 
 use std::fmt;
 

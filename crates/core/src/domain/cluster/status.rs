@@ -1,4 +1,7 @@
-//! The status of a node and the load of nodes, shards and clusters. The leader keeps them outside the Raft log.
+//! The status of a node, and the load of nodes, shards and clusters, as the API and the web console show them.
+//!
+//! The leader of the controllers polls every Redis node. The results change all the time, so it keeps them in memory
+//! and not in the Raft log. The other members ask the leader for them.
 
 use serde::{Deserialize, Serialize};
 
@@ -55,14 +58,19 @@ impl NodeStatus {
     /// Returns the load if the last poll has read it.
     #[must_use]
     pub fn current_load(&self) -> Option<LoadFigures> {
-        self.server.as_ref().filter(|_| self.condition().is_available()).map(|server| server.load)
+        if !self.condition().is_available() {
+            return None;
+        }
+        Some(self.server.as_ref()?.load)
     }
 
     /// Returns the current load of this primary, with the largest lag of its `replicas`. Returns `None` if the server
     /// is a replica, as a drained primary can be, because its keys then belong to another shard.
     #[must_use]
     pub fn shard_load<'a>(&self, replicas: impl IntoIterator<Item = &'a Self>) -> Option<LoadFigures> {
-        self.server.as_ref().filter(|server| !server.is_replica)?;
+        if self.server.as_ref()?.is_replica {
+            return None;
+        }
         let lag_bytes = replicas.into_iter().filter_map(|replica| replica.current_load()?.lag_bytes).max();
         Some(LoadFigures { lag_bytes, ..self.current_load()? })
     }

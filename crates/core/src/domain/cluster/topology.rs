@@ -1,4 +1,8 @@
-//! The client-visible state of a cluster: shards, nodes and the slot table.
+//! The *topology*: the part of a cluster's state that clients see, which is its shards, their nodes and the slot table.
+//!
+//! Its version rises with every change. The controller publishes it, and the clients of a cache or of a user's own
+//! service route their keys by it. It also lists the slots that are moving, and how the clients of a cache form their
+//! keys.
 
 use std::collections::BTreeMap;
 

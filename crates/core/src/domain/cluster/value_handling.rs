@@ -1,4 +1,9 @@
-//! What becomes of the values of a cache when their slots move. See decision 0020.
+//! Decides whether the values of a cache move with their slots.
+//!
+//! In a cache cluster, a slot changes its owner at once. During the *overlap* that follows, clients fetch missing
+//! values from the previous owner, and the controller moves the rest. That needs access to the servers, which the kind
+//! of health *probe* shows. It also needs clients that put the slot's ownership number into their keys, unlike *plain
+//! keys*. See `docs/decisions/0020-caches.md`.
 
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;

@@ -1,4 +1,7 @@
 //! Patterns that extract a zone from a host name.
+//!
+//! Redis does not know in which zone a node runs, but host names often contain it. An operator can therefore give one
+//! pattern instead of listing every node's zone.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,4 +1,7 @@
-//! Operator-supplied zone assignments.
+//! Assigns zones to nodes when a cluster is imported.
+//!
+//! A *zone* is a group of hosts that can fail together, such as an availability zone. Redis does not know the zones, so
+//! the operator supplies them: by node, by address or by host, or as a pattern for host names.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,15 +30,12 @@ impl Zones {
         let mut unzoned = Vec::new();
         for node in nodes {
             let name = announced.get(&node.id);
-            let hosts = [Some(&node.host), name].into_iter().flatten();
-            let addresses = hosts.clone().map(|host| Address { host: host.clone(), port: node.port }.to_string());
-            let lookup_keys: Vec<String> =
-                [node.id.to_string()].into_iter().chain(addresses).chain(hosts.map(ToString::to_string)).collect();
-            let named = lookup_keys.iter().find_map(find);
+            let named = list_lookup_keys(node, name).iter().find_map(find);
             used.extend(named.map(|(name, _)| name.as_str()));
             let by_host = self.pattern.as_ref().and_then(|pattern| {
                 name.and_then(|name| pattern.zone_of(name)).or_else(|| pattern.zone_of(&node.host))
             });
+            // An entry for the node beats the pattern, and the pattern beats a zone that the node already has.
             node.zone = named.map(|(_, zone)| zone.clone()).or(by_host).or(node.zone.take());
             if node.zone.is_none() {
                 unzoned.push(node.to_string());
@@ -51,4 +51,15 @@ impl Zones {
         }
         warnings
     }
+}
+
+/// Returns the keys under which [`Zones::named`] can list `node`, in order of precedence.
+fn list_lookup_keys(node: &Node, announced: Option<&Host>) -> Vec<String> {
+    let hosts: Vec<&Host> = std::iter::once(&node.host).chain(announced).collect();
+    let mut keys = vec![node.id.to_string()];
+    for &host in &hosts {
+        keys.push(Address { host: host.clone(), port: node.port }.to_string());
+    }
+    keys.extend(hosts.iter().map(ToString::to_string));
+    keys
 }

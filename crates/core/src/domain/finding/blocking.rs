@@ -83,8 +83,8 @@ impl<'a> PlanEffects<'a> {
 }
 
 impl Drift {
-    /// Returns whether `operation` must wait until this finding is resolved. Drift blocks every operation for which it is
-    /// not known to be harmless.
+    /// Returns whether `operation` must wait until this finding is resolved. Drift blocks every operation for which it
+    /// is not known to be harmless.
     #[must_use]
     pub fn blocks(&self, operation: Operation<'_>) -> bool {
         match operation {

@@ -1,4 +1,10 @@
-//! Gives each finding its code, its severity and the risks that an acknowledgement covers.
+//! Classifies each [`Finding`], which is a fact that slotkeeper reports about a plan or a cluster.
+//!
+//! One table gives each variant its *code*, the stable name that users see, and its *severity*, which says whether a
+//! plan may start. Several variants can share a code.
+//!
+//! Some findings let a plan start only after a reviewer has *acknowledged* (accepted) them. A second table lists the
+//! [`Risk`]s that such an acknowledgement covers, so that it does not extend to the same problem on another node.
 
 use super::{Absence, Finding, FindingCode as Code, Risk};
 use crate::domain::ValueHandling;

@@ -1,4 +1,8 @@
-//! Drift: differences between the data nodes and the recorded topology.
+//! *Drift*: a difference between the Redis nodes and the topology that slotkeeper has recorded.
+//!
+//! Redis also changes without slotkeeper, for example through a manual migration or a restart. The driver compares what
+//! the nodes report with the topology, and returns one [`Drift`] per difference. Operators see the list, and `blocking`
+//! decides which operations must wait for its repair.
 
 use std::fmt;
 

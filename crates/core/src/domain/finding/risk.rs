@@ -1,4 +1,8 @@
-//! The causes and nodes that an acknowledgement covers.
+//! What exactly a reviewer accepts when they *acknowledge* a warning about a plan.
+//!
+//! An acknowledgement names only a check, such as `less-durable`. But the checks of the servers run again when the plan
+//! starts, and the same check may then concern another node or another cause. Each check therefore stores its
+//! [`Risk`]s, and the acknowledgement covers only those that the reviewer saw.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -59,6 +63,7 @@ impl Risk {
     }
 
     fn includes(&self, other: &Self) -> bool {
+        // Accepting the deletion of some number of keys also covers fewer keys in the same slots.
         match (self, other) {
             (Self::DiscardedKeys(node, slots, keys), Self::DiscardedKeys(other_node, other_slots, other_keys)) => {
                 node == other_node && slots == other_slots && keys >= other_keys

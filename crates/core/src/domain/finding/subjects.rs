@@ -1,4 +1,7 @@
-//! The nodes that each finding is about, and what resolves it.
+//! Two tables about each [`Finding`], which is a fact that slotkeeper reports about a plan or a cluster.
+//!
+//! [`Finding::nodes`] names the nodes that it concerns, and [`Finding::remedy`] what an operator can do about it. The
+//! API returns both as fields, so that clients need not parse the finding's sentence.
 
 use std::fmt::Display;
 

@@ -1,4 +1,8 @@
-//! Combines findings into the checks that a reviewer reads.
+//! Combines findings into the *checks* that the reviewer of a plan reads.
+//!
+//! A [`Finding`] is one fact, such as "this target has no replica". A [`Check`] is the stored text of one or more
+//! findings. Adjacent findings of the same kind share a check, which lists the first few and counts the rest. A *frame*
+//! is the text around that list, such as advice that would otherwise be repeated for each node.
 
 use super::sentences::summarize;
 use super::{Finding, Severity};

@@ -1,4 +1,12 @@
-//! Plans: immutable lists of actions that an operator reviews, approves and can revert.
+//! A plan: an immutable list of actions that takes a cluster to a requested state.
+//!
+//! The planner computes the [`PlanBody`]. It has the *actions*, such as moving a batch of slots, grouped into *waves*
+//! that can run concurrently. Its [`Certificate`] proves that no plan needs fewer moves, from each shard's *band*: the
+//! range of slot counts that the goal accepts.
+//!
+//! The controller wraps the body in a [`Plan`], which adds what was asked for, the cluster state that it was based on,
+//! the results of its checks, and its limits. People review and approve that. Nothing changes in the cluster until the
+//! plan starts.
 
 use std::collections::BTreeMap;
 

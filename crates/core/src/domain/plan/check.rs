@@ -1,4 +1,8 @@
-//! The checks of a plan, and the acknowledgements with which operators accept a risk.
+//! The *checks* of a plan, and the *acknowledgements* with which operators accept a risk.
+//!
+//! Each check is one line of the plan's review, and passes, warns or fails. Some warnings, such as a loss of keys, must
+//! be acknowledged by name in the approval. A running plan can also stop and ask for an acknowledgement before it gives
+//! up data. An [`Ack`] is the parsed form of what the operator passes to `--ack`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -100,8 +104,8 @@ pub enum Ack {
     /// `discard-values:ID` lets a rollout delete that node's value of each key that has another value on a second node.
     /// In a request, the id may be an unambiguous prefix.
     DiscardValues(NodeId),
-    /// `hidden-keys` lets a rollout return a half-moved slot that cannot move forward. Clients miss its moved keys until
-    /// they are back.
+    /// `hidden-keys` lets a rollout return a half-moved slot that cannot move forward. Clients miss its moved keys
+    /// until they are back.
     HiddenKeys,
 }
 

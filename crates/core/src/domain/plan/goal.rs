@@ -1,4 +1,8 @@
-//! Planning goals and the desired-state changes that a plan implements.
+//! What a plan is meant to achieve.
+//!
+//! A [`Goal`] tells the planner how to distribute the slots, for example evenly by count or by memory. A shard's
+//! *share* is the part that its weight calls for. An [`Intent`] is the goal together with the changes that the user has
+//! asked for, such as the shards to add or to *drain* (empty). The plan stores it for its reviewers.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,7 @@
-//! Rollout limits.
+//! How fast a plan may run: its limits on concurrency and rates, its pace, and its time windows.
+//!
+//! The limits are part of the plan, so its reviewer approves them too. The planner uses them to split the moves into
+//! actions and waves, and the executor enforces them during the *rollout*, which is the execution of the plan.
 
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;

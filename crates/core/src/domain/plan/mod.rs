@@ -1,4 +1,8 @@
-//! Plans, their goals, their figures and their states.
+//! The types of a *plan*: an immutable list of actions that takes a cluster to a requested state.
+//!
+//! `body` has the plan itself, `goal` what it is meant to achieve, and `limits` how fast it may run. `check`, `metrics`
+//! and `rollback` inform its reviewers, who approve it by its `digest`. `state` and `outcome` say how far the plan and
+//! its request have come.
 
 mod body;
 mod check;

@@ -1,4 +1,9 @@
-//! How far a request has come, across its review, its rollouts and the verdict.
+//! How far a *request*, such as adding a server, has come.
+//!
+//! A request becomes a plan, which is reviewed and then executed by a *rollout*. Afterwards the leader looks at the
+//! servers again and gives the *verdict*: whether the cluster is as requested. If it is not, a follow-up plan may be
+//! needed. These types sum all of that up for the user as one status, what the request waits for, and why it is not
+//! fulfilled.
 
 use serde::{Deserialize, Serialize};
 

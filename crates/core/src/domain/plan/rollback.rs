@@ -1,4 +1,7 @@
-//! What a rollback of a plan can undo.
+//! Predicts how much of a plan a rollback could undo, so that its reviewer knows before approving it.
+//!
+//! A *rollback* stops a running plan and reverts its completed actions. Moves, joins and promotions can be reverted.
+//! Other actions are *final*: a repair, for example, cannot restore the broken state.
 
 use serde::{Deserialize, Serialize};
 
@@ -37,6 +40,8 @@ impl Plan {
         };
         let actions = &self.body.actions;
         let assigns = |action: &Action| matches!(action.kind, ActionKind::AssignSlots { .. });
+        // With the `manual` driver, a user's programs move the data. An assigned slot has no source, so no node could
+        // take back the data that has been written to it since.
         let strands_data = self.driver.capabilities().external_movers && actions.iter().any(assigns);
         if self.has_check(FindingCode::NoRollback) || strands_data {
             Rollback::Refused

@@ -1,4 +1,8 @@
-//! The plan lifecycle.
+//! The states of a plan, and the transitions between them.
+//!
+//! A plan is proposed, approved and then started. Its execution is called a *rollout*, and the plan takes its final
+//! state from how that ends. Until it starts, a plan can also be rejected, withdrawn or replaced, or can expire. Every
+//! allowed change is a row of [`PlanState::TRANSITIONS`].
 
 use serde::{Deserialize, Serialize};
 use strum::{IntoStaticStr, VariantArray};

@@ -1,4 +1,8 @@
 //! The operations of slotkeeper that a remedy can name.
+//!
+//! A *remedy* tells an operator what to do about a problem. Where that is an operation such as proposing a repair, the
+//! remedy holds a [`RemedyStep`] instead of text. The CLI can then show a command, the web console a button, and the
+//! API a request.
 
 use std::fmt;
 

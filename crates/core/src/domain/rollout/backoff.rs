@@ -1,4 +1,7 @@
-//! Limits on node health that make a rollout wait.
+//! Limits on the health of nodes that make a rollout wait.
+//!
+//! A *rollout* executes a plan's slot moves while applications keep running. To spare servers that are already under
+//! strain, it begins no move while the source or the target exceeds one of these limits.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,8 @@
 //! Typed explanations of why a rollout or an action is waiting, has failed, or needs attention.
+//!
+//! A *rollout* executes a plan, and an *action* is one step of it. The executor and the drivers report a [`Cause`],
+//! which is stored with the rollout and shown to the operator. It has a stable code for programs and a message for
+//! people, and can carry a *remedy*, which says what to do.
 
 use std::fmt;
 

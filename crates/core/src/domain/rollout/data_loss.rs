@@ -1,4 +1,8 @@
-//! Evidence that a rollout lost keys, and the operator's acknowledgement of it.
+//! Reports that a rollout has lost keys or may have, and the operator's acknowledgement of them.
+//!
+//! A *rollout* executes a plan. If its driver cannot show that the moved keys still exist, for example after a failover
+//! of a target, it files a [`DataLossReport`]. The rollout is then blocked until an operator *acknowledges* the loss,
+//! and it can no longer end as a success. The reports are part of the replicated state.
 
 use std::fmt;
 
@@ -94,6 +98,7 @@ impl DataLoss {
         let DataLossReport { slots, evidence, keys, kind, .. } = report;
         let evidence = Cause { action: None, ..evidence };
         let known = self.reports.iter().position(|known| known.kind == kind && known.evidence == evidence);
+        // A new report goes after the acknowledged ones and counts as one of them, so that they remain a prefix.
         let index = known.unwrap_or(self.acknowledged);
         if known.is_none() {
             let empty = DataLossReport { kind, ..DataLossReport::new(SlotSet::new(), evidence) };

@@ -1,9 +1,13 @@
 //! The evidence from which any leader can tell whether a failover or a restart has lost keys that a rollout moved.
 //!
+//! A *rollout* executes a plan, whose *actions* move slots to other shards. Redis replicates asynchronously, so a
+//! target that fails over or restarts can lose moved keys that no longer exist on their source. The leader of the
+//! controllers can change too, so the evidence is part of the replicated state.
+//!
 //! A server's writes form one sequence, and a replica or a file on disk holds a prefix of it. A [`Checkpoint`] names a
-//! position in that sequence. The keys of an action survive if the shard's current primary holds the sequence up to the
-//! action's checkpoint. Client traffic does not affect this test. See `shiftReplicationId` in Redis 7.0 and
-//! `docs/decisions/0010-data-safety.md`.
+//! position in that sequence, and an [`Arrival`] records the one after an action's last key. The keys of the action
+//! survive if the shard's current primary holds the sequence up to that checkpoint. Client traffic does not affect this
+//! test. See `shiftReplicationId` in Redis 7.0 and `docs/decisions/0010-data-safety.md`.
 
 use std::sync::Arc;
 
@@ -74,10 +78,17 @@ impl Checkpoint {
     /// Returns whether the server provably has every write that precedes `earlier`.
     #[must_use]
     pub fn contains(&self, earlier: &Self) -> bool {
-        let has_stream = |fork: &Fork| fork.replication_id == earlier.replication_id && fork.offset >= earlier.offset;
-        self.continues(earlier) && self.offset >= earlier.offset
-            || self.fork.as_ref().is_some_and(has_stream)
-            || self.has_reloaded(earlier)
+        if self.continues(earlier) && self.offset >= earlier.offset {
+            return true;
+        }
+        // After a promotion or the loading of a snapshot, the fork says how much of the earlier stream the server has.
+        if let Some(fork) = &self.fork
+            && fork.replication_id == earlier.replication_id
+            && fork.offset >= earlier.offset
+        {
+            return true;
+        }
+        self.has_reloaded(earlier)
     }
 
     /// Returns whether this server has replaced the primary of `earlier` and has all of its writes. `former` is the
@@ -88,11 +99,11 @@ impl Checkpoint {
     #[must_use]
     pub fn has_all_writes_of(&self, earlier: &Self, former: &Self) -> bool {
         let (Some(own), Some(end)) = (&self.fork, &former.fork) else { return false };
-        self.node != earlier.node
-            && former.run_id == earlier.run_id
-            && former.replication_id == self.replication_id
-            && [own, end].iter().all(|fork| fork.replication_id == earlier.replication_id)
-            && (earlier.offset..=own.offset).contains(&end.offset)
+        let has_replaced_former = self.node != earlier.node && former.replication_id == self.replication_id;
+        let former_kept_running = former.run_id == earlier.run_id;
+        let both_left_earlier_stream = [own, end].iter().all(|fork| fork.replication_id == earlier.replication_id);
+        let has_stream_to_its_end = (earlier.offset..=own.offset).contains(&end.offset);
+        has_replaced_former && former_kept_running && both_left_earlier_stream && has_stream_to_its_end
     }
 
     /// Returns whether the server has restarted since `earlier`, and keeps an append-only file.
@@ -239,6 +250,8 @@ impl Evidence {
         if !current.continues(latest) || current.replication_id != latest.replication_id {
             return true;
         }
+        // The stream is unchanged. A new checkpoint helps only if it is the first to show that the newest arrival is on
+        // disk.
         let arrivals = self.arrivals_at(shard).map(|(_, arrival)| &arrival.checkpoint);
         let newest = arrivals.filter(|arrival| current.continues(arrival)).max_by_key(|arrival| arrival.uptime_ms);
         newest.is_some_and(|newest| current.has_flushed(newest) && !latest.has_flushed(newest))
@@ -256,6 +269,7 @@ impl Evidence {
         let committed = self.checkpoints.get(shard).into_iter().flat_map(|known| known.iter().map(|(_, one)| one));
         let all: Vec<&Checkpoint> =
             committed.chain(self.arrivals_at(shard).map(|(_, arrival)| &arrival.checkpoint)).collect();
+        // Search backwards from `current`. Each proven checkpoint can prove others among those that are still open.
         let mut open = all.clone();
         let mut proven = vec![current];
         let mut next = 0;
@@ -264,7 +278,10 @@ impl Evidence {
             proven.extend(open.extract_if(.., |earlier| {
                 // Without replicas, the offset does not advance, so it cannot order two checkpoints of one process.
                 let is_older = later.continues(earlier) && later.uptime_ms < earlier.uptime_ms;
-                later.contains(earlier) && !is_older || later.has_restarted_from_log(earlier) && was_flushed(earlier)
+                if later.contains(earlier) && !is_older {
+                    return true;
+                }
+                later.has_restarted_from_log(earlier) && was_flushed(earlier)
             }));
             next += 1;
         }

@@ -1,4 +1,7 @@
-//! The size limit for keys moved with `MIGRATE`, which blocks both the source and the target.
+//! The size limit for keys that are moved with `MIGRATE`.
+//!
+//! `MIGRATE` blocks both the source and the target while it transfers a key. If that takes as long as
+//! `cluster-node-timeout`, the other nodes take the server for failed and replace it.
 
 /// A conservative estimate of `MIGRATE` throughput for one key. On Redis 7.0, a 60 MB hash took 4 s and caused a
 /// failover of the source.

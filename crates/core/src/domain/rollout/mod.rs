@@ -1,4 +1,8 @@
-//! The progress of a running plan, and what can hold it back.
+//! The types of a *rollout*, which is the execution of an approved plan.
+//!
+//! `progress` has its state and that of each action. `cause`, `window` and `backoff` describe why and when it waits.
+//! `evidence` and `data_loss` detect and record lost keys. `migration` and `key_size` describe how keys move between
+//! Redis servers.
 
 mod backoff;
 mod cause;

@@ -1,4 +1,13 @@
-//! Rollouts: the execution state of approved plans.
+//! The state of a *rollout*, which is the execution of an approved plan.
+//!
+//! A plan is an immutable list of *actions*, such as moving a batch of slots. A [`Rollout`] records how far each of
+//! them has come, and whether an operator has paused, aborted or rolled back the whole. It is part of the replicated
+//! state, so a new leader continues where the old one stopped. The state machine changes it, and the *executor* on the
+//! leader reads it to decide which action runs next.
+//!
+//! An action is *pending* until it begins, and *in flight* while a driver executes or reverts it. A move can stop part
+//! of the way, and continue later. An *abort* keeps the completed actions, and a *rollback* undoes them. In a cache,
+//! the *overlap* is the time after a move in which clients can still fetch values from the previous owner.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -171,7 +180,8 @@ pub struct ActionProgress {
     /// to. Set only while in flight. Combined actions finish or fail together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub merged_into: Option<ActionId>,
-    /// The fencing number of a mover's claim: the topology version that the claim has created. Set only while in flight.
+    /// The fencing number of a mover's claim: the topology version that the claim has created. Set only while in
+    /// flight.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fence: Option<Version>,
     /// For a move that has stopped part of the way, the slots that were on its target at that time. Empty once the move
@@ -384,8 +394,11 @@ impl Rollout {
     /// Whether a cache move in flight finishes before its overlap ends, so that an abort or a rollback need not wait.
     #[must_use]
     pub fn finishes_early(&self, action: ActionId) -> bool {
-        self.state == RolloutState::Aborting
-            || self.state == RolloutState::RollingBack && self.state_of(action) == Some(ActionState::Begun)
+        match self.state {
+            RolloutState::Aborting => true,
+            RolloutState::RollingBack => self.state_of(action) == Some(ActionState::Begun),
+            _ => false,
+        }
     }
 
     /// Returns whether the leader has yet to move the values of a slot of `action`.
@@ -406,6 +419,7 @@ impl Rollout {
         }
         if let (RolloutState::Blocked, Some(ack)) = (self.state, self.data_loss.required_ack()) {
             let summary = self.data_loss.summary();
+            // An action in flight may be stuck as well. The operator then needs both messages and both remedies.
             let is_stall = |cause: &&Cause| cause.code == CauseCode::ActionIncomplete && self.jobs().next().is_some();
             let Some(stall) = self.cause.as_ref().filter(is_stall) else {
                 return Some(summary.with_remedy(Remedy::ReviewLoss { ack, in_flight: None }));
@@ -496,6 +510,8 @@ impl Rollout {
 
     /// Ids of the actions in one of the states, ascending.
     pub fn in_state(&self, states: &[ActionState]) -> impl Iterator<Item = ActionId> {
+        // If only states in flight are asked for, read the small index instead of all actions. Exactly one of the two
+        // iterators below exists.
         let in_flight = states.iter().all(|state| state.is_in_flight());
         let indexed = in_flight.then(|| self.actions.in_flight.iter().map(|(id, state)| (*id, *state)));
         let all = (!in_flight).then(|| self.actions.all.iter().map(|(id, progress)| (*id, progress.state)));

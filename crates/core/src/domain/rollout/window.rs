@@ -1,4 +1,8 @@
-//! Weekly maintenance windows, in UTC, during which a rollout may start actions.
+//! Weekly time windows, in UTC, during which a rollout may start actions.
+//!
+//! A *rollout* executes a plan. An operator can restrict it to quiet hours with windows such as `mon-fri 22:00-06:00`.
+//! This module parses and prints them, and tells from a given time whether one is open. It calculates in minutes since
+//! Monday 00:00.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,4 +1,8 @@
-//! A number for each slot, stored as runs.
+//! A map from each slot to a number, stored as *runs* of consecutive slots with the same number.
+//!
+//! A topology uses it for *ownership numbers*. Such a number rises whenever its slot gets a new owner. Cache clients
+//! put it into their keys, so that they never find a value from an earlier owner. Slots move in ranges, so there are
+//! few runs.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included};
@@ -31,6 +35,8 @@ impl SlotNumbers {
 
     /// Sets the number of every slot in `range`.
     pub fn set(&mut self, range: SlotRange, number: u64) {
+        // Remember the numbers just before and after the range, remove all starts up to the slot after it, and add back
+        // those at which the number changes.
         let before = range.first().index().checked_sub(1).map_or(0, |index| self.get(Slot::at(index)));
         let after = Slot::new(range.last().get() + 1).ok().map(|slot| (slot, self.get(slot)));
         let end = after.map_or(Slot::LAST, |(slot, _)| slot);
@@ -52,6 +58,7 @@ impl SlotNumbers {
     /// Returns the runs of slots within `part` that have a number, in ascending order.
     pub fn runs_in(&self, part: SlotRange) -> impl Iterator<Item = (SlotRange, u64)> {
         let later = self.starts.range((Excluded(part.first()), Included(part.last())));
+        // Each run ends just before the next one starts, and the last one at the end of `part`.
         let ends = later.clone().map(|(next, _)| Slot::at(next.index() - 1)).chain([part.last()]);
         let first = (part.first(), self.get(part.first()));
         let runs = std::iter::once(first).chain(later.map(|(slot, number)| (*slot, *number))).zip(ends);

@@ -1,4 +1,6 @@
 //! Inclusive slot ranges.
+//!
+//! Slot tables, plans and API bodies list slots as ranges, written like `0-5460` as in Redis. A range is never empty.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,4 +1,7 @@
 //! Sets of slots, stored as 2 KiB bitmaps.
+//!
+//! There are only 16,384 slots, so one bit for each makes membership tests and comparisons cheap. Plans, findings and
+//! pinned slots all use this type.
 
 use std::fmt;
 

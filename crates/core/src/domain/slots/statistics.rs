@@ -1,4 +1,7 @@
 //! Per-slot key counts, sizes and request rates. Stored by column because the planner reads one metric at a time.
+//!
+//! The statistics are collected from the servers or uploaded by the user, and may omit slots. The planner balances load
+//! by them, and estimates how much data a plan moves.
 
 use crate::domain::{Instant, Invalid, LoadMetric, SLOT_COUNT, Slot, SlotSet};
 

@@ -1,5 +1,6 @@
-//! The mapping from slots to shards.
+//! The *slot table*: which shard owns each of the 16,384 slots. A slot can also be unassigned.
 //!
+//! It is the central state of a cluster. The planner reads it, rollouts change it, and clients route their keys by it.
 //! Owners are stored as indexes into a sorted list of shard ids, which keeps the table small and cheap to compare.
 //! Clones are copy-on-write.
 

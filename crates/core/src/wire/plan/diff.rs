@@ -1,4 +1,11 @@
-//! Differences between two plans.
+//! Compares two plans, so that a reviewer who knows one need only read what differs in the other.
+//!
+//! The usual case is a plan that was computed again after the cluster changed. Slot moves are compared slot by slot.
+//! Everything else is flattened into named fields with text values. The result must show every difference that changes
+//! a plan's *digest*, the hash by which an approver names it.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;

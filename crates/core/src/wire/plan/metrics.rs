@@ -1,4 +1,8 @@
-//! The `load` section of the plan document. The plan digest does not cover it.
+//! The `load` section of the plan document, for a plan that balances keys, memory or operations instead of slot counts.
+//! It only informs the reviewer, so the plan's digest does not cover it.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,10 @@
-//! The plan document that reviewers read. Within one `format_version`, fields may be added but not renamed.
+//! The plan document, which shows a plan to its reviewers: what was asked for, the actions, the checks and the
+//! approvals.
+//!
+//! Within one `format_version`, fields may be added but not renamed.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 mod diff;
 mod metrics;

@@ -1,4 +1,11 @@
-//! Components of the plan document.
+//! The sections of the plan document, which a reviewer reads before approving a plan.
+//!
+//! A plan is a list of *actions* in *waves* that can run concurrently. Its *intent* is what was asked for, and its
+//! *base* is the cluster state that it was computed from. Its *certificate* proves a lower bound on the moves, from
+//! each shard's *band* of acceptable slot counts.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,8 @@
-//! The `rebalance` object of a request and of a plan's intent.
+//! The `rebalance` object, which says what a plan should even out: slot counts or load, how exactly, and with how many
+//! moves at most. It appears in a request and in the resulting plan.
+//!
+//! These JSON types are shared by the HTTP server and its clients. Their doc comments become descriptions in the
+//! `OpenAPI` document.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,7 @@
-//! Conversions from domain types to the plan document.
+//! Converts the parts of a stored plan to the sections of the JSON plan document.
+//!
+//! The domain types are stored in the Raft log, and the `View` types are the public API. They are separate so that
+//! either can change without the other. The conversions mostly copy field by field.
 
 use super::parts::{
     ActionKindView, ActionName, ActionView, BandView, CertificateView, DeviationView, IntentView, LimitsView, MoveView,

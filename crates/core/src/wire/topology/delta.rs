@@ -1,4 +1,8 @@
 //! Topology deltas: the changes since a version that the client has cached.
+//!
+//! A *topology* is the slot table with the addresses of the nodes, and its *epoch* rises with each change. A large
+//! cluster changes many times during a rollout, so a client can ask for only what is new. The server builds that with
+//! [`TopologyDelta::new`], and the client uses [`TopologyDelta::apply`].
 
 use std::collections::BTreeSet;
 
@@ -166,6 +170,8 @@ impl TopologyDelta {
             let (range, number) = parse_triple(triple)?;
             keys.numbers.set(range, number);
         }
+        // Add shards first and remove them last, because slots can only be assigned to a shard in the table, and only
+        // an empty shard can be removed.
         for change in self.shards {
             let shard = parse_shard(change, &mut keys.nodes)?;
             match shards.binary_search_by(|known| known.id.cmp(&shard.id)) {

@@ -24,11 +24,14 @@ pub(super) fn big_keys(participants: &Participants<'_>, body: &PlanBody, facts: 
     let limit_bytes = facts.big_key_bytes.min(node_timeout_ms.map_or(u64::MAX, max_safe_key_bytes));
     let sample = &facts.sample;
     let keys: Vec<LargeKey> = sample.largest.iter().filter(|key| key.bytes > limit_bytes).cloned().collect();
-    let mut kinds = body.actions.iter().map(|action| &action.kind);
     if !keys.is_empty() {
-        let is_big = |slot: Slot| keys.iter().any(|key| key.slot == slot.get());
-        let moves_big_key = |kind: &&ActionKind| kind.ranges().iter().flat_map(|range| range.slots()).any(is_big);
-        let sources = kinds.filter(moves_big_key).filter_map(ActionKind::source).cloned().collect();
+        let has_big_key = |slot: Slot| keys.iter().any(|key| key.slot == slot.get());
+        let mut sources = Vec::new();
+        for action in &body.actions {
+            if action.kind.ranges().iter().flat_map(|range| range.slots()).any(has_big_key) {
+                sources.extend(action.kind.source().cloned());
+            }
+        }
         return Some(Finding::BigKeys { keys, node_timeout_ms, sources });
     }
     if sample.measured > 0 {
@@ -40,6 +43,7 @@ pub(super) fn big_keys(participants: &Participants<'_>, body: &PlanBody, facts: 
     }
     // No keys were found, but the driver may meet a big one later. The plan needs a finding even so, because an
     // operator can only allow big keys by acknowledging one.
+    let mut kinds = body.actions.iter().map(|action| &action.kind);
     let sends_keys = kinds.any(|kind| matches!(kind, ActionKind::MoveSlots { .. } | ActionKind::RepairSlot { .. }));
     sends_keys.then_some(Finding::NoKeysSampled { limit_bytes })
 }

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    ActionKind, Finding, MethodChoice, Named, NodeFacts, NodeId, PlanBody, Route, ServerVersion, Shard, SlotSet,
+    ActionKind, Finding, MethodChoice, Named, NodeId, PlanBody, Route, ServerVersion, Shard, SlotSet,
 };
 
 use super::{Facts, name};
@@ -65,18 +65,26 @@ fn replica_reads(facts: &Facts) -> Option<Finding> {
 fn subscribers(routes: &BTreeSet<Route>, shards: &[Shard], facts: &Facts) -> Vec<Finding> {
     let sources: BTreeSet<_> = routes.iter().map(|(from, _)| from).collect();
     let ids = shards.iter().filter(|shard| sources.contains(&shard.id)).flat_map(Shard::nodes);
-    let nodes: Vec<&NodeFacts> = ids.filter_map(|id| facts.nodes.get(id)).collect();
-    let select = |is_affected: fn(&NodeFacts) -> bool| {
-        nodes.iter().filter(move |node| is_affected(node)).map(|node| node.address.clone())
-    };
-    // The flags `K` and `E` of `notify-keyspace-events` turn the two kinds of notification channel on.
-    let sends_events = |node: &NodeFacts| {
-        node.subscriptions > 0 && node.keyspace_events.as_ref().is_some_and(|classes| classes.contains(['K', 'E']))
-    };
+    let mut with_caching_clients = Vec::new();
+    let mut with_keyspace_subscribers = Vec::new();
+    let mut with_sharded_channels = Vec::new();
+    for node in ids.filter_map(|id| facts.nodes.get(id)) {
+        if node.tracking_clients > 0 {
+            with_caching_clients.push(node.address.clone());
+        }
+        // The flags `K` and `E` of `notify-keyspace-events` turn the two kinds of notification channel on.
+        let sends_events = node.keyspace_events.as_ref().is_some_and(|classes| classes.contains(['K', 'E']));
+        if sends_events && node.subscriptions > 0 {
+            with_keyspace_subscribers.push(node.address.clone());
+        }
+        if node.sharded_channels > 0 {
+            with_sharded_channels.push(node.address.clone());
+        }
+    }
     let findings = [
-        if_any(select(|node| node.tracking_clients > 0), Finding::CachingClients),
-        if_any(select(sends_events), Finding::KeyspaceSubscribers),
-        if_any(select(|node| node.sharded_channels > 0), Finding::ShardedChannels),
+        if_any(with_caching_clients, Finding::CachingClients),
+        if_any(with_keyspace_subscribers, Finding::KeyspaceSubscribers),
+        if_any(with_sharded_channels, Finding::ShardedChannels),
     ];
     findings.into_iter().flatten().collect()
 }

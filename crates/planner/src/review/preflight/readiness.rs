@@ -31,8 +31,8 @@ pub(super) fn reachable(participants: &Participants<'_>, shards: &[Shard], facts
     if_any(replicas.filter_map(outage), Finding::UnavailableReplicas).unwrap_or(Finding::AllReachable)
 }
 
-/// Finds nodes that are marked as lost but are running. No plan may run then, because every other check, and the driver,
-/// disregards the keys of a lost node.
+/// Finds nodes that are marked as lost but are running. No plan may run then, because every other check, and the
+/// driver, disregards the keys of a lost node.
 pub(super) fn running_lost_nodes(facts: &Facts) -> Option<Finding> {
     let running = facts.nodes.values().filter(|node| node.alive);
     if_any(running.map(|node| node.address.clone()), Finding::LostNodesRunning)

@@ -67,9 +67,9 @@ impl ShardLoads<'_> {
     }
 }
 
-/// What one shard must give or take: a load of at least `load_min`, in at least `moves_min` moves. `parts` lists the load that
-/// each possible move transfers, largest first. A load of at most `load_max` counts toward the total that all shards must
-/// transfer together.
+/// What one shard must give or take: a load of at least `load_min`, in at least `moves_min` moves. `parts` lists the
+/// load that each possible move transfers, largest first. A load of at most `load_max` counts toward the total that all
+/// shards must transfer together.
 struct Demand {
     moves_min: u32,
     load_min: u64,
