@@ -1,4 +1,7 @@
-//! Reads the wall clocks of the voters. The controller derives the group time from them.
+//! Reads the wall clocks of the voting members.
+//!
+//! Commands carry a time, by which plans and tokens expire. So that one wrong clock has no effect, `controller::clock`
+//! derives a common time from the clocks of all voters. This file collects the readings for it.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -8,7 +11,7 @@ use slotkeeper_core::domain::Instant;
 use tokio::time;
 
 use super::Raft;
-use super::status::{list, millis};
+use super::status::{MemberStatus, list, millis};
 
 /// Time limit for reading a peer's clock. It also bounds the error of a reading.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
@@ -38,18 +41,27 @@ impl Raft {
     pub async fn voter_clocks(&self) -> VoterClocks {
         let mut voters = list(&self.metrics());
         voters.retain(|member| member.voter);
-        let replies = voters.iter().map(|voter| async move {
-            let sent = time::Instant::now();
-            let reading: Option<Instant> = if voter.id == self.id() {
-                self.inner.clock.get().map(|clock| clock())
-            } else {
-                self.inner.peers.forward((voter.id, &voter.address), "clock", &(), READ_TIMEOUT).await.ok()?
-            };
-            // The timeout does not fire if this process was paused while the reply arrived.
-            reading.filter(|_| sent.elapsed() <= READ_TIMEOUT).map(|reading| (reading, time::Instant::now()))
-        });
-        let replies = join_all(replies).await.into_iter().flatten();
-        let readings = replies.map(|(reading, received)| reading.plus_ms(millis(received.elapsed()))).collect();
+        let replies = join_all(voters.iter().map(|voter| self.read_clock(voter))).await;
+        let mut readings = Vec::new();
+        for (reading, received) in replies.into_iter().flatten() {
+            // The replies arrived at different times. Add the age of each, so that all describe the same moment.
+            readings.push(reading.plus_ms(millis(received.elapsed())));
+        }
         VoterClocks { voters: voters.len(), readings }
+    }
+
+    /// Returns the wall clock of `voter` and the time at which its reply arrived, if it replies in time.
+    async fn read_clock(&self, voter: &MemberStatus) -> Option<(Instant, time::Instant)> {
+        let sent = time::Instant::now();
+        let reading: Option<Instant> = if voter.id == self.id() {
+            self.inner.clock.get().map(|clock| clock())
+        } else {
+            self.inner.peers.forward((voter.id, &voter.address), "clock", &(), READ_TIMEOUT).await.ok()?
+        };
+        // The timeout does not fire if this process was paused while the reply arrived.
+        if sent.elapsed() > READ_TIMEOUT {
+            return None;
+        }
+        Some((reading?, time::Instant::now()))
     }
 }

@@ -1,4 +1,5 @@
-//! Log compaction.
+//! Decides when to *purge* the Raft log, that is, to delete its oldest entries, which a snapshot has replaced. [`run`]
+//! is a background task of every member, and takes the place of openraft's own purging.
 //!
 //! Every member retains a tail of the log for lagging followers, and all entries after the previous snapshot in case
 //! the latest one is corrupt. The leader also retains entries for followers that are catching up; otherwise a slow
@@ -32,6 +33,7 @@ const BATCH_MAX: u64 = 256;
 /// Purges the log periodically, and triggers a snapshot when the log exceeds its byte limit.
 pub(crate) async fn run(core: Core, outgoing: Arc<OutgoingSnapshots>, store: Store, tuning: Tuning) {
     let Tuning { entries_kept, log_bytes, .. } = tuning;
+    // The last index whose purge was requested. openraft reports it as purged only later.
     let mut requested = 0;
     let mut snapshots = Snapshots::default();
     loop {
@@ -56,17 +58,23 @@ pub(crate) async fn run(core: Core, outgoing: Arc<OutgoingSnapshots>, store: Sto
         if store.bytes_between(log.snapshot, applied) > log_bytes && core.trigger().snapshot().await.is_err() {
             return;
         }
+
         let batch = (log.retained / 8).clamp(1, BATCH_MAX);
-        if log.local_purge_limit() < log.purged.max(requested) + batch {
+        let worthwhile_from = log.purged.max(requested) + batch;
+        // Followers can only lower the limit, so they need not be considered if it is too low already.
+        if log.local_purge_limit() < worthwhile_from {
             continue;
         }
         let others = followers(&core.metrics().borrow_watched(), &outgoing);
-        let max_lag = entries_kept.saturating_mul(MAX_RETENTION_FACTOR);
-        let max_lag = store.entries_within(log.snapshot, max_lag, log_bytes.saturating_mul(MAX_RETENTION_BYTES_FACTOR));
+        let max_lag_entries = entries_kept.saturating_mul(MAX_RETENTION_FACTOR);
+        let max_lag_bytes = log_bytes.saturating_mul(MAX_RETENTION_BYTES_FACTOR);
+        let max_lag = store.entries_within(log.snapshot, max_lag_entries, max_lag_bytes);
         let upto = log.purge_limit(&others, max_lag);
-        if upto < log.purged.max(requested) + batch {
+        if upto < worthwhile_from {
             continue;
         }
+
+        // Warn about each follower that loses the entries it needs with this purge.
         for (id, matched) in others.iter().filter(|(_, matched)| (log.purged..upto).contains(matched)) {
             let behind = log.snapshot - matched;
             tracing::warn!(
@@ -116,11 +124,15 @@ impl Snapshots {
     }
 }
 
+/// The positions in this member's log that limit a purge.
 struct LogPositions {
+    /// Index of the latest snapshot.
     snapshot: u64,
     /// Index of the previous snapshot.
     previous: u64,
+    /// Index of the last purged entry.
     purged: u64,
+    /// How many entries up to `snapshot` are kept for lagging followers.
     retained: u64,
 }
 

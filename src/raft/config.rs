@@ -1,4 +1,5 @@
-//! Member configuration and shared limits.
+//! The settings with which `Raft::open` starts a member, and the size and time limits that several Raft modules share.
+//! `app` builds the [`Config`] from the command line and the configuration file.
 
 use std::collections::BTreeMap;
 use std::fmt;

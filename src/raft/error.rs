@@ -1,4 +1,4 @@
-//! Startup errors and their exit codes.
+//! Why a Raft member cannot start, or an offline recovery cannot run, and the exit code of the process for each cause.
 
 use std::fmt;
 use std::path::{Path, PathBuf};

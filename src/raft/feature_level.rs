@@ -1,8 +1,9 @@
-//! Command version negotiation for rolling upgrades.
+//! Lets members of two slotkeeper releases work together during a rolling upgrade.
 //!
-//! A member's feature level is the highest command version that it supports. Members advertise it in every request and
-//! response. The leader proposes a command only if all members support its version; otherwise their states could
-//! diverge.
+//! Each command in the Raft log has a version, and a member's *feature level* is the highest version that it can apply.
+//! Members advertise their level in every request and response. The leader proposes a command only if all members
+//! support its version ([`FeatureLevels::group_level`]), because their states could otherwise diverge. A follower that
+//! still receives a newer command refuses it, with an error that asks for an upgrade ([`read_entries`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -87,8 +88,9 @@ pub(crate) fn read_entries(body: &[u8], own: u16) -> Result<AppendEntriesRequest
     let newer = |found: u16| {
         format!("the leader sent an entry of version {found}, but this member supports up to {own}; upgrade it")
     };
-    let request: AppendRequest = parse_message(body).map_err(|error| {
-        max_command_version(body).filter(|&found| found > own).map_or_else(|| error.to_string(), newer)
+    let request: AppendRequest = parse_message(body).map_err(|error| match max_command_version(body) {
+        Some(found) if found > own => newer(found),
+        _ => error.to_string(),
     })?;
     let request = AppendEntriesRequest::<Types>::try_from(request)?;
     match request.entries.iter().map(required_level).find(|&needs| needs > own) {

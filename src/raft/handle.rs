@@ -1,4 +1,12 @@
-//! [`Raft`], the interface to this member for the rest of the process.
+//! [`Raft`], through which the rest of the process uses its Raft member. The controller submits commands and reads the
+//! replicated state with it.
+//!
+//! Every member offers every operation. One that needs the leader runs locally on the leader, and is forwarded over the
+//! peer API on a follower. While there is no leader, it is retried until its deadline. A command that may have reached
+//! the leader is never retried, because it could then be applied twice.
+//!
+//! In this module, *core* is the handle of the openraft library, and its *metrics* are openraft's view of the term, the
+//! leader and the members.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -19,7 +27,7 @@ use super::config::RETRY_DELAY;
 use super::leader::call::{LeaderCallHandler, LeaderCallResult};
 use super::leader::membership::{
     self, ATTEMPT_TIMEOUT, CHANGE_RETRY_DELAY, CHANGE_TIMEOUT, ChangeLock, ChangeOutcome, GroupChange, GroupError,
-    LeaderTerm, TRANSFER_TIMEOUT, apply_change, current_leader_term,
+    LeaderTerm, OwnAddress, TRANSFER_TIMEOUT, apply_change, current_leader_term,
 };
 use super::leader::read_index::ReadIndexBatcher;
 use super::leader::requests::{self, ReadIndex, SubmitOutcome};
@@ -46,6 +54,7 @@ pub struct Raft {
     pub(crate) inner: Arc<Inner>,
 }
 
+/// The parts of a running member. Most of them are shared with the handlers in `rpc`.
 pub(crate) struct Inner {
     pub(crate) core: Core,
     pub(crate) store: Store,
@@ -57,9 +66,11 @@ pub(crate) struct Inner {
     pub(crate) leader_calls: LeaderCallHandler,
     pub(crate) clock: OwnClock,
     leader_term: LeaderTerm,
+    /// Whether this member has caught up with a leader since startup.
     recovered: watch::Sender<bool>,
     /// One batcher of read index requests for each [`Freshness`] variant, indexed by its discriminant.
     read_batchers: [Arc<ReadIndexBatcher>; 2],
+    /// Set by `shutdown`, so that `watch_core` does not report the end of openraft as a fatal error.
     stopping: AtomicBool,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
@@ -105,7 +116,7 @@ impl Raft {
                 SubmitOutcome::UnsupportedLevel { needs, group } => {
                     return Err(RaftError::UnsupportedLevel { needs, group });
                 }
-                SubmitOutcome::NotLeader => self.retry_until(deadline).await?,
+                SubmitOutcome::NotLeader => self.wait_before_retry(deadline).await?,
             }
         }
     }
@@ -120,9 +131,8 @@ impl Raft {
             return Err(RaftError::NoLeader);
         }
         let request = Request::new(command);
-        match requests::write(&self.inner.core, &self.inner.peers.levels, Some(term), request.clone(), REQUEST_TIMEOUT)
-            .await
-        {
+        let levels = &self.inner.peers.levels;
+        match requests::write(&self.inner.core, levels, Some(term), request.clone(), REQUEST_TIMEOUT).await {
             SubmitOutcome::Committed { index, applied } => self.committed(&request, index, *applied).await,
             SubmitOutcome::NotLeader => Err(RaftError::NoLeader),
             SubmitOutcome::Unknown => Err(RaftError::Timeout),
@@ -153,7 +163,7 @@ impl Raft {
         let index = loop {
             match timeout_at(deadline, self.read_index(freshness)).await.map_err(|_| RaftError::NoLeader)?? {
                 ReadIndex::From(index) => break index,
-                ReadIndex::NotLeader => self.retry_until(deadline).await?,
+                ReadIndex::NotLeader => self.wait_before_retry(deadline).await?,
             }
         };
         let caught_up = async {
@@ -289,28 +299,16 @@ impl Raft {
         let applied_state = Arc::clone(&raft.inner.applied_state);
         raft.spawn(watch_removal(id, applied_state, core.clone(), Arc::clone(&raft.inner.auth)));
         raft.spawn(watch_core(Arc::downgrade(&raft.inner), core.clone(), on_fatal));
-        let recovered = raft.inner.recovered.clone();
-        raft.spawn(async move {
-            if core.wait_for_recovery(None).await.is_err() {
-                return;
-            }
-            // Report this member as recovered only after the Raft membership has its configured peer address.
-            // Otherwise, a member added right away would be given the outdated address.
-            let mut metrics = core.metrics();
-            while membership::address_changed(&metrics.borrow_watched().clone(), bootstrap.own_address.as_ref()) {
-                if metrics.changed().await.is_err() {
-                    return;
-                }
-            }
-            recovered.send_replace(true);
-        });
+        raft.spawn(report_recovery(core, bootstrap.own_address, raft.inner.recovered.clone()));
         raft
     }
 
+    /// Spawns a task that runs until [`Self::shutdown`].
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.inner.tasks.lock().push(tokio::spawn(task));
     }
 
+    /// Submits a command to the member that is currently known as the leader.
     async fn submit_once(&self, request: &Request, deadline: Instant) -> Result<SubmitOutcome, RaftError> {
         let time_limit = deadline - Instant::now();
         match self.leader()? {
@@ -321,6 +319,7 @@ impl Raft {
                 let time_limit = request.scale_timeout(time_limit);
                 match self.inner.peers.forward((id, &address), "submit", request, time_limit).await {
                     Ok(response) => Ok(response),
+                    // The command was not executed, so the caller can safely try again.
                     Err(PeerError::Connect(_) | PeerError::Refused { .. }) => Ok(SubmitOutcome::NotLeader),
                     Err(PeerError::Unknown(reason) | PeerError::Unauthenticated(reason)) => {
                         tracing::warn!("failed to forward a command to leader {id}: {reason}");
@@ -351,6 +350,7 @@ impl Raft {
             Some((id, address)) => {
                 let response =
                     self.inner.peers.forward((id, &address), "read-index", &freshness, READ_INDEX_TIMEOUT).await;
+                // A read changes nothing, so it can be retried after any failure.
                 Ok(response.unwrap_or(ReadIndex::NotLeader))
             }
             None => Ok(ReadIndex::NotLeader),
@@ -369,7 +369,8 @@ impl Raft {
         Ok(found.map(|(id, node)| (id, node.addr.clone())))
     }
 
-    pub(crate) async fn retry_until(&self, deadline: Instant) -> Result<(), RaftError> {
+    /// Sleeps before the next attempt, or fails if that attempt would begin after `deadline`.
+    pub(crate) async fn wait_before_retry(&self, deadline: Instant) -> Result<(), RaftError> {
         if Instant::now() + RETRY_DELAY >= deadline {
             return Err(RaftError::NoLeader);
         }
@@ -427,7 +428,7 @@ impl Raft {
             };
             match result {
                 LeaderCallResult::Done(response) => return Ok(response),
-                LeaderCallResult::NotLeader => self.retry_until(deadline).await?,
+                LeaderCallResult::NotLeader => self.wait_before_retry(deadline).await?,
             }
         }
     }
@@ -440,24 +441,7 @@ impl Raft {
         let deadline = Instant::now() + CHANGE_TIMEOUT;
         loop {
             let time_limit = ATTEMPT_TIMEOUT.min(deadline - Instant::now());
-            let outcome = match self.leader()? {
-                Some((id, _)) if id == self.id() => {
-                    apply_change(&self.inner.core, &self.inner.peers, &self.inner.change_lock, &change, time_limit)
-                        .await
-                }
-                Some(to) => {
-                    // Wait longer than the leader's own timeout, so that its response arrives even if the change times
-                    // out.
-                    let wait = time_limit + Duration::from_millis(500);
-                    let result = self.inner.peers.forward((to.0, &to.1), "change-group", &change, wait).await;
-                    result.unwrap_or_else(|error| match error {
-                        PeerError::Connect(_) | PeerError::Refused { .. } => ChangeOutcome::NotLeader,
-                        PeerError::Unknown(reason) | PeerError::Unauthenticated(reason) => ChangeOutcome::Retry(reason),
-                    })
-                }
-                None => ChangeOutcome::NotLeader,
-            };
-            let error = match outcome {
+            let error = match self.change_group_once(&change, time_limit).await? {
                 ChangeOutcome::Done => return Ok(()),
                 ChangeOutcome::NotFound => return Err(GroupError::NotFound(change.member())),
                 ChangeOutcome::Refused(reason) => return Err(GroupError::Refused(reason)),
@@ -473,6 +457,22 @@ impl Raft {
             }
             sleep(CHANGE_RETRY_DELAY).await;
         }
+    }
+
+    async fn change_group_once(&self, change: &GroupChange, time_limit: Duration) -> Result<ChangeOutcome, RaftError> {
+        let Inner { core, peers, change_lock, .. } = &*self.inner;
+        let Some((leader, address)) = self.leader()? else { return Ok(ChangeOutcome::NotLeader) };
+        if leader == self.id() {
+            return Ok(apply_change(core, peers, change_lock, change, time_limit).await);
+        }
+        // Wait longer than the leader's own timeout, so that its response arrives even if the change times out.
+        let wait = time_limit + Duration::from_millis(500);
+        Ok(match peers.forward((leader, &address), "change-group", change, wait).await {
+            Ok(outcome) => outcome,
+            Err(PeerError::Connect(_) | PeerError::Refused { .. }) => ChangeOutcome::NotLeader,
+            // Unlike a command, a change of the group is safe to repeat.
+            Err(PeerError::Unknown(reason) | PeerError::Unauthenticated(reason)) => ChangeOutcome::Retry(reason),
+        })
     }
 
     /// Lists the members in ID order, with their replication progress as the leader sees it. Uses this member's own
@@ -516,22 +516,40 @@ impl Raft {
     }
 }
 
+/// Sets `recovered` once this member has caught up with a leader.
+async fn report_recovery(core: Core, own_address: Option<OwnAddress>, recovered: watch::Sender<bool>) {
+    if core.wait_for_recovery(None).await.is_err() {
+        return;
+    }
+    // Report this member as recovered only after the Raft membership has its configured peer address. Otherwise, a
+    // member added right away would be given the outdated address.
+    let mut metrics = core.metrics();
+    while membership::address_changed(&metrics.borrow_watched().clone(), own_address.as_ref()) {
+        if metrics.changed().await.is_err() {
+            return;
+        }
+    }
+    recovered.send_replace(true);
+}
+
 /// Publishes leadership changes and calls `on_fatal` if the Raft core stops unexpectedly.
 async fn watch_core(weak: std::sync::Weak<Inner>, core: Core, on_fatal: FatalHook) {
     let mut metrics = core.metrics();
     let mut last_leader = None;
     loop {
-        let (term, leader, running) = {
+        let (own_leader_term, leader, running) = {
             let now = metrics.borrow_watched();
             let leader = now.current_leader.map(|id| (id, now.current_term));
             (current_leader_term(&now), leader, now.running_state.clone())
         };
-        if let Some((leader, term)) = leader.filter(|_| leader != last_leader) {
+        if leader != last_leader
+            && let Some((leader, term)) = leader
+        {
             let previous = last_leader.replace((leader, term)).map(|(id, _)| id);
             tracing::info!(leader, previous, term, "leader changed");
         }
         let Some(inner) = weak.upgrade() else { return };
-        inner.leader_term.publish(term);
+        inner.leader_term.publish(own_leader_term);
         if let Err(error) = running {
             inner.leader_term.publish(None);
             if !inner.stopping.load(Ordering::Acquire) {
@@ -543,7 +561,9 @@ async fn watch_core(weak: std::sync::Weak<Inner>, core: Core, on_fatal: FatalHoo
         if metrics.changed().await.is_err() {
             // If the Raft core panics, the only sign is that the metrics channel closes. The process must not keep
             // running without the core.
-            if let Some(inner) = weak.upgrade().filter(|inner| !inner.stopping.load(Ordering::Acquire)) {
+            if let Some(inner) = weak.upgrade()
+                && !inner.stopping.load(Ordering::Acquire)
+            {
                 inner.leader_term.publish(None);
                 on_fatal.call("Raft core exited unexpectedly; see the preceding log lines");
             }

@@ -1,8 +1,16 @@
 //! Detects replaced, copied and rolled-back data directories.
 //!
-//! Each store gets a random incarnation ID when it is created. Each process start (a boot) adds a random boot ID to the
-//! store's history. Peers remember each member's latest boot ID. A copy of a store lacks the boot IDs that the original
-//! added later, so peers can tell the two apart.
+//! Raft is unsafe if a member forgets its votes or its log, or if it runs twice. Every message between members
+//! therefore describes the sender's *store*, which is the contents of its data directory:
+//!
+//! - The *incarnation* is a random ID that the store gets when it is created. An emptied directory gets another one.
+//! - The [`BootHistory`] has a random ID for each start of the process, which is called a *boot*. A copy of a store
+//!   lacks the boots that the original added later.
+//! - The [`LogWatermark`] says how much of the log is durable. A rolled-back store starts with less than it once
+//!   reported.
+//!
+//! Each member keeps a [`PeerRecord`] of what each peer last reported. `peer::auth` calls [`compare_identity`] for each
+//! message, and acts on the result. See `docs/decisions/0003-member-identity.md`.
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::MemberId;
@@ -10,8 +18,9 @@ use slotkeeper_core::domain::MemberId;
 /// Number of recent boot IDs sent to peers. A peer that missed this many restarts of a member cannot tell the member's
 /// store from a copy.
 const RECENT_MAX: usize = 64;
-/// Replaces the boot ID in a peer's record to mark that the peer's store is permanently rejected.
-const BANNED: &str = "barred";
+/// The boot count and the boot ID that stand for a banned store in the text form of a [`PeerRecord`].
+const BANNED_COUNT: u64 = u64::MAX;
+const BANNED_ID: &str = "barred";
 
 /// How many times a process has started on this store, and the random IDs of the most recent starts, newest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,6 +30,7 @@ pub(crate) struct BootHistory {
 }
 
 impl BootHistory {
+    /// Returns this history with `boot` as its newest entry.
     pub(crate) fn with_boot(&self, boot: String) -> Self {
         let recent = std::iter::once(boot).chain(self.recent.iter().cloned()).take(RECENT_MAX).collect();
         Self { count: self.count + 1, recent }
@@ -34,8 +44,10 @@ impl BootHistory {
     pub(crate) fn parse(header: &str) -> Option<Self> {
         let (count, recent) = header.split_once(':')?;
         let recent: Vec<String> = recent.split(',').map(str::to_owned).collect();
-        let valid = recent.len() <= RECENT_MAX && recent.iter().all(|id| !id.is_empty());
-        Some(Self { count: count.parse().ok().filter(|_| valid)?, recent })
+        if recent.len() > RECENT_MAX || recent.iter().any(String::is_empty) {
+            return None;
+        }
+        Some(Self { count: count.parse().ok()?, recent })
     }
 
     pub(crate) fn newest(&self) -> Option<&str> {
@@ -44,6 +56,13 @@ impl BootHistory {
 
     pub(crate) fn contains(&self, boot: &str) -> bool {
         self.recent.iter().any(|known| known == boot)
+    }
+
+    /// Whether this can be the history of the store that once started as `earlier`.
+    fn continues(&self, earlier: &KnownBoot) -> bool {
+        // After this many further boots, the original store no longer lists `earlier` either. It must be accepted.
+        let is_forgotten = self.count >= earlier.count.saturating_add(RECENT_MAX as u64);
+        self.contains(&earlier.id) || is_forgotten
     }
 }
 
@@ -69,83 +88,139 @@ impl LogWatermark {
     }
 }
 
-/// The last known identity of a peer, encoded as `store`, `store/count/boot` or `store/count/boot/index`. These are the
-/// random ID of the peer's store, its number of process starts, the ID of its latest start, and the highest log index
-/// that it reported as durable.
+/// What a member remembers about the store of a peer.
+///
+/// A record is stored as text: `incarnation` if no boot is known, `incarnation/count/boot/durable` if one is, and
+/// `incarnation/18446744073709551615/barred` after a ban.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "String", into = "String")]
+pub(crate) struct PeerRecord {
+    incarnation: String,
+    standing: Standing,
+}
+
+/// Which process may use the store of a peer.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+enum Standing {
+    /// The peer has sent no boot history, so any process may.
+    #[default]
+    NoBootKnown,
+    /// This boot may, and so may any later one that continues its history.
+    Booted(KnownBoot),
+    /// No process may, because the store has lost entries that it had acknowledged.
+    Banned,
+}
+
+/// The latest known start of a peer's process.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct PeerRecord<'a> {
-    store: &'a str,
-    boot: Option<(u64, &'a str)>,
+struct KnownBoot {
+    /// How many times a process had started on the store, including this time.
+    count: u64,
+    id: String,
+    /// The highest log index that the peer has reported as durable, in this boot or an earlier one.
     durable: u64,
 }
 
-/// Result of comparing a peer's identity with its record.
+impl PeerRecord {
+    /// Raises the recorded durable index to the one that the peer has just reported. It never falls, because messages
+    /// can arrive out of order.
+    pub(crate) fn advance(&mut self, watermark: LogWatermark) {
+        if let Standing::Booted(boot) = &mut self.standing {
+            boot.durable = boot.durable.max(watermark.durable);
+        }
+    }
+
+    /// Rejects the peer's store from now on, even after the peer restarts.
+    pub(crate) fn ban(&mut self) {
+        self.standing = Standing::Banned;
+    }
+}
+
+impl From<String> for PeerRecord {
+    fn from(text: String) -> Self {
+        let mut parts = text.split('/');
+        let incarnation = parts.next().unwrap_or_default().to_owned();
+        let count = parts.next().and_then(|count| count.parse().ok());
+        let id = parts.next();
+        let durable = parts.next().and_then(|index| index.parse().ok()).unwrap_or(0);
+        let standing = match (count, id) {
+            (Some(BANNED_COUNT), Some(_)) => Standing::Banned,
+            (Some(count), Some(id)) => Standing::Booted(KnownBoot { count, id: id.to_owned(), durable }),
+            _ => Standing::NoBootKnown,
+        };
+        Self { incarnation, standing }
+    }
+}
+
+impl From<PeerRecord> for String {
+    fn from(PeerRecord { incarnation, standing }: PeerRecord) -> Self {
+        match standing {
+            Standing::NoBootKnown => incarnation,
+            Standing::Booted(KnownBoot { count, id, durable }) => format!("{incarnation}/{count}/{id}/{durable}"),
+            Standing::Banned => format!("{incarnation}/{BANNED_COUNT}/{BANNED_ID}"),
+        }
+    }
+}
+
+/// What a peer says about its store in the headers of one message.
+pub(crate) struct PeerClaim<'a> {
+    pub(crate) incarnation: &'a str,
+    pub(crate) boots: Option<BootHistory>,
+    pub(crate) watermark: Option<LogWatermark>,
+}
+
+impl PeerClaim<'_> {
+    /// Returns the record of this claim. `known_durable` is the durable index in the peer's previous record, or 0.
+    fn to_record(&self, known_durable: u64) -> PeerRecord {
+        let mut record = PeerRecord { incarnation: self.incarnation.to_owned(), standing: Standing::NoBootKnown };
+        if let Some(boots) = &self.boots
+            && let Some(id) = boots.newest()
+        {
+            let durable = known_durable.max(self.watermark.map_or(0, |watermark| watermark.durable));
+            record.standing = Standing::Booted(KnownBoot { count: boots.count, id: id.to_owned(), durable });
+        }
+        record
+    }
+}
+
+/// Result of comparing a peer's claim with its record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// The peer is the same process as in the record.
     Same,
     /// The peer has no record yet, or it restarted with the recorded store. Contains the updated record.
-    Later(String),
+    Later(PeerRecord),
     /// The peer uses a different store: its incarnation ID does not match the record.
     OtherStore,
     /// The incarnation ID matches, but the store was rolled back, copied or banned.
     StaleStore,
 }
 
-impl<'a> PeerRecord<'a> {
-    fn parse(text: &'a str) -> Self {
-        let mut parts = text.split('/');
-        let store = parts.next().unwrap_or_default();
-        let boot = parts.next().and_then(|count| Some((count.parse().ok()?, parts.next()?)));
-        let durable = parts.next().and_then(|index| index.parse().ok()).unwrap_or(0);
-        Self { store, boot, durable }
+/// Compares the claim of a peer with its record, if there is one.
+pub(crate) fn compare_identity(known: Option<&PeerRecord>, claim: &PeerClaim<'_>) -> Verdict {
+    let Some(known) = known else { return Verdict::Later(claim.to_record(0)) };
+    if known.incarnation != claim.incarnation {
+        return Verdict::OtherStore;
     }
-
-    /// Returns the peer record `known` with its durable log index raised to `watermark.durable`, or `None` if that
-    /// index is not higher than the recorded one.
-    pub(crate) fn advance(known: &'a str, watermark: LogWatermark) -> Option<String> {
-        let Self { store, boot, durable } = Self::parse(known);
-        let (count, boot) = boot.filter(|_| watermark.durable > durable)?;
-        Some(format!("{store}/{count}/{boot}/{}", watermark.durable))
-    }
-
-    /// Returns the peer record `known` marked as banned, so that the peer's store is rejected even after a restart.
-    pub(crate) fn banned(known: &'a str) -> String {
-        format!("{}/{}/{BANNED}", Self::parse(known).store, u64::MAX)
-    }
-}
-
-/// Compares the identity that a peer presents with its stored record.
-pub(crate) fn compare_identity(
-    known: Option<&str>,
-    store: &str,
-    boots: Option<&BootHistory>,
-    watermark: Option<LogWatermark>,
-) -> Verdict {
-    let durable = known.map_or(0, |known| PeerRecord::parse(known).durable);
-    let later = || match boots.and_then(|boots| Some((boots.count, boots.newest()?))) {
-        // The peer's log is missing entries that it reported as durable before it restarted.
-        Some(_) if watermark.is_some_and(|watermark| watermark.at_start < durable) => Verdict::StaleStore,
-        Some((count, newest)) => {
-            let durable = durable.max(watermark.map_or(0, |watermark| watermark.durable));
-            Verdict::Later(format!("{store}/{count}/{newest}/{durable}"))
-        }
-        None => Verdict::Later(store.to_owned()),
+    let (known_boot, boots) = match (&known.standing, &claim.boots) {
+        (Standing::Banned, _) => return Verdict::StaleStore,
+        // The boot history is optional. Without it, only the incarnation can be compared.
+        (_, None) => return Verdict::Same,
+        (Standing::NoBootKnown, Some(_)) => return Verdict::Later(claim.to_record(0)),
+        (Standing::Booted(known_boot), Some(boots)) => (known_boot, boots),
     };
-    let Some(known) = known.map(PeerRecord::parse) else { return later() };
-    match (known.boot, boots) {
-        _ if known.store != store => Verdict::OtherStore,
-        (Some((u64::MAX, _)), _) => Verdict::StaleStore,
-        (_, None) => Verdict::Same,
-        (None, Some(_)) => later(),
-        (Some((_, boot)), Some(boots)) if boots.newest() == Some(boot) => Verdict::Same,
-        (Some((count, boot)), Some(boots))
-            if boots.contains(boot) || boots.count >= count.saturating_add(RECENT_MAX as u64) =>
-        {
-            later()
-        }
-        _ => Verdict::StaleStore,
+    if boots.newest() == Some(known_boot.id.as_str()) {
+        return Verdict::Same;
     }
+    if !boots.continues(known_boot) {
+        return Verdict::StaleStore;
+    }
+    // A copy that was made during the known boot has the right history. It can still be recognized if its log lacks
+    // entries that the peer has reported as durable.
+    if claim.watermark.is_some_and(|watermark| watermark.at_start < known_boot.durable) {
+        return Verdict::StaleStore;
+    }
+    Verdict::Later(claim.to_record(known_boot.durable))
 }
 
 /// The member and group that own a store.
@@ -178,15 +253,19 @@ mod tests {
         ids.iter().fold(BootHistory::default(), |boots, id| boots.with_boot((*id).to_owned()))
     }
 
-    fn compare_identity(known: Option<&str>, store: &str, boots: Option<&BootHistory>) -> Verdict {
-        super::compare_identity(known, store, boots, None)
+    fn record(text: &str) -> PeerRecord {
+        PeerRecord::from(text.to_owned())
+    }
+
+    fn compare_identity(known: Option<&PeerRecord>, incarnation: &str, boots: Option<&BootHistory>) -> Verdict {
+        super::compare_identity(known, &PeerClaim { incarnation, boots: boots.cloned(), watermark: None })
     }
 
     /// Checks an identity and updates the record as a peer would.
-    fn present(known: &mut Option<String>, boots: &BootHistory) -> Verdict {
-        let verdict = compare_identity(known.as_deref(), "s", Some(boots));
-        if let Verdict::Later(text) = &verdict {
-            *known = Some(text.clone());
+    fn present(known: &mut Option<PeerRecord>, boots: &BootHistory) -> Verdict {
+        let verdict = compare_identity(known.as_ref(), "s", Some(boots));
+        if let Verdict::Later(record) = &verdict {
+            *known = Some(record.clone());
         }
         verdict
     }
@@ -195,12 +274,12 @@ mod tests {
     fn restart_is_accepted_and_previous_boot_is_rejected() {
         let (first, second) = (boots(&["a"]), boots(&["a", "b"]));
         let mut known = None;
-        assert_eq!(present(&mut known, &first), Verdict::Later("s/1/a/0".into()));
+        assert_eq!(present(&mut known, &first), Verdict::Later(record("s/1/a/0")));
         assert_eq!(present(&mut known, &first), Verdict::Same);
-        assert_eq!(present(&mut known, &second), Verdict::Later("s/2/b/0".into()));
+        assert_eq!(present(&mut known, &second), Verdict::Later(record("s/2/b/0")));
         assert_eq!(present(&mut known, &first), Verdict::StaleStore);
-        assert_eq!(compare_identity(known.as_deref(), "other", Some(&second)), Verdict::OtherStore);
-        assert_eq!(compare_identity(known.as_deref(), "s", None), Verdict::Same, "the boot history is optional");
+        assert_eq!(compare_identity(known.as_ref(), "other", Some(&second)), Verdict::OtherStore);
+        assert_eq!(compare_identity(known.as_ref(), "s", None), Verdict::Same, "the boot history is optional");
     }
 
     #[test]
@@ -223,20 +302,21 @@ mod tests {
         present(&mut known, &original);
         for missed in 1..=130 {
             original = original.with_boot(format!("b{missed}"));
-            let verdict = compare_identity(known.as_deref(), "s", Some(&original));
+            let verdict = compare_identity(known.as_ref(), "s", Some(&original));
             assert!(matches!(verdict, Verdict::Later(_)), "{missed} starts later: {verdict:?}");
         }
     }
 
     #[test]
     fn banned_store_is_rejected_permanently() {
-        let banned = PeerRecord::banned("s/2/b");
+        let mut banned = record("s/2/b");
+        banned.ban();
         let later = boots(&["a", "b", "c"]);
         assert_eq!(compare_identity(Some(&banned), "s", Some(&later)), Verdict::StaleStore);
         assert_eq!(compare_identity(Some(&banned), "s", None), Verdict::StaleStore);
         assert_eq!(
-            compare_identity(Some("s"), "s", Some(&later)),
-            Verdict::Later("s/3/c/0".into()),
+            compare_identity(Some(&record("s")), "s", Some(&later)),
+            Verdict::Later(record("s/3/c/0")),
             "record without a boot"
         );
     }
@@ -245,35 +325,46 @@ mod tests {
     fn restart_below_durable_watermark_is_rejected() {
         let (first, second) = (boots(&["a"]), boots(&["a", "b"]));
         let watermark = |at_start, durable| Some(LogWatermark { at_start, durable });
-        let Verdict::Later(mut known) = super::compare_identity(None, "s", Some(&first), watermark(0, 0)) else {
+        let claim =
+            |boots: &BootHistory, watermark| PeerClaim { incarnation: "s", boots: Some(boots.clone()), watermark };
+        let Verdict::Later(mut known) = super::compare_identity(None, &claim(&first, watermark(0, 0))) else {
             panic!()
         };
-        assert_eq!(super::compare_identity(Some(&known), "s", Some(&first), watermark(0, 40)), Verdict::Same);
-        known = PeerRecord::advance(&known, LogWatermark { at_start: 0, durable: 40 }).unwrap();
-        assert_eq!(
-            PeerRecord::advance(&known, LogWatermark { at_start: 0, durable: 39 }),
-            None,
-            "watermark did not advance"
-        );
-        let later = |at_start| super::compare_identity(Some(&known), "s", Some(&second), watermark(at_start, at_start));
+        assert_eq!(super::compare_identity(Some(&known), &claim(&first, watermark(0, 40))), Verdict::Same);
+        known.advance(LogWatermark { at_start: 0, durable: 40 });
+        known.advance(LogWatermark { at_start: 0, durable: 39 });
+        assert_eq!(known, record("s/1/a/40"), "the durable index never falls");
+        let later = |at_start| super::compare_identity(Some(&known), &claim(&second, watermark(at_start, at_start)));
         assert_eq!(later(39), Verdict::StaleStore);
-        assert_eq!(later(40), Verdict::Later("s/2/b/40".into()));
-        assert_eq!(later(90), Verdict::Later("s/2/b/90".into()));
+        assert_eq!(later(40), Verdict::Later(record("s/2/b/40")));
+        assert_eq!(later(90), Verdict::Later(record("s/2/b/90")));
         // A peer that reports no log progress is accepted. A banned peer stays banned even if it reports a higher
         // durable index.
-        assert_eq!(compare_identity(Some(&known), "s", Some(&second)), Verdict::Later("s/2/b/40".into()));
-        let banned = PeerRecord::banned(&known);
-        assert_eq!(
-            PeerRecord::advance(&banned, LogWatermark { at_start: 0, durable: 99 })
-                .as_deref()
-                .map(|text| compare_identity(Some(text), "s", Some(&second))),
-            Some(Verdict::StaleStore)
-        );
-        assert_eq!(PeerRecord::advance("s", LogWatermark { at_start: 0, durable: 9 }), None, "record without a boot");
+        assert_eq!(compare_identity(Some(&known), "s", Some(&second)), Verdict::Later(record("s/2/b/40")));
+        known.ban();
+        known.advance(LogWatermark { at_start: 0, durable: 99 });
+        assert_eq!(compare_identity(Some(&known), "s", Some(&second)), Verdict::StaleStore);
+        let mut without_boot = record("s");
+        without_boot.advance(LogWatermark { at_start: 0, durable: 9 });
+        assert_eq!(without_boot, record("s"));
         for text in ["", "1", "/", "1/x", "-1/2"] {
             assert_eq!(LogWatermark::parse(text), None, "{text:?}");
         }
         assert_eq!(LogWatermark::parse(&LogWatermark { at_start: 3, durable: 7 }.header()), watermark(3, 7));
+    }
+
+    #[test]
+    fn peer_records_keep_their_stored_form() {
+        let booted = Standing::Booted(KnownBoot { count: 2, id: "b".into(), durable: 40 });
+        for (standing, json) in [
+            (Standing::NoBootKnown, r#""s""#),
+            (booted, r#""s/2/b/40""#),
+            (Standing::Banned, r#""s/18446744073709551615/barred""#),
+        ] {
+            let record = PeerRecord { incarnation: "s".into(), standing };
+            assert_eq!(serde_json::to_string(&record).unwrap(), json);
+            assert_eq!(serde_json::from_str::<PeerRecord>(json).unwrap(), record);
+        }
     }
 
     #[test]

@@ -1,4 +1,9 @@
-//! Group bootstrap, periodic peer handshakes, and shutdown after removal.
+//! Background tasks that `Raft::start` spawns on every member:
+//!
+//! - [`initialize_group`] writes the first log entry of a new group.
+//! - [`run_handshakes`] keeps contacting all other members. A *handshake* is an empty request, whose headers describe
+//!   the data directories of both sides (see `identity`).
+//! - [`watch_removal`] stops a member that has been removed from the group.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -81,38 +86,49 @@ pub(crate) async fn run_handshakes(
             // Debug level is enough, because the store itself reports a failed write as fatal.
             tracing::debug!("failed to persist log watermarks: {error}");
         }
-        let outcome = others.iter().map(|(&id, node)| peers.handshake((id, &node.addr)));
-        let outcome = futures::future::join_all(outcome).await;
-        let all_reachable = outcome.iter().all(Result::is_ok);
-        others.iter().zip(outcome).for_each(|((&id, node), outcome)| unreachable.record(id, &node.addr, outcome));
+
+        let handshakes = others.iter().map(|(&id, node)| peers.handshake((id, &node.addr)));
+        let outcomes = futures::future::join_all(handshakes).await;
+        let all_reachable = outcomes.iter().all(Result::is_ok);
+        for ((&id, node), outcome) in others.iter().zip(outcomes) {
+            unreachable.record(id, &node.addr, outcome);
+        }
+
+        // After startup, retry quickly until all peers have answered.
         pause = if all_reachable { HANDSHAKE_INTERVAL } else { (2 * pause).min(HANDSHAKE_INTERVAL) };
         sleep(pause).await;
         let metrics = core.metrics().borrow_watched().clone();
+        // Until the log has a membership, keep contacting the members that were known at startup.
         if metrics.membership_config.log_id().is_some() {
             others = members(&metrics).filter(|(id, _)| *id != own).map(|(id, node)| (id, node.clone())).collect();
         }
     }
 }
 
-/// For each unreachable peer, the start of the outage and whether it was logged.
+/// Logs each outage of a peer once, and its end.
 #[derive(Default)]
-struct UnreachablePeers(BTreeMap<MemberId, (Instant, bool)>);
+struct UnreachablePeers(BTreeMap<MemberId, Outage>);
+
+struct Outage {
+    since: Instant,
+    logged: bool,
+}
 
 impl UnreachablePeers {
     fn record(&mut self, id: MemberId, address: &str, outcome: Result<(), PeerError>) {
         match outcome {
             Ok(()) => {
-                if let Some((_, true)) = self.0.remove(&id) {
+                if let Some(Outage { logged: true, .. }) = self.0.remove(&id) {
                     tracing::info!("member {id} at {address} is reachable again");
                 }
             }
             // A peer that rejects the handshake is reachable, and `PeerClient` has already handled the rejection.
             Err(PeerError::Refused { .. }) => {}
             Err(error) => {
-                let (since, logged) = self.0.entry(id).or_insert_with(|| (Instant::now(), false));
+                let outage = self.0.entry(id).or_insert_with(|| Outage { since: Instant::now(), logged: false });
                 // Do not warn about a peer that is only starting up.
-                if !*logged && since.elapsed() >= HANDSHAKE_INTERVAL {
-                    *logged = true;
+                if !outage.logged && outage.since.elapsed() >= HANDSHAKE_INTERVAL {
+                    outage.logged = true;
                     tracing::warn!("member {id} at {address} is unreachable: {error}");
                 }
             }
@@ -129,8 +145,9 @@ pub(crate) async fn watch_removal(
 ) {
     let mut applied = applied_state.applied();
     loop {
-        let still_member = || is_member(&core.metrics().borrow_watched(), id);
-        if applied_state.read(|state, _| state.members.removed.contains(&id)) && !still_member() {
+        // The state and the Raft membership each record the removal. Until both have, the group may need this vote.
+        let is_marked_removed = applied_state.read(|state, _| state.members.removed.contains(&id));
+        if is_marked_removed && !is_member(&core.metrics().borrow_watched(), id) {
             return auth.on_removed(&format!("member {id} was removed from the group")).await;
         }
         // Also recheck on a timer, because the membership in the Raft metrics can update after the last entry is

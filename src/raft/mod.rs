@@ -1,4 +1,14 @@
-//! Raft replication of the controller state. Only this module uses openraft; other modules use [`Raft`].
+//! Raft replication of the controller's state. Only this module uses the openraft library.
+//!
+//! A *group* is a set of slotkeeper processes, its *members*, that replicate one state. The rest of the process uses
+//! [`Raft`] to submit commands and to read that state. This file declares the public types, and the submodules do the
+//! work:
+//!
+//! - `open` starts a member, `handle` implements [`Raft`], and `lifecycle` has the background tasks.
+//! - `store` keeps the log and the snapshots on disk, `state_machine` applies the log, and `compaction` shortens it.
+//! - `peer` sends requests to other members, `rpc` answers theirs, and `protocol` defines the messages.
+//! - `leader` has the operations that only the leader can perform, such as a change of the members.
+//! - `identity` detects a member whose data directory was replaced, and `recovery` takes and restores backups.
 
 mod clocks;
 mod compaction;

@@ -1,4 +1,12 @@
-//! Opens the store and starts a member.
+//! Starts a Raft member. The process calls [`Raft::open`] once, which takes these steps:
+//!
+//! 1. It opens and verifies the *store*, which is the member's data directory.
+//! 2. It checks that the store belongs to the configured member and group, or gives a new store its identity.
+//! 3. It records this start in the store, so that peers can tell the store from an older copy (see `identity`).
+//! 4. It starts openraft and the background tasks.
+//!
+//! A new member finds its group in one of three ways: it is one of `--initial-members`, it joins an existing group, or
+//! it forms a group of its own.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -29,6 +37,8 @@ use super::{OpenError, Raft, compaction, rpc};
 use crate::state::State;
 
 impl Config {
+    /// Returns the ID from the join response, from `--member-id`, or from the entry of `--initial-members` that has
+    /// this member's peer address. A member that forms its own group defaults to 1.
     fn member_id(&self) -> Result<MemberId, OpenError> {
         if let Some(join) = &self.join {
             return Ok(join.member_id);
@@ -61,13 +71,13 @@ impl Config {
     /// Collects the membership information needed at startup. A member that joined an existing group gets no initial
     /// members, so that it never initializes a new group.
     fn bootstrap(&self, identity: &Identity) -> Bootstrap {
-        let join = self.join.iter().flat_map(|join| &join.members);
-        Bootstrap {
-            members: if identity.joined { BTreeMap::new() } else { self.bootstrap_members(identity.member_id) },
-            known: join.map(|(id, address)| (*id, BasicNode::new(address))).collect(),
-            own_address: (!identity.joined)
-                .then(|| OwnAddress { address: self.peer_address.clone(), listed: !self.initial_members.is_empty() }),
+        let listed_at_join = self.join.iter().flat_map(|join| &join.members);
+        let known = listed_at_join.map(|(id, address)| (*id, BasicNode::new(address))).collect();
+        if identity.joined {
+            return Bootstrap { members: BTreeMap::new(), known, own_address: None };
         }
+        let own_address = OwnAddress { address: self.peer_address.clone(), listed: !self.initial_members.is_empty() };
+        Bootstrap { members: self.bootstrap_members(identity.member_id), known, own_address: Some(own_address) }
     }
 
     /// The members that a new group starts with.
@@ -89,7 +99,7 @@ impl Config {
         hex(&Sha256::digest(list.join("\n"))[..16])
     }
 
-    fn core(&self) -> Result<openraft::Config, OpenError> {
+    fn openraft_config(&self) -> Result<openraft::Config, OpenError> {
         let tuning = &self.tuning;
         let config = openraft::Config {
             cluster_name: "slotkeeper".to_owned(),
@@ -122,7 +132,7 @@ impl Raft {
     /// Returns [`OpenError`] if the configuration or store is unusable.
     pub async fn open(config: Config) -> Result<(Self, Router), OpenError> {
         let id = config.member_id()?;
-        let core_config = Arc::new(config.core()?);
+        let core_config = Arc::new(config.openraft_config()?);
         let dir = config.data_dir.clone();
         let hook = config.on_fatal.clone();
         let (store, loaded) = tokio::task::spawn_blocking(move || Store::open(&dir, hook))
@@ -132,6 +142,7 @@ impl Raft {
         let store_handle = store.clone();
         let transport = Arc::new(Http::new(config.tls.as_ref()));
         let started = Box::pin(Self::with_store(config, id, core_config, store, loaded, transport, marker_dir)).await;
+        // Unlock the directory before returning, so that the caller can open it again.
         if started.is_err() {
             store_handle.close().await;
         }
@@ -149,11 +160,13 @@ impl Raft {
         transport: Arc<dyn Transport>,
     ) -> Result<(Self, Router), OpenError> {
         let id = config.member_id()?;
-        let core_config = Arc::new(config.core()?);
+        let core_config = Arc::new(config.openraft_config()?);
         let (store, loaded) = Store::simulated(disk, config.on_fatal.clone())?;
         Box::pin(Self::with_store(config, id, core_config, store, loaded, transport, None)).await
     }
 
+    /// Starts the member on an open store. `marker_dir` is the directory for the marker file (see `store::marker`),
+    /// which a simulated disk does not have.
     async fn with_store(
         config: Config,
         id: MemberId,
@@ -165,6 +178,8 @@ impl Raft {
     ) -> Result<(Self, Router), OpenError> {
         let StoredData { identity, boots, rejection, peers, vote, snapshot, .. } = loaded;
         let path = config.data_dir.join(DATABASE);
+        // A rejection by the peers is permanent. Otherwise, a supervisor could restart a copied store until they
+        // accepted it.
         if let Some(reason) = rejection {
             return Err(OpenError::Refused { path, reason });
         }
@@ -183,6 +198,7 @@ impl Raft {
         if let Some(dir) = &marker_dir {
             marker::write(dir, &identity, &boots)?;
         }
+
         let id = identity.member_id;
         let bootstrap = config.bootstrap(&identity);
         let applied_state = Arc::new(AppliedState::new(snapshot.as_ref()));
@@ -196,6 +212,7 @@ impl Raft {
         let core = Core::new(id, core_config, network.clone(), store.clone(), machine)
             .await
             .map_err(|error| OpenError::Start(error.to_string()))?;
+        // openraft needs the network in order to start, so the network gets the metrics only now.
         network.metrics.get_or_init(|| core.metrics());
         let rpc_state = rpc::RpcState {
             core: core.clone(),
@@ -222,6 +239,7 @@ async fn last_index(store: &Store, snapshot: Option<&(SnapshotMeta, State)>) -> 
     ends.into_iter().flatten().map(|id| id.index).max().unwrap_or(0)
 }
 
+/// Fails if the configuration names another member or group than the one that owns the store.
 fn check_identity(config: &Config, id: MemberId, stored: Identity) -> Result<Identity, OpenError> {
     let other = |stored: String, configured: String| {
         Err(OpenError::OtherIdentity { path: config.data_dir.clone(), stored, configured })
@@ -231,12 +249,14 @@ fn check_identity(config: &Config, id: MemberId, stored: Identity) -> Result<Ide
         return other(format!("member {}", stored.member_id), format!("member {id}"));
     }
     let group = config.new_group_id();
+    // The ID of a restored group is not derived from the member list, so it cannot be compared.
     if !config.initial_members.is_empty() && !stored.restored && stored.group_id != group {
         return other(format!("group {}", stored.group_id), format!("group {group} (from --initial-members)"));
     }
     Ok(stored)
 }
 
+/// Creates and saves the identity of a new store.
 async fn new_identity(config: &Config, id: MemberId, store: &Store) -> Result<Identity, OpenError> {
     let group_id = config.join.as_ref().map_or_else(|| config.new_group_id(), |join| join.group_id.clone());
     let joined = config.join.is_some();

@@ -1,4 +1,7 @@
-//! The payload of a log entry: a command and its JSON encoding.
+//! The payload of a Raft log entry: a command for the state machine, together with its JSON encoding.
+//!
+//! Most commands are small, but the import of a large cluster takes megabytes. This file also defines when a command
+//! counts as large, so that it gets longer timeouts and does not delay heartbeats while it is parsed.
 
 use std::fmt;
 use std::sync::Arc;

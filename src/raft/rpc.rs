@@ -1,6 +1,14 @@
-//! Handlers of the peer API. The path names the target member, and headers identify and authenticate the sender.
+//! The server side of the peer API, over which the members of a Raft group talk to each other. `peer::client` is the
+//! other side.
+//!
+//! The routes carry Raft's own messages, requests that a follower forwards to the leader, and small queries such as
+//! `clock`. The path names the member that the request is meant for. A request passes three steps:
+//!
+//! 1. The middleware [`authenticate`] checks the group ID and the signature, and later signs the response.
+//! 2. The handler calls [`RpcState::admit`], which checks that the sender has not been removed and still uses its
+//!    original data directory (see `identity`).
+//! 3. The handler parses the body and passes it to openraft, which is called `core` here, or to the module `leader`.
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -109,6 +117,7 @@ async fn authenticate(Shared(member): Shared<RpcState>, request: Request, next: 
     Ok(Response::from_parts(head, Body::from(body)))
 }
 
+/// The response of a handler, or the status and the text of an error.
 pub(crate) type Reply = Result<Response, (StatusCode, String)>;
 
 impl RpcState {
@@ -138,6 +147,7 @@ impl RpcState {
         Ok(())
     }
 
+    /// Rejects a request that is meant for another member, which may once have had this address.
     fn check_target(&self, target: MemberId) -> Result<(), (StatusCode, String)> {
         let own = self.auth.identity.member_id;
         if target == own {
@@ -149,6 +159,8 @@ impl RpcState {
     /// Accepts a request from a restarted member only if the process at the member's registered address has the same
     /// identity as the sender. This keeps a process on a copied data directory from replacing the original.
     async fn identify(&self, member: MemberId, headers: &HeaderMap) -> Result<MemberId, PeerRejection> {
+        // This member knows no address at which it could check the sender, so it trusts the request as it would trust a
+        // response.
         let Some(address) = self.address_of(member) else {
             return self.auth.check(headers, Origin::Response).await;
         };
@@ -156,6 +168,8 @@ impl RpcState {
             tracing::info!("cannot verify member {member} at {address}: {error}");
             return Err(PeerRejection::Unverified(member));
         }
+        // The record now describes the process at the registered address. A sender that still differs from it is a
+        // copy.
         match self.auth.check(headers, Origin::Request).await {
             Err(PeerRejection::Unverified(member)) => Err(PeerRejection::StaleStore(member)),
             checked => checked,
@@ -180,9 +194,14 @@ impl RpcState {
     }
 }
 
+fn json(body: impl Serialize) -> Response {
+    axum::Json(body).into_response()
+}
+
+/// Replies with the value as JSON, or with the error and status 503.
 fn reply<T: Serialize, E: std::fmt::Display>(response: Result<T, E>) -> Reply {
     let response = response.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
-    Ok(axum::Json(response).into_response())
+    Ok(json(response))
 }
 
 fn reject(rejection: &PeerRejection) -> (StatusCode, String) {
@@ -225,10 +244,11 @@ async fn append(
     let last = batch.last_log_id();
     let response = member.core.append_entries(batch).await.map(|result| AppendResponse::from_raft(&result, last));
     let response = response.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
+    // A message from a deposed leader says nothing about how current this member is.
     if !matches!(response, AppendResponse::HigherVote { .. }) {
         member.contact.record(committed, member.applied_state.index());
     }
-    reply(Ok::<_, io::Error>(response))
+    Ok(json(response))
 }
 
 async fn vote(
@@ -281,7 +301,7 @@ async fn submit(
             requests::SubmitOutcome::UnsupportedLevel { needs, group: levels.group_level(&member.core) }
         }
     };
-    reply(Ok::<_, io::Error>(written))
+    Ok(json(written))
 }
 
 async fn read_index(
@@ -293,7 +313,7 @@ async fn read_index(
     member.admit_member(target, &headers).await?;
     let freshness: Option<Freshness> = parse(&body)?;
     let index = requests::read_index(&member.core, freshness.unwrap_or_default(), FORWARDED_TIMEOUT).await;
-    reply(Ok::<_, io::Error>(index))
+    Ok(json(index))
 }
 
 async fn leader_call(
@@ -304,13 +324,13 @@ async fn leader_call(
 ) -> Reply {
     member.admit_member(target, &headers).await?;
     let result = member.leader_calls.run(parse(&body)?).await;
-    reply(Ok::<_, io::Error>(result))
+    Ok(json(result))
 }
 
 async fn members(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
     member.admit_member(target, &headers).await?;
     let metrics = member.core.metrics().borrow_watched().clone();
-    reply(Ok::<_, io::Error>(status::list(&metrics)))
+    Ok(json(status::list(&metrics)))
 }
 
 async fn change_group(
@@ -329,7 +349,7 @@ async fn change_group(
         membership::ATTEMPT_TIMEOUT,
     )
     .await;
-    reply(Ok::<_, io::Error>(outcome))
+    Ok(json(outcome))
 }
 
 /// Replies with an empty result, to which `authenticate` adds this member's identity headers. This handler skips
@@ -337,26 +357,28 @@ async fn change_group(
 /// call each other in a loop.
 async fn identity(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>) -> Reply {
     member.check_target(target)?;
-    reply(Ok::<_, io::Error>(()))
+    Ok(json(()))
 }
 
+/// Answers a handshake. Its purpose is the exchange of the identity headers.
 async fn hello(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
     member.admit(target, &headers).await?;
-    reply(Ok::<_, io::Error>(()))
+    Ok(json(()))
 }
 
 /// Replies with this member's wall clock in Unix milliseconds, or with `null` while it starts.
 async fn clock(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
     member.admit(target, &headers).await?;
-    reply(Ok::<_, io::Error>(member.clock.get().map(|clock| clock())))
+    Ok(json(member.clock.get().map(|clock| clock())))
 }
 
 /// Replies with the index of the last entry that this member has applied.
 async fn applied(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
     member.admit(target, &headers).await?;
-    reply(Ok::<_, io::Error>(member.applied_state.index()))
+    Ok(json(member.applied_state.index()))
 }
 
+/// Receives one chunk of a snapshot. The body is a line of JSON, followed by the bytes of the chunk.
 async fn snapshot(
     Shared(member): Shared<RpcState>,
     Path(target): Path<MemberId>,
@@ -384,14 +406,19 @@ async fn snapshot(
 /// Stores a chunk, or installs the snapshot that the chunks have completed.
 async fn receive_chunk(member: &RpcState, incoming: &mut Incoming, chunk: ChunkHeader, bytes: Bytes) -> Reply {
     if let Some(response) = incoming.repeat_reply(&chunk) {
-        return reply(Ok::<_, io::Error>(response));
+        return Ok(json(response));
     }
     let store = &member.auth.store;
     let path = store.incoming_path();
-    let started = incoming.download.take();
-    let started = started.filter(|download| download.sha256 == chunk.sha256 && download.bytes == chunk.bytes);
-    let download = started.map_or_else(|| IncomingSnapshot::new(&path, &chunk), Ok);
-    let download = download.map_err(|error| (StatusCode::INSUFFICIENT_STORAGE, error.to_string()))?;
+    let download = match incoming.download.take() {
+        Some(download) if download.sha256 == chunk.sha256 && download.bytes == chunk.bytes => download,
+        // The chunk belongs to another snapshot than the earlier ones, if there were any.
+        other => {
+            drop(other);
+            IncomingSnapshot::new(&path, &chunk)
+                .map_err(|error| (StatusCode::INSUFFICIENT_STORAGE, error.to_string()))?
+        }
+    };
     if !chunk.install || download.received < download.bytes {
         let received = incoming.download.insert(download).write_chunk(store, chunk.offset, bytes).await;
         return reply(received.map(ChunkResponse::Bytes));
@@ -404,6 +431,7 @@ async fn receive_chunk(member: &RpcState, incoming: &mut Incoming, chunk: ChunkH
     let content = SnapshotContent { state, received: Some(ReceivedSnapshot { snapshot_file, path }) };
     let installed = member.core.install_full_snapshot(chunk.vote.into(), Snapshot { meta, snapshot: content }).await;
     let vote = installed.map(|response| protocol::Vote::from(response.vote));
+    // Remember the result, so that the leader gets it again if this reply is lost.
     incoming.installed = vote.as_ref().ok().map(|vote| (chunk, *vote));
     reply(vote.map(|vote| ChunkResponse::Installed { vote }))
 }

@@ -1,4 +1,7 @@
-//! The openraft runtime: tokio with seedable randomness, which makes simulations repeatable.
+//! The async runtime for openraft, and helpers that keep slow work from delaying Raft's heartbeats.
+//!
+//! [`Runtime`] is tokio, except that the simulation tests can seed its random numbers to make a run repeatable (see
+//! `seeding`). All randomness of the Raft module must therefore come from here.
 
 use std::future::Future;
 use std::io;

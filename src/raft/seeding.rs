@@ -1,4 +1,8 @@
-//! Task-local random seeds, which make simulations repeatable.
+//! Task-local random seeds, which make the simulation tests repeatable.
+//!
+//! Raft draws random numbers for election timeouts and IDs. A simulation starts each member with [`seeded`], and
+//! `runtime` passes a derived seed to each task that openraft spawns. The same seed then gives the same run. This file
+//! is compiled only with the feature `test-util`.
 
 use std::cell::Cell;
 use std::convert::Infallible;

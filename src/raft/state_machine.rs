@@ -1,4 +1,11 @@
-//! The openraft state machine: applies entries to the in-memory state and builds snapshots.
+//! Connects the replicated [`State`] to openraft, which calls [`StateMachine`] to apply committed log entries and to
+//! build or install snapshots.
+//!
+//! The state is only in memory. After a restart, the member rebuilds it from its latest snapshot and its log. The rest
+//! of the process reads it through [`AppliedState`]. Applying a command can also produce an *audit record* of who
+//! submitted it, which goes to the store on disk.
+//!
+//! `State::apply` panics if a command violates an invariant. The member then stops before it acknowledges that command.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -24,6 +31,7 @@ use crate::state::{Applied, State};
 const LARGE_CLUSTER_NODES: usize = 1024;
 
 pub(crate) type Snapshot = openraft::alias::SnapshotOf<Types, SnapshotContent>;
+/// The handle of the openraft library.
 pub(crate) type Core = openraft::Raft<Types, StateMachine>;
 
 /// The state after the last applied log entry. The state machine writes it, and `Raft` handles read it.
@@ -96,6 +104,7 @@ impl AppliedState {
         request.is_large() || cluster.is_some_and(|cluster| cluster.nodes.len() > LARGE_CLUSTER_NODES)
     }
 
+    /// Applies one entry. Returns the result if the entry is a command.
     fn apply(&self, entry: &Entry) -> Option<Applied> {
         if let EntryPayload::Normal(request) = &entry.payload
             && self.is_slow_to_apply(request)
@@ -130,6 +139,7 @@ impl AppliedState {
     }
 }
 
+/// What openraft passes around as the data of a snapshot.
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotContent {
     pub(crate) state: State,
@@ -149,6 +159,7 @@ pub(crate) struct ReceivedSnapshot {
 pub(crate) struct StateMachine {
     applied_state: Arc<AppliedState>,
     store: Store,
+    /// The latest snapshot, which openraft sends to a follower that needs one.
     current: Arc<Mutex<Option<(SnapshotMeta, State)>>>,
     on_fatal: FatalHook,
 }

@@ -1,4 +1,8 @@
-//! Member status from Raft metrics, and the staleness of local state.
+//! Answers questions about the Raft group from openraft's *metrics*, which are its view of the term, the members and
+//! their progress. Only the leader's metrics say how far each member has replicated the log.
+//!
+//! The file also has [`LeaderContact`], from which a follower knows how old its copy of the state can be.
+//! `Raft::status` reports that age.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -43,15 +47,15 @@ pub(crate) fn list(metrics: &RaftMetrics<Types>) -> Vec<MemberStatus> {
             Some(replication) => replication.get(&id).copied().flatten().map(|id| id.index),
             None => None,
         };
-        let lag = metrics.replication.as_ref().and(metrics.last_log_index);
+        let leader_last_index = if metrics.replication.is_some() { metrics.last_log_index } else { None };
         MemberStatus {
             id,
             address: node.addr.clone(),
             voter: voters.contains(&id),
             leader: metrics.current_leader == Some(id),
             matched,
-            lag: lag.map(|last| last.saturating_sub(matched.unwrap_or(0))),
-            last_contact_ms: last_contact(metrics, id).map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)),
+            lag: leader_last_index.map(|last| last.saturating_sub(matched.unwrap_or(0))),
+            last_contact_ms: last_contact(metrics, id).map(millis),
         }
     };
     membership.nodes().map(status).collect()
@@ -79,11 +83,12 @@ pub(crate) fn is_member(metrics: &RaftMetrics<Types>, id: MemberId) -> bool {
 
 /// Candidates for leadership transfer, most up to date first. Empty if this member is not the leader.
 pub(crate) fn successors(metrics: &RaftMetrics<Types>) -> Vec<MemberId> {
-    let others =
-        list(metrics).into_iter().filter(|member| is_leader(metrics) && member.voter && member.id != metrics.id);
-    let mut others: Vec<MemberStatus> = others
-        .filter(|member| last_contact(metrics, member.id).is_some_and(|ago| ago < SUCCESSOR_MAX_SILENCE))
-        .collect();
+    if !is_leader(metrics) {
+        return Vec::new();
+    }
+    let mut others = list(metrics);
+    others.retain(|member| member.voter && member.id != metrics.id);
+    others.retain(|member| last_contact(metrics, member.id).is_some_and(|ago| ago < SUCCESSOR_MAX_SILENCE));
     others.sort_by_key(|member| std::cmp::Reverse(member.matched));
     others.into_iter().map(|member| member.id).collect()
 }
@@ -108,7 +113,7 @@ struct ContactTimes {
 impl LeaderContact {
     /// Records a leader message with commit index `committed`.
     pub(crate) fn record(&self, committed: u64, applied: u64) {
-        let mut times = self.lock(applied);
+        let mut times = self.lock_and_refresh(applied);
         let now = Instant::now();
         times.last = Some(now);
         if committed <= applied {
@@ -120,16 +125,17 @@ impl LeaderContact {
 
     /// Time since the last leader contact, if any.
     pub(crate) fn silence(&self) -> Option<Duration> {
-        self.lock(0).last.map(|at| at.elapsed())
+        self.0.lock().last.map(|at| at.elapsed())
     }
 
     /// Returns how long ago the local state, applied up to index `applied`, was last known to be up to date. Returns
     /// `None` until this member first catches up with a leader.
     pub(crate) fn age(&self, applied: u64) -> Option<Duration> {
-        self.lock(applied).fresh.map(|at| at.elapsed())
+        self.lock_and_refresh(applied).fresh.map(|at| at.elapsed())
     }
 
-    fn lock(&self, applied: u64) -> MutexGuard<'_, ContactTimes> {
+    /// Locks the times, and moves the pending message to `fresh` if `applied` has reached its commit index.
+    fn lock_and_refresh(&self, applied: u64) -> MutexGuard<'_, ContactTimes> {
         let mut times = self.0.lock();
         if let Some((at, _)) = times.pending.take_if(|(_, committed)| *committed <= applied) {
             times.fresh = times.fresh.max(Some(at));

@@ -1,4 +1,5 @@
-//! The openraft type configuration and shared types.
+//! Tells the generic openraft library which types slotkeeper uses for commands, results and members, and gives short
+//! names to the resulting openraft types.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,8 @@
-//! Leader calls: opaque requests that run on the leader without going through the log.
+//! Leader calls: requests that run on the leader without going through the Raft log.
+//!
+//! Some facts, such as the status of the data nodes, are only in the leader's memory. The controller of any member asks
+//! for them with `Raft::call_leader`. The request and the response are strings that only the controller interprets, so
+//! that this module does not depend on it.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};

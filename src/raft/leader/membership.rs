@@ -1,4 +1,13 @@
-//! Membership changes, address changes and leadership transfer. They run on the leader, one at a time.
+//! Changes the members of the Raft group: adds, promotes and removes a member, changes its address, or makes it the
+//! leader.
+//!
+//! An admin's request reaches the leader as a [`GroupChange`], and [`apply_change`] makes one attempt at it. Changes
+//! run one at a time. Each first checks that the group can still work afterwards, because a membership without a
+//! reachable quorum could not even commit its own correction. `Raft::change_group` repeats the attempt after a timeout
+//! or a change of leader, so every change must be safe to repeat.
+//!
+//! The set of voters changes through joint consensus, which takes two log entries. If a leader stops between them, the
+//! background task [`reconcile`] of the next leader writes the second.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::replace;
@@ -20,7 +29,7 @@ use crate::raft::RaftError;
 use crate::raft::peer::client::PeerClient;
 use crate::raft::state_machine::Core;
 use crate::raft::status::{is_leader, is_member, last_contact, list, successors};
-use crate::raft::types::Types;
+use crate::raft::types::{Metrics, Types};
 
 /// When a member's address changes, assume that it may still be running at the old address if it responded within this
 /// time.
@@ -169,7 +178,8 @@ pub(crate) async fn apply_change(
         if !is_leader(&metrics) {
             return ChangeOutcome::NotLeader;
         }
-        if metrics.membership_config.get_joint_config().len() > 1 {
+        // The checks below assume a single set of voters, so an earlier change must be completed first.
+        if is_in_joint_consensus(&metrics) {
             return match finish_joint_change(core).await {
                 ChangeOutcome::Done => {
                     ChangeOutcome::Retry("completed an interrupted membership change first".to_owned())
@@ -188,6 +198,11 @@ pub(crate) async fn apply_change(
         }
     };
     timeout(time_limit, attempt).await.unwrap_or_else(|_| ChangeOutcome::Retry("timed out".to_owned()))
+}
+
+/// Whether a change of the voters has begun and is not complete, so that there are an old and a new set of them.
+fn is_in_joint_consensus(metrics: &RaftMetrics<Types>) -> bool {
+    metrics.membership_config.get_joint_config().len() > 1
 }
 
 async fn add_learner(core: &Core, metrics: &RaftMetrics<Types>, id: MemberId, address: &str) -> ChangeOutcome {
@@ -231,7 +246,9 @@ async fn remove(core: &Core, metrics: &RaftMetrics<Types>, id: MemberId, force: 
         };
     }
     let mut remaining: BTreeSet<MemberId> = membership.voter_ids().collect();
-    if !remaining.remove(&id) {
+    let is_voter = remaining.remove(&id);
+    // A learner does not count towards the quorum, so its removal needs no further checks.
+    if !is_voter {
         if dry_run {
             return ChangeOutcome::Done;
         }
@@ -297,6 +314,7 @@ async fn finish_joint_change(core: &Core) -> ChangeOutcome {
     to_outcome(core.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), false).await)
 }
 
+/// Classifies the result of a membership change in openraft by whether another attempt can succeed.
 pub(crate) fn to_outcome<T>(outcome: Result<T, CoreError<Types, ClientWriteError<Types>>>) -> ChangeOutcome {
     match outcome {
         Ok(_) => ChangeOutcome::Done,
@@ -319,15 +337,21 @@ pub(crate) struct OwnAddress {
 /// Whether this member is alone in its group and should replace its address in the Raft membership with the configured
 /// address `own`. An address with port 0 is a placeholder, used by members without a peer listener and after a restore.
 pub(crate) fn address_changed(metrics: &RaftMetrics<Types>, own: Option<&OwnAddress>) -> bool {
-    let is_placeholder = |address: &str| address.ends_with(":0");
-    let Some(own) = own.filter(|own| !is_placeholder(&own.address)) else { return false };
-    let mut nodes = metrics.membership_config.membership().nodes();
-    match (nodes.next(), nodes.next()) {
-        (Some((&id, node)), None) => {
-            id == metrics.id && node.addr != own.address && (!own.listed || is_placeholder(&node.addr))
-        }
-        _ => false,
+    let Some(own) = own else { return false };
+    if is_placeholder(&own.address) {
+        return false;
     }
+    let mut nodes = metrics.membership_config.membership().nodes();
+    let (Some((&id, recorded)), None) = (nodes.next(), nodes.next()) else { return false };
+    if id != metrics.id || recorded.addr == own.address {
+        return false;
+    }
+    // An address from `--initial-members` must not undo a later `member set`, so it replaces only a placeholder.
+    !own.listed || is_placeholder(&recorded.addr)
+}
+
+fn is_placeholder(address: &str) -> bool {
+    address.ends_with(":0")
 }
 
 /// On the leader, completes interrupted joint consensus changes. In a single-member group, also writes the configured
@@ -344,9 +368,10 @@ pub(crate) async fn reconcile(core: Core, change_lock: ChangeLock, mut own_addre
         if !is_leader(&metrics) {
             continue;
         }
+        // If a change is running, the joint consensus is its own and it will complete it.
         let Ok(_guard) = change_lock.try_lock() else { continue };
         let new_address = own_address.as_ref().filter(|own| address_changed(&metrics, Some(own)));
-        let outcome = if metrics.membership_config.get_joint_config().len() > 1 {
+        let outcome = if is_in_joint_consensus(&metrics) {
             finish_joint_change(&core).await
         } else if let Some(own) = new_address {
             let node = BTreeMap::from([(metrics.id, BasicNode::new(&own.address))]);
@@ -446,16 +471,10 @@ pub(crate) async fn transfer(
     let mut watched = core.metrics();
     // Wait for the target to catch up first, because the transfer request is sent only once. If catching up took longer
     // than an election timeout after the transfer started, another voter would win the election.
-    let caught_up = async {
-        while list(&watched.borrow_watched())
-            .iter()
-            .any(|member| member.id == to && member.matched < metrics.last_log_index)
-        {
-            if watched.changed().await.is_err() {
-                return;
-            }
-        }
-    };
+    let caught_up = wait_until(&mut watched, |now| {
+        let is_behind = list(now).iter().any(|member| member.id == to && member.matched < metrics.last_log_index);
+        !is_behind
+    });
     let election_timeout = Duration::from_millis(core.config().election_timeout_min);
     if timeout(election_timeout, caught_up).await.is_err() && !or_another {
         return ChangeOutcome::Retry(format!("member {to} is replicating too slowly to become leader"));
@@ -463,18 +482,23 @@ pub(crate) async fn transfer(
     if let Err(error) = start_transfer(core, to).await {
         return ChangeOutcome::Retry(error.to_string());
     }
-    let leader_changed = async {
-        let is_successor =
-            |now: Option<MemberId>| now == Some(to) || or_another && now.is_some_and(|now| now != metrics.id);
-        while !is_successor(watched.borrow_watched().current_leader) {
-            if watched.changed().await.is_err() {
-                return;
-            }
-        }
-    };
+    let leader_changed = wait_until(&mut watched, |now| match now.current_leader {
+        Some(leader) if or_another => leader != metrics.id,
+        Some(leader) => leader == to,
+        None => false,
+    });
     match timeout(TRANSFER_TIMEOUT, leader_changed).await {
         Ok(()) => ChangeOutcome::Done,
         Err(_) => ChangeOutcome::Retry(format!("timed out waiting for member {to} to become leader")),
+    }
+}
+
+/// Waits until the metrics satisfy `condition`, or Raft has stopped.
+async fn wait_until(metrics: &mut Metrics, condition: impl Fn(&RaftMetrics<Types>) -> bool) {
+    while !condition(&metrics.borrow_watched()) {
+        if metrics.changed().await.is_err() {
+            return;
+        }
     }
 }
 

@@ -1,4 +1,8 @@
-//! Checks that a learner applies the log. A voter that does not would count towards the quorum and stop the group.
+//! Checks that a learner applies the log, before `membership` promotes it to a voter.
+//!
+//! A member whose state machine is stuck, or whose release is too old for the group's commands, still answers
+//! heartbeats. As a voter, it would count towards the quorum and could stop the group. The leader therefore asks the
+//! learner for its applied index.
 
 use std::time::Duration;
 

@@ -1,5 +1,9 @@
 //! Shares one read index request among concurrent readers.
 //!
+//! Before a linearizable read, a member asks the leader for the *read index*, and waits until it has applied the log
+//! that far. Each request costs a round trip, so `Raft::catch_up` goes through a [`ReadIndexBatcher`]. One request is
+//! in flight at a time, and all readers that arrive meanwhile share the next one.
+//!
 //! A reader never joins a request that is already in flight, because that request's index could miss a write that
 //! committed before the read began.
 
@@ -19,7 +23,9 @@ pub(crate) struct ReadIndexBatcher(Mutex<Queue>);
 
 #[derive(Default)]
 struct Queue {
+    /// The readers that wait for the next request.
     readers: Vec<Reader>,
+    /// Whether a task is serving the queue.
     running: bool,
 }
 
@@ -31,12 +37,12 @@ impl ReadIndexBatcher {
         F: Future<Output = Outcome> + Send + 'static,
     {
         let (sender, receiver) = oneshot::channel();
-        let first = {
+        let was_running = {
             let mut queue = self.0.lock();
             queue.readers.push(sender);
-            !std::mem::replace(&mut queue.running, true)
+            std::mem::replace(&mut queue.running, true)
         };
-        if first {
+        if !was_running {
             tokio::spawn(run(TaskGuard(Arc::clone(self)), fetch));
         }
         receiver.await.unwrap_or(Err(RaftError::NoLeader))
@@ -48,10 +54,10 @@ struct TaskGuard(Arc<ReadIndexBatcher>);
 
 impl TaskGuard {
     /// Takes the next batch of readers, or marks the task as finished if there are none.
-    fn readers(&self) -> Option<Vec<Reader>> {
+    fn take_readers(&self) -> Option<Vec<Reader>> {
         let mut queue = self.0.0.lock();
         queue.running = !queue.readers.is_empty();
-        queue.running.then(|| std::mem::take(&mut queue.readers))
+        if queue.running { Some(std::mem::take(&mut queue.readers)) } else { None }
     }
 }
 
@@ -66,8 +72,9 @@ impl Drop for TaskGuard {
     }
 }
 
-async fn run<F: Future<Output = Outcome>>(running: TaskGuard, fetch: impl Fn() -> F) {
-    while let Some(readers) = running.readers() {
+/// Serves one batch of readers after another, until none is waiting.
+async fn run<F: Future<Output = Outcome>>(guard: TaskGuard, fetch: impl Fn() -> F) {
+    while let Some(readers) = guard.take_readers() {
         let outcome = fetch().await;
         for reader in readers {
             // The reader may have been cancelled.

@@ -1,4 +1,9 @@
-//! Writes and read index requests on the leader, both local and forwarded.
+//! The leader's side of writes and linearizable reads.
+//!
+//! [`write()`] appends a command to the Raft log and waits until it is applied. [`read_index`] returns the log index
+//! that a member must have applied before it answers a read. `handle` calls both for the leader's own requests, and
+//! `rpc` calls them for requests that a follower has forwarded. Their results are therefore also messages of the peer
+//! API.
 
 use std::time::Duration;
 
@@ -50,13 +55,15 @@ pub(crate) async fn write(
     request: Request,
     time_limit: Duration,
 ) -> SubmitOutcome {
+    // During an upgrade, a member of the older release could not apply a newer command.
     let needs = request.command().version;
     let group = levels.group_level(core);
     if needs > group {
         return SubmitOutcome::UnsupportedLevel { needs, group };
     }
     let unconfirmed = unconfirmed_ms(&core.metrics().borrow_watched(), core.config().election_timeout_max);
-    if term.is_none() && unconfirmed.is_some_and(|ms| ms > LEADER_SILENCE_MAX_MS) {
+    let has_lost_quorum = unconfirmed.is_some_and(|ms| ms > LEADER_SILENCE_MAX_MS);
+    if has_lost_quorum && term.is_none() {
         return SubmitOutcome::NotLeader;
     }
     let time_limit = request.scale_timeout(time_limit);
@@ -79,6 +86,7 @@ pub(crate) async fn write(
             tracing::warn!("outcome of a proposed command is unknown: {error}");
             SubmitOutcome::Unknown
         }
+        // Raft has stopped or the time is up. The entry may be in the log, where a leader can still commit it.
         Ok(None) | Err(_) => SubmitOutcome::Unknown,
     }
 }

@@ -1,4 +1,15 @@
-//! Peer authentication: checks the group ID, shared secret and store identity of requests and responses.
+//! Decides whether a message comes from a genuine member of this Raft group.
+//!
+//! `rpc` uses [`PeerAuthenticator`] for the requests that this member receives, and `peer::client` for the responses. A
+//! message passes two checks:
+//!
+//! 1. [`PeerAuthenticator::authenticate`] checks the group ID and the signature, which keeps outsiders away.
+//! 2. [`PeerAuthenticator::check`] checks that the sender still uses its original *store*, that is, its data directory.
+//!    A member on an emptied, copied or rolled-back store has forgotten votes or log entries. `identity` explains how
+//!    that is detected.
+//!
+//! The peers check this member in the same way. If they reject its store or have removed it, this member records that
+//! and stops for good.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,7 +23,7 @@ use tokio::time::Instant;
 
 use super::signature::{Scope, Signer};
 use crate::raft::FatalHook;
-use crate::raft::identity::{BootHistory, Identity, LogWatermark, PeerRecord, Verdict, compare_identity};
+use crate::raft::identity::{BootHistory, Identity, LogWatermark, PeerClaim, PeerRecord, Verdict, compare_identity};
 use crate::raft::store::Store;
 
 /// The sender's group ID.
@@ -73,9 +84,11 @@ pub(crate) enum Origin {
 pub(crate) struct PeerAuthenticator {
     pub(crate) identity: Identity,
     pub(crate) store: Store,
-    own: RwLock<(HeaderMap, LogWatermark)>,
-    peers: Mutex<BTreeMap<MemberId, String>>,
-    persisted: Mutex<BTreeMap<MemberId, String>>,
+    own: RwLock<OwnHeaders>,
+    peers: Mutex<BTreeMap<MemberId, PeerRecord>>,
+    /// The value of `peers` that was last saved.
+    persisted: Mutex<BTreeMap<MemberId, PeerRecord>>,
+    /// Holds the reason once this member has learned of its removal.
     removed: watch::Sender<Option<String>>,
     pub(crate) signer: Signer,
     /// When each peer last rejected this member. Lists only peers that themselves failed the store identity check.
@@ -83,29 +96,36 @@ pub(crate) struct PeerAuthenticator {
     on_fatal: FatalHook,
 }
 
+/// The identity headers that this member sends, and the log progress that they currently report.
+struct OwnHeaders {
+    headers: HeaderMap,
+    watermark: LogWatermark,
+}
+
 impl PeerAuthenticator {
+    /// `at_start` is the last index in this member's log or snapshot, and `peers` are the stored records.
     pub(crate) fn new(
         identity: Identity,
         boots: &BootHistory,
         at_start: u64,
         store: Store,
-        peers: BTreeMap<MemberId, String>,
+        peers: BTreeMap<MemberId, PeerRecord>,
         on_fatal: FatalHook,
     ) -> Self {
         let watermark = LogWatermark { at_start, durable: 0 };
         let value = |text: &str| HeaderValue::from_str(text).expect("identity fields are valid header values");
-        let own = [
+        let headers = [
             (GROUP_HEADER, value(&identity.group_id)),
             (MEMBER_HEADER, value(&identity.member_id.to_string())),
             (INCARNATION_HEADER, value(&identity.incarnation)),
             (BOOTS_HEADER, value(&boots.header())),
             (WATERMARK_HEADER, value(&watermark.header())),
         ];
-        let own = own.map(|(name, value)| (HeaderName::from_static(name), value)).into_iter().collect();
+        let headers = headers.map(|(name, value)| (HeaderName::from_static(name), value)).into_iter().collect();
         Self {
             identity,
             store,
-            own: RwLock::new((own, watermark)),
+            own: RwLock::new(OwnHeaders { headers, watermark }),
             persisted: Mutex::new(peers.clone()),
             peers: Mutex::new(peers),
             removed: watch::Sender::new(None),
@@ -118,14 +138,14 @@ impl PeerAuthenticator {
     /// Flushes the store, then updates this member's identity headers to tell peers that the log is committed and
     /// durable up to index `applied`.
     pub(crate) async fn advertise_watermark(&self, applied: u64) -> io::Result<()> {
-        if applied <= self.own.read().1.durable {
+        if applied <= self.own.read().watermark.durable {
             return Ok(());
         }
         self.store.flush().await?;
         let mut own = self.own.write();
-        own.1.durable = applied;
-        let value = HeaderValue::from_str(&own.1.header()).expect("log indexes form a valid header value");
-        own.0.insert(HeaderName::from_static(WATERMARK_HEADER), value);
+        own.watermark.durable = applied;
+        let value = HeaderValue::from_str(&own.watermark.header()).expect("log indexes form a valid header value");
+        own.headers.insert(HeaderName::from_static(WATERMARK_HEADER), value);
         Ok(())
     }
 
@@ -138,7 +158,7 @@ impl PeerAuthenticator {
         self.save(peers).await
     }
 
-    async fn save(&self, peers: BTreeMap<MemberId, String>) -> io::Result<()> {
+    async fn save(&self, peers: BTreeMap<MemberId, PeerRecord>) -> io::Result<()> {
         self.store.save_peers(&peers).await?;
         *self.persisted.lock() = peers;
         Ok(())
@@ -152,7 +172,7 @@ impl PeerAuthenticator {
 
     /// Identity headers for requests and for responses to authenticated peers.
     pub(crate) fn headers(&self) -> HeaderMap {
-        self.own.read().0.clone()
+        self.own.read().headers.clone()
     }
 
     /// Whether this process produced `headers`.
@@ -180,44 +200,31 @@ impl PeerAuthenticator {
     /// Checks that a peer still uses its original store and is the most recent process known to have started on it.
     /// `headers` must have passed [`Self::authenticate`].
     pub(crate) async fn check(&self, headers: &HeaderMap, origin: Origin) -> Result<MemberId, PeerRejection> {
-        let unauthenticated = |reason: String| PeerRejection::Unauthenticated(reason);
-        let member = sender_of(headers).ok_or_else(|| unauthenticated(format!("invalid {MEMBER_HEADER}")))?;
-        let incarnation = text(headers, INCARNATION_HEADER);
-        if incarnation.is_empty() {
-            return Err(unauthenticated(format!("{INCARNATION_HEADER} is missing")));
-        }
-        let boots = match text(headers, BOOTS_HEADER) {
-            "" => None,
-            text => Some(
-                BootHistory::parse(text).ok_or_else(|| unauthenticated(format!("invalid {BOOTS_HEADER}: {text:?}")))?,
-            ),
+        let Some(member) = sender_of(headers) else {
+            return Err(PeerRejection::Unauthenticated(format!("invalid {MEMBER_HEADER}")));
         };
-        let watermark = match text(headers, WATERMARK_HEADER) {
-            "" => None,
-            text => Some(
-                LogWatermark::parse(text)
-                    .ok_or_else(|| unauthenticated(format!("invalid {WATERMARK_HEADER}: {text:?}")))?,
-            ),
-        };
+        let claim = read_claim(headers)?;
         let updated = {
             let mut peers = self.peers.lock();
-            let known = peers.get(&member);
-            match compare_identity(known.map(String::as_str), incarnation, boots.as_ref(), watermark) {
+            let known = peers.get_mut(&member);
+            match compare_identity(known.as_deref(), &claim) {
                 Verdict::Same => {
-                    if let Some(text) =
-                        known.zip(watermark).and_then(|(known, watermark)| PeerRecord::advance(known, watermark))
-                    {
-                        peers.insert(member, text);
+                    // This is the path of nearly every message, so it does not write to the disk. The index is saved
+                    // later by `persist_watermarks`.
+                    if let (Some(known), Some(watermark)) = (known, claim.watermark) {
+                        known.advance(watermark);
                     }
                     return Ok(member);
                 }
                 Verdict::OtherStore => return Err(PeerRejection::OtherStore(member)),
                 Verdict::StaleStore => return Err(PeerRejection::StaleStore(member)),
+                // A copy of the store that runs elsewhere also looks like a restart. Recording it would lock out the
+                // original, so the caller must first ask the process at the member's registered address.
                 Verdict::Later(_) if known.is_some() && origin == Origin::Request => {
                     return Err(PeerRejection::Unverified(member));
                 }
-                Verdict::Later(text) => {
-                    peers.insert(member, text);
+                Verdict::Later(record) => {
+                    peers.insert(member, record);
                     peers.clone()
                 }
             }
@@ -230,8 +237,7 @@ impl PeerAuthenticator {
     pub(crate) async fn ban(&self, member: MemberId) -> io::Result<()> {
         let banned = {
             let mut peers = self.peers.lock();
-            let known = PeerRecord::banned(peers.get(&member).map_or("", String::as_str));
-            peers.insert(member, known);
+            peers.entry(member).or_default().ban();
             peers.clone()
         };
         self.save(banned).await
@@ -244,10 +250,9 @@ impl PeerAuthenticator {
     /// of the old group rejects the new members, and that must not shut them down. Such rejections therefore count only
     /// when they come from a majority. `members` is the current group size, or 0 if unknown.
     pub(crate) async fn should_ignore_rejection(&self, by: MemberId, headers: &HeaderMap, members: usize) -> bool {
-        if !matches!(
-            self.check(headers, Origin::Response).await,
-            Err(PeerRejection::OtherStore(_) | PeerRejection::StaleStore(_))
-        ) {
+        let checked = self.check(headers, Origin::Response).await;
+        let is_suspect = matches!(checked, Err(PeerRejection::OtherStore(_) | PeerRejection::StaleStore(_)));
+        if !is_suspect {
             return false;
         }
         let mut suspect_rejections = self.suspect_rejections.lock();
@@ -289,6 +294,34 @@ pub(crate) fn sender_of(headers: &HeaderMap) -> Option<MemberId> {
     text(headers, MEMBER_HEADER).parse().ok()
 }
 
+/// Reads what the sender of a message says about its store.
+fn read_claim(headers: &HeaderMap) -> Result<PeerClaim<'_>, PeerRejection> {
+    let incarnation = text(headers, INCARNATION_HEADER);
+    if incarnation.is_empty() {
+        return Err(PeerRejection::Unauthenticated(format!("{INCARNATION_HEADER} is missing")));
+    }
+    let boots = parse_optional(headers, BOOTS_HEADER, BootHistory::parse)?;
+    let watermark = parse_optional(headers, WATERMARK_HEADER, LogWatermark::parse)?;
+    Ok(PeerClaim { incarnation, boots, watermark })
+}
+
+/// Parses a header that may be absent, but must be valid if it is present.
+fn parse_optional<T>(
+    headers: &HeaderMap,
+    name: &str,
+    parse: fn(&str) -> Option<T>,
+) -> Result<Option<T>, PeerRejection> {
+    let text = text(headers, name);
+    if text.is_empty() {
+        return Ok(None);
+    }
+    match parse(text) {
+        Some(value) => Ok(Some(value)),
+        None => Err(PeerRejection::Unauthenticated(format!("invalid {name}: {text:?}"))),
+    }
+}
+
+/// Returns the value of a header, or an empty string if it is absent or not ASCII.
 fn text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
     headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
@@ -316,7 +349,7 @@ mod tests {
         };
         // Member 1 starts on a disk from the previous group, which has records of members 2 to 5. Members 4 and 5 are
         // not in the current group.
-        let old_disk = || member(1, "old", (2..=5).map(|id| (id, "old".to_owned())).collect());
+        let old_disk = || member(1, "old", (2..=5).map(|id| (id, PeerRecord::from("old".to_owned()))).collect());
         let new = |id| member(id, "new", BTreeMap::new()).headers();
         let stale_member = old_disk();
         assert!(stale_member.should_ignore_rejection(2, &new(2), 3).await, "the peer may have the old disk");

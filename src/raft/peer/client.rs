@@ -1,4 +1,14 @@
-//! Client for the peer API, which uses JSON over HTTP.
+//! The client side of the peer API, over which the members of a Raft group exchange JSON over HTTP. `rpc` is the other
+//! side.
+//!
+//! [`PeerClient`] can call any member. [`Peer`] binds it to one member, for openraft's own messages (see `network`). A
+//! call takes these steps:
+//!
+//! 1. The client signs the request and sends it.
+//! 2. It checks that the intended member has signed the response.
+//! 3. It acts on an error status. A peer can answer that this member was removed, or that its *store* (its data
+//!    directory) is not the original one. This member then stops.
+//! 4. It checks in turn that the peer still uses its original store (see `identity`).
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -108,6 +118,8 @@ impl PeerClient {
                 Err(PeerError::Unknown(_)) => recently_active,
                 Err(_) => false,
             };
+        // With `Origin::Request`, the check accepts only the process that is already recorded. With `Origin::Response`,
+        // it also accepts a restart.
         let origin = if at_old_address { Origin::Request } else { Origin::Response };
         let request = self.request(Lane::Forwards, (id, address), "identity", b"null".to_vec());
         let response = timeout(IDENTIFY_TIMEOUT, request).await.unwrap_or_else(|_| Err(timed_out(IDENTIFY_TIMEOUT)));
@@ -126,7 +138,7 @@ impl PeerClient {
         }
     }
 
-    /// Forwards a request to the leader.
+    /// Sends a request that is not a Raft message, such as a command for the leader, and returns the response.
     pub(crate) async fn forward<Q: Serialize, A: DeserializeOwned>(
         &self,
         to: (MemberId, &str),
@@ -183,6 +195,7 @@ impl PeerClient {
             let status = head.status.as_u16();
             if status == FOREIGN {
                 // A member with another secret or group ID cannot sign its rejection, but operators need the reason.
+                // Anyone could have sent this text, so it is limited in size and only logged.
                 let body = Limited::new(body, UNAUTHENTICATED_MAX_BYTES).collect().await;
                 let body = body.map(Collected::to_bytes).unwrap_or_default();
                 let reason = String::from_utf8_lossy(&body).replace(char::is_control, " ");
@@ -201,12 +214,15 @@ impl PeerClient {
         Ok(Response::from_parts(head, body))
     }
 
+    /// Returns the body of a successful response, if its sender uses the store that this member has recorded for it.
     async fn check_response(&self, target: MemberId, response: Response<Bytes>) -> Result<Bytes, PeerError> {
         let (head, body) = response.into_parts();
         if head.status != StatusCode::OK {
             let reason = String::from_utf8_lossy(&body).into_owned();
             let status = head.status.as_u16();
-            if status == OTHER_STORE && self.auth.should_ignore_rejection(target, &head.headers, self.members()).await {
+            if status == OTHER_STORE
+                && self.auth.should_ignore_rejection(target, &head.headers, self.group_size()).await
+            {
                 tracing::error!(
                     "member {target} rejected this member's data directory: {reason}; ignoring the rejection because \
                      the directory of member {target} is replaced or outdated; check that it uses the correct disk"
@@ -221,7 +237,7 @@ impl PeerClient {
     }
 
     /// The group size, or 0 if unknown.
-    fn members(&self) -> usize {
+    fn group_size(&self) -> usize {
         self.metrics.get().map_or(0, |metrics| metrics.borrow_watched().membership_config.nodes().count())
     }
 

@@ -1,4 +1,5 @@
-//! Opens connections to peers: name resolution, TCP and, if configured, mutual TLS.
+//! Opens connections to the other members of the Raft group: name resolution, TCP and, if configured, mutual TLS. The
+//! HTTP client of `transport` calls [`Connector`] whenever its pool has no idle connection.
 
 use std::collections::HashMap;
 use std::io;
@@ -61,12 +62,14 @@ impl Connector {
         let slot = Arc::clone(self.attempts.lock().entry(uri.clone()).or_default());
         // If another request is already waiting for the pending attempt, open a separate connection.
         let Ok(mut slot) = slot.try_lock() else { return open(self.tls, uri).await };
+        // An old attempt has either timed out, or has a connection that was idle ever since. Start a new one.
         slot.take_if(|attempt| attempt.started.elapsed() > ATTEMPT_TIMEOUT);
         let attempt = slot.get_or_insert_with(|| {
             let (sender, outcome) = oneshot::channel();
             tokio::spawn(async move { drop(sender.send(open(self.tls, uri).await)) });
             Attempt { started: Instant::now(), outcome }
         });
+        // If the request is cancelled here, the attempt stays in the slot for the next one.
         let outcome = (&mut attempt.outcome).await;
         *slot = None;
         outcome.map_err(io::Error::other)?

@@ -1,7 +1,11 @@
 //! Pauses the heartbeats of a leader that has lost its quorum, so that the followers it still reaches can vote.
 //!
-//! openraft's `quorum_loss_probe_interval` also pauses log entries. On slow disks, a new leader's lease ends before its
-//! first entry is acknowledged, so that pause would end every term.
+//! A follower refuses to vote for the duration of a *lease* after each heartbeat. In a partial network partition, a
+//! leader without a quorum could thus keep the other members from electing a new one. `peer::client` asks
+//! [`HeartbeatPause`] before it sends a heartbeat.
+//!
+//! openraft's `quorum_loss_probe_interval` has the same purpose, but also pauses log entries. On slow disks, a new
+//! leader's lease ends before its first entry is acknowledged, so that pause would end every term.
 
 use crate::raft::config::Tuning;
 
@@ -24,8 +28,10 @@ impl HeartbeatPause {
 
     /// Whether a leader sends no heartbeats `unconfirmed_ms` after a quorum last acknowledged it.
     pub(crate) fn is_active(self, unconfirmed_ms: u64) -> bool {
-        let expired_ms = unconfirmed_ms.checked_sub(self.lease_ms);
-        expired_ms.is_some_and(|expired_ms| (expired_ms / self.period_ms).is_multiple_of(2))
+        let Some(expired_ms) = unconfirmed_ms.checked_sub(self.lease_ms) else { return false };
+        // Heartbeats resume in every other period, so that the leader can regain a quorum that has returned.
+        let period = expired_ms / self.period_ms;
+        period.is_multiple_of(2)
     }
 }
 

@@ -1,5 +1,8 @@
-//! Detects a follower that lost log entries it had acknowledged, for example after a disk rollback. openraft treats
-//! this as a fatal error on the leader. slotkeeper keeps the leader running and bans the follower instead.
+//! Detects a follower that has lost log entries which it had acknowledged, for example after a disk rollback.
+//!
+//! openraft treats such a *reversion* as a fatal error on the leader. slotkeeper keeps the leader running and bans the
+//! follower instead. `peer::client` therefore shows each `AppendEntries` request and its response to the [`AckTracker`]
+//! before openraft sees the response.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +13,8 @@ use slotkeeper_core::domain::MemberId;
 use crate::raft::protocol::AppendResponse;
 use crate::raft::types::{LogId, Types, Vote};
 
-/// The last entry that each follower acknowledged to this leader.
+/// The last entry that each follower acknowledged to this leader, with the leader's vote at that time, which identifies
+/// the term.
 #[derive(Default)]
 pub(crate) struct AckTracker(Mutex<BTreeMap<MemberId, (Vote, LogId)>>);
 
@@ -41,6 +45,7 @@ impl AckTracker {
             AppendResponse::Success => attempt.last,
             AppendResponse::PartialSuccess { matched } => matched.map(Into::into),
             AppendResponse::Conflict => {
+                // The follower lacks `previous`. That is normal unless it had acknowledged that entry or a later one.
                 return attempt.previous.zip(attempt.acknowledged).is_some_and(|(missing, acked)| missing <= acked);
             }
             AppendResponse::HigherVote { .. } => None,

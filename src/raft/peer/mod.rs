@@ -1,4 +1,9 @@
-//! Communication with other members. The request handlers are in `rpc`.
+//! Communication with the other members of the Raft group, which are this member's *peers*. The handlers for their
+//! requests are in `rpc`.
+//!
+//! An outgoing Raft message passes from openraft through `network`, `client` and `transport` to a connection of
+//! `connector`. `auth` and `signature` prove who sent it. `snapshot` and `outgoing` transfer snapshots.
+//! `heartbeat_pause` and `log_reversion` handle a leader without a quorum and a follower that has lost entries.
 
 pub(super) mod auth;
 pub(super) mod client;

@@ -1,4 +1,8 @@
-//! Implements openraft's network traits with the peer client.
+//! Implements openraft's network traits, through which it sends Raft messages to other members.
+//!
+//! Each method converts openraft's request to a message of `protocol`, chooses a timeout, and sends the message with
+//! `client`. Entries, heartbeats and snapshots each use their own connections, called *lanes*, so that a large message
+//! does not delay a heartbeat.
 
 use std::future::Future;
 use std::time::Duration;
@@ -74,6 +78,7 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        // Every election begins with a pre-vote, so waiting here gives a slow election time to finish.
         self.peers.auth.store.election_backoff.wait().await;
         let body = encode(&protocol::VoteRequest::from(request))?;
         self.send::<protocol::VoteResponse>("pre-vote", body, option.soft_ttl()).await.map(Into::into)

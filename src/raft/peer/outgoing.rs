@@ -1,4 +1,9 @@
-//! Tracks snapshots sent to followers and the log entries that they replace.
+//! What the leader remembers about the snapshots that it sends to followers. Three modules share it:
+//!
+//! - `peer::snapshot` records each transfer, and reuses the exported file when it resumes one.
+//! - `compaction` keeps the log entries that a follower will need after its transfer, and announces which entries it is
+//!   about to *purge*, that is, to delete.
+//! - `peer::client` refuses to send those entries.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -48,11 +53,13 @@ impl OutgoingSnapshots {
         if after < upto { Err(LogPurged { upto }) } else { Ok(()) }
     }
 
+    /// Records that the transfer of a snapshot to `peer` starts.
     pub(crate) fn record_send(&self, peer: MemberId, meta: &SnapshotMeta) {
         let index = meta.last_log_id.map_or(0, |id| id.index);
         self.upto.lock().insert(peer, index);
     }
 
+    /// Returns the file of `snapshot`. Exports it, unless the previous transfer was of the same snapshot.
     pub(crate) async fn get_or_build(&self, store: &Store, snapshot: Snapshot) -> io::Result<Arc<SnapshotFile>> {
         let cached = self.last.lock().clone();
         if let Some((_, snapshot_file)) = cached.filter(|(meta, _)| *meta == snapshot.meta) {
@@ -63,10 +70,12 @@ impl OutgoingSnapshots {
         Ok(snapshot_file)
     }
 
+    /// Drops the cached file.
     pub(crate) fn clear(&self) {
         self.last.lock().take();
     }
 
+    /// Drops the cached file if it is `sent`. A transfer to another peer may have replaced it.
     pub(crate) fn release(&self, sent: &Arc<SnapshotFile>) {
         let mut cached = self.last.lock();
         if cached.as_ref().is_some_and(|(_, snapshot_file)| Arc::ptr_eq(snapshot_file, sent)) {

@@ -1,7 +1,9 @@
-//! Chunked snapshot transfer.
+//! Transfers a snapshot from the leader to a follower whose next log entries the leader has already deleted. openraft
+//! calls [`send`] on the leader. On the follower, `rpc` passes each request to an [`IncomingSnapshot`].
 //!
-//! Chunks are addressed by offset, so a transfer resumes after a lost connection. The receiver verifies the complete
-//! file before it passes the snapshot to openraft.
+//! 1. The leader sends an empty chunk, and the follower replies with the number of bytes that it already has.
+//! 2. The leader sends the rest in chunks. They are addressed by offset, so a transfer resumes after a lost connection.
+//! 3. A last request makes the follower verify the complete file and pass it to openraft.
 //!
 //! The leader replicates nothing else to the peer during a transfer, so a lost request or reply must not cause a long
 //! wait. Every request therefore has a short timeout and is safe to repeat. The receiver finishes a request even if the
@@ -98,7 +100,8 @@ async fn send_chunks(
             Ok(ChunkResponse::Installed { vote }) => return Ok(SnapshotResponse::new(vote.into())),
             Ok(ChunkResponse::Bytes(received)) => {
                 // Back off if the peer made no progress or lost its partial file.
-                failures = if received > offset || max_bytes == 0 { 0 } else { failures + 1 };
+                let is_first_reply = max_bytes == 0;
+                failures = if received > offset || is_first_reply { 0 } else { failures + 1 };
                 offset = received.min(snapshot_file.bytes);
                 max_bytes = CHUNK_BYTES;
             }
@@ -136,6 +139,7 @@ impl Incoming {
     }
 }
 
+/// A snapshot file that is being received. `sha256` and `bytes` describe the complete file.
 pub(crate) struct IncomingSnapshot {
     pub(crate) sha256: String,
     pub(crate) bytes: u64,

@@ -1,4 +1,5 @@
-//! The transport for peer requests: HTTP over TCP or TLS, or a simulated network.
+//! Carries HTTP requests to the other members of the Raft group. `peer::client` sends every request through a
+//! [`Transport`]. Production uses [`Http`], over TCP or TLS, and the simulation tests provide their own network.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +13,8 @@ use reqwest::Body;
 use super::connector::Connector;
 use crate::tls::Tls;
 
-/// How long an idle connection to a peer is kept. This is shorter than the peer's 10 s idle timeout, because a command sent just
-/// as the peer closes the connection would have an unknown outcome.
+/// How long an idle connection to a peer is kept. This is shorter than the peer's 10 s idle timeout, because a command
+/// sent just as the peer closes the connection would have an unknown outcome.
 pub const PEER_IDLE_MAX: Duration = Duration::from_secs(5);
 
 /// A traffic class. Each has its own connections to avoid head-of-line blocking.

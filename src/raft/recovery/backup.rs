@@ -1,4 +1,8 @@
-//! On-demand snapshots and backups of a running member.
+//! Snapshots and backups that an admin requests from a running member.
+//!
+//! A snapshot stays in the member's data directory, and lets it shorten its Raft log. A [`Backup`] is a file of the
+//! same format that is sent to the admin. It also contains the *audit records*, which say who submitted each command.
+//! `restore` creates a new group from it.
 
 use std::time::Duration;
 
@@ -46,6 +50,7 @@ impl Backup {
             None => (end.seq + 1, end.hash.clone()),
         };
         let span = AuditSpan { first, previous, last: end.seq, hash: end.hash.clone() };
+        // The format needs a log ID. There is no real one, so use member 1 in term 1.
         let leader = openraft::impls::leader_id_std::LeaderId::<u64, u64>::new(1, 1).to_committed();
         let meta = SnapshotMeta { last_log_id: Some(LogId::new(leader, index)), ..SnapshotMeta::default() };
         let header = Header::new("local", &meta, span, records.len() as u64);
@@ -90,7 +95,9 @@ impl Raft {
         let mut trigger_at = Instant::now();
         loop {
             let snapshot = metrics.borrow_watched().snapshot.as_ref().map(|id| id.index);
-            if let Some(snapshot) = snapshot.filter(|&snapshot| snapshot >= wanted) {
+            if let Some(snapshot) = snapshot
+                && snapshot >= wanted
+            {
                 return Ok(snapshot);
             }
             if Instant::now() >= deadline {

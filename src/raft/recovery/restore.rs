@@ -1,7 +1,13 @@
-//! Offline recovery: creates a new Raft group from a backup or from the data directory of one surviving member.
+//! Offline recovery after a Raft group has lost its quorum for good. [`restore`] creates a new group from a backup, and
+//! [`force_new_group`] from the data directory of one surviving member.
 //!
-//! The group gets a new ID so that members of the old group are rejected. Each cluster's generation, the first part of
-//! its topology version, is raised so that clients treat the restored topology as newer than their cached one.
+//! Both take the same steps:
+//!
+//! 1. They rebuild the state and its *audit records*, which say who submitted each command.
+//! 2. They record the recovery in that state. This raises each cluster's *generation*, the first part of the version of
+//!    its slot table, so that clients treat the restored table as newer than their cached one.
+//! 3. They derive a new group ID, so that members of the old group are rejected.
+//! 4. They write a data directory that has this state as its only snapshot, and an empty log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -80,6 +86,7 @@ pub struct RestoreReport {
     pub clusters: Vec<(ClusterName, Version)>,
 }
 
+/// Opens a snapshot file, verifies all of it, and returns it with its state.
 fn open_snapshot(path: &Path) -> Result<(SnapshotFile, State), OpenError> {
     let unusable = |reason: &dyn std::fmt::Display| OpenError::Config(format!("{}: {reason}", path.display()));
     let file = File::open(path).map_err(|error| unusable(&error))?;
@@ -136,12 +143,12 @@ pub fn restore(
     if !members.contains_key(&member_id) {
         return Err(OpenError::Config(format!("member {member_id} is not among the initial members")));
     }
-    let old = snapshot_file.header.group_id.clone();
+    let old_group_id = snapshot_file.header.group_id.clone();
     let position = snapshot_file.header.meta.last_log_id;
-    let group_id = new_group_id(&["restore", &old, &snapshot_file.sha256], members, context);
+    let group_id = new_group_id(&["restore", &old_group_id, &snapshot_file.sha256], members, context);
     let ids = members.keys().copied().collect();
-    let source = RestoreSource::Snapshot { group: old.clone(), index: position.map_or(0, |id| id.index) };
-    let mut lines: Vec<String> = Vec::new();
+    let source = RestoreSource::Snapshot { group: old_group_id.clone(), index: position.map_or(0, |id| id.index) };
+    let mut audit_lines: Vec<String> = Vec::new();
     let mut span = snapshot_file.header.audit.clone();
     if snapshot_file.header.records == 0 {
         // Unlike a backup, a snapshot file copied from a data directory contains no audit records, because a member
@@ -150,16 +157,18 @@ pub fn restore(
     }
     for record in snapshot_file.records() {
         let record = record.map_err(|error| OpenError::corrupt(snapshot, "the snapshot", &error))?;
-        lines.push(text(&record));
+        audit_lines.push(audit_line(&record));
     }
-    let action = context.restoration(source, &ids);
-    lines.push(text(&state.restore(&action)));
+    let restore_record = state.restore(&context.restoration(source, &ids));
+    audit_lines.push(audit_line(&restore_record));
     let term = context.at.unix_seconds();
     let group = NewGroup { group_id, member_id, members: members.clone(), position, incarnation: None, term };
 
     let staging = Staging::begin(dir)?;
-    let report = group.write(staging.path(), &state, span, lines, &old);
-    report.and_then(|report| staging.finish().map(|()| report)).inspect_err(|_| staging.abandon())
+    let report =
+        group.write(staging.path(), &state, span, audit_lines, &old_group_id).inspect_err(|_| staging.abandon())?;
+    staging.finish().inspect_err(|_| staging.abandon())?;
+    Ok(report)
 }
 
 /// Converts a surviving member's data directory into a new single-member Raft group. Every entry in its log is treated
@@ -179,21 +188,24 @@ pub fn force_new_group(
     let Some(identity) = offline.loaded.identity.clone() else {
         return Err(OpenError::Config(format!("the store in {} belongs to no group yet", dir.display())));
     };
+
+    // Apply the log entries that follow the snapshot.
     let (meta, mut state) = offline.loaded.snapshot.take().unwrap_or_default();
     let mut membership = meta.last_membership;
     let mut position = meta.last_log_id;
-    let mut added = Vec::new();
+    let mut replayed_audit = Vec::new();
     for (entry, _) in std::mem::take(&mut offline.loaded.entries).into_values() {
         if Some(entry.log_id) <= position {
             continue;
         }
         match &entry.payload {
             EntryPayload::Blank => {}
-            EntryPayload::Normal(request) => added.extend(state.apply(request.command()).audit),
+            EntryPayload::Normal(request) => replayed_audit.extend(state.apply(request.command()).audit),
             EntryPayload::Membership(found) => membership = StoredMembership::new(Some(entry.log_id), found.clone()),
         }
         position = Some(entry.log_id);
     }
+
     let member_id = identity.member_id;
     let known = membership.membership().get_node(&member_id).map(|node| node.addr.clone());
     let address = address.map(str::to_owned).or(known).ok_or_else(|| {
@@ -207,23 +219,26 @@ pub fn force_new_group(
         group: identity.group_id.clone(),
         index: position.map_or(0, |id| id.index),
     };
-    let (span, mut lines) = offline.audit_until(&state, &added)?;
-    let action = context.restoration(source, &ids);
-    lines.push(text(&state.restore(&action)));
+    let (span, mut audit_lines) = offline.audit_until(&state, &replayed_audit)?;
+    let restore_record = state.restore(&context.restoration(source, &ids));
+    audit_lines.push(audit_line(&restore_record));
     let term = offline.loaded.vote.map_or(0, |vote| vote.leader_id.term).max(context.at.unix_seconds());
     let incarnation = Some(identity.incarnation);
     let group = NewGroup { group_id, member_id, members, position, incarnation, term };
     // Keep the data directory locked until the new group ID is written. Otherwise, another process could open it and
     // run as a member of the old group.
     let _lock = offline.into_lock();
-    group.write(dir, &state, span, lines, &identity.group_id)
+    group.write(dir, &state, span, audit_lines, &identity.group_id)
 }
 
+/// The group that a recovery creates, and the member whose data directory it writes.
 struct NewGroup {
     group_id: String,
     member_id: MemberId,
     members: BTreeMap<MemberId, String>,
+    /// The last log entry that the state includes.
     position: Option<LogId>,
+    /// The ID of the store, if an existing one is converted. A new store gets a random ID.
     incarnation: Option<String>,
     /// The first Raft term of the new group. It must exceed every term of the old group, because fencing
     /// locks leaders with lower terms out of Redis. The old group's last term is unknown, so the Unix time in
@@ -232,12 +247,14 @@ struct NewGroup {
 }
 
 impl NewGroup {
+    /// Writes the member's store in `dir`. `audit_lines` are the audit records in JSON, and `span` says where they
+    /// begin.
     fn write(
         self,
         dir: &Path,
         state: &State,
         span: AuditSpan,
-        lines: Vec<String>,
+        audit_lines: Vec<String>,
         old_group_id: &str,
     ) -> Result<RestoreReport, OpenError> {
         let first = LogId::new(openraft::impls::leader_id_std::LeaderId::<u64, u64>::new(1, 1).to_committed(), 0);
@@ -254,15 +271,15 @@ impl NewGroup {
         let end = &state.audit_head;
         let span = AuditSpan { last: end.seq, hash: end.hash.clone(), ..span };
         let failed = |cause| OpenError::Directory { path: dir.to_owned(), cause };
-        let new = dir.join("snapshot.new");
-        let header = Header::new(&self.group_id, &meta, span, lines.len() as u64);
-        let file = create(&new).map_err(failed)?;
-        snapshot_format::write(&file, true, &header, state, lines.into_iter().map(Ok)).map_err(failed)?;
+        let new_snapshot = dir.join("snapshot.new");
+        let header = Header::new(&self.group_id, &meta, span, audit_lines.len() as u64);
+        let file = create(&new_snapshot).map_err(failed)?;
+        snapshot_format::write(&file, true, &header, state, audit_lines.into_iter().map(Ok)).map_err(failed)?;
         let incarnation = self.incarnation.unwrap_or_else(random_id);
         let identity = Identity::restored(self.member_id, self.group_id.clone(), incarnation);
         let term = self.term.max(**position.committed_leader_id());
         let vote = Vote::new(term, self.member_id);
-        reset_to_snapshot(dir, &new, &identity, &vote, &position)?;
+        reset_to_snapshot(dir, &new_snapshot, &identity, &vote, &position)?;
         Ok(RestoreReport {
             group_id: self.group_id,
             old_group_id: old_group_id.to_owned(),
@@ -278,7 +295,7 @@ fn versions(state: &State) -> Vec<(ClusterName, Version)> {
     state.clusters.values().map(|cluster| (cluster.name.clone(), cluster.version())).collect()
 }
 
-fn text(record: &crate::state::AuditRecord) -> String {
+fn audit_line(record: &crate::state::AuditRecord) -> String {
     serde_json::to_string(record).expect("an audit record always serializes to JSON")
 }
 
@@ -286,6 +303,7 @@ fn text(record: &crate::state::AuditRecord) -> String {
 fn new_group_id(from: &[&str], members: &BTreeMap<MemberId, String>, context: &RestoreContext) -> String {
     let mut sha = Sha256::new();
     let mut field = |text: &str| {
+        // The length keeps different lists of fields from having the same bytes.
         sha.update((text.len() as u64).to_be_bytes());
         sha.update(text);
     };

@@ -19,6 +19,9 @@ pub(crate) const STAGING_DIR: &str = "slotkeeper.restoring";
 
 const DIRECTORY_MODE: u32 = 0o700;
 const FILE_MODE: u32 = 0o600;
+/// The permission bits for the group and for other users.
+const SHARED_MODE_BITS: u32 = 0o077;
+/// The names of all files of a store begin with one of these.
 const FILE_PREFIXES: [&str; 2] = ["slotkeeper.", "snapshot"];
 
 /// Creates a data directory with mode 0700. An existing directory is left unchanged.
@@ -75,7 +78,7 @@ pub(super) fn restrict_permissions(dir: &Path) -> io::Result<()> {
 fn make_private(path: &Path, file: &File) -> io::Result<()> {
     inherit_owner(path, file)?;
     let metadata = file.metadata()?;
-    if metadata.mode() & 0o077 != 0 && can_chmod(metadata.uid()) {
+    if metadata.mode() & SHARED_MODE_BITS != 0 && can_chmod(metadata.uid()) {
         // Only warn on failure, because some file systems do not support permissions.
         if let Err(error) = file.set_permissions(Permissions::from_mode(FILE_MODE)) {
             tracing::warn!("failed to restrict permissions of {}: {error}", path.display());
@@ -89,12 +92,12 @@ fn inherit_owner(path: &Path, file: &File) -> io::Result<()> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let metadata = file.metadata()?;
     let dir = fs::metadata(dir)?;
+    if !rustix::process::geteuid().is_root() || metadata.uid() == dir.uid() {
+        return Ok(());
+    }
     // Skip files with several hard links. Otherwise, the directory's owner could take over another user's file by
     // linking it into the directory.
-    if !rustix::process::geteuid().is_root()
-        || metadata.uid() == dir.uid()
-        || metadata.is_file() && metadata.nlink() > 1
-    {
+    if metadata.is_file() && metadata.nlink() > 1 {
         return Ok(());
     }
     if let Err(error) = fchown(file, Some(dir.uid()), Some(dir.gid())) {

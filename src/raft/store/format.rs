@@ -1,4 +1,5 @@
-//! Recognizes a store of another format without changing it.
+//! Recognizes a data directory that an incompatible slotkeeper release has written. Startup refuses such a directory
+//! and must leave it unchanged, so that the other release can still read it.
 //!
 //! SQLite writes to the directory even to read a database in WAL mode. The format is therefore the application ID
 //! in the header of the database file. See <https://www.sqlite.org/fileformat2.html#the_database_header>.

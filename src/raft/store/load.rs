@@ -1,4 +1,14 @@
-//! Loads and verifies the store at startup. Errors name the corrupt or missing row.
+//! Loads and verifies a member's data directory at startup.
+//!
+//! A member that has lost a vote or a log entry must not take part in Raft again. Any damage therefore fails the start,
+//! with an error that names the corrupt or missing row. Every row has a checksum. [`load`] checks, in this order:
+//!
+//! 1. The database file, with SQLite's own check.
+//! 2. The table `raft_meta`, which holds single values such as the vote.
+//! 3. The table `raft_log`, which must have no gap after the last purged entry.
+//! 4. The newest valid snapshot, which must cover the purged entries.
+//! 5. The table `raft_audit`, which records who submitted each command. It must have all records that the snapshot's
+//!    header lists.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,7 +23,7 @@ use super::snapshot_format::AuditSpan;
 use super::snapshots::{self, LoadedSnapshot};
 use super::writer::{import_audit, signed};
 use crate::raft::OpenError;
-use crate::raft::identity::{BootHistory, Identity};
+use crate::raft::identity::{BootHistory, Identity, PeerRecord};
 use crate::raft::types::{Entry, LogId, SnapshotMeta, Vote};
 use crate::state::{AuditRecord, State};
 
@@ -24,8 +34,8 @@ pub(crate) struct StoredData {
     pub(crate) boots: BootHistory,
     /// Why the other members permanently rejected this member's data directory, if they did.
     pub(crate) rejection: Option<String>,
-    /// The encoded identity record of each peer.
-    pub(crate) peers: BTreeMap<MemberId, String>,
+    /// What this member knows about the store of each peer.
+    pub(crate) peers: BTreeMap<MemberId, PeerRecord>,
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: Option<LogId>,
     pub(crate) purged: Option<LogId>,
@@ -34,6 +44,7 @@ pub(crate) struct StoredData {
     pub(crate) snapshot: Option<(SnapshotMeta, State)>,
 }
 
+/// Loads the store in `dir`, whose database is at `path`.
 pub(super) fn load(connection: &mut Connection, dir: &Path, path: &Path) -> Result<StoredData, OpenError> {
     let verdict: String = connection
         .query_row("PRAGMA quick_check(1)", [], |row| row.get(0))
@@ -53,24 +64,27 @@ pub(super) fn load(connection: &mut Connection, dir: &Path, path: &Path) -> Resu
         ..StoredData::default()
     };
     loaded.entries = read_log(connection, path, loaded.purged.as_ref())?;
-    let used = !loaded.entries.is_empty() || loaded.purged.is_some();
-    if used && loaded.vote.is_none() {
+    // A member saves its identity first, then a vote, and only then log entries. A later one of these without the
+    // earlier ones means that rows were lost.
+    let has_log = !loaded.entries.is_empty() || loaded.purged.is_some();
+    if has_log && loaded.vote.is_none() {
         return Err(OpenError::corrupt(path, "raft_meta, key \"vote\"", &"missing although a log exists"));
     }
-    if (used || loaded.vote.is_some()) && loaded.identity.is_none() {
+    if (has_log || loaded.vote.is_some()) && loaded.identity.is_none() {
         return Err(OpenError::corrupt(path, "raft_meta, key \"identity\"", &"missing although a log exists"));
     }
     let group_id = loaded.identity.as_ref().map(|identity| identity.group_id.as_str());
-    let needed = loaded.purged.as_ref().map_or(0, |id| id.index + 1);
-    let found = snapshots::load(dir, group_id, needed)?;
-    if let Some(found) = &found {
-        complete_audit(connection, path, found)?;
+    let first_unpurged = loaded.purged.as_ref().map_or(0, |id| id.index + 1);
+    let snapshot = snapshots::load(dir, group_id, first_unpurged)?;
+    if let Some(snapshot) = &snapshot {
+        complete_audit(connection, path, snapshot)?;
     }
-    check_audit(connection, path, found.as_ref())?;
-    loaded.snapshot = found.map(|found| (found.meta, found.state));
+    check_audit(connection, path, snapshot.as_ref())?;
+    loaded.snapshot = snapshot.map(|snapshot| (snapshot.meta, snapshot.state));
     Ok(loaded)
 }
 
+/// The verified rows of `raft_meta`. Each value is JSON.
 struct Meta<'a> {
     path: &'a Path,
     values: BTreeMap<String, Vec<u8>>,
@@ -81,8 +95,7 @@ impl<'a> Meta<'a> {
         let mut values = BTreeMap::new();
         each_row(connection, path, "SELECT key, value, crc FROM raft_meta", |row| {
             let key = String::from_utf8_lossy(row.get_ref(0)?.as_bytes()?).into_owned();
-            let text =
-                verified_text(row, key.as_bytes())?.map_err(|reason| (format!("raft_meta, key {key:?}"), reason))?;
+            let text = verified_text(row, key.as_bytes(), &format!("raft_meta, key {key:?}"))?;
             values.insert(key, text);
             Ok(())
         })?;
@@ -97,28 +110,27 @@ impl<'a> Meta<'a> {
     }
 }
 
+/// Reads the entries after `purged`, each with its encoded size in bytes.
 fn read_log(
     connection: &Connection,
     path: &Path,
     purged: Option<&LogId>,
 ) -> Result<BTreeMap<u64, (Entry, usize)>, OpenError> {
     let mut entries: BTreeMap<u64, (Entry, usize)> = BTreeMap::new();
-    let mut next = purged.map(|id| id.index + 1);
+    // An unpurged log starts at index 0.
+    let mut expected = purged.map_or(0, |id| id.index + 1);
     // Skip purged entries. Their rows are deleted a few at a time, so some may still be in the table.
-    let sql = format!("SELECT idx, entry, crc FROM raft_log WHERE idx >= {} ORDER BY idx", next.unwrap_or(0));
+    let sql = format!("SELECT idx, entry, crc FROM raft_log WHERE idx >= {expected} ORDER BY idx");
     each_row(connection, path, &sql, |row| {
-        let index: i64 = row.get(0)?;
-        let location = format!("raft_log, entry {index}");
-        let text = verified_text(row, &index.to_le_bytes())?.map_err(|reason| (location.clone(), reason))?;
-        let entry: Entry = codec::decode(&text).map_err(|error| (location.clone(), error.to_string()))?;
-        let index = entry.index();
-        // An unpurged log starts at index 0.
-        let expected = next.unwrap_or(0);
-        if index != expected || location != format!("raft_log, entry {index}") {
-            return Err((location, format!("gap in the log: expected entry {expected}")).into());
+        let row_index: i64 = row.get(0)?;
+        let location = format!("raft_log, entry {row_index}");
+        let text = verified_text(row, &row_index.to_le_bytes(), &location)?;
+        let entry: Entry = codec::decode(&text).map_err(|error| RowError::content(&location, error.to_string()))?;
+        if entry.index() != expected || u64::try_from(row_index) != Ok(expected) {
+            return Err(RowError::content(&location, format!("gap in the log: expected entry {expected}")));
         }
-        next = Some(index + 1);
-        entries.insert(index, (entry, text.len()));
+        entries.insert(expected, (entry, text.len()));
+        expected += 1;
         Ok(())
     })?;
     Ok(entries)
@@ -131,21 +143,28 @@ fn check_audit(connection: &Connection, path: &Path, snapshot: Option<&LoadedSna
     let first = signed(span.first);
     let covered = signed(span.last);
     let mut last: Option<i64> = None;
-    let mut anchored = first > covered && snapshot.is_some() || snapshot.is_some_and(|found| found.is_fallback);
+    // The first record that the header lists must exist and continue the header's hash chain. There is no such record
+    // if the range is empty, and it may have been deleted if startup fell back to the previous snapshot.
+    let mut must_check_first = match snapshot {
+        Some(snapshot) => first <= covered && !snapshot.is_fallback,
+        None => true,
+    };
     each_row(connection, path, "SELECT seq, record, crc FROM raft_audit ORDER BY seq", |row| {
         let seq: i64 = row.get(0)?;
         let location = format!("raft_audit, record {seq}");
-        let text = verified_text(row, &seq.to_le_bytes())?.map_err(|reason| (location.clone(), reason))?;
-        if let Some(last) = last.filter(|last| last + 1 != seq) {
-            return Err((location, format!("gap in the audit log: expected record {}", last + 1)).into());
+        let text = verified_text(row, &seq.to_le_bytes(), &location)?;
+        if let Some(last) = last
+            && last + 1 != seq
+        {
+            return Err(RowError::content(&location, format!("gap in the audit log: expected record {}", last + 1)));
         }
-        if !anchored && seq >= first {
+        if must_check_first && seq >= first {
             let record: AuditRecord =
-                serde_json::from_slice(&text).map_err(|error| (location.clone(), error.to_string()))?;
+                serde_json::from_slice(&text).map_err(|error| RowError::content(&location, error.to_string()))?;
             if seq > first || record.previous != span.previous {
-                return Err((location, format!("audit log is truncated: expected record {first}")).into());
+                return Err(RowError::content(&location, format!("audit log is truncated: expected record {first}")));
             }
-            anchored = true;
+            must_check_first = false;
         }
         last = Some(seq);
         Ok(())
@@ -173,21 +192,28 @@ fn complete_audit(connection: &mut Connection, path: &Path, found: &LoadedSnapsh
     transaction.commit().map_err(failed)
 }
 
-/// Returns the text in column 1 if it matches the checksum in column 2.
-fn verified_text(row: &Row<'_>, key: &[u8]) -> rusqlite::Result<Result<Vec<u8>, String>> {
+/// Returns the text in column 1 if it matches the checksum in column 2. `location` names the row in the error.
+fn verified_text(row: &Row<'_>, key: &[u8], location: &str) -> Result<Vec<u8>, RowError> {
     let text = row.get_ref(1)?.as_bytes()?;
     let stored: i64 = row.get(2)?;
     let found = checksum(key, text);
-    Ok(if i64::from(found) == stored {
-        Ok(text.to_vec())
-    } else {
-        Err(format!("checksum mismatch: computed {found:08x}, stored {stored:08x}"))
-    })
+    if i64::from(found) != stored {
+        let reason = format!("checksum mismatch: computed {found:08x}, stored {stored:08x}");
+        return Err(RowError::content(location, reason));
+    }
+    Ok(text.to_vec())
 }
 
+/// Why a row could not be loaded.
 enum RowError {
     Sqlite(rusqlite::Error),
-    Content(String, String),
+    Content { location: String, reason: String },
+}
+
+impl RowError {
+    fn content(location: &str, reason: String) -> Self {
+        Self::Content { location: location.to_owned(), reason }
+    }
 }
 
 impl From<rusqlite::Error> for RowError {
@@ -202,12 +228,7 @@ impl From<rusqlite::types::FromSqlError> for RowError {
     }
 }
 
-impl From<(String, String)> for RowError {
-    fn from((location, reason): (String, String)) -> Self {
-        Self::Content(location, reason)
-    }
-}
-
+/// Calls `visit` for each row of the query `sql`, and stops at the first error.
 fn each_row(
     connection: &Connection,
     path: &Path,
@@ -224,6 +245,6 @@ fn each_row(
     };
     walk().map_err(|error| match error {
         RowError::Sqlite(source) => OpenError::sqlite(path, source),
-        RowError::Content(location, reason) => OpenError::corrupt(path, &location, &reason),
+        RowError::Content { location, reason } => OpenError::corrupt(path, &location, &reason),
     })
 }

@@ -1,6 +1,9 @@
-//! The marker file, which is kept next to the database. It records the store's identity and whether SQLite's
-//! write-ahead log (WAL) must exist. Startup uses it to detect a deleted or truncated database or WAL, which would
-//! otherwise look like a new or intact store.
+//! The *marker*: a small file next to a member's database, from which startup can tell that data has been lost.
+//!
+//! To SQLite, a deleted database looks like a new one, and a database without its write-ahead log (WAL) looks intact.
+//! The member would then run without votes and entries that it has acknowledged. The marker therefore records which
+//! store is in the directory, the ID of its last start, and whether the WAL must exist. Startup calls [`require_wal`]
+//! before it opens the database, [`check`] afterwards, and finally [`write()`].
 
 use std::fs;
 use std::io::{self, ErrorKind, Write as _};
@@ -19,7 +22,9 @@ pub(crate) const MARKER: &str = "slotkeeper.member";
 struct Marker {
     member: MemberId,
     group: String,
+    /// The random ID of the store; see [`Identity::incarnation`].
     store: String,
+    /// The random ID of the last start; see [`BootHistory`].
     start: String,
     /// Whether the WAL must exist because it may hold the only copy of some commits. Set after the first commit of each
     /// process start and cleared after a full checkpoint. SQLite never shrinks the WAL in between.

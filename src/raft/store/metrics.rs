@@ -1,4 +1,5 @@
-//! Latency histogram of store commits.
+//! A histogram of how long the commits of a member's database take, including their fsync. The writer thread records
+//! each commit, and `Raft::status` passes the histogram on to the metrics endpoint.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

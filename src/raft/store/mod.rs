@@ -1,5 +1,14 @@
-//! Persistent storage: a SQLite database for the log, vote and audit records, and separate snapshot files. The log is
-//! also cached in memory; compaction bounds its size.
+//! The *store*: everything that one Raft member keeps in its data directory.
+//!
+//! The log, the vote and the *audit records*, which say who submitted each command, are in a SQLite database. Snapshots
+//! of the state are separate files. openraft uses [`Store`] through the two traits at the end of this file, and the
+//! rest of `raft` uses its other methods.
+//!
+//! The log is also kept in memory, where `compaction` bounds its size, so reading it never touches the disk. A write
+//! changes that copy first, and then queues a job for the `writer` thread. Methods that must be durable wait for their
+//! job.
+//!
+//! At startup, `marker`, `wal` and `load` check that the store has lost nothing that the member once acknowledged.
 
 pub(crate) mod codec;
 mod files;
@@ -49,7 +58,7 @@ use tokio::time::Instant;
 use writer::{Deferred, Job, JobSender, Queue, Sweep, Writer, signed};
 
 use super::election::ElectionBackoff;
-use super::identity::{BootHistory, Identity};
+use super::identity::{BootHistory, Identity, PeerRecord};
 use super::runtime::off_thread;
 use super::types::{Entry, LogId, SnapshotMeta, Types, Vote};
 use super::{FatalHook, OpenError};
@@ -80,6 +89,7 @@ struct Log {
     /// Log entries by index. The second value is the total size in bytes of this entry and all earlier ones, including
     /// those purged since startup.
     entries: BTreeMap<u64, (Entry, u64)>,
+    /// The total size of the entries that were purged since startup.
     purged_bytes: u64,
     purged: Option<LogId>,
     vote: Option<Vote>,
@@ -92,6 +102,7 @@ impl Log {
         self.entries.insert(entry.index(), (entry, bytes));
     }
 
+    /// Total size in bytes of the entries before `index`, including those purged since startup.
     fn bytes_before(&self, index: u64) -> u64 {
         self.entries.range(..index).next_back().map_or(self.purged_bytes, |(_, (_, bytes))| *bytes)
     }
@@ -128,9 +139,11 @@ impl Store {
         Ok(Self::new(&dir, JobSender::Task(jobs), on_fatal, times, loaded))
     }
 
+    /// Opens the store and creates its writer, which the caller must run.
     fn prepare(dir: &Path, on_fatal: FatalHook, sync: schema::Sync) -> Result<(Writer, StoredData), OpenError> {
         let (lock, connection, loaded) = Self::open_checked(dir, sync)?;
         schema::truncate_wal(&connection, dir)?;
+        // The previous process may have stopped before it deleted the rows of all purged entries.
         let log_before = loaded.purged.as_ref().map(|id| signed(id.index + 1));
         let sweep = Sweep { log_before, audit_before: None };
         let dir = dir.to_owned();
@@ -143,11 +156,12 @@ impl Store {
     fn open_checked(dir: &Path, sync: schema::Sync) -> Result<(File, Connection, StoredData), OpenError> {
         check_format(dir)?;
         let lock = schema::lock_directory(dir)?;
-        let log = schema::wal_path(dir);
+        let wal_path = schema::wal_path(dir);
         schema::check_no_partial_restore(dir)?;
         files::restrict_permissions(dir).map_err(|cause| OpenError::Directory { path: dir.to_owned(), cause })?;
-        marker::require_wal(dir, &log, wal::MIN_BYTES)?;
-        wal::check_wal(&log)?;
+        // Check SQLite's write-ahead log before SQLite opens it, which would silently discard a damaged part.
+        marker::require_wal(dir, &wal_path, wal::MIN_BYTES)?;
+        wal::check_wal(&wal_path)?;
         let mut connection = schema::open_database(dir, sync)?;
         let path = dir.join(DATABASE);
         let loaded = load::load(&mut connection, dir, &path)?;
@@ -186,6 +200,7 @@ impl Store {
     /// Counts backwards from index `upto` and returns how many entries fit into `bytes`, up to `limit` entries.
     pub(crate) fn entries_within(&self, upto: u64, limit: u64, bytes: u64) -> u64 {
         let log = self.log.lock();
+        // Search for the lowest index `low` at which the entries in `(low, upto]` fit.
         let mut low = upto.saturating_sub(limit);
         let mut high = upto;
         while low < high {
@@ -218,7 +233,7 @@ impl Store {
         self.save("refusal", writer::to_json(&reason)?).await
     }
 
-    pub(crate) async fn save_peers(&self, peers: &BTreeMap<MemberId, String>) -> io::Result<()> {
+    pub(crate) async fn save_peers(&self, peers: &BTreeMap<MemberId, PeerRecord>) -> io::Result<()> {
         self.save("peers", writer::to_json(peers)?).await
     }
 
@@ -244,7 +259,11 @@ impl Store {
             *newest = meta.last_log_id;
             Ok(Some(saved))
         });
-        saved.await?.map_or(Ok(()), |saved| self.send(Job::AuditFrom(saved.audit_from)))
+        match saved.await? {
+            // No remaining snapshot refers to older audit records, so the writer can delete them.
+            Some(saved) => self.send(Job::AuditFrom(saved.audit_from)),
+            None => Ok(()),
+        }
     }
 
     /// Replaces all snapshots with one received from a peer, then imports its audit records. After a crash between
@@ -313,10 +332,12 @@ impl Store {
         }
     }
 
+    /// Durably sets `key` in the table `raft_meta`.
     async fn save(&self, key: &'static str, text: String) -> io::Result<()> {
         self.durable(|done| Job::Meta { key, text, done }).await
     }
 
+    /// Queues the job that `job` builds, and waits until the writer has committed it.
     async fn durable(&self, job: impl FnOnce(writer::Done) -> Job) -> io::Result<()> {
         let (done, written) = oneshot::channel();
         self.send(job(done))?;

@@ -1,4 +1,8 @@
-//! Operations on the store of a stopped member, used for recovery.
+//! Operations on the *store*, that is, the data directory, of a member that is not running.
+//!
+//! `recovery::restore` reads the store of a surviving member with [`OfflineStore`], and turns a store into that of a
+//! new group with [`reset_to_snapshot`]. For a restore from a backup, [`Staging`] ensures that a crash leaves nothing
+//! from which a member could start. [`has_member`] says whether a directory is already in use.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -53,6 +57,7 @@ impl OfflineStore {
     ) -> Result<(AuditSpan, Vec<String>), OpenError> {
         let path = &self.path;
         let failed = |error: &dyn std::fmt::Display| OpenError::corrupt(path, "raft_audit", error);
+        // This transaction is never committed, so the added records are only visible to the queries below.
         let transaction = self.connection.transaction().map_err(|source| OpenError::sqlite(path, source))?;
         put_audit(&transaction, added).map_err(|error| failed(&error))?;
         let span = snapshots::span(&transaction, state).map_err(|error| failed(&error))?;
@@ -78,6 +83,7 @@ pub(crate) fn reset_to_snapshot(
     let write = |connection: &mut Connection| -> rusqlite::Result<()> {
         let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
         transaction.execute("DELETE FROM raft_log", [])?;
+        // These describe the old group: its commit index, its members' stores, and its rejection of this member.
         transaction.execute("DELETE FROM raft_meta WHERE key IN ('committed', 'peers', 'refusal')", [])?;
         let text = |value: serde_json::Result<String>| value.expect("Raft metadata serializes to JSON");
         put_meta(&transaction, "identity", &text(to_json(identity)))?;
@@ -146,8 +152,14 @@ impl Staging {
             sync_directory(&self.dir)?;
             fs::remove_dir_all(&self.work_dir)?;
             sync_directory(&self.dir)?;
-            let parent = self.dir.parent().filter(|parent| self.created && !parent.as_os_str().is_empty());
-            parent.map_or(Ok(()), sync_directory)
+            // A new data directory is durable only after its parent has been synced.
+            if self.created
+                && let Some(parent) = self.dir.parent()
+                && !parent.as_os_str().is_empty()
+            {
+                sync_directory(parent)?;
+            }
+            Ok(())
         };
         move_files().map_err(|cause| OpenError::Directory { path: self.dir.clone(), cause })
     }
@@ -187,7 +199,8 @@ fn require_empty(dir: &Path) -> Result<(), OpenError> {
     for entry in fs::read_dir(dir).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name();
         let harmless = [LOCK, LOST_AND_FOUND, files::STAGING_DIR].iter().any(|known| name == *known);
-        if !(harmless || unfinished && is_store_file(&name)) {
+        let is_left_by_restore = unfinished && is_store_file(&name);
+        if !harmless && !is_left_by_restore {
             return Err(OpenError::Config(format!("{} is not empty; restore into a new directory", dir.display())));
         }
     }

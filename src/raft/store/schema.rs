@@ -1,4 +1,9 @@
-//! The SQLite database: locking, opening, checkpoints and migrations.
+//! Locks a member's data directory, and opens, migrates and closes its SQLite database.
+//!
+//! The database runs in WAL mode: SQLite appends each commit to a write-ahead log, and a *checkpoint* later copies the
+//! commits into the database file. Until then, the WAL has the only copy of acknowledged Raft entries. This file
+//! therefore runs the checkpoints itself. Before the WAL is truncated or removed, it records in the *marker* file (see
+//! `marker`) that the WAL is no longer needed.
 
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -130,15 +135,15 @@ pub(super) fn wal_path(dir: &Path) -> PathBuf {
     dir.join(format!("{DATABASE}-wal"))
 }
 
+/// Applies the missing migrations, each in its own transaction. Fails if a newer release has migrated the database.
 fn migrate(connection: &mut Connection, path: &Path) -> Result<(), OpenError> {
     let failed = |source| OpenError::sqlite(path, source);
     let found: i64 = connection.query_row("PRAGMA user_version", [], |row| row.get(0)).map_err(failed)?;
     let known = MIGRATIONS.len();
-    let done = usize::try_from(found).ok().filter(|&done| done <= known).ok_or_else(|| OpenError::NewerSchema {
-        path: path.to_owned(),
-        found,
-        known,
-    })?;
+    let done = match usize::try_from(found) {
+        Ok(done) if done <= known => done,
+        _ => return Err(OpenError::NewerSchema { path: path.to_owned(), found, known }),
+    };
     for (sql, version) in MIGRATIONS.iter().zip(1_i64..).skip(done) {
         let transaction = connection.transaction().map_err(failed)?;
         transaction.execute_batch(sql).map_err(failed)?;

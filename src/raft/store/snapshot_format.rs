@@ -1,7 +1,14 @@
-//! The snapshot file format, used on disk, between peers and in backups.
+//! The format of a snapshot of the replicated state. It is the same on disk, between members and in backups.
 //!
-//! A file consists of JSON lines: the header, the state, zero or more audit records, and the SHA-256 of all preceding
-//! bytes. The checksum is verified before any content is used. Only the state is held in memory.
+//! A file consists of JSON lines:
+//!
+//! 1. The [`Header`].
+//! 2. The state.
+//! 3. Zero or more *audit records*, which say who submitted each command. Each contains the hash of the previous one.
+//! 4. The *trailer*, which is the SHA-256 of all preceding bytes.
+//!
+//! [`write()`] creates a file, and [`SnapshotFile`] reads one. The checksum is verified before any content is used.
+//! Only the state is held in memory.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
@@ -131,7 +138,8 @@ impl Write for HashingWriter<'_> {
     }
 }
 
-/// Writes a snapshot to an empty file. `records` must yield exactly `header.records` JSON audit records.
+/// Writes a snapshot to an empty file, and syncs it if `durable` is set. `records` must yield exactly `header.records`
+/// JSON audit records.
 pub(crate) fn write(
     file: &File,
     durable: bool,
@@ -175,7 +183,9 @@ pub(crate) struct SnapshotFile {
     pub(crate) header: Header,
     pub(crate) bytes: u64,
     pub(crate) sha256: String,
+    /// The offset of the line with the state.
     state_at: u64,
+    /// The offset of the first audit record, or of the trailer if there is none.
     records_at: u64,
 }
 
@@ -184,6 +194,8 @@ impl SnapshotFile {
     pub(crate) fn open(file: File) -> Result<Self, SnapshotError> {
         let bytes = file.metadata()?.len();
         let end = bytes.saturating_sub(TRAILER_BYTES);
+        // One pass over the file computes the checksum, keeps its beginning, and finds the ends of the header line and
+        // the state line.
         let mut sha = Sha256::new();
         let mut first_line = Vec::new();
         let mut line_ends = Vec::new();
@@ -201,11 +213,13 @@ impl SnapshotFile {
             line_ends.extend(memchr::memchr_iter(b'\n', read).take(wanted).map(|offset| at + offset as u64));
             at += size as u64;
         }
+
         if !first_line.starts_with(MAGIC) {
             return Err(SnapshotError::NotASnapshot);
         }
         let header_end = line_ends.first().and_then(|&end| usize::try_from(end).ok());
         let header_line = header_end.and_then(|end| first_line.get(..end)).unwrap_or(&first_line);
+        // Check the version first, so that a file of another format is not reported as corrupt.
         check_version(header_line)?;
         let sha256 = hex(&sha.finalize());
         let mut last_line = vec![0; usize::try_from(bytes - end).expect("the checksum line's length fits in usize")];
@@ -291,6 +305,7 @@ impl SnapshotFile {
     }
 }
 
+/// Fails if the header names another format. A header that cannot be parsed is left to the later checks.
 fn check_version(header: &[u8]) -> Result<(), SnapshotError> {
     #[derive(Deserialize)]
     struct VersionOnly {

@@ -1,5 +1,11 @@
-//! Snapshot files. They are stored outside the database so that writing one never blocks a commit. If the latest is
-//! corrupt, startup uses the previous one.
+//! Manages the snapshot files in a member's data directory. `snapshot_format` defines their contents.
+//!
+//! Snapshots are stored outside the database, so that writing one never blocks a commit. Each is written under a
+//! temporary name, and then renamed to `snapshot-NUMBER.jsonl`. The two newest are kept. If the latest is corrupt,
+//! startup uses the previous one.
+//!
+//! The *audit records*, which say who submitted each command, stay in the database. The header of a local snapshot only
+//! names their range, its *span*. [`export`] copies the records into the file, for a peer or a backup.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};
@@ -34,7 +40,9 @@ const NICE: i32 = 10;
 const PREFIX: &str = "snapshot-";
 const SUFFIX: &str = ".jsonl";
 /// Temporary file names for a snapshot that is being written, received or deleted. Startup removes these files.
-const TEMP_FILES: [&str; 3] = ["snapshot.new", INCOMING, "snapshot.old"];
+const TEMP_FILES: [&str; 3] = [BEING_WRITTEN, INCOMING, BEING_DELETED];
+const BEING_WRITTEN: &str = "snapshot.new";
+const BEING_DELETED: &str = "snapshot.old";
 /// File name of a snapshot that is being received from the leader.
 pub(crate) const INCOMING: &str = "snapshot.part";
 
@@ -46,16 +54,20 @@ pub(super) struct SavedSnapshot {
 /// Saves `state` as the latest snapshot. Its audit records must already be durable.
 pub(super) fn save(dir: &Path, group_id: &str, meta: &SnapshotMeta, state: &State) -> io::Result<SavedSnapshot> {
     let span = span(&schema::open_reader(dir).map_err(io::Error::other)?, state).map_err(io::Error::other)?;
-    let new = dir.join(TEMP_FILES[0]);
+    let new = dir.join(BEING_WRITTEN);
     let header = Header::new(group_id, meta, span, 0);
     run_low_priority(|| snapshot_format::write(&files::create(&new)?, true, &header, state, std::iter::empty()))?;
     let number = put(dir, &new)?;
     let oldest = number.saturating_sub(SNAPSHOTS_RETAINED - 1);
     remove_where(dir, |other| other < oldest)?;
-    let before = list(dir)?.last().and_then(|(_, path)| read_header(path));
-    Ok(SavedSnapshot {
-        audit_from: before.map_or(header.audit.first, |before| before.audit.first.min(header.audit.first)),
-    })
+    // The previous snapshot remains as a fallback, so its audit records must remain too.
+    let mut audit_from = header.audit.first;
+    if let Some((_, oldest_path)) = list(dir)?.last()
+        && let Some(oldest_header) = read_header(oldest_path)
+    {
+        audit_from = audit_from.min(oldest_header.audit.first);
+    }
+    Ok(SavedSnapshot { audit_from })
 }
 
 /// Makes the `received` file the latest snapshot and deletes all other snapshots. They cannot serve as a fallback,
@@ -74,14 +86,20 @@ pub(super) fn put(dir: &Path, file: &Path) -> io::Result<u64> {
     Ok(number)
 }
 
+/// Deletes each snapshot whose sequence number `matches`.
 pub(super) fn remove_where(dir: &Path, matches: impl Fn(u64) -> bool) -> io::Result<()> {
-    list(dir)?.into_iter().filter(|(number, _)| matches(*number)).try_for_each(|(_, path)| remove_gradually(dir, &path))
+    for (number, path) in list(dir)? {
+        if matches(number) {
+            remove_gradually(dir, &path)?;
+        }
+    }
+    Ok(())
 }
 
 /// Deletes a snapshot by shrinking it in steps. Renames it first, so that a crash cannot leave a truncated file under a
 /// snapshot name.
 fn remove_gradually(dir: &Path, snapshot: &Path) -> io::Result<()> {
-    let old = dir.join(TEMP_FILES[2]);
+    let old = dir.join(BEING_DELETED);
     fs::rename(snapshot, &old)?;
     let file = File::options().write(true).open(&old)?;
     let mut remaining = file.metadata()?.len();
@@ -93,6 +111,7 @@ fn remove_gradually(dir: &Path, snapshot: &Path) -> io::Result<()> {
     fs::remove_file(&old)
 }
 
+/// Runs `work` on a new thread with a lower CPU priority, and waits for it.
 fn run_low_priority<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     thread::scope(|scope| {
         let thread = thread::Builder::new().name("snapshot".to_owned()).spawn_scoped(scope, || {
@@ -186,6 +205,7 @@ pub(super) fn load(dir: &Path, group_id: Option<&str>, needed: u64) -> Result<Op
 
 fn newest_valid(dir: &Path, group_id: Option<&str>, needed: u64) -> Result<Option<LoadedSnapshot>, OpenError> {
     let failed = |cause| OpenError::Directory { path: dir.to_owned(), cause };
+    // The newest snapshot that could not be read, and the error.
     let mut corrupt = None;
     for (_, path) in list(dir).map_err(failed)? {
         let Some(group_id) = group_id else {
@@ -226,14 +246,14 @@ fn newest_valid(dir: &Path, group_id: Option<&str>, needed: u64) -> Result<Optio
             }
         }
     }
-    match corrupt {
-        None if needed == 0 => Ok(None),
-        Some((path, error)) if needed > 0 => Err(OpenError::corrupt(&path, "the snapshot", &error)),
-        Some(_) => Ok(None),
-        None => {
-            Err(OpenError::corrupt(dir, "snapshots", &format!("no snapshot covers the purged entries before {needed}")))
-        }
+    // If nothing was purged, the log alone can rebuild the state.
+    if needed == 0 {
+        return Ok(None);
     }
+    Err(match corrupt {
+        Some((path, error)) => OpenError::corrupt(&path, "the snapshot", &error),
+        None => OpenError::corrupt(dir, "snapshots", &format!("no snapshot covers the purged entries before {needed}")),
+    })
 }
 
 /// Writes a snapshot with its audit records to an unlinked file, for a peer or a backup.

@@ -1,10 +1,13 @@
-//! Checks SQLite's write-ahead log (WAL) before the database is opened.
+//! Checks SQLite's write-ahead log (WAL) at startup, before the database is opened.
 //!
-//! SQLite silently discards everything after the first invalid frame. That is correct for a torn final write, but loses
-//! acknowledged commits if the middle is corrupt. See <https://www.sqlite.org/fileformat2.html#walformat>.
+//! The WAL is a header followed by *frames*, each of which holds one changed page and a running checksum. SQLite
+//! silently discards everything after the first invalid frame. That is correct for a final write that a crash has torn.
+//! If the middle is corrupt, however, the member would forget Raft entries that it has acknowledged, so it must refuse
+//! to start. See <https://www.sqlite.org/fileformat2.html#walformat>.
 
 use std::fs;
 use std::io::ErrorKind;
+use std::ops::Range;
 use std::path::Path;
 
 use crate::raft::OpenError;
@@ -18,6 +21,15 @@ const PAGE_BYTES: usize = 4096;
 const SECTOR_BYTES: usize = 512;
 const MAGIC_LITTLE_ENDIAN: u32 = 0x377f_0682;
 const MAGIC_BIG_ENDIAN: u32 = 0x377f_0683;
+
+// The positions of the fields in the header of the file. The checksum covers everything before it.
+const HEADER_PAGE_SIZE_AT: usize = 8;
+const HEADER_SALTS: Range<usize> = 16..24;
+const HEADER_CHECKSUM_AT: usize = 24;
+// The positions of the fields in the header of a frame. The commit field is not 0 if the frame ends a transaction.
+const FRAME_COMMIT_AT: usize = 4;
+const FRAME_SALTS: Range<usize> = 8..16;
+const FRAME_CHECKSUM_AT: usize = 16;
 
 /// Fails if the WAL has damage that a crash cannot explain. Each commit is synced before the next starts, so a crash
 /// can damage only the last one. If two or more commits end at or after the first invalid frame, the file is corrupt.
@@ -49,31 +61,32 @@ fn find_corruption(bytes: &[u8]) -> Option<Corruption> {
     let mut sums = (0, 0);
     let magic = word(header, 0);
     let big_endian = magic == MAGIC_BIG_ENDIAN;
-    checksum(&header[..24], big_endian, &mut sums);
-    let page_bytes = word(header, 8) as usize;
+    checksum(&header[..HEADER_CHECKSUM_AT], big_endian, &mut sums);
+    let page_bytes = word(header, HEADER_PAGE_SIZE_AT) as usize;
     let header_good = (big_endian || magic == MAGIC_LITTLE_ENDIAN)
         && page_bytes.is_power_of_two()
         && (512..=65536).contains(&page_bytes)
-        && sums == (word(header, 24), word(header, 28));
+        && sums == stored_checksum(header, HEADER_CHECKSUM_AT);
     if !header_good {
         // A crash can damage the WAL header only during the first commit, so finding two or more commits means
         // corruption. Counting them needs the salts and the page size, which are normally read from the header. Use the
         // first frame's salts and the default page size instead.
         let frames = &bytes[HEADER_BYTES..];
-        let salts = frames.get(8..16)?;
+        let salts = frames.get(FRAME_SALTS)?;
         let commits_after = commits(frames, PAGE_BYTES, salts);
         return (commits_after >= 2).then_some(Corruption { frame: None, commits_after });
     }
-    let salts = &header[16..24];
+    let salts = &header[HEADER_SALTS];
     let frame_bytes = FRAME_HEADER_BYTES + page_bytes;
     for (number, frame) in bytes[HEADER_BYTES..].chunks_exact(frame_bytes).enumerate() {
-        checksum(&frame[..8], big_endian, &mut sums);
+        checksum(&frame[..FRAME_SALTS.start], big_endian, &mut sums);
         checksum(&frame[FRAME_HEADER_BYTES..], big_endian, &mut sums);
-        if frame[8..16] != *salts || sums != (word(frame, 16), word(frame, 20)) {
+        if frame[FRAME_SALTS] != *salts || sums != stored_checksum(frame, FRAME_CHECKSUM_AT) {
             let start = HEADER_BYTES + number * frame_bytes;
             // Do not count the invalid frame if its header spans two disk sectors: after a torn write, it may still
             // show the commit flag of the frame that it overwrote.
-            let in_one_sector = (start + 4) / SECTOR_BYTES == (start + 15) / SECTOR_BYTES;
+            let in_one_sector =
+                (start + FRAME_COMMIT_AT) / SECTOR_BYTES == (start + FRAME_SALTS.end - 1) / SECTOR_BYTES;
             let from = if in_one_sector { start } else { start + frame_bytes };
             let commits_after = commits(&bytes[from..], page_bytes, salts);
             return (commits_after >= 2).then_some(Corruption { frame: Some(number + 1), commits_after });
@@ -87,7 +100,7 @@ fn find_corruption(bytes: &[u8]) -> Option<Corruption> {
 fn commits(frames: &[u8], page_bytes: usize, salts: &[u8]) -> usize {
     frames
         .chunks_exact(FRAME_HEADER_BYTES + page_bytes)
-        .filter(|frame| frame[8..16] == *salts && word(frame, 4) != 0)
+        .filter(|frame| frame[FRAME_SALTS] == *salts && word(frame, FRAME_COMMIT_AT) != 0)
         .count()
 }
 
@@ -101,6 +114,10 @@ fn checksum(bytes: &[u8], big_endian: bool, sums: &mut (u32, u32)) {
         sums.0 = sums.0.wrapping_add(read(&pair[..4])).wrapping_add(sums.1);
         sums.1 = sums.1.wrapping_add(read(&pair[4..])).wrapping_add(sums.0);
     }
+}
+
+fn stored_checksum(bytes: &[u8], at: usize) -> (u32, u32) {
+    (word(bytes, at), word(bytes, at + 4))
 }
 
 /// Reads a header field, which is always big-endian.

@@ -1,4 +1,10 @@
-//! The writer thread. It commits all queued jobs in one transaction, so that they share one fsync.
+//! The thread that writes to a member's SQLite database: its Raft log, its vote, and the *audit records*, which say who
+//! submitted each command.
+//!
+//! `Store` sends each write as a [`Job`] through the [`Queue`]. The [`Writer`] commits all waiting jobs in one
+//! transaction, so that they share one fsync, and then notifies their senders. Two kinds of work are kept from slowing
+//! down the log. Writes that a restart can recreate are [`Deferred`], and obsolete rows are deleted a few at a time by
+//! the [`Sweep`].
 //!
 //! Errors are fatal and never retried, because the disk contents are unknown after a failed fsync.
 
@@ -74,6 +80,7 @@ impl Job {
         )
     }
 
+    /// Passes the result to the sender of the job, if it waits for one.
     pub(super) fn report(self, result: io::Result<()>) {
         match self {
             Self::Append { flushed, .. } => flushed.io_completed(result),
@@ -119,6 +126,7 @@ impl Deferred {
         Ok(self.write_committed(connection)?)
     }
 
+    /// Writes only what has grown too large or waited too long.
     fn write_due(&mut self, connection: &Connection) -> Result<(), WriteError> {
         if self.audit.len() >= DEFERRED_MAX {
             self.write_audit(connection)?;
@@ -162,30 +170,33 @@ impl Sweep {
 
     /// Deletes the oldest obsolete rows of the log and audit tables, limited by `SWEEP_MAX_ROWS` and `SWEEP_MAX_BYTES`.
     fn run(&mut self, connection: &Connection) -> rusqlite::Result<()> {
-        let sweep_table = |select: &str, delete: &str, end: &mut Option<i64>| -> rusqlite::Result<()> {
-            let Some(limit) = *end else { return Ok(()) };
-            let mut batch_end = limit;
-            let mut bytes = 0;
-            let mut select = connection.prepare_cached(select)?;
-            let mut rows = select.query([SWEEP_MAX_ROWS])?;
-            while bytes < SWEEP_MAX_BYTES
-                && let Some(row) = rows.next()?
-            {
-                batch_end = limit.min(row.get::<_, i64>(0)? + 1);
-                bytes += row.get::<_, i64>(1)?;
-            }
-            drop(rows);
-            connection.prepare_cached(delete)?.execute([batch_end])?;
-            if batch_end == limit {
-                *end = None;
-            }
-            Ok(())
-        };
         let select = "SELECT idx, octet_length(entry) FROM raft_log ORDER BY idx LIMIT ?";
-        sweep_table(select, "DELETE FROM raft_log WHERE idx < ?", &mut self.log_before)?;
+        sweep_table(connection, select, "DELETE FROM raft_log WHERE idx < ?", &mut self.log_before)?;
         let select = "SELECT seq, octet_length(record) FROM raft_audit ORDER BY seq LIMIT ?";
-        sweep_table(select, "DELETE FROM raft_audit WHERE seq < ?", &mut self.audit_before)
+        sweep_table(connection, select, "DELETE FROM raft_audit WHERE seq < ?", &mut self.audit_before)
     }
+}
+
+/// Deletes one batch of the rows whose key is below `end`, and clears `end` once none is left. `select` lists the key
+/// and the size of the oldest rows, and `delete` deletes the rows below a key.
+fn sweep_table(connection: &Connection, select: &str, delete: &str, end: &mut Option<i64>) -> rusqlite::Result<()> {
+    let Some(limit) = *end else { return Ok(()) };
+    let mut batch_end = limit;
+    let mut bytes = 0;
+    let mut select = connection.prepare_cached(select)?;
+    let mut rows = select.query([SWEEP_MAX_ROWS])?;
+    while bytes < SWEEP_MAX_BYTES
+        && let Some(row) = rows.next()?
+    {
+        batch_end = limit.min(row.get::<_, i64>(0)? + 1);
+        bytes += row.get::<_, i64>(1)?;
+    }
+    drop(rows);
+    connection.prepare_cached(delete)?.execute([batch_end])?;
+    if batch_end == limit {
+        *end = None;
+    }
+    Ok(())
 }
 
 impl Writer {
@@ -199,6 +210,7 @@ impl Writer {
             {
                 batch.extend(more);
             }
+            // Nobody waits for these jobs, so they are not worth an fsync of their own.
             if batch.iter().all(Job::is_deferrable) && batch.len() < BATCH_MAX {
                 continue;
             }
@@ -222,6 +234,7 @@ impl Writer {
                 return;
             }
         }
+        // All handles were dropped without a `Close`. Write what is still buffered.
         batch.push(Job::Flush(oneshot::channel().0));
         if let Err(error) = self.commit(&mut batch) {
             return self.fail(batch, jobs.iter().flatten(), &error);
@@ -291,6 +304,7 @@ pub(super) enum WriteError {
     SnapshotFile(#[from] SnapshotError),
 }
 
+/// Executes the statements of one job. Jobs that `Deferred` or `Sweep` handle have none.
 fn write(connection: &Connection, job: &Job) -> Result<(), WriteError> {
     match job {
         Job::Append { rows, .. } => {
