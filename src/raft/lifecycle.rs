@@ -94,7 +94,7 @@ pub(crate) async fn run_handshakes(
             unreachable.record(id, &node.addr, outcome);
         }
 
-        // After startup, retry quickly until all peers have answered.
+        // The pause starts short and doubles, so that peers which start a moment later are reached soon.
         pause = if all_reachable { HANDSHAKE_INTERVAL } else { (2 * pause).min(HANDSHAKE_INTERVAL) };
         sleep(pause).await;
         let metrics = core.metrics().borrow_watched().clone();

@@ -78,7 +78,7 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        // Every election begins with a pre-vote, so waiting here gives a slow election time to finish.
+        // An election timeout leads to a pre-vote first, so waiting here gives a slow election time to finish.
         self.peers.auth.store.election_backoff.wait().await;
         let body = encode(&protocol::VoteRequest::from(request))?;
         self.send::<protocol::VoteResponse>("pre-vote", body, option.soft_ttl()).await.map(Into::into)

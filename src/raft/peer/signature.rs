@@ -1,4 +1,6 @@
-//! Signs peer messages with HMAC-SHA256 (RFC 2104), keyed with the peer secret.
+//! Signs the messages between the members of a Raft group with HMAC-SHA256 (RFC 2104). The key is the secret from
+//! `--peer-secret-file`. `peer::client` signs requests and `rpc` signs responses, and each verifies what the other has
+//! signed.
 //!
 //! A signature covers a [`Scope`] and all `x-slotkeeper-*` headers. One header holds the digest of the body, so a
 //! recipient can verify the signature before reading the body. An attacker can replay a captured request, but cannot

@@ -1,7 +1,8 @@
-//! Encodes log entries and state as JSON in a versioned envelope, `{"v":N,"body":…}`. Newer versions are rejected.
+//! Encodes the log entries and the state that a member writes to disk. Each is JSON in a versioned envelope,
+//! `{"v":N,"body":…}`, and decoding rejects a version that this release does not know.
 //!
-//! `v` is the command version that the content needs, so the previous release can read everything until the group
-//! commits a newer command.
+//! `v` is the lowest command version that can express the content, not the version of the writer (see `feature_level`).
+//! After an upgrade, the previous release can therefore read everything until the group commits a newer command.
 
 use openraft::EntryPayload;
 use serde::de::DeserializeOwned;
