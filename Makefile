@@ -19,9 +19,19 @@ export PATH := $(CURDIR)/$(TOOLS)/bin:$(PATH)
 DENY := $(TOOLS)/cargo-deny/bin/cargo-deny
 PYTHON_CLIENT := $(TOOLS)/python-client/bin
 
+# A target is described by the text after its `##`. Add each described target to one of these groups.
 .PHONY: help
-help: ## List the targets
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-15s %s\n", $$1, $$2}'
+help:
+	@scripts/list-targets 'Start here' demo test build lint dist
+	@scripts/list-targets 'More demos' demo-cache demo-service
+	@scripts/list-targets 'Test suites' test-fast test-full verify audit
+	@scripts/list-targets 'Tests of one area' test-redis test-matrix test-cache test-python test-service \
+	  test-console test-monitoring test-fuzz test-generated-clients test-upgrade test-deploy
+	@scripts/list-targets 'Long tests with random changes and faults' test-field test-repair proof soak \
+	  soak-members soak-simulation
+	@scripts/list-targets 'Benchmarks' bench bench-migration bench-cache bench-fanout bench-maintenance bench-large \
+	  bench-polling bench-console bench-python bench-hung-node
+	@scripts/list-targets 'Regenerate files' bless recording screenshots
 
 .PHONY: build
 build: ## Build the binary (debug, with test hooks)
@@ -44,7 +54,7 @@ demo-service: python-client postgres build-service ## Add, stop and kill workers
 	@$(PYTHON_CLIENT)/python demo/service.py
 
 .PHONY: demo
-demo: build ## Add a server to a real cluster under writes, with a kill -9 halfway; then a review and a long-polling client
+demo: build ## Add a server to a real cluster under writes, then show a review and a long poll
 	@demo/run
 
 .PHONY: recording
@@ -72,20 +82,20 @@ test-fast: build-tests ## Unit and integration tests that need no servers
 
 # scripts/run-tests lists the tests that lack a program.
 .PHONY: test
-test: build-tests ## Also end-to-end tests, and a move, an abort and a crash per migration method
+test: build-tests ## Run the main test suite, which includes moves and crashes on real servers
 	@scripts/provide redis-server curl jq || true
 	@scripts/install-tools $(TOOLS) servers
 	cargo test $(WORKSPACE) --doc
 	scripts/run-tests standard
 
 .PHONY: test-redis
-test-redis: servers build-tests ## The other Redis and Valkey scenarios, on one server per migration method
+test-redis: servers build-tests ## The Redis and Valkey scenarios that `make test` omits, on one server per migration method
 	@scripts/provide ss
 	-@scripts/install-tools $(TOOLS) redis6
 	scripts/run-tests remaining
 
 .PHONY: test-matrix
-test-matrix: servers build-tests ## All scenarios on the remaining servers
+test-matrix: servers build-tests ## All scenarios on the server versions that test-redis omits
 	scripts/run-tests matrix
 
 .PHONY: test-fuzz
@@ -136,7 +146,7 @@ test-repair: servers build-field $(if $(BINARY),,build) ## Break and repair clus
 	  --repair $(TOOL) --logs target/repair/$(TOOL) $(if $(FAULTS),--faults $(FAULTS)) \
 	  --binary "$(or $(BINARY),$(DEBUG_DIR)/slotkeeper)" $(ONLY)
 
-test-service: python-client postgres build-service ## Test both examples under random changes and faults (as test-field)
+test-service: python-client postgres build-service ## Test both examples under random changes and faults (SEEDS=N, FIRST=N, JOBS=N)
 	@scripts/provide curl jq
 	@# The tests mostly wait, so the two examples run side by side.
 	cd tests/service && printf '%s\n' tables workers | xargs -P 2 -I EXAMPLE \
@@ -234,7 +244,7 @@ else
 endif
 
 .PHONY: soak
-soak: soak-members soak-simulation ## Run both of the next two targets
+soak: soak-members soak-simulation ## Run soak-members and soak-simulation
 
 .PHONY: soak-members
 soak-members: redis-server ## Run rollouts until the members' memory and disk use have levelled off (PLOT=FILE)
