@@ -1,4 +1,4 @@
-//! Runs the curl commands in the REST guide and the README.
+//! Runs the curl commands in the README, the REST guide and the guide to a plain slot table.
 
 use std::path::Path;
 use std::process::Command;
@@ -67,9 +67,11 @@ async fn readme_commands_add_and_drain_while_a_client_polls() {
     let member = Member::dev_with(dir.path(), &[]);
     member.ready().await;
     member.cli_ok(&["cluster", "adopt", "--seed", &drained, "--yes"]);
+    let before = member.get("/v1/clusters/default/topology?consistency=linearizable").await.expect(200);
 
     let readme = read("README.md");
-    let section = &readme[readme.find("continue in bash").unwrap()..readme.find("Stop the trial").unwrap()];
+    let section =
+        &readme[readme.find("When the controller has listed").unwrap()..readme.find("Stop the trial").unwrap()];
     let section = section.replace("7004", &cluster.servers[added].port.to_string());
     let output = run_blocks(&section.replace("127.0.0.1:7001", &drained), &member, dir.path());
 
@@ -81,20 +83,21 @@ async fn readme_commands_add_and_drain_while_a_client_polls() {
         state = member.get(&wait).await.expect(200)["state"].take();
     }
     assert_eq!(state, "succeeded", "{output}");
-    let epochs = output.split('"').find_map(|text| text.strip_prefix("epoch ")?.split_once(" -> ")).expect(&output);
-    assert!(epochs.0.parse::<u64>().unwrap() < epochs.1.parse().unwrap(), "{output}");
+    // The last block is the long poll. It must return a newer version than the one from before the plan.
+    let polled: String = serde_json::from_str(output.split_terminator('\0').next_back().unwrap()).expect(&output);
+    let (generation, epoch) = polled.split_once('.').unwrap();
+    assert_eq!(generation, before["generation"].to_string(), "{output}");
+    assert!(epoch.parse::<u64>().unwrap() > before["epoch"].as_u64().unwrap(), "{output}");
     let counts: Vec<_> = cluster.primaries().iter().map(|(_, line)| line.slots.len()).collect();
     assert!(matches!(counts[..], [0, 5461..=5462, 5461..=5462, 5461..=5462]), "{counts:?}");
 }
 
 #[tokio::test]
-async fn readme_creates_a_plain_slot_table_after_a_review() {
+async fn guide_creates_a_plain_slot_table_after_a_review() {
     let dir = tempfile::tempdir().unwrap();
     let member = Member::dev_with(dir.path(), &["--driver", "none"]);
     member.ready().await;
-    let readme = read("README.md");
-    let section = &readme[readme.find("request two nodes").unwrap()..readme.find("## Comparison").unwrap()];
-    let output = run_blocks(section, &member, dir.path());
+    let output = run_blocks(&read("docs/how-to/slot-table.md"), &member, dir.path());
 
     let proposal: Value = serde_json::from_slice(&std::fs::read(dir.path().join("table.json")).unwrap()).unwrap();
     assert_eq!(proposal["plan"]["state"], "proposed");
