@@ -1,5 +1,13 @@
-//! Finds nodes that changed their address, and peers that missed such a change.
+//! Finds nodes that have changed their address, and peers that have missed such a change.
 //!
+//! The inputs are the *topology*, which has the recorded address of each node, and a *survey*, which has what each node
+//! replied at that address. The leader follows a node to a new address without a plan:
+//!
+//! 1. [`relocate`] guesses the new addresses from the `CLUSTER NODES` output of the other nodes.
+//! 2. The caller surveys the nodes again, at those addresses.
+//! 3. [`address_updates`] returns the addresses that this second survey confirms.
+//!
+//! [`misaddressed`] finds the peers that still use an old address, and therefore need a `CLUSTER MEET`.
 //! `docs/decisions/0014-observation.md` explains which servers are trusted.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,40 +24,38 @@ use crate::reading::Reading;
 /// node moved. To confirm the addresses, query the nodes there and pass the replies to [`address_updates`].
 #[must_use]
 pub fn relocate(topology: &Topology, survey: &Survey) -> Option<Topology> {
-    let is_absent = |node: &&Node| match survey.nodes.get(&node.id).map(|node| &node.report) {
-        Some(Ok(report)) => !has_expected_id(&node.id, report),
-        None | Some(Err(NodesError::Loading(_) | NodesError::Closed(_) | NodesError::Unresponsive(_))) => false,
-        Some(Err(_)) => true,
-    };
-    // Accept address reports only from the nodes of shards that own slots. A node of an empty shard could be an
-    // impostor, because an operator can set its address to any server.
-    let owners = topology.shards.iter().filter(|shard| topology.table.count_of(&shard.id) > 0);
-    let absent: Vec<&Node> = topology.nodes().filter(is_absent).collect();
+    let absent: Vec<&Node> = topology.nodes().filter(|node| may_have_moved(survey, node)).collect();
     if absent.is_empty() {
         return None;
     }
-    let trusted: BTreeMap<&NodeId, &Node> =
-        owners.flat_map(|shard| shard.replicas.iter().chain([&shard.primary])).map(|node| (&node.id, node)).collect();
+    // Accept address reports only from the nodes of shards that own slots. A node of an empty shard could be an
+    // impostor, because an operator can set its address to any server.
+    let mut trusted: BTreeMap<&NodeId, &Node> = BTreeMap::new();
+    for shard in &topology.shards {
+        if topology.table.count_of(&shard.id) > 0 {
+            trusted.extend(shard.nodes().map(|node| (&node.id, node)));
+        }
+    }
     let (primaries, replicas): (Vec<&Reading>, Vec<&Reading>) = members(topology, survey)
         .into_iter()
         .filter(|(id, _)| trusted.contains_key(id))
         .map(|(_, reading)| reading)
         .partition(|reading| reading.has_primary_role());
     let voters = if primaries.is_empty() { replicas } else { primaries };
-    let locate = |node: &Node| {
-        let address = majority_address(&voters, &node.id).or_else(|| {
-            // No majority of peers knows where the node is. This happens if all nodes swapped addresses and lost
-            // contact. Check whether the node replied at another node's recorded address.
-            let mut others = trusted.values().filter(|other| !has_dns_name(other) && !has_dns_name(node));
-            let other = others.find(|other| survey.report(&other.id).is_some_and(|r| has_expected_id(&node.id, r)));
-            other.map(|other| Address::from(*other))
-        })?;
+
+    let mut moves: BTreeMap<NodeId, Address> = BTreeMap::new();
+    for node in absent {
+        let found = majority_address(&voters, &node.id).or_else(|| find_swapped_address(survey, &trusted, node));
+        let Some(mut address) = found else { continue };
         // If the node's host is a DNS name, keep it and update only the port. The name should resolve to the new
         // location, and certificates and credentials may depend on it.
-        let address = if has_dns_name(node) { Address { host: node.host.clone(), ..address } } else { address };
-        (address != Address::from(node)).then(|| (node.id.clone(), address))
-    };
-    let mut moves: BTreeMap<NodeId, Address> = absent.into_iter().filter_map(locate).collect();
+        if has_dns_name(node) {
+            address.host = node.host.clone();
+        }
+        if address != Address::from(node) {
+            moves.insert(node.id.clone(), address);
+        }
+    }
     if moves.is_empty() {
         return None;
     }
@@ -61,6 +67,30 @@ pub fn relocate(topology: &Topology, survey: &Survey) -> Option<Topology> {
         }
     }
     Some(relocated)
+}
+
+/// Whether the survey gives a reason to look for `node` at another address.
+fn may_have_moved(survey: &Survey, node: &Node) -> bool {
+    match survey.nodes.get(&node.id).map(|node| &node.report) {
+        Some(Ok(report)) => !has_expected_id(&node.id, report),
+        // The node was not queried, or a server is still listening at its address.
+        None | Some(Err(NodesError::Loading(_) | NodesError::Closed(_) | NodesError::Unresponsive(_))) => false,
+        Some(Err(_)) => true,
+    }
+}
+
+/// Returns the recorded address of the `trusted` node at which `node` has replied. If all nodes have swapped addresses
+/// and lost contact, no peer knows where a node is, and this is the only evidence.
+fn find_swapped_address(survey: &Survey, trusted: &BTreeMap<&NodeId, &Node>, node: &Node) -> Option<Address> {
+    if has_dns_name(node) {
+        return None;
+    }
+    for other in trusted.values().copied().filter(|other| !has_dns_name(other)) {
+        if survey.report(&other.id).is_some_and(|report| has_expected_id(&node.id, report)) {
+            return Some(Address::from(other));
+        }
+    }
+    None
 }
 
 /// Whether the node's host is a real DNS name. Names that end in `.invalid` are placeholders, which `cluster adopt`
@@ -135,6 +165,7 @@ pub fn misaddressed<'a>(topology: &Topology, survey: &'a Survey) -> BTreeMap<&'a
             found.entry(&entry.id).or_default().push(peer);
         }
     }
+    // A node that owns slots but knows no peer, such as one restored from a backup, must meet all the others.
     for (&node, _) in members.iter().filter(|(_, report)| members.len() > 1 && report.owns_slots_alone()) {
         found.insert(node, members.keys().copied().filter(|peer| *peer != node).collect());
     }
@@ -154,6 +185,7 @@ pub fn find_last_copy<'a>(topology: &'a Topology, survey: &Survey) -> Option<&'a
     })
 }
 
+/// Reports each result of [`misaddressed`] as drift.
 pub(super) fn stale_addresses(index: &SurveyIndex<'_>) -> Vec<Drift> {
     let to_drift = |(node, peers): (&NodeId, Vec<&NodeId>)| {
         node_drift(index, node, Finding::StaleAddress { node: index.name(node), peers: index.names(&peers) })

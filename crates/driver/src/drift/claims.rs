@@ -1,4 +1,8 @@
 //! Records which nodes claim to own each slot, as ranges of slots with the same claimants.
+//!
+//! A node *claims* a slot if `CLUSTER NODES` lists it as the slot's owner. A healthy cluster has one claimant for each
+//! slot, but a damaged one can have none or several. Drift detection builds this index once for each survey of the
+//! nodes, and compares it with the recorded slot table range by range.
 
 use std::collections::BTreeSet;
 

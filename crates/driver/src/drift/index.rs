@@ -1,4 +1,9 @@
-//! Indexes the nodes' replies (a survey) by shard, node and slot, for drift detection.
+//! Indexes a survey by shard, node and slot, and answers the questions that the other modules of `drift` share.
+//!
+//! The *topology* is what slotkeeper has recorded: the shards, their nodes and the slot table. A *survey* has the reply
+//! of each of those nodes, and a *reading* is one node's parsed `CLUSTER NODES` output with facts from `INFO`. A node
+//! *claims* a slot if it lists itself as the owner, or, if it did not reply, if most primaries list it so. A node is
+//! *lost* if an operator has declared that it will not return.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,6 +20,7 @@ use super::{ExpectedChanges, Failover, has_expected_id, members};
 use crate::nodes::Survey;
 use crate::reading::Reading;
 
+/// One survey, and the topology with which it is compared.
 pub(super) struct SurveyIndex<'a> {
     pub topology: &'a Topology,
     pub survey: &'a Survey,
@@ -25,6 +31,7 @@ pub(super) struct SurveyIndex<'a> {
     /// The subset of `readings` from nodes that report the primary role.
     primaries: Vec<(&'a NodeId, &'a Reading)>,
     pub claims: Claims<'a>,
+    /// The nodes that own slots but know no peer.
     alone: BTreeSet<&'a NodeId>,
 }
 
@@ -61,8 +68,8 @@ impl<'a> SurveyIndex<'a> {
 
     /// Whether a node has left the cluster, or its address now belongs to a server that knows no other node.
     pub fn has_departed(&self, node: &NodeId) -> bool {
-        let report = self.survey.report(node).filter(|_| self.reading(node).is_none());
-        report.is_some_and(|report| has_expected_id(node, report) || report.node_count() == 1)
+        let Some(report) = self.survey.report(node) else { return false };
+        self.reading(node).is_none() && (has_expected_id(node, report) || report.node_count() == 1)
     }
 
     /// Returns the active nodes that have kept their ID but have no peers and no slots, as after a soft reset.
@@ -80,14 +87,16 @@ impl<'a> SurveyIndex<'a> {
     pub fn find_new_identity(&self, node: &NodeId) -> Option<&'a NodeId> {
         let reading = self.survey.report(node)?;
         let id = reading.own_id()?;
-        (self.shard_of(id).is_none()
-            && can_return(self.topology, reading)
-            && self.connected_peers(node).is_empty()
-            && self.is_needed(node))
-        .then_some(id)
+        if self.shard_of(id).is_some() || !can_return(self.topology, reading) {
+            return None;
+        }
+        // If a peer still reaches the old ID, that node is running somewhere else.
+        let is_gone = self.connected_peers(node).is_empty();
+        if is_gone && self.is_needed(node) { Some(id) } else { None }
     }
 
-    /// Whether a node is active, or is a copy of the slots that its draining shard has yet to give away.
+    /// Whether the cluster still depends on a node: it is active, or it is a replica of a draining shard that has yet
+    /// to give its slots away.
     pub fn is_needed(&self, id: &NodeId) -> bool {
         for shard in &self.topology.shards {
             let Some(node) = shard.nodes().find(|node| node.id == *id) else { continue };
@@ -147,10 +156,12 @@ impl<'a> SurveyIndex<'a> {
         let mut slots = SlotSet::new();
         // Collect the replicas whose keys a repair would miss. Skip shards whose recorded primary no longer reports
         // that role: after a failover, the repair does read keys from the promoted replica.
-        let has_primary = |shard: &&TopologyShard| self.role(&shard.primary.id) == Some(&Role::Master);
-        let replicas = self.topology.shards.iter().filter(has_primary);
-        let replicas = replicas.flat_map(|shard| shard.replicas.iter().map(|node| (&node.id, &shard.id)));
-        let replicas: BTreeMap<&NodeId, &ShardId> = replicas.collect();
+        let mut replicas: BTreeMap<&NodeId, &ShardId> = BTreeMap::new();
+        for shard in &self.topology.shards {
+            if self.role(&shard.primary.id) == Some(&Role::Master) {
+                replicas.extend(shard.replicas.iter().map(|node| (&node.id, &shard.id)));
+            }
+        }
         for (run, claimants) in self.claims.runs() {
             if claimants.iter().any(|node| self.shard_of(node).is_none()) {
                 slots.insert_range(run);
@@ -179,8 +190,12 @@ impl<'a> SurveyIndex<'a> {
     /// it.
     pub fn shard_for_unassigned(&self, slot: Slot, open_at: Option<&NodeId>) -> Option<&'a ShardId> {
         let claimants = self.claims.of(slot);
-        let reachable = claimants.iter().copied().find(|node| self.role(node).is_some());
-        reachable.or(open_at.filter(|_| claimants.is_empty())).and_then(|node| self.shard_of(node))
+        let node = if claimants.is_empty() {
+            open_at
+        } else {
+            claimants.iter().copied().find(|node| self.role(node).is_some())
+        };
+        self.shard_of(node?)
     }
 
     /// Whether a node is the recorded primary of a shard with slots.
@@ -215,7 +230,7 @@ impl<'a> SurveyIndex<'a> {
         self.members.get(node).map_or_else(|| node.to_string(), |(_, address, _)| address.to_string())
     }
 
-    /// Names a shard by the address of its primary, unless people have chosen its ID.
+    /// Names a shard by the address of its primary if its ID is a Redis node ID, and by that ID if a user chose it.
     pub fn name_shard(&self, id: &ShardId) -> String {
         match self.topology.shards.iter().find(|shard| shard.id == *id) {
             Some(shard) if is_redis_id(id.as_str()) => shard.primary.to_string(),
@@ -238,8 +253,8 @@ impl<'a> SurveyIndex<'a> {
         if primaries.is_empty() { find(&self.readings) } else { primaries }
     }
 
-    /// Whether a node owns its slots but has yet to meet the others. That explains all that they do not know of each
-    /// other.
+    /// Whether a node owns slots but has yet to meet the others, as after a restore from a backup. It is then no
+    /// separate finding that it does not know them or their slots, nor that they do not know it.
     pub fn is_alone(&self, node: &NodeId) -> bool {
         self.alone.contains(node)
     }

@@ -1,4 +1,9 @@
-//! Finds the moves that the loss of their source or target has interrupted.
+//! Finds the slot moves that were interrupted because their source or target shard is lost.
+//!
+//! A node is *lost* if an operator has declared that it will not return, and a shard is lost if all its nodes are. A
+//! slot that was moving to or from such a shard has part of its keys on a running node. The controller calls
+//! [`find_lost_moves`] when it plans a repair. The evidence is in a *survey*, which has the reply of each node: a claim
+//! to own a slot that differs from the slot table, or a `MIGRATING` or `IMPORTING` flag.
 
 use std::collections::BTreeSet;
 
@@ -40,7 +45,8 @@ pub fn find_lost_moves(topology: &Topology, survey: &Survey) -> LostMoves {
     }
     for open in index.primaries().flat_map(|(_, reading)| reading.open_slots()) {
         let (Flag::Migrating(other) | Flag::Importing(other)) = &open.flag;
-        // After an interrupted `MIGRATE`, the source names a third node instead of its target.
+        // After an interrupted `MIGRATE`, the driver makes the source name a third node instead of its target (see
+        // `redis::keys::in_doubt`). The real target is then unknown, and may be one of the lost nodes.
         let hides_target = matches!(open.flag, Flag::Migrating(_))
             && index.reading(other).is_some_and(|reading| reading.flag(open.slot).is_none());
         if has_lost_owner(open.slot) {
@@ -49,6 +55,7 @@ pub fn find_lost_moves(topology: &Topology, survey: &Survey) -> LostMoves {
             moves.entering.insert(open.slot);
         }
     }
+    // A repair cannot read the keys of these slots, so it must leave them alone.
     for slot in index.unrepairable_slots().iter() {
         moves.leaving.remove(slot);
     }

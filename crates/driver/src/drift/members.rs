@@ -1,4 +1,9 @@
 //! Determines which nodes of the topology still belong to the cluster.
+//!
+//! The *topology* has the recorded nodes, and a *survey* has the reply from each of their addresses. A reply does not
+//! prove that the server is a member: it may have been reset, or have joined another cluster. Drift detection, joins
+//! and removals therefore trust only the nodes that [`members`] returns. A node is *lost* if an operator has declared
+//! that it will not return.
 
 use slotkeeper_cluster_nodes::NodeEntry;
 use slotkeeper_core::domain::{Node, NodeId, NodeState, SLOT_COUNT, SlotSet, Topology, TopologyShard};
@@ -14,7 +19,8 @@ use crate::reading::Reading;
 /// The ID alone is not enough, because a node keeps it when it joins another cluster. Sending that node `CLUSTER MEET`
 /// would merge the two clusters.
 pub(crate) fn members<'a>(topology: &Topology, survey: &'a Survey) -> Vec<(&'a NodeId, &'a Reading)> {
-    let shards: Vec<Vec<&NodeId>> = shards(topology).into_iter().map(|shard| representatives(shard, survey)).collect();
+    let shards: Vec<Vec<&NodeId>> =
+        quorum_shards(topology).into_iter().map(|shard| representatives(shard, survey)).collect();
     // Stop counting once a majority is found, because checking every shard for every node takes quadratic time.
     let knows_most = |report: &Reading| {
         let knows = |nodes: &&Vec<&NodeId>| nodes.iter().any(|id| report.knows(id));
@@ -37,7 +43,7 @@ pub fn can_return(topology: &Topology, reading: &Reading) -> bool {
     if reading.has_no_peers() {
         return claimed < SLOT_COUNT || topology.shards.len() == 1;
     }
-    let shards = shards(topology);
+    let shards = quorum_shards(topology);
     claimed == 0 && 2 * shards.iter().filter(|shard| reading.knows(&shard.primary.id)).count() > shards.len()
 }
 
@@ -66,7 +72,7 @@ pub(crate) fn live_shards(topology: &Topology) -> impl Iterator<Item = &Topology
 
 /// Returns the shards of which a node must know a majority to count as part of this cluster. These are the shards that
 /// own slots and are not lost. If there are none, falls back to the shards that are not lost, and then to all shards.
-fn shards(topology: &Topology) -> Vec<&TopologyShard> {
+fn quorum_shards(topology: &Topology) -> Vec<&TopologyShard> {
     let with_slots = |shard: &&TopologyShard| topology.table.count_of(&shard.id) > 0;
     let owners = live_shards(topology).filter(with_slots).collect();
     let others = live_shards(topology).collect();

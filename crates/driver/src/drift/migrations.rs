@@ -1,4 +1,5 @@
-//! Finds the replicas that the servers have moved to other shards for good.
+//! Finds the replicas that the servers have moved to other shards for good. The leader records these moves in the
+//! *topology*, its list of shards and nodes, after each *survey*, in which it queries all nodes.
 //!
 //! With `cluster-allow-replica-migration yes`, which is the default, a replica leaves its primary for one that has no
 //! replica. A repair normally moves it back. In two cases it cannot, so the topology must follow the servers:

@@ -1,5 +1,16 @@
-//! The diagnosis: finds the differences between the recorded topology and a survey of the nodes, each with a remedy.
-//! Performs no I/O. The leader records the results of [`failovers`], [`replica_migrations`] and [`address_updates`].
+//! Finds *drift*: the differences between what slotkeeper has recorded and what the Redis servers report. This module
+//! performs no I/O. The controller calls it after each poll of the nodes, and when it plans a repair.
+//!
+//! It has three inputs:
+//!
+//! - The *topology* has the recorded shards, nodes and slot table. A node in it is *lost* if an operator has declared
+//!   that it will not return.
+//! - A *survey* has each node's reply, which is called a *reading* or *report*, or the error of the query.
+//! - [`ExpectedChanges`] lists what a running rollout is changing on purpose, which is no drift.
+//!
+//! [`drift`] returns the differences, each with a *remedy* that tells the operator what to do. [`repairs()`] and
+//! [`node_repairs`] select those that a repair plan can fix. The leader records the results of [`failovers`],
+//! [`replica_migrations`] and [`address_updates`] without a plan.
 //!
 //! A reachable node is trusted about which slots it owns. For an unreachable node, the slots are those that a majority
 //! of the primaries list for it.
@@ -19,7 +30,7 @@ mod stray_keys;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_cluster_nodes::{Health, Role};
+use slotkeeper_cluster_nodes::{Health, NodeEntry, Role};
 use slotkeeper_core::domain::{
     Absence, Address, Condition, Drift, Finding, FindingCode, Node, NodeId, NodeState, Outage, Remedy, ShardId, Slot,
     SlotSet, Topology, TopologyShard, Until, WrongRole,
@@ -37,6 +48,7 @@ pub use self::repairs::{find_new_identities, find_replaced_nodes, find_unmet, no
 pub use self::stray_keys::COVERED_MAX;
 pub(crate) use self::stray_keys::{has_lost_redirect, list_foreign_slots};
 use super::nodes::{NodesError, Survey};
+use super::reading::Reading;
 
 /// Changes made by the controller, which drift detection takes into account.
 #[derive(Clone, Debug, Default)]
@@ -108,7 +120,9 @@ pub fn drift(topology: &Topology, survey: &Survey, expected_changes: &ExpectedCh
     found.extend(roles(&index, expected_changes));
     found.extend(membership(&index, expected_changes));
     found.extend(owners::disagreement(&index, expected_changes));
-    found.extend(down(&index, &found));
+    // These two checks report only what the drift above does not explain.
+    found.extend(marked_failed(&index, &found));
+    found.extend(cluster_down(&index, &found));
     found.retain(|drift| !expected_changes.explains_membership(drift));
     found.extend(stray_keys::find(&index));
     remedies::order(&index, expected_changes, &mut found);
@@ -144,38 +158,58 @@ pub fn repairs(topology: &Topology, survey: &Survey, expected_changes: &Expected
     let found = drift(topology, survey, expected_changes);
     let index = SurveyIndex::new(topology, survey);
     let unrepairable = index.unrepairable_slots();
-    let replies = |shard: &&TopologyShard| {
-        std::iter::once(&shard.primary).chain(&shard.replicas).any(|node| survey.report(&node.id).is_some())
-    };
-    let shards = topology.shards.iter().filter(replies).map(|shard| &shard.id);
-    let eligible: BTreeSet<&ShardId> =
-        shards.filter(|shard| !index.is_shard_lost(shard) && index.foreign_replication(shard).is_none()).collect();
-    let is_forgotten = |node: &NodeId| index.is_lost(node) && !index.claims.has(node);
-    let forgotten: Vec<_> = topology.shards.iter().filter(|shard| is_forgotten(&shard.primary.id)).collect();
+    let mut eligible: BTreeSet<&ShardId> = BTreeSet::new();
+    // The shards whose primary is lost, and no longer owns a slot on the other nodes.
+    let mut forgotten: BTreeSet<&ShardId> = BTreeSet::new();
+    for shard in &topology.shards {
+        let has_replied = shard.nodes().any(|node| survey.report(&node.id).is_some());
+        if has_replied && !index.is_shard_lost(&shard.id) && index.foreign_replication(&shard.id).is_none() {
+            eligible.insert(&shard.id);
+        }
+        if index.is_lost(&shard.primary.id) && !index.claims.has(&shard.primary.id) {
+            forgotten.insert(&shard.id);
+        }
+    }
     let misaddressed = misaddressed(topology, survey);
     let mut destinations = BTreeMap::new();
-    for drift in
-        found.iter().filter(|drift| drift.code().affects_ownership() || drift.code() == FindingCode::Disagreement)
-    {
+    for drift in &found {
+        let is_disagreement = drift.code() == FindingCode::Disagreement;
+        if !drift.code().affects_ownership() && !is_disagreement {
+            continue;
+        }
+        // The promotion of a replica claims the slots of a forgotten primary, so they need no action of their own.
+        let has_forgotten_primary = drift.shard.as_ref().is_some_and(|shard| forgotten.contains(shard));
+        if drift.code() == FindingCode::Uncovered && has_forgotten_primary {
+            continue;
+        }
         let reading = drift.node.as_ref().and_then(|node| index.reading(node));
-        // A node learns the slots of a peer when they meet, and a promotion claims those of a forgotten primary.
-        let needs_action = |slot: &Slot| match drift.code() {
-            FindingCode::Disagreement => reading.is_some_and(|reading| {
-                let has_met = |owner: &&NodeId| {
-                    let is_cut_off = misaddressed.contains_key(*owner) && reading.owner(*slot).is_none();
-                    reading.knows(owner) && !is_cut_off
-                };
-                index.claims.of(*slot).iter().all(has_met)
-            }),
-            FindingCode::Uncovered => !forgotten.iter().any(|shard| drift.shard.as_ref() == Some(&shard.id)),
-            _ => true,
-        };
-        for slot in drift.slots.iter().filter(|slot| !unrepairable.contains(*slot)).filter(needs_action) {
+        for slot in drift.slots.iter().filter(|slot| !unrepairable.contains(*slot)) {
+            // A node learns the slots of a peer when they meet, so a node that has yet to meet the owner needs no more.
+            if is_disagreement && !reading.is_some_and(|reading| has_met_owners(&index, &misaddressed, reading, slot)) {
+                continue;
+            }
             let owner = topology.table.owner(slot).or_else(|| index.shard_for_unassigned(slot, drift.node.as_ref()));
-            destinations.extend(owner.filter(|owner| eligible.contains(owner)).map(|owner| (slot, owner.clone())));
+            if let Some(owner) = owner
+                && eligible.contains(owner)
+            {
+                destinations.insert(slot, owner.clone());
+            }
         }
     }
     destinations
+}
+
+/// Returns whether the node with `reading` knows every node that claims `slot`, and has been able to hear its claim.
+fn has_met_owners(
+    index: &SurveyIndex<'_>,
+    misaddressed: &BTreeMap<&NodeId, Vec<&NodeId>>,
+    reading: &Reading,
+    slot: Slot,
+) -> bool {
+    index.claims.of(slot).iter().all(|owner| {
+        let is_cut_off = misaddressed.contains_key(*owner) && reading.owner(slot).is_none();
+        reading.knows(owner) && !is_cut_off
+    })
 }
 
 const fn is_node_absent(kind: FindingCode) -> bool {
@@ -225,6 +259,7 @@ fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
         }
         let is_reset = index.survey.report(id).is_some_and(|report| has_expected_id(id, report));
         let is_denied = matches!(node.report, Err(NodesError::Denied(_) | NodesError::Closed(_)));
+        // A node that only the controller cannot use still serves its clients, so its slots stay available.
         let is_down = is_reset || index.connected_peers(id).is_empty() && !is_denied;
         let slots = if is_down { index.unavailable_slots(id) } else { SlotSet::new() };
         let outage = find_outage(index, id, slots.len());
@@ -237,6 +272,7 @@ fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
 fn choose_for_absent(index: &SurveyIndex<'_>, id: &NodeId) -> Remedy {
     let node = &index.survey.nodes[id];
     let peers = index.connected_peers(id);
+    // A repair can take back a server that has lost its ID or its peers.
     if node.report.is_ok() && (index.find_new_identity(id).is_some() || index.list_isolated().any(|other| other == id))
     {
         return Remedy::Repair;
@@ -285,31 +321,38 @@ pub fn unhealthy_nodes(
     expected_changes: &ExpectedChanges,
     found: &[Drift],
 ) -> Vec<Drift> {
-    let absent: BTreeSet<&NodeId> =
-        found.iter().filter(|drift| is_node_absent(drift.code())).filter_map(|drift| drift.node.as_ref()).collect();
-    let changes_role = |drift: &&Drift| {
-        matches!(drift.code(), FindingCode::ReplicaElsewhere | FindingCode::MissingNode | FindingCode::Failover)
-    };
-    let misplaced = found.iter().filter(changes_role).filter_map(|drift| drift.node.as_ref());
-    let misplaced: BTreeSet<&NodeId> = misplaced.chain(&expected_changes.roles).collect();
+    let mut absent: BTreeSet<&NodeId> = BTreeSet::new();
+    let mut changing_role: BTreeSet<&NodeId> = expected_changes.roles.iter().collect();
+    for drift in found {
+        match drift.code() {
+            FindingCode::ReplicaElsewhere | FindingCode::MissingNode | FindingCode::Failover => {
+                changing_role.extend(&drift.node);
+            }
+            code if is_node_absent(code) => absent.extend(&drift.node),
+            _ => {}
+        }
+    }
     let mut unhealthy = Vec::new();
     for shard in &topology.shards {
-        let is_linked = |node: &Node| survey.report(&node.id).is_some_and(|report| report.facts.is_linked_replica());
-        let is_expected = |node: &Node, condition| match condition {
-            Condition::ReplicationDown => {
-                absent.contains(&shard.primary.id)
-                    || misplaced.contains(&node.id)
-                    || is_linked(node) && may_follow_another_shard(topology, shard, node)
-            }
-            other => other == Condition::Synchronizing,
-        };
-        let nodes = std::iter::once(&shard.primary).chain(&shard.replicas);
-        for node in nodes.filter(|node| node.state != NodeState::Lost && !absent.contains(&node.id)) {
-            let diagnosis = survey.report(&node.id).and_then(|report| report.facts.diagnosis.as_ref());
-            let Some(diagnosis) = diagnosis.filter(|diagnosis| !is_expected(node, diagnosis.condition)) else {
+        for node in shard.nodes() {
+            if node.state == NodeState::Lost || absent.contains(&node.id) {
                 continue;
+            }
+            let Some(report) = survey.report(&node.id) else { continue };
+            let Some(diagnosis) = &report.facts.diagnosis else { continue };
+            let is_explained = match diagnosis.condition {
+                Condition::Synchronizing => true,
+                Condition::ReplicationDown => {
+                    let follows_another_shard =
+                        report.facts.is_linked_replica() && may_follow_another_shard(topology, shard, node);
+                    absent.contains(&shard.primary.id) || changing_role.contains(&node.id) || follows_another_shard
+                }
+                _ => false,
             };
-            // The treatment of a wrong identity is to look at the drift, which is at hand here.
+            if is_explained {
+                continue;
+            }
+            // The usual advice for a wrong identity is to look at the drift. That is known here, so give its remedy.
             let remedy = match found.iter().find(|drift| drift.node.as_ref() == Some(&node.id)) {
                 Some(drift) if diagnosis.condition == Condition::WrongIdentity => drift.remedy.clone(),
                 _ => Remedy::Treat(diagnosis.condition),
@@ -332,28 +375,30 @@ pub fn unhealthy_nodes(
 /// Finds replicas that flag a running slot owner as failed, or lack one. They serve no reads, but keep no plan from
 /// running.
 fn misinformed_replicas(topology: &Topology, survey: &Survey) -> Vec<Drift> {
-    let replicas = topology.shards.iter().flat_map(|shard| shard.replicas.iter().map(move |node| (shard, node)));
-    let found = replicas.filter_map(|(shard, node)| {
-        let report = survey.report(&node.id).filter(|report| report.facts.serves == Some(false))?;
-        let unknown: SlotSet = Slot::all().filter(|slot| report.owner(*slot).is_none()).collect();
-        let mut owners = report.slot_owners();
-        let replica = node.to_string();
-        let finding = match owners.find(|entry| entry.health == Health::Failed) {
-            Some(owner) => {
-                Finding::OwnerFlaggedFailed { replica, owner: survey.nodes.get(&owner.id)?.address.to_string() }
-            }
-            None if unknown.is_empty() => return None,
-            None => Finding::OwnerUnknownToReplica { replica, slots: unknown.ranges() },
-        };
-        let drift = new_drift(finding);
-        Some(Drift {
-            node: Some(node.id.clone()),
-            shard: Some(shard.id.clone()),
-            remedy: Remedy::Wait(Until::Gossip),
-            ..drift
-        })
-    });
-    found.collect()
+    let mut found = Vec::new();
+    for shard in &topology.shards {
+        for node in &shard.replicas {
+            let Some(finding) = explain_down_replica(survey, node) else { continue };
+            found.push(Drift {
+                node: Some(node.id.clone()),
+                shard: Some(shard.id.clone()),
+                remedy: Remedy::Wait(Until::Gossip),
+                ..new_drift(finding)
+            });
+        }
+    }
+    found
+}
+
+/// Returns why the replica `node` regards the cluster as down, if it does and its `CLUSTER NODES` output shows why.
+fn explain_down_replica(survey: &Survey, node: &Node) -> Option<Finding> {
+    let report = survey.report(&node.id).filter(|report| report.facts.serves == Some(false))?;
+    let replica = node.to_string();
+    if let Some(owner) = report.slot_owners().find(|entry| entry.health == Health::Failed) {
+        return Some(Finding::OwnerFlaggedFailed { replica, owner: survey.nodes.get(&owner.id)?.address.to_string() });
+    }
+    let unknown: SlotSet = Slot::all().filter(|slot| report.owner(*slot).is_none()).collect();
+    if unknown.is_empty() { None } else { Some(Finding::OwnerUnknownToReplica { replica, slots: unknown.ranges() }) }
 }
 
 /// Returns what clients suffer if `node` is a missing primary, and `slots` of its slots are unavailable.
@@ -387,10 +432,10 @@ fn roles(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Dri
         for node in nodes.filter(|node| !expected_changes.roles.contains(&node.id)) {
             let Some(role) = index.role(&node.id) else { continue };
             let is_primary = failover.as_ref().map_or(node.id == shard.primary.id, |failover| failover.to == node.id);
-            let is_kept = may_follow_another_shard(index.topology, shard, node);
+            let may_follow_others = may_follow_another_shard(index.topology, shard, node);
             let can_reattach = || repairs::can_reattach(index, shard, &node.id);
             let wrong_role = match role {
-                Role::ReplicaOf(primary) if is_kept && !index.is_unreachable_owner(primary) => continue,
+                Role::ReplicaOf(primary) if may_follow_others && !index.is_unreachable_owner(primary) => continue,
                 Role::ReplicaOf(primary) if index.shard_of(primary) != Some(&shard.id) => {
                     WrongRole::FollowsOtherShard(index.name(primary))
                 }
@@ -425,7 +470,9 @@ fn roles(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Dri
 
 /// Compares each node's `CLUSTER NODES` output with the topology, and reports the nodes listed in only one of them.
 fn membership(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Drift> {
-    let mut unknown: BTreeMap<&NodeId, (Option<String>, bool, Vec<&NodeId>)> = BTreeMap::new();
+    // For each node outside the topology: the first entry that was found for it, and the nodes that list it.
+    let mut unknown: BTreeMap<&NodeId, (&NodeEntry, Vec<&NodeId>)> = BTreeMap::new();
+    // For each node of the topology: the nodes that do not list it.
     let mut missing: BTreeMap<&NodeId, Vec<&NodeId>> = BTreeMap::new();
     for (observer, reading) in &index.readings {
         // Walk this node's `CLUSTER NODES` entries and the topology's nodes in step. Both are sorted by ID.
@@ -441,10 +488,9 @@ fn membership(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Ve
             let line = lines.next_if(|_| order != Ordering::Greater);
             let member = members.next_if(|_| order != Ordering::Less);
             match (line, member) {
-                (Some(node), None) => {
-                    let address = node.host.as_ref().map(|host| format!("{host}:{}", node.port));
-                    let handshake = node.is_in_handshake();
-                    unknown.entry(&node.id).or_insert((address, handshake, Vec::new())).2.push(observer);
+                (Some(entry), None) => {
+                    let (_, peers) = unknown.entry(&entry.id).or_insert((entry, Vec::new()));
+                    peers.push(observer);
                 }
                 (None, Some(node)) if index.is_alone(node) || index.is_alone(observer) => {}
                 (None, Some(node)) if !index.is_lost(node) && !index.has_departed(node) => {
@@ -454,81 +500,108 @@ fn membership(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Ve
             }
         }
     }
-    let to_drift = |(node, (address, handshake, peers)): (&NodeId, (Option<String>, bool, Vec<&NodeId>))| {
-        let peers = index.names(&peers);
-        let finding = if handshake {
-            Finding::Handshake { address, peers }
-        } else {
-            let was_removed = expected_changes.removed.contains(node);
-            let is_dead_owner = index.is_failed_unknown_owner(node);
-            Finding::UnknownNode { id: node.clone(), address, peers, was_removed, is_dead_owner }
-        };
-        let is_in_use = || index.readings.iter().any(|(_, reading)| reading.depends_on(node));
-        let remedy = if repairs::is_ghost(index, node) {
-            Remedy::Forget
-        } else if index.members.keys().any(|member| index.find_new_identity(member) == Some(node)) {
-            // The peers have met the server that has returned at a member's address.
-            Remedy::Repair
-        } else if index.claims.has(node) || !handshake && !index.connected_peers(node).is_empty() || is_in_use() {
-            remedies::import(index)
-        } else {
-            Remedy::Wait(Until::Gossip)
-        };
-        Drift { node: Some(node.clone()), remedy, ..new_drift(finding) }
-    };
-    let mut found: Vec<Drift> = unknown.into_iter().map(to_drift).collect();
-    found.extend(missing.into_iter().map(|(node, peers)| {
-        node_drift(index, node, Finding::UnknownToPeers { node: index.name(node), peers: index.names(&peers) })
-    }));
+    let mut found = Vec::new();
+    for (entry, peers) in unknown.into_values() {
+        found.push(unknown_node_drift(index, expected_changes, entry, &peers));
+    }
+    for (node, peers) in missing {
+        found.push(node_drift(
+            index,
+            node,
+            Finding::UnknownToPeers { node: index.name(node), peers: index.names(&peers) },
+        ));
+    }
     found
 }
 
-/// Finds reachable nodes that are marked as failed, and `CLUSTERDOWN` states that no other drift explains.
-fn down(index: &SurveyIndex<'_>, found: &[Drift]) -> Vec<Drift> {
-    let is_primary = |node: &NodeId| index.topology.shards.iter().any(|shard| shard.primary.id == *node);
-    let explains = |drift: &Drift| match drift.code() {
-        FindingCode::Uncovered | FindingCode::TwoOwners | FindingCode::StaleAddress => true,
-        kind => is_node_absent(kind) && drift.node.as_ref().is_some_and(is_primary),
+/// Returns the drift for a node that is not in the topology, although `peers` list it as in `entry`.
+fn unknown_node_drift(
+    index: &SurveyIndex<'_>,
+    expected_changes: &ExpectedChanges,
+    entry: &NodeEntry,
+    peers: &[&NodeId],
+) -> Drift {
+    let node = &entry.id;
+    let address = entry.host.as_ref().map(|host| format!("{host}:{}", entry.port));
+    let peers = index.names(peers);
+    let finding = if entry.is_in_handshake() {
+        Finding::Handshake { address, peers }
+    } else {
+        let was_removed = expected_changes.removed.contains(node);
+        let is_dead_owner = index.is_failed_unknown_owner(node);
+        Finding::UnknownNode { id: node.clone(), address, peers, was_removed, is_dead_owner }
     };
+    let is_connected = !entry.is_in_handshake() && !index.connected_peers(node).is_empty();
+    let remedy = if repairs::is_ghost(index, node) {
+        Remedy::Forget
+    } else if index.members.keys().any(|member| index.find_new_identity(member) == Some(node)) {
+        // The peers have met the server that has returned at a member's address.
+        Remedy::Repair
+    } else if index.claims.has(node)
+        || is_connected
+        || index.readings.iter().any(|(_, reading)| reading.depends_on(node))
+    {
+        // The node takes part in the cluster, so the topology must record it.
+        remedies::import(index)
+    } else {
+        Remedy::Wait(Until::Gossip)
+    };
+    Drift { node: Some(node.clone()), remedy, ..new_drift(finding) }
+}
+
+/// Finds reachable nodes that a primary marks as failed, unless `found` shows that peers have a wrong address for them.
+fn marked_failed(index: &SurveyIndex<'_>, found: &[Drift]) -> Vec<Drift> {
     let mut failed: BTreeMap<&NodeId, Vec<&NodeId>> = BTreeMap::new();
     for (observer, reading) in index.primaries() {
-        for node in reading.entries().filter(|node| node.health == Health::Failed).map(|node| &node.id) {
-            if index.reading(node).is_some() && !index.is_lost(node) {
-                failed.entry(node).or_default().push(observer);
+        for entry in reading.entries().filter(|entry| entry.health == Health::Failed) {
+            if index.reading(&entry.id).is_some() && !index.is_lost(&entry.id) {
+                failed.entry(&entry.id).or_default().push(observer);
             }
         }
     }
-    for node in
-        found.iter().filter(|drift| drift.code() == FindingCode::StaleAddress).filter_map(|drift| drift.node.as_ref())
-    {
-        failed.remove(node);
-    }
-    let mut drifts: Vec<Drift> = Vec::new();
+    let mut drifts = Vec::new();
     for (node, peers) in failed {
-        drifts.push(node_drift(
-            index,
-            node,
-            Finding::MarkedFailed { node: index.name(node), peers: index.names(&peers) },
-        ));
-    }
-    // A primary that wrongly believes that a dead node owns a slot replies with `CLUSTERDOWN`. Skip such primaries:
-    // they are already reported as `Disagreement`, and repairing that also ends the `CLUSTERDOWN`.
-    let has_stale_view = |node: &NodeId| {
-        found.iter().any(|drift| drift.code() == FindingCode::Disagreement && drift.node.as_ref() == Some(node))
-    };
-    let down = index
-        .primaries()
-        .map(|(node, _)| node)
-        .filter(|node| index.serves(node) == Some(false) && !has_stale_view(node));
-    let down: Vec<&NodeId> = down.collect();
-    if !down.is_empty() && !found.iter().any(explains) {
-        let is_unassigned =
-            |slot: &Slot| index.claims.of(*slot).is_empty() && index.topology.table.owner(*slot).is_none();
-        let slots: SlotSet = Slot::all().filter(is_unassigned).collect();
-        let drift = new_drift(Finding::ClusterDown { primaries: index.names(&down), unassigned: slots.ranges() });
-        drifts.push(if slots.is_empty() { drift } else { Drift { slots, remedy: Remedy::Cover, ..drift } });
+        if !has_drift(found, FindingCode::StaleAddress, node) {
+            drifts.push(node_drift(
+                index,
+                node,
+                Finding::MarkedFailed { node: index.name(node), peers: index.names(&peers) },
+            ));
+        }
     }
     drifts
+}
+
+/// Reports the primaries that reply with `CLUSTERDOWN`, unless other drift in `found` explains that.
+fn cluster_down(index: &SurveyIndex<'_>, found: &[Drift]) -> Option<Drift> {
+    let mut down: Vec<&NodeId> = Vec::new();
+    for (node, _) in index.primaries() {
+        // A primary that wrongly believes that a dead node owns a slot replies with `CLUSTERDOWN`. Skip such primaries:
+        // they are already reported as `Disagreement`, and repairing that also ends the `CLUSTERDOWN`.
+        if index.serves(node) == Some(false) && !has_drift(found, FindingCode::Disagreement, node) {
+            down.push(node);
+        }
+    }
+    if down.is_empty() || found.iter().any(|drift| explains_cluster_down(index.topology, drift)) {
+        return None;
+    }
+    let is_unassigned = |slot: &Slot| index.claims.of(*slot).is_empty() && index.topology.table.owner(*slot).is_none();
+    let slots: SlotSet = Slot::all().filter(is_unassigned).collect();
+    let drift = new_drift(Finding::ClusterDown { primaries: index.names(&down), unassigned: slots.ranges() });
+    Some(if slots.is_empty() { drift } else { Drift { slots, remedy: Remedy::Cover, ..drift } })
+}
+
+fn explains_cluster_down(topology: &Topology, drift: &Drift) -> bool {
+    match drift.code() {
+        FindingCode::Uncovered | FindingCode::TwoOwners | FindingCode::StaleAddress => true,
+        code => {
+            is_node_absent(code) && topology.shards.iter().any(|shard| drift.node.as_ref() == Some(&shard.primary.id))
+        }
+    }
+}
+
+fn has_drift(found: &[Drift], code: FindingCode, node: &NodeId) -> bool {
+    found.iter().any(|drift| drift.code() == code && drift.node.as_ref() == Some(node))
 }
 
 #[cfg(test)]

@@ -1,4 +1,8 @@
-//! Finds open slots (slots marked as migrating or importing) that no running rollout action accounts for.
+//! Finds open slots that no action of a running rollout accounts for.
+//!
+//! A slot is *open* while a node has it marked as `MIGRATING` or `IMPORTING`. An interrupted `redis-cli --cluster
+//! reshard`, for example, leaves one behind. `drift` calls both functions for each survey of the nodes, and each result
+//! is one difference from the recorded state, with a remedy for the operator.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,11 @@
-//! Compares slot ownership on the nodes with the slot table.
+//! Compares slot ownership on the nodes with the recorded slot table.
+//!
+//! A node *claims* a slot if it lists itself as the owner, or, if it did not reply, if most primaries list it so. A
+//! slot is *busy* while an action of a rollout moves it. `drift` runs three checks on each survey of the nodes:
+//!
+//! - [`claims`] finds slots that are claimed by no node, by several, or by a node of the wrong shard.
+//! - [`third_party_claims`] finds busy slots that are claimed outside their move.
+//! - [`disagreement`] finds primaries that name another owner than the node that claims the slot.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -33,7 +40,8 @@ pub(super) fn claims(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges
             Some(owner) => index.foreign_replication(owner).is_some(),
             None => claimants.iter().all(|node| index.role(node).is_none()),
         };
-        // A repair returns slots one by one. An import, and a rebalance if it is wanted, are far quicker.
+        // Many slots on another shard suggest that another tool has resharded the cluster. A repair would return them
+        // one by one. It is far quicker to import the new layout, and to rebalance afterwards if that is wanted.
         let is_reshard = matches!(finding, Finding::ForeignClaim { .. })
             && slots.len() > COVERED_MAX
             && claimants.iter().all(|node| index.shard_of(node) != owner);

@@ -1,4 +1,12 @@
-//! Chooses the remedies that depend on more than one finding.
+//! Chooses the remedies that depend on the whole cluster or on more than one finding.
+//!
+//! A *remedy* tells the operator what to do about one item of drift. The main ones are:
+//!
+//! - *Repair*: run a plan that makes the servers match the recorded topology.
+//! - *Import*: record the servers' present layout as the topology.
+//! - *Give up*: declare that the nodes that are down will not return.
+//!
+//! Each check in `drift` picks a remedy for its own finding, and [`order`] then corrects them all together.
 
 use slotkeeper_core::domain::{Address, Condition, Drift, FindingCode, NodeId, NodeState, Remedy, SlotSet, Until};
 
@@ -35,46 +43,66 @@ pub(super) fn give_up(address: &Address, may_have_moved: bool) -> Remedy {
 /// Replaces each remedy that cannot succeed yet with the one that must come first. The topology must show where the
 /// data is before a node is given up, and no repair runs while a primary is down.
 pub(super) fn order(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges, found: &mut [Drift]) {
-    let is_down = |drift: &&Drift| matches!(drift.remedy, Remedy::GiveUp { .. });
-    let down = found.iter().filter(is_down).filter_map(|drift| drift.node.as_ref());
-    let down: Vec<&NodeId> = down.filter(|node| !expected_changes.stopped.contains(node)).collect();
+    let down = list_down_nodes(expected_changes, found);
     let lacks_primary = index.topology.shards.iter().any(|shard| down.contains(&&shard.primary.id));
+    let are_replicas = down.iter().all(|node| is_needed_replica(index, node));
+    let required_import = find_required_import(found, lacks_primary);
+    let have_others_moved = found.iter().any(|drift| drift.code() == FindingCode::StaleAddress);
+
     let mut addresses: Vec<Address> = down.iter().map(|node| index.survey.nodes[*node].address.clone()).collect();
     addresses.sort();
-    let misplaces_data = |drift: &&Drift| {
-        drift.code().affects_ownership()
-            || drift.code() == FindingCode::StrayKeys
-            || drift.code() == FindingCode::ReplicaElsewhere && lacks_primary
-    };
-    let import = found.iter().filter(misplaces_data).find(|drift| matches!(drift.remedy, Remedy::Import(_)));
-    let import = import.map(|drift| drift.remedy.clone());
-    let have_others_moved = found.iter().any(|drift| drift.code() == FindingCode::StaleAddress);
     let has_replaced_node = addresses.iter().any(Address::is_placeholder)
         || find_replaced_nodes(index.survey).iter().any(|node| index.shard_of(node).is_none());
     // A node that another has replaced is marked as lost already, and no command can name it by its address.
     addresses.retain(|address| !address.is_former());
-    let are_replicas = down.iter().all(|node| is_needed_replica(index, node));
+
     for Drift { remedy, .. } in found {
-        if remedy.is_repair() && lacks_primary {
-            *remedy = Remedy::GiveUp { nodes: Vec::new(), may_have_moved: false, may_have_successor: false };
-        }
-        if let Remedy::GiveUp { nodes, may_have_moved, may_have_successor } = remedy {
-            *may_have_successor = has_replaced_node;
-            *may_have_moved |= have_others_moved;
-            nodes.clone_from(&addresses);
-        }
-        if let Some(import) = import.as_ref().filter(|_| remedy.is_repair() || matches!(remedy, Remedy::GiveUp { .. }))
-        {
+        let changes_servers = remedy.is_repair() || matches!(remedy, Remedy::GiveUp { .. });
+        if changes_servers && let Some(import) = &required_import {
             remedy.clone_from(import);
+            continue;
         }
-        // To only remove a dead replica would end the finding, and leave its shard with one copy less.
-        if let Remedy::GiveUp { nodes, may_have_moved: false, may_have_successor: false } = remedy
-            && are_replicas
-            && !nodes.is_empty()
+        let may_have_moved = match remedy {
+            Remedy::GiveUp { may_have_moved, .. } => *may_have_moved || have_others_moved,
+            _ if remedy.is_repair() && lacks_primary => have_others_moved,
+            _ => continue,
+        };
+        // Each such remedy names all nodes that are down, so that the operator can give them up in one plan.
+        let nodes = addresses.clone();
+        let are_certainly_dead = !may_have_moved && !has_replaced_node;
+        *remedy = if are_certainly_dead && are_replicas && !nodes.is_empty() {
+            // To only remove a dead replica would end the finding, and leave its shard with one copy less.
+            Remedy::Replace(nodes)
+        } else {
+            Remedy::GiveUp { nodes, may_have_moved, may_have_successor: has_replaced_node }
+        };
+    }
+}
+
+/// Returns the nodes that `found` advises to give up, except those that are stopped for maintenance.
+fn list_down_nodes<'a>(expected_changes: &ExpectedChanges, found: &'a [Drift]) -> Vec<&'a NodeId> {
+    let mut down = Vec::new();
+    for drift in found {
+        if let (Remedy::GiveUp { .. }, Some(node)) = (&drift.remedy, &drift.node)
+            && !expected_changes.stopped.contains(node)
         {
-            *remedy = Remedy::Replace(std::mem::take(nodes));
+            down.push(node);
         }
     }
+    down
+}
+
+/// Returns the first import that is advised because the topology is wrong about where data is.
+fn find_required_import(found: &[Drift], lacks_primary: bool) -> Option<Remedy> {
+    for drift in found {
+        let misplaces_data = drift.code().affects_ownership()
+            || drift.code() == FindingCode::StrayKeys
+            || drift.code() == FindingCode::ReplicaElsewhere && lacks_primary;
+        if misplaces_data && matches!(drift.remedy, Remedy::Import(_)) {
+            return Some(drift.remedy.clone());
+        }
+    }
+    None
 }
 
 /// Returns whether `node` is an active replica of a shard that has slots.

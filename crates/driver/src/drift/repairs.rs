@@ -1,4 +1,12 @@
-//! Finds the nodes that a repair plan can fix.
+//! Finds the nodes whose membership or replication a repair plan can fix. The parent module does the same for slots.
+//!
+//! The controller calls this when it plans a repair, and the driver repeats some checks when it runs the plan. The
+//! functions compare the recorded *topology* with a *survey*, which has the reply of each node. There are three
+//! repairs:
+//!
+//! - *Meet*: peers have a wrong address for a running node, and get a `CLUSTER MEET`.
+//! - *Reattach*: a recorded replica does not follow the primary of its shard, and is made to.
+//! - *Forget*: the servers list a *ghost*, which is a dead node outside the topology, and get a `CLUSTER FORGET`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -92,30 +100,44 @@ fn dials_old_address(survey: &Survey, node: &NodeId, primary: &NodeId) -> bool {
 /// Whether a repair can safely make `node` a replica of `shard` again. The topology must list `node` as an active
 /// replica of `shard`, while it is actually a primary without slots or a replica of another node.
 pub(super) fn can_reattach(index: &SurveyIndex<'_>, shard: &TopologyShard, node: &NodeId) -> bool {
+    let is_active_replica =
+        shard.replicas.iter().any(|replica| replica.id == *node && replica.state == NodeState::Active);
+    if !is_active_replica || !is_detached_and_free(index, shard, node) {
+        return false;
+    }
+    // The recorded primary must still be the shard's primary, as far as the nodes tell.
+    index.role(&shard.primary.id).is_none_or(|role| *role == Role::Master) && index.failover(shard).is_none()
+}
+
+/// Whether `node` does not replicate the primary of `shard` properly, and is not needed in its present role.
+fn is_detached_and_free(index: &SurveyIndex<'_>, shard: &TopologyShard, node: &NodeId) -> bool {
     let primary = &shard.primary.id;
-    let replica_count = |of: &NodeId| {
-        index.readings.iter().filter(|(id, _)| matches!(index.role(id), Some(Role::ReplicaOf(id)) if id == of)).count()
+    let followed = match index.role(node) {
+        Some(Role::ReplicaOf(followed)) => followed,
+        Some(_) => return !index.claims.has(node),
+        None => return index.list_isolated().any(|id| id == node),
     };
-    let is_detached = || match index.role(node) {
-        Some(Role::ReplicaOf(other)) if other == primary => {
-            is_taken_for_primary(index.survey, node) || dials_old_address(index.survey, node, primary)
-        }
-        Some(Role::ReplicaOf(other)) if index.shard_of(other) == Some(&shard.id) => !index.claims.has(other),
-        // Do not take away another primary's only replica unless this shard has none. Redis would undo that with its
-        // automatic replica migration. The node cannot take over from its recorded primary either.
-        Some(Role::ReplicaOf(other)) if index.reading(other).is_some() => {
-            index.reading(primary).is_some()
-                && (!index.claims.has(other) || replica_count(primary) == 0 || replica_count(other) > 1)
-        }
-        // The node may have the last copy of its keys.
-        Some(Role::ReplicaOf(other)) => {
-            !index.claims.has(other) && index.survey.report(node).is_some_and(|report| report.facts.is_empty())
-        }
-        Some(_) => !index.claims.has(node),
-        None => index.list_isolated().any(|id| id == node),
-    };
-    shard.replicas.iter().any(|replica| replica.id == *node && replica.state == NodeState::Active)
-        && is_detached()
-        && index.role(primary).is_none_or(|role| *role == Role::Master)
-        && index.failover(shard).is_none()
+    if followed == primary {
+        return is_taken_for_primary(index.survey, node) || dials_old_address(index.survey, node, primary);
+    }
+    let follows_owner = index.claims.has(followed);
+    if index.shard_of(followed) == Some(&shard.id) {
+        return !follows_owner;
+    }
+    if index.reading(followed).is_none() {
+        // The node follows a server that is down, and may have the last copy of that server's keys.
+        return !follows_owner && index.survey.report(node).is_some_and(|report| report.facts.is_empty());
+    }
+    if index.reading(primary).is_none() {
+        // The node has the data of another shard, so it cannot take over from its recorded primary.
+        return false;
+    }
+    // Do not take away another primary's only replica unless this shard has none. Redis would undo that with its
+    // automatic replica migration.
+    !follows_owner || count_replicas(index, primary) == 0 || count_replicas(index, followed) > 1
+}
+
+/// Returns how many nodes say that they replicate `primary`.
+fn count_replicas(index: &SurveyIndex<'_>, primary: &NodeId) -> usize {
+    index.readings.iter().filter(|(id, _)| matches!(index.role(id), Some(Role::ReplicaOf(id)) if id == primary)).count()
 }

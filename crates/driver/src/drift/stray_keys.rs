@@ -1,11 +1,19 @@
-//! Finds stray keys: keys on a primary to which no client is sent for them.
+//! Finds *stray keys*: keys that a server stores although no client is sent there for them. They remain, for example,
+//! if someone closes a slot in the middle of a move.
+//!
+//! The search has three steps:
+//!
+//! 1. [`list_foreign_slots`] derives each node's *foreign* slots, in which any key would be a stray key. It compares
+//!    the recorded topology with a *survey*, which has the reply of each node.
+//! 2. `redis::nodes` counts the keys in those slots, and adds the counts to the survey.
+//! 3. [`find`] reports the nodes that have such keys as drift.
 //!
 //! Clients may have deleted or changed such a key at its owner, so only an operator can decide whether it is wanted.
 
 use std::collections::BTreeMap;
 
 use slotkeeper_cluster_nodes::Flag;
-use slotkeeper_core::domain::{Drift, Finding, Node, NodeId, Remedy, Slot, SlotSet, Topology};
+use slotkeeper_core::domain::{Drift, Finding, NodeId, Remedy, Slot, SlotSet, Topology};
 
 use super::index::SurveyIndex;
 use super::{new_drift, remedies};
@@ -18,42 +26,12 @@ pub const COVERED_MAX: usize = 1_024;
 /// Returns the slots in which a key would be a stray key, for each running primary and its linked replicas.
 pub(crate) fn list_foreign_slots(topology: &Topology, survey: &Survey) -> BTreeMap<NodeId, SlotSet> {
     let index = SurveyIndex::new(topology, survey);
-    let lost = topology.shards.iter().filter(|shard| index.is_lost(&shard.primary.id));
-    let lost: Vec<_> = lost.map(|shard| &shard.id).collect();
-    // Unlike the repair of a slot, an assignment leaves the keys where they are.
-    let assigns_ranges = topology.table.unassigned_count() > COVERED_MAX || !lost.is_empty();
-    let read_epoch = |node: &NodeId| Some(index.reading(node)?.own_entry()?.config_epoch);
-    let is_foreign = |node: &NodeId, leads: bool, slot: Slot| {
-        let recorded = topology.table.owner(slot);
-        if leads && recorded == index.shard_of(node) {
-            return false;
-        }
-        let claimants = index.claims.of(slot);
-        if claimants.contains(&node) {
-            return claimants.iter().any(|other| read_epoch(other) > read_epoch(node));
-        }
-        if claimants.is_empty() {
-            return !leads || recorded.map_or(assigns_ranges, |shard| lost.contains(&shard));
-        }
-        !(leads && claimants.iter().all(|owner| is_receiver(&index, owner, node, slot)))
-    };
-    let flags = index.primaries().flat_map(|(_, reading)| reading.open_slots());
-    let open: SlotSet = flags.map(|open| open.slot).collect();
-    let primaries = index.primaries().map(|(node, _)| node).chain(index.list_isolated());
-    let select = |node: &NodeId| {
-        let leads = topology.shards.iter().any(|shard| shard.primary.id == *node);
-        let mut foreign = SlotSet::new();
-        // Only an open slot differs from the others that have the same claimants and the same recorded owner.
-        for (_, range) in index.claims.runs().flat_map(|(run, _)| topology.table.runs_in(run)) {
-            if !open.is_empty() && range.slots().any(|slot| open.contains(slot)) {
-                range.slots().filter(|slot| is_foreign(node, leads, *slot)).for_each(|slot| _ = foreign.insert(slot));
-            } else if is_foreign(node, leads, range.first()) {
-                foreign.insert_range(range);
-            }
-        }
-        (node.clone(), foreign)
-    };
-    let mut slots: BTreeMap<NodeId, SlotSet> = primaries.map(select).collect();
+    let open: SlotSet = index.primaries().flat_map(|(_, reading)| reading.open_slots()).map(|open| open.slot).collect();
+    let bulk_assigned = list_bulk_assigned_slots(&index);
+    let mut slots = BTreeMap::new();
+    for node in index.primaries().map(|(node, _)| node).chain(index.list_isolated()) {
+        slots.insert(node.clone(), list_foreign_to_primary(&index, node, &open, &bulk_assigned));
+    }
     for shard in &topology.shards {
         let Some(mut foreign) = slots.get(&shard.primary.id).cloned() else { continue };
         // A replica can still have the keys that its primary deleted when another node took their slot.
@@ -63,19 +41,94 @@ pub(crate) fn list_foreign_slots(topology: &Topology, survey: &Survey) -> BTreeM
                 foreign.insert(slot);
             }
         }
-        let is_linked = |node: &&Node| {
-            index.reading(&node.id).is_some_and(|reading| reading.follows(&shard.primary.id))
-                && survey.report(&node.id).is_some_and(|report| report.facts.is_linked_replica())
-        };
-        slots.extend(shard.replicas.iter().filter(is_linked).map(|node| (node.id.clone(), foreign.clone())));
+        for replica in &shard.replicas {
+            let Some(reading) = index.reading(&replica.id) else { continue };
+            if reading.follows(&shard.primary.id) && reading.facts.is_linked_replica() {
+                slots.insert(replica.id.clone(), foreign.clone());
+            }
+        }
     }
     slots.retain(|node, _| survey.report(node).is_some_and(|report| report.facts.may_hold_keys()));
     slots
 }
 
-/// Returns whether the keys that `node` has in `slot` are the moved part of it. An owner that is down or redirects
-/// clients, even to the wrong node, has deleted and replaced none of them. An owner that was promoted during the move
-/// has lost the redirect, and has no copies of them.
+/// Returns the slots that a repair would assign as whole ranges if no node serves them: those of lost shards, and the
+/// unassigned ones if there are many or a shard is lost. Unlike the repair of a single slot, such an assignment leaves
+/// the keys on other nodes where they are.
+fn list_bulk_assigned_slots(index: &SurveyIndex<'_>) -> SlotSet {
+    let table = &index.topology.table;
+    let mut slots = SlotSet::new();
+    let mut has_lost_shard = false;
+    for shard in index.topology.shards.iter().filter(|shard| index.is_lost(&shard.primary.id)) {
+        has_lost_shard = true;
+        for range in table.ranges_of(&shard.id) {
+            slots.insert_range(range);
+        }
+    }
+    if has_lost_shard || table.unassigned_count() > COVERED_MAX {
+        for slot in Slot::all().filter(|slot| table.owner(*slot).is_none()) {
+            slots.insert(slot);
+        }
+    }
+    slots
+}
+
+/// Returns the foreign slots of a node that runs as a primary. `open` has the slots that any primary has marked as
+/// `MIGRATING` or `IMPORTING`.
+fn list_foreign_to_primary(index: &SurveyIndex<'_>, node: &NodeId, open: &SlotSet, bulk_assigned: &SlotSet) -> SlotSet {
+    let topology = index.topology;
+    let is_recorded_primary = topology.shards.iter().any(|shard| shard.primary.id == *node);
+    let mut foreign = SlotSet::new();
+    // The slots of each range have the same claimants and the same recorded owner. Unless one of them is open, the
+    // first slot therefore decides for all.
+    for (_, range) in index.claims.runs().flat_map(|(run, _)| topology.table.runs_in(run)) {
+        if !open.is_empty() && range.slots().any(|slot| open.contains(slot)) {
+            for slot in range.slots() {
+                if is_foreign(index, node, is_recorded_primary, slot, bulk_assigned) {
+                    foreign.insert(slot);
+                }
+            }
+        } else if is_foreign(index, node, is_recorded_primary, range.first(), bulk_assigned) {
+            foreign.insert_range(range);
+        }
+    }
+    foreign
+}
+
+fn is_foreign(
+    index: &SurveyIndex<'_>,
+    node: &NodeId,
+    is_recorded_primary: bool,
+    slot: Slot,
+    bulk_assigned: &SlotSet,
+) -> bool {
+    if is_recorded_primary && index.topology.table.owner(slot) == index.shard_of(node) {
+        return false;
+    }
+    let claimants = index.claims.of(slot);
+    if claimants.contains(&node) {
+        // Of several nodes that claim a slot, the one with the highest config epoch wins.
+        return claimants.iter().any(|other| read_epoch(index, other) > read_epoch(index, node));
+    }
+    if !is_recorded_primary {
+        return true;
+    }
+    if claimants.is_empty() {
+        // No node serves the slot. Its repair collects the keys from all primaries, unless it is assigned in bulk.
+        return bulk_assigned.contains(slot);
+    }
+    !claimants.iter().all(|owner| is_receiver(index, owner, node, slot))
+}
+
+fn read_epoch(index: &SurveyIndex<'_>, node: &NodeId) -> Option<u64> {
+    Some(index.reading(node)?.own_entry()?.config_epoch)
+}
+
+/// Returns whether the keys that `node` has in `slot` came from `owner` in an unfinished move, and are thus the only
+/// and current copies. That holds in two cases:
+///
+/// - The owner is down or redirects clients, even to the wrong node. It has then deleted or replaced none of the keys.
+/// - The owner was promoted during the move. It has lost the `MIGRATING` flag, but has no copies of the keys.
 fn is_receiver(index: &SurveyIndex<'_>, owner: &NodeId, node: &NodeId, slot: Slot) -> bool {
     let imports = |id: &NodeId| index.reading(id).is_some_and(|reading| reading.imports_slot(slot));
     let Some(reading) = index.reading(owner) else { return imports(node) };
@@ -95,6 +148,7 @@ pub(crate) fn has_lost_redirect(owner: &Reading, importer: &Reading, slot: Slot)
     owner.flag(slot).is_none() && (has_failed || source.follows(&me.id))
 }
 
+/// Reports each node on which the survey has counted stray keys.
 pub(super) fn find(index: &SurveyIndex<'_>) -> Vec<Drift> {
     let holders = index.survey.reports().filter(|(_, report)| report.facts.stray_keys.found() > 0);
     let found = holders.map(|(node, report)| {
