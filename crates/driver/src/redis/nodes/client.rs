@@ -1,4 +1,14 @@
-//! Administrative queries and commands for one node.
+//! Administrative queries and commands for one Redis or Valkey server, addressed by host and port.
+//!
+//! The other modules of `nodes` use a [`NodeClient`] to poll the cluster and to add or remove servers. It has two kinds
+//! of methods:
+//!
+//! - Queries change nothing. Most return a [`Reading`], which is the parsed `CLUSTER NODES` output with facts from
+//!   `INFO` and `CONFIG GET`. A fact that the server does not reveal stays unknown.
+//! - Commands take a [`LeaseGuard`], and are sent only after it has confirmed that this controller is still the leader.
+//!   Their `failpoint` names a place at which tests can pause the driver.
+//!
+//! Errors become a [`NodesError`], whose variant tells the caller whether a retry can help.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -163,6 +173,7 @@ impl<'a> NodeClient<'a> {
         }
     }
 
+    /// Sends a command that changes the server, on a connection that is fenced against former leaders.
     async fn send(&self, guard: &LeaseGuard, command: &Cmd, failpoint: &'static str) -> Result<Reply, NodesError> {
         let mut may_retry = true;
         loop {
@@ -298,8 +309,9 @@ impl<'a> NodeClient<'a> {
             condition::add_diagnosis(&mut facts, Condition::RefusingWrites.because(refusal));
         }
         let cluster_text = cluster_info.as_ref().ok().and_then(text).unwrap_or_default();
+        // The hash lets a later poll see cheaply whether the node's view of the cluster may have changed.
         let mut hasher = DefaultHasher::new();
-        // The other lines count messages.
+        // Leave out the lines that count messages, because they change all the time.
         cluster_text.lines().filter(|line| !line.contains("stats")).for_each(|line| line.hash(&mut hasher));
         let is_linked = facts.replica().map(|replica| replica.is_linked);
         (&facts.run_id, is_linked, info.get("master_host"), info.get("master_port")).hash(&mut hasher);
@@ -406,6 +418,7 @@ impl<'a> NodeClient<'a> {
         Some(text(&reply)?.lines().any(|line| {
             let field = |name| client_field(line, name).unwrap_or_default();
             let last_command = field("cmd").split('|').next().unwrap_or_default();
+            // The flag `r` marks a client in `READONLY` mode, and `P` a pub/sub subscriber.
             field("flags").contains('r') && !field("flags").contains('P') && !KEYLESS_COMMANDS.contains(&last_command)
         }))
     }
@@ -437,7 +450,7 @@ impl<'a> NodeClient<'a> {
             Err(_) => false,
         });
         let denied: Vec<String> = denied.map(|(args, _)| facts::command_of(args)).collect();
-        Ok((!is_hidden || !denied.is_empty()).then_some(denied))
+        Ok(if is_hidden && denied.is_empty() { None } else { Some(denied) })
     }
 
     pub fn parse_view(&self, text: &[u8]) -> Result<Reading, NodesError> {

@@ -1,8 +1,13 @@
-//! Derives the condition of a server that replies. [`NodesError::condition`] covers the others.
+//! Derives the health of a server that replies. [`NodesError::condition`] covers those that do not.
+//!
+//! A [`Condition`] is a state that needs attention, such as loading or being out of memory, and a [`Diagnosis`] adds
+//! the evidence as a sentence. A node keeps only its most urgent one, which is the one that sorts first. [`diagnose`]
+//! judges one server by its `INFO`. When all nodes have replied to a poll (a *survey*), [`complete`] adds what only a
+//! comparison of the nodes shows.
 //!
 //! [`NodesError::condition`]: crate::nodes::NodesError::condition
 
-use slotkeeper_core::domain::{Condition, Diagnosis, NodeFacts, NodeId, ReplicationRole, Topology};
+use slotkeeper_core::domain::{Condition, Diagnosis, NodeFacts, NodeId, ReplicationRole, Topology, TopologyShard};
 
 use crate::nodes::Survey;
 use crate::redis::info::Info;
@@ -83,34 +88,39 @@ pub(super) fn complete(topology: &Topology, survey: &mut Survey) {
         }
     }
     for shard in &topology.shards {
-        let primary = survey.report(&shard.primary.id).map(|report| &report.facts);
-        let Some(primary) = primary.filter(|facts| !facts.is_replica() && facts.outage().is_none()) else {
-            continue;
-        };
-        let offset = primary.offset;
-        let stream = primary.replication_id.clone();
-        let is_unlinked = |id: &NodeId| survey.report(id).is_some_and(|report| report.facts.is_unlinked_replica());
-        let unlinked = shard.replicas.iter().filter(|replica| is_unlinked(&replica.id)).count();
-        // Until the primary has begun its snapshot, only the primary knows that a replica is waiting for one.
-        let are_waiting = primary.syncing_replicas >= unlinked;
-        for replica in &shard.replicas {
-            let Some(Ok(report)) = survey.nodes.get_mut(&replica.id).map(|node| &mut node.report) else { continue };
-            let facts = &mut report.facts;
-            let is_down = facts.diagnosis.as_ref().is_some_and(|known| known.condition == Condition::ReplicationDown);
-            let is_available = facts.outage().is_none();
-            match &mut facts.role {
-                ReplicationRole::Replica(link) if link.is_linked && facts.replication_id == stream => {
-                    link.lag_bytes = offset.zip(facts.offset).map(|(written, applied)| written.saturating_sub(applied));
-                }
-                ReplicationRole::Replica(link) if link.is_linked => {
-                    add_diagnosis(facts, Condition::ReplicationDown.because("it replicates another primary"));
-                }
-                ReplicationRole::Replica(_) if is_down && are_waiting => facts.diagnosis = Some(synchronizing("")),
-                ReplicationRole::Primary | ReplicationRole::Unknown if is_available => {
-                    add_diagnosis(facts, Condition::ReplicationDown.because("it runs as a primary"));
-                }
-                _ => {}
+        compare_replicas(shard, survey);
+    }
+}
+
+/// Adds the lag or the problem of each replica of `shard`, if its primary is healthy enough to compare them with.
+fn compare_replicas(shard: &TopologyShard, survey: &mut Survey) {
+    let Some(primary) = survey.report(&shard.primary.id).map(|report| &report.facts) else { return };
+    if primary.is_replica() || primary.outage().is_some() {
+        return;
+    }
+    let offset = primary.offset;
+    let stream = primary.replication_id.clone();
+    let is_unlinked = |id: &NodeId| survey.report(id).is_some_and(|report| report.facts.is_unlinked_replica());
+    let unlinked = shard.replicas.iter().filter(|replica| is_unlinked(&replica.id)).count();
+    // Until the primary has begun its snapshot, only the primary knows that a replica is waiting for one.
+    let are_waiting = primary.syncing_replicas >= unlinked;
+    for replica in &shard.replicas {
+        let Some(Ok(report)) = survey.nodes.get_mut(&replica.id).map(|node| &mut node.report) else { continue };
+        let facts = &mut report.facts;
+        let is_down = facts.diagnosis.as_ref().is_some_and(|known| known.condition == Condition::ReplicationDown);
+        let is_available = facts.outage().is_none();
+        match &mut facts.role {
+            ReplicationRole::Replica(link) if link.is_linked && facts.replication_id == stream => {
+                link.lag_bytes = offset.zip(facts.offset).map(|(written, applied)| written.saturating_sub(applied));
             }
+            ReplicationRole::Replica(link) if link.is_linked => {
+                add_diagnosis(facts, Condition::ReplicationDown.because("it replicates another primary"));
+            }
+            ReplicationRole::Replica(_) if is_down && are_waiting => facts.diagnosis = Some(synchronizing("")),
+            ReplicationRole::Primary | ReplicationRole::Unknown if is_available => {
+                add_diagnosis(facts, Condition::ReplicationDown.because("it runs as a primary"));
+            }
+            _ => {}
         }
     }
 }

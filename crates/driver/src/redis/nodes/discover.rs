@@ -1,4 +1,14 @@
-//! Discovers a running cluster from a seed node.
+//! Discovers a running cluster from a *seed*, which is any one of its nodes. Changes nothing on the servers.
+//!
+//! `cluster adopt` and `apply --seed` use the result as the cluster's topology. The cluster may be damaged, so the
+//! seed's `CLUSTER NODES` output alone is not enough. One round ([`read_cluster`]) has these steps:
+//!
+//! 1. Query the seed, the nodes that it lists, and the nodes that only those list.
+//! 2. Set aside the servers that do not belong to the seed's cluster.
+//! 3. Look for missing nodes at the other addresses that the user gave, and among the connected replicas.
+//! 4. Merge the outputs into shards and a slot table, and add notes for the operator.
+//!
+//! The file also has the queries that identify a single server.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,12 +35,14 @@ const RETRY_DELAY: Interval = Interval::Fixed(Duration::from_millis(30));
 
 /// The result of querying every node once.
 struct Round {
+    /// The cluster, or why the replies do not describe one.
     discovery: Result<Discovery, String>,
     primaries: Vec<Address>,
     /// Whether every node replied.
     is_complete: bool,
 }
 
+/// A server that has replied.
 struct NodeStatus {
     at: Address,
     reading: Reading,
@@ -71,10 +83,9 @@ pub(super) async fn discover(
 /// Queries the nodes in `readings` that are not among those `asked`, and adds them to that set.
 async fn query_peers(servers: &Servers, readings: &[&Reading], asked: &mut BTreeSet<NodeId>) -> Vec<NodeStatus> {
     let mut queries = Vec::new();
-    let entries = readings.iter().flat_map(|reading| reading.entries());
-    for node in entries.filter(|node| !node.is_in_handshake() && node.port > 0) {
-        if let Some(host) = node.host.as_ref().filter(|_| !asked.contains(&node.id)) {
-            asked.insert(node.id.clone());
+    for node in readings.iter().flat_map(|reading| reading.entries()) {
+        let Some(host) = &node.host else { continue };
+        if !node.is_in_handshake() && node.port > 0 && asked.insert(node.id.clone()) {
             queries.push(query(servers, &node.id, Address { host: host.clone(), port: node.port }));
         }
     }
@@ -82,72 +93,88 @@ async fn query_peers(servers: &Servers, readings: &[&Reading], asked: &mut BTree
     replies.into_iter().flatten().collect()
 }
 
+/// Queries every node once, and merges the replies.
 async fn read_cluster(servers: &Servers, seed: &Address, other_seeds: &[Address]) -> Result<Round, NodesError> {
     let (text, facts) = servers.client(seed).status().await?;
     let reading = parse_own_view(servers, seed, &text, facts)?;
     let me = reading.own_entry().expect("`parse_own_view` checked the entry");
     let mut asked = BTreeSet::from([me.id.clone()]);
     let mut replies = query_peers(servers, &[&reading], &mut asked).await;
-    // A matching node ID does not prove membership, because a node keeps its ID when it joins another cluster. A member
-    // knows the seed, or another node that the seed knows.
-    let is_member = |node: &NodeStatus| node.reading.entries().any(|peer| !peer.myself && reading.knows(&peer.id));
+
+    // The peers that know the seed can name nodes that the seed has forgotten.
     let witnesses: Vec<&Reading> =
         replies.iter().map(|node| &node.reading).filter(|reading| reading.knows(&me.id)).collect();
-    let is_outside = witnesses.is_empty() && !me.has_slots();
+    let is_seed_outside = witnesses.is_empty() && !me.has_slots();
     let forgotten = query_peers(servers, &witnesses, &mut asked).await;
     replies.extend(forgotten);
     let is_complete = replies.len() + 1 == asked.len();
+
     let (mut statuses, separated): (Vec<_>, Vec<_>) =
-        replies.into_iter().partition(|node| is_member(node) && !is_outside);
-    if let Some(NodeStatus { at, .. }) =
-        separated.iter().find(|node| node.reading.has_slots() && !node.reading.has_no_peers())
-    {
-        return Err(NodesError::Refused(format!(
-            "slot ownership is ambiguous: {at} owns slots but does not know {seed}; if the seed is joining or was \
-             removed, use {at} as the seed; if {at} belongs to another cluster, stop it while this one is repaired"
-        )));
-    }
-    let isolated = separated.iter().filter(|node| node.reading.has_no_peers());
-    let mut displaced: BTreeSet<NodeId> = isolated.filter_map(NodeStatus::id).cloned().collect();
+        replies.into_iter().partition(|node| !is_seed_outside && shares_cluster(&node.reading, &reading));
+    let mut displaced = check_separated(seed, &separated)?;
+
     let mut located = Vec::new();
     for (text, node) in locate(servers, &reading, &statuses, other_seeds).await? {
         located.push(Located { address: node.at.clone(), text });
-        statuses.extend(Some(node).filter(|node| node.id() != Some(&me.id)));
+        if node.id() != Some(&me.id) {
+            statuses.push(node);
+        }
     }
     let reached: Vec<_> = statuses.iter().map(|node| &node.reading).chain([&reading]).collect();
     for (text, node) in find_forgotten_replicas(servers, &reached).await {
         located.push(Located { address: node.at.clone(), text });
         statuses.push(node);
     }
+
     let others: Vec<_> = statuses.iter().map(|node| node.reading.raw_view()).collect();
     let adopted = cluster_nodes::adopt_running(&text, Some(&seed.host), &others, &located);
     statuses.insert(0, NodeStatus { at: seed.clone(), reading });
     let running = statuses.iter().filter_map(NodeStatus::id).chain(&displaced).cloned().collect();
-    let has_no_slots =
-        |node: &&NodeStatus| node.reading.own_entry().is_some_and(|me| !me.has_slots() && me.open.is_empty());
-    displaced.extend(
-        statuses
-            .iter()
-            .filter(|node| node.reading.facts.may_hold_keys())
-            .filter(has_no_slots)
-            .filter_map(NodeStatus::id)
-            .cloned(),
-    );
-    statuses.retain(|node| node.reading.has_primary_role());
-    let one_way = find_one_way_moves(servers, &statuses).await;
-    let discovery = adopted.map_err(|error| error.to_string()).map(|mut imported| {
-        for (target, slots) in &one_way {
-            record_move(&mut imported, target, slots);
+    for node in &statuses {
+        let Some(entry) = node.reading.own_entry() else { continue };
+        if node.reading.facts.may_hold_keys() && !entry.has_slots() && entry.open.is_empty() {
+            displaced.insert(entry.id.clone());
         }
-        imported.notes.extend(operator_notes(&statuses));
-        Discovery {
-            imported,
-            keys: statuses.iter().filter_map(|node| node.reading.facts.keys).sum(),
-            running,
-            displaced,
+    }
+
+    let mut primaries = statuses;
+    primaries.retain(|node| node.reading.has_primary_role());
+    let one_way = find_one_way_moves(servers, &primaries).await;
+    let discovery = match adopted {
+        Ok(mut imported) => {
+            for (target, slots) in &one_way {
+                record_move(&mut imported, target, slots);
+            }
+            imported.notes.extend(operator_notes(&primaries));
+            let keys = primaries.iter().filter_map(|node| node.reading.facts.keys).sum();
+            Ok(Discovery { imported, keys, running, displaced })
         }
-    });
-    Ok(Round { discovery, primaries: statuses.into_iter().map(|node| node.at).collect(), is_complete })
+        Err(error) => Err(error.to_string()),
+    };
+    Ok(Round { discovery, primaries: primaries.into_iter().map(|node| node.at).collect(), is_complete })
+}
+
+/// Returns whether `node` knows the seed, or another node that the seed knows. A matching node ID does not prove
+/// membership, because a node keeps its ID when it joins another cluster.
+fn shares_cluster(node: &Reading, seed: &Reading) -> bool {
+    node.entries().any(|peer| !peer.myself && seed.knows(&peer.id))
+}
+
+/// Checks the servers that are listed in the cluster of `seed`, but do not know it. Returns those that know no node at
+/// all. Fails if any other owns slots, because it is then unclear which of two clusters is meant.
+fn check_separated(seed: &Address, separated: &[NodeStatus]) -> Result<BTreeSet<NodeId>, NodesError> {
+    let mut isolated = BTreeSet::new();
+    for NodeStatus { at, reading } in separated {
+        if reading.has_no_peers() {
+            isolated.extend(reading.own_id().cloned());
+        } else if reading.has_slots() {
+            return Err(NodesError::Refused(format!(
+                "slot ownership is ambiguous: {at} owns slots but does not know {seed}; if the seed is joining or was \
+                 removed, use {at} as the seed; if {at} belongs to another cluster, stop it while this one is repaired"
+            )));
+        }
+    }
+    Ok(isolated)
 }
 
 /// Finds the half-moved slots whose keys cannot return, because their target has a newer data format. Returns each
@@ -208,9 +235,12 @@ async fn find_forgotten_replicas(servers: &Servers, reached: &[&Reading]) -> Vec
     found
 }
 
-/// Asks `addresses` for what the seed's `reading` has not led to: its nodes that are not among those `reached`, slot
-/// owners that it has forgotten, and servers without peers that own only slots which it lacks. Returns each with its
-/// `CLUSTER NODES` output.
+/// Looks at `addresses` for the nodes to which the seed's `reading` has not led. Returns each with its `CLUSTER NODES`
+/// output. There are three kinds:
+///
+/// - nodes that the seed lists, but that are not among those `reached`;
+/// - slot owners that the seed has forgotten;
+/// - servers without peers that own only slots which the seed lacks, as after a restore from a backup.
 ///
 /// # Errors
 /// Fails if slots are missing, and a server without peers owns a slot that has another owner.
@@ -220,34 +250,46 @@ async fn locate(
     reached: &[NodeStatus],
     addresses: &[Address],
 ) -> Result<Vec<(Vec<u8>, NodeStatus)>, NodesError> {
+    let Some(me) = reading.own_entry() else { return Ok(Vec::new()) };
     let reached: BTreeSet<&NodeId> = reached.iter().filter_map(NodeStatus::id).collect();
-    let peers = reading.entries().filter(|node| !node.myself && !node.is_in_handshake());
-    let mut missing: BTreeSet<&NodeId> = peers.map(|node| &node.id).filter(|id| !reached.contains(id)).collect();
+    let mut missing: BTreeSet<&NodeId> = BTreeSet::new();
+    for peer in reading.entries() {
+        if !peer.myself && !peer.is_in_handshake() && !reached.contains(&peer.id) {
+            missing.insert(&peer.id);
+        }
+    }
     let is_covered = list_assigned(reading).len() == SLOT_COUNT;
     let is_whole = missing.is_empty() && is_covered && !reached.is_empty();
-    let Some(me) = reading.own_entry().filter(|_| !is_whole && !addresses.is_empty()) else { return Ok(Vec::new()) };
-    // A node keeps reporting its old address until a peer contacts it.
-    if let Some(host) = me.host.clone().filter(|_| reached.is_empty())
+    if is_whole || addresses.is_empty() {
+        return Ok(Vec::new());
+    }
+    // The seed itself may have moved: a node keeps reporting its old address until a peer contacts it.
+    if reached.is_empty()
+        && let Some(host) = me.host.clone()
         && query(servers, &me.id, Address { host, port: me.port }).await.is_none()
     {
         missing.insert(&me.id);
     }
+
     let queries: Vec<_> = addresses.iter().map(|address| read_status(servers, address.clone())).collect();
     let replies: Vec<_> = stream::iter(queries).buffered(CONCURRENCY).collect().await;
     let mut located: Vec<(Vec<u8>, NodeStatus)> = Vec::new();
     for (text, node) in replies.into_iter().flatten() {
-        let Some(id) = node.id().filter(|id| located.iter().all(|(_, other)| other.id() != Some(id))) else { continue };
-        let is_forgotten = !reading.knows(id) && !reached.contains(id) && node.reading.has_slots();
+        let Some(id) = node.id() else { continue };
+        if located.iter().any(|(_, other)| other.id() == Some(id)) {
+            continue;
+        }
+        let is_forgotten_owner = !reading.knows(id) && !reached.contains(id) && node.reading.has_slots();
+        let is_wanted = missing.contains(id) || is_forgotten_owner;
         let was_reset = node.reading.has_no_peers() && !node.reading.has_slots();
-        if (missing.contains(id) || is_forgotten) && (was_reset || node.reading.knows(&me.id)) {
+        let is_restored = is_forgotten_owner && node.reading.owns_slots_alone();
+        if is_wanted && (was_reset || node.reading.knows(&me.id)) {
             located.push((text, node));
-        } else if !is_covered
-            && is_forgotten
-            && node.reading.owns_slots_alone()
-            && !may_have_new_id(reading, &node.reading)
-        {
+        } else if is_restored && !is_covered && !may_have_new_id(reading, &node.reading) {
             check_disjoint(&node, reading)?;
-            located.iter().try_for_each(|(_, other)| check_disjoint(&node, &other.reading))?;
+            for (_, other) in &located {
+                check_disjoint(&node, &other.reading)?;
+            }
             located.push((text, node));
         }
     }
@@ -324,6 +366,7 @@ impl Servers {
     }
 }
 
+/// Returns the node ID of the server at `address`. Fails if another process is running with that ID as a member.
 pub(super) async fn identify(servers: &Servers, topology: &Topology, address: &Address) -> Result<NodeId, NodesError> {
     let (text, facts) = servers.client(address).status().await?;
     let reading = parse_own_view(servers, address, &text, facts)?;
@@ -331,6 +374,7 @@ pub(super) async fn identify(servers: &Servers, topology: &Topology, address: &A
     Ok(reading.own_entry().expect("`parse_own_view` checked the entry").id.clone())
 }
 
+/// Fails if the server at `address`, which is not in the topology, has slots, a primary or possibly keys.
 pub(super) async fn check_unused(servers: &Servers, address: &Address) -> Result<(), NodesError> {
     let (text, facts) = servers.client(address).status().await?;
     let reading = parse_own_view(servers, address, &text, facts)?;
@@ -347,6 +391,7 @@ pub(super) async fn check_unused(servers: &Servers, address: &Address) -> Result
     Err(NodesError::Refused(format!("cannot drain {address}: it is not a node of this cluster, but it {usage}")))
 }
 
+/// Returns the IP addresses to which the host of `address` resolves, each with its port.
 pub(super) async fn resolve(address: &Address) -> Result<Vec<Address>, NodesError> {
     let found = lookup_host((address.host.as_str(), address.port)).await;
     let found = found.map_err(|error| NodesError::Unavailable(format!("cannot resolve {address}: {error}")))?;
@@ -371,41 +416,46 @@ async fn read_status(servers: &Servers, at: Address) -> Option<(Vec<u8>, NodeSta
 const NAMES_MAX: usize = 5;
 
 /// Returns notes for the operator about the servers' configuration and versions.
-fn operator_notes(statuses: &[NodeStatus]) -> Vec<String> {
+fn operator_notes(primaries: &[NodeStatus]) -> Vec<String> {
     let mut notes = Vec::new();
-    let names = |predicate: &dyn Fn(&NodeStatus) -> bool| {
-        let names: Vec<String> =
-            statuses.iter().filter(|node| predicate(node)).map(|node| node.at.to_string()).collect();
-        match names.len() {
-            count if count > NAMES_MAX && count == statuses.len() => format!("all {count} primaries"),
-            count if count > NAMES_MAX => format!("{} and {} more", names[..NAMES_MAX].join(", "), count - NAMES_MAX),
-            _ => names.join(", "),
-        }
-    };
-    let empty = names(&|node| !node.reading.has_slots());
-    if !empty.is_empty() && statuses.iter().any(|node| node.reading.has_slots()) {
+    if primaries.iter().any(|node| node.reading.has_slots())
+        && let Some(empty) = name_matching(primaries, |reading| !reading.has_slots())
+    {
         notes.push(format!(
             "these empty primaries are adopted as shards: {empty}; to use one as a replica instead, remove it and add \
              it as a replica"
         ));
     }
-    let lossy = names(&|node| node.reading.facts.durability != Durability::Always);
-    if !lossy.is_empty() {
+    if let Some(lossy) = name_matching(primaries, |reading| reading.facts.durability != Durability::Always) {
         notes.push(format!("a crash can lose writes on these nodes, which lack `appendfsync always`: {lossy}"));
     }
-    let denied = names(&|node| !node.reading.facts.denied_commands().is_empty());
-    if let Some(node) = statuses.iter().find(|node| !node.reading.facts.denied_commands().is_empty()) {
-        let missing = node.reading.facts.denied_commands().join(", ");
+    let denies_commands = |reading: &Reading| !reading.facts.denied_commands().is_empty();
+    if let Some(first) = primaries.iter().find(|node| denies_commands(&node.reading))
+        && let Some(denied) = name_matching(primaries, denies_commands)
+    {
+        let missing = first.reading.facts.denied_commands().join(", ");
         notes.push(format!("the controller's user may not run required commands ({missing}): {denied}"));
     }
-    let affected = names(&|node| node.reading.facts.release().is_some_and(ServerVersion::has_slot_loss_bug));
-    if !affected.is_empty() {
+    let has_bug = |reading: &Reading| reading.facts.release().is_some_and(ServerVersion::has_slot_loss_bug);
+    if let Some(affected) = name_matching(primaries, has_bug) {
         notes.push(format!("{affected}: {}", ServerVersion::SLOT_LOSS_WARNING));
     }
     let mut versions: Vec<String> =
-        statuses.iter().map(|t| format!("{} {}", t.reading.facts.server, t.reading.facts.version)).collect();
+        primaries.iter().map(|node| format!("{} {}", node.reading.facts.server, node.reading.facts.version)).collect();
     versions.sort();
     versions.dedup();
-    notes.push(format!("{} {}", inflect(statuses.len(), "primary runs", "primaries run"), versions.join(", ")));
+    notes.push(format!("{} {}", inflect(primaries.len(), "primary runs", "primaries run"), versions.join(", ")));
     notes
+}
+
+/// Lists the addresses of the `primaries` that match `predicate` for a note, or returns `None` if there are none.
+fn name_matching(primaries: &[NodeStatus], predicate: impl Fn(&Reading) -> bool) -> Option<String> {
+    let names: Vec<String> =
+        primaries.iter().filter(|node| predicate(&node.reading)).map(|node| node.at.to_string()).collect();
+    match names.len() {
+        0 => None,
+        1..=NAMES_MAX => Some(names.join(", ")),
+        count if count == primaries.len() => Some(format!("all {count} primaries")),
+        count => Some(format!("{} and {} more", names[..NAMES_MAX].join(", "), count - NAMES_MAX)),
+    }
 }

@@ -1,5 +1,9 @@
 //! Finds servers that have the node ID of another running server, for example because they were made from its disk
 //! image. The peers of such a node keep switching between the two addresses.
+//!
+//! This is the last query of each *survey*, the poll of all nodes. An address is a *suspect* if a primary lists a node
+//! there that does not call the address its own. It has a duplicate if another process replies there with that node's
+//! ID.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

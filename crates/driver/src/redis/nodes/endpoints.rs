@@ -1,4 +1,8 @@
 //! Reads the addresses that a server announces, and corrects with `CLUSTER MEET` what its peers know about it.
+//!
+//! A server can be reached at different addresses by the controller, by clients and by its peers on the cluster bus.
+//! [`parse`] derives the last two during each *survey*, which is the poll of all nodes. The methods of [`Servers`]
+//! below use them when a repair reconnects a node that has moved, or a migration finds a bus link stalled.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -32,8 +36,8 @@ pub(super) fn parse(
     let bus_host = host("cluster-announce-ip");
     // Only Valkey can announce an IP address for clients that differs from its cluster bus address.
     let client_host = host(if ip.is_ipv4() { "cluster-announce-client-ipv4" } else { "cluster-announce-client-ipv6" });
-    let name =
-        host("cluster-announce-hostname").filter(|_| setting("cluster-preferred-endpoint-type") == Some("hostname"));
+    let prefers_name = setting("cluster-preferred-endpoint-type") == Some("hostname");
+    let name = if prefers_name { host("cluster-announce-hostname") } else { None };
     let announces_port = ["port", "tls-port", "client-port", "client-tls-port"]
         .iter()
         .any(|name| setting(&format!("cluster-announce-{name}")).is_some_and(|value| value != "0"));

@@ -1,7 +1,14 @@
-//! Makes a joining server and all members know each other.
+//! Makes a joining server and all members of the cluster know each other. `join` has validated the server, which is the
+//! *candidate*. [`Introduction::run`] has these steps:
 //!
-//! A survey costs the square of the cluster's size. The polls therefore ask only about the new server, and only the
-//! members that have not heard of it. One survey confirms the result.
+//! 1. Copy the cluster's functions to a new primary.
+//! 2. Send `CLUSTER MEET` until the server and each member list each other.
+//! 3. Wait until their handshakes have ended.
+//! 4. For a replica, send `CLUSTER REPLICATE`, and wait until all members know the new role.
+//!
+//! A *survey* reads `CLUSTER NODES` from every node, so its cost grows with the square of the cluster's size. The polls
+//! therefore ask only about the new server, and only the members that have not heard of it. One survey confirms the
+//! result.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,8 +37,9 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(6);
 pub(super) struct Introduction<'a> {
     pub servers: &'a Servers,
     pub guard: &'a LeaseGuard,
+    /// The cluster without the candidate.
     pub topology: &'a Topology,
-    /// Also has the servers that join at the same time.
+    /// The cluster with the candidate, and with the servers that join at the same time.
     pub planned: &'a Topology,
     pub candidate: &'a Candidate,
 }
@@ -44,6 +52,8 @@ impl Introduction<'_> {
             let shard = planned.shards.iter().find(|shard| shard.primary.id == candidate.id);
             let gains_replicas = shard.is_some_and(|shard| !shard.replicas.is_empty());
             let server = servers.client(&candidate.address);
+            // With `min-replicas-to-write`, a primary rejects the functions until it has replicas. In that case,
+            // `copy_deferred_functions` copies them later.
             if !gains_replicas || server.report(Depth::Status).await?.facts.min_replicas == 0 {
                 servers.copy_functions(guard, topology, &candidate.address).await?;
             }
@@ -102,6 +112,7 @@ impl Introduction<'_> {
                     pending.push(id.clone());
                 }
             }
+            // Put the primaries first.
             pending.sort_by_key(|id| !is_primary(id));
             let Some(first) = pending.first() else { return Ok(()) };
             if timer.has_lasted(JOIN_TIMEOUT) {
@@ -131,7 +142,8 @@ impl Introduction<'_> {
         }
     }
 
-    /// Returns the meetings of the server with `peers`. They call it, unless only it knows the way.
+    /// Returns the `CLUSTER MEET` commands that connect the server with `peers`. Normally the peers send them. If the
+    /// server is known only by a loopback address that some peer cannot reach, the server sends them instead.
     async fn arrange<'s>(
         &'s self,
         survey: &'s Survey,
@@ -144,8 +156,10 @@ impl Introduction<'_> {
         let link = server.link().await?;
         // A server lists itself with the IP address at which a peer has reached it, and the ports that it announces.
         let me = reading.own_entry();
-        let linked = me.filter(|_| link.ip().to_canonical().is_loopback() && reading.node_count() > 1);
-        let linked = linked.and_then(|me| me.host.as_ref()?.as_str().parse().ok());
+        let mut linked = None;
+        if link.ip().to_canonical().is_loopback() && reading.node_count() > 1 {
+            linked = me.and_then(|me| me.host.as_ref()?.as_str().parse().ok());
+        }
         let ip = peer_address::find_ip(&servers.links.settings().networks, (&link, address.port), linked).await;
         let ip = ip.map_err(|error| to_nodes_error(&error))?;
         let is_remote = |report| BusAddress::of(report).is_some_and(|peer| !can_reach(peer.ip, ip));
@@ -175,7 +189,9 @@ impl Introduction<'_> {
         loop {
             let mut busy = Vec::new();
             for (id, report) in self.list_peers(survey) {
-                busy.extend(is_meeting(report, &self.candidate.id).then(|| id.clone()));
+                if is_meeting(report, &self.candidate.id) {
+                    busy.push(id.clone());
+                }
             }
             let Some(first) = busy.first() else { return Ok(()) };
             if timer.has_lasted(JOIN_TIMEOUT) {

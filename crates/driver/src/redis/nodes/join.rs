@@ -1,7 +1,18 @@
-//! Adds a server to a cluster: validates it, introduces it, and waits until it accepts clients.
+//! Adds a server to a Redis cluster.
+//!
+//! [`inspect`] validates the server when a user asks to add it, and [`check`] does so again for the checks of the plan.
+//! The plan's action then calls [`Servers::join`], which has these steps:
+//!
+//! 1. Check once more that the server is empty, unused and compatible.
+//! 2. Make it and the members know each other, and make it a replica if that is planned (see `introduction`).
+//! 3. Wait until it accepts clients.
+//!
+//! `topology` is the recorded cluster without the server. `planned` also has the server, and any others that the plan
+//! adds. A *survey* has the reply of each node, and a *reading* is one node's `CLUSTER NODES` output with its `INFO`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use slotkeeper_cluster_nodes::NodeEntry;
 use slotkeeper_core::domain::{Address, Condition, NodeFacts, NodeId, Topology, TopologyShard, plural};
 
 use super::super::method;
@@ -76,38 +87,61 @@ fn check_candidate(
     members: &BTreeSet<&NodeId>,
     newcomers: &BTreeSet<NodeId>,
 ) -> Result<(NodeId, bool), NodesError> {
-    let refuse = |reason: String| Err(NodesError::Refused(format!("{address} cannot join: {reason}")));
+    let refuse = |reason: String| NodesError::Refused(format!("{address} cannot join: {reason}"));
     let facts = &reading.facts;
     if facts.cluster != Some(true) {
-        return refuse("it is not in cluster mode (cluster-enabled no)".to_owned());
+        return Err(refuse("it is not in cluster mode (cluster-enabled no)".to_owned()));
     }
     if facts.outage().is_some_and(|outage| outage.condition == Condition::Loading) {
         return Err(NodesError::Unavailable(format!("{address} is still loading its data")));
     }
     let major = facts.version.split('.').next().and_then(|major| major.parse::<u32>().ok());
     if major.is_none_or(|major| major < MAJOR_MIN) {
-        return refuse(format!("it runs version {:?}, but {MAJOR_MIN}.0 or later is required", facts.version));
+        return Err(refuse(format!("it runs version {:?}, but {MAJOR_MIN}.0 or later is required", facts.version)));
     }
-    let Some(me) = reading.own_entry() else { return refuse("it does not report its node ID".to_owned()) };
+    let Some(me) = reading.own_entry() else { return Err(refuse("it does not report its node ID".to_owned())) };
     if members.contains(&me.id) {
-        return refuse(format!("it is already in the cluster as node {}", me.id));
+        return Err(refuse(format!("it is already in the cluster as node {}", me.id)));
     }
-    // A server that has met the cluster greets its other members, and lists each under a random ID until it replies.
+    let has_peers = check_peers(reading, me, members, newcomers).map_err(refuse)?;
+    check_empty(me, facts).map_err(refuse)?;
+    Ok((me.id.clone(), has_peers))
+}
+
+/// Checks that the candidate `me` knows only `members` and `newcomers`, because the join would bring any other node
+/// into the cluster too. Returns whether it knows any node.
+fn check_peers(
+    reading: &Reading,
+    me: &NodeEntry,
+    members: &BTreeSet<&NodeId>,
+    newcomers: &BTreeSet<NodeId>,
+) -> Result<bool, String> {
     let knows_cluster = reading.entries().any(|node| members.contains(&node.id));
-    let peers = reading.entries().filter(|node| !(node.myself || knows_cluster && node.is_in_handshake()));
-    let others: Vec<&NodeId> = peers.map(|node| &node.id).collect();
-    let expected = |node: &NodeId| members.contains(node) || newcomers.contains(node);
-    let unknown_nodes: Vec<&NodeId> = others.iter().filter(|node| !expected(node)).copied().collect();
-    if let Some(unknown) = unknown_nodes.first().filter(|_| knows_cluster) {
-        return refuse(format!("it knows this cluster and also node {unknown}, which is not a member; {RESET}"));
+    let mut has_peers = false;
+    for peer in reading.entries() {
+        // A server that has met the cluster greets its other members, and lists each under a random ID until it
+        // replies.
+        if peer.myself || knows_cluster && peer.is_in_handshake() {
+            continue;
+        }
+        if members.contains(&peer.id) || newcomers.contains(&peer.id) {
+            has_peers = true;
+            continue;
+        }
+        let unknown = &peer.id;
+        if knows_cluster {
+            return Err(format!("it knows this cluster and also node {unknown}, which is not a member; {RESET}"));
+        }
+        // Do not advise to erase a node that owns slots. Its cluster needs it, even without keys.
+        let hint = if reading.facts.is_empty() && !me.has_slots() { RESET } else { CHECK_ADDRESS };
+        return Err(format!("it knows node {unknown} of another cluster; {hint}"));
     }
+    Ok(has_peers)
+}
+
+/// Checks that the candidate `me` has no slots, and no keys of its own.
+fn check_empty(me: &NodeEntry, facts: &NodeFacts) -> Result<(), String> {
     let owned: usize = me.ranges.iter().map(|range| range.count()).sum();
-    let is_empty = facts.is_empty();
-    if let Some(unknown) = unknown_nodes.first() {
-        // Another cluster needs a node that owns slots, even without keys.
-        let hint = if is_empty && owned == 0 { RESET } else { CHECK_ADDRESS };
-        return refuse(format!("it knows node {unknown} of another cluster; {hint}"));
-    }
     if owned > 0 || !me.open.is_empty() {
         let mut contents = Vec::new();
         let keys = facts.keys.unwrap_or(0);
@@ -116,14 +150,18 @@ fn check_candidate(
                 contents.push(format!("{number} {label}"));
             }
         }
-        return refuse(format!("it has {}; {}", contents.join(", "), if is_empty { RESET } else { CHECK_ADDRESS }));
+        return Err(format!(
+            "it has {}; {}",
+            contents.join(", "),
+            if facts.is_empty() { RESET } else { CHECK_ADDRESS }
+        ));
     }
-    let Some(keys) = facts.keys else { return refuse("INFO does not report whether it holds keys".to_owned()) };
+    let Some(keys) = facts.keys else { return Err("INFO does not report whether it holds keys".to_owned()) };
     // Only a primary must be empty. A replica may have synced its primary's keys during an earlier, interrupted join.
     if me.is_primary() && keys > 0 {
-        return refuse(format!("it holds {}; {CHECK_ADDRESS}", plural(keys, "key")));
+        return Err(format!("it holds {}; {CHECK_ADDRESS}", plural(keys, "key")));
     }
-    Ok((me.id.clone(), !others.is_empty()))
+    Ok(())
 }
 
 /// Describes how the server at `address` differs from the first primary that owns slots.
@@ -171,6 +209,7 @@ pub(super) async fn check(
         )));
     }
     check_primaries(topology, survey)?;
+    // Check the compatibility with one member of each product and version.
     let mut by_version = BTreeMap::new();
     for (id, Reading { facts, .. }) in members(topology, survey) {
         by_version.insert((&facts.server, &facts.version), survey.nodes[id].address.clone());

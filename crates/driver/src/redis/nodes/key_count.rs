@@ -1,4 +1,14 @@
-//! Counts the keys that a server has in foreign slots, in steps that block it for about a millisecond.
+//! Counts the keys that a server has in its *foreign* slots, which are those for which no client is sent to it. Any
+//! such key is a *stray key*. `stray_keys` calls this for each node that may have some.
+//!
+//! No command returns that number, so the first of three methods that works is used:
+//!
+//! 1. Subtract the keys of the server's own slots from its total, in scripts that block it for about a millisecond
+//!    each. This fails if clients write in between.
+//! 2. On Redis 8.4 and later, subtract them with one `CLUSTER SLOT-STATS`.
+//! 3. On other servers, add up the keys of the foreign slots.
+//!
+//! The leader's polls reuse a recent count as long as the server has run no command that could change it.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -36,16 +46,28 @@ const COUNT_LIFETIME: Duration = Duration::from_secs(600);
 /// The recent counts with their times, by the hash of all that they depend on.
 pub(super) type KnownCounts = Mutex<BTreeMap<u64, (Instant, Count)>>;
 
+/// A finished count.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Count {
     foreign_keys: u64,
+    /// The keys of the whole server at that time.
     total_keys: Option<u64>,
+}
+
+impl Count {
+    /// Whether the count still holds for a server that now has `total_keys`, and can have gained no stray key. Stray
+    /// keys can expire or be deleted, so a count above zero holds only while the total is unchanged.
+    fn is_current(self, total_keys: Option<u64>) -> bool {
+        self.foreign_keys == 0 || total_keys.is_some() && self.total_keys == total_keys
+    }
 }
 
 /// What one script has read.
 struct Step {
+    /// The keys in the slots that the script was given.
     keys: u64,
     total_keys: u64,
+    /// The server's count of changes since its last save.
     writes: u64,
 }
 
@@ -55,13 +77,12 @@ impl Servers {
         let facts = &node.report.as_ref().ok()?.facts;
         let queries = vec![command(&["CLUSTER", "INFO"]), command(&["INFO", "commandstats"])];
         let replies = self.client(&node.address).pipeline(queries).await.ok()?;
-        let [info, stats] = [0, 1].map(|index| replies[index].as_ref().ok().and_then(text));
-        let evidence = stats.map(|stats| hash_evidence(facts.cluster_hash, foreign, stats));
-        self.counts.lock().retain(|_, (counted_at, _)| counted_at.elapsed() < COUNT_LIFETIME);
-        // Stray keys can also expire or be deleted.
-        if let Some((_, known)) = evidence.and_then(|hash| self.counts.lock().get(&hash).copied())
+        let cluster_info = replies[0].as_ref().ok().and_then(text);
+        let command_stats = replies[1].as_ref().ok().and_then(text);
+        let evidence = command_stats.map(|stats| hash_evidence(facts.cluster_hash, foreign, stats));
+        if let Some(known) = self.find_recent_count(evidence)
             && depth == Depth::ChangedKeys
-            && (known.foreign_keys == 0 || facts.keys.is_some() && known.total_keys == facts.keys)
+            && known.is_current(facts.keys)
         {
             return Some(known.foreign_keys);
         }
@@ -69,7 +90,7 @@ impl Servers {
         // A server that has paused writes holds a script back, which must not stall the shared connection.
         let link = self.links.dial_unfenced(&node.address.host, node.address.port).await.ok()?;
         // Only Redis 8.4 and later have this field. They report no keys for a slot that they do not own.
-        let running_trims = field(info.unwrap_or_default(), "cluster_slot_migration_active_trim_running");
+        let running_trims = field(cluster_info.unwrap_or_default(), "cluster_slot_migration_active_trim_running");
         let own: Vec<Slot> = Slot::all().filter(|slot| !foreign.contains(*slot)).collect();
         let keys = match subtract_in_steps(&link, &own).await {
             Some(keys) => keys,
@@ -82,9 +103,18 @@ impl Servers {
         if keys > 0 && (is_trimming || !list_running_tasks(&link, QUERY_TIMEOUT).await.ok()?.is_empty()) {
             return Some(0);
         }
-        let count = Count { foreign_keys: keys, total_keys: facts.keys };
-        self.counts.lock().extend(evidence.map(|hash| (hash, (Instant::now(), count))));
+        if let Some(hash) = evidence {
+            let count = Count { foreign_keys: keys, total_keys: facts.keys };
+            self.counts.lock().insert(hash, (Instant::now(), count));
+        }
         Some(keys)
+    }
+
+    /// Drops the counts that have expired, and returns the one that was made with the same `evidence`.
+    fn find_recent_count(&self, evidence: Option<u64>) -> Option<Count> {
+        let mut counts = self.counts.lock();
+        counts.retain(|_, (counted_at, _)| counted_at.elapsed() < COUNT_LIFETIME);
+        counts.get(&evidence?).map(|(_, count)| *count)
     }
 
     /// Counts the `foreign` slots themselves. They are the majority, but no client writes to them.
@@ -102,6 +132,8 @@ impl Servers {
     }
 }
 
+/// Hashes all that changes when a server gains a stray key: its view of the cluster, its foreign slots, and how often
+/// it has run the [`DISPLACING_COMMANDS`].
 fn hash_evidence(cluster_hash: u64, foreign: &SlotSet, command_stats: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
     (cluster_hash, foreign.ranges()).hash(&mut hasher);

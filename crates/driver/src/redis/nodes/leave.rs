@@ -1,4 +1,13 @@
-//! Removes a node: resets it and sends `CLUSTER FORGET` to all other nodes.
+//! Removes a node from a Redis cluster. A plan does this after the node has given up its slots and its replicas.
+//!
+//! 1. [`start_removal`] waits until no slot or replica depends on the node, and sends it `CLUSTER RESET HARD`.
+//! 2. [`Removal::forget`] sends `CLUSTER FORGET` to all other nodes.
+//! 3. [`Removal::confirm`] checks that the server has not met the cluster again under its new ID.
+//!
+//! Every step can be repeated after a crash. The `check` functions at the end also serve the checks of a plan.
+//!
+//! The *topology* has the recorded nodes, and a *survey* has the reply (*report*) of each. A node is *lost* if an
+//! operator has declared that it will not return.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -6,7 +15,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream;
 use slotkeeper_cluster_nodes::{Flag, NodeEntry};
-use slotkeeper_core::domain::{Address, Node, NodeId, NodeRepair, NodeState, Topology, plural};
+use slotkeeper_core::domain::{Address, Node, NodeId, NodeRepair, NodeState, Slot, Topology, plural};
 
 use super::introduction::is_meeting;
 use super::members::{address_of, check_last_copy, has_expected_id, is_member, members};
@@ -56,6 +65,7 @@ impl Removal<'_> {
         let mut timer = PollTimer::start(RETRY_INTERVAL);
         loop {
             let survey = servers.survey_cluster(topology, Depth::Views).await;
+            // Only the same process under a new ID can have met the cluster again.
             let is_reset = |now: &&Reading| now.facts.run_id == before.facts.run_id && !has_expected_id(id, now);
             let Some(server) = survey.report(id).filter(is_reset) else { break };
             let entries = self.list_entries_at_address(&survey);
@@ -69,6 +79,7 @@ impl Removal<'_> {
             if !is_unused || timer.has_lasted(FORGET_TIMEOUT) {
                 return Err(NodesError::Refused(format!("{address} has met the cluster again since its reset")));
             }
+            // A handshake must end first, because it would bring the server back once more.
             if !is_meeting {
                 let returned: BTreeSet<&NodeId> = entries.iter().map(|entry| &entry.id).collect();
                 servers.client(address).execute(guard, &RESET, "before-reset").await?;
@@ -104,7 +115,8 @@ pub(in crate::redis) async fn start_removal<'a>(
     let mut survey = wait_until_removable(servers, topology, id).await?;
     let mut warnings = Vec::new();
     if is_member(topology, &survey, id) {
-        // Only a shutdown needs the mark, and reports its absence.
+        // The mark lets a later shutdown recognize the server after the reset has changed its ID. A failure is ignored
+        // here, because the shutdown reports a missing mark.
         drop(marks::write_removal(&servers.links, &address, id).await);
         // Reset the node so that it gets a new ID and can be added again immediately: `CLUSTER FORGET` bans the old ID
         // for a minute, and Redis 7.2 and later gossip the ban. If the reset fails, the node keeps its keys and is
@@ -155,12 +167,19 @@ async fn wait_until_removable(servers: &Servers, topology: &Topology, id: &NodeI
         check_still_lost(topology, &survey, id)?;
         let is_late = timer.has_lasted(GOSSIP_TIMEOUT);
         let mut lagging = list_lagging(&survey, id);
-        match check(topology, &survey, id) {
-            Ok(()) if !lagging.is_empty() && !is_late => {}
-            Err(NodesError::Refused(_)) if !is_late || !lagging.is_empty() && !timer.has_lasted(OWNER_TIMEOUT) => {}
-            result => return result.map(|()| survey),
+        let result = check(topology, &survey, id);
+        let keeps_waiting = match &result {
+            // The removal is safe, so lagging nodes may delay it only for a short time.
+            Ok(()) => !lagging.is_empty() && !is_late,
+            // Gossip may still resolve the objection, especially while a node is known to lag.
+            Err(NodesError::Refused(_)) => !is_late || !lagging.is_empty() && !timer.has_lasted(OWNER_TIMEOUT),
+            Err(_) => false,
+        };
+        if !keeps_waiting {
+            return result.map(|()| survey);
         }
         timer.pause().await;
+        // Poll only the lagging nodes, which is cheaper than another survey.
         while !lagging.is_empty() && !timer.has_lasted(if is_late { OWNER_TIMEOUT } else { GOSSIP_TIMEOUT }) {
             timer.pause().await;
             servers.refresh(&mut survey, &lagging).await;
@@ -334,13 +353,15 @@ pub(super) fn check_after(
     let address = &address_of(topology, id)?;
     check_others(topology, survey, id, removed)?;
     let is_lost = |id: &NodeId| topology.nodes().any(|node| node.id == *id && node.state == NodeState::Lost);
-    // Ignore the node's own view if it has joined another cluster.
     let in_cluster = is_member(topology, survey, id);
-    if let Some(report) = survey.report(id).filter(|_| in_cluster) {
+    if in_cluster && let Some(report) = survey.report(id) {
         check_last_copy(survey, address, report)?;
     }
-    let is_relevant = |node: &NodeId, report: &Reading| has_expected_id(node, report) && (node != id || in_cluster);
-    for (reporter, report) in survey.reports().filter(|(node, report)| is_relevant(node, report)) {
+    for (reporter, report) in survey.reports() {
+        // Ignore another server at a node's address, and the node's own view if it has joined another cluster.
+        if !has_expected_id(reporter, report) || reporter == id && !in_cluster {
+            continue;
+        }
         let at = &survey.nodes[reporter].address;
         let Some(entry) = report.entry(id) else { continue };
         let owned = entry.slot_count();
@@ -350,32 +371,42 @@ pub(super) fn check_after(
             return Err(NodesError::Refused(reason));
         }
         // Refuse the removal while a slot is migrating to or from the node. The servers would silently clear the
-        // migration state, making the imported keys unreachable. Check only primaries, because the state on replicas
-        // may be stale.
-        let mut open = report.open_slots().filter(|_| report.has_primary_role());
-        let involves_node =
-            |flag: &Flag| matches!(flag, Flag::Importing(other) | Flag::Migrating(other) if other == id);
-        let open = open.find(|open| reporter == id || involves_node(&open.flag)).filter(|_| !is_lost(id));
-        if let Some(open) = open {
+        // migration state, making the imported keys unreachable.
+        if let Some(slot) = find_slot_open_with(report, id)
+            && !is_lost(id)
+        {
             let hint = if survey.report(id).is_some() {
                 "repair the cluster first"
             } else {
                 "start it, or drain it with the option `lost`"
             };
-            let reason =
-                format!("slot {} is open between {address} and another node according to {at}: {hint}", open.slot);
+            let reason = format!("slot {slot} is open between {address} and another node according to {at}: {hint}");
             return Err(NodesError::Refused(reason));
         }
-        // Ignore the replicas that leave first, and failed ones that are no longer in the topology. A lost replica never
-        // follows the successor of its primary, so ignore it too.
-        let is_gone = |node: &NodeEntry| {
-            node.has_failed() && !survey.nodes.contains_key(&node.id)
-                || removed.contains(&&node.id)
-                || is_lost(&node.id)
-        };
-        if let Some(replica) = report.replicas_of(id).find(|node| !is_gone(node)) {
+        for replica in report.replicas_of(id) {
+            // Ignore the replicas that leave first, and failed ones that are no longer in the topology. A lost replica
+            // never follows the successor of its primary, so ignore it too.
+            let is_ghost = replica.has_failed() && !survey.nodes.contains_key(&replica.id);
+            if is_ghost || removed.contains(&&replica.id) || is_lost(&replica.id) {
+                continue;
+            }
             return Err(NodesError::Refused(format!("{} still replicates {address} according to {at}", replica.id)));
         }
     }
     Ok(())
+}
+
+/// Returns a slot that `report` shows as migrating to or from node `id`. Checks only primaries, because the state on
+/// replicas may be stale.
+fn find_slot_open_with(report: &Reading, id: &NodeId) -> Option<Slot> {
+    if !report.has_primary_role() {
+        return None;
+    }
+    for open in report.open_slots() {
+        let (Flag::Importing(other) | Flag::Migrating(other)) = &open.flag;
+        if has_expected_id(id, report) || other == id {
+            return Some(open.slot);
+        }
+    }
+    None
 }

@@ -1,8 +1,15 @@
-//! Notes on the servers what a retry without state must tell from an operator's intention: that a shard is being
-//! resized, that slotkeeper has turned a setting off, and which node a reset server was. See decision 0017.
+//! Stores small notes, called *marks*, on the Redis servers themselves. See decision 0017.
+//!
+//! A run of `apply --seed` can be killed, and the next run has none of its state. That run must still tell what its
+//! predecessor left unfinished from what an operator set up on purpose. There are three marks:
+//!
+//! - A shard is being resized ([`read`] and [`write`](fn@write)).
+//! - slotkeeper has turned `cluster-allow-replica-migration` off on a node ([`write_suspension`]).
+//! - A server that has been reset was a certain node before ([`write_removal`]).
 //!
 //! The script cache is the only store that needs no key and outlasts a connection. A single script cannot be deleted,
-//! so each mark is a counter: scripts 1 to N exist, and N selects the state.
+//! so each mark is a counter: scripts 1 to N exist, and N selects the state. To change the state, a writer loads more
+//! scripts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +26,7 @@ use crate::redis::conn::error::ConnectionError;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, list, number};
 
+/// The states of a resize mark. Its counter selects one, modulo their number.
 const STATES: [Option<Resize>; 5] =
     [None, Some(Resize::Growing), Some(Resize::Shrinking), Some(Resize::Inheriting), Some(Resize::Replacing)];
 /// The number of other primaries that hold a shard's mark, because a restart empties the script cache.
@@ -70,6 +78,7 @@ pub(crate) async fn has_removal(conn: &Connection, node: &NodeId) -> Result<bool
     Ok(list(&reply).and_then(|found| number(found.first()?)) == Some(1))
 }
 
+/// Returns how those of `shards` that have a resize mark are being resized.
 pub(super) async fn read(
     servers: &Servers,
     topology: &Topology,
@@ -81,6 +90,8 @@ pub(super) async fn read(
     found.into_iter().filter_map(Result::transpose).collect()
 }
 
+/// Sets or clears the resize marks of shards. An import renames a shard after a failover, so the mark is written for
+/// each node of the shard.
 pub(super) async fn write(
     servers: &Servers,
     topology: &Topology,
@@ -95,7 +106,7 @@ pub(super) async fn write(
     results.into_iter().collect()
 }
 
-/// An import renames a shard after a failover, so each of its nodes has the mark.
+/// Reads the resize mark of the shard's present primary.
 async fn read_shard(
     servers: &Servers,
     topology: &Topology,
@@ -120,9 +131,11 @@ async fn write_node(
     }
     let results =
         join_all(holders.iter().map(|holder| load_scripts(&servers.links, holder, (RESIZE, node), counter))).await;
+    // One holder is enough.
     results.into_iter().reduce(Result::or).expect("a shard has a node")
 }
 
+/// Returns the servers that store the marks of `shard`.
 fn list_holders(topology: &Topology, shard: &TopologyShard) -> BTreeSet<Address> {
     let others = topology.shards.iter().filter(|other| other.id != shard.id).map(|other| &other.primary);
     shard.nodes().chain(others.take(OTHER_HOLDERS)).map(Address::from).collect()
@@ -134,6 +147,7 @@ async fn read_counter(servers: &Servers, holders: &BTreeSet<Address>, node: &Nod
     results.into_iter().max_by_key(|result| result.as_ref().ok().copied()).expect("a shard has a node")
 }
 
+/// Returns the counter of `mark` on one server.
 async fn count_scripts(pool: &ConnectionPool, holder: &Address, mark: Mark<'_>) -> Result<usize, NodesError> {
     let client = NodeClient::new(pool, holder).with_timeout(QUERY_TIMEOUT);
     let mut counter = 0;

@@ -1,4 +1,5 @@
-//! Sends `CLUSTER MEET`. No other module does.
+//! Sends `CLUSTER MEET`. No other module does. Joins and repairs describe each command that they want as a [`Meeting`],
+//! and [`Servers::meet`] sends those that are harmless.
 //!
 //! Since Redis 7, a `MEET` between nodes that know each other replaces their cluster bus link, and the pub/sub messages
 //! and votes of up to 100 ms are lost (`setClusterNodeToInboundClusterLink`). It also names an address instead of an ID,

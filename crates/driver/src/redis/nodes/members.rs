@@ -1,4 +1,7 @@
-//! Membership and data safety checks shared by joining and leaving.
+//! Membership and data safety checks that `join`, `leave` and `rejoin` share.
+//!
+//! They compare the *topology*, which has the recorded nodes, with a *survey*, which has the reply of each node. A
+//! *reading* is one such reply: the node's `CLUSTER NODES` output, with facts from `INFO`.
 
 use slotkeeper_core::domain::{Address, NodeId, ReplicationRole, Topology, plural};
 

@@ -1,4 +1,12 @@
-//! Node administration for Redis and Valkey.
+//! Node administration for Redis and Valkey: what the controller asks of the servers besides moving slots.
+//!
+//! [`Servers`] implements [`NodeAdmin`], mostly by calling one submodule for each task, such as `discover`, `join`,
+//! `leave` and `sample`. This file itself takes the *survey*: it queries all nodes of the recorded topology
+//! concurrently, and returns the reply or the error of each. The leader does that in every poll, and a plan does it for
+//! its checks. The [`Depth`] says how much each node is asked.
+//!
+//! Queries use pooled connections, which keep working when a server no longer accepts new ones. Some surveys therefore
+//! also try a new connection to each node.
 
 mod client;
 mod condition;
@@ -105,10 +113,11 @@ impl Servers {
         NodeClient::new(&self.links, address)
     }
 
+    /// Queries every node of `topology`. A node that does not reply gets an error in the result.
     pub(super) async fn survey_cluster(&self, topology: &Topology, depth: Depth) -> Survey {
         let previous = self.previous.lock().get(&topology.cluster_id).cloned();
         let previous = previous.unwrap_or_default();
-        let connects = match depth {
+        let tries_new_connection = match depth {
             Depth::Status => false,
             Depth::Views => previous.connected_at.is_some_and(|at| at.elapsed() >= CONNECT_INTERVAL),
             Depth::Full | Depth::Keys | Depth::ChangedKeys => true,
@@ -121,9 +130,9 @@ impl Servers {
         let mut others = Vec::new();
         for (id, address) in nodes_of(topology) {
             let retry = matches!(depth, Depth::Full).then(|| PollTimer::start_at(unreachable_since(id), RETRY_DELAY));
-            let connects = connects || previous.refusing.contains(id);
+            let tries_new_connection = tries_new_connection || previous.refusing.contains(id);
             let queue = if previous.unreachable.contains_key(id) { &mut suspects } else { &mut others };
-            queue.push(self.query_node(id.clone(), address, depth, connects, retry));
+            queue.push(self.query_node(id.clone(), address, depth, tries_new_connection, retry));
         }
         let others = stream::iter(others).buffer_unordered(CONCURRENCY).collect::<Vec<_>>();
         let suspects = stream::iter(suspects).buffer_unordered(UNREACHABLE_CONCURRENCY).collect::<Vec<_>>();
@@ -141,7 +150,10 @@ impl Servers {
             unreachable: survey.unreachable().into_iter().map(|id| (id.clone(), unreachable_since(id))).collect(),
             refusing: refusing.map(|(id, _)| id.clone()).collect(),
             duplicates,
-            connected_at: previous.connected_at.filter(|_| !connects).or_else(|| Some(Instant::now())),
+            connected_at: match previous.connected_at {
+                Some(at) if !tries_new_connection => Some(at),
+                _ => Some(Instant::now()),
+            },
         };
         self.previous.lock().insert(topology.cluster_id.clone(), next);
         survey
@@ -188,14 +200,14 @@ impl Servers {
         Err(error.unwrap_or_else(unreachable))
     }
 
-    /// Queries a node on its pooled connection. If `connects` is set, also tries a new one. A node that accepts
-    /// connections but replies too late is asked again until `retry` has lasted for [`SLOW_NODE_GRACE`].
+    /// Queries a node on its pooled connection, and also on a new one if `tries_new_connection` is set. A node that
+    /// accepts connections but replies too late is asked again until `retry` has lasted for [`SLOW_NODE_GRACE`].
     async fn query_node(
         &self,
         id: NodeId,
         address: Address,
         depth: Depth,
-        connects: bool,
+        tries_new_connection: bool,
         mut retry: Option<PollTimer>,
     ) -> (NodeId, NodeSurvey) {
         let may_retry = |timer: &PollTimer| !timer.has_lasted(SLOW_NODE_GRACE);
@@ -210,7 +222,7 @@ impl Servers {
         }
         let server = self.client(&address).with_timeout(QUERY_TIMEOUT);
         if let Ok(report) = &mut report
-            && connects
+            && tries_new_connection
             && let Some(refusal) = server.find_connection_refusal().await
         {
             condition::add_diagnosis(&mut report.facts, refusal);
@@ -341,7 +353,7 @@ impl NodeAdmin for Servers {
         routes: &'a BTreeSet<Route>,
         sample: &'a Sample,
     ) -> BoxFuture<'a, Vec<String>> {
-        // Atomic migration connects to the addresses that the servers announce, and cannot be rehearsed.
+        // Atomic migration tries_new_connection to the addresses that the servers announce, and cannot be rehearsed.
         if self.links.settings().migration_method == MethodSetting::Atomic {
             return Box::pin(std::future::ready(Vec::new()));
         }
@@ -383,6 +395,8 @@ impl NodeAdmin for Servers {
                 match action {
                     ActionKind::Join { node, .. } => joins.push(join::check(self, topology, planned, survey, node)),
                     ActionKind::Remove { node } => {
+                        // The survey does not show the effect of earlier actions. After one of those, only the other
+                        // nodes' ability to forget this one can be checked in advance.
                         let check = if changes_roles_or_slots { leave::check_others } else { leave::check_after };
                         errors.extend(check(topology, &settled, node, &removed).err());
                         removed.push(node);

@@ -1,7 +1,12 @@
-//! Detects slot migrations that another tool or controller has in progress.
+//! Detects slot migrations that another tool or controller has in progress. A plan is refused while there is one,
+//! because two migrations could take slots from each other and lose keys.
 //!
 //! An open slot does not show whether a tool is still moving it, and none is open between two moves. The evidence is
-//! therefore a hold, a client that keeps sending migration commands, or an atomic migration task that has not ended.
+//! therefore one of these:
+//!
+//! - a *hold*, which is the named connection by which another slotkeeper reserves the cluster;
+//! - a client that keeps sending migration commands;
+//! - an atomic migration task that has not ended.
 
 use std::fmt::Display;
 use std::time::Duration;

@@ -1,7 +1,12 @@
-//! Brings servers back into the cluster that they or their peers have forgotten. They keep their keys.
+//! Brings servers back into the cluster that have forgotten their peers, or that their peers have forgotten. Unlike in
+//! a normal join, they keep their keys.
+//!
+//! The actions of a repair plan call these methods. `topology` has the recorded nodes, and a *survey* has the reply
+//! (*report*) of each. The `guard` confirms before each command that this controller is still the leader.
 
 use std::time::Duration;
 
+use slotkeeper_cluster_nodes::NodeEntry;
 use slotkeeper_core::domain::{Address, Node, NodeId, Slot, Topology};
 
 use super::Servers;
@@ -29,11 +34,14 @@ impl Servers {
         let address = address_of(planned, node)?;
         let reading = self.client(&address).read().await?;
         let has_begun = topology.nodes().any(|member| reading.knows(&member.id));
-        let me = reading.own_entry().filter(|me| me.id == *node);
-        let me = me.filter(|me| has_begun && !me.has_slots() || can_return(topology, &reading));
-        let me =
-            me.ok_or_else(|| NodesError::Refused(format!("{address} cannot join: it has changed since the plan")))?;
-        // A server deletes the keys of each slot that it claims and then loses to a peer.
+        // An earlier attempt may already have dropped the server's slots and introduced it.
+        let may_join =
+            |me: &&NodeEntry| me.id == *node && (has_begun && !me.has_slots() || can_return(topology, &reading));
+        let Some(me) = reading.own_entry().filter(may_join) else {
+            return Err(NodesError::Refused(format!("{address} cannot join: it has changed since the plan")));
+        };
+        // Drop the server's claims before it meets anyone. It would delete the keys of each slot that it loses to a
+        // peer.
         let claimed = me.slots().collect();
         self.change_slots(guard, &address, "DELSLOTS", claimed).await?;
         self.admit(guard, topology, planned, &Candidate { id: node.clone(), address, notes: Vec::new() }, None).await
@@ -78,15 +86,15 @@ impl Servers {
         let mut timer = PollTimer::start(GOSSIP_INTERVAL);
         let mut survey = self.survey_cluster(topology, Depth::Views).await;
         while !timer.has_lasted(GOSSIP_TIMEOUT) {
-            let Some(upstream) = survey.report(&primary.id).filter(|_| survey.report(&replica.id).is_some()) else {
-                break;
-            };
+            let (Some(upstream), Some(_)) = (survey.report(&primary.id), survey.report(&replica.id)) else { break };
             if upstream.entry(&replica.id).is_none_or(|seen| seen.follows(&primary.id)) {
                 break;
             }
             let mut pending = vec![primary.id.clone(), replica.id.clone()];
             if upstream.is_valkey() && is_taken_for_primary(&survey, &replica.id) {
-                // A higher epoch would also win any slot that the primary wrongly claims.
+                // Valkey ignores the replica's messages while it lists the replica with a higher config epoch than its
+                // own, so the primary must raise its epoch. That would also win any slot that the primary wrongly
+                // claims, so all members must first agree on its slots.
                 let list_slots = |reading: &Reading| reading.entry(&primary.id).map(|entry| entry.ranges.clone());
                 let mut disputing = members(topology, &survey);
                 disputing.retain(|(_, peer)| list_slots(peer) != list_slots(upstream));

@@ -1,4 +1,14 @@
-//! Counts the keys in slots and samples their sizes.
+//! Counts the keys in slots and estimates their sizes. Plans use the result to show how much data moves, and rollouts
+//! to check that it fits into the target's memory.
+//!
+//! Measuring every key would take too long and slow the server down. For each server, the steps are:
+//!
+//! 1. Read the key count of each slot, and its size if the server reports one.
+//! 2. Measure the first keys of some slots with `MEMORY USAGE`.
+//! 3. Extrapolate, and compare the result with the server's used memory (see `sizes`).
+//! 4. If they differ, or the caller's [`Effort`] is thorough, measure entire slots until a limit is reached.
+//!
+//! Each pipeline is sized to block the server for about a millisecond.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -298,6 +308,7 @@ impl<'a> Sampler<'a> {
         let mut rest = keys.as_slice();
         let mut bytes_per_key = SAMPLED_BYTES_MAX;
         while !rest.is_empty() {
+            // Size each pipeline by the keys of the previous one. The first assumes the largest keys.
             let length = usize::try_from(INSPECTED_BYTES_MAX / bytes_per_key.max(1)).unwrap_or(PIPELINE_SIZE);
             let keys;
             (keys, rest) = rest.split_at(length.min(PIPELINE_SIZE).min(rest.len()));
@@ -362,7 +373,8 @@ async fn inspect_large_keys(
 }
 
 /// Returns a lower bound on the keys that a server holds in slots that it does not own. `owned` is the key count of all
-/// of its own slots, which was read between the `INFO` replies `before` and `after`.
+/// of its own slots, which was read between the `INFO` replies `before` and `after`. Each change between those replies
+/// may have removed a key before it was counted, and is subtracted.
 ///
 /// Redis 8.4 and later report no keys for a slot that they do not own, so those slots cannot be counted directly.
 fn count_stray_keys(before: &str, owned: u64, after: &str) -> u64 {

@@ -1,5 +1,10 @@
-//! Turns measured keys into slot sizes that add up to the data that their server reports. Performs no I/O. See
-//! `docs/decisions/0011-memory.md`.
+//! Turns the keys that `sample` has measured into slot sizes that add up to the data that their server reports.
+//! Performs no I/O. See `docs/decisions/0011-memory.md`.
+//!
+//! A sample can miss a few very large keys, or contain one and overrate all others. The server's used memory reveals
+//! both. An estimate above it is scaled down. A gap below it is attributed first to the overhead of hash tables. The
+//! rest is *unexplained*: it is spread over the slots, and also returned separately, because all of it could be in one
+//! slot.
 
 use std::collections::BTreeMap;
 
@@ -76,6 +81,7 @@ pub(super) fn estimate(tallies: &BTreeMap<u16, Tally>, totals: Totals) -> Sizes 
     let table_bytes = missing_bytes.min(bound_table_bytes(all_keys, totals));
     let mut unexplained = Unexplained { bytes: missing_bytes - table_bytes, shares: BTreeMap::new() };
 
+    // Without any evidence, the size of a slot that has keys stays unknown.
     let mut slot_bytes = BTreeMap::new();
     let has_evidence = measured_keys > 0 || missing_bytes > 0;
     for (slot, tally) in tallies.iter().filter(|(_, tally)| has_evidence || tally.keys() == 0) {
@@ -126,6 +132,7 @@ pub(super) fn bound_hidden_data(tallies: &BTreeMap<u16, Tally>, totals: Totals, 
     Unexplained { bytes: bytes.min(data_bytes), shares }
 }
 
+/// Returns the most memory that the server's hash tables can take for `keys` keys.
 fn bound_table_bytes(keys: u64, totals: Totals) -> u64 {
     let parts = [
         keys.saturating_mul(TABLE_BYTES_PER_KEY),

@@ -1,4 +1,7 @@
 //! Reads per-slot statistics with `CLUSTER SLOT-STATS` (Valkey 8, Redis 8.2), or else `CLUSTER COUNTKEYSINSLOT`.
+//!
+//! `sample` starts its size estimate from the key counts, and `key_count` uses them to find keys in slots that a server
+//! does not own.
 
 use std::collections::BTreeMap;
 

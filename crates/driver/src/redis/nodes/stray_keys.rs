@@ -1,4 +1,12 @@
-//! Counts the stray keys of each node. Changes nothing.
+//! Counts the *stray keys* of each node: keys in *foreign* slots, for which no client is sent to that node. Changes
+//! nothing.
+//!
+//! This extends a *survey*, the poll of all nodes, for the checks that need the counts:
+//!
+//! 1. Derive each node's foreign slots, and count its keys in them.
+//! 2. If there are any, wait and count again. Skip the nodes whose foreign slots have changed, and the replicas that
+//!    only mirror their primary.
+//! 3. Count the keys that a replica would delete if it were promoted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -46,25 +54,7 @@ impl Servers {
             delay(RECOUNT_DELAY).await;
             let latest = self.survey_cluster(topology, Depth::Views).await;
             let later = list_foreign_slots(topology, &latest);
-            // A replica has the stray keys of its primary, and those whose deletion it has yet to receive.
-            for shard in &topology.shards {
-                let offset = survey.report(&shard.primary.id).and_then(|report| report.facts.offset);
-                for node in &shard.replicas {
-                    let Some((report, foreign)) = latest.report(&node.id).zip(slots.get(&node.id)) else { continue };
-                    if !report.facts.is_replica() {
-                        continue;
-                    }
-                    let on_primary = match slots.get(&shard.primary.id) {
-                        None => Some(0),
-                        Some(same) if same == foreign => counts[&shard.primary.id],
-                        Some(_) => self.count_keys(&survey.nodes[&shard.primary.id], foreign, depth).await,
-                    };
-                    let has_caught_up = offset.is_some() && report.facts.offset >= offset;
-                    if on_primary != Some(0) || !has_caught_up {
-                        slots.remove(&node.id);
-                    }
-                }
-            }
+            self.skip_mirroring_replicas(topology, (&survey, &latest), &mut slots, &counts, depth).await;
             slots.retain(|node, foreign| later.get(node) == Some(foreign));
             counts = self.count_all(&latest, &slots, depth).await;
         }
@@ -79,6 +69,38 @@ impl Servers {
             report.facts.keys_lost_on_promotion = keys.into();
         }
         survey
+    }
+
+    /// Removes from `slots` the replicas whose count would prove nothing. A replica has the stray keys of its primary,
+    /// and those whose deletion it has yet to receive. Its keys are its own only if the primary has none in those
+    /// slots, and the replica has reached in the `latest` survey the offset that the primary had in the `first`.
+    async fn skip_mirroring_replicas(
+        &self,
+        topology: &Topology,
+        (first, latest): (&Survey, &Survey),
+        slots: &mut BTreeMap<NodeId, SlotSet>,
+        counts: &BTreeMap<NodeId, Option<u64>>,
+        depth: Depth,
+    ) {
+        for shard in &topology.shards {
+            let primary = &shard.primary.id;
+            let offset = first.report(primary).and_then(|report| report.facts.offset);
+            for node in &shard.replicas {
+                let Some((report, foreign)) = latest.report(&node.id).zip(slots.get(&node.id)) else { continue };
+                if !report.facts.is_replica() {
+                    continue;
+                }
+                let on_primary = match slots.get(primary) {
+                    None => Some(0),
+                    Some(same) if same == foreign => counts[primary],
+                    Some(_) => self.count_keys(&first.nodes[primary], foreign, depth).await,
+                };
+                let has_caught_up = offset.is_some() && report.facts.offset >= offset;
+                if on_primary != Some(0) || !has_caught_up {
+                    slots.remove(&node.id);
+                }
+            }
+        }
     }
 
     async fn count_all(

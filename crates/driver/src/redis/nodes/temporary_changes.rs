@@ -1,4 +1,9 @@
-//! Reads which of a rollout's temporary changes are in place on the servers. `docs/guarantees.md` lists them all.
+//! Reads which of a rollout's temporary changes are in place on the servers, so that an operator learns what an
+//! interrupted rollout has left behind. `docs/guarantees.md` lists them all.
+//!
+//! These changes are slots that are `MIGRATING` or `IMPORTING`, running atomic migrations,
+//! `cluster-allow-replica-migration no`, and *vetoes*. A veto tells the other primaries of a slot's new owner just
+//! before it takes the slot, so it shows as a disagreement about the owner.
 
 use futures::future::join_all;
 use slotkeeper_core::domain::{Address, FindingCode, Node, Topology};
@@ -17,7 +22,7 @@ impl Servers {
         let mut changes: Vec<String> = found.into_iter().map(|finding| finding.to_string()).collect();
         let (reached, silent): (Vec<&Node>, Vec<&Node>) =
             live_shards(topology).map(|shard| &shard.primary).partition(|node| survey.report(&node.id).is_some());
-        // Either side of a move shows it.
+        // Either side of a move shows its open slots, so they can be missed only if two primaries do not reply.
         if let [one, other, ..] = silent[..] {
             changes.push(format!("slots may be open on {one} and {other}, which do not reply"));
         }
@@ -29,6 +34,7 @@ impl Servers {
     }
 }
 
+/// Describes each node on which slotkeeper, and not an operator, has turned replica migration off.
 pub(super) async fn list_changed_settings(servers: &Servers, topology: &Topology, survey: &Survey) -> Vec<String> {
     let may_be_off =
         |node: &&Node| survey.report(&node.id).is_some_and(|report| report.facts.replica_migration != Some(true));

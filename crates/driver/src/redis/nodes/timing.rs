@@ -1,4 +1,7 @@
 //! Measures the round trips from which a plan estimates its duration.
+//!
+//! The controller calls [`measure`] when it checks a plan. It sends a few `PING` commands to each primary that is
+//! involved.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

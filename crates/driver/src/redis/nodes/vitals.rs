@@ -28,6 +28,7 @@ async fn query(pool: &ConnectionPool, node: &Node) -> Result<Vitals, ConnectionE
     let mut info = String::new();
     let mut latency = Duration::ZERO;
     let mut round_trip = Duration::MAX;
+    // Two queries give two timings: the slower one is the latency, and the faster one the network's round trip.
     for section in ["memory", "replication"] {
         let sent = Instant::now();
         let reply = conn.call(&command(&["INFO", section])).await?;
