@@ -1,4 +1,9 @@
 //! The hold: the right of one command or controller group to change a cluster. See decision 0012.
+//!
+//! Raft keeps the members of one group from acting at the same time, but not two groups, or a group and an `apply`
+//! command on a laptop. A slotkeeper therefore *holds* a Redis cluster by keeping a named connection open to each
+//! server, which any other one sees in `CLIENT LIST`. This file has the types through which the controller asks for the
+//! hold and watches it. The Redis driver maintains the connections.
 
 use std::fmt;
 use std::time::Duration;

@@ -1,4 +1,8 @@
 //! The leader lease, which drivers check before every batch of commands.
+//!
+//! A Raft leader can be replaced without noticing, for example during a network partition. Its lease is valid only
+//! while it is certain that no other leader exists, so waiting for it keeps two leaders from changing the nodes at
+//! once.
 
 use std::fmt;
 use std::sync::Arc;

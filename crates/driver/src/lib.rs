@@ -2,6 +2,11 @@
 //!
 //! A driver knows nothing about Raft or scheduling. The executor commits the start of an action (the *intent*) to the
 //! Raft log before it calls the driver, and commits the outcome afterwards.
+//!
+//! A [`Driver`] gets each action as a [`Job`], and its [`DriverError`] tells the executor how to go on. [`redis`] is
+//! the driver for Redis Cluster. [`Manual`] and [`TableOnly`] send no commands. The other modules serve the controller:
+//! [`nodes`] queries servers, [`drift`] compares them with the recorded topology, [`health`] probes caches and workers,
+//! and [`cache`] moves a cache's values.
 
 pub mod cache;
 pub mod drift;

@@ -1,4 +1,12 @@
-//! Turns measurements of keys into the payloads that the memory rule judges. See decision 0011.
+//! Estimates how much memory the keys of a move will take on their target. See decision 0011.
+//!
+//! The executor asks this before it starts a move, and the Redis driver before each transfer, so that the target evicts
+//! no keys. The estimate has three stages:
+//!
+//! 1. A [`Measurement`] has the sampled sizes of slots on their source.
+//! 2. A [`MoveSize`] is the size of some of those slots, with the data that the sample may have missed.
+//! 3. A [`Payload`] adds the [`Growth`], because the same keys can take more memory on the target, for example with
+//!    another encoding. [`MemoryFacts::has_room_for`] judges it.
 
 use std::sync::Arc;
 

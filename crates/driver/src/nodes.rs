@@ -1,4 +1,10 @@
-//! Node administration: discovery and inspection. See [`super::Driver::nodes`].
+//! The interface through which the controller queries data nodes, outside of any plan action.
+//!
+//! A driver offers [`NodeAdmin`] through [`super::Driver::nodes`]. Only the Redis driver has one. The controller uses
+//! it to discover a cluster, to check plans, and to poll the nodes' status.
+//!
+//! Most methods take the *topology*, which has the recorded shards, nodes and slot table. A [`Survey`] is the result of
+//! querying all of its nodes, and has a *report* or an error for each.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,4 +1,7 @@
 //! A test driver whose nodes can be queried but not changed.
+//!
+//! A test implements the three methods of [`ObserveOnlyDriver`], and gets the whole of [`Driver`] and [`NodeAdmin`]
+//! from the blanket implementations below.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,15 @@
-//! Reports from running actions to the executor: wait reasons, warnings, data loss and migrated keys.
+//! The channel between the running actions of a rollout and the executor that has started them.
+//!
+//! Each `Job` has a clone of the rollout's [`ProgressReporter`]. Through it, the driver reports:
+//!
+//! - why an action is waiting, which the API shows;
+//! - warnings and evidence of lost keys, which are queued until the executor commits them to the Raft log;
+//! - results that the executor commits with the outcome of an action, such as an *arrival*: the key counts and the
+//!   replication position of the shard that has received slots;
+//! - *claims*, which record in the same form that a target is taking slots. These are committed at once through the
+//!   [`ClaimLog`], because a later leader needs them to detect a loss.
+//!
+//! In the other direction, the executor passes on the operator's acknowledgements, and that the rollout is ending.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,7 +25,6 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::error;
 
-use super::redis::replication::SyncWait;
 use super::{Direction, Reason};
 
 /// A wait that has made no progress for this long is reported as stalled.
@@ -48,6 +58,17 @@ struct Wait {
     reason: Reason,
     /// `None` if the wait ends by itself.
     progressed_at: Option<Instant>,
+}
+
+/// An action's wait for the full sync of a replica. The Redis driver updates it with each poll.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SyncWait {
+    pub seen_at: Instant,
+    pub progressed_at: Instant,
+    /// How far loading, transfer and snapshot have come. The last phase is first, so that a later position is greater.
+    pub position: [Option<u64>; 3],
+    /// The primary's count of full syncs at the beginning of the wait.
+    pub full_syncs_before: Option<u64>,
 }
 
 /// Keeps the claims of a rollout for later leaders.
@@ -243,6 +264,7 @@ impl ProgressReporter {
     }
 
     pub(crate) fn queue_loss(&self, direction: Direction, report: DataLossReport) {
+        // Drop the slots from the claims, so that the next check of a claim does not report them again.
         for claim in self.0.claims.lock().values_mut() {
             claim.keys.retain(|(slot, _)| !report.slots.contains(*slot));
         }

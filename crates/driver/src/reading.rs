@@ -1,4 +1,9 @@
-//! What one node says about itself and its peers. Surveys and probes both produce such a reading.
+//! What one Redis node says about itself and its peers: its parsed `CLUSTER NODES` output, and facts from `INFO` and
+//! `CONFIG GET`.
+//!
+//! A *survey*, which polls the whole cluster, has one [`Reading`] per node. So does a *probe*, with which an action
+//! reads a node before each step. The rest of the driver asks its questions through these methods instead of
+//! interpreting the output itself. A node *claims* the slots that it lists as its own.
 
 use std::slice;
 

@@ -1,4 +1,8 @@
 //! The message and the remedy of a driver error or wait.
+//!
+//! A [`Remedy`] is typed advice for the operator. It is a *fix*, such as starting a node, after which the action
+//! continues, or a *decision*, such as an abort or the acceptance of a risk, or a choice between the two. The helpers
+//! here combine remedies and keep those two parts separate.
 
 use std::fmt;
 

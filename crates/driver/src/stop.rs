@@ -1,4 +1,7 @@
 //! The signal with which the executor stops a move before all of its slots have moved.
+//!
+//! The executor requests a stop for a pause, an abort or an urgent plan. The driver then begins no further *turn*,
+//! which is a group of slots in a key-by-key migration, and no further *transfer* of an atomic migration.
 
 use tokio::sync::watch;
 

@@ -1,4 +1,8 @@
-//! Copies the values of a memcached primary to its replica, while clients write to both.
+//! Copies the values of a memcached primary to its replica, while clients write to both. This is called a *fill*.
+//!
+//! memcached has no replication, so slotkeeper's cache clients write each value to every node of its shard. A new
+//! replica lacks the older values, and the leader runs [`fill_replica`] for it. Each node stores a value under the
+//! application's key with its own *ownership number* in front, which is the *stored key*.
 //!
 //! A client changes the primary first, and then the replica. A copy that arrives after both could bring back a deleted
 //! value. The job therefore stores each value provisionally, with a short TTL, and then reads the primary again. Only a

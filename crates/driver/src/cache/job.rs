@@ -1,4 +1,10 @@
 //! What every job on the values of a cache needs: the topology, the limits and the scan of a server.
+//!
+//! A *job* runs on the leader. It is either a *move* of values to the new owner of their slots, or a *fill* of a new
+//! memcached replica. Both scan a server's keys into a file, and then handle them in rate-limited batches.
+//!
+//! Clients store each value under a *stored key*, which is the application's key with an *ownership number* in front.
+//! The number rises when a slot gets a new owner, so that old values are not found again.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -63,7 +69,7 @@ impl CacheAccess {
     }
 }
 
-/// The surroundings of one move or fill.
+/// What the executor gives one move or fill.
 #[derive(Debug)]
 pub struct ValueJob {
     /// The latest topology. The job reads it before each batch, as a client would.

@@ -1,4 +1,8 @@
-//! The meta commands of memcached, from `doc/protocol.txt` in its source.
+//! Implements [`CacheServer`] for memcached, so that the leader can move and copy the values of a cache.
+//!
+//! It uses the meta commands from `doc/protocol.txt` in the memcached source: `mg` (get), `ms` (set) and `md` (delete).
+//! Their flags `c` and `C` read and require a value's CAS number, which is called its *version* here. `ME` stores a
+//! value only if its key does not exist. Keys are listed with `lru_crawler metadump`, which is called a *dump*.
 //!
 //! No error quotes a reply. An API user could otherwise register any service as a node, and read its responses.
 

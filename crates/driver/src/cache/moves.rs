@@ -1,4 +1,17 @@
-//! Moves the values of one previous owner, with the steps of "Move a value" in `docs/reference/cache-protocol.md`.
+//! Moves the values of a cache from the previous owner of some slots to their new owners.
+//!
+//! The slot table has already changed, and clients move a value themselves when they use its key. The leader runs
+//! [`move_values`] for the rest. It scans the previous owner, and follows "Move a value" in
+//! `docs/reference/cache-protocol.md` for each batch:
+//!
+//! 1. Take the *move lock* of each key, which is a short-lived key on the new owner.
+//! 2. Read the values from the previous owner.
+//! 3. Store them on the new owner and its replicas, unless a newer value is there.
+//! 4. Delete them on the previous owner. Take back the copy of any value that has changed meanwhile.
+//! 5. Release the locks.
+//!
+//! A *stored key* is the application's key with an *ownership number* in front, which rises with each new owner. A
+//! [`Placement`] lists the servers and stored keys of one value: `sources` before the move, and `copies` after it.
 //!
 //! A scan can miss a key, and a client can hold a key's lock. The job therefore scans until it finds nothing to move.
 
@@ -266,7 +279,7 @@ impl<Server: CacheServer> Servers<'_, Server> {
         Ok(())
     }
 
-    /// Performs the steps 3 to 5 of the protocol.
+    /// Reads, stores and deletes the values whose locks the job holds.
     async fn move_locked(
         &mut self,
         job: &ValueJob,

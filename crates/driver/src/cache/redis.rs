@@ -1,4 +1,8 @@
-//! The commands that move the values of standalone Redis servers.
+//! Implements [`CacheServer`] for the standalone Redis servers of a cache, so that the leader can move their values
+//! when slots get a new owner.
+//!
+//! Strings move with `GET` and `SET NX`, and other types with `DUMP` and `RESTORE`. Redis has nothing like the CAS
+//! numbers of memcached, so every [`Version`] is 0.
 
 use std::time::Duration;
 

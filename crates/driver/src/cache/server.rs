@@ -1,4 +1,8 @@
-//! The commands with which a job moves values. Each method sends one pipeline, and returns one result per key.
+//! The commands that the leader needs to move or copy the values of a cache, as one trait for memcached and Redis.
+//!
+//! `moves` and `fill` run such *jobs* through [`CacheServer`]. Each method sends one pipeline, and returns one result
+//! per key. A *move lock* is a short-lived key on a value's new owner. Clients take it too, so that only one of them
+//! moves or changes the value at a time. See `docs/reference/cache-protocol.md`.
 
 use std::time::Duration;
 

@@ -1,4 +1,8 @@
-//! The probes `http` and `https`.
+//! The health probes `http` and `https`, with which the leader checks the nodes of a user's own service or workers.
+//!
+//! A probe is one `GET` request to the path in the cluster's health policy. API users choose the nodes' addresses, so
+//! the request must not reach an address that the controller's settings forbid, and its error must not reveal a
+//! response.
 
 use std::error::Error;
 use std::net::SocketAddr;

@@ -1,4 +1,10 @@
-//! Probes nodes, and flushes and promotes cache servers. Every call opens a new connection, as a new client would.
+//! Health checks for clusters that cannot fail over by themselves, such as caches and workers.
+//!
+//! The leader calls [`Prober`] periodically for each node. A *probe* is one request, whose kind and timeout come from
+//! the cluster's [`HealthPolicy`]. The controller decides from the results when to replace a node. For that, this
+//! module also flushes cache servers, and reconfigures the replication of standalone Redis servers.
+//!
+//! Every call opens a new connection, as a new client would.
 
 mod http;
 

@@ -1,4 +1,7 @@
-//! The probed capabilities of a server, and their cache.
+//! What a server can do in a slot migration, and a cache of that.
+//!
+//! `method` queries each server for its [`Capabilities`]. It compares those of a source and a target to choose between
+//! atomic and key-by-key migration, or to refuse a move that would fail or lose data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

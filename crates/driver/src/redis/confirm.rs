@@ -4,6 +4,10 @@
 //! until each replica reports that offset. `WAIT` cannot do this, because it covers only the writes of its own
 //! connection. Ownership is confirmed once the replicas and a majority of the primaries attribute the slots to the
 //! target. A replica then takes the slots over in a failover, and no replica of the source can win them back.
+//!
+//! Moves and repairs create [`Replicas`] from a *probe*, a fresh reading, of the target. They confirm writes after each
+//! batch of keys, and ownership at the end of the action. A *checkpoint* is a position in a server's replication
+//! stream.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -64,6 +68,7 @@ impl<'a> Replicas<'a> {
         let mut nodes: Vec<_> = entries.filter_map(locate).collect();
         nodes.retain(|node| !is_loss_acknowledged(job, &node.id));
         let shard = job.topology.shards.iter().find(|shard| members(shard).any(|node| node.id == primary.id));
+        // The plan counts on a copy only if the topology records one of these replicas in the shard.
         let needs_copy = shard.into_iter().flat_map(members).any(|own| nodes.iter().any(|node| node.id == own.id));
         let is_running = |node: &Cow<'_, Node>| primary.sees_as_running(&node.id);
         if nodes.iter().any(is_running) || shard.is_some_and(|shard| job.accepts(&Risk::NoReplica(shard.id.clone()))) {
@@ -100,7 +105,11 @@ impl<'a> Replicas<'a> {
             waits.push(async move { self.explain(node, wait.await, info).await });
         }
         let has_copy = try_join_all(waits).await?.contains(&Confirmation::Given);
-        if let Some(node) = self.nodes.last().filter(|_| self.needs_copy && !has_copy) {
+        // Every replica was skipped because it cannot be elected now. Wait for one all the same, so that a copy exists.
+        if self.needs_copy
+            && !has_copy
+            && let Some(node) = self.nodes.last()
+        {
             let position = (self.read_replication(node).await, Instant::now());
             let result = self.wait_for_offset(node, position, &checkpoint, true).await;
             self.explain(node, result, info).await?;
@@ -138,7 +147,8 @@ impl<'a> Replicas<'a> {
                 return Ok(Confirmation::Given);
             };
             let is_late = timer.has_lasted(CONFIRM_TIMEOUT);
-            // A linked replica usually confirms sooner than its settings could be read.
+            // Ask whether the replica can be elected only if it has no link, or has lagged until the time limit. A
+            // linked replica usually confirms sooner than its settings could be read.
             let is_unlinked = polls == 0 && matches!(lag, Lag::Unlinked | Lag::Synchronizing);
             let is_behind = is_late && matches!(lag, Lag::Behind(_));
             if !is_required && (is_unlinked || is_behind) && self.is_electable(node).await == Ok(false) {

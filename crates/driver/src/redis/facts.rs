@@ -1,4 +1,8 @@
 //! Parses [`NodeFacts`] from `INFO` and `CONFIG GET` replies.
+//!
+//! The facts describe one server: its version, role, memory, persistence and so on. Status reports, plan checks and
+//! actions all use them. A fact that the server does not reveal, for example because the command is denied, stays
+//! unknown. This file also lists which settings to read and which permissions to test.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,7 @@
 //! Named points in a migration at which tests inject faults.
+//!
+//! The driver calls `reach` with a name between its steps. In production, no hook is installed and the call does
+//! nothing. A test's hook can pause the driver there, and crash a server or the leader.
 
 use std::fmt;
 use std::sync::Arc;

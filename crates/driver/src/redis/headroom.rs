@@ -2,6 +2,11 @@
 //!
 //! The executor checks a move before it begins. This check sees what has changed since, and covers every key that the
 //! driver sends, also in an abort or a repair. See decision 0011.
+//!
+//! Reading the target's memory before every batch would double the round trips. Each reading therefore grants an
+//! *allowance*, a fraction of the free memory, which the batches of all actions use up within a short time. A *full
+//! cache* is a server that evicts keys in normal operation. A move that only spreads its keys is *exempt* from the
+//! check.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -1,4 +1,11 @@
-//! Chooses the remedy for a blocked or failed action. [`add_continuation`] adds how the rollout continues afterwards.
+//! Tells the operator why an action is waiting, blocked or has failed, and what to do about it.
+//!
+//! A [`Remedy`] is typed advice, which the CLI and the API show as a *hint*. It is a *fix*, such as starting a node, or
+//! a *decision*, such as accepting a loss, or a choice between the two. The actions call these functions to choose one
+//! for each kind of error. [`add_continuation`] adds how the rollout goes on after the fix.
+//!
+//! An action *stalls* while it makes no progress. [`report_wait`] shows the reason after a few seconds, and
+//! [`stall_timeout`] says when the attempt fails.
 
 use slotkeeper_core::domain::{Condition, Continuation, Node, NodeId, Remedy, Slot, ranges_of};
 use tokio::time::{Duration, Instant};

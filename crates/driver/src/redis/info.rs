@@ -1,4 +1,6 @@
-//! Parses the reply to `INFO`.
+//! Parses the reply to the Redis command `INFO`, which has one `name:value` line per field.
+//!
+//! [`Info`] indexes a reply for callers that look up many fields. The free functions read single facts from the text.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -1,4 +1,7 @@
-//! Parses the memory figures of `INFO`.
+//! Parses the memory figures of a Redis server's `INFO`.
+//!
+//! The executor and the driver use them to decide whether the keys of a move fit on their target without evictions.
+//! `crate::memory` has the types, and decision 0011 the rule.
 
 use slotkeeper_core::domain::{Address, MemoryFacts};
 

@@ -1,4 +1,8 @@
-//! The leader's in-memory state that key-by-key migrations and repairs share.
+//! The state that concurrent key-by-key migrations and repairs share, such as locks and learned batch sizes.
+//!
+//! The Redis driver has one [`MigrationState`], which exists only in the leader's memory and is cleared when its Raft
+//! term ends. Most of it is kept per target node, because several actions can move slots to one target. A node *claims*
+//! slots when it makes itself their owner, and a *veto* tells other primaries of a claim in advance.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -41,6 +45,7 @@ pub(crate) struct EpochWait {
 pub(crate) struct Export;
 
 impl MigrationState {
+    /// Notes that an action moves slots away from `shard`, until the result is dropped.
     pub(crate) fn begin_export(&self, job: &Job, shard: &ShardId) -> Arc<Export> {
         let key = (job.cluster.clone(), shard.clone());
         let mut exports = self.exports.lock();
@@ -65,6 +70,8 @@ impl MigrationState {
         self.claim_locks.lock().clear();
     }
 
+    /// Returns the lock that lets one repair at a time send a batch, so that no two servers run `MIGRATE` to each
+    /// other.
     pub(crate) fn repair_batch_lock(&self, cluster: &ClusterName) -> Arc<tokio::sync::Mutex<()>> {
         Arc::clone(self.repair_batch_locks.lock().entry(cluster.clone()).or_default())
     }
@@ -73,11 +80,12 @@ impl MigrationState {
         Arc::clone(self.claim_locks.lock().entry(target.clone()).or_default())
     }
 
+    /// Returns the record of how much more data `target` can take before it evicts keys.
     pub(crate) fn headroom(&self, target: &NodeId) -> Arc<Headroom> {
         Arc::clone(self.headrooms.lock().entry(target.clone()).or_default())
     }
 
-    /// Returns the window of unconfirmed keys of `target`.
+    /// Returns the record of the keys that `target` has received, but that its replicas have not confirmed.
     pub(crate) fn window(&self, target: &NodeId) -> Arc<Window> {
         Arc::clone(self.windows.lock().entry(target.clone()).or_default())
     }

@@ -1,8 +1,17 @@
 //! The driver for Redis Cluster and Valkey.
 //!
-//! [`protocol`] is the pure state machine for migrating one slot. `actions` executes plan actions, `keys` sends
-//! `MIGRATE`, `confirm` waits for replicas, and `conn` manages connections.
-//! `ARCHITECTURE.md` lists the layers, and `docs/internals/redis-protocol.md` explains the safety rules.
+//! The executor on the Raft leader passes each plan action to [`Redis`] as a [`Job`]. This file dispatches it to a
+//! module of `actions`, and keeps what the jobs of one plan share. Every attempt derives its steps from the servers, so
+//! an action can be repeated after any crash. A move of slots has these steps:
+//!
+//! 1. *Recover* the slots that a former primary still owns after a failover.
+//! 2. Migrate the slots, atomically if both servers can, and otherwise key by key (*classic* migration).
+//! 3. *Complete* the move: wait until it would survive a failover, and check for lost keys. If a failover has undone
+//!    the change of owner meanwhile, begin again.
+//!
+//! [`protocol`] is the pure state machine for migrating one slot. `keys` sends `MIGRATE`, `confirm` waits for replicas,
+//! and `conn` manages connections. `ARCHITECTURE.md` lists the layers, and `docs/internals/redis-protocol.md` explains
+//! the safety rules.
 
 mod actions;
 mod capabilities;
@@ -24,7 +33,7 @@ mod ownership;
 mod peer_address;
 mod probe;
 pub mod protocol;
-pub(crate) mod replication;
+mod replication;
 mod setslot;
 mod tasks;
 mod throttle;
@@ -47,9 +56,10 @@ use tokio::time::{Instant, timeout};
 use tracing::info;
 
 use self::actions::assign::{AssignmentKind, SlotAssignment};
+use self::actions::atomic::busy_shards::BusyShards;
 use self::actions::atomic::capability::DialectCache;
 use self::actions::atomic::fallback::FailedRoutes;
-use self::actions::atomic::{AtomicMigration, BusyShards, Outcome};
+use self::actions::atomic::{AtomicMigration, Outcome};
 use self::actions::classic::{ClassicMigration, RetryState, check_returned};
 use self::actions::completion::{Completion, Verdict};
 use self::actions::former_primary::{Recovery, close_on_replica};
@@ -131,7 +141,7 @@ impl Redis {
         self.suspensions.restore(&self.pool, &topology.cluster_id, topology.nodes().collect()).await;
     }
 
-    /// A reset keeps the settings, and no later rollout knows the server.
+    /// Restores the settings of a node that is about to leave. A reset would keep them, and no later rollout knows it.
     async fn restore_before_reset(&self, job: &Job, node: &NodeId) {
         let candidates = Vec::from_iter(ownership::find_node(job, node));
         self.suspensions.restore(&self.pool, &job.topology.cluster_id, candidates).await;
@@ -413,19 +423,26 @@ impl Redis {
             }
             Err(error) => Err(error),
         };
-        // A task that remains on a server could still move the slots that this job leaves behind.
-        if let Ok(unmoved) = &result
-            && !unmoved.is_empty()
-        {
-            let unmoved: Vec<Slot> = unmoved.iter().collect();
-            let cancelled = self.dialects.cancel_tasks(&self.pool, job, shards, &unmoved).await;
-            cancelled.map_err(|error| DriverError::Incomplete(format!("cannot stop the move: {error}").into()))?;
+        // A task that remains on a server could still move the slots that this job leaves behind. The action stays in
+        // flight until all such tasks are cancelled.
+        match result {
+            Ok(unmoved) if !unmoved.is_empty() => {
+                let left_behind: Vec<Slot> = unmoved.iter().collect();
+                match self.dialects.cancel_tasks(&self.pool, job, shards, &left_behind).await {
+                    Ok(()) => Ok(unmoved),
+                    Err(error) => Err(DriverError::Incomplete(format!("cannot stop the move: {error}").into())),
+                }
+            }
+            Err(DriverError::Failed(reason)) => {
+                match self.dialects.cancel_tasks(&self.pool, job, shards, slots).await {
+                    Ok(()) => Err(DriverError::Failed(reason)),
+                    Err(error) => {
+                        Err(DriverError::Incomplete(Reason::new(format!("{}; {error}", reason.message), reason.remedy)))
+                    }
+                }
+            }
+            result => result,
         }
-        let Err(DriverError::Failed(reason)) = result else { return result };
-        let Err(error) = self.dialects.cancel_tasks(&self.pool, job, shards, slots).await else {
-            return Err(DriverError::Failed(reason));
-        };
-        Err(DriverError::Incomplete(Reason::new(format!("{}; {error}", reason.message), reason.remedy)))
     }
 
     fn loss_check(&self, job: &Job) -> Arc<LossCheck> {
@@ -477,6 +494,7 @@ impl Redis {
         self.with_plan(job, |state| Arc::clone(&state.limiter))
     }
 
+    /// Calls `f` with the state of the job's plan, which replaces that of the cluster's previous plan.
     fn with_plan<T>(&self, job: &Job, f: impl FnOnce(&mut PlanState) -> T) -> T {
         let mut plans = self.plans.lock();
         let new = || PlanState {

@@ -1,5 +1,8 @@
 //! Checks that changing a slot's owner cannot delete keys. Moves, rollbacks and repairs all use this check.
 //!
+//! A node *claims* a slot when it makes itself the owner. A *probe* is a fresh reading of one node, with its key
+//! counts.
+//!
 //! A node deletes its keys in a slot as soon as it learns that another node claims the slot with a higher config epoch.
 //! The driver therefore never takes a slot from a node that holds keys in it, or that cannot be checked and might,
 //! unless the operator has acknowledged the loss of that node. Every claim passes [`authorize_claim`] first.
@@ -70,6 +73,8 @@ pub(crate) async fn authorize_claim(
         let states: Vec<_> = probes.iter().map(|probe| probe.slot_state(slot)).collect();
         let is_exempt = |node: &NodeId| is_loss_acknowledged(job, node) || is_superseded(&probes, node, slot);
         check_claim(&claimant.id, &states, is_exempt).map_err(|error| describe(job, claimant, slot, &error))?;
+        // If the claim passes only because of an acknowledgement during the rollout, the plan did not foresee the loss
+        // of these keys, so it is reported.
         let is_planned = |node: &NodeId| is_declared_lost(job, node) || is_superseded(&probes, node, slot);
         if check_claim(&claimant.id, &states, is_planned).is_err() {
             abandoned.insert(slot);

@@ -1,5 +1,9 @@
 //! Finds the IP address at which the other servers reach a server. Behind a published port or a tunnel, it differs from
 //! the address at which the controller does.
+//!
+//! Joins need it for `CLUSTER MEET`, and key-by-key migration for `MIGRATE`. The evidence is, in this order: the
+//! address that the server announces, the one at which a peer has a link to it, and the one at which our connection
+//! arrived.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -29,7 +33,8 @@ pub(super) async fn find_ip(
     let settings = config.as_ref().map(fields).unwrap_or_default();
     let announced = |name: &str| text(settings.get(&format!("cluster-announce-{name}"))?)?.parse::<IpAddr>().ok();
     // Valkey lists an address that is meant for clients in place of that of the link.
-    let linked = linked.filter(|_| ![announced("client-ipv4"), announced("client-ipv6")].contains(&linked));
+    let is_for_clients = [announced("client-ipv4"), announced("client-ipv6")].contains(&linked);
+    let linked = if is_for_clients { None } else { linked };
     let found = match announced("ip").or(linked) {
         Some(ip) => Some(ip),
         None => find_forwarded_ip(conn, port).await?,

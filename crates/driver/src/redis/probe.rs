@@ -1,4 +1,11 @@
-//! Probes the state of a node and finds the current primary of a shard.
+//! Reads the state of a node for an action, and finds the current primary of a shard.
+//!
+//! Actions store no progress. Before each step they take a *probe*: one pipeline that reads a node's `CLUSTER NODES`
+//! output, its replication position and its key counts in the action's slots. A [`NodeProbe`] dereferences to the
+//! parsed output, and adds the questions that only actions ask, such as whether the node has been replaced.
+//!
+//! The recorded topology can lag behind a failover, so actions get their probes from [`probe_primary`], which finds the
+//! node that is the shard's primary now.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -127,6 +134,7 @@ impl NodeProbe {
         Self::parse(conn, node, slots, &replies, probed_at)
     }
 
+    /// Builds a probe from the `replies` to [`QUERIES`] and to the key counts of `slots`.
     fn parse(
         conn: &Connection,
         node: &Node,
@@ -134,37 +142,43 @@ impl NodeProbe {
         replies: &[Reply],
         probed_at: Instant,
     ) -> Result<Self, NodeError> {
-        let value = |index: usize, expected: &str| -> Result<&Value, NodeError> {
-            match replies.get(index) {
-                Some(Ok(value)) => Ok(value),
-                Some(Err(error_reply)) => Err(NodeError::from(conn.reply_error(error_reply.clone()))),
-                None => Err(NodeError::from(conn.unexpected(expected))),
-            }
-        };
         let malformed = |expected: &str| NodeError::from(conn.unexpected(expected));
-        let nodes = bytes(value(0, "CLUSTER NODES")?).ok_or_else(|| malformed("CLUSTER NODES"))?;
+        let [nodes, role, server, replication, persistence, appendfsync, tls_cluster, memory, counts @ ..] = replies
+        else {
+            return Err(malformed("CLUSTER NODES"));
+        };
+        let nodes = bytes(require_value(conn, nodes)?).ok_or_else(|| malformed("CLUSTER NODES"))?;
         // Treat a parse error as transient, because a node that is joining or leaving can briefly return invalid
         // `CLUSTER NODES` output.
         let reading = Reading::parse(nodes, &node.host).map_err(|error| {
             NodeError::Transient(format!("invalid CLUSTER NODES reply from {}: {error}", conn.address()).into())
         })?;
         let myself = reading.own_entry().ok_or_else(|| malformed("a node flagged myself"))?;
-        let role = list(value(1, "ROLE")?).and_then(|parts| text(parts.first()?)).ok_or_else(|| malformed("role"))?;
-        let section = |index| text(value(index, "INFO")?).ok_or_else(|| malformed("INFO"));
-        // A probe can do without the sections `persistence` and `memory`.
-        let sections = [section(2)?, section(3)?, section(4).unwrap_or_default(), section(7).unwrap_or_default()];
+        let role =
+            list(require_value(conn, role)?).and_then(|parts| text(parts.first()?)).ok_or_else(|| malformed("role"))?;
+
+        let sections = [
+            require_info(conn, server)?,
+            require_info(conn, replication)?,
+            // A probe can do without these two.
+            require_info(conn, persistence).unwrap_or_default(),
+            require_info(conn, memory).unwrap_or_default(),
+        ];
         let sections = sections.join("\r\n");
         let info = Info::parse(&sections);
-        let setting = |index| value(index, "CONFIG").ok().and_then(list).and_then(|pair| text(pair.get(1)?));
-        let settings = setting(5).map(|value| ("appendfsync", value.to_owned())).into_iter().collect();
+        let mut settings = BTreeMap::new();
+        if let Some(value) = parse_setting(appendfsync) {
+            settings.insert("appendfsync", value.to_owned());
+        }
         let facts = NodeFacts { id: Some(myself.id.clone()), ..facts::of(&info, &settings) };
         let run_id = facts.run_id.as_ref().ok_or_else(|| malformed("run_id"))?;
         let history = format!("{run_id} {}", info.get("second_repl_offset").unwrap_or_default());
         let checkpoint = build_checkpoint(&facts, &info).ok_or_else(|| malformed("a replication ID and offset"))?;
+
         let mut keys = BTreeMap::new();
-        for (index, slot) in (QUERIES.len()..).zip(slots) {
-            let count = number(value(index, "COUNTKEYSINSLOT")?).ok_or_else(|| malformed("a key count"))?;
-            keys.insert(*slot, count);
+        for (index, slot) in slots.iter().enumerate() {
+            let count = counts.get(index).ok_or_else(|| malformed("COUNTKEYSINSLOT"))?;
+            keys.insert(*slot, number(require_value(conn, count)?).ok_or_else(|| malformed("a key count"))?);
         }
         Ok(Self {
             node: node.clone(),
@@ -172,7 +186,7 @@ impl NodeProbe {
             is_primary: role == "master" && myself.is_primary(),
             history,
             checkpoint,
-            has_tls_bus: setting(6).map(|value| value == "yes"),
+            has_tls_bus: parse_setting(tls_cluster).map(|value| value == "yes"),
             reading: Box::new(reading.with_facts(facts)),
             probed_at,
             clock_ms: info.number("server_time_usec").map(|time_us| time_us / 1000),
@@ -374,6 +388,19 @@ fn build_checkpoint(facts: &NodeFacts, info: &Info<'_>) -> Option<Checkpoint> {
     })
 }
 
+fn require_value<'r>(conn: &Connection, reply: &'r Reply) -> Result<&'r Value, NodeError> {
+    reply.as_ref().map_err(|error_reply| conn.reply_error(error_reply.clone()).into())
+}
+
+fn require_info<'r>(conn: &Connection, reply: &'r Reply) -> Result<&'r str, NodeError> {
+    text(require_value(conn, reply)?).ok_or_else(|| conn.unexpected("INFO").into())
+}
+
+/// Returns the value in a reply to `CONFIG GET`, or `None` if the server does not tell.
+fn parse_setting(reply: &Reply) -> Option<&str> {
+    text(list(reply.as_ref().ok()?)?.get(1)?)
+}
+
 /// Returns the shard with this id, or fails the action if the topology has none.
 pub(crate) fn shard<'a>(topology: &'a Topology, id: &ShardId) -> Result<&'a TopologyShard, DriverError> {
     let found = topology.shards.iter().find(|shard| shard.id == *id);
@@ -434,7 +461,34 @@ pub async fn probe_primary(
     last_primary: &NodeId,
     slots: &[Slot],
 ) -> Result<NodeProbe, NodeError> {
-    let probe_node = async |node: &Node| -> Result<NodeProbe, NodeError> {
+    let preferred = members(shard).find(|node| node.id == *last_primary).unwrap_or(&shard.primary);
+    let first = probe_member(pool, cluster, preferred, slots).await;
+    if first.as_ref().is_ok_and(|probe| probe.is_primary && !probe.is_former_primary(topology, shard)) {
+        return first;
+    }
+    let others: Vec<&Node> = members(shard).filter(|node| node.id != preferred.id).collect();
+    let results = join_all(others.iter().map(|node| probe_member(pool, cluster, node, slots))).await;
+    let mut primaries = Vec::new();
+    let mut rest = Vec::new();
+    for (node, result) in [(preferred, first)].into_iter().chain(others.into_iter().zip(results)) {
+        match result {
+            Ok(probe) if probe.is_primary => primaries.push(probe),
+            result => rest.push((node, result)),
+        }
+    }
+    let newest = primaries.into_iter().max_by_key(|probe| (probe.has_slots(), probe.config_epoch()));
+    newest.ok_or_else(|| explain_missing_primary(topology, shard, preferred, rest))
+}
+
+/// Probes a node at its current address, and records whether it is reachable.
+async fn probe_member(
+    pool: &ConnectionPool,
+    cluster: Option<&ClusterName>,
+    node: &Node,
+    slots: &[Slot],
+) -> Result<NodeProbe, NodeError> {
+    let node = &cluster.map_or_else(|| node.clone(), |cluster| pool.locate(cluster, node));
+    let probing = async {
         let conn = pool.shared_at(cluster, &node.host, node.port).await?;
         let mut probe = NodeProbe::fetch(&conn, node, slots).await?;
         if probe.id != node.id {
@@ -447,58 +501,49 @@ pub async fn probe_primary(
         }
         Ok(probe)
     };
-    let probe_and_record = async |node: &Node| {
-        let node = &cluster.map_or_else(|| node.clone(), |cluster| pool.locate(cluster, node));
-        let probe = probe_node(node).await;
-        if !matches!(probe, Err(NodeError::Permanent(_))) {
-            pool.outages.record_probe(node, probe.is_ok());
-        }
-        probe
-    };
+    let result = probing.await;
+    if !matches!(result, Err(NodeError::Permanent(_))) {
+        pool.outages.record_probe(node, result.is_ok());
+    }
+    result
+}
+
+/// Returns the error for a shard in which each node is a replica or has failed its probe. It is permanent only if all
+/// errors are. `results` begins with `last_primary`, whose error therefore provides the remedy.
+fn explain_missing_primary(
+    topology: &Topology,
+    shard: &TopologyShard,
+    last_primary: &Node,
+    results: Vec<(&Node, Result<NodeProbe, NodeError>)>,
+) -> NodeError {
     let mut messages = Vec::new();
-    let mut first_remedy = None;
+    let mut remedy = None;
     let mut is_permanent = true;
-    let preferred = members(shard).find(|node| node.id == *last_primary).unwrap_or(&shard.primary);
-    let mut record = |node: &Node, result: &Result<NodeProbe, NodeError>| match result {
-        Ok(replica) => {
-            let is_stranded = |entry: &NodeEntry| !entry.has_slots() && !entry.is_healthy();
-            if replica.follows(&preferred.id)
-                && replica.entry(&preferred.id).is_some_and(is_stranded)
-                && topology.table.count_of(&shard.id) == 0
-            {
-                first_remedy = Some(Some(hints::no_failover(preferred)));
-            }
-            is_permanent = false;
-            messages.push(format!("{node} is a replica"));
-        }
-        Err(error) => {
-            is_permanent &= matches!(error, NodeError::Permanent(_));
-            let reason = error.reason().clone();
-            first_remedy.get_or_insert(reason.remedy);
-            messages.push(reason.message);
-        }
-    };
-    let mut candidates = Vec::new();
-    match probe_and_record(preferred).await {
-        Ok(probe) if probe.is_primary && !probe.is_former_primary(topology, shard) => return Ok(probe),
-        Ok(probe) if probe.is_primary => candidates.push(probe),
-        result => record(preferred, &result),
-    }
-    let others: Vec<&Node> = members(shard).filter(|node| node.id != preferred.id).collect();
-    let results = join_all(others.iter().map(|node| probe_and_record(node))).await;
-    for (node, result) in others.into_iter().zip(results) {
+    for (node, result) in results {
         match result {
-            Ok(probe) if probe.is_primary => candidates.push(probe),
-            result => record(node, &result),
+            Ok(replica) => {
+                // Redis never fails over a primary without slots, so waiting would not help.
+                let is_stranded = |entry: &NodeEntry| !entry.has_slots() && !entry.is_healthy();
+                if replica.follows(&last_primary.id)
+                    && replica.entry(&last_primary.id).is_some_and(is_stranded)
+                    && topology.table.count_of(&shard.id) == 0
+                {
+                    remedy = Some(Some(hints::no_failover(last_primary)));
+                }
+                is_permanent = false;
+                messages.push(format!("{node} is a replica"));
+            }
+            Err(error) => {
+                is_permanent &= matches!(error, NodeError::Permanent(_));
+                let reason = error.reason().clone();
+                remedy.get_or_insert(reason.remedy);
+                messages.push(reason.message);
+            }
         }
-    }
-    if let Some(newest) = candidates.into_iter().max_by_key(|probe| (probe.has_slots(), probe.config_epoch())) {
-        return Ok(newest);
     }
     let reason = format!("shard {} has no reachable primary: {}", shard.id, messages.join("; "));
-    // The first error is that of the last known primary, if it failed.
-    let reason = Reason::new(reason, first_remedy.unwrap_or_else(|| Some(hints::unreachable_node())));
-    Err(if is_permanent { NodeError::Permanent(reason) } else { NodeError::Transient(reason) })
+    let reason = Reason::new(reason, remedy.unwrap_or_else(|| Some(hints::unreachable_node())));
+    if is_permanent { NodeError::Permanent(reason) } else { NodeError::Transient(reason) }
 }
 
 /// Runs [`probe_primary`] concurrently for each shard.

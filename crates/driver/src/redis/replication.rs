@@ -1,4 +1,7 @@
-//! Interprets what a replica without a replication link and its primary report.
+//! Interprets what a replica without a replication link and its primary report in `INFO`.
+//!
+//! Actions that wait for a replica use [`measure_sync`] to tell a full sync that advances from one that stalls or keeps
+//! starting over. [`can_be_elected`] tells whether such a replica could still replace its primary.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +11,7 @@ use tokio::time::Instant;
 use super::conn::pool::ConnectionPool;
 use super::conn::reply::{command, field, text};
 use super::info::Info;
-use crate::progress::STALLED_AFTER;
+use crate::progress::{STALLED_AFTER, SyncWait};
 use crate::{Job, Reason};
 
 /// The settings that [`can_be_elected`] needs, under the names that every supported server accepts.
@@ -41,17 +44,6 @@ pub(super) fn serves_full_sync(info: &str) -> bool {
     info.lines().any(|line| line.starts_with("slave") && line.contains(",state=") && !line.contains(",state=online"))
 }
 
-/// An action's wait for the full sync of a replica.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct SyncWait {
-    pub seen_at: Instant,
-    pub progressed_at: Instant,
-    /// How far loading, transfer and snapshot have come. The last phase is first, so that a later position is greater.
-    position: [Option<u64>; 3],
-    /// The primary's count of full syncs at the beginning of the wait.
-    full_syncs_before: Option<u64>,
-}
-
 impl SyncWait {
     fn start() -> Self {
         Self { seen_at: Instant::now(), progressed_at: Instant::now(), position: [None; 3], full_syncs_before: None }
@@ -63,6 +55,7 @@ impl SyncWait {
         let full_syncs = primary.number("sync_full");
         self.full_syncs_before = self.full_syncs_before.or(full_syncs);
         let further = full_syncs.zip(self.full_syncs_before).map(|(now, before)| now.saturating_sub(before));
+        // Each replica may need one full sync. More than that means that syncs start over.
         let repeats = further.filter(|count| *count > primary.number("connected_slaves").unwrap_or(0).max(1));
         let position = [
             replica.number("loading_loaded_bytes"),

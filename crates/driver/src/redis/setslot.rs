@@ -3,6 +3,9 @@
 //! Claiming an importing slot broadcasts a `PONG`, and every receiver then scans all slots and syncs `nodes.conf`. That
 //! costs 130 µs of CPU per slot in a four-node cluster. Broadcasting once per batch reduces it to 10 to 30 µs. See
 //! `clusterCommand` and `clusterUpdateSlotsConfigWith` in Redis 6.2 to 8.
+//!
+//! Just before a claim, a *veto* tells other primaries that the target owns the last slot (see `actions::veto`). A
+//! broadcast that lacks this slot would cancel it, so only the last command of a claim may broadcast.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -90,15 +93,18 @@ pub(crate) async fn claim_slots(
     // becomes outdated.
     let deadline_ms = deadline::deadline_after_ms(server, CLAIM_DELAY_MAX);
     let chunk_size = pipeline_size(max_block_time, 2 * SETSLOT_COST);
-    let (quiet, last) = slots.split_at(slots.len().saturating_sub(if server.is_valkey() { 1 } else { chunk_size }));
+    // Valkey needs a plain `SETSLOT` for the broadcast, so its last chunk is a single slot.
+    let last_chunk_size = if server.is_valkey() { 1 } else { chunk_size };
+    let (quiet, last) = slots.split_at(slots.len().saturating_sub(last_chunk_size));
     let mut chunks: Vec<_> = quiet.chunks(chunk_size).map(|chunk| (Some(QUIET_SCRIPT), chunk)).collect();
-    chunks.push(((last.len() > 1).then_some(SCRIPT), last));
+    chunks.push((if last.len() > 1 { Some(SCRIPT) } else { None }, last));
     let mut replies: Vec<Reply> = Vec::new();
     for (script, chunk) in chunks {
-        let late = replies.last().filter(|reply| reply.as_ref().is_err_and(is_late)).cloned();
-        let reply = match script.filter(|_| late.is_none()) {
-            Some(script) => claim_in_script(conn, server, (script, deadline_ms), chunk).await?,
-            None => late,
+        let reply = match (replies.last(), script) {
+            // Once a chunk has missed the deadline, the others would miss it too.
+            (Some(Err(error_reply)), _) if is_late(error_reply) => Some(Err(error_reply.clone())),
+            (_, Some(script)) => claim_in_script(conn, server, (script, deadline_ms), chunk).await?,
+            (_, None) => None,
         };
         replies.extend(match reply {
             Some(reply) => vec![reply; chunk.len()],
@@ -170,8 +176,10 @@ async fn claim_in_script(
     for slot in slots {
         eval.arg(slot.get());
     }
-    let reply = conn.request(&eval, conn.timeout()).await?;
-    Ok(Some(reply).filter(|reply| reply.as_ref().err().is_none_or(is_late)))
+    match conn.request(&eval, conn.timeout()).await? {
+        Err(error_reply) if !is_late(&error_reply) => Ok(None),
+        reply => Ok(Some(reply)),
+    }
 }
 
 async fn claim_each(

@@ -1,4 +1,9 @@
 //! Reads the servers' lists of atomic migration tasks.
+//!
+//! In an atomic migration, the servers move whole slots themselves, and both list that as a *task*. There are two
+//! protocols (*dialects*). The server that receives the start command *drives* the task: the source in Valkey, and the
+//! target in Redis. `actions::atomic` polls the lists of its own move, and plan checks look for the tasks of other
+//! tools.
 
 use std::time::Duration;
 
@@ -35,14 +40,14 @@ pub(super) async fn list_tasks(
     node: &Node,
 ) -> Result<TaskList, NodeError> {
     let conn = pool.shared(&job.cluster, node).await?;
-    let (query, side) = list_command(dialect);
+    let (query, driven_operation) = list_command(dialect);
     let reply = conn.call(&query).await?;
     let entries = list(&reply).ok_or_else(|| NodeError::from(conn.unexpected("list of tasks")))?;
     let mut listing = TaskList { tasks: Vec::new(), others: Vec::new(), busy: false };
     for entry in entries {
-        let (operation, task) = task(dialect, entry, &conn)?;
-        listing.busy |= dialect == Dialect::Redis && dialect.keeps_busy(&task, operation == side);
-        if operation == side { &mut listing.tasks } else { &mut listing.others }.push(task);
+        let (operation, task) = parse_task(dialect, entry, &conn)?;
+        listing.busy |= dialect == Dialect::Redis && dialect.keeps_busy(&task, operation == driven_operation);
+        if operation == driven_operation { &mut listing.tasks } else { &mut listing.others }.push(task);
     }
     Ok(listing)
 }
@@ -69,15 +74,15 @@ pub(crate) async fn list_running_tasks(conn: &Connection, time_limit: Duration) 
         Some((true, _) | (false, (0..=7, ..) | (8, 0..=3, _))) => return Ok(Vec::new()),
         _ => Dialect::Redis,
     };
-    let (query, side) = list_command(dialect);
+    let (query, driven_operation) = list_command(dialect);
     let reply = match conn.request(&query, time_limit).await? {
         Err(reply) if reply.text().to_lowercase().contains("unknown subcommand") => return Ok(Vec::new()),
         reply => reply.map_err(|reply| conn.reply_error(reply))?,
     };
     let mut running = Vec::new();
     for entry in list(&reply).ok_or_else(|| conn.unexpected("list of tasks"))? {
-        let (operation, task) = task(dialect, entry, conn)?;
-        if operation == side && !dialect.has_ended(&task) {
+        let (operation, task) = parse_task(dialect, entry, conn)?;
+        if operation == driven_operation && !dialect.has_ended(&task) {
             running.push(task);
         }
     }
@@ -93,7 +98,7 @@ pub(super) async fn target_error(pool: &ConnectionPool, job: &Job, target: &Node
 }
 
 /// Parses a list entry into its operation (import or export) and task.
-fn task(dialect: Dialect, entry: &Value, conn: &Connection) -> Result<(String, Task), NodeError> {
+fn parse_task(dialect: Dialect, entry: &Value, conn: &Connection) -> Result<(String, Task), NodeError> {
     let fields = fields(entry);
     let string = |name: &str| fields.get(name).and_then(|value| text(value)).unwrap_or_default().to_owned();
     let (id, slots, source, target, message) = match dialect {

@@ -1,5 +1,9 @@
 //! Throttles key migration. Batch sizes adapt to how long `MIGRATE` blocks the source, and a rate limiter enforces the
 //! plan's bytes per second.
+//!
+//! `MIGRATE` blocks its source, and all clients wait meanwhile. The key migration therefore asks a [`BatchSizer`] how
+//! much it may send next, and tells it how long each batch took. The plan's *pace* is the user's choice between speed
+//! and disturbance, and scales the limits.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -104,6 +108,8 @@ impl BatchSizer {
         } else {
             self.max_block_time
         };
+        // Each command costs at least as much as the fastest batch. The spare time buys more weight, at the best rate
+        // of the clearly heavier batches, or else at that of the fastest one.
         let Some(spare) = limit.checked_sub(fastest.blocked * commands) else { return 0 };
         let heaviest = self.samples.iter().map(|sample| sample.weight).fold(1, u64::max);
         let heavy = self.samples.iter().filter(|sample| 2 * sample.weight >= heaviest.max(3 * fastest.weight));

@@ -1,4 +1,9 @@
-//! Checks the servers against the slot table before a rollout ends.
+//! The executor's checks of a whole Redis cluster. None of them changes anything.
+//!
+//! - [`verify`] runs before a rollout succeeds. It compares a *survey*, the replies of all nodes, with the recorded
+//!   topology.
+//! - [`slots_closed`] runs before an abort or a rollback ends. A slot is *open* while it is `MIGRATING` or `IMPORTING`.
+//! - [`find_outage`] looks for a dead primary, which can explain why actions on other shards fail.
 
 use slotkeeper_core::domain::{Continuation, FindingCode, NodeState, Operation, Slot, SlotSet, Topology, ranges_of};
 
@@ -20,12 +25,14 @@ pub(crate) fn verify(topology: &Topology, survey: &Survey) -> Result<(), NodeErr
 /// Finds a slot owner that is unreachable for both the controller and another primary, and is not marked as lost.
 pub(crate) async fn find_outage(pool: &ConnectionPool, topology: &Topology) -> Option<Reason> {
     let results = probe_topology(pool, topology.into(), None, &[]).await;
-    results.iter().find_map(|(shard, result)| {
-        let error = result.as_ref().err().filter(|_| shard.primary.state != NodeState::Lost)?;
+    for (shard, result) in &results {
+        let Err(error) = result else { continue };
         let mut entries = results.iter().filter_map(|(_, peer)| peer.as_ref().ok()?.entry(&shard.primary.id));
-        let is_down = entries.any(|entry| !entry.is_healthy() && entry.has_slots());
-        is_down.then(|| error.reason().clone().followed_by(Continuation::RolloutContinues))
-    })
+        if shard.primary.state != NodeState::Lost && entries.any(|entry| !entry.is_healthy() && entry.has_slots()) {
+            return Some(error.reason().clone().followed_by(Continuation::RolloutContinues));
+        }
+    }
+    None
 }
 
 /// Checks that none of `slots` is open on a reachable primary. Drift detection covers unreachable ones when they

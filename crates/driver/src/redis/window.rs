@@ -1,5 +1,9 @@
 //! The sliding window of keys that a target has received and its replicas have not confirmed.
 //!
+//! `MIGRATE` deletes keys on the source before the target has replicated them, so a failover of the target loses those.
+//! The window limits how many that can be, across all actions. Its size depends on the plan's *pace*, and a batch's
+//! *share* is the room that it takes. A *confirmation* waits until the replicas have the target's replication offset.
+//!
 //! A batch is *reserved* before it is sent, and *answered* when its `MIGRATE` has ended. A confirmation covers the
 //! batches that were answered before it began, so other batches can be in flight meanwhile.
 
@@ -55,10 +59,12 @@ impl State {
     /// Returns the latest confirmation if it applies to `primary` and leaves room for `share`.
     fn find_room(&self, primary: &Checkpoint, pace: Pace, share: u64) -> Option<Arc<Confirmed>> {
         let has_room = self.reserved - self.confirmed + share <= pace.window_keys();
-        self.latest.clone().filter(|latest| has_room && primary.continues(&latest.checkpoint))
+        let latest = self.latest.as_ref()?;
+        if has_room && primary.continues(&latest.checkpoint) { Some(Arc::clone(latest)) } else { None }
     }
 
-    /// Returns whether it is useless to wait for a running confirmation or for a batch in flight.
+    /// Returns whether only a new confirmation can make room: none is running, and either there are answered batches to
+    /// confirm, or no batch is in flight.
     const fn needs_confirmation(&self) -> bool {
         self.running_confirmations == 0 && (self.answered > self.confirmed || self.answered == self.reserved)
     }

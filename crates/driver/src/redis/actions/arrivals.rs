@@ -1,5 +1,12 @@
-//! Checks the shards of a rollout against its committed evidence: they must still serve the slots of finished actions,
-//! and must not have lost their keys in a restart or a failover.
+//! Checks that the shards of a rollout still have what its finished actions gave them. The executor calls
+//! [`check_shards`] while the rollout runs.
+//!
+//! When an action ends, the executor commits an *arrival* to the Raft log: the key count of each moved slot, and a
+//! *checkpoint* with the receiving primary's process and replication position. Together, the arrivals are the rollout's
+//! *evidence*. Any later leader can compare a fresh reading of the primary (a *probe*) with it, and report:
+//!
+//! - slots that the shard no longer serves;
+//! - keys that a restart or a failover has lost, or may have lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,6 +30,7 @@ pub(crate) async fn check_shards(pool: &ConnectionPool, query: &ShardQuery<'_>) 
         let finished = query.finished.get(&shard.id).into_iter().flat_map(SlotSet::iter);
         let (unserved, reason) = match result {
             Ok(primary) => {
+                // Give the executor a newer checkpoint to commit, against which later checks compare.
                 if query.evidence.needs_checkpoint(&shard.id, &primary.checkpoint)
                     && (query.targets.contains(&shard.id) || query.finished.contains_key(&shard.id))
                 {
@@ -73,15 +81,18 @@ async fn check_shard(
     }
 
     let owned: SlotSet = finished.iter().filter(|slot| primary.owns(*slot)).collect();
+    // After a restart, the primary has read these keys from disk. Count them, in case its files were missing.
     let reloaded = query.evidence.reloaded_arrivals(&shard.id, &primary.checkpoint);
     if let Some(count) = KeyCount::read(pool, query, &primary, &owned, &reloaded).await?
         && is_mostly_lost(count.present, count.expected)
     {
         count.report(query);
     }
+    // For these arrivals, the replication history does not prove that the primary still has their writes.
     let unproven = query.evidence.unproven_arrivals(&shard.id, &primary.checkpoint);
     let Some(count) = KeyCount::read(pool, query, &primary, &owned, &unproven).await? else { return Ok(primary) };
-    // A loss hardly leaves every slot with the very count that it had. The committed checkpoint keeps this finding.
+    // After a restart from the AOF, unchanged counts in every slot are accepted as proof, because a loss would hardly
+    // leave them so. The fork records that in the next committed checkpoint, since clients will change the counts.
     let last = unproven.iter().map(|(_, arrival)| &arrival.checkpoint).max_by_key(|checkpoint| checkpoint.uptime_ms);
     match last.filter(|last| count.is_unchanged && primary.checkpoint.has_restarted_from_log(last)) {
         Some(last) => _ = primary.checkpoint.fork.get_or_insert_with(|| Fork::after(last)),
@@ -103,6 +114,7 @@ fn report_taken(query: &ShardQuery<'_>, shard: &TopologyShard, primary: &NodePro
     }
     for (owner, slots) in taken {
         let arrivals = query.evidence.arrivals_at(&shard.id);
+        // Blame the first action that brought keys of these slots, or else the shard's first action.
         let first = arrivals.min_by_key(|(_, arrival)| !arrival.keys.iter().any(|(slot, _)| slots.contains(*slot)));
         let Some((action, _)) = first else { continue };
         let message = format!(

@@ -1,7 +1,12 @@
 //! Commits each claim of an action in flight, and reports the slots that another shard has won back.
 //!
-//! A node deletes its keys in a slot that it loses. Afterwards the servers look as if the move had never begun, so only
-//! the record of the claim shows the loss.
+//! The target of a move *claims* a slot when it makes itself the owner. It can lose the slot again, for example to a
+//! replica of the source that is promoted without having heard of the claim. A node deletes its keys in a slot that it
+//! loses. Afterwards the servers look as if the move had never begun, so only a record of the claim shows the loss.
+//!
+//! Both migration methods therefore call [`record`], which commits the slots, their key counts and a *checkpoint* of
+//! the target's process and replication position to the Raft log. They call [`check`] with each later reading (*probe*)
+//! of the two nodes.
 
 use std::collections::BTreeMap;
 
@@ -15,6 +20,7 @@ use crate::{Job, Loss};
 /// Commits that `target`, the primary of `to`, owns `slots`, or imports them and is about to claim them.
 pub(crate) async fn record(job: &Job, to: &TopologyShard, target: &NodeProbe, slots: &[Slot]) -> Result<(), NodeError> {
     let earlier = job.progress.claim(job.action.id).filter(|claim| claim.shard == to.id);
+    // After a restart or a failover of the target, the record must be renewed with the slots that it still owns.
     let is_current = earlier.as_ref().is_none_or(|claim| target.checkpoint.continues(&claim.checkpoint));
     let mut keys: BTreeMap<Slot, u64> = earlier.into_iter().flat_map(|claim| claim.keys).collect();
     if slots.iter().all(|slot| is_current && keys.contains_key(slot)) {
@@ -46,36 +52,52 @@ pub(crate) async fn check(
     source: &NodeProbe,
     target: &NodeProbe,
 ) -> Result<(), NodeError> {
-    let Some(mut claim) = job.progress.claim(job.action.id) else { return Ok(()) };
+    let Some(claim) = job.progress.claim(job.action.id) else { return Ok(()) };
     // If a restart or a failover may have lost the keys, `transit` reports that.
     if !target.checkpoint.contains(&claim.checkpoint) {
         return Ok(());
     }
     let shard = job.topology.shards.iter().find(|shard| shard.id == claim.shard);
-    let own = shard.map(member_ids).unwrap_or_default();
+    let target_shard = shard.map(member_ids).unwrap_or_default();
+    // The claimant is the process that made the claim. A successor may just not have heard of it, so its view of the
+    // owner proves nothing, and the source is asked instead.
     let is_claimant = target.checkpoint.continues(&claim.checkpoint);
-    let find_winner = |slot: Slot| {
-        // A successor may just not have heard of the claim, so its view proves nothing.
-        let witness = if is_claimant { target } else { source };
-        witness.owner(slot).filter(|owner| !own.contains(&owner.id) && !target.owns(slot))
-    };
-    claim.keys.retain(|(slot, keys)| {
-        let is_importing = target.flag(*slot).is_some();
-        let is_countable = *keys > 0 && (is_importing || !target.hides_unowned_keys());
-        find_winner(*slot).is_some() && if is_claimant { !is_importing } else { is_countable }
-    });
-    if claim.keys.is_empty() {
+    let witness = if is_claimant { target } else { source };
+
+    let mut suspects = Vec::new();
+    for (slot, keys) in claim.keys {
+        let Some(owner) = witness.owner(slot) else { continue };
+        if target_shard.contains(&owner.id) || target.owns(slot) {
+            continue;
+        }
+        let is_importing = target.flag(slot).is_some();
+        let may_be_lost = if is_claimant {
+            // The record precedes the claim, so a slot that is still importing has not been claimed yet.
+            !is_importing
+        } else {
+            // Only missing keys can show the loss, so the slot must have had some, and the target must count them.
+            keys > 0 && (is_importing || !target.hides_unowned_keys())
+        };
+        if may_be_lost {
+            suspects.push((slot, keys));
+        }
+    }
+    if suspects.is_empty() {
         return Ok(());
     }
-    let slots: Vec<Slot> = claim.keys.iter().map(|(slot, _)| *slot).collect();
+
+    let slots: Vec<Slot> = suspects.iter().map(|(slot, _)| *slot).collect();
     let conn = pool.shared(&job.cluster, &target.node).await?;
-    let counted = NodeProbe::fetch(&conn, &target.node, &slots).await?;
-    claim.keys.retain(|(slot, _)| counted.slot_state(*slot).keys == 0);
-    let Some(winner) = claim.keys.first().and_then(|(slot, _)| find_winner(*slot)) else { return Ok(()) };
+    let on_target = NodeProbe::fetch(&conn, &target.node, &slots).await?;
+    let mut emptied = suspects;
+    emptied.retain(|(slot, _)| on_target.slot_state(*slot).keys == 0);
+    let Some(winner) = emptied.first().and_then(|(slot, _)| witness.owner(*slot)) else { return Ok(()) };
+
+    // The loss is certain only if the source has won the slots, and does not have their keys either.
     let conn = pool.shared(&job.cluster, &source.node).await?;
     let on_source = NodeProbe::fetch(&conn, &source.node, &slots).await?;
-    let present = claim.keys.iter().map(|(slot, _)| on_source.slot_state(*slot).keys).sum();
-    let (loss, consequence) = match claim.keys.iter().map(|(_, keys)| keys).sum::<u64>() {
+    let present = emptied.iter().map(|(slot, _)| on_source.slot_state(*slot).keys).sum();
+    let (loss, consequence) = match emptied.iter().map(|(_, keys)| keys).sum::<u64>() {
         0 => (Loss::Possible, "any writes that it took in between are lost".to_owned()),
         keys if winner.id == source.id && is_mostly_lost(present, keys) => {
             (Loss::Shown, format!("it has deleted their {keys} keys"))
@@ -83,11 +105,11 @@ pub(crate) async fn check(
         keys => (Loss::Possible, format!("their {keys} keys are deleted unless another tool migrated them")),
     };
     let winner = find_address(&job.topology, &winner.id);
-    let has_leftovers = own.len() > 1 && target.deletes_slots_only_locally();
+    let has_leftovers = target_shard.len() > 1 && target.deletes_slots_only_locally();
     let leftovers = if has_leftovers { "; its replicas keep these keys until their next full sync" } else { "" };
     let message =
         format!("{} lost the slots to {winner} after the hand-over, and {consequence}{leftovers}", target.node);
-    let taken: SlotSet = claim.keys.iter().map(|(slot, _)| *slot).collect();
+    let taken: SlotSet = emptied.iter().map(|(slot, _)| *slot).collect();
     job.report_data_loss(loss, &taken, &message);
     Ok(())
 }

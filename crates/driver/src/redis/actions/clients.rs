@@ -1,8 +1,13 @@
-//! Moves the clients off a node that is being removed.
+//! Moves the clients off a node that is being removed from the cluster. `membership` calls this during a `Remove`
+//! action.
 //!
 //! Some client libraries reload their slot map only after `MOVED` or an outage. A reset server causes neither: it
-//! replies `CLUSTERDOWN` for good. The node therefore redirects before the reset. After it, the server stops if the
-//! request says so. Otherwise it imitates an outage, which not every library takes for one.
+//! replies `CLUSTERDOWN` for good. The removal therefore has these steps:
+//!
+//! 1. Before the reset, [`wait_for_departure`] gives the node time to redirect its clients with `MOVED`.
+//! 2. After the reset, [`shut_down`] stops the server if the request says so.
+//! 3. Otherwise [`report_stranded`] warns of the clients that remain, and [`imitate_outage`] disconnects them for a few
+//!    seconds, which makes some libraries reload their map.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

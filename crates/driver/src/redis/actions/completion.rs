@@ -1,4 +1,14 @@
-//! The last step of a move or a repair: confirms the keys and the ownership, and records the evidence.
+//! The last step of a move or a slot repair: confirms that the result survives a failover, and records the evidence.
+//!
+//! The new owner has already taken (*claimed*) the slots. Each attempt reads it afresh (a *probe*), and checks that:
+//!
+//! 1. it still owns the slots;
+//! 2. its replicas have the keys, and they and most primaries know the new owner;
+//! 3. the nodes of the former shard know it too. One that does not is a *straggler*, and could win the slots back;
+//! 4. no keys are missing.
+//!
+//! It then records an *arrival*: the key counts and the replication position, by which any later leader can detect a
+//! loss.
 
 use std::time::Duration;
 
@@ -77,15 +87,19 @@ impl Completion<'_> {
             return Ok(Verdict::NotOwned(format!("{} has lost slot {slot} after the hand-over", primary.node).into()));
         }
         loss_check.transit.find_doubtful(pool, job, &[&primary]).await?;
-        let (stragglers, confirmation) = futures::join!(self.inform_former(&primary, started), self.confirm(&primary));
+        let (stragglers, mut confirmation) =
+            futures::join!(self.inform_former(&primary, started), self.confirm(&primary));
         if let Some(successor) = stragglers.iter().find(|straggler| straggler.outranks_target) {
             return Ok(Verdict::NotOwned(format!("{} was promoted during the hand-over", successor.node).into()));
         }
-        let all_know = stragglers.first().map_or(Ok(()), |Straggler { node, .. }| {
+        if confirmation.is_ok()
+            && let Some(Straggler { node, .. }) = stragglers.first()
+        {
             let remedy = Remedy::CheckClusterBus { from: (&primary.node).into(), to: node.to_string() };
-            Err(NodeError::Transient(Reason::new(format!("{node} has not learned the new owner of the slots"), remedy)))
-        });
-        let checkpoint = match confirmation.and_then(|checkpoint| all_know.map(|()| checkpoint)) {
+            let reason = Reason::new(format!("{node} has not learned the new owner of the slots"), remedy);
+            confirmation = Err(NodeError::Transient(reason));
+        }
+        let checkpoint = match confirmation {
             Ok(checkpoint) => checkpoint,
             Err(error) if must_end => {
                 job.warn(&format!("{} moved unconfirmed: {}", hints::format_slots(slots), error.reason().message));
@@ -94,6 +108,7 @@ impl Completion<'_> {
             Err(error) => return Err(error),
         };
         loss_check.compare(pool, job, &primary).await?;
+        // Empty slots are left out of the evidence, unless they may have keys that the counts miss.
         let may_hide_keys = self.has_other_databases(&primary).await?;
         let counts = slots.iter().map(|slot| (*slot, primary.slot_state(*slot).keys));
         let keys = counts.filter(|(_, keys)| *keys > 0 || may_hide_keys).collect();
@@ -107,8 +122,10 @@ impl Completion<'_> {
         let Some(former) = self.former else { return Vec::new() };
         let is_overdue = started.elapsed() >= GOSSIP_DELAY_MAX;
         let stragglers = Straggler::find_all(self.pool, self.job, former, primary, self.slots).await;
-        for straggler in stragglers.iter().filter(|_| is_overdue) {
-            straggler.disinherit(self.pool, self.job).await;
+        if is_overdue {
+            for straggler in &stragglers {
+                straggler.disinherit(self.pool, self.job).await;
+            }
         }
         stragglers
     }

@@ -1,7 +1,12 @@
-//! Decides whether a half-moved slot can finish its move before it returns to its owner.
+//! Decides whether a slot repair may finish an interrupted move before it returns the slot to its recorded owner.
 //!
-//! This *detour* keeps every key readable. The repair simply tries it, except for what a server would not refuse: an
-//! eviction, or a key that blocks it for long.
+//! A *half-moved* slot has keys on its owner and on a *receiver*. The owner accepts the moved keys back only once it
+//! has stopped redirecting clients, and they are unreadable until they arrive. The repair therefore first moves the
+//! rest of the slot to the receiver, and the slot then returns by an ordinary migration. This *detour* keeps every key
+//! readable.
+//!
+//! The repair simply tries the detour. This file checks only for harm that the servers would not refuse: a receiver
+//! that runs out of memory or evicts keys, and a key so large that it blocks them.
 
 use std::sync::OnceLock;
 

@@ -1,4 +1,5 @@
-//! The time that must pass between two elections.
+//! Computes how long a planned switchover must wait after an earlier election. `promotion` asks this before it sends
+//! `CLUSTER FAILOVER` to the *candidate*, the replica that is to be promoted.
 //!
 //! Redis lets a replica start a new election only four node timeouts after its last one (`clusterHandleSlaveFailover`
 //! in Redis 7.0). Earlier, it either reuses its old votes and takes the slots with an outdated epoch, which loses the
@@ -44,7 +45,9 @@ pub(super) struct History {
 /// A limit that applies now, with its full length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cooldown {
+    /// The candidate's last election is too recent.
     Candidate(Duration),
+    /// The primaries have too recently voted to replace the same node.
     Voters(Duration),
 }
 
@@ -78,13 +81,18 @@ impl Candidate {
             return None;
         }
         let node_timeout = self.node_timeout.max(NODE_TIMEOUT_MIN);
+        // The server does not tell when it last stood for election, so use a lower bound on the time since then.
         let won_ago = self.link_age.unwrap_or_default().max(history.waited);
         let stood_ago = history.requested_ago.map_or(won_ago, |requested_ago| requested_ago.min(won_ago));
         if self.has_stood && stood_ago <= node_timeout.saturating_mul(4) {
             return Some(Cooldown::Candidate(node_timeout.saturating_mul(4)));
         }
         let period = node_timeout.saturating_mul(2);
-        history.primary_replaced_ago.filter(|ago| *ago <= period).map(|_| Cooldown::Voters(period))
+        if history.primary_replaced_ago.is_some_and(|ago| ago <= period) {
+            Some(Cooldown::Voters(period))
+        } else {
+            None
+        }
     }
 }
 

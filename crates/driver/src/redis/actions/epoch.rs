@@ -1,4 +1,8 @@
-//! Raises the config epoch of a target and tells the other nodes of it, which a veto needs. See decision 0010.
+//! Raises the config epoch of a move's target, and tells the other nodes of it. See decision 0010.
+//!
+//! Just before the target takes slots, a classic migration places a *veto*: it tells other primaries of the new owner,
+//! so that they elect no replica of the source that has missed the change. That works only if they know that the
+//! target's epoch exceeds the source's. If they do not, the migration calls [`announce`] and tries again.
 //!
 //! The header of every message on the cluster bus has the sender's epoch (`clusterProcessPacket` in Redis 7.0), and
 //! `PUBLISH` sends one to all nodes. Valkey publishes without that header, but broadcasts a new epoch itself.
@@ -40,6 +44,7 @@ pub(super) async fn announce(
     unready: &Unready,
     wait: &mut Option<EpochWait>,
 ) -> Result<(), NodeError> {
+    // `wait` is shared by all actions with this target. An old one belongs to an earlier occasion.
     wait.take_if(|wait| wait.announced_at.elapsed() > GOSSIP_WAIT);
     if wait.as_ref().is_some_and(|wait| wait.announced_at.elapsed() < ANNOUNCEMENT_INTERVAL) {
         return Ok(());
@@ -47,7 +52,7 @@ pub(super) async fn announce(
     let since = wait.as_ref().map_or_else(Instant::now, |wait| wait.since);
     *wait = Some(EpochWait { since, announced_at: Instant::now() });
     let is_overdue = since.elapsed() >= GOSSIP_WAIT;
-    // Each new epoch would start the wait for gossip again.
+    // Raise the epoch only if that is needed, because each new epoch starts the wait for gossip again.
     if is_overdue || matches!(unready, Unready::Election(_)) || target.config_epoch() <= source.config_epoch() {
         raise(pool, job, target).await?;
     }
@@ -59,7 +64,8 @@ pub(super) async fn announce(
     Ok(())
 }
 
-/// A pattern could match the message, and it would count as published but not delivered.
+/// Returns whether any node may have pub/sub subscribers. Applications could then notice the announcement: a pattern
+/// could match it, and it would count as published but not delivered.
 async fn may_have_subscribers(pool: &ConnectionPool, job: &Job, target: &NodeProbe) -> bool {
     let mut counts = Vec::new();
     for node in job.topology.nodes().filter(|node| target.sees_as_running(&node.id)) {

@@ -3,6 +3,10 @@
 //! A primary can save a new slot to `nodes.conf` and fail before announcing it. Its replica then takes over every other
 //! slot, and the former primary restarts as a second primary of the shard, with the only copy of the new slot. The
 //! driver recovers such slots with an ordinary migration whose source is the former primary.
+//!
+//! Moves and slot repairs check for this case before they begin: [`Recovery::find`] looks for such a node,
+//! [`Recovery::prepare`] corrects the slots' flags, the caller migrates the slots, and [`Recovery::reattach`] makes the
+//! former primary a replica. A *probe* is a fresh reading of one node.
 
 use std::time::Duration;
 
@@ -62,27 +66,30 @@ impl Recovery {
             return None;
         }
         let probes: Vec<&NodeProbe> = source.iter().chain([&target]).collect();
-        probe_reported_owners(pool, job, &probes, slots).await.into_iter().find_map(|owner| {
+        for owner in probe_reported_owners(pool, job, &probes, slots).await {
             let includes_owner = |shard: &TopologyShard| members(shard).any(|node| node.id == owner.id);
-            let (shard, successor) = if includes_owner(to) { (to, &target) } else { (from, source.as_ref()?) };
+            let (shard, successor) = match &source {
+                _ if includes_owner(to) => (to, &target),
+                Some(source) if includes_owner(from) => (from, source),
+                _ => continue,
+            };
             let slots: Vec<Slot> = slots.iter().copied().filter(|slot| owner.owns(*slot)).collect();
             // During a failover, the former primary and its successor briefly claim the same slots. The servers resolve
             // that themselves, so start a recovery only if the two nodes have no slot in common.
-            let is_settled = !owner.owned().any(|slot| successor.owns(slot));
-            let is_replica = |node: &&Node| node.id != owner.id && node.id != target.id;
-            (includes_owner(shard) && is_settled && !slots.is_empty()).then(|| Self {
+            if slots.is_empty() || owner.owned().any(|slot| successor.owns(slot)) {
+                continue;
+            }
+            let replicas = members(to).filter(|node| node.id != owner.id && node.id != target.id).cloned().collect();
+            return Some(Self {
                 from: TopologyShard { primary: owner.node.clone(), replicas: Vec::new(), ..shard.clone() },
-                to: TopologyShard {
-                    primary: target.node.clone(),
-                    replicas: members(to).filter(is_replica).cloned().collect(),
-                    ..to.clone()
-                },
+                to: TopologyShard { primary: target.node.clone(), replicas, ..to.clone() },
                 slots,
-                former: owner.clone(),
-                target: target.clone(),
                 successor: successor.id.clone(),
-            })
-        })
+                former: owner,
+                target,
+            });
+        }
+        None
     }
 
     /// Corrects the imports that the failover interrupted, on the target and on the former primary.

@@ -1,4 +1,7 @@
-//! Detects lost keys by comparing server statistics from before and after an action.
+//! Detects lost keys by comparing server statistics from before and after an action that moves keys.
+//!
+//! The action calls [`LossCheck::record`] before the first key moves, which stores the *baseline*, and
+//! [`LossCheck::compare`] at its end, which reports any loss to the rollout.
 //!
 //! There are two kinds of evidence:
 //!
@@ -37,7 +40,9 @@ const NON_DELETING_WRITES: &str = "append decr decrby function|restore geoadd ge
 #[derive(Debug, Default)]
 pub(crate) struct LossCheck {
     baseline: OnceLock<Baseline>,
+    /// The keys that have been sent, but that the receiver's replicas have not confirmed.
     pub(crate) transit: Transit,
+    /// The half-moved slots whose source is watched for a failover.
     pub(crate) redirects: Redirects,
     /// How much the keys of a trial transfer have grown on the target.
     pub(crate) growth: OnceLock<Growth>,
@@ -118,7 +123,6 @@ impl LossCheck {
         let Some(baseline) = self.baseline.get() else { return Ok(()) };
         let slots: SlotSet = baseline.keys.keys().copied().collect();
         let missing = baseline.missing_keys(owner);
-        let shrunk: SlotSet = missing.keys().copied().collect();
         let total: u64 = missing.values().sum();
         let conn = pool.shared(&job.cluster, &owner.node).await?;
         let counters = Counters::read(&conn).await?;
@@ -133,28 +137,7 @@ impl LossCheck {
             );
             job.report_data_loss(if total > 0 { Loss::Shown } else { Loss::Possible }, &slots, &message);
         } else if total > 0 {
-            let allowance = baseline.allowance(pool, &job.cluster, &owner.id).await;
-            if allowance.is_some_and(|allowance| allowance.unexplained(missing.into_values().collect()) > 0) {
-                let message = format!(
-                    "{} holds {total} fewer keys than the slots had before the action, which deletes, expiry and \
-                     eviction do not explain",
-                    owner.node
-                );
-                job.report_data_loss(Loss::Shown, &shrunk, &message);
-            } else if allowance.is_none() && total > 1 && total == baseline.count_keys_of(owner) {
-                let message =
-                    format!("{} holds none of the {total} keys that the slots had before the action", owner.node);
-                job.report_data_loss(Loss::Possible, &shrunk, &message);
-            } else if allowance.is_none()
-                && let Some(node) = baseline.find_reset_node(pool, &job.cluster).await
-            {
-                let message = format!(
-                    "{} holds {total} fewer keys than the slots had before the action, and deletes cannot be counted \
-                     because the statistics of {node} were reset",
-                    owner.node
-                );
-                job.report_data_loss(Loss::Possible, &shrunk, &message);
-            }
+            baseline.report_unexplained(pool, job, owner, missing).await;
         } else if baseline.is_late && counters.rejected_writes > 0 && !owner.is_valkey() {
             let message = format!(
                 "{} has rejected {} imported writes (unexpected_error_replies), and the key counts from before this \
@@ -171,6 +154,43 @@ impl Baseline {
     /// Returns how many keys the slots had that `owner` owns now.
     fn count_keys_of(&self, owner: &NodeProbe) -> u64 {
         self.keys.iter().filter(|(slot, _)| owner.owns(**slot)).map(|(_, keys)| keys).sum()
+    }
+
+    /// Reports the keys that are `missing` from each slot on `owner`, unless clients, expiry or eviction may have
+    /// removed them.
+    async fn report_unexplained(
+        &self,
+        pool: &ConnectionPool,
+        job: &Job,
+        owner: &NodeProbe,
+        missing: BTreeMap<Slot, u64>,
+    ) {
+        let shrunk: SlotSet = missing.keys().copied().collect();
+        let total: u64 = missing.values().sum();
+        if let Some(allowance) = self.allowance(pool, &job.cluster, &owner.id).await {
+            if allowance.unexplained(missing.into_values().collect()) > 0 {
+                let message = format!(
+                    "{} holds {total} fewer keys than the slots had before the action, which deletes, expiry and \
+                     eviction do not explain",
+                    owner.node
+                );
+                job.report_data_loss(Loss::Shown, &shrunk, &message);
+            }
+            return;
+        }
+        // The removals cannot be counted. If a restart or a failover is the reason, checkpoints show any loss, so
+        // report only the two cases that they could miss.
+        if total > 1 && total == self.count_keys_of(owner) {
+            let message = format!("{} holds none of the {total} keys that the slots had before the action", owner.node);
+            job.report_data_loss(Loss::Possible, &shrunk, &message);
+        } else if let Some(node) = self.find_reset_node(pool, &job.cluster).await {
+            let message = format!(
+                "{} holds {total} fewer keys than the slots had before the action, and deletes cannot be counted \
+                 because the statistics of {node} were reset",
+                owner.node
+            );
+            job.report_data_loss(Loss::Possible, &shrunk, &message);
+        }
     }
 
     /// Returns how many keys are missing from each slot that `owner` owns and that has shrunk.
@@ -276,6 +296,7 @@ impl Allowance {
     /// Returns the minimum number of lost keys, given the decrease in the key count of each slot.
     fn unexplained(self, mut decreases: Vec<u64>) -> u64 {
         decreases.sort_unstable();
+        // Assume that each deleting command has emptied one of the slots that have shrunk most.
         let emptied = usize::try_from(self.commands).unwrap_or(usize::MAX);
         decreases.iter().rev().skip(emptied).sum::<u64>().saturating_sub(self.keys)
     }

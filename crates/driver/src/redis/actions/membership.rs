@@ -1,4 +1,12 @@
-//! Executes `Join` and `Remove`.
+//! Executes the plan actions that add a server to a Redis cluster or remove one: `Join`, its rollback, `Remove`, and
+//! the repair that makes nodes meet again.
+//!
+//! The commands are sent by `nodes`. This file adds what a rollout needs around them: retries, the wait for a replica's
+//! data or for a node's clients, and the choice of the error. [`DriverError::Failed`] ends the action and means that it
+//! changed nothing, whereas [`DriverError::Incomplete`] keeps it in flight for another attempt.
+//!
+//! `job.topology` has the cluster's present nodes, and `job.planned` also those that the plan adds. A node is *lost* if
+//! an operator has declared that it will not return.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,7 +77,8 @@ async fn try_join(
     node: &NodeId,
     replica_of: Option<&ShardId>,
 ) -> Result<(), DriverError> {
-    // The check lists an empty server too, which needs no acknowledgement.
+    // The plan's checks mark a server that was a node under another ID. Look at them instead of the acknowledgements,
+    // because such a server needs none if it is empty.
     if job.checks.iter().any(|check| check.risks.contains(&Risk::NewIdentity(node.clone()))) {
         // Later actions decide what becomes of its keys and which role it gets.
         servers.join_with_keys(&guard(job), &job.topology, &job.planned, node).await?;
@@ -153,7 +162,8 @@ pub(in crate::redis) async fn remove(
         }
         Err(error) => return Err(error.into()),
     }
-    // A replica counts as a spare until it has forgotten the node. The removal itself is final.
+    // Until the servers have forgotten the node, they count it as a replica, and may move a real one to another shard.
+    // Check for that again. The removal itself is final, so a failure is only a warning.
     if let Err(error) = recall_replicas(pool, job, node).await {
         job.warn(&format!("a replica has migrated to another shard: {error}; check the cluster"));
     }
@@ -164,7 +174,7 @@ fn find_running<'t>(topology: &'t Topology, id: &NodeId) -> Option<&'t Node> {
     topology.nodes().find(|node| node.id == *id && node.state != NodeState::Lost)
 }
 
-/// Returns warnings for the operator.
+/// Resets the server, makes the other nodes forget it, and disconnects its clients. Returns warnings for the operator.
 async fn reset_and_forget(
     pool: &ConnectionPool,
     servers: &Servers,
@@ -175,18 +185,21 @@ async fn reset_and_forget(
     let guard = guard(job);
     let removal = start_removal(servers, &guard, topology, node).await?;
     let server = find_running(topology, node);
-    // The clients come first, because no retry returns to a forgotten node. The other nodes forget it during the
-    // outage, so that the slot map that its clients then load does not list it.
-    let stranded = match server.filter(|_| !job.shutdown) {
-        Some(server) => clients::report_stranded(pool, job, server).await,
-        None => None,
+    // Deal with the clients before the other nodes forget the node, because no retry of this action would follow that.
+    // They forget it during the outage, so that the slot map that its clients then load does not list it.
+    let stranded = match server {
+        Some(server) if !job.shutdown => clients::report_stranded(pool, job, server).await,
+        _ => None,
     };
     let ((), forgotten) = futures::join!(clients::imitate_outage(job, stranded), removal.forget());
     forgotten?;
     let warnings = removal.confirm().await?;
-    if let Some(server) = server.filter(|_| job.shutdown) {
+    if !job.shutdown {
+        return Ok(warnings);
+    }
+    if let Some(server) = server {
         clients::shut_down(pool, job, server).await;
-    } else if job.shutdown {
+    } else {
         let message = format!("{} was not stopped, because it is declared lost", find_address(topology, node));
         job.warn_of(Cause::new(CauseCode::ShutdownFailed, message));
     }

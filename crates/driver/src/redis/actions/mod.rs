@@ -1,4 +1,16 @@
-//! Executes each kind of plan action and checks that no keys were lost.
+//! Executes each kind of plan action on Redis or Valkey servers, and checks that no keys were lost.
+//!
+//! | Action | Module | Helpers |
+//! |---|---|---|
+//! | `MoveSlots` | `atomic` or `classic`, then `completion` | `claims`, `veto`, `epoch`, `redirects`, `transfer_size` |
+//! | `AssignSlots`, `RepairSlot` | `assign` | `detour`, `former_primary` |
+//! | `Join`, `Remove` | `membership` | `clients` |
+//! | `Promote` | `promotion` | `election` |
+//! | `SetReplicaOf` | `roles` | |
+//! | `RepairNode` | `membership`, `roles` or `stray_keys` | |
+//!
+//! `loss_check` looks for lost keys within one action, and `arrivals` after it. `replica_migration` keeps the servers
+//! from reassigning replicas by themselves meanwhile.
 
 pub(super) mod arrivals;
 pub(super) mod assign;

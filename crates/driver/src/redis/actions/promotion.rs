@@ -1,4 +1,10 @@
-//! Executes `Promote`.
+//! Executes the plan action `Promote`, which makes a replica the primary of its shard.
+//!
+//! [`promote`] polls the nodes, and derives each step from a *probe*, a fresh reading, of the replica:
+//!
+//! 1. If it is still a replica, choose the kind of failover ([`Mode`]), and wait while there is an obstacle.
+//! 2. Send `CLUSTER FAILOVER`.
+//! 3. Once it is a primary, wait until the other primaries and the rest of its shard know that.
 //!
 //! `CLUSTER FAILOVER` pauses the shard's writes until the replica has won its election, or for five seconds if it does
 //! not. The command is therefore sent only when nothing is known to stand in the way.
@@ -13,6 +19,7 @@ use super::election;
 use super::replica_migration::has_migrated;
 use super::roles::{owns_for, replicates, replication, set_replica_of};
 use crate::nodes::missed_s;
+use crate::redis::conn::connection::Connection;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::command;
 use crate::redis::probe::{NodeError, NodeProbe, member_ids, members, probe_primaries, probe_primary};
@@ -104,6 +111,7 @@ struct Promotion<'a> {
 /// The variants of `CLUSTER FAILOVER`.
 #[derive(Clone, Copy)]
 enum Mode {
+    /// With a running primary, which pauses its writes so that none are lost.
     Switchover,
     /// Without the primary.
     Force,
@@ -111,8 +119,10 @@ enum Mode {
     Takeover,
 }
 
+/// The result of one poll.
 enum Step {
     Done,
+    /// `CLUSTER FAILOVER` has just been sent.
     Requested,
     Wait(Reason),
     /// Replica migration has moved the node to another shard.
@@ -139,6 +149,7 @@ impl Promotion<'_> {
         }
     }
 
+    /// Reads the replica, and sends `CLUSTER FAILOVER` if it is still needed and nothing stands in the way.
     async fn advance(&mut self) -> Result<Step, NodeError> {
         let Self { pool, job, shard, to, .. } = *self;
         let conn = pool.shared(&job.cluster, to).await?;
@@ -150,7 +161,8 @@ impl Promotion<'_> {
         if self.is_requested() {
             return Ok(Step::Wait("waiting for CLUSTER FAILOVER to complete".into()));
         }
-        // A detached replica also calls itself a primary.
+        // Look for the present primary only among the nodes that the replica follows or sees with slots, because a
+        // replica that was detached from the shard also calls itself a primary.
         let is_followed = |node: &&Node| {
             replica.sees_as_replica_of(&to.id, &node.id) || replica.entry(&node.id).is_some_and(NodeEntry::has_slots)
         };
@@ -169,24 +181,30 @@ impl Promotion<'_> {
         if self.requested_at.is_some() && self.is_stalled() {
             return Ok(Step::Wait("CLUSTER FAILOVER did not complete; the node's log says why".into()));
         }
-        // The primary may have recovered during the checks above.
-        let replica = NodeProbe::fetch(&conn, to, &[]).await?;
-        let (words, is_running): (&[&str], _) = match mode {
+        self.request_failover(&conn, mode).await
+    }
+
+    /// Sends `CLUSTER FAILOVER` on `conn`, which leads to the replica.
+    async fn request_failover(&mut self, conn: &Connection, mode: Mode) -> Result<Step, NodeError> {
+        let Self { job, shard, to, .. } = *self;
+        // Read the replica again, because a failed primary may have recovered during the checks.
+        let replica = NodeProbe::fetch(conn, to, &[]).await?;
+        let (words, has_recovered): (&[&str], _) = match mode {
             Mode::Switchover => (&["CLUSTER", "FAILOVER"], false),
             Mode::Force => (&["CLUSTER", "FAILOVER", "FORCE"], replica.sees_as_running(&shard.primary.id)),
             Mode::Takeover => (&["CLUSTER", "FAILOVER", "TAKEOVER"], !suspects(&replica, &shard.primary.id)),
         };
-        if is_running {
+        if has_recovered {
             return Ok(Step::Wait(format!("{to} does not regard its primary {} as down", shard.primary).into()));
         }
         job.lease.held().await;
         if matches!(mode, Mode::Takeover) && may_delete_keys_on_promotion(job, &replica) {
             // The server replicates every command that changes its data. The other replicas would therefore take over
             // too, and crash. An election is not affected, because it ends after the command has returned.
-            let result = deadline::exec_unreplicated(&conn, &replica, &command(words)).await;
+            let result = deadline::exec_unreplicated(conn, &replica, &command(words)).await;
             result.map_err(|error| explain_failed_takeover(error.into()))?;
         } else {
-            deadline::exec_with_deadline(&conn, &replica, command(words)).await?;
+            deadline::exec_with_deadline(conn, &replica, command(words)).await?;
         }
         self.requested_at = Some(Instant::now());
         Ok(Step::Requested)
@@ -202,15 +220,23 @@ impl Promotion<'_> {
             return is_marked_failed(pool, job, shard).await.then_some(Mode::Force);
         }
         let others = other_primaries(pool, job, shard).await;
-        let mut witnesses = job
-            .topology
-            .shards
-            .iter()
-            .filter(|other| other.id != shard.id && other.primary.state != NodeState::Lost)
-            .filter(|other| job.topology.table.count_of(&other.id) > 0);
-        let have_all_replied = witnesses.all(|other| others.iter().any(|probe| member_ids(other).contains(&probe.id)));
-        let is_unheard = others.iter().all(|other| suspects(other, &shard.primary.id));
-        (is_unheard && (has_no_slots || have_all_replied)).then_some(Mode::Takeover)
+        // A takeover needs no votes, so nothing else stops it if the primary is alive and only cut off from some nodes.
+        if !others.iter().all(|other| suspects(other, &shard.primary.id)) {
+            return None;
+        }
+        if has_no_slots {
+            return Some(Mode::Takeover);
+        }
+        // Any slot owner that has not replied might still hear from the primary.
+        for other in &job.topology.shards {
+            let is_witness = other.id != shard.id
+                && other.primary.state != NodeState::Lost
+                && job.topology.table.count_of(&other.id) > 0;
+            if is_witness && !others.iter().any(|probe| member_ids(other).contains(&probe.id)) {
+                return None;
+            }
+        }
+        Some(Mode::Takeover)
     }
 
     /// Returns why the replica would not take over from its running primary at once.
@@ -277,7 +303,8 @@ impl Promotion<'_> {
     /// Checks that the promotion is final: the other primaries attribute the slots to `new`, and the rest of the shard
     /// replicates it. A node can also call itself the primary with an outdated epoch, and is then demoted again.
     async fn confirm(&mut self, new: &NodeProbe) -> Result<Step, NodeError> {
-        let Self { pool, job, shard, to, .. } = *self;
+        let Self { shard, to, .. } = *self;
+        // A replica that was reset is a primary too, but has not taken anything over.
         if !new.has_slots()
             && let Some(owner) = new.entries().find(|node| owns_for(shard, node))
         {
@@ -285,26 +312,40 @@ impl Promotion<'_> {
                 format!("{to} is a primary without slots, and {} owns the slots of shard {}", owner.id, shard.id);
             return Err(NodeError::Permanent(Reason::new(reason, Remedy::AbortAndCheck)));
         }
-        let knows_new_owner = |other: &&NodeProbe| {
-            let is_primary = other.sees_as_primary(&new.id);
-            let former_owners = other.entries().filter(|node| node.id != new.id && owns_for(shard, node));
-            let mut stale = former_owners.flat_map(NodeEntry::slots);
-            // A node ignores gossip about a slot that it imports. A repair of that slot follows.
-            is_primary && stale.all(|slot| other.imports_slot(slot))
-        };
+        if let Some(other) = self.find_uninformed_primary(new).await {
+            return Ok(Step::Wait(format!("{other} has not learned of the promotion").into()));
+        }
+        match self.former {
+            Some(former) if former.state != NodeState::Lost && new.sees_as_running(&former.id) => {
+                self.confirm_demotion(new, former).await
+            }
+            // A failed primary follows its successor when it returns.
+            _ => Ok(Step::Done),
+        }
+    }
+
+    /// Returns a reachable primary of another shard that does not attribute the slots to `new` yet. Those that do are
+    /// not asked again.
+    async fn find_uninformed_primary(&mut self, new: &NodeProbe) -> Option<Node> {
+        let Self { pool, job, shard, .. } = *self;
         let is_pending = |other: &&TopologyShard| other.id != shard.id && !self.informed.contains(&other.primary.id);
         let pending: Vec<&TopologyShard> = job.topology.shards.iter().filter(is_pending).collect();
-        let others = probe_primaries(pool, job.into(), pending, &[]).await;
-        self.informed.extend(others.iter().flatten().filter(knows_new_owner).map(|other| other.id.clone()));
-        if let Some(other) = others.iter().flatten().find(|other| !knows_new_owner(other)) {
-            return Ok(Step::Wait(format!("{} has not learned of the promotion", other.node).into()));
+        let mut uninformed = None;
+        for other in probe_primaries(pool, job.into(), pending, &[]).await.into_iter().flatten() {
+            if knows_new_primary(&other, shard, &new.id) {
+                self.informed.push(other.id);
+            } else {
+                uninformed.get_or_insert(other.node);
+            }
         }
-        // A failed primary follows its successor when it returns.
-        let is_running = |former: &&Node| former.state != NodeState::Lost && new.sees_as_running(&former.id);
-        let Some(former) = self.former.filter(is_running) else {
-            return Ok(Step::Done);
-        };
-        // A server with a disk error exits at the first write that it replicates. The plan needs no drained one back.
+        uninformed
+    }
+
+    /// Checks that the running `former` primary and the shard's other replicas replicate `new`.
+    async fn confirm_demotion(&self, new: &NodeProbe, former: &Node) -> Result<Step, NodeError> {
+        let Self { pool, job, shard, to, .. } = *self;
+        // A server with a disk error exits at the first write that it replicates. If it is being drained, the plan does
+        // not need it any more, so do not wait for it.
         let is_unlinked = new.entry(&former.id).is_some_and(|entry| !entry.connected);
         let conn = match pool.shared(&job.cluster, former).await {
             Err(_) if is_unlinked && former.state == NodeState::Draining => return Ok(Step::Done),
@@ -365,6 +406,14 @@ fn explain_failed_takeover(error: NodeError) -> NodeError {
     }
 }
 
+/// Returns whether `observer` sees `new` as a primary, and attributes no slot to another node of `shard`.
+fn knows_new_primary(observer: &NodeProbe, shard: &TopologyShard, new: &NodeId) -> bool {
+    let former_owners = observer.entries().filter(|node| node.id != *new && owns_for(shard, node));
+    let mut stale_slots = former_owners.flat_map(NodeEntry::slots);
+    // A node ignores gossip about a slot that it imports, so do not wait for that one. A repair of the slot follows.
+    observer.sees_as_primary(new) && stale_slots.all(|slot| observer.imports_slot(slot))
+}
+
 /// Returns whether `node` has not answered `observer` for a node timeout. Only a majority can mark it as failed.
 fn suspects(observer: &NodeProbe, node: &NodeId) -> bool {
     observer.entry(node).is_none_or(|entry| !entry.is_healthy())
@@ -415,10 +464,10 @@ async fn is_marked_failed(pool: &ConnectionPool, job: &Job, shard: &TopologyShar
     let probes = other_primaries(pool, job, shard).await;
     let reports_failure = |probe: &NodeProbe| {
         let primaries = probe.entries().filter(|node| ids.contains(&node.id) && node.is_primary());
-        let primaries = primaries.filter(|node| node.id == shard.primary.id || node.has_slots());
-        primaries.fold(None, |all: Option<bool>, node| Some(all.unwrap_or(true) && node.has_failed()))
+        let primaries: Vec<_> = primaries.filter(|node| node.id == shard.primary.id || node.has_slots()).collect();
+        !primaries.is_empty() && primaries.iter().all(|node| node.has_failed())
     };
-    !probes.is_empty() && probes.iter().all(|probe| reports_failure(probe) == Some(true))
+    !probes.is_empty() && probes.iter().all(reports_failure)
 }
 
 async fn other_primaries(pool: &ConnectionPool, job: &Job, shard: &TopologyShard) -> Vec<NodeProbe> {

@@ -1,4 +1,13 @@
-//! Keeps replica migration, which servers have on by default, from changing the result of a plan.
+//! Keeps Redis's automatic replica migration from changing the result of a plan.
+//!
+//! With `cluster-allow-replica-migration yes`, which is the default, the servers reassign replicas in two cases:
+//!
+//! - A *spare* replica, one of several, moves to a primary that seems to have none (an *orphan*). A promotion or a
+//!   removal can make it seem so for a moment.
+//! - The nodes of a shard that loses its last slot become replicas of that slot's new owner.
+//!
+//! [`Suspensions`] turns the setting off on the affected nodes while that could happen, and on again afterwards.
+//! [`recall_replicas`] brings back the replicas that have moved nevertheless.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -175,7 +184,8 @@ impl Suspensions {
             return Ok(value.is_some());
         }
         job.lease.held().await;
-        // This changes nothing, and keeps a user who may not change settings from leaving a mark.
+        // Set the present value first. If the user may not change settings, this fails before the mark is written. The
+        // mark in turn precedes the change, so that a later process can undo it after a crash.
         conn.call(&command(&["CONFIG", "SET", SETTING, "yes"])).await?;
         marks::write_suspension(pool, node, true)
             .await

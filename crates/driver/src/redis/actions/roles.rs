@@ -1,4 +1,10 @@
-//! Executes `SetReplicaOf`, and reads the replication state of nodes.
+//! Executes the plan action `SetReplicaOf`, which makes a node a replica of a shard. Joins, promotions and repairs use
+//! it too, and share the helpers that read a node's replication state.
+//!
+//! [`set_replica_of`] polls until the node is in sync. Each poll reads the node and the shard's present primary afresh
+//! (a *probe*), and sends `CLUSTER REPLICATE` if the node does not follow that primary yet. That command discards the
+//! node's data, so it is not sent while the node has slots or keys of its own, or may be the last copy of its former
+//! shard.
 
 use std::time::Duration;
 
@@ -172,6 +178,7 @@ enum SyncState {
     Waiting(Reason),
 }
 
+/// Reads how far `node` is from being a replica of `shard`, and sends `CLUSTER REPLICATE` if that is needed and safe.
 async fn advance_replication(
     pool: &ConnectionPool,
     job: &Job,
@@ -266,6 +273,8 @@ async fn last_copy_risk(
     // never completed a sync with its current shard. Reassigning it then loses nothing.
     let replica_state = replication(pool, job, &replica.node).await?;
     let primary_state = replication(pool, job, &new.node).await?;
-    let has_nothing = replica_state.ids.first().is_some_and(|id| primary_state.ids.contains(id));
-    Ok((!has_nothing).then(|| reason.context(format_args!("{} may have the last copy of its shard", replica.node))))
+    if replica_state.ids.first().is_some_and(|id| primary_state.ids.contains(id)) {
+        return Ok(None);
+    }
+    Ok(Some(reason.context(format_args!("{} may have the last copy of its shard", replica.node))))
 }

@@ -1,7 +1,10 @@
-//! Executes the repairs `CollectKeys` and `DiscardKeys`, after every slot has been closed.
+//! Executes the repairs `CollectKeys` and `DiscardKeys`, which take the stray keys off one node.
 //!
-//! The node imports a few slots at a time, which lets it list and migrate their keys. Their owner redirects no client
-//! to it, so clients see a key only once it has arrived.
+//! A *stray key* is stored on a node, the *holder*, that does not own its slot. The plan says whether such keys move to
+//! the slot's owner or are deleted. It runs these repairs last, when no slot is `MIGRATING` or `IMPORTING` any more.
+//!
+//! The holder sets a few slots at a time to `IMPORTING`, which lets it list and migrate their keys. Their owner
+//! redirects no client to it, so clients see a key only once it has arrived.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -54,6 +57,11 @@ pub(super) async fn discard(
     Ok(in_doubt::remove(&conn, holder, &names).await?)
 }
 
+/// Redis 8.4 and later report no keys in a slot that they neither own nor import, so any such slot may have some.
+fn may_have_stray_keys(holder: &NodeProbe, slot: Slot) -> bool {
+    !holder.owns(slot) && (holder.hides_unowned_keys() || holder.key_count(slot) > Some(0))
+}
+
 /// One attempt to take the stray keys off a node.
 pub(crate) struct KeyCollection<'a> {
     pub(crate) pool: &'a Arc<ConnectionPool>,
@@ -67,6 +75,7 @@ pub(crate) struct KeyCollection<'a> {
 }
 
 impl KeyCollection<'_> {
+    /// Takes all stray keys off the node. Clears its `IMPORTING` flags afterwards, even after an error.
     pub(crate) async fn run(&self) -> Result<(), DriverError> {
         let result = self.clear_all().await;
         let closed = async { self.close(&self.probe(&[]).await?).await }.await;
@@ -114,31 +123,26 @@ impl KeyCollection<'_> {
         Err(DriverError::Failed(format!("{} keeps the rest of its stray keys", self.node).into()))
     }
 
-    /// Returns a transient error unless the node had no stray keys in `slots`, which belong to `shard`.
+    /// Moves or deletes some of the node's stray keys in `slots`, which belong to `shard`. Returns a transient error
+    /// unless there were none, so that the caller checks again.
     async fn advance(&self, shard: &TopologyShard, slots: &[Slot]) -> Result<(), NodeError> {
         let Self { pool, job, node, .. } = *self;
         let holder = self.probe(slots).await?;
-        // An importing node ignores gossip, so it may have missed a failover of the owner.
+        // Close the slots of the previous step. An importing node ignores gossip, and would miss a failover of the
+        // owner.
         self.close(&holder).await?;
         let conn = pool.shared(&job.cluster, node).await?;
-        let may_have_keys = |slot: &Slot| holder.hides_unowned_keys() || holder.key_count(*slot) > Some(0);
-        let slots: Vec<Slot> = slots.iter().copied().filter(|slot| !holder.owns(*slot)).filter(may_have_keys).collect();
-        if slots.is_empty() || !holder.is_primary || !has_keys(&conn).await? {
+        let suspects: Vec<Slot> = slots.iter().copied().filter(|slot| may_have_stray_keys(&holder, *slot)).collect();
+        if suspects.is_empty() || !holder.is_primary || !has_keys(&conn).await? {
             return Ok(());
         }
         holder.check_single_database(&conn).await?;
         let owner = probe_primary(pool, job.into(), shard, &shard.primary.id, &[]).await?;
-        let is_settled = |slot: Slot| {
-            owner.owns(slot) && !owner.migrates(slot) && holder.owner(slot).is_some_and(|seen| seen.id == owner.id)
-        };
-        if let Some(slot) = slots.iter().find(|slot| !is_settled(**slot)) {
-            let reason = format!("{node} does not see slot {slot} closed on its owner {}", owner.node);
-            return Err(NodeError::Transient(reason.into()));
-        }
-        let imports = slots.iter().map(|slot| set_slot(*slot, SetSlot::Importing(&owner.id))).collect();
-        send_all(pool, job, &holder, imports).await?;
-        let holder = self.probe(&slots).await?;
-        let occupied: Vec<Slot> = slots.into_iter().filter(|slot| holder.key_count(*slot) > Some(0)).collect();
+        self.import(&holder, &owner, &suspects).await?;
+
+        // Count again, now that every version of the server shows the keys.
+        let holder = self.probe(&suspects).await?;
+        let occupied: Vec<Slot> = suspects.into_iter().filter(|slot| holder.key_count(*slot) > Some(0)).collect();
         if occupied.is_empty() {
             return Ok(());
         }
@@ -151,6 +155,20 @@ impl KeyCollection<'_> {
             self.sent.fetch_add(1, Ordering::Relaxed);
         }
         Err(NodeError::Transient(format!("{node} has keys in {}", hints::format_slots(&occupied)).into()))
+    }
+
+    /// Sets `slots` to `IMPORTING` on `holder`, provided that both nodes regard `owner` as their undisturbed owner.
+    async fn import(&self, holder: &NodeProbe, owner: &NodeProbe, slots: &[Slot]) -> Result<(), NodeError> {
+        for &slot in slots {
+            let is_known_to_holder = holder.owner(slot).is_some_and(|seen| seen.id == owner.id);
+            if !owner.owns(slot) || owner.migrates(slot) || !is_known_to_holder {
+                let node = self.node;
+                let reason = format!("{node} does not see slot {slot} closed on its owner {}", owner.node);
+                return Err(NodeError::Transient(reason.into()));
+            }
+        }
+        let imports = slots.iter().map(|slot| set_slot(*slot, SetSlot::Importing(&owner.id))).collect();
+        send_all(self.pool, self.job, holder, imports).await
     }
 
     async fn migrate(&self, source: &NodeProbe, target: &NodeProbe, slots: &[Slot]) -> Result<(), NodeError> {
@@ -188,6 +206,7 @@ impl KeyCollection<'_> {
         Ok(probe)
     }
 
+    /// Clears the flags of all slots that `holder` imports.
     async fn close(&self, holder: &NodeProbe) -> Result<(), NodeError> {
         let imported = holder.open_slots().filter(|open| holder.is_primary && !holder.owns(open.slot));
         let commands = imported.map(|open| set_slot(open.slot, SetSlot::Stable)).collect();

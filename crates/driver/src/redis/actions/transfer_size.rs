@@ -1,4 +1,12 @@
-//! Checks that whole slots fit on a target that evicts keys, before an atomic transfer or a detour.
+//! Checks that whole slots fit into the memory of a target that would otherwise evict keys.
+//!
+//! An atomic migration calls this before each transfer, and a repair before it finishes a half-moved slot. Neither can
+//! stop halfway when the memory runs out. Measuring keys loads the source, so [`TransferSizer::check`] uses the
+//! cheapest evidence that shows ample room: the size of all the source's data, then a quick sample, then a thorough
+//! one.
+//!
+//! The same keys can take more memory on the target, for example with another encoding. If that *growth* is unknown and
+//! the room is not ample, a few slots move ahead as a *trial*, from which it is measured.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -46,7 +54,10 @@ impl TransferSizer {
             trial_growth.get_or_init(|| growth);
         }
         let growth = job.memory.growth.max(trial_growth.get().copied());
-        let Some(first) = slots.iter().next().filter(|_| needs_check(job, target)) else { return Ok(None) };
+        let Some(first) = slots.iter().next() else { return Ok(None) };
+        if !needs_check(job, target) {
+            return Ok(None);
+        }
         let (origin, memory) =
             futures::try_join!(read_memory(pool, job, source), read_memory(pool, job, &target.node))?;
         let Some((origin, memory)) = origin.zip(memory) else { return Ok(None) };
@@ -58,6 +69,7 @@ impl TransferSizer {
             let admitted = job.memory.measurement.clone();
             self.measurement = admitted.filter(|admitted| admitted.taken_at.elapsed() < MEASUREMENT_LIFETIME);
         }
+        // Measure with more effort until the slots clearly fit, or the measurement is thorough.
         let measurement = loop {
             let effort = match &self.measurement {
                 None => Effort::Quick,

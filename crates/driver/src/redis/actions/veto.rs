@@ -1,9 +1,20 @@
 //! Keeps a replica of the source from winning back the slots of a hand-over. See decision 0010.
 //!
+//! The *hand-over* ends a classic migration: the target *claims* the slots with `SETSLOT NODE`. A *probe* is a fresh
+//! reading of one node.
+//!
 //! An elected replica claims all slots that it attributes to its primary, with a new and higher epoch. If it has missed
 //! the target's claim, the target then deletes the keys. But a primary does not vote for a replica that asks for a slot
 //! whose owner has a higher epoch (`clusterSendFailoverAuthIfNeeded` in Redis 7.0). Before the claim, the driver
 //! therefore tells enough primaries that the target owns one of the slots. That is the *veto*.
+//!
+//! `classic::hand_over` uses it in this order:
+//!
+//! 1. [`Veto::prepare`] chooses the primaries, which are called *voters*.
+//! 2. [`Veto::place_early`] and [`Veto::accompany`] place the veto before and during the claim.
+//! 3. [`Veto::lift`] takes it back if the claim has failed.
+//!
+//! Afterwards, `completion` waits for each [`Straggler`], a node of the source's shard that has not heard of the claim.
 
 use std::time::Duration;
 
@@ -180,6 +191,7 @@ impl<'a> Veto<'a> {
         }
     }
 
+    /// Places the veto on the voters on which it expires by itself, or on the others.
     async fn place(&self, expiring: bool) -> Result<(), NodeError> {
         let mut pending = Vec::new();
         for voter in self.voters.iter().filter(|voter| voter.lets_veto_expire == expiring) {
@@ -188,6 +200,7 @@ impl<'a> Veto<'a> {
         join_all(pending).await.into_iter().collect()
     }
 
+    /// Places the veto on one voter. Fails if it has voted since it was read, because the veto then came too late.
     async fn place_on(&self, voter: &Voter<'_>) -> Result<(), NodeError> {
         let commands = vec![set_slot(self.slot, SetSlot::Node(&self.target.id)), command(&["CLUSTER", "INFO"])];
         let replies = send(self.pool, self.job, voter.node, commands).await?;
@@ -197,6 +210,7 @@ impl<'a> Veto<'a> {
         Err(NodeError::Transient(format!("{} has just voted in an election", voter.node).into()))
     }
 
+    /// Reads other primaries until enough of them are ready for the veto.
     async fn choose_voters(&self) -> Result<Vec<Voter<'a>>, Unready> {
         let all: Vec<&NodeEntry> = self.source.slot_owners().collect();
         let (harmless, mut others): (Vec<&NodeEntry>, Vec<&NodeEntry>) =
@@ -213,6 +227,7 @@ impl<'a> Veto<'a> {
             queries.push(self.read_voter(node));
         }
         gather_quorum(queries, needed).await.map_err(|refusals| {
+            // Prefer a refusal that a new epoch can resolve to the error of a node.
             let cause = refusals.into_iter().min_by_key(|refusal| matches!(refusal, Unready::Node(_)));
             cause
                 .unwrap_or_else(|| Unready::Node(NodeError::Transient("most primaries are not in the topology".into())))

@@ -1,6 +1,12 @@
 //! Decides whether and how data can move between two servers.
 //!
-//! `probe` reads capabilities and `select` evaluates them. Preflight and the driver apply the same rules.
+//! There are two *methods*. In *atomic* migration, the servers transfer whole slots themselves. In *classic* migration,
+//! the driver moves the keys with `MIGRATE`. Neither works if, for example, the target cannot read the source's data
+//! format.
+//!
+//! `probe` reads each server's capabilities, and `select` has the pure rules that compare them. This file combines the
+//! two for each caller: the checks of a plan, an action that is about to start, a repair and a join. A *route* is a
+//! pair of a source shard and a target shard.
 
 mod probe;
 mod select;
@@ -159,7 +165,7 @@ pub(super) async fn check_join(
         peers.push(ProbedServer::connect(pool, member).await?.capabilities);
     }
     let compatible = select::check_membership(&candidate.capabilities, &peers);
-    let Some(primary) = primary.filter(|_| compatible.is_ok()) else { return Ok(compatible) };
+    let (Some(primary), Ok(())) = (primary, &compatible) else { return Ok(compatible) };
     // Reject the candidate only if the primary is known to refuse its replication credentials. If they cannot be
     // checked, no data is at risk, because plan checks later report a replica that has no link to its primary.
     let conn = pool.dial_unfenced(&candidate.address.host, candidate.address.port).await?;

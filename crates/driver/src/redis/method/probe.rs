@@ -1,4 +1,9 @@
-//! Reads the migration capabilities of a server. No probe changes data or configuration.
+//! Asks a server what it can do in a slot migration: its data format, its commands, its databases, and whether it
+//! accepts writes. `select` compares the resulting [`Capabilities`] of two servers. No query changes data or
+//! configuration.
+//!
+//! Operators can deny, rename or disable almost any command. Several facts therefore have a second, indirect query, and
+//! a fact that neither reveals stays unknown. A *dialect* is one of the two protocols for atomic migration.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -115,6 +120,8 @@ pub(crate) async fn count_databases(conn: &Connection) -> Result<Option<u32>, Co
         Some([_, count]) => return Ok(text(count).and_then(|count| count.parse().ok())),
         _ => {}
     }
+    // `CONFIG GET` is denied, so search for the first database that `SELECT` rejects. The index doubles until one is
+    // rejected, and the interval is then halved.
     let mut valid = 0_u32;
     let mut invalid = i32::MAX.unsigned_abs();
     while valid + 1 < invalid {

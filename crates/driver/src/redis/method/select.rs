@@ -1,4 +1,9 @@
-//! Pure rules that select a migration method from probed capabilities.
+//! Pure rules that select a migration method from the [`Capabilities`] of a source and a target.
+//!
+//! *Atomic* migration, in which the servers transfer whole slots, is preferred. It needs a common *dialect* (the
+//! protocol of Valkey or of Redis) and a target that accepts every write of the source. *Classic* migration moves key
+//! by key with `MIGRATE`. Both need a target that can store the source's data. Each error is a sentence for the
+//! operator.
 //!
 //! `docs/decisions/0008-migration.md` records the server behavior that the rules are based on.
 
@@ -123,8 +128,9 @@ pub(super) fn check_data(source: &Capabilities, target: &Capabilities) -> Result
 }
 
 fn check_atomic(source: &Capabilities, target: &Capabilities) -> Result<(), Unmet> {
-    let Some(dialect) = target.dialect.filter(|_| source.dialect == target.dialect) else {
-        return Err(Unmet::Failed("the servers share no atomic migration protocol".to_owned()));
+    let dialect = match (source.dialect, target.dialect) {
+        (Some(on_source), Some(on_target)) if on_source == on_target => on_target,
+        _ => return Err(Unmet::Failed("the servers share no atomic migration protocol".to_owned())),
     };
     let address = &target.address;
     if dialect == Dialect::Redis {

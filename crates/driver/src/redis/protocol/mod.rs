@@ -1,4 +1,8 @@
-//! The classic migration protocol for one slot, as pure functions from observed state to the next step.
+//! The classic (key-by-key) migration protocol for one slot, as pure functions from observed state to the next step.
+//!
+//! `actions::classic` reads (*probes*) the source and the target, calls [`forward`], or [`back`] in a rollback, and
+//! executes the resulting [`Step`]. A node *claims* a slot by making itself the owner, which is the *hand-over*, and
+//! the former owner then *releases* it. A slot is *open* on a node while it has the flag `MIGRATING` or `IMPORTING`.
 //!
 //! The controller stores only the slot, the source shard and the target shard, not the current step. After any crash,
 //! the driver probes both nodes and continues from their state.
@@ -308,6 +312,7 @@ pub fn abandon<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obstacle<N
     }
 }
 
+/// Returns the next step while only the source owns the slot: open it on both nodes, move the keys, and claim it.
 fn before_hand_over<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obstacle<N>> {
     let source = pair.source;
     let target = pair.target;
@@ -339,6 +344,7 @@ fn before_hand_over<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obsta
     Ok(if source.keys > 0 { Step::MoveKeys } else { Step::Own })
 }
 
+/// Returns the next step once only the target owns the slot: tell the source, and clear the remaining flags.
 fn after_hand_over<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obstacle<N>> {
     let source = pair.source;
     let target = pair.target;

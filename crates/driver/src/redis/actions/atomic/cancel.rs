@@ -1,5 +1,9 @@
-//! Cancels atomic slot migrations that are running on the servers, so that an abandoned action's slots do not move
-//! later.
+//! Cancels atomic slot migrations that are running on the servers, so that the slots of a stopped or failed action do
+//! not move later.
+//!
+//! A server runs such a migration as a *task*, which is an *export* on the source and an *import* on the target. The
+//! two protocols (*dialects*) differ: Redis cancels one task by its ID, normally on the target, and Valkey can only
+//! cancel all exports of a source. No task is cancelled during its *hand-over*, in which the ownership changes.
 
 use std::slice;
 use std::sync::Arc;
@@ -89,6 +93,7 @@ pub(super) async fn cancel_failed_exports(
     }
 }
 
+/// Cancels the exports of a Valkey source if one has any of `slots`. The error says why the slots may still move.
 pub(super) async fn cancel_export(
     pool: &Arc<ConnectionPool>,
     job: &Job,
@@ -110,6 +115,7 @@ pub(super) async fn cancel_export(
     result.map(drop).map_err(|error_reply| unknown(&error_reply.to_string()))
 }
 
+/// Cancels the imports of `slots` on the target `node`. The error says why the slots may still move.
 pub(super) async fn cancel_import(
     pool: &ConnectionPool,
     job: &Job,
@@ -135,6 +141,7 @@ pub(super) async fn cancel_import(
     Ok(())
 }
 
+/// Returns whether `task` has not ended and has any of `slots`.
 pub(super) fn is_active(dialect: Dialect, task: &Task, slots: &[Slot]) -> bool {
     !dialect.has_ended(task) && slots.iter().any(|slot| task.slots.contains(*slot))
 }

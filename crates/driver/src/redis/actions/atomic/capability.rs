@@ -1,4 +1,8 @@
-//! Detects which atomic migration protocol two shards have in common.
+//! Detects which atomic migration protocol, or *dialect*, two shards have in common: that of Valkey 9, that of Redis
+//! 8.4, or none.
+//!
+//! Each attempt at a move asks this first. With a common dialect, it goes on to `AtomicMigration`, which also adopts a
+//! migration that an earlier leader has started. Without one, it moves the slots key by key.
 
 use std::collections::BTreeMap;
 

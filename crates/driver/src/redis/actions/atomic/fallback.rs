@@ -1,4 +1,10 @@
-//! Falls back to classic migration when atomic migration between two shards keeps failing or stalls.
+//! Falls back to classic (key-by-key) migration when atomic migration between two shards keeps failing or stalls.
+//!
+//! The polling loop in the parent module calls these methods with its latest [`Observation`] of the two primaries and
+//! their migration *tasks*. The switch applies to the *route*, which is the pair of source and target shard, for the
+//! rest of the plan. Before classic migration may begin, the target must have discarded the keys of the failed task.
+//!
+//! This file also recognizes one kind of stall: a source that never forks the child process that sends the keys.
 
 use std::collections::BTreeSet;
 
@@ -73,6 +79,7 @@ impl AtomicMigration<'_> {
         state: &mut PollState,
     ) -> bool {
         let limit = self.pool.settings().action_timeouts.fork;
+        // Most tasks fork at once, so do not query the source during the first tenth of the limit.
         if status != WAITING_TO_SNAPSHOT || since.elapsed() < limit / 10 {
             return false;
         }

@@ -1,6 +1,9 @@
-//! Reports slots that the target took although the source had given up its task.
+//! Reports slots that the target of an atomic migration took although the source had already given up.
 //!
-//! The source stops pausing writes when its task fails, and discards them when it learns of the new owner.
+//! At the end of a migration *task*, the source pauses writes, and the target takes the slots. That is the *hand-over*.
+//! If the target is late, the source's task fails and it accepts writes again. It discards those when it learns of the
+//! new owner. After each atomic move, the driver therefore looks for a failed task on the source whose slots have moved
+//! nevertheless, and reports a possible data loss.
 
 use futures::future::join_all;
 use slotkeeper_core::domain::{Node, Slot, SlotSet, TopologyShard};
@@ -46,12 +49,16 @@ pub(super) async fn report_for_shard(
         Err(error) => return warn_unchecked(job, slots, &error),
     };
     let imports = if dialect == Dialect::Valkey { list.others } else { list.tasks };
+    // The tasks are listed newest first, and only the newest task of each slot counts.
     let mut open = slots.clone();
     let mut pending = Vec::new();
     for task in &imports {
         let taken: SlotSet = task.slots.iter().filter(|slot| open.remove(*slot)).collect();
         let source = members(from).find(|node| node.id.as_str() == task.source);
-        if let Some(source) = source.filter(|_| dialect.has_succeeded(task) && !taken.is_empty()) {
+        if let Some(source) = source
+            && dialect.has_succeeded(task)
+            && !taken.is_empty()
+        {
             pending.push(async move {
                 if let Err(error) = report(dialect, pool, job, (source, target), &taken).await {
                     warn_unchecked(job, &taken, &error);

@@ -1,25 +1,32 @@
-//! Atomic slot migration, in which the servers transfer the data. The driver starts a task and polls until the
-//! ownership changes. [`crate::redis::protocol::atomic`] selects each step.
+//! Atomic slot migration (Valkey 9, Redis 8.4), in which the servers transfer whole slots themselves.
 //!
-//! The servers have no rate limit, so the driver enforces the plan's byte rate by delaying later tasks.
+//! The driver creates an [`AtomicMigration`] for each attempt at a move. It starts a *task* on a server, and polls
+//! until the ownership has changed. It stores no step, so a new leader adopts a running task. Each poll has three
+//! parts:
+//!
+//! 1. `observe` reads the task list, and takes a *probe*, a fresh reading, of the source and the target.
+//! 2. [`crate::redis::protocol::atomic`] selects the next step from that.
+//! 3. `advance` executes the step: it starts a task (see `start`), watches it, or cancels it (see `cancel`).
+//!
+//! The *hand-over* is the end of a task, in which the source pauses writes and the target becomes the owner. If atomic
+//! migration is impossible or keeps failing, the attempt ends with [`Outcome::Classic`], and the caller moves the slots
+//! key by key (see `fallback`). A *dialect* is one of the two protocols, that of Valkey or that of Redis.
 
+pub(crate) mod busy_shards;
 mod cancel;
 pub(crate) mod capability;
 pub(crate) mod fallback;
 mod late_hand_over;
+mod start;
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use slotkeeper_core::domain::{
-    ClusterName, MethodChoice, MigrationMethod, Node, NodeId, Remedy, ShardId, Slot, SlotSet, TopologyShard,
-};
-use tokio::sync::Notify;
-use tokio::time::{Instant, timeout};
+use slotkeeper_core::domain::{MethodChoice, Node, NodeId, Remedy, Slot, SlotSet, TopologyShard};
+use tokio::time::Instant;
 use tracing::debug;
 
+use self::busy_shards::{BusyShards, ShardPermit};
 use self::cancel::{
     cancel_all_exports, cancel_export, cancel_failed_exports, cancel_import, cancel_task, unknown_status,
 };
@@ -33,20 +40,17 @@ use crate::progress::STALLED_AFTER;
 use crate::redis::config::MethodSetting;
 use crate::redis::confirm::Replicas;
 use crate::redis::conn::pool::ConnectionPool;
-use crate::redis::conn::reply::{command, field, text};
-use crate::redis::deadline::{self, deadline_ms};
+use crate::redis::conn::reply::field;
 use crate::redis::hints::{self, REPORT_AFTER};
-use crate::redis::keys::listing::list_keys;
 use crate::redis::ownership::authorize_claim;
 use crate::redis::probe::{NodeError, NodeProbe, has_absorbed, member_ids, probe_primary};
 use crate::redis::protocol::atomic::{
     self, Dialect, FAILURES_MAX, Failures, MigrationRequest, Next, PendingSlots, Task,
 };
 use crate::redis::replication::read_info;
-use crate::redis::setslot::{SetSlot, set_slot};
 use crate::redis::tasks::{self, POLL_INTERVAL, TaskList};
-use crate::redis::throttle::{BatchLimits, ByteRateLimiter};
-use crate::redis::wait::{Interval, PollTimer, delay, delay_until};
+use crate::redis::throttle::ByteRateLimiter;
+use crate::redis::wait::{Interval, PollTimer};
 use crate::redis::{method, nodes};
 use crate::{DriverError, Job, Reason, StopMode, Transfer};
 
@@ -175,39 +179,13 @@ impl AtomicMigration<'_> {
     /// Migrates the slots, or determines that classic migration is needed.
     pub(crate) async fn run(&self, slots: &[Slot]) -> Result<Outcome, DriverError> {
         let slots: SlotSet = slots.iter().copied().collect();
-        let task_holder = if self.dialect == Dialect::Valkey { &self.from.primary } else { &self.to.primary };
-        let mut state = PollState {
-            failures: Failures::default(),
-            rejections: 0,
-            rejection: String::new(),
-            remaining: slots.len(),
-            last_progress: Instant::now(),
-            target_is_empty: false,
-            start_at: None,
-            reserved_bytes: 0,
-            is_charged: false,
-            permit: None,
-            failure: None,
-            obstructed_since: None,
-            has_cancelled_stall: false,
-            fork_blocked_at: None,
-            child: None,
-            cancel_at: None,
-            last: None,
-            last_primaries: (self.from.primary.id.clone(), self.to.primary.id.clone()),
-            task_holder: task_holder.clone(),
-            lag: None,
-            lags_since: None,
-            sizer: TransferSizer::default(),
-            announced_at: None,
-            lag_checked_at: Instant::now(),
-            received: None,
-        };
+        let mut state = self.initial_state(&slots);
         let started = Instant::now();
-        let mut last_success = [self.from, self.to]
-            .map(|shard| self.pool.outages.unreachable_since(&shard.primary))
-            .into_iter()
-            .fold(started, Instant::min);
+        // If a primary is already unreachable, the stall timeout counts from the start of that outage.
+        let mut last_success = started;
+        for shard in [self.from, self.to] {
+            last_success = last_success.min(self.pool.outages.unreachable_since(&shard.primary));
+        }
         loop {
             self.job.lease.held().await;
             self.schedule_cancellation(&mut state);
@@ -249,10 +227,42 @@ impl AtomicMigration<'_> {
                     hints::report_wait(self.job, last_success, || self.with_context(&slots, error.reason()));
                 }
             }
+            // Poll less often the longer a step lasts, but quickly while other actions may wait for these shards.
             let since = state.last.as_ref().map_or(started, |(_, since)| *since);
             let shortest_interval = if state.permit.is_some() { quick_interval } else { POLL_INTERVAL.0 };
             let interval = Interval::Growing { divisor: 16, min: shortest_interval, max: POLL_INTERVAL.1 };
             PollTimer::start_at(since, interval).pause().await;
+        }
+    }
+
+    fn initial_state(&self, slots: &SlotSet) -> PollState {
+        let task_holder = if self.dialect == Dialect::Valkey { &self.from.primary } else { &self.to.primary };
+        PollState {
+            failures: Failures::default(),
+            rejections: 0,
+            rejection: String::new(),
+            remaining: slots.len(),
+            last_progress: Instant::now(),
+            target_is_empty: false,
+            start_at: None,
+            reserved_bytes: 0,
+            is_charged: false,
+            permit: None,
+            failure: None,
+            obstructed_since: None,
+            has_cancelled_stall: false,
+            fork_blocked_at: None,
+            child: None,
+            cancel_at: None,
+            last: None,
+            last_primaries: (self.from.primary.id.clone(), self.to.primary.id.clone()),
+            task_holder: task_holder.clone(),
+            lag: None,
+            lags_since: None,
+            sizer: TransferSizer::default(),
+            announced_at: None,
+            lag_checked_at: Instant::now(),
+            received: None,
         }
     }
 
@@ -331,35 +341,10 @@ impl AtomicMigration<'_> {
             }
             Next::Settle => {
                 if since.elapsed() >= self.pool.settings().action_timeouts.stall {
-                    return Err(Interrupt::Driver(DriverError::Incomplete(
-                        self.with_context(slots, &HAND_OVER_PENDING.into()),
-                    )));
+                    return Err(self.incomplete(slots, HAND_OVER_PENDING));
                 }
             }
-            Next::Wait(status) => {
-                self.reach("in-task").await;
-                self.charge_inherited_task(observed, state).await;
-                let is_overdue = state.cancel_at.is_some_and(|at| Instant::now() >= at);
-                let may_cancel = !self.dialect.hands_over(&observed.tasks);
-                if may_cancel && is_overdue {
-                    self.cancel(observed).await?;
-                } else if may_cancel && state.lag.is_some() {
-                    // The tasks were read after the failed check, so this decision is not based on an old state.
-                    self.cancel(observed).await?;
-                } else if may_cancel && state.lag_checked_at.elapsed() >= LAG_CHECK_INTERVAL {
-                    self.check_replicas(observed, state).await;
-                    return Ok(NextPoll::Now);
-                } else if self.has_stalled(observed, &status, since, state).await {
-                    let reason = fallback::describe_stall(&status, state.child);
-                    if !may_cancel || state.has_cancelled_stall || !self.switch_to_classic(observed, &reason).await? {
-                        return Err(Interrupt::Driver(DriverError::Incomplete(
-                            self.with_context(slots, &reason.into()),
-                        )));
-                    }
-                    self.cancel(observed).await?;
-                    state.has_cancelled_stall = true;
-                }
-            }
+            Next::Wait(status) => return self.watch_task(observed, slots, &status, since, state).await,
             Next::Redirect => self.cancel(observed).await?,
             Next::Start => return self.try_start(observed, slots, state).await,
             Next::Cancel(id, reason) => {
@@ -373,142 +358,44 @@ impl AtomicMigration<'_> {
         Ok(NextPoll::Later)
     }
 
-    /// Starts a task for the remaining slots if all preconditions hold.
-    async fn try_start(
+    /// Looks after a running task that has had `status` since `since`. Cancels it if the move must stop, if the
+    /// target's replicas fall behind, or if it has stalled.
+    async fn watch_task(
         &self,
         observed: &Observation,
         slots: &SlotSet,
+        status: &str,
+        since: Instant,
         state: &mut PollState,
     ) -> Result<NextPoll, Interrupt> {
-        let must_stop = self.job.stop.is_requested();
-        if must_stop {
-            // A Valkey target has the keys of a cancelled task until it notices. The next attempt would take them for
-            // stray keys. The wait is bounded, because a target that is cut off notices only after a minute.
-            let is_recent = state.last.as_ref().is_some_and(|(_, since)| since.elapsed() < REPORT_AFTER);
-            if is_recent && self.is_still_importing(observed, slots).await? {
+        self.reach("in-task").await;
+        self.charge_inherited_task(observed, state).await;
+        // Cancelling a task during its hand-over could lose writes.
+        let may_cancel = !self.dialect.hands_over(&observed.tasks);
+        if may_cancel {
+            let is_overdue = state.cancel_at.is_some_and(|at| Instant::now() >= at);
+            if is_overdue || state.lag.is_some() {
+                self.cancel(observed).await?;
                 return Ok(NextPoll::Later);
             }
-        } else if let Some(reason) = state.failure.take() {
-            return self.give_up(observed, slots, state, reason).await;
-        }
-        if self.has_switched_to_classic() {
-            return self.fall_back(observed, slots, state).await;
-        }
-        if [&observed.source, &observed.target].into_iter().any(|probe| probe.has_open_slots()) {
-            // Use classic migration if either node has an open slot. Redis checks for open slots only on the target. If
-            // the target lost its `IMPORTING` flags in a failover, an atomic import would delete the keys that it
-            // already has.
-            return Err(Interrupt::Finished(Outcome::Classic));
-        }
-        // Release the reservation of both shards while waiting, so that other actions can use them.
-        state.permit = None;
-        if !state.target_is_empty && self.target_has_keys(observed).await? {
-            return Err(Interrupt::Finished(Outcome::Classic));
-        }
-        state.target_is_empty = true;
-        if must_stop {
-            return Err(Interrupt::Finished(self.stop(observed, slots, state).await?));
-        }
-        // Select the migration method again before every task, because settings and primaries can change during a
-        // rollout.
-        let choice = self.select_method(observed, self.pool.settings().migration_method).await?;
-        let choice = choice.map_err(|reason| abandon(observed, slots, reason))?;
-        if choice.method == MigrationMethod::Classic {
-            tracing::debug!(action = %self.job.action.id, reason = choice.reason, "migrating key by key");
-            return Err(Interrupt::Finished(Outcome::Classic));
-        }
-        if !self.wait_for_rate_limit(observed, state).await? {
-            return Ok(NextPoll::Now);
-        }
-        if !self.acquire_shards(observed, state).await {
-            return Ok(NextPoll::Now);
-        }
-        if self.dialect == Dialect::Redis && (observed.busy || self.tasks(&observed.source.node).await?.busy) {
-            // Another client started a task, or the source has not noticed that the previous one ended.
-            OTHER_TASK_RUNNING.clone_into(&mut state.rejection);
-            state.permit = None;
-            return self.wait_for_other_task(slots, state);
-        }
-        let attempts = state.failures.count.max(state.rejections);
-        delay(self.pool.settings().action_timeouts.retry_delay * u32::try_from(attempts).unwrap_or(u32::MAX)).await;
-        // This also confirms the previous transfer to the target, whose reservation has ended.
-        self.check_target(observed, state).await?;
-        if let Some(lag) = &state.lag {
-            state.permit = None;
-            if state.lags_since.is_none_or(|since| since.elapsed() < hints::stall_timeout(self.pool, self.job)) {
-                return Ok(NextPoll::Later);
-            }
-            let reason = self.with_context(slots, lag);
-            let has_failed = self.job.ending && observed.pending.remaining == *slots;
-            return Err(Interrupt::Driver(if has_failed {
-                DriverError::Failed(reason)
-            } else {
-                DriverError::Incomplete(reason)
-            }));
-        }
-        if self.job.stop.is_requested() {
-            // The request has arrived during one of the waits above.
-            return Ok(NextPoll::Now);
-        }
-        self.start_task(observed, slots, state).await
-    }
-
-    /// Starts the task, and records in `state` how the server has answered.
-    async fn start_task(
-        &self,
-        observed: &Observation,
-        slots: &SlotSet,
-        state: &mut PollState,
-    ) -> Result<NextPoll, Interrupt> {
-        self.reach("before-ask").await;
-        self.pool.last_keys.forget(Some(&observed.target.id));
-        let sent = Instant::now();
-        let remaining = &observed.pending.remaining;
-        let transfer = state.sizer.next_slots(remaining);
-        let later_slots = remaining.len() - transfer.len();
-        match self.start(observed, transfer).await? {
-            Ok(()) => {
-                // The reservation covers all remaining slots, and a later transfer reserves its share again.
-                let later_bytes = state.reserved_bytes / remaining.len() as u64 * later_slots as u64;
-                self.limiter.refund(later_bytes, self.job.limits.bytes_per_second);
-                self.started_at.get_or_init(|| sent);
-                state.rejections = 0;
-                state.rejection = String::new();
-                state.start_at = None;
-                state.obstructed_since = None;
-                state.failures.requested = true;
-            }
-            Err(rejection) if is_about_open_slots(&rejection) => return Err(Interrupt::Finished(Outcome::Classic)),
-            // Another task started after the poll, or the command missed its deadline.
-            Err(rejection) if atomic::is_task_conflict(&rejection) || rejection.contains("TRYAGAIN") => {
-                state.rejection = rejection;
-                self.wait_for_other_task(slots, state)?;
-            }
-            Err(rejection) => {
-                state.rejections += 1;
-                state.rejection.clone_from(&rejection);
-                if state.rejections >= FAILURES_MAX {
-                    return self.give_up(observed, slots, state, rejection).await;
-                }
+            if state.lag_checked_at.elapsed() >= LAG_CHECK_INTERVAL {
+                // The check takes time, in which the hand-over can begin. Read the tasks again before acting on it.
+                self.check_replicas(observed, state).await;
+                return Ok(NextPoll::Now);
             }
         }
-        self.reach("after-ask").await;
+        if self.has_stalled(observed, status, since, state).await {
+            let reason = fallback::describe_stall(status, state.child);
+            if !may_cancel || state.has_cancelled_stall || !self.switch_to_classic(observed, &reason).await? {
+                return Err(self.incomplete(slots, &reason));
+            }
+            self.cancel(observed).await?;
+            state.has_cancelled_stall = true;
+        }
         Ok(NextPoll::Later)
     }
 
-    /// Ends a move that must stop and has no running task.
-    async fn stop(&self, observed: &Observation, slots: &SlotSet, state: &mut PollState) -> Result<Outcome, NodeError> {
-        let unmoved = observed.pending.remaining.clone();
-        let moved: SlotSet = slots.iter().filter(|slot| !unmoved.contains(*slot)).collect();
-        if !moved.is_empty() {
-            self.check_hand_over(observed, &moved).await?;
-        }
-        if state.start_at.take().is_some() {
-            self.limiter.refund(state.reserved_bytes, self.job.limits.bytes_per_second);
-        }
-        Ok(Outcome::Stopped { unmoved })
-    }
-
+    /// Chooses between atomic and classic migration for the two primaries. The inner error says why neither works.
     async fn select_method(
         &self,
         observed: &Observation,
@@ -539,7 +426,7 @@ impl AtomicMigration<'_> {
         {
             return Ok(NextPoll::Later);
         }
-        Err(Interrupt::Driver(DriverError::Incomplete(self.with_context(slots, &state.rejection.as_str().into()))))
+        Err(self.incomplete(slots, &state.rejection))
     }
 
     /// Records whether the target's replicas keep up with it.
@@ -549,28 +436,6 @@ impl AtomicMigration<'_> {
         state.lag = result.err().map(|error| error.reason().clone());
         state.lag_checked_at = Instant::now();
         state.lags_since = state.lag.as_ref().map(|_| state.lags_since.unwrap_or(state.lag_checked_at));
-    }
-
-    /// Like [`Self::check_replicas`], but also waits for a target that is out of memory. An import ignores `maxmemory`,
-    /// so it would put more slots on a server that rejects writes or evicts keys.
-    async fn check_target(&self, observed: &Observation, state: &mut PollState) -> Result<(), NodeError> {
-        let target = &observed.target.node;
-        if self.loss_check.key_counts().any(|(_, keys)| keys > 0) {
-            let conn = self.pool.shared(&self.job.cluster, target).await?;
-            let info = conn.call(&command(&["INFO"])).await?;
-            let nodes = (&observed.source.node, &observed.target);
-            let remaining = &observed.pending.remaining;
-            state.lag = match text(&info).and_then(nodes::diagnose_memory) {
-                Some(diagnosis) => Some(Reason::new(format!("{target}: {}", diagnosis.detail), Remedy::FreeMemory)),
-                None => state.sizer.check(self.pool, self.job, nodes, remaining, &self.loss_check.growth).await?,
-            };
-            if state.lag.is_some() {
-                state.lags_since.get_or_insert_with(Instant::now);
-                return Ok(());
-            }
-        }
-        self.check_replicas(observed, state).await;
-        Ok(())
     }
 
     /// Makes a source that has missed the hand-over ask the target on a new link. After an outage of the bus, TCP can
@@ -659,6 +524,7 @@ impl AtomicMigration<'_> {
                 return Err(NodeError::Transient(reason.into()));
             }
         }
+        // Record the evidence for the detection of lost keys, and check it against these probes.
         let nodes = [&source.node, &target.node];
         let numbers: Vec<Slot> = slots.iter().collect();
         self.loss_check.record(pool, self.job, &nodes, &numbers).await?;
@@ -668,24 +534,34 @@ impl AtomicMigration<'_> {
         claims::check(pool, self.job, &source, &target).await?;
         claims::record(self.job, self.to, &target, &claimed).await?;
         state.last_primaries = (source.id.clone(), target.id.clone());
+        // After a failover, the task list above came from the wrong node, so the poll must be repeated.
         let holder = if self.dialect == Dialect::Valkey { &source } else { &target };
         if holder.node != state.task_holder {
             state.task_holder = holder.node.clone();
             return Err(NodeError::Transient(format!("{} has become primary", holder.node).into()));
         }
+        let pending = self.list_pending(slots, &source, &target).await?;
+        let TaskList { tasks, busy, .. } = task_list?;
+        Ok(Some(Observation { source, target, pending, tasks, busy }))
+    }
+
+    /// Returns the slots that the source or the target does not attribute to the target yet. Fails if a third node owns
+    /// one.
+    async fn list_pending(
+        &self,
+        slots: &SlotSet,
+        source: &NodeProbe,
+        target: &NodeProbe,
+    ) -> Result<PendingSlots, NodeError> {
         let mut pending = PendingSlots::default();
         for slot in slots.iter() {
-            let owner = |probe: &NodeProbe| probe.owner(slot).map(|owner| owner.id.clone());
-            let on_source = owner(&source);
-            let on_target = owner(&target);
-            if let Some(other) =
-                on_target.iter().chain(&on_source).find(|owner| ![&source.id, &target.id].contains(owner))
-            {
+            let owners = [target, source].map(|probe| probe.owner(slot).map(|owner| &owner.id));
+            if let Some(other) = owners.into_iter().flatten().find(|owner| ![&source.id, &target.id].contains(owner)) {
                 if member_ids(self.to).contains(other) {
                     // If an unreachable former primary owns the slots, `authorize_claim` fails with instructions for
                     // the operator.
                     let contested: Vec<Slot> = slots.iter().filter(|slot| !source.owns(*slot)).collect();
-                    authorize_claim(self.pool, self.job, &target, &[&source], &contested).await?;
+                    authorize_claim(self.pool, self.job, target, &[source], &contested).await?;
                 }
                 // If a failover caused the unexpected owner, gossip corrects it. If another tool moved the slot, this
                 // error repeats until the attempt times out.
@@ -693,47 +569,20 @@ impl AtomicMigration<'_> {
                     format!("slot {slot} is owned by node {other}, not by the source or target").into(),
                 ));
             }
-            match [on_source, on_target].iter().flatten().filter(|owner| **owner == target.id).count() {
-                0 => pending.remaining.insert(slot),
-                1 => pending.unconfirmed.insert(slot),
-                _ => false,
-            };
+            match owners.map(|owner| owner == Some(&target.id)) {
+                [true, true] => {}
+                [false, false] => _ = pending.remaining.insert(slot),
+                _ => _ = pending.unconfirmed.insert(slot),
+            }
         }
-        let TaskList { tasks, busy, .. } = task_list?;
-        Ok(Some(Observation { source, target, pending, tasks, busy }))
+        Ok(pending)
     }
 
     async fn tasks(&self, server: &Node) -> Result<TaskList, NodeError> {
         tasks::list_tasks(self.dialect, self.pool, self.job, server).await
     }
 
-    /// Sends the start command. The inner error is the server's rejection.
-    async fn start(&self, observed: &Observation, mut slots: SlotSet) -> Result<Result<(), String>, NodeError> {
-        let (server, mut start) = match self.dialect {
-            Dialect::Valkey => (&observed.source, command(&["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE"])),
-            Dialect::Redis => (&observed.target, command(&["CLUSTER", "MIGRATION", "IMPORT"])),
-        };
-        if self.dialect == Dialect::Redis && observed.would_demote_source() {
-            slots = slots.iter().take(1).collect();
-        }
-        for (first, last) in atomic::pairs(&slots) {
-            start.arg(first).arg(last);
-        }
-        if self.dialect == Dialect::Valkey {
-            start.arg("NODE").arg(observed.target.id.as_str());
-        }
-        // The start command runs in a Lua script, which blocks while the server pauses writes. Use an exclusive
-        // connection so that other commands are not delayed.
-        let conn = self.pool.exclusive(&self.job.cluster, &server.node).await?;
-        self.job.lease.held().await;
-        let reply = deadline::pipeline_in_scripts(&conn, deadline_ms(server), vec![start]).await?.remove(0);
-        match reply {
-            Ok(_) => Ok(Ok(())),
-            Err(error_reply) if error_reply.is_denied() => Err(conn.reply_error(error_reply).into()),
-            Err(error_reply) => Ok(Err(format!("{} rejected the migration: {error_reply}", server.node))),
-        }
-    }
-
+    /// Lets a test pause the driver here.
     async fn reach(&self, name: &'static str) {
         self.pool.settings().failpoints.reach(name).await;
     }
@@ -743,191 +592,12 @@ impl AtomicMigration<'_> {
         let to = &self.to.id;
         reason.context(format_args!("atomic migration of slots {slots} from shard {from} to {to}"))
     }
-}
 
-/// Returns the error that stops this attempt: `Failed` if no slot has moved yet, and `Incomplete` otherwise.
-fn abandon(observed: &Observation, slots: &SlotSet, reason: String) -> Interrupt {
-    Interrupt::Driver(if observed.pending.remaining == *slots {
-        DriverError::Failed(reason.into())
-    } else {
-        DriverError::Incomplete(reason.into())
-    })
-}
-
-/// Returns whether a server error reports an open (`MIGRATING` or `IMPORTING`) slot. An open slot rules out atomic
-/// migration on both Valkey and Redis.
-fn is_about_open_slots(reason: &str) -> bool {
-    ["being manually", "must be STABLE"].iter().any(|phrase| reason.contains(phrase))
-}
-
-/// The shards on which this controller is running a task. Redis rejects or fails a second task.
-#[derive(Debug, Default)]
-pub(crate) struct BusyShards {
-    shards: Mutex<BTreeSet<(ClusterName, ShardId)>>,
-    freed: Notify,
-}
-
-/// Reserves two shards until it is dropped.
-#[derive(Debug)]
-struct ShardPermit {
-    busy: Arc<BusyShards>,
-    pair: [(ClusterName, ShardId); 2],
-}
-
-impl BusyShards {
-    fn try_acquire(self: &Arc<Self>, pair: [(ClusterName, ShardId); 2]) -> Option<ShardPermit> {
-        let mut shards = self.shards.lock();
-        if pair.iter().any(|shard| shards.contains(shard)) {
-            return None;
-        }
-        shards.extend(pair.iter().cloned());
-        Some(ShardPermit { busy: Arc::clone(self), pair })
-    }
-}
-
-impl Drop for ShardPermit {
-    fn drop(&mut self) {
-        let mut shards = self.busy.shards.lock();
-        shards.retain(|shard| !self.pair.contains(shard));
-        drop(shards);
-        self.busy.freed.notify_waiters();
-    }
-}
-
-impl AtomicMigration<'_> {
-    /// Returns whether the target already holds keys in the slots that have not moved yet. A Redis target must set the
-    /// slots to `IMPORTING` to count their keys, and they stay in that state if it finds any.
-    ///
-    /// If both nodes fail over during a classic migration, the `MIGRATING` and `IMPORTING` flags are lost and the
-    /// target may hold the only copy of some keys. An atomic import would delete those keys. Redis deletes them before
-    /// the import starts (`asmStartImportTask` in 8.4), and Valkey deletes them if the import fails.
-    async fn target_has_keys(&self, observed: &Observation) -> Result<bool, NodeError> {
-        // Redis counts keys only in slots that it owns or imports.
-        let must_open = self.dialect == Dialect::Redis;
-        // Without a failover, any keys there are obsolete. A Redis import deletes them, and Valkey deletes those of an
-        // earlier attempt.
-        if self.job.failed_over.is_empty() && (must_open || self.job.resumed) {
-            return Ok(false);
-        }
-        if must_open {
-            self.set_remaining(observed, SetSlot::Importing(&observed.source.id)).await?;
-        }
-        let conn = self.pool.shared(&self.job.cluster, &observed.target.node).await?;
-        let slots: Vec<Slot> = observed.pending.remaining.iter().collect();
-        let target = NodeProbe::fetch(&conn, &observed.target.node, &slots).await?;
-        let has_keys = slots.iter().any(|slot| target.slot_state(*slot).keys > 0);
-        if must_open && !has_keys {
-            self.set_remaining(observed, SetSlot::Stable).await?;
-        }
-        Ok(has_keys)
+    /// Ends this attempt. The action stays in flight, and the executor repeats it.
+    fn incomplete(&self, slots: &SlotSet, reason: &str) -> Interrupt {
+        Interrupt::Driver(DriverError::Incomplete(self.with_context(slots, &reason.into())))
     }
 
-    /// Sends `SETSLOT` for the remaining slots to the target. The target rejects the command for a slot that it is
-    /// importing atomically, or whose leftover keys it is deleting (trimming). Those errors are ignored, because the
-    /// keys in such slots need not be preserved. After any other refusal, the target would count no keys where it may
-    /// have some. It refuses, for example, until it has heard of the source's election.
-    async fn set_remaining(&self, observed: &Observation, state: SetSlot<'_>) -> Result<(), NodeError> {
-        let conn = self.pool.shared(&self.job.cluster, &observed.target.node).await?;
-        let commands = observed.pending.remaining.iter().map(|slot| set_slot(slot, state)).collect();
-        self.job.lease.held().await;
-        for reply in
-            deadline::pipeline_with_deadline(&conn, &observed.target, deadline_ms(&observed.target), commands).await?
-        {
-            let Err(error_reply) = reply else { continue };
-            if error_reply.is_denied() {
-                return Err(conn.reply_error(error_reply).into());
-            }
-            if !["pending trim job", "active atomic slot migration"]
-                .iter()
-                .any(|words| error_reply.text().contains(words))
-            {
-                return Err(NodeError::Transient(conn.reply_error(error_reply).to_string().into()));
-            }
-        }
-        Ok(())
-    }
-
-    /// Tries to reserve the source and target shards. If one is in use, waits for another action to release its shards
-    /// and returns `false`, so that the caller polls again.
-    async fn acquire_shards(&self, observed: &Observation, state: &mut PollState) -> bool {
-        if self.dialect == Dialect::Valkey && Replicas::of(self.pool, self.job, &observed.target).is_empty() {
-            return true;
-        }
-        let freed = self.busy.freed.notified();
-        // Valkey could run several imports at once, but a failover of the target would then lose several transfers.
-        let first = if self.dialect == Dialect::Valkey { self.to } else { self.from };
-        let pair = [first, self.to].map(|shard| (self.job.cluster.clone(), shard.id.clone()));
-        state.permit = self.busy.try_acquire(pair);
-        if state.permit.is_none() {
-            // To queue behind another action is no fault. That action reports its own problems.
-            state.rejection.clear();
-            state.obstructed_since = None;
-            self.job.progress.set_waiting(self.job.action.id, None);
-            // The caller must keep polling, to notice a failover.
-            let freed = timeout(REPORT_AFTER, freed);
-            tokio::select! {
-                _ = freed => {}
-                () = self.job.stop.wait() => {}
-            }
-            state.last_progress = Instant::now();
-        }
-        state.permit.is_some()
-    }
-
-    /// Returns `true` if the rate limit allows the task now. Otherwise waits and returns `false`, so that the caller
-    /// polls again.
-    async fn wait_for_rate_limit(&self, observed: &Observation, state: &mut PollState) -> Result<bool, Interrupt> {
-        let Some(per_second) = self.job.limits.bytes_per_second else { return Ok(true) };
-        if state.start_at.is_none() {
-            let bytes = self.remaining_bytes(observed).await?;
-            state.start_at = self.limiter.reserve(bytes, Some(per_second));
-            state.reserved_bytes = bytes;
-            state.is_charged = true;
-        }
-        let now = Instant::now();
-        let Some(start_at) = state.start_at.filter(|start_at| *start_at > now) else { return Ok(true) };
-        if start_at - now >= REPORT_AFTER {
-            let seconds = (start_at - now).as_secs();
-            let reason =
-                format!("the migration starts in about {seconds} s: the plan allows {per_second} bytes per second");
-            self.job.progress.set_waiting(self.job.action.id, Some(reason.into()));
-        }
-        tokio::select! {
-            () = delay_until(start_at) => {}
-            () = self.job.stop.wait() => {}
-        }
-        self.job.progress.set_waiting(self.job.action.id, None);
-        state.last_progress = Instant::now();
-        Ok(false)
-    }
-
-    /// Counts the bytes of a running task against the rate limit if an earlier leader started that task.
-    async fn charge_inherited_task(&self, observed: &Observation, state: &mut PollState) {
-        let limit = self.job.limits.bytes_per_second;
-        if state.is_charged || limit.is_none() {
-            return;
-        }
-        // The task is already running, so a failed estimate is not retried.
-        state.is_charged = true;
-        if let Ok(bytes) = self.remaining_bytes(observed).await {
-            self.limiter.reserve(bytes, limit);
-        }
-    }
-
-    async fn remaining_bytes(&self, observed: &Observation) -> Result<u64, NodeError> {
-        let conn = self.pool.exclusive(&self.job.cluster, &observed.source.node).await?;
-        let slots: Vec<Slot> = observed.pending.remaining.iter().collect();
-        let listings = list_keys(&conn, &slots, BatchLimits::of(self.pool, self.job), false).await?;
-        let listed_bytes = listings.values().flat_map(|listing| &listing.keys).map(|key| key.bytes).sum();
-        if listings.values().all(|listing| listing.complete) {
-            return Ok(listed_bytes);
-        }
-        let estimate = self.estimate_bytes(&observed.source.node, &observed.pending.remaining).await;
-        Ok(estimate.unwrap_or(listed_bytes))
-    }
-}
-
-impl AtomicMigration<'_> {
     /// Cancels the running tasks. On Valkey, this affects every export of the source.
     async fn cancel(&self, observed: &Observation) -> Result<(), NodeError> {
         if self.dialect == Dialect::Redis {
@@ -944,6 +614,21 @@ impl AtomicMigration<'_> {
         drop(cancel_all_exports(self.pool, self.job, &observed.source).await?);
         Ok(())
     }
+}
+
+/// Returns the error that stops this attempt: `Failed` if no slot has moved yet, and `Incomplete` otherwise.
+fn abandon(observed: &Observation, slots: &SlotSet, reason: String) -> Interrupt {
+    Interrupt::Driver(if observed.pending.remaining == *slots {
+        DriverError::Failed(reason.into())
+    } else {
+        DriverError::Incomplete(reason.into())
+    })
+}
+
+/// Returns whether a server error reports an open (`MIGRATING` or `IMPORTING`) slot. An open slot rules out atomic
+/// migration on both Valkey and Redis.
+fn is_about_open_slots(reason: &str) -> bool {
+    ["being manually", "must be STABLE"].iter().any(|phrase| reason.contains(phrase))
 }
 
 impl DialectCache {

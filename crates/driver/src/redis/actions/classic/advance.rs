@@ -1,4 +1,15 @@
-//! Executes the steps that follow from one probe, in an order that is safe.
+//! Executes the steps that `decide` has selected from one *probe*, a fresh reading of the source and the target.
+//!
+//! The slots of a classic (key-by-key) migration can be at different steps at once. They are grouped by step and by
+//! direction ([`Mode`]): forward, reversed in a rollback, or returning only keys. For each direction, the order is:
+//!
+//! 1. *Hand over* the emptied slots: the target claims them, and the source releases them. This comes first, because a
+//!    claim needs a recent probe.
+//! 2. Clear the flags of slots that must be closed.
+//! 3. Set new slots to `IMPORTING` on the target.
+//! 4. Take a *turn*: set a few slots to `MIGRATING` on the source, and move their keys.
+//!
+//! If nothing unusual has happened, steps 1 and 4 run at the same time.
 
 use slotkeeper_core::domain::Slot;
 use tokio::time::Instant;
@@ -43,11 +54,13 @@ impl ClassicMigration<'_> {
             let own =
                 if claimed { Vec::new() } else { checks.select(slots_at(Step::Own), &mut self.problems.rejections) };
             claimed |= !own.is_empty();
+            // If all slots simply move forward, the next turn can begin during this hand-over.
             let is_routine = steps.keys().all(|key| matches!(key, (Mode::Forward, Step::Own | Step::Migrate)));
             let next = slots_at(Step::Migrate);
             if is_routine && !own.is_empty() && own == slots_at(Step::Own) && self.turns.can_overlap(source, &next) {
                 return Box::pin(self.overlap_turns(pair, &own, next)).await;
             }
+            // Otherwise use the time of the hand-over to list the keys of the next turn.
             let listing = self.turns.list_next_turn(source, next, !own.is_empty());
             let handing_over = self.hand_over((source, target), &own, slots_at(Step::Release));
             let (owned, listings) = futures::try_join!(handing_over, async { Ok(listing.await) })?;
@@ -59,7 +72,8 @@ impl ClassicMigration<'_> {
             }
             self.set(target, slots_at(Step::CloseTarget), SetSlot::Stable, SetSlotStep::CloseTarget).await?;
 
-            // Such a target shows the keys of an earlier attempt only in a probe that follows the import.
+            // Redis 8.4 counts keys only in slots that it owns or imports. It therefore shows the keys of an earlier
+            // attempt only in a probe that follows the import, and no turn may begin before that.
             let may_hide_keys = !self.changes.is_first_attempt(context.job) && target.hides_unowned_keys();
             let imported = self
                 .importer
@@ -77,6 +91,7 @@ impl ClassicMigration<'_> {
             }
 
             let is_counted = imported.is_empty() || !may_hide_keys;
+            // A new turn begins only when the earlier ones have been handed over, which keeps few slots open.
             let is_idle = slots_at(Step::MoveKeys).is_empty() && owned == slots_at(Step::Own).len();
             let mut candidates = [imported, slots_at(Step::Migrate)].concat();
             if owned == 0 && !target.has_slots() {

@@ -1,4 +1,7 @@
-//! Tracks which slots may have left their original state. An action that has changed none needs no rollback.
+//! Tracks which slots one attempt at a classic (key-by-key) migration may have changed.
+//!
+//! When the migration stalls, this decides how it ends: an action whose slots are all clean can simply fail, and any
+//! other must be retried or rolled back. Each *probe*, a fresh reading of the two nodes, updates the record.
 //!
 //! A slot is *clean* if it is neither `MIGRATING` nor `IMPORTING`, and all its keys are on the source.
 

@@ -1,4 +1,9 @@
-//! Decides which emptied slots the target may claim now, and withdraws the claims that it would lose.
+//! Decides which emptied slots the target of a classic (key-by-key) migration may claim now, and withdraws the claims
+//! that it would lose.
+//!
+//! A node *claims* a slot by assigning it to itself with `SETSLOT NODE`. If two nodes claim one slot, the higher config
+//! epoch wins, and the loser deletes its keys. `advance` runs these checks on each *probe*, a fresh reading of both
+//! nodes. A slot that must wait gets a reason in [`Rejections`], and is considered again after the next probe.
 
 use slotkeeper_cluster_nodes::{Flag, Open};
 use slotkeeper_core::domain::Slot;
@@ -62,10 +67,14 @@ impl ClaimChecks<'_> {
     /// must not be partitioned either, because its replica could be promoted with an equal epoch.
     fn require_winning_epoch(&self, slots: Vec<Slot>, rejections: &mut Rejections) -> Vec<Slot> {
         let Self { source, target, .. } = *self;
-        let unknown_epoch = || format!("{} has not learned the config epoch of {} yet", target.node, source.node);
-        let reason = target.partition_reason().or_else(|| (!target.would_win_against(source)).then(unknown_epoch));
-        let Some(reason) = reason else { return slots };
-        rejections.postpone(&slots, &reason.into())
+        if let Some(reason) = target.partition_reason() {
+            return rejections.postpone(&slots, &reason.into());
+        }
+        if !target.would_win_against(source) {
+            let reason = format!("{} has not learned the config epoch of {} yet", target.node, source.node);
+            return rejections.postpone(&slots, &reason.into());
+        }
+        slots
     }
 
     /// Defers a reverse migration while either node has another action's slot open in the opposite direction.
@@ -105,7 +114,8 @@ impl ClaimChecks<'_> {
         let limits = &context.job.limits;
         let concurrency = limits.moves_per_source.saturating_add(limits.moves_per_target);
         let others = if mode == Mode::Reverse { concurrency.saturating_mul(limits.slots_per_move) as usize } else { 0 };
-        if let Some(open) = imports.filter(|_| owned_count <= slots.len() + others)
+        if let Some(open) = imports
+            && owned_count <= slots.len() + others
             && let Some(last) = slots.pop()
         {
             let reason = format!(

@@ -1,4 +1,7 @@
-//! What all steps of a classic migration share.
+//! What all steps of a classic (key-by-key) migration share: the connections, the action and its two shards.
+//!
+//! The migration loop in the parent module creates one [`Context`] for each attempt, and each step keeps a copy. A
+//! `NodeProbe` is a fresh reading of one node.
 
 use std::sync::Arc;
 
@@ -16,10 +19,12 @@ use crate::redis::probe::{NodeError, NodeProbe};
 #[derive(Clone, Copy)]
 pub(super) struct Context<'a> {
     pub(super) pool: &'a Arc<ConnectionPool>,
+    /// The state that this action shares with the others that run at the same time.
     pub(super) migrations: &'a MigrationState,
     pub(super) job: &'a Job,
     pub(super) from: &'a TopologyShard,
     pub(super) to: &'a TopologyShard,
+    /// What is known about the action's keys, to detect their loss.
     pub(super) loss_check: &'a LossCheck,
 }
 

@@ -1,4 +1,9 @@
-//! Selects the next step of each slot from a probe of both nodes. The rules are in [`protocol`].
+//! Selects the next step of each slot of a classic (key-by-key) migration. Performs no I/O.
+//!
+//! The migration loop calls [`decide`] with a *probe*, a fresh reading, of the source and the target, and `advance`
+//! executes the result. The rules for one slot are in [`protocol`]. They return a step, such as `Import` or `MoveKeys`,
+//! or an *obstacle* if no step is safe. This file applies them in the right direction ([`Mode`]), and groups the slots.
+//! Slots move in *turns* of a few at a time, so it also notes which of them can still wait.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -79,6 +84,7 @@ pub(super) fn decide(
             Ok(step) => {
                 problems.remove_obstacle(*slot);
                 let (owner, other) = if mode == Mode::Reverse { (&target, &source) } else { (&source, &target) };
+                // A slot can wait only while its owner has all its keys and serves it as usual.
                 let is_whole = owner.is_stable_owner() && other.keys == 0 && other.owner.as_ref() != Some(&other.me);
                 if is_whole && matches!(step, Step::Import | Step::Migrate) && !pair.redirected.contains(slot) {
                     waiting.insert(*slot);

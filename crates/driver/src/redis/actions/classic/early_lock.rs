@@ -1,6 +1,9 @@
 //! Takes the target's claim lock before a probe, if the last claim waited too long for it.
 //!
-//! A claim needs a recent probe. An action that always probed first and then waited for the lock might never claim.
+//! A target *claims* slots by making itself their owner. Several actions can move slots to one target, and its *claim
+//! lock* lets only one of them claim at a time. A claim also needs a *probe*, a reading of both nodes, that is less
+//! than a second old. An action that always probed first and then waited for the lock might never claim. After such a
+//! wait, `hand_over` therefore requests the lock, and the migration loop takes it before its next probe.
 
 use std::sync::Arc;
 

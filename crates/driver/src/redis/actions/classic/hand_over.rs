@@ -1,4 +1,13 @@
-//! Hands over the slots whose keys a classic migration has moved: the target claims them, and the source releases them.
+//! Makes the target the owner of the slots whose keys a classic (key-by-key) migration has moved. `advance` calls this
+//! with a *probe*, a fresh reading, of both nodes. The steps are:
+//!
+//! 1. Check that no other node has keys in the slots, because it would delete them.
+//! 2. Take the lock that lets one action at a time claim slots on the target.
+//! 3. Place the *veto*, which keeps a replica of the source that misses the claim from being elected (see `veto`).
+//! 4. *Claim* the slots: send `SETSLOT NODE` to the target.
+//! 5. *Release* them: send the same command to the source.
+//!
+//! If a step is not possible yet, the slots are postponed until the next probe.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -90,6 +99,7 @@ impl<'a> HandOver<'a> {
         let veto = match Veto::prepare(pool, job, (source, target), last).await {
             Ok(veto) => veto,
             Err(unready) => {
+                // A veto needs the target's config epoch to be high enough and known. Help that along.
                 if !matches!(unready, Unready::Node(_)) {
                     require_recent(target)?;
                     epoch::announce(pool, job, (source, target), &unready, &mut epoch_wait).await?;
@@ -114,6 +124,7 @@ impl<'a> HandOver<'a> {
         }
         let claiming = send_setslot(self.context, target, slots, SetSlot::Node(&target.id));
         let results = veto.accompany(slots, claiming).await;
+        // No claim is known to have succeeded, so the veto must not stay.
         if !results.as_ref().is_ok_and(|errors| errors.iter().any(Option::is_none)) {
             veto.lift(slots).await;
         }

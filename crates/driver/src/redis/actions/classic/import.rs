@@ -1,8 +1,13 @@
-//! Sets slots to `IMPORTING` on the target, which is the first step of a migration.
+//! Sets slots to `IMPORTING` on the target, which is the first step of a classic (key-by-key) migration.
 //!
-//! An open slot affects clients, so this step first waits for what a later step would otherwise wait for.
+//! `advance` calls this with a *probe*, a fresh reading, of both nodes. A slot is *open* from now until its move ends,
+//! and that affects clients. This step therefore first waits for what a later step would otherwise wait for:
+//!
+//! - The other primaries must know that the target's config epoch exceeds the source's. The *veto*, which protects the
+//!   change of owner against a failover of the source, needs that.
+//! - The target's replicas must be synchronized, so that they can confirm the keys.
 
-use slotkeeper_core::domain::{Remedy, Slot, plural};
+use slotkeeper_core::domain::{Remedy, Slot};
 use tokio::time::Instant;
 
 use super::changes::Changes;
@@ -11,6 +16,7 @@ use super::decide::StepGroups;
 use super::observe::ProbePair;
 use super::problems::{Problems, Rejections};
 use super::send::{SetSlotStep, require_recent, set_slots};
+use super::stray_keys::describe_stray_keys;
 use crate::Reason;
 use crate::redis::actions::epoch;
 use crate::redis::actions::veto::{Unready, Veto};
@@ -49,8 +55,10 @@ impl<'a> Importer<'a> {
         let Context { pool, migrations, job, .. } = self.context;
         let ProbePair { source, target, .. } = pair;
         let Some(slots) = steps.get(&(Mode::Forward, Step::Import)) else { return Ok(false) };
-        let is_known = self.epoch_wait_since.is_none() && source.sees_as_newer(target);
-        if is_known || changes.has_opened() || !changes.is_clean() || target.partition_reason().is_some() {
+        let is_epoch_known = self.epoch_wait_since.is_none() && source.sees_as_newer(target);
+        // Once a slot is open, waiting here would only keep it open for longer.
+        let has_begun = changes.has_opened() || !changes.is_clean();
+        if is_epoch_known || has_begun || target.partition_reason().is_some() {
             return Ok(false);
         }
         let waited = self.epoch_wait_since.get_or_insert_with(Instant::now).elapsed();
@@ -80,6 +88,7 @@ impl<'a> Importer<'a> {
     ) -> Result<Vec<Slot>, NodeError> {
         let Context { pool, job, loss_check, .. } = self.context;
         let rejections = &mut problems.rejections;
+        // A slot is new if the source serves it as usual, and the target has nothing of it.
         let is_new =
             |slot: &Slot| source.slot_state(*slot).is_stable_owner() && target.slot_state(*slot).is_untouched();
         let new: Vec<Slot> = slots.iter().copied().filter(is_new).collect();
@@ -102,6 +111,7 @@ impl<'a> Importer<'a> {
             set_slots(self.context, rejections, target, stale, SetSlot::Node(&source.id), SetSlotStep::Import).await?;
         // The target refuses until it has heard of the source's election. Those slots wait for the next probe.
         slots.retain(|slot| !is_stale(slot) || corrected.contains(slot));
+        // Redis 8.4 shows stray keys only once it imports their slot, so the check of the probe could not see them.
         let may_hide_keys = changes.is_first_attempt(job) && target.hides_unowned_keys() && !new.is_empty();
         changes.mark_opened(&slots);
         let mut imported =
@@ -114,7 +124,7 @@ impl<'a> Importer<'a> {
         Ok(imported)
     }
 
-    /// Like [`find_stray_keys`], for a target that counts keys only in slots that it imports. `slots` were just
+    /// Like `find_stray_keys`, for a target that counts keys only in slots that it imports. `slots` were just
     /// set to `IMPORTING`. If there are keys, closes the slots again and blocks them.
     async fn reject_hidden_keys(
         &self,
@@ -136,30 +146,4 @@ impl<'a> Importer<'a> {
         problems.block(slots, &reason);
         Ok(true)
     }
-}
-
-/// Finds keys that the target holds from before the action, if no slot is open yet. They may have been deleted or
-/// changed on the source since, and opening their slot would show them to clients.
-pub(super) fn find_stray_keys(slots: &[Slot], source: &NodeProbe, target: &NodeProbe) -> Option<Reason> {
-    if !slots.iter().all(|slot| source.slot_state(*slot).is_stable_owner()) {
-        return None;
-    }
-    let is_closed = |slot: &Slot| target.flag(*slot).is_none() && !target.owns(*slot);
-    describe_stray_keys(&slots.iter().copied().filter(is_closed).collect::<Vec<_>>(), target)
-}
-
-/// Describes the keys that `target` holds in `slots`, if any.
-fn describe_stray_keys(slots: &[Slot], target: &NodeProbe) -> Option<Reason> {
-    let stray: Vec<Slot> = slots.iter().copied().filter(|slot| target.slot_state(*slot).keys > 0).collect();
-    if stray.is_empty() {
-        return None;
-    }
-    let keys: u64 = stray.iter().map(|slot| target.slot_state(*slot).keys).sum();
-    let message = format!(
-        "{} already holds {} in {} without owning it, and the move could bring back deleted keys",
-        target.node,
-        plural(keys, "key"),
-        hints::format_slots(&stray)
-    );
-    Some(Reason::new(message, Remedy::AbortAndRepair))
 }

@@ -36,6 +36,7 @@ mod rollback;
 mod send;
 mod step_history;
 mod stop;
+mod stray_keys;
 mod turns;
 
 use std::sync::Arc;
@@ -46,11 +47,11 @@ use tracing::debug;
 
 use self::changes::Changes;
 use self::context::Context;
-use self::decide::decide;
+use self::decide::{StepGroups, decide};
 use self::early_lock::EarlyLock;
 use self::import::Importer;
 use self::move_keys::KeyMover;
-use self::observe::{KeyCopies, Observer};
+use self::observe::{KeyCopies, Observer, ProbePair};
 use self::problems::{OBSTACLE_TIMEOUT, Problems};
 pub(in crate::redis) use self::rollback::check_returned;
 use self::step_history::StepHistory;
@@ -146,13 +147,14 @@ impl<'a> ClassicMigration<'a> {
         suspensions: &Suspensions,
     ) -> Result<SlotSet, DriverError> {
         let result = self.move_or_return(slots, suspensions).await;
-        // A node has come back during the rollback, so its half-moved slots may be able to move forward now.
+        // If a node has come back during the rollback, its half-moved slots may be able to move forward now.
         if result.is_err() && self.must_move_forward() && self.rollback_reason.take().is_some() {
             return self.move_or_return(slots, suspensions).await;
         }
         result
     }
 
+    /// Drives the slots to the target. If that stalls while the rollout is ending, drives them back to the source.
     async fn move_or_return(&mut self, slots: &[Slot], suspensions: &Suspensions) -> Result<SlotSet, DriverError> {
         let Context { pool, migrations, job, from, to, loss_check } = self.context;
         self.changes.assume_unclean(slots);
@@ -188,6 +190,7 @@ impl<'a> ClassicMigration<'a> {
         let result = self.drive(&returning, Destination::Source).await;
         let reason = self.rollback_reason.as_deref().unwrap_or_default();
         match result {
+            // The move turned out to be complete, and the source has become a replica, so there is no way back.
             Ok(_) if self.observer.has_arrived() => Ok(SlotSet::new()),
             Ok(_) if !self.kept.is_empty() => {
                 job.warn(&format!("the move stopped early: {reason}"));
@@ -205,6 +208,8 @@ impl<'a> ClassicMigration<'a> {
         }
     }
 
+    /// Returns whether a rollback is forbidden. Returning a slot that has keys on both nodes hides some of them from
+    /// clients for a moment, which needs the operator's acknowledgement.
     fn must_move_forward(&self) -> bool {
         self.observer.has_half_moved() && !self.context.job.has_ack(&Ack::HiddenKeys)
     }
@@ -236,6 +241,7 @@ impl<'a> ClassicMigration<'a> {
         let mut unmoved = UnmovedSlots::default();
         loop {
             remaining.retain(|slot| !self.problems.is_blocked(*slot));
+            // This also ends the loop when no slot remains.
             if remaining.iter().all(|slot| self.is_doomed() && self.turns.is_waiting(*slot)) {
                 break;
             }
@@ -248,21 +254,11 @@ impl<'a> ClassicMigration<'a> {
                     return Err(Stall { reason: "a slot is half-moved".into(), clean: false });
                 }
                 Ok(Some(pair)) => {
-                    let mut decision = decide(self.context, &pair, destination, &mut remaining, &mut self.problems);
-                    if destination == Destination::Target {
-                        for slot in decision.done.iter() {
-                            self.finished.insert(slot);
-                        }
-                    }
-                    if self.must_stop() {
-                        unmoved.withhold(job, &pair.target, &self.changes, &mut decision);
-                        remaining.retain(|slot| !unmoved.closed.contains(*slot));
-                    }
-                    let steps = decision.steps;
-                    self.turns.set_waiting(decision.waiting);
+                    let steps = self.select_steps(&pair, destination, &mut remaining, &mut unmoved);
                     if remaining.is_empty() {
                         continue;
                     }
+                    // A key that is too large should fail the action before it has opened any slot.
                     if !self.changes.has_opened()
                         && let Some(reason) = self.turns.precheck_keys(&pair, &steps).await
                     {
@@ -290,6 +286,7 @@ impl<'a> ClassicMigration<'a> {
                 Err(error) => last_error = Some(error),
             }
             drop(early_guard);
+            // This iteration has made no progress. Give up, or report the wait and pause before the next one.
             let is_permanent = matches!(last_error, Some(NodeError::Permanent(_)));
             let stall_timeout = match destination {
                 Destination::Target => hints::stall_timeout(pool, job),
@@ -306,6 +303,29 @@ impl<'a> ClassicMigration<'a> {
             }
         }
         if self.problems.has_blocked() { Err(self.stall(&[], None)) } else { Ok(unmoved.closed) }
+    }
+
+    /// Returns the next step of each slot. Removes from `remaining` the slots that are finished, or that a stop leaves
+    /// on the source.
+    fn select_steps(
+        &mut self,
+        pair: &ProbePair,
+        destination: Destination,
+        remaining: &mut Vec<Slot>,
+        unmoved: &mut UnmovedSlots,
+    ) -> StepGroups {
+        let mut decision = decide(self.context, pair, destination, remaining, &mut self.problems);
+        if destination == Destination::Target {
+            for slot in decision.done.iter() {
+                self.finished.insert(slot);
+            }
+        }
+        if self.must_stop() {
+            unmoved.withhold(self.context.job, &pair.target, &self.changes, &mut decision);
+            remaining.retain(|slot| !unmoved.closed.contains(*slot));
+        }
+        self.turns.set_waiting(decision.waiting);
+        decision.steps
     }
 
     /// Returns whether the executor has asked for a stop. The rollback of a failed move must run to its end.

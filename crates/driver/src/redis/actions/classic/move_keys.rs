@@ -1,4 +1,8 @@
-//! Moves the keys of open slots with `MIGRATE`.
+//! Moves the keys of the slots that a classic migration has set to `MIGRATING` and `IMPORTING`.
+//!
+//! Slots move in *turns* of a few at a time, and `advance` calls [`KeyMover::run`] for each. The `MIGRATE` commands
+//! themselves are sent by [`KeyMigrator`]. This file gives it the state that outlasts a turn, such as the batch size
+//! that was learned for the two nodes, and records which slots still have keys.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,12 @@
-//! Probes the source and the target, and records what the probes show about the slots and their keys.
+//! The first step of each iteration of a classic (key-by-key) migration: reads the source and the target.
+//!
+//! A *probe* is a fresh reading of one primary, with its slot flags and its key counts. [`Observer::probe`] returns one
+//! of each node, from which `decide` selects the next steps. Before that, it:
+//!
+//! 1. checks that both nodes are still the primaries of their shards, and in one cluster;
+//! 2. reports keys that were lost or hidden since the last probe, for example in a failover;
+//! 3. remembers what later steps cannot see any more: which slots are unchanged, which are *half-moved* (have keys on
+//!    both nodes), and which node has the newer copy if a key exists on both.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,8 +16,8 @@ use slotkeeper_core::domain::{NodeId, Slot, SlotSet};
 use super::Destination;
 use super::changes::Changes;
 use super::context::Context;
-use super::import::find_stray_keys;
 use super::problems::Problems;
+use super::stray_keys::find_stray_keys;
 use crate::Loss;
 use crate::redis::actions::{claims, redirects};
 use crate::redis::keys::in_doubt;
@@ -101,7 +109,9 @@ impl<'a> Observer<'a> {
             (Ok(source), Ok(target)) => (source, target),
             (source, target) => {
                 self.half_moved.clear();
-                if self.is_finished(slots, destination, [source.as_ref().ok(), target.as_ref().ok()], changes) {
+                let replies = [source.as_ref().ok(), target.as_ref().ok()];
+                let is_finished = self.handle_missing_primary(slots, destination, replies, changes);
+                if is_finished {
                     return Ok(None);
                 }
                 return Err(source.err().or_else(|| target.err()).expect("the source or target probe failed"));
@@ -194,7 +204,7 @@ impl<'a> Observer<'a> {
     /// Handles a probe in which the source or target shard has no reachable primary. Returns `true` if that shard has
     /// handed over the slots and its nodes have become replicas. Also records which slots are known to be in their
     /// original state.
-    fn is_finished(
+    fn handle_missing_primary(
         &mut self,
         slots: &[Slot],
         destination: Destination,
@@ -215,10 +225,13 @@ impl<'a> Observer<'a> {
                 return true;
             }
             self.record_target_keys(slots, target);
-            for &slot in slots.iter().filter(|_| destination == Destination::Target) {
-                // A new leader has not seen the source's flags.
-                if let SlotState { flag: Some(Flag::Importing(source)), keys: 1.., .. } = target.slot_state(slot) {
-                    loss_check.redirects.add(target, &source, &target.node, &[slot]);
+            if destination == Destination::Target {
+                // The source is down. If its replica takes over, it must redirect the clients of the half-moved slots.
+                // A new leader has not seen the source's flags, so take these slots from the target's.
+                for &slot in slots {
+                    if let SlotState { flag: Some(Flag::Importing(source)), keys: 1.., .. } = target.slot_state(slot) {
+                        loss_check.redirects.add(target, &source, &target.node, &[slot]);
+                    }
                 }
             }
             changes.presume_clean(slots, |slot| target.slot_state(slot).is_untouched());
@@ -249,6 +262,7 @@ impl<'a> Observer<'a> {
     async fn follow_keys(&self, slots: &[Slot], destination: Destination, source: &NodeProbe, target: &NodeProbe) {
         let Context { pool, job, loss_check, .. } = self.context;
         let transit = &loss_check.transit;
+        // An earlier leader may have sent keys of the slots that are already open, and this one does not know them.
         let is_inherited = job.resumed && transit.is_new();
         transit.skip_lossless_failover(pool, job, target).await;
         let inherited =
@@ -292,7 +306,7 @@ impl<'a> Observer<'a> {
         job.progress.commit_conflict(report).await.map_err(NodeError::Transient)
     }
 
-    /// Records which of `slots` either node redirects to the other.
+    /// Records which of `slots` either node redirects to the other, and which are half-moved.
     fn record_redirects(&mut self, slots: &[Slot], source: &NodeProbe, target: &NodeProbe) {
         let redirects = &self.context.loss_check.redirects;
         redirects.remove(slots);

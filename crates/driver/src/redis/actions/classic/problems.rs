@@ -1,4 +1,10 @@
-//! Records why slots do not move, and describes that when the migration stalls.
+//! Records why slots of a classic (key-by-key) migration do not move, and describes that to the operator.
+//!
+//! There are three kinds of reason:
+//!
+//! - A *rejection* is a command that failed or was postponed. The next iteration tries again.
+//! - An *obstacle* is a slot state for which no step is safe, such as an unexpected owner. Gossip may resolve it.
+//! - A slot is *blocked* if it needs an operator, or if its obstacle has lasted for [`OBSTACLE_TIMEOUT`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -135,12 +141,15 @@ impl Problems {
         let no_progress = Reason::from("no progress");
         // A slot that only waits for its turn is not the cause.
         let has_cause = remaining.iter().any(|slot| !is_waiting(*slot)) && last_error.is_none();
-        let is_pending = |slot: &&Slot| !(self.blocked.contains_key(slot) || has_cause && is_waiting(**slot));
-        let pending = remaining.iter().filter(is_pending).map(|slot| {
+        let mut pending = Vec::new();
+        for slot in remaining {
+            if self.blocked.contains_key(slot) || has_cause && is_waiting(*slot) {
+                continue;
+            }
             let obstacle = self.obstacles.get(slot).map(|entry| &entry.reason);
             let rejection = self.rejections.0.get(slot);
-            (slot, last_error.map(NodeError::reason).or(obstacle).or(rejection).unwrap_or(&no_progress))
-        });
+            pending.push((slot, last_error.map(NodeError::reason).or(obstacle).or(rejection).unwrap_or(&no_progress)));
+        }
         // Slots with the same message share the remedy of the first one.
         let mut groups: BTreeMap<&str, (&Option<Remedy>, Vec<Slot>)> = BTreeMap::new();
         for (slot, reason) in self.blocked.iter().chain(pending) {

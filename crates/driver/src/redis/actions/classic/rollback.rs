@@ -1,4 +1,9 @@
-//! Closes half-moved slots on the source, so that a rollback can return their keys, and checks its result.
+//! The steps that only the rollback of a classic (key-by-key) migration needs.
+//!
+//! A *half-moved* slot has keys on both nodes. To undo its move, the driver *closes* it on the source, which clears the
+//! `MIGRATING` flag, and migrates the keys back from the target. [`close_for_return`] does the first part, and
+//! [`check_returned`] checks the result when the action has ended. A *veto* is the notice of a slot's new owner that
+//! other primaries get just before the target takes it, and must not outlast a rollback.
 
 use slotkeeper_cluster_nodes::Flag;
 use slotkeeper_core::domain::{Slot, TopologyShard};
@@ -35,6 +40,7 @@ pub(super) async fn close_for_return(
     let mut selected = Vec::new();
     for slot in slots {
         let keys = target.slot_state(slot).keys;
+        // An empty slot hides nothing. The first slot with keys is taken whatever its size.
         if keys == 0 || is_idle && (hidden == 0 || hidden + keys <= HIDDEN_KEYS_MAX) {
             hidden += keys;
             selected.push(slot);

@@ -1,4 +1,8 @@
-//! Sends `CLUSTER SETSLOT` for the steps of a classic migration.
+//! Sends `CLUSTER SETSLOT` for the steps of a classic (key-by-key) migration.
+//!
+//! Each function takes a *probe*, a recent reading, of the receiving server. A command that makes the server itself the
+//! owner is a *claim*, which must follow its probe closely and is sent in batches with a deadline. All others go in
+//! ordinary pipelines. A *failpoint* is a named place at which tests can pause the driver.
 
 use std::time::Duration;
 

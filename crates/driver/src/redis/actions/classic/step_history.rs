@@ -1,6 +1,11 @@
-//! Tells the progress of a classic migration from a cycle.
+//! Tells whether a classic (key-by-key) migration makes progress or goes round in a cycle.
+//!
+//! Each iteration of the migration loop derives its next steps from the nodes. Different steps than last time usually
+//! mean progress, and restart the timeout after which the action counts as stalled. If the same steps keep returning
+//! while no key moves, the timeout must run out.
 
-/// A restart or a failover repeats earlier steps. A key that fails in two ways by turns repeats them without end.
+/// How often the same steps count as progress. A restart or a failover repeats earlier steps once, but a key that fails
+/// alternately in two ways would repeat them without end.
 const VISITS_MAX: usize = 3;
 
 /// The steps that a migration has taken since keys last moved.

@@ -1,4 +1,9 @@
-//! Ends a migration between two turns: the open slots finish, and those that wait for their turn stay on the source.
+//! Ends a classic (key-by-key) migration early, when the rollout is paused, aborted or interrupted.
+//!
+//! An action sets all its slots to `IMPORTING` on the target, and then moves them in *turns* of a few at a time. On a
+//! stop, the slots whose turn has begun finish their move. Those that still wait for their turn are *closed*, which
+//! clears their flag on the target, and stay on the source. The migration loop calls [`UnmovedSlots::withhold`] on each
+//! decision about the next steps.
 
 use slotkeeper_core::domain::{Slot, SlotSet};
 
@@ -22,7 +27,8 @@ impl UnmovedSlots {
     pub(super) fn withhold(&mut self, job: &Job, target: &NodeProbe, changes: &Changes, decision: &mut Decision) {
         let claimed = job.progress.claim(job.action.id).map(|claim| claim.keys).unwrap_or_default();
         let claimed: SlotSet = claimed.into_iter().map(|(slot, _)| slot).collect();
-        // After a failover, such a target shows the keys that it has received only once it imports their slot again.
+        // Redis 8.4 counts keys only in slots that it owns or imports. After a failover, it may have received keys that
+        // it does not show, so a slot is left behind only once it was seen empty while importing.
         let may_hide_keys = target.hides_unowned_keys() && !changes.is_first_attempt(job);
 
         let mut withheld = SlotSet::new();

@@ -2,6 +2,10 @@
 //!
 //! A multi-key command can fail while its slot is `MIGRATING`. The slots of an action therefore take turns: a *turn*
 //! sets a few of them to `MIGRATING`, moves their keys and hands them over.
+//!
+//! The slots that are still *waiting* are `IMPORTING` on the target, but the source serves them as usual. To save round
+//! trips, the keys of the next turn are listed while the present one moves or is handed over, which is when the target
+//! becomes the owner. `advance` calls these methods with a *probe*, a fresh reading, of the source.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,9 +22,11 @@ use crate::redis::protocol::{Mode, Step};
 use crate::redis::throttle::BatchLimits;
 use crate::redis::window::count_as_keys;
 
-/// Each slot with keys needs a `MIGRATE` of its own, for which the others wait.
+/// The most slots with keys in a turn of width 1. Each needs a `MIGRATE` of its own, for which the others wait.
 const FILLED_SLOTS_MAX: u64 = 4;
+/// The most keys in a turn of width 1, unless its first slot has more.
 const KEYS_MAX: u64 = 200;
+/// The most slots in any turn, including empty ones.
 const SLOTS_MAX: usize = 64;
 /// The maximum number of keys whose sizes are checked in advance, before any slot is set to `IMPORTING` or `MIGRATING`.
 const PRELISTED_KEYS_MAX: u64 = 20_000;

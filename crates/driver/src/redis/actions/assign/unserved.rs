@@ -1,0 +1,139 @@
+//! The steps of `AssignSlots`, which gives slots that no running node serves to a shard. No keys move.
+//!
+//! The slots are either unassigned, as in a new cluster, or belong to a *lost* shard, whose nodes an operator has given
+//! up. The parent module calls `assign_once` until it succeeds. Each call takes a *probe*, a fresh reading, of all
+//! primaries, and then does one of two things:
+//!
+//! 1. If the target lacks some slots, it *claims* them, which means that it makes itself their owner.
+//! 2. Otherwise the call checks that the other primaries know of that.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+
+use redis::Cmd;
+use slotkeeper_core::domain::{NodeId, Remedy, Risk, Slot};
+
+use super::{SlotAssignment, bulk_commands, claim_commands};
+use crate::Reason;
+use crate::redis::actions::stray_keys::list_discarded_slots;
+use crate::redis::conn::reply::command;
+use crate::redis::ownership::authorize_claim;
+use crate::redis::probe::{NodeError, NodeProbe, probe_primary};
+use crate::redis::setslot::{SetSlot, set_slot};
+
+impl SlotAssignment<'_> {
+    /// Takes one step of an assignment. Returns a transient error unless all primaries know the slots' new owner.
+    pub(super) async fn assign_once(&self, slots: &[Slot]) -> Result<(), NodeError> {
+        let mut others = self.reachable_primaries(slots).await;
+        let target = probe_primary(self.pool, self.job.into(), self.to, &self.to.primary.id, slots).await?;
+        if target.has_left_cluster(&self.job.topology) {
+            let reason =
+                format!("{} does not know this cluster: it was reset or has joined another cluster", target.node);
+            let remedy = Remedy::AbortAndRemove((&target.node).into());
+            return Err(NodeError::Permanent(Reason::new(reason, remedy)));
+        }
+        others.retain(|other| other.id != target.id);
+        // A slot goes to the plan's target, unless the lost shard had begun to move it to another primary.
+        let mut shares: BTreeMap<&NodeId, (&NodeProbe, Vec<Slot>)> = BTreeMap::new();
+        for &slot in slots {
+            let heir = self.lost.and_then(|_| find_heir(slot, others.iter().chain([&target]))).unwrap_or(&target);
+            shares.entry(&heir.id).or_insert_with(|| (heir, Vec::new())).1.push(slot);
+        }
+        for (heir, slots) in shares.into_values() {
+            let peers = others.iter().chain([&target]).filter(|peer| peer.id != heir.id).cloned().collect();
+            self.assign_to(heir, &slots, peers).await?;
+        }
+        Ok(())
+    }
+
+    /// Takes one step to make `target` the owner of `slots` on all primaries.
+    async fn assign_to(&self, target: &NodeProbe, slots: &[Slot], others: Vec<NodeProbe>) -> Result<(), NodeError> {
+        self.check_not_replaced(target, &others)?;
+        let lost = if self.lost.is_some() { self.list_lost_nodes() } else { Vec::new() };
+        // The slots that the target adds with `ADDSLOTS`, and those that it must first take from a lost owner with
+        // `DELSLOTS`. `claims` has the commands for the slots that need `SETSLOT`.
+        let mut unassigned = Vec::new();
+        let mut released = Vec::new();
+        let mut claims = Vec::new();
+        for slot in slots {
+            let state = target.slot_state(*slot);
+            match &state.owner {
+                // The target has the slot already. If a shard is lost, the repairs that follow clear its flag.
+                Some(owner) if *owner == state.me && (state.flag.is_none() || self.lost.is_some()) => {}
+                Some(owner) if *owner == state.me => claims.push(vec![set_slot(*slot, SetSlot::Stable)]),
+                // Valkey waits for its replicas in each `SETSLOT`, so take such slots in bulk.
+                Some(owner) if lost.contains(owner) && state.flag.is_none() && state.keys == 0 => released.push(*slot),
+                Some(owner) if lost.contains(owner) => claims.push(claim_commands(*slot, owner, &state.me)),
+                Some(owner) => {
+                    let reason = format!("{} reports that {owner} owns slot {slot}", target.node);
+                    return Err(NodeError::Permanent(reason.into()));
+                }
+                None => unassigned.push(*slot),
+            }
+        }
+        unassigned.extend(&released);
+        if unassigned.is_empty() && claims.is_empty() {
+            return self.check_propagated(target, slots, others).await;
+        }
+        self.check_not_partitioned(target)?;
+        let mut commands: Vec<Cmd> = claims.into_iter().flatten().collect();
+        commands.extend(bulk_commands("DELSLOTS", &released));
+        if !unassigned.is_empty() {
+            // If a shard is lost, check only the slots for which no node lists an owner. Stray keys in that shard's
+            // slots were out of the clients' reach before, so the assignment does not hide them.
+            let is_ownerless = |slot: &Slot| others.iter().all(|other| other.owner(*slot).is_none());
+            let ownerless: Vec<Slot> =
+                unassigned.iter().copied().filter(|slot| self.lost.is_none() || is_ownerless(slot)).collect();
+            self.check_no_stray_keys(&ownerless, target, &others).await?;
+            // `ADDSLOTS` reaches the other nodes only with the next ping, whereas the end of an import is broadcast.
+            // The last slot is therefore imported. If that fails, it is the only one left, and the next step adds it.
+            let mut announced = Vec::new();
+            if unassigned.len() > 1
+                && let Some(source) = others.first()
+                && let Some(last) = unassigned.pop()
+            {
+                announced = claim_commands(last, &source.id, &target.id);
+            }
+            commands.extend(bulk_commands("ADDSLOTS", &unassigned));
+            // Raise the target's config epoch, so that its claim wins over any previous owner that other nodes
+            // remember.
+            commands.push(command(&["CLUSTER", "BUMPEPOCH"]));
+            commands.extend(announced);
+        }
+        authorize_claim(self.pool, self.job, target, &Vec::from_iter(&others), slots).await?;
+        self.execute(target, commands).await?;
+        self.sent.fetch_add(1, Ordering::Relaxed);
+        Err(NodeError::Transient(format!("waiting for {} to confirm its new slots", target.node).into()))
+    }
+
+    /// Fails if another primary has keys in the unassigned slots, because the assignment would hide them.
+    async fn check_no_stray_keys(
+        &self,
+        slots: &[Slot],
+        target: &NodeProbe,
+        others: &[NodeProbe],
+    ) -> Result<(), NodeError> {
+        let is_cleared_later = |other: &&NodeProbe| {
+            self.job.accepts(&Risk::CollectedKeys(other.id.clone()))
+                || !list_discarded_slots(self.job, &other.id).is_empty()
+        };
+        let others: &[NodeProbe] = &others.iter().filter(|other| !is_cleared_later(other)).cloned().collect::<Vec<_>>();
+        let mut found = others.iter().find_map(|other| {
+            let slot = slots.iter().find(|slot| other.slot_state(**slot).keys > 0)?;
+            Some((other, *slot))
+        });
+        if found.is_none() {
+            found = self.find_uncounted_keys(others, slots, target).await?;
+        }
+        let Some((other, slot)) = found else { return Ok(()) };
+        let reason = format!("{} has keys in slot {slot}, which is unassigned", other.node);
+        Err(NodeError::Permanent(Reason::new(reason, Remedy::AbortAndRepair)))
+    }
+}
+
+/// Returns the primary to which a lost shard was moving `slot`. It takes the slot in place of the plan's target, so
+/// that its keys stay readable until the cluster is up and a repair can migrate them.
+fn find_heir<'p>(slot: Slot, primaries: impl Iterator<Item = &'p NodeProbe>) -> Option<&'p NodeProbe> {
+    let receives = |probe: &&NodeProbe| probe.owns(slot) || probe.imports_slot(slot);
+    primaries.filter(receives).max_by_key(|probe| (probe.owns(slot), probe.slot_state(slot).keys))
+}

@@ -1,0 +1,353 @@
+//! Starts the *task* of an atomic migration, in which the servers move whole slots themselves.
+//!
+//! The polling loop in the parent module calls `try_start` whenever slots remain and no task is running, with its
+//! latest [`Observation`] of the source and the target. The steps are:
+//!
+//! 1. End the attempt if the move must stop, or if only classic (key-by-key) migration is safe.
+//! 2. Wait for the plan's byte rate. The servers have no rate limit, so the driver delays later tasks instead.
+//! 3. Reserve the two shards against other actions.
+//! 4. Check that the target has memory for the slots, and that its replicas keep up.
+//! 5. Send the start command.
+//!
+//! After a long wait, the observation is outdated. The function then returns, and begins again after the next poll.
+
+use slotkeeper_core::domain::{MigrationMethod, Remedy, Slot, SlotSet};
+use tokio::time::{Instant, timeout};
+
+use super::{
+    AtomicMigration, Interrupt, NextPoll, OTHER_TASK_RUNNING, Observation, Outcome, PollState, abandon,
+    is_about_open_slots,
+};
+use crate::redis::confirm::Replicas;
+use crate::redis::conn::reply::{command, text};
+use crate::redis::deadline::{self, deadline_ms};
+use crate::redis::hints::{self, REPORT_AFTER};
+use crate::redis::keys::listing::list_keys;
+use crate::redis::nodes;
+use crate::redis::probe::{NodeError, NodeProbe};
+use crate::redis::protocol::atomic::{self, Dialect, FAILURES_MAX};
+use crate::redis::setslot::{SetSlot, set_slot};
+use crate::redis::throttle::BatchLimits;
+use crate::redis::wait::{delay, delay_until};
+use crate::{DriverError, Reason};
+
+impl AtomicMigration<'_> {
+    /// Starts a task for the remaining slots if all preconditions hold. No task of this action is running.
+    pub(super) async fn try_start(
+        &self,
+        observed: &Observation,
+        slots: &SlotSet,
+        state: &mut PollState,
+    ) -> Result<NextPoll, Interrupt> {
+        let must_stop = self.job.stop.is_requested();
+        if must_stop {
+            // A Valkey target has the keys of a cancelled task until it notices. The next attempt would take them for
+            // stray keys. The wait is bounded, because a target that is cut off notices only after a minute.
+            let is_recent = state.last.as_ref().is_some_and(|(_, since)| since.elapsed() < REPORT_AFTER);
+            if is_recent && self.is_still_importing(observed, slots).await? {
+                return Ok(NextPoll::Later);
+            }
+        } else if let Some(reason) = state.failure.take() {
+            return self.give_up(observed, slots, state, reason).await;
+        }
+        if self.has_switched_to_classic() {
+            return self.fall_back(observed, slots, state).await;
+        }
+        if [&observed.source, &observed.target].into_iter().any(|probe| probe.has_open_slots()) {
+            // Use classic migration if either node has an open slot. Redis checks for open slots only on the target. If
+            // the target lost its `IMPORTING` flags in a failover, an atomic import would delete the keys that it
+            // already has.
+            return Err(Interrupt::Finished(Outcome::Classic));
+        }
+        // Release the reservation of both shards while waiting, so that other actions can use them.
+        state.permit = None;
+        if !state.target_is_empty && self.target_has_keys(observed).await? {
+            return Err(Interrupt::Finished(Outcome::Classic));
+        }
+        state.target_is_empty = true;
+        if must_stop {
+            return Err(Interrupt::Finished(self.stop(observed, slots, state).await?));
+        }
+        // Select the migration method again before every task, because settings and primaries can change during a
+        // rollout.
+        let choice = self.select_method(observed, self.pool.settings().migration_method).await?;
+        let choice = choice.map_err(|reason| abandon(observed, slots, reason))?;
+        if choice.method == MigrationMethod::Classic {
+            tracing::debug!(action = %self.job.action.id, reason = choice.reason, "migrating key by key");
+            return Err(Interrupt::Finished(Outcome::Classic));
+        }
+        if !self.wait_for_rate_limit(observed, state).await? {
+            return Ok(NextPoll::Now);
+        }
+        if !self.acquire_shards(observed, state).await {
+            return Ok(NextPoll::Now);
+        }
+        if self.dialect == Dialect::Redis && (observed.busy || self.tasks(&observed.source.node).await?.busy) {
+            // Another client started a task, or the source has not noticed that the previous one ended.
+            OTHER_TASK_RUNNING.clone_into(&mut state.rejection);
+            state.permit = None;
+            return self.wait_for_other_task(slots, state);
+        }
+        // Wait longer after each failure.
+        let attempts = state.failures.count.max(state.rejections);
+        delay(self.pool.settings().action_timeouts.retry_delay * u32::try_from(attempts).unwrap_or(u32::MAX)).await;
+        // This also confirms the previous transfer to the target, whose reservation has ended.
+        self.check_target(observed, state).await?;
+        if let Some(lag) = &state.lag {
+            state.permit = None;
+            if state.lags_since.is_none_or(|since| since.elapsed() < hints::stall_timeout(self.pool, self.job)) {
+                return Ok(NextPoll::Later);
+            }
+            let reason = self.with_context(slots, lag);
+            // An action may be reported as failed only if it has moved nothing.
+            let has_failed = self.job.ending && observed.pending.remaining == *slots;
+            return Err(Interrupt::Driver(if has_failed {
+                DriverError::Failed(reason)
+            } else {
+                DriverError::Incomplete(reason)
+            }));
+        }
+        if self.job.stop.is_requested() {
+            // The request has arrived during one of the waits above.
+            return Ok(NextPoll::Now);
+        }
+        self.start_task(observed, slots, state).await
+    }
+
+    /// Starts the task, and records in `state` how the server has answered.
+    async fn start_task(
+        &self,
+        observed: &Observation,
+        slots: &SlotSet,
+        state: &mut PollState,
+    ) -> Result<NextPoll, Interrupt> {
+        self.reach("before-ask").await;
+        self.pool.last_keys.forget(Some(&observed.target.id));
+        let sent = Instant::now();
+        let remaining = &observed.pending.remaining;
+        let transfer = state.sizer.next_slots(remaining);
+        let later_slots = remaining.len() - transfer.len();
+        match self.start(observed, transfer).await? {
+            Ok(()) => {
+                // The reservation covers all remaining slots, and a later transfer reserves its share again.
+                let later_bytes = state.reserved_bytes / remaining.len() as u64 * later_slots as u64;
+                self.limiter.refund(later_bytes, self.job.limits.bytes_per_second);
+                self.started_at.get_or_init(|| sent);
+                state.rejections = 0;
+                state.rejection = String::new();
+                state.start_at = None;
+                state.obstructed_since = None;
+                state.failures.requested = true;
+            }
+            Err(rejection) if is_about_open_slots(&rejection) => return Err(Interrupt::Finished(Outcome::Classic)),
+            // Another task started after the poll, or the command missed its deadline.
+            Err(rejection) if atomic::is_task_conflict(&rejection) || rejection.contains("TRYAGAIN") => {
+                state.rejection = rejection;
+                self.wait_for_other_task(slots, state)?;
+            }
+            Err(rejection) => {
+                state.rejections += 1;
+                state.rejection.clone_from(&rejection);
+                if state.rejections >= FAILURES_MAX {
+                    return self.give_up(observed, slots, state, rejection).await;
+                }
+            }
+        }
+        self.reach("after-ask").await;
+        Ok(NextPoll::Later)
+    }
+
+    /// Sends the start command. The inner error is the server's rejection.
+    async fn start(&self, observed: &Observation, mut slots: SlotSet) -> Result<Result<(), String>, NodeError> {
+        let (server, mut start) = match self.dialect {
+            Dialect::Valkey => (&observed.source, command(&["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE"])),
+            Dialect::Redis => (&observed.target, command(&["CLUSTER", "MIGRATION", "IMPORT"])),
+        };
+        // Move one slot first, so that the target is no longer empty when it takes the source's last slots.
+        if self.dialect == Dialect::Redis && observed.would_demote_source() {
+            slots = slots.iter().take(1).collect();
+        }
+        for (first, last) in atomic::pairs(&slots) {
+            start.arg(first).arg(last);
+        }
+        if self.dialect == Dialect::Valkey {
+            start.arg("NODE").arg(observed.target.id.as_str());
+        }
+        // The start command runs in a Lua script, which blocks while the server pauses writes. Use an exclusive
+        // connection so that other commands are not delayed.
+        let conn = self.pool.exclusive(&self.job.cluster, &server.node).await?;
+        self.job.lease.held().await;
+        let reply = deadline::pipeline_in_scripts(&conn, deadline_ms(server), vec![start]).await?.remove(0);
+        match reply {
+            Ok(_) => Ok(Ok(())),
+            Err(error_reply) if error_reply.is_denied() => Err(conn.reply_error(error_reply).into()),
+            Err(error_reply) => Ok(Err(format!("{} rejected the migration: {error_reply}", server.node))),
+        }
+    }
+
+    /// Ends a move that must stop and has no running task.
+    async fn stop(&self, observed: &Observation, slots: &SlotSet, state: &mut PollState) -> Result<Outcome, NodeError> {
+        let unmoved = observed.pending.remaining.clone();
+        let moved: SlotSet = slots.iter().filter(|slot| !unmoved.contains(*slot)).collect();
+        if !moved.is_empty() {
+            self.check_hand_over(observed, &moved).await?;
+        }
+        if state.start_at.take().is_some() {
+            self.limiter.refund(state.reserved_bytes, self.job.limits.bytes_per_second);
+        }
+        Ok(Outcome::Stopped { unmoved })
+    }
+
+    /// Like [`Self::check_replicas`], but also waits for a target that is out of memory. An import ignores `maxmemory`,
+    /// so it would put more slots on a server that rejects writes or evicts keys.
+    async fn check_target(&self, observed: &Observation, state: &mut PollState) -> Result<(), NodeError> {
+        let target = &observed.target.node;
+        if self.loss_check.key_counts().any(|(_, keys)| keys > 0) {
+            let conn = self.pool.shared(&self.job.cluster, target).await?;
+            let info = conn.call(&command(&["INFO"])).await?;
+            let nodes = (&observed.source.node, &observed.target);
+            let remaining = &observed.pending.remaining;
+            state.lag = match text(&info).and_then(nodes::diagnose_memory) {
+                Some(diagnosis) => Some(Reason::new(format!("{target}: {}", diagnosis.detail), Remedy::FreeMemory)),
+                None => state.sizer.check(self.pool, self.job, nodes, remaining, &self.loss_check.growth).await?,
+            };
+            if state.lag.is_some() {
+                state.lags_since.get_or_insert_with(Instant::now);
+                return Ok(());
+            }
+        }
+        self.check_replicas(observed, state).await;
+        Ok(())
+    }
+
+    /// Returns whether the target already holds keys in the slots that have not moved yet. A Redis target must set the
+    /// slots to `IMPORTING` to count their keys, and they stay in that state if it finds any.
+    ///
+    /// If both nodes fail over during a classic migration, the `MIGRATING` and `IMPORTING` flags are lost and the
+    /// target may hold the only copy of some keys. An atomic import would delete those keys. Redis deletes them before
+    /// the import starts (`asmStartImportTask` in 8.4), and Valkey deletes them if the import fails.
+    async fn target_has_keys(&self, observed: &Observation) -> Result<bool, NodeError> {
+        // Redis counts keys only in slots that it owns or imports.
+        let must_open = self.dialect == Dialect::Redis;
+        // Without a failover, any keys there are obsolete. A Redis import deletes them, and Valkey deletes those of an
+        // earlier attempt.
+        if self.job.failed_over.is_empty() && (must_open || self.job.resumed) {
+            return Ok(false);
+        }
+        if must_open {
+            self.set_remaining(observed, SetSlot::Importing(&observed.source.id)).await?;
+        }
+        let conn = self.pool.shared(&self.job.cluster, &observed.target.node).await?;
+        let slots: Vec<Slot> = observed.pending.remaining.iter().collect();
+        let target = NodeProbe::fetch(&conn, &observed.target.node, &slots).await?;
+        let has_keys = slots.iter().any(|slot| target.slot_state(*slot).keys > 0);
+        if must_open && !has_keys {
+            self.set_remaining(observed, SetSlot::Stable).await?;
+        }
+        Ok(has_keys)
+    }
+
+    /// Sends `SETSLOT` for the remaining slots to the target. The target rejects the command for a slot that it is
+    /// importing atomically, or whose leftover keys it is deleting (trimming). Those errors are ignored, because the
+    /// keys in such slots need not be preserved. After any other refusal, the target would count no keys where it may
+    /// have some. It refuses, for example, until it has heard of the source's election.
+    async fn set_remaining(&self, observed: &Observation, state: SetSlot<'_>) -> Result<(), NodeError> {
+        let conn = self.pool.shared(&self.job.cluster, &observed.target.node).await?;
+        let commands = observed.pending.remaining.iter().map(|slot| set_slot(slot, state)).collect();
+        self.job.lease.held().await;
+        for reply in
+            deadline::pipeline_with_deadline(&conn, &observed.target, deadline_ms(&observed.target), commands).await?
+        {
+            let Err(error_reply) = reply else { continue };
+            if error_reply.is_denied() {
+                return Err(conn.reply_error(error_reply).into());
+            }
+            if !["pending trim job", "active atomic slot migration"]
+                .iter()
+                .any(|words| error_reply.text().contains(words))
+            {
+                return Err(NodeError::Transient(conn.reply_error(error_reply).to_string().into()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Tries to reserve the source and target shards. If one is in use, waits for another action to release its shards
+    /// and returns `false`, so that the caller polls again.
+    async fn acquire_shards(&self, observed: &Observation, state: &mut PollState) -> bool {
+        if self.dialect == Dialect::Valkey && Replicas::of(self.pool, self.job, &observed.target).is_empty() {
+            return true;
+        }
+        let freed = self.busy.freed.notified();
+        // Valkey could run several imports at once, but a failover of the target would then lose several transfers.
+        let first = if self.dialect == Dialect::Valkey { self.to } else { self.from };
+        let pair = [first, self.to].map(|shard| (self.job.cluster.clone(), shard.id.clone()));
+        state.permit = self.busy.try_acquire(pair);
+        if state.permit.is_none() {
+            // To queue behind another action is no fault. That action reports its own problems.
+            state.rejection.clear();
+            state.obstructed_since = None;
+            self.job.progress.set_waiting(self.job.action.id, None);
+            // The caller must keep polling, to notice a failover.
+            let freed = timeout(REPORT_AFTER, freed);
+            tokio::select! {
+                _ = freed => {}
+                () = self.job.stop.wait() => {}
+            }
+            state.last_progress = Instant::now();
+        }
+        state.permit.is_some()
+    }
+
+    /// Returns `true` if the rate limit allows the task now. Otherwise waits and returns `false`, so that the caller
+    /// polls again.
+    async fn wait_for_rate_limit(&self, observed: &Observation, state: &mut PollState) -> Result<bool, Interrupt> {
+        let Some(per_second) = self.job.limits.bytes_per_second else { return Ok(true) };
+        if state.start_at.is_none() {
+            let bytes = self.remaining_bytes(observed).await?;
+            state.start_at = self.limiter.reserve(bytes, Some(per_second));
+            state.reserved_bytes = bytes;
+            state.is_charged = true;
+        }
+        let now = Instant::now();
+        let Some(start_at) = state.start_at.filter(|start_at| *start_at > now) else { return Ok(true) };
+        if start_at - now >= REPORT_AFTER {
+            let seconds = (start_at - now).as_secs();
+            let reason =
+                format!("the migration starts in about {seconds} s: the plan allows {per_second} bytes per second");
+            self.job.progress.set_waiting(self.job.action.id, Some(reason.into()));
+        }
+        tokio::select! {
+            () = delay_until(start_at) => {}
+            () = self.job.stop.wait() => {}
+        }
+        self.job.progress.set_waiting(self.job.action.id, None);
+        state.last_progress = Instant::now();
+        Ok(false)
+    }
+
+    /// Counts the bytes of a running task against the rate limit if an earlier leader started that task.
+    pub(super) async fn charge_inherited_task(&self, observed: &Observation, state: &mut PollState) {
+        let limit = self.job.limits.bytes_per_second;
+        if state.is_charged || limit.is_none() {
+            return;
+        }
+        // The task is already running, so a failed estimate is not retried.
+        state.is_charged = true;
+        if let Ok(bytes) = self.remaining_bytes(observed).await {
+            self.limiter.reserve(bytes, limit);
+        }
+    }
+
+    async fn remaining_bytes(&self, observed: &Observation) -> Result<u64, NodeError> {
+        let conn = self.pool.exclusive(&self.job.cluster, &observed.source.node).await?;
+        let slots: Vec<Slot> = observed.pending.remaining.iter().collect();
+        let listings = list_keys(&conn, &slots, BatchLimits::of(self.pool, self.job), false).await?;
+        let listed_bytes = listings.values().flat_map(|listing| &listing.keys).map(|key| key.bytes).sum();
+        if listings.values().all(|listing| listing.complete) {
+            return Ok(listed_bytes);
+        }
+        let estimate = self.estimate_bytes(&observed.source.node, &observed.pending.remaining).await;
+        Ok(estimate.unwrap_or(listed_bytes))
+    }
+}
