@@ -235,11 +235,12 @@ fn find_outages(cluster: &Cluster, expectation: &Expectation, drift: &[Drift]) -
         }
     }
     // Another plan may have removed a requested node. That is no shortfall if a new node has its address.
-    if let Some((_, node)) = cluster.list_departed().find(|(_, node)| expectation.nodes.contains(&node.id))
-        && cluster.find_at(&node.address).is_none()
-    {
-        let message = format!("the request lists {}, but that node has been removed", node.address);
-        shortfalls.push(ShortfallCode::NodeDown.with(message));
+    for (_, node) in cluster.list_departed() {
+        if expectation.nodes.contains(&node.id) && cluster.find_at(&node.address).is_none() {
+            let message = format!("the request lists {}, but that node has been removed", node.address);
+            shortfalls.push(ShortfallCode::NodeDown.with(message));
+            break;
+        }
     }
     // A node that the health checks have not reached yet cannot be assumed to be up.
     if cluster.policy.health.is_enabled()
