@@ -183,7 +183,7 @@ pub struct NodeHealth {
     /// Whether a failover marked the node as lost. If so, the leader proposes to return it to service when it recovers.
     pub ejected: bool,
     /// Whether a person has closed or stopped the leader's plan to eject the node. The leader then does not eject it,
-    /// whatever the setting `healing` says. A change of `status` clears this.
+    /// whatever the setting `healing` says. The node's recovery clears this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_declined: bool,
     /// The process that last replied. The leader reads it only from the memcached servers of shards with replicas.

@@ -38,7 +38,7 @@ impl HealthChecker {
         self.proposed.retain(|node| cluster.health_status(node) == HealthStatus::Unhealthy);
         let mut failed = self.tracker.failed_nodes(&cluster);
         // A person's refusal holds for the whole outage, also after a change of the leader or of the setting `healing`.
-        failed.retain(|node| !cluster.health.get(node).is_some_and(|health| health.is_declined));
+        failed.retain(|node| !cluster.is_ejection_declined(node));
         if failed.iter().any(|node| self.needs_failover(&cluster, node)) {
             self.eject(&cluster, &failed).await
         } else if cluster.is_idle() {

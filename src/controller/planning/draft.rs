@@ -72,7 +72,7 @@ pub fn draft(
     let statistics = task.statistics.as_deref();
     check_statistics_age(statistics, now)?;
     let lost = lost_shards(cluster);
-    let shards = list_shards(cluster, &lost);
+    let shards = list_shards(cluster, &task.strategy, &lost);
     let input = Input { table: &cluster.table, shards: &shards, lost: &lost, statistics };
     let facts = observations.map(|observations| &observations.facts);
     let scope = find_scope(cluster, &input, task)?;
@@ -196,13 +196,21 @@ fn count_required_approvals(cluster: &Cluster, author: &Principal, body: &PlanBo
 ///
 /// A plan that interrupts a rollout hands out the slots of the `lost` shards. A shard that the rollout has yet to join,
 /// or that its rollback is about to remove, must not get any of them, so its weight counts as zero.
-fn list_shards(cluster: &Cluster, lost: &BTreeSet<ShardId>) -> Vec<Shard> {
+fn list_shards(cluster: &Cluster, strategy: &Strategy, lost: &BTreeSet<ShardId>) -> Vec<Shard> {
     let mut shards: Vec<Shard> = cluster.shards.values().map(|shard| shard.value.clone()).collect();
     if cluster.has_rollout() && !lost.is_empty() {
         for shard in &mut shards {
             let is_unjoined = !cluster.has_joined(&shard.primary) && !will_join(cluster, &shard.primary);
             let is_leaving = cluster.is_rolled_back(&shard.primary) && cluster.table.count_of(&shard.id) == 0;
             if is_unjoined || is_leaving {
+                shard.weight = Weight::ZERO;
+            }
+        }
+    }
+    // A dead primary stays in service if a person has declined its ejection. A failover must not give it more slots.
+    if *strategy == Strategy::Rebalance(Goal::DrainOnly) {
+        for shard in &mut shards {
+            if cluster.is_ejection_declined(&shard.primary) {
                 shard.weight = Weight::ZERO;
             }
         }

@@ -167,6 +167,20 @@ async fn rejected_ejection_is_remembered_until_the_node_recovers() {
 }
 
 #[tokio::test]
+async fn failover_gives_no_slots_to_a_node_whose_ejection_was_rejected() {
+    let mut fleet = Fleet::new(HealingMode::Propose).await;
+    let plan = fleet.probe(3, &["node-a"]).await.open_failover().unwrap().plan.id.clone();
+    fleet.fixture.submit(Op::Reject { cluster: main(), plan }).await.unwrap();
+
+    let mut policy = fleet.fixture.cluster().policy.clone();
+    policy.healing = HealingMode::Automatic;
+    policy.health.max_ejected_percent = 70;
+    let configure = Op::ConfigureCluster { name: main(), if_match: None, driver: None, policy: Some(policy) };
+    fleet.fixture.submit(configure).await.unwrap();
+    assert_eq!(fleet.probe(5, &["node-a", "node-b"]).await.table.counts(), [5461, 0, 5461 + 5462]);
+}
+
+#[tokio::test]
 async fn recovered_node_returns_without_a_flush_or_an_acknowledgement() {
     let mut fleet = Fleet::new(HealingMode::Automatic).await;
     fleet.probe(3, &["node-a"]).await;

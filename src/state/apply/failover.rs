@@ -31,6 +31,12 @@ impl Cluster {
         self.health.get(node).map_or(HealthStatus::Unknown, |health| health.status)
     }
 
+    /// Returns whether a person has refused the ejection of `node` during its present outage.
+    #[must_use]
+    pub fn is_ejection_declined(&self, node: &NodeId) -> bool {
+        self.health.get(node).is_some_and(|health| health.is_declined)
+    }
+
     /// Whether so many nodes are down at the same time that failover must be suspended. A node is down if it is lost or
     /// unhealthy, or if `is_failing` returns true for it.
     ///
@@ -157,8 +163,10 @@ pub(super) fn report_health(
         }
         let ejected = old.is_some_and(|old| old.ejected);
         let run_id = old.and_then(|old| old.run_id.clone());
+        // An inconclusive probe does not end the outage.
+        let is_declined = status != HealthStatus::Healthy && cluster.is_ejection_declined(&node);
         let since = context.now;
-        let health = NodeHealth { status, since, error: error.clone(), outages, ejected, is_declined: false, run_id };
+        let health = NodeHealth { status, since, error: error.clone(), outages, ejected, is_declined, run_id };
         cluster.health.insert(node.clone(), health);
         outcome.audit.push(AuditEvent::NodeHealthChanged { node, status, error });
     }
@@ -190,6 +198,10 @@ pub(super) fn eject(
     // probe, which resets its health to unknown.
     let primaries: Vec<_> = nodes.iter().filter_map(|id| Some(cluster.shard_of(id)?.value.primary.clone())).collect();
     check_status(cluster, &primaries, |status| status == HealthStatus::Unhealthy)?;
+    // The refusal can have been committed after the leader made this plan.
+    if let Some(primary) = primaries.iter().find(|primary| cluster.is_ejection_declined(primary)) {
+        return Err(Rejection::conflict(format!("a person has declined the ejection of {primary}")));
+    }
     if cluster.is_failover_suspended() {
         return Err(Rejection::conflict("failover is suspended: too many nodes are down at once".to_owned()));
     }

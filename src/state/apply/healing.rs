@@ -13,8 +13,8 @@
 //! topology.
 
 use slotkeeper_core::domain::{
-    ActionKind, Actor, Address, Check, FindingCode, HealingMode, Instant, NodeId, NodeRepair, NodeState, PlanId,
-    PlanState, Principal, Slot,
+    ActionKind, Actor, Address, Check, FindingCode, HealingMode, HealthStatus, Instant, NodeId, NodeRepair, NodeState,
+    PlanId, PlanState, Principal, Slot,
 };
 
 use super::{Context, Outcome};
@@ -74,6 +74,7 @@ pub(super) fn note_refusal(cluster: &mut Cluster, context: &Context<'_>, id: &Pl
     for edit in record.edits.iter() {
         if let Edit::SetState { node, to: NodeState::Lost, .. } = edit
             && let Some(health) = cluster.health.get_mut(node)
+            && health.status != HealthStatus::Healthy
         {
             health.is_declined = true;
         }
