@@ -40,7 +40,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use slotkeeper_core::domain::{ClusterName, DriverKind};
+use slotkeeper_core::domain::ClusterName;
 use slotkeeper_driver::Driver;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
@@ -54,10 +54,7 @@ pub use self::leadership::run_while_leader;
 pub use self::observer::observe;
 use self::runner::RolloutRunner;
 pub use self::values::move_values;
-use crate::controller::{Caller, ControlError, Controller, Op, keep_holds};
-
-/// The drivers of this controller by kind.
-pub type Drivers = BTreeMap<DriverKind, Arc<dyn Driver>>;
+use crate::controller::{Caller, ControlError, Controller, Drivers, Op, keep_holds};
 
 /// Minimum time between two scans for new rollouts.
 const SCAN_INTERVAL: Duration = Duration::from_millis(10);

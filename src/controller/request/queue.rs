@@ -116,7 +116,7 @@ fn is_due(cluster: &Cluster, step: Step, plan: &PlanId) -> bool {
     list_due_steps(cluster).iter().any(|(due, record)| *due == step && record.plan.id == *plan)
 }
 
-/// Takes one step, and repeats it while it fails for a temporary reason. After [`RETRY_TIMEOUT`], the failure of a
+/// Takes one step, and repeats it while it fails for a temporary reason. After [`RETRY_TIMEOUT`], the refusal of a
 /// start or a refresh is final, so that no plan starts hours after anyone expected it.
 async fn take_step(controller: &Controller, name: &ClusterName, step: Step, record: &PlanRecord) {
     let plan = &record.plan.id;

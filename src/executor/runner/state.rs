@@ -18,8 +18,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{debug, error};
 
 use super::record::with_merged;
-use crate::controller::{Caller, Cluster, ControlError, Controller, Op, PlanRecord, SteerVerb};
-use crate::executor::Drivers;
+use crate::controller::{Caller, Cluster, ControlError, Controller, Drivers, Op, PlanRecord, SteerVerb};
 use crate::executor::backoff::LoadLimits;
 use crate::executor::movers::IdleTimer;
 use crate::executor::readers::ReaderWatch;

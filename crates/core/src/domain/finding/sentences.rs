@@ -405,9 +405,9 @@ impl Display for Finding {
                 let block_ms = keys.first().map_or(0, |key| key.bytes / MIGRATE_BYTES_PER_MS);
                 write!(f, "{}; migrating such a key blocks both nodes for up to {block_ms} ms", list(sizes))?;
                 if let Some(timeout_ms) = node_timeout_ms {
-write!(f, " (cluster-node-timeout: {timeout_ms} ms)")?;
-}
-Ok(())
+                    write!(f, " (cluster-node-timeout: {timeout_ms} ms)")?;
+                }
+                Ok(())
             }
             Self::SampleErrors(errors) => write!(f, "could not sample keys: {}", list(errors)),
             Self::UnexplainedMemory(nodes) => write!(
