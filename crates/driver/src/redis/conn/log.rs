@@ -24,10 +24,16 @@ impl Changes {
     /// Logs the changes among `commands`. Call this before sending them, so that a crash hides none.
     pub fn log(server: &str, commands: &[Cmd]) -> Self {
         let mut changes = Self::default();
+        // A migration sends two commands per key, so all commands share one buffer.
+        let mut words = Vec::new();
         for command in commands {
-            let words =
-                command.args_iter().filter_map(|word| if let Arg::Simple(word) = word { Some(word) } else { None });
-            changes.add(&words.collect::<Vec<_>>());
+            words.clear();
+            for argument in command.args_iter() {
+                if let Arg::Simple(word) = argument {
+                    words.push(word);
+                }
+            }
+            changes.add(&words);
         }
         changes.write(server, "sending", None);
         changes
