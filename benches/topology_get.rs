@@ -73,7 +73,7 @@ async fn start(shards: usize) -> ([(SocketAddr, String); 3], usize) {
         (address, format!("{head}host: {address}\r\nauthorization: Bearer {token}\r\naccept: application/json\r\n\r\n"))
     });
     let app = router(controller, ServerConfig::default());
-    tokio::spawn(listener::serve(ours, app, listener::Limits::default(), std::future::pending()));
+    tokio::spawn(listener::serve(ours, app, listener::ListenerLimits::default(), std::future::pending()));
     let headers = headers_of(&requests[0]).await;
     let mut content_type = HeaderMap::new();
     content_type.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));

@@ -41,7 +41,7 @@ enum Command {
     /// Force a new single-member group from a stopped member's data directory
     ForceNewGroup(app::ForceNewGroupArgs),
     #[command(flatten)]
-    Other(cli::Command),
+    Other(cli::ClientCommand),
 }
 
 #[derive(Subcommand)]

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use clap::builder::BoolishValueParser;
 use clap::{Arg, ArgAction, Args};
-use slotkeeper_cli::Driver;
+use slotkeeper_cli::DriverArg;
 use slotkeeper_core::domain::{MemberId, is_plain_number};
 
 use super::oidc::OidcTable;
@@ -168,7 +168,7 @@ pub struct DevArgs {
     pub listen: SocketAddr,
     /// Driver of the default cluster, unless it already has nodes [default: redis]
     #[arg(long, value_enum, conflicts_with_all = ["sample", "with_redis"])]
-    pub driver: Option<Driver>,
+    pub driver: Option<DriverArg>,
     /// Start with a sample cache fleet and a plan awaiting review, unless the default cluster already has nodes
     #[arg(long, conflicts_with = "with_redis")]
     pub sample: bool,

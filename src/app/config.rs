@@ -12,7 +12,7 @@ use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use slotkeeper_cli::Driver;
+use slotkeeper_cli::DriverArg;
 use slotkeeper_core::domain::{Address, DriverKind, MemberId, is_peer_address, is_plain_number};
 use slotkeeper_driver::redis::Secret;
 
@@ -168,7 +168,7 @@ impl Config {
     /// # Errors
     /// [`ConfigError`] when the address is not on loopback.
     pub fn from_dev_args(args: DevArgs) -> Result<Self, ConfigError> {
-        let driver = if args.sample { Some(DriverKind::Cache) } else { args.driver.map(Driver::kind) };
+        let driver = if args.sample { Some(DriverKind::Cache) } else { args.driver.map(DriverArg::kind) };
         let config = Self::from_serve_args(ServeArgs {
             data_dir: Some(args.data_dir),
             listen: Some(args.listen.to_string()),

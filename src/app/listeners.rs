@@ -17,8 +17,8 @@ use super::config::Config;
 use super::descriptors::Capacity;
 use crate::controller::Controller;
 use crate::raft::OpenError;
-use crate::server::listener::{self, Limits};
-use crate::tls::{Tls, TlsConfig};
+use crate::server::listener::{self, ListenerLimits};
+use crate::tls::{ReloadableTls, TlsConfig};
 
 /// Grace period for in-flight peer requests at shutdown.
 const PEER_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
@@ -28,25 +28,25 @@ const BACKLOG: i32 = 4096;
 /// A bound port that is not served yet.
 pub(super) struct Listener {
     socket: TcpListener,
-    limits: Limits,
+    limits: ListenerLimits,
     pub address: SocketAddr,
-    pub tls: Option<Arc<Tls>>,
+    pub tls: Option<Arc<ReloadableTls>>,
 }
 
 impl Listener {
     /// Binds the API port on the current runtime and the peer port, if there is one, on the `raft` runtime.
     pub async fn bind_all(config: &Config, capacity: Capacity, raft: &Runtime) -> anyhow::Result<(Self, Option<Self>)> {
-        let defaults = Limits::default();
+        let defaults = ListenerLimits::default();
         let connections_max = capacity.connections;
-        let api = Self::bind(config.listen, config.tls.clone(), Limits { connections_max, ..defaults }).await?;
+        let api = Self::bind(config.listen, config.tls.clone(), ListenerLimits { connections_max, ..defaults }).await?;
         let Some(address) = config.peer_listen else { return Ok((api, None)) };
         let unauthenticated_max = capacity.unauthenticated_peers;
-        let limits = Limits { drain: PEER_DRAIN_TIMEOUT, unauthenticated_max, ..defaults };
+        let limits = ListenerLimits { drain: PEER_DRAIN_TIMEOUT, unauthenticated_max, ..defaults };
         Ok((api, Some(raft.spawn(Self::bind(address, config.peer_tls.clone(), limits)).await??)))
     }
 
-    async fn bind(address: SocketAddr, tls: Option<TlsConfig>, limits: Limits) -> anyhow::Result<Self> {
-        let tls = tls.map(Tls::load).transpose().map_err(|error| OpenError::Config(error.to_string()))?;
+    async fn bind(address: SocketAddr, tls: Option<TlsConfig>, limits: ListenerLimits) -> anyhow::Result<Self> {
+        let tls = tls.map(ReloadableTls::load).transpose().map_err(|error| OpenError::Config(error.to_string()))?;
         let socket = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
         // Lengthen the queue. The clients of a failed member all arrive at once, and each connection that does not fit
         // is retried only after a second.
@@ -86,6 +86,6 @@ mod tests {
 
     #[test]
     fn idle_peer_connections_close_before_the_server_timeout() {
-        assert!(crate::raft::PEER_IDLE_MAX * 2 <= Limits::default().head_timeout);
+        assert!(crate::raft::PEER_IDLE_MAX * 2 <= ListenerLimits::default().head_timeout);
     }
 }

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
-use slotkeeper_oidc::{Config, Mapping, Provider, Rule};
+use slotkeeper_oidc::{Mapping, OidcConfig, Provider, Rule};
 
 use super::validation::{ConfigError, is_world_readable};
 
@@ -31,7 +31,7 @@ pub struct OidcTable {
 impl OidcTable {
     /// Reads the files that the table names and validates it. Does not contact the provider.
     pub(super) fn load(&self) -> Result<Provider, ConfigError> {
-        let config = Config {
+        let config = OidcConfig {
             issuer: self.issuer.clone(),
             client_id: self.client_id.clone(),
             client_secret: self.client_secret_file.as_deref().map(read_secret).transpose()?.map(Into::into),

@@ -14,7 +14,7 @@ use slotkeeper_core::domain::{Actor, Instant, MemberId, Principal, PrincipalName
 
 use super::args::parse_member_id;
 use super::config::parse_members;
-use crate::raft::{self, OpenError, RestoreContext, RestoreReport, SnapshotSummary};
+use crate::raft::{self, OpenError, RestoreContext, RestoreReport, SnapshotContents};
 
 /// Restores a snapshot into the data directory of a member of a new group.
 #[derive(Args, Clone, Debug)]
@@ -94,7 +94,7 @@ impl AuditArgs {
 ///
 /// # Errors
 /// Returns [`OpenError`] if the file is corrupt or has another format.
-pub fn inspect(file: &Path) -> Result<SnapshotSummary, OpenError> {
+pub fn inspect(file: &Path) -> Result<SnapshotContents, OpenError> {
     raft::inspect(file)
 }
 

@@ -1,7 +1,7 @@
 //! The `[redis]` section of the configuration file: how the controller connects to Redis and Valkey servers.
 //!
 //! [`RedisTable`] is the section as written, with paths in place of secrets. [`RedisTable::load`] validates it, reads
-//! those files and returns the [`Settings`] of the Redis driver, which is the code that talks to the servers. That
+//! those files and returns the [`RedisSettings`] of the Redis driver, which is the code that talks to the servers. That
 //! happens at the start and on every reload. Each `[[redis.access]]` entry gives some of the servers other credentials
 //! and TLS settings.
 //!
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use slotkeeper_driver::redis::{
-    Access, Credentials, Failpoints, MethodSetting, Networks, Origin, Secret, Settings, Tls, Trust,
+    Credentials, Failpoints, MethodSetting, Networks, Origin, RedisSettings, RedisTls, Secret, ServerAccess, Trust,
 };
 
 use super::validation::{ConfigError, is_world_readable};
@@ -92,14 +92,14 @@ impl RedisTable {
     ///
     /// # Errors
     /// Returns [`ConfigError`] if a setting is invalid. The message names the setting.
-    pub fn load(&self, own: Vec<SocketAddr>) -> Result<Settings, ConfigError> {
+    pub fn load(&self, own: Vec<SocketAddr>) -> Result<RedisSettings, ConfigError> {
         let inconsistent = |reason: &str| ConfigError::Inconsistent(format!("[redis] {reason}"));
         let mut allowed = Vec::new();
         for network in &self.allow_networks {
             allowed.push(network.parse().map_err(|reason: String| inconsistent(&format!("allow_networks: {reason}")))?);
         }
-        let defaults = Settings::default();
-        Ok(Settings {
+        let defaults = RedisSettings::default();
+        Ok(RedisSettings {
             credentials: load_credentials(MAIN_SECTION, self.username.as_deref(), self.password_file.as_deref())?,
             tls: self.tls.as_ref().map(|tls| tls.load(MAIN_SECTION)).transpose()?,
             overrides: self.access.iter().map(AccessTable::load).collect::<Result<_, _>>()?,
@@ -141,13 +141,13 @@ fn parse_duration_between(key: &str, text: &str, min: &str, max: &str) -> Result
 }
 
 impl AccessTable {
-    fn load(&self) -> Result<Access, ConfigError> {
+    fn load(&self) -> Result<ServerAccess, ConfigError> {
         let inconsistent = |reason: String| ConfigError::Inconsistent(format!("[[redis.access]] servers: {reason}"));
         if self.servers.is_empty() {
             return Err(inconsistent("must not be empty".to_owned()));
         }
         let section = self.section_name();
-        Ok(Access {
+        Ok(ServerAccess {
             servers: self.servers.iter().map(|text| text.parse().map_err(inconsistent)).collect::<Result<_, _>>()?,
             credentials: load_credentials(&section, self.username.as_deref(), self.password_file.as_deref())?,
             tls: self.tls.as_ref().map(|tls| tls.load(&section)).transpose()?,
@@ -156,12 +156,12 @@ impl AccessTable {
 
     /// Prefix for errors in this section.
     fn section_name(&self) -> String {
-        format!("{}:", Access::table(&self.servers))
+        format!("{}:", ServerAccess::table(&self.servers))
     }
 }
 
 impl TlsTable {
-    fn load(&self, section: &str) -> Result<Tls, ConfigError> {
+    fn load(&self, section: &str) -> Result<RedisTls, ConfigError> {
         let identity = match (&self.cert, &self.key) {
             (Some(cert), Some(key)) => {
                 Some((read_file(section, "tls.cert", cert)?, Secret::new(&read_secret(section, "tls.key", key)?)))
@@ -170,7 +170,7 @@ impl TlsTable {
             _ => return Err(ConfigError::Inconsistent(format!("{section} tls: cert and key must be set together"))),
         };
         let trust = Trust::Ca(read_file(section, "tls.ca", &self.ca)?);
-        let tls = Tls { trust, identity, server_name: self.server_name.clone() };
+        let tls = RedisTls { trust, identity, server_name: self.server_name.clone() };
         tls.validate(Origin::File).map_err(|reason| ConfigError::Inconsistent(format!("{section} {reason}")))?;
         Ok(tls)
     }
@@ -263,7 +263,7 @@ mod tests {
 
     use super::*;
 
-    fn load(text: &str) -> Result<Settings, String> {
+    fn load(text: &str) -> Result<RedisSettings, String> {
         let table: RedisTable = toml::from_str(text).map_err(|error| error.to_string())?;
         table.load(Vec::new()).map_err(|error| error.to_string())
     }

@@ -181,9 +181,9 @@ impl Server {
     }
 }
 
-/// Starts a shell that leads a new process group, and sends SIGTERM to that group when its input ends. The kernel closes
-/// the input when this process exits, even after SIGKILL. The separate group also keeps Ctrl-C from reaching the servers
-/// before the controller has stopped.
+/// Starts a shell that leads a new process group, and sends SIGTERM to that group when its input ends. The kernel
+/// closes the input when this process exits, even after SIGKILL. The separate group also keeps Ctrl-C from reaching the
+/// servers before the controller has stopped.
 fn start_watchdog() -> anyhow::Result<Child> {
     Command::new("/bin/sh")
         .args(["-c", "read -r line; kill -s TERM 0"])

@@ -15,7 +15,7 @@ use clap::ArgMatches;
 use futures::{StreamExt as _, stream};
 use slotkeeper_core::domain::{Address, ClusterName, DriverKind};
 use slotkeeper_driver::health::Prober;
-use slotkeeper_driver::redis::{ConnectionPool, Servers, Settings};
+use slotkeeper_driver::redis::{ConnectionPool, RedisSettings, Servers};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -148,11 +148,12 @@ impl Reloader {
     async fn apply(&self, table: RedisTable) -> Result<bool, ReloadError> {
         let old = self.pool.settings();
         let own = old.networks.own.clone();
-        let Settings { credentials, tls, overrides, networks, .. } = spawn_blocking(move || table.load(own)).await??;
+        let RedisSettings { credentials, tls, overrides, networks, .. } =
+            spawn_blocking(move || table.load(own)).await??;
         if (&credentials, &tls, &overrides, &networks) == (&old.credentials, &old.tls, &old.overrides, &old.networks) {
             return Ok(false);
         }
-        let new = Settings { credentials, tls, overrides, networks, ..Settings::clone(&old) };
+        let new = RedisSettings { credentials, tls, overrides, networks, ..RedisSettings::clone(&old) };
         self.check_rollouts(&old, &new).await?;
         self.prober.set_settings(new.clone());
         self.pool.set_settings(new);
@@ -161,7 +162,7 @@ impl Reloader {
 
     /// Fails if a node of a cluster with a rollout allows a command with the `old` settings, but not with the `new`
     /// ones. Other clusters are not checked, because it must be possible to withdraw access.
-    async fn check_rollouts(&self, old: &Settings, new: &Settings) -> Result<(), ReloadError> {
+    async fn check_rollouts(&self, old: &RedisSettings, new: &RedisSettings) -> Result<(), ReloadError> {
         let clusters = self.controller.clusters();
         let busy = clusters.iter().filter(|cluster| cluster.driver == DriverKind::Redis && cluster.has_rollout());
         let is_affected = |Address { host, port }: &Address| {
@@ -182,10 +183,10 @@ impl Reloader {
 async fn check_node(
     cluster: &ClusterName,
     address: Address,
-    old: &Settings,
-    new: &Settings,
+    old: &RedisSettings,
+    new: &RedisSettings,
 ) -> Result<(), ReloadError> {
-    let servers = |settings: &Settings| Servers::new(Arc::new(ConnectionPool::new(settings.clone())));
+    let servers = |settings: &RedisSettings| Servers::new(Arc::new(ConnectionPool::new(settings.clone())));
     let outcome = servers(new).list_denied_commands(&address).await;
     if outcome.as_ref().is_ok_and(Vec::is_empty) {
         return Ok(());

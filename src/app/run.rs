@@ -47,7 +47,7 @@ use crate::executor;
 use crate::monitor::{self, Webhook};
 use crate::raft::{self, OpenError, Raft, Tuning};
 use crate::server::{self, ServerConfig, listener};
-use crate::tls::Tls;
+use crate::tls::ReloadableTls;
 
 /// Exit code for an invalid configuration or data directory.
 const EXIT_CONFIGURATION: u8 = 2;
@@ -58,7 +58,8 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 const IMPORT_ATTEMPTS: u32 = 20;
 const IMPORT_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// `slotkeeper serve`: runs until SIGTERM or SIGINT, and reloads on SIGHUP. `matches` holds the parsed [`super::ServeArgs`].
+/// `slotkeeper serve`: runs until SIGTERM or SIGINT, and reloads on SIGHUP. `matches` holds the parsed
+/// [`super::ServeArgs`].
 #[must_use]
 pub fn serve(matches: &clap::ArgMatches) -> ExitCode {
     let (args, explicit) = match options::resolve(matches) {
@@ -138,8 +139,8 @@ fn fail(format: LogFormat, error: &anyhow::Error) -> ExitCode {
 fn server_config(
     config: &Config,
     capacity: Capacity,
-    api_tls: Option<Arc<Tls>>,
-    peer_tls: Option<Arc<Tls>>,
+    api_tls: Option<Arc<ReloadableTls>>,
+    peer_tls: Option<Arc<ReloadableTls>>,
 ) -> Result<ServerConfig, super::validation::ConfigError> {
     Ok(ServerConfig {
         oidc: config.oidc.as_ref().map(|table| table.load().map(Arc::new)).transpose()?,
@@ -183,7 +184,7 @@ async fn run_controller(
         // No task has started yet, so there is nothing to shut down.
         () = signals.recv() => return Ok(()),
     };
-    let raft_config = raft::Config { tls: peer_tls, ..raft_config(&config, joined) };
+    let raft_config = raft::MemberConfig { tls: peer_tls, ..raft_config(&config, joined) };
     let (raft, peer_router) = runtimes.raft.spawn(Raft::open(raft_config)).await??;
     let mut removed = raft.removed();
     let controller = Controller::new(raft);
@@ -321,18 +322,18 @@ fn create_webhook(config: &Config, api: &Listener) -> anyhow::Result<Option<Webh
     webhook.transpose().context("cannot create the webhook client")
 }
 
-fn raft_config(config: &Config, join: Option<raft::Join>) -> raft::Config {
+fn raft_config(config: &Config, join: Option<raft::Join>) -> raft::MemberConfig {
     // A standalone member has ID 1. If it has no peer port either, it gets a placeholder address.
     let id = config.member_id.unwrap_or(1);
     let peer_address = config.initial_members.get(&id).or(config.peer_address.as_ref());
-    raft::Config {
+    raft::MemberConfig {
         member_id: config.member_id,
         initial_members: config.initial_members.clone(),
         join,
         on_authenticated: listener::mark_authenticated,
         peer_secret: config.peer_secret.as_ref().map(|secret| secret.expose().to_owned()),
         tuning: Tuning::default(),
-        ..raft::Config::new(&config.data_dir, peer_address.map_or("127.0.0.1:0", String::as_str))
+        ..raft::MemberConfig::new(&config.data_dir, peer_address.map_or("127.0.0.1:0", String::as_str))
     }
 }
 

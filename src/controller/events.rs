@@ -31,14 +31,14 @@ pub(super) type DriftCounts = BTreeMap<ClusterName, BTreeMap<FindingCode, u64>>;
 
 /// The new state of one part of a cluster.
 #[derive(Clone, Debug)]
-pub struct Event {
+pub struct ClusterEvent {
     /// The cluster that changed.
     pub cluster: ClusterName,
     /// What changed.
     pub kind: EventKind,
 }
 
-/// The subject of an [`Event`].
+/// The subject of an [`ClusterEvent`].
 #[derive(Clone, Debug)]
 pub enum EventKind {
     /// The topology, driver, policy or node health changed. `None` means that the cluster was deleted.
@@ -61,7 +61,7 @@ struct Subscription {
 
 /// Streams the current state, then its changes. The current state consists of each cluster with its drift, its
 /// unfinished plans and its newest plan. The stream ends when this member stops.
-pub fn subscribe(controller: &Controller) -> impl Stream<Item = Event> + Send + use<> {
+pub fn subscribe(controller: &Controller) -> impl Stream<Item = ClusterEvent> + Send + use<> {
     let mut subscription = Subscription {
         controller: controller.clone(),
         applied: controller.applied(),
@@ -102,13 +102,13 @@ pub(super) async fn read_leader_drift(group: &dyn Group) -> DriftCounts {
 
 impl Subscription {
     /// Returns an event for everything that differs from the last report, and notes it as reported.
-    fn take_changes(&mut self) -> Vec<Event> {
+    fn take_changes(&mut self) -> Vec<ClusterEvent> {
         let clusters = self.controller.read(|state| state.clusters.clone());
         let drift = self.drift.borrow_and_update();
         let mut events = Vec::new();
         for name in self.reported_clusters.keys().filter(|name| !clusters.contains_key(*name)) {
             self.reported_drift.remove(name);
-            events.push(Event { cluster: name.clone(), kind: EventKind::Cluster(None) });
+            events.push(ClusterEvent { cluster: name.clone(), kind: EventKind::Cluster(None) });
         }
         for (name, cluster) in &clusters {
             let mut kinds = cluster_changes(self.reported_clusters.get(name), cluster);
@@ -116,7 +116,7 @@ impl Subscription {
                 self.reported_drift.insert(name.clone(), counts.clone());
                 kinds.push(EventKind::Drift(counts.clone()));
             }
-            events.extend(kinds.into_iter().map(|kind| Event { cluster: name.clone(), kind }));
+            events.extend(kinds.into_iter().map(|kind| ClusterEvent { cluster: name.clone(), kind }));
         }
         self.reported_clusters = clusters;
         events

@@ -14,7 +14,7 @@
 //! |---|---|---|
 //! | [`Requests`] | Turns a request into a plan | Nothing |
 //! | [`Rollouts`] | Starts and steers rollouts | The speed of each rollout |
-//! | [`Nodes`] | Queries the data nodes for a request | The drivers |
+//! | [`NodeQueries`] | Queries the data nodes for a request | The drivers |
 //! | [`Observer`] | Polls the data nodes on the leader | Node statuses, drift and shared readings |
 //! | [`Tokens`] | Creates and checks tokens and sessions | The watchers of revocations |
 //! | [`MemberAdmin`] | Changes the Raft group | Nothing |
@@ -54,11 +54,11 @@ use tokio::sync::watch;
 pub use self::background::BootstrapConfig;
 pub use self::consensus::Group;
 pub use self::error::ControlError;
-pub use self::events::{Event, EventKind, subscribe};
+pub use self::events::{ClusterEvent, EventKind, subscribe};
 pub use self::healing::{Healer, Treatment};
 pub use self::health::HealthChecker;
 pub use self::ids::Random;
-pub use self::maintenance::{EndOptions, Grant, begin_maintenance, end_maintenance};
+pub use self::maintenance::{EndOptions, StopPermit, begin_maintenance, end_maintenance};
 pub use self::members::{Invitation, Joined, Member, MemberAdmin, Membership, Removal};
 pub use self::nodes::hold::{hold_if_busy, keep_holds};
 pub use self::nodes::import::{ImportOptions, ImportResult, import_nodes_text, import_seed};
@@ -67,7 +67,7 @@ pub use self::nodes::slot_stats::{LiveSlotStats, SlotStats};
 pub use self::nodes::status::ClusterStatus;
 pub use self::nodes::succession::import_topology;
 pub use self::nodes::survey::{DriftReport, Drivers};
-pub use self::nodes::{Nodes, Observer};
+pub use self::nodes::{NodeQueries, Observer};
 pub use self::planning::explain::{Subject, explain_plan, explain_slot};
 pub use self::request::{ChangeResult, Requests, StartMode, Submission};
 pub use self::rollouts::Rollouts;
@@ -75,15 +75,15 @@ pub use self::storage::Storage;
 pub use self::telemetry::Counters;
 #[cfg(feature = "test-util")]
 pub use self::testing::InMemoryGroup;
-pub use self::tokens::{Bearer, Identity, Tokens};
+pub use self::tokens::{AuthenticatedCaller, Bearer, Tokens};
 use crate::publish::Publisher;
 use crate::raft::RaftError;
 pub use crate::raft::{BOUNDS_US, Backup, CommitLatency, Freshness, LEADER_SILENCE_MAX_MS, LeaderStatus, Status};
 pub use crate::state::{
-    Addition, Approval, AuditRecord, BoundsChange, Change, ClaimReport, Cluster, Credential, Departure, Derivation,
-    DesiredNodes, DesiredShard, Edit, Expectation, Failover, FollowUp, Idempotency, LastingProblem, Layout, Op, Patch,
-    Place, PlanRecord, Precedence, Precondition, Previous, ProblemSubject, Receipt, Repair, ReplicaMigration, Request,
-    RequestEnd, RequestKind, Resource, Source, StateChange, SteerVerb, Switchover, Token, Transition,
+    Addition, Approval, AuditRecord, BoundsChange, Change, ClaimReport, Cluster, CommandReceipt, Credential, Departure,
+    Derivation, DesiredNodes, Edit, Expectation, Failover, FollowUp, Idempotency, LastingProblem, Layout, Op, Patch,
+    Place, PlanRecord, Precedence, Precondition, Previous, ProblemSubject, Repair, ReplicaMigration, Request,
+    RequestEnd, RequestKind, RequestedShard, Resource, Source, StateChange, SteerVerb, Switchover, Token, Transition,
     UnresolvedRequest, Verdict, Versioned,
 };
 use crate::state::{Command, State};
@@ -262,7 +262,7 @@ impl Controller {
     ///
     /// # Errors
     /// Fails if the operation is rejected, the group is unavailable, or the commit times out.
-    pub async fn submit(&self, caller: &Caller, op: Op) -> Result<Receipt, ControlError> {
+    pub async fn submit(&self, caller: &Caller, op: Op) -> Result<CommandReceipt, ControlError> {
         self.inner.clock.wait_until_confirmed().await?;
         let committed = self.inner.group.submit(self.stamp(caller, op)).await?;
         Ok(committed.applied.outcome?)
@@ -272,27 +272,27 @@ impl Controller {
     ///
     /// # Errors
     /// Fails like [`Self::submit`], and if the term has ended.
-    pub async fn submit_in(&self, term: u64, caller: &Caller, op: Op) -> Result<Receipt, ControlError> {
+    pub async fn submit_in(&self, term: u64, caller: &Caller, op: Op) -> Result<CommandReceipt, ControlError> {
         self.inner.clock.wait_until_confirmed().await?;
         let committed = self.inner.group.submit_in(term, self.stamp(caller, op)).await?;
         Ok(committed.applied.outcome?)
     }
 
     /// Applies an operation to a copy of the local state and returns the outcome.
-    fn dry_run_op(&self, caller: &Caller, op: Op) -> Result<Receipt, Rejection> {
+    fn dry_run_op(&self, caller: &Caller, op: Op) -> Result<CommandReceipt, Rejection> {
         let mut copy = self.read(State::clone);
         copy.apply(&self.stamp(caller, op)).outcome
     }
 
     /// Returns the receipt of an earlier request with the same idempotency key. Call this before validating, because
     /// the first request's effects can make a retry look invalid.
-    fn previous_receipt(&self, caller: &Caller, cluster: &ClusterName) -> Result<Option<Receipt>, ControlError> {
+    fn previous_receipt(&self, caller: &Caller, cluster: &ClusterName) -> Result<Option<CommandReceipt>, ControlError> {
         let Some(idempotency) = &caller.idempotency else { return Ok(None) };
         let key = idempotency.scoped_key(&caller.actor, Some(cluster));
         match self.read(|state| state.idempotency.get(&key).cloned()) {
             None => Ok(None),
             Some(first) if first.request == idempotency.request => {
-                Ok(Some(Receipt { repeated: true, ..first.receipt }))
+                Ok(Some(CommandReceipt { repeated: true, ..first.receipt }))
             }
             Some(_) => Err(Rejection::IdempotencyMismatch { key: idempotency.key.clone() }.into()),
         }
@@ -355,8 +355,8 @@ impl Controller {
 
     /// Returns the part that queries the data nodes.
     #[must_use]
-    pub fn nodes(&self) -> Nodes<'_> {
-        Nodes { controller: self, access: &self.inner.node_access }
+    pub fn nodes(&self) -> NodeQueries<'_> {
+        NodeQueries { controller: self, access: &self.inner.node_access }
     }
 
     /// Returns the part that has the leader's observations of the nodes.

@@ -12,7 +12,7 @@ use slotkeeper_core::domain::{ActionId, BackoffLimits, Rollout, RolloutState, Ro
 use slotkeeper_driver::{Driver, StopMode};
 
 use super::backoff::{ShardCheck, Violation, check_shard};
-use super::scheduler::{LocalProgress, MergeCandidates, Step, route_of};
+use super::scheduler::{LocalProgress, MergeCandidates, RunnerStep, route_of};
 use crate::controller::{Cluster, PlanRecord};
 
 /// Returns the reasons why the automatic back-off delays the actions `ids`. It never delays a repair or a rollback.
@@ -96,8 +96,8 @@ pub async fn admit(
     record: &PlanRecord,
     driver: &dyn Driver,
     local: &mut LocalProgress,
-) -> Result<Step, Vec<Violation>> {
-    let (Some(nodes), Some(rollout)) = (driver.nodes(), &record.rollout) else { return Ok(Step::Begin(ids)) };
+) -> Result<RunnerStep, Vec<Violation>> {
+    let (Some(nodes), Some(rollout)) = (driver.nodes(), &record.rollout) else { return Ok(RunnerStep::Begin(ids)) };
     let plan = &record.plan;
     let mut max_bytes = cluster.policy.max_transfer_bytes;
     let mut violations = Vec::new();
@@ -112,9 +112,11 @@ pub async fn admit(
         return Err(violations);
     }
 
-    let Some(candidates) = MergeCandidates::find(plan, rollout, local, ids[0]) else { return Ok(Step::Begin(ids)) };
+    let Some(candidates) = MergeCandidates::find(plan, rollout, local, ids[0]) else {
+        return Ok(RunnerStep::Begin(ids));
+    };
     if max_bytes == 0 {
-        return Ok(Step::Begin(ids));
+        return Ok(RunnerStep::Begin(ids));
     }
     let sample = nodes.sample(&cluster.topology(), &candidates.slots()).await;
     // A sample misses rare large keys. Assume that all memory which it cannot explain belongs to this transfer.
@@ -122,5 +124,5 @@ pub async fn admit(
         max_bytes = max_bytes.saturating_sub(unexplained.bytes);
     }
     let merged = candidates.select(&sample.slot_bytes, max_bytes);
-    Ok(if merged.len() > 1 { Step::BeginMerged(merged) } else { Step::Begin(ids) })
+    Ok(if merged.len() > 1 { RunnerStep::BeginMerged(merged) } else { RunnerStep::Begin(ids) })
 }

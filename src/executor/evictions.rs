@@ -16,7 +16,7 @@ use slotkeeper_core::domain::{
 };
 use slotkeeper_driver::nodes::NodesError;
 
-use super::scheduler::{Step, route_of};
+use super::scheduler::{RunnerStep, route_of};
 use super::shards::RolloutShards;
 
 /// Returns a step to commit if a target has evicted keys that nobody has agreed to lose. The first call that finds
@@ -24,7 +24,7 @@ use super::shards::RolloutShards;
 ///
 /// # Errors
 /// Fails if a target cannot be queried.
-pub async fn check(shards: &RolloutShards<'_>) -> Result<Option<Step>, NodesError> {
+pub async fn check(shards: &RolloutShards<'_>) -> Result<Option<RunnerStep>, NodesError> {
     if shards.rollout.is_ending() || shards.record.acks.contains(&FindingCode::Memory.into()) {
         return Ok(None);
     }
@@ -37,12 +37,12 @@ pub async fn check(shards: &RolloutShards<'_>) -> Result<Option<Step>, NodesErro
         let recorded = evidence.memory_of(&shard.id);
         if recorded.evicted_keys > 0 {
             let remedy = Remedy::AcceptEvictions.or(Remedy::AbortAndReplan);
-            return Ok(describe(shards).await.map(|cause| Step::Block(cause.with_remedy(remedy))));
+            return Ok(describe(shards).await.map(|cause| RunnerStep::Block(cause.with_remedy(remedy))));
         }
         let evicted_keys = count?;
         if evicted_keys > 0 {
             // The count is committed first, so that a restart of the server cannot end the block.
-            return Ok(Some(Step::SetTargetMemory(shard.id.clone(), TargetMemory { evicted_keys, ..recorded })));
+            return Ok(Some(RunnerStep::SetTargetMemory(shard.id.clone(), TargetMemory { evicted_keys, ..recorded })));
         }
     }
     Ok(None)

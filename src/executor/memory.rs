@@ -25,7 +25,7 @@ use slotkeeper_driver::memory::{Effort, Measurement, Memory, MoveMemory, MoveSiz
 use slotkeeper_driver::nodes::NodesError;
 
 use super::evictions;
-use super::scheduler::{Step, route_of};
+use super::scheduler::{RunnerStep, route_of};
 use super::shards::RolloutShards;
 use crate::controller::PlanRecord;
 
@@ -62,7 +62,7 @@ enum Room {
     /// The move may fit if it is not merged, and no other one is in flight.
     OnlyAlone,
     /// This step must be committed instead.
-    Replace(Step),
+    Replace(RunnerStep),
 }
 
 impl Room {
@@ -105,7 +105,11 @@ impl Reservations {
     ///
     /// # Errors
     /// Fails if a server cannot be queried.
-    pub async fn admit(&mut self, step: Step, shards: &RolloutShards<'_>) -> Result<Option<Step>, NodesError> {
+    pub async fn admit(
+        &mut self,
+        step: RunnerStep,
+        shards: &RolloutShards<'_>,
+    ) -> Result<Option<RunnerStep>, NodesError> {
         // An operator has accepted that keys may be evicted.
         if shards.record.acks.contains(&FindingCode::Memory.into()) {
             *self = Self::new();
@@ -120,8 +124,8 @@ impl Reservations {
             return Ok(Some(instead));
         }
         let ids = match &step {
-            Step::Begin(ids) => ids.as_slice(),
-            Step::BeginMerged(ids) => {
+            RunnerStep::Begin(ids) => ids.as_slice(),
+            RunnerStep::BeginMerged(ids) => {
                 if let Ok(Room::Fits(reservation)) = self.check_room(ids, &running, shards).await {
                     self.moves.insert(ids[0], reservation);
                     return Ok(Some(step));
@@ -148,11 +152,11 @@ impl Reservations {
             running.push(id);
             admitted.push(id);
         }
-        Ok(Some(Step::Begin(admitted)))
+        Ok(Some(RunnerStep::Begin(admitted)))
     }
 
     /// Drops the reservations of the moves that have ended. Returns a step if one of them shows a larger growth.
-    async fn release_finished(&mut self, running: &[ActionId], shards: &RolloutShards<'_>) -> Option<Step> {
+    async fn release_finished(&mut self, running: &[ActionId], shards: &RolloutShards<'_>) -> Option<RunnerStep> {
         while let Some(id) = self.moves.keys().copied().find(|id| !running.contains(id)) {
             let reservation = self.moves.remove(&id)?;
             // Compare the keys on the target with their measurement on the source, if that is due.
@@ -169,7 +173,7 @@ impl Reservations {
             let recorded = shards.rollout.evidence.memory_of(&to);
             let growth = before.find_growth(&slots, &after);
             if growth > recorded.growth {
-                return Some(Step::SetTargetMemory(to, TargetMemory { growth, ..recorded }));
+                return Some(RunnerStep::SetTargetMemory(to, TargetMemory { growth, ..recorded }));
             }
         }
         None
@@ -212,7 +216,7 @@ impl Reservations {
         if (relieves_full_cache || was_full) && !recorded.is_full_cache {
             // Commit this first, so that the target's evictions do not block the rollout.
             let memory = TargetMemory { is_full_cache: true, ..recorded };
-            return Ok(Room::Replace(Step::SetTargetMemory(to.clone(), memory)));
+            return Ok(Room::Replace(RunnerStep::SetTargetMemory(to.clone(), memory)));
         }
         if relieves_full_cache {
             return Ok(Room::unrestricted());
@@ -311,7 +315,7 @@ impl Candidate<'_> {
         }
         let needed_bytes = self.target.facts.needed_bytes_to_begin(size.payload(self.growth));
         if needed_bytes > self.target.facts.free_bytes() {
-            return Ok(Room::Replace(Step::Block(self.describe_shortage(needed_bytes, shards).await)));
+            return Ok(Room::Replace(RunnerStep::Block(self.describe_shortage(needed_bytes, shards).await)));
         }
         let mut reservation = Reservation { payload, measurement: Some(thorough), growth_check: None };
         // Measure the growth after this move if it is unknown, or if memory is so short that it matters.

@@ -8,7 +8,7 @@
 
 use slotkeeper_core::domain::{ActionState, Cause, CauseCode, Instant, Remedy, Rollout, RolloutState, opens_at};
 
-use super::scheduler::Step;
+use super::scheduler::RunnerStep;
 use crate::controller::{Cluster, PlanRecord};
 
 /// The shortest time after which movers count as absent. A mover pauses between two attempts to claim an action, and a
@@ -25,12 +25,12 @@ pub struct IdleTimer {
 
 impl IdleTimer {
     /// Returns the step for a rollout that otherwise waits. `now_ms` is the monotonic clock.
-    pub fn next_step(&mut self, cluster: &Cluster, record: &PlanRecord, now_ms: u64, now: Instant) -> Step {
-        let Some(rollout) = &record.rollout else { return Step::Wait(None) };
+    pub fn next_step(&mut self, cluster: &Cluster, record: &PlanRecord, now_ms: u64, now: Instant) -> RunnerStep {
+        let Some(rollout) = &record.rollout else { return RunnerStep::Wait(None) };
         let is_running = rollout.state == RolloutState::Running;
         let has_work = is_running || rollout.state == RolloutState::RollingBack;
         if !has_work || rollout.restored || rollout.in_flight().next().is_some() {
-            return Step::Wait(None);
+            return RunnerStep::Wait(None);
         }
         // Movers cannot claim anything outside the plan's time windows, so that time does not count.
         let awaits_window = is_running && opens_at(record.windows(), now).is_some();
@@ -39,15 +39,15 @@ impl IdleTimer {
         }
         let due_ms = self.since_ms + cluster.policy.claim_timeout_ms.max(IDLE_TIMEOUT_MIN_MS);
         if now_ms < due_ms {
-            return Step::Wait(Some(due_ms - now_ms));
+            return RunnerStep::Wait(Some(due_ms - now_ms));
         }
         let cause = explain_idleness(cluster, rollout);
         let is_reported = rollout.cause.as_ref().is_some_and(|current| current.code == cause.code);
         match cause.code {
-            _ if is_reported => Step::Wait(None),
+            _ if is_reported => RunnerStep::Wait(None),
             // The rollout stays running, so that a mover can claim an action as soon as it starts.
-            CauseCode::NoMover if is_running => Step::SetCause(Some(cause)),
-            _ => Step::Block(cause),
+            CauseCode::NoMover if is_running => RunnerStep::SetCause(Some(cause)),
+            _ => RunnerStep::Block(cause),
         }
     }
 }

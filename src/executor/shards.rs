@@ -19,12 +19,12 @@ use slotkeeper_core::domain::{
 use slotkeeper_driver::{Driver, ProgressReporter, Reason, ShardQuery, ShardReport};
 
 use super::scheduler::route_of;
-use crate::controller::{Cluster, Nodes, PlanRecord};
+use crate::controller::{Cluster, NodeQueries, PlanRecord};
 
 /// The shards of one rollout, as the driver sees them.
 pub struct RolloutShards<'a> {
     pub driver: &'a dyn Driver,
-    pub nodes: Nodes<'a>,
+    pub nodes: NodeQueries<'a>,
     pub cluster: &'a Cluster,
     pub topology: Topology,
     pub record: &'a PlanRecord,

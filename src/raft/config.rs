@@ -1,5 +1,5 @@
 //! The settings with which `Raft::open` starts a member, and the size and time limits that several Raft modules share.
-//! `app` builds the [`Config`] from the command line and the configuration file.
+//! `app` builds the [`MemberConfig`] from the command line and the configuration file.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,7 +12,7 @@ use slotkeeper_core::domain::MemberId;
 
 use super::FatalHook;
 use crate::state::COMMAND_VERSION;
-use crate::tls::Tls;
+use crate::tls::ReloadableTls;
 
 /// Maximum size of an `AppendEntries` request.
 pub(crate) const ENTRIES_MAX_BYTES: usize = 64 << 20;
@@ -37,7 +37,7 @@ pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Configuration of a Raft member.
 #[derive(Clone)]
-pub struct Config {
+pub struct MemberConfig {
     /// The data directory. Only one process can use it at a time.
     pub data_dir: PathBuf,
     /// This member's ID. Defaults to the ID of `peer_address` in `initial_members`, or to 1 if that map is empty.
@@ -50,7 +50,7 @@ pub struct Config {
     /// rights.
     pub peer_secret: Option<String>,
     /// Mutual TLS for outgoing connections. The caller must serve the peer routes with it too.
-    pub tls: Option<Arc<Tls>>,
+    pub tls: Option<Arc<ReloadableTls>>,
     /// Called with the extensions of each authenticated peer request, before its body is read.
     pub on_authenticated: fn(&Extensions),
     /// The existing group to join. Ignored if the data directory already belongs to a member.
@@ -115,7 +115,7 @@ impl Tuning {
     }
 }
 
-impl Config {
+impl MemberConfig {
     /// Configures a single-member group. A fatal error exits the process with code 10.
     #[must_use]
     pub fn new(data_dir: &Path, peer_address: &str) -> Self {
@@ -135,7 +135,7 @@ impl Config {
     }
 }
 
-impl fmt::Debug for Config {
+impl fmt::Debug for MemberConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Config")
             .field("data_dir", &self.data_dir)

@@ -38,7 +38,7 @@ use super::rpc::RpcState;
 use super::state_machine::{AppliedState, Core};
 use super::status::{LeaderContact, MemberStatus, list, members, millis, successors};
 use super::store::Store;
-use super::types::{Freshness, Request, Types};
+use super::types::{Freshness, SharedCommand, Types};
 use super::{COMMAND_MAX_BYTES, Committed, FatalHook, LeaderCallFn, LeaderStatus, RaftError, Status};
 use crate::state::{Applied, AuditRecord, Command, State};
 
@@ -103,7 +103,7 @@ impl Raft {
     /// Returns [`RaftError`] if the command was not committed or its outcome is unknown. A state machine
     /// [`Rejection`](slotkeeper_core::domain::Rejection) is returned in [`Committed::applied`].
     pub async fn submit(&self, command: Command) -> Result<Committed, RaftError> {
-        let request = Request::new(command);
+        let request = SharedCommand::new(command);
         let bytes = request.bytes();
         if bytes > COMMAND_MAX_BYTES {
             return Err(RaftError::TooLarge { bytes });
@@ -130,7 +130,7 @@ impl Raft {
         if self.inner.leader_term.term() != Some(term) {
             return Err(RaftError::NoLeader);
         }
-        let request = Request::new(command);
+        let request = SharedCommand::new(command);
         let levels = &self.inner.peers.levels;
         match requests::write(&self.inner.core, levels, Some(term), request.clone(), REQUEST_TIMEOUT).await {
             SubmitOutcome::Committed { index, applied } => self.committed(&request, index, *applied).await,
@@ -309,7 +309,7 @@ impl Raft {
     }
 
     /// Submits a command to the member that is currently known as the leader.
-    async fn submit_once(&self, request: &Request, deadline: Instant) -> Result<SubmitOutcome, RaftError> {
+    async fn submit_once(&self, request: &SharedCommand, deadline: Instant) -> Result<SubmitOutcome, RaftError> {
         let time_limit = deadline - Instant::now();
         match self.leader()? {
             Some((id, _)) if id == self.id() => {
@@ -379,7 +379,7 @@ impl Raft {
     }
 
     /// Waits for the entry to be applied locally, so that the client can read its own write from this member.
-    async fn committed(&self, request: &Request, index: u64, applied: Applied) -> Result<Committed, RaftError> {
+    async fn committed(&self, request: &SharedCommand, index: u64, applied: Applied) -> Result<Committed, RaftError> {
         let deadline = Instant::now() + request.scale_timeout(REQUEST_TIMEOUT);
         let caught_up = timeout_at(deadline, self.wait_applied(index)).await;
         caught_up.map(|()| Committed { index, applied }).map_err(|_| RaftError::Timeout)

@@ -185,7 +185,7 @@ impl PeerClaim<'_> {
 
 /// Result of comparing a peer's claim with its record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum IdentityMatch {
     /// The peer is the same process as in the record.
     Same,
     /// The peer has no record yet, or it restarted with the recorded store. Contains the updated record.
@@ -197,35 +197,35 @@ pub(crate) enum Verdict {
 }
 
 /// Compares the claim of a peer with its record, if there is one.
-pub(crate) fn compare_identity(known: Option<&PeerRecord>, claim: &PeerClaim<'_>) -> Verdict {
-    let Some(known) = known else { return Verdict::Later(claim.to_record(0)) };
+pub(crate) fn compare_identity(known: Option<&PeerRecord>, claim: &PeerClaim<'_>) -> IdentityMatch {
+    let Some(known) = known else { return IdentityMatch::Later(claim.to_record(0)) };
     if known.incarnation != claim.incarnation {
-        return Verdict::OtherStore;
+        return IdentityMatch::OtherStore;
     }
     let (known_boot, boots) = match (&known.standing, &claim.boots) {
-        (Standing::Banned, _) => return Verdict::StaleStore,
+        (Standing::Banned, _) => return IdentityMatch::StaleStore,
         // The boot history is optional. Without it, only the incarnation can be compared.
-        (_, None) => return Verdict::Same,
-        (Standing::NoBootKnown, Some(_)) => return Verdict::Later(claim.to_record(0)),
+        (_, None) => return IdentityMatch::Same,
+        (Standing::NoBootKnown, Some(_)) => return IdentityMatch::Later(claim.to_record(0)),
         (Standing::Booted(known_boot), Some(boots)) => (known_boot, boots),
     };
     if boots.newest() == Some(known_boot.id.as_str()) {
-        return Verdict::Same;
+        return IdentityMatch::Same;
     }
     if !boots.continues(known_boot) {
-        return Verdict::StaleStore;
+        return IdentityMatch::StaleStore;
     }
     // A copy that was made during the known boot has the right history. It can still be recognized if its log lacks
     // entries that the peer has reported as durable.
     if claim.watermark.is_some_and(|watermark| watermark.at_start < known_boot.durable) {
-        return Verdict::StaleStore;
+        return IdentityMatch::StaleStore;
     }
-    Verdict::Later(claim.to_record(known_boot.durable))
+    IdentityMatch::Later(claim.to_record(known_boot.durable))
 }
 
 /// The member and group that own a store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Identity {
+pub(crate) struct StoreIdentity {
     pub(crate) member_id: MemberId,
     pub(crate) group_id: String,
     /// A random ID generated when the store is created. It lets peers detect a member that lost its disk and restarted
@@ -239,7 +239,7 @@ pub(crate) struct Identity {
     pub(crate) joined: bool,
 }
 
-impl Identity {
+impl StoreIdentity {
     pub(crate) fn restored(member_id: MemberId, group_id: String, incarnation: String) -> Self {
         Self { member_id, group_id, incarnation, restored: true, joined: false }
     }
@@ -257,14 +257,14 @@ mod tests {
         PeerRecord::from(text.to_owned())
     }
 
-    fn compare_identity(known: Option<&PeerRecord>, incarnation: &str, boots: Option<&BootHistory>) -> Verdict {
+    fn compare_identity(known: Option<&PeerRecord>, incarnation: &str, boots: Option<&BootHistory>) -> IdentityMatch {
         super::compare_identity(known, &PeerClaim { incarnation, boots: boots.cloned(), watermark: None })
     }
 
     /// Checks an identity and updates the record as a peer would.
-    fn present(known: &mut Option<PeerRecord>, boots: &BootHistory) -> Verdict {
+    fn present(known: &mut Option<PeerRecord>, boots: &BootHistory) -> IdentityMatch {
         let verdict = compare_identity(known.as_ref(), "s", Some(boots));
-        if let Verdict::Later(record) = &verdict {
+        if let IdentityMatch::Later(record) = &verdict {
             *known = Some(record.clone());
         }
         verdict
@@ -274,12 +274,12 @@ mod tests {
     fn restart_is_accepted_and_previous_boot_is_rejected() {
         let (first, second) = (boots(&["a"]), boots(&["a", "b"]));
         let mut known = None;
-        assert_eq!(present(&mut known, &first), Verdict::Later(record("s/1/a/0")));
-        assert_eq!(present(&mut known, &first), Verdict::Same);
-        assert_eq!(present(&mut known, &second), Verdict::Later(record("s/2/b/0")));
-        assert_eq!(present(&mut known, &first), Verdict::StaleStore);
-        assert_eq!(compare_identity(known.as_ref(), "other", Some(&second)), Verdict::OtherStore);
-        assert_eq!(compare_identity(known.as_ref(), "s", None), Verdict::Same, "the boot history is optional");
+        assert_eq!(present(&mut known, &first), IdentityMatch::Later(record("s/1/a/0")));
+        assert_eq!(present(&mut known, &first), IdentityMatch::Same);
+        assert_eq!(present(&mut known, &second), IdentityMatch::Later(record("s/2/b/0")));
+        assert_eq!(present(&mut known, &first), IdentityMatch::StaleStore);
+        assert_eq!(compare_identity(known.as_ref(), "other", Some(&second)), IdentityMatch::OtherStore);
+        assert_eq!(compare_identity(known.as_ref(), "s", None), IdentityMatch::Same, "the boot history is optional");
     }
 
     #[test]
@@ -288,10 +288,10 @@ mod tests {
         present(&mut known, &boots(&["a", "b"]));
         // The store was copied after boot `a`. The original then restarted as boot `b`, and the copy as boot `x`.
         let mut copy = boots(&["a", "x"]);
-        assert_eq!(present(&mut known, &copy), Verdict::StaleStore, "same boot count, different history");
+        assert_eq!(present(&mut known, &copy), IdentityMatch::StaleStore, "same boot count, different history");
         for number in 0..60 {
             copy = copy.with_boot(format!("x{number}"));
-            assert_eq!(present(&mut known, &copy), Verdict::StaleStore, "{number}");
+            assert_eq!(present(&mut known, &copy), IdentityMatch::StaleStore, "{number}");
         }
     }
 
@@ -303,7 +303,7 @@ mod tests {
         for missed in 1..=130 {
             original = original.with_boot(format!("b{missed}"));
             let verdict = compare_identity(known.as_ref(), "s", Some(&original));
-            assert!(matches!(verdict, Verdict::Later(_)), "{missed} starts later: {verdict:?}");
+            assert!(matches!(verdict, IdentityMatch::Later(_)), "{missed} starts later: {verdict:?}");
         }
     }
 
@@ -312,11 +312,11 @@ mod tests {
         let mut banned = record("s/2/b");
         banned.ban();
         let later = boots(&["a", "b", "c"]);
-        assert_eq!(compare_identity(Some(&banned), "s", Some(&later)), Verdict::StaleStore);
-        assert_eq!(compare_identity(Some(&banned), "s", None), Verdict::StaleStore);
+        assert_eq!(compare_identity(Some(&banned), "s", Some(&later)), IdentityMatch::StaleStore);
+        assert_eq!(compare_identity(Some(&banned), "s", None), IdentityMatch::StaleStore);
         assert_eq!(
             compare_identity(Some(&record("s")), "s", Some(&later)),
-            Verdict::Later(record("s/3/c/0")),
+            IdentityMatch::Later(record("s/3/c/0")),
             "record without a boot"
         );
     }
@@ -327,23 +327,23 @@ mod tests {
         let watermark = |at_start, durable| Some(LogWatermark { at_start, durable });
         let claim =
             |boots: &BootHistory, watermark| PeerClaim { incarnation: "s", boots: Some(boots.clone()), watermark };
-        let Verdict::Later(mut known) = super::compare_identity(None, &claim(&first, watermark(0, 0))) else {
+        let IdentityMatch::Later(mut known) = super::compare_identity(None, &claim(&first, watermark(0, 0))) else {
             panic!()
         };
-        assert_eq!(super::compare_identity(Some(&known), &claim(&first, watermark(0, 40))), Verdict::Same);
+        assert_eq!(super::compare_identity(Some(&known), &claim(&first, watermark(0, 40))), IdentityMatch::Same);
         known.advance(LogWatermark { at_start: 0, durable: 40 });
         known.advance(LogWatermark { at_start: 0, durable: 39 });
         assert_eq!(known, record("s/1/a/40"), "the durable index never falls");
         let later = |at_start| super::compare_identity(Some(&known), &claim(&second, watermark(at_start, at_start)));
-        assert_eq!(later(39), Verdict::StaleStore);
-        assert_eq!(later(40), Verdict::Later(record("s/2/b/40")));
-        assert_eq!(later(90), Verdict::Later(record("s/2/b/90")));
+        assert_eq!(later(39), IdentityMatch::StaleStore);
+        assert_eq!(later(40), IdentityMatch::Later(record("s/2/b/40")));
+        assert_eq!(later(90), IdentityMatch::Later(record("s/2/b/90")));
         // A peer that reports no log progress is accepted. A banned peer stays banned even if it reports a higher
         // durable index.
-        assert_eq!(compare_identity(Some(&known), "s", Some(&second)), Verdict::Later(record("s/2/b/40")));
+        assert_eq!(compare_identity(Some(&known), "s", Some(&second)), IdentityMatch::Later(record("s/2/b/40")));
         known.ban();
         known.advance(LogWatermark { at_start: 0, durable: 99 });
-        assert_eq!(compare_identity(Some(&known), "s", Some(&second)), Verdict::StaleStore);
+        assert_eq!(compare_identity(Some(&known), "s", Some(&second)), IdentityMatch::StaleStore);
         let mut without_boot = record("s");
         without_boot.advance(LogWatermark { at_start: 0, durable: 9 });
         assert_eq!(without_boot, record("s"));

@@ -40,14 +40,14 @@ use std::io::Write as _;
 use std::sync::Arc;
 
 pub use clocks::{ClockFn, VoterClocks};
-pub use config::{Config, Join, Tuning};
+pub use config::{Join, MemberConfig, Tuning};
 pub use error::OpenError;
 use futures::future::BoxFuture;
 pub use handle::Raft;
 pub use leader::membership::{GroupChange, GroupError};
-pub use peer::transport::{Lane, PEER_IDLE_MAX, Transport, TransportError};
+pub use peer::transport::{Lane, PEER_IDLE_MAX, PeerTransport, TransportError};
 pub use recovery::backup::Backup;
-pub use recovery::restore::{RestoreContext, RestoreReport, SnapshotSummary, force_new_group, inspect, restore};
+pub use recovery::restore::{RestoreContext, RestoreReport, SnapshotContents, force_new_group, inspect, restore};
 pub use runtime::{off_thread, run_blocking};
 #[cfg(feature = "test-util")]
 pub use seeding::seeded;

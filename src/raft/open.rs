@@ -18,17 +18,17 @@ use openraft::{BasicNode, SnapshotPolicy};
 use sha2::{Digest, Sha256};
 use slotkeeper_core::domain::{MemberId, hex};
 
-use super::config::Config;
+use super::config::MemberConfig;
 use super::feature_level::FeatureLevels;
 use super::handle::Inner;
-use super::identity::Identity;
+use super::identity::StoreIdentity;
 use super::leader::call::LeaderCallHandler;
 use super::leader::membership::{ChangeLock, OwnAddress};
 use super::lifecycle::Bootstrap;
 use super::peer::auth::PeerAuthenticator;
 use super::peer::client::PeerClient;
 use super::peer::heartbeat_pause::HeartbeatPause;
-use super::peer::transport::{Http, Transport};
+use super::peer::transport::{Http, PeerTransport};
 use super::runtime::random_id;
 use super::state_machine::{AppliedState, Core, StateMachine};
 use super::store::{DATABASE, Store, StoredData, marker};
@@ -36,7 +36,7 @@ use super::types::{SnapshotMeta, Vote};
 use super::{OpenError, Raft, compaction, rpc};
 use crate::state::State;
 
-impl Config {
+impl MemberConfig {
     /// Returns the ID from the join response, from `--member-id`, or from the entry of `--initial-members` that has
     /// this member's peer address. A member that forms its own group defaults to 1.
     fn member_id(&self) -> Result<MemberId, OpenError> {
@@ -70,7 +70,7 @@ impl Config {
 
     /// Collects the membership information needed at startup. A member that joined an existing group gets no initial
     /// members, so that it never initializes a new group.
-    fn bootstrap(&self, identity: &Identity) -> Bootstrap {
+    fn bootstrap(&self, identity: &StoreIdentity) -> Bootstrap {
         let listed_at_join = self.join.iter().flat_map(|join| &join.members);
         let known = listed_at_join.map(|(id, address)| (*id, BasicNode::new(address))).collect();
         if identity.joined {
@@ -130,7 +130,7 @@ impl Raft {
     ///
     /// # Errors
     /// Returns [`OpenError`] if the configuration or store is unusable.
-    pub async fn open(config: Config) -> Result<(Self, Router), OpenError> {
+    pub async fn open(config: MemberConfig) -> Result<(Self, Router), OpenError> {
         let id = config.member_id()?;
         let core_config = Arc::new(config.openraft_config()?);
         let dir = config.data_dir.clone();
@@ -155,9 +155,9 @@ impl Raft {
     /// Returns [`OpenError`] if the configuration or store is unusable.
     #[cfg(feature = "test-util")]
     pub async fn open_simulated(
-        config: Config,
+        config: MemberConfig,
         disk: super::Disk,
-        transport: Arc<dyn Transport>,
+        transport: Arc<dyn PeerTransport>,
     ) -> Result<(Self, Router), OpenError> {
         let id = config.member_id()?;
         let core_config = Arc::new(config.openraft_config()?);
@@ -168,12 +168,12 @@ impl Raft {
     /// Starts the member on an open store. `marker_dir` is the directory for the marker file (see `store::marker`),
     /// which a simulated disk does not have.
     async fn with_store(
-        config: Config,
+        config: MemberConfig,
         id: MemberId,
         core_config: Arc<openraft::Config>,
         store: Store,
         loaded: StoredData,
-        transport: Arc<dyn Transport>,
+        transport: Arc<dyn PeerTransport>,
         marker_dir: Option<PathBuf>,
     ) -> Result<(Self, Router), OpenError> {
         let StoredData { identity, boots, rejection, peers, vote, snapshot, .. } = loaded;
@@ -240,7 +240,7 @@ async fn last_index(store: &Store, snapshot: Option<&(SnapshotMeta, State)>) -> 
 }
 
 /// Fails if the configuration names another member or group than the one that owns the store.
-fn check_identity(config: &Config, id: MemberId, stored: Identity) -> Result<Identity, OpenError> {
+fn check_identity(config: &MemberConfig, id: MemberId, stored: StoreIdentity) -> Result<StoreIdentity, OpenError> {
     let other = |stored: String, configured: String| {
         Err(OpenError::OtherIdentity { path: config.data_dir.clone(), stored, configured })
     };
@@ -257,14 +257,14 @@ fn check_identity(config: &Config, id: MemberId, stored: Identity) -> Result<Ide
 }
 
 /// Creates and saves the identity of a new store.
-async fn new_identity(config: &Config, id: MemberId, store: &Store) -> Result<Identity, OpenError> {
+async fn new_identity(config: &MemberConfig, id: MemberId, store: &Store) -> Result<StoreIdentity, OpenError> {
     let group_id = config.join.as_ref().map_or_else(|| config.new_group_id(), |join| join.group_id.clone());
     let joined = config.join.is_some();
     if !joined {
         let dir = config.data_dir.display();
         tracing::info!(%dir, group = group_id, "no existing store; bootstrapping a NEW group");
     }
-    let identity = Identity { member_id: id, group_id, incarnation: random_id(), joined, restored: false };
+    let identity = StoreIdentity { member_id: id, group_id, incarnation: random_id(), joined, restored: false };
     store
         .save_identity(&identity)
         .await

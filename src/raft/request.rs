@@ -23,12 +23,12 @@ const LARGE_BYTES: usize = 64 << 10;
 /// The command is encoded as JSON once, when it is submitted. The Raft thread reuses those bytes when it writes the log
 /// and replicates to followers.
 #[derive(Clone, Debug)]
-pub(crate) struct Request {
+pub(crate) struct SharedCommand {
     command: Arc<Command>,
     json: Arc<RawValue>,
 }
 
-impl Request {
+impl SharedCommand {
     pub(crate) fn new(command: Command) -> Self {
         let json = to_raw_value(&command).expect("a command serializes to JSON: its map keys are strings or numbers");
         Self { command: Arc::new(command), json: json.into() }
@@ -60,13 +60,13 @@ pub(crate) fn parse_message<'a, T: Deserialize<'a>>(body: &'a [u8]) -> serde_jso
     if body.len() > LARGE_BYTES { run_blocking(parse) } else { parse() }
 }
 
-impl Serialize for Request {
+impl Serialize for SharedCommand {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.json.serialize(serializer)
     }
 }
 
-impl<'de> Deserialize<'de> for Request {
+impl<'de> Deserialize<'de> for SharedCommand {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let json = Box::<RawValue>::deserialize(deserializer)?;
         let command = serde_json::from_str(json.get()).map_err(D::Error::custom)?;
@@ -74,15 +74,15 @@ impl<'de> Deserialize<'de> for Request {
     }
 }
 
-impl PartialEq for Request {
+impl PartialEq for SharedCommand {
     fn eq(&self, other: &Self) -> bool {
         self.command == other.command
     }
 }
 
-impl Eq for Request {}
+impl Eq for SharedCommand {}
 
-impl fmt::Display for Request {
+impl fmt::Display for SharedCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "command of {} at {}", self.command.by.principal, self.command.at.0)
     }
@@ -97,9 +97,9 @@ mod tests {
     #[test]
     fn request_has_the_encoding_and_size_of_its_command() {
         let command = command(1, Op::Expire);
-        let (text, request) = (serde_json::to_vec(&command).unwrap(), Request::new(command));
+        let (text, request) = (serde_json::to_vec(&command).unwrap(), SharedCommand::new(command));
         assert_eq!(serde_json::to_vec(&request).unwrap(), text);
         assert_eq!(request.bytes(), text.len());
-        assert_eq!(parse_message::<Request>(&text).unwrap(), request);
+        assert_eq!(parse_message::<SharedCommand>(&text).unwrap(), request);
     }
 }

@@ -23,7 +23,7 @@ use super::FatalHook;
 use super::runtime::run_blocking;
 use super::store::Store;
 use super::store::snapshot_format::SnapshotFile;
-use super::types::{Entry, LogId, Request, Response, SnapshotMeta, StoredMembership, Types};
+use super::types::{Entry, LogId, Response, SharedCommand, SnapshotMeta, StoredMembership, Types};
 use crate::state::{Applied, State};
 
 /// On a cluster with more than this many nodes, even a small command such as an approval can take milliseconds to
@@ -98,7 +98,7 @@ impl AppliedState {
         self.inner.read().expect("state lock poisoned by an invariant violation")
     }
 
-    fn is_slow_to_apply(&self, request: &Request) -> bool {
+    fn is_slow_to_apply(&self, request: &SharedCommand) -> bool {
         let inner = self.inner();
         let cluster = request.command().op.cluster().and_then(|name| inner.state.clusters.get(name));
         request.is_large() || cluster.is_some_and(|cluster| cluster.nodes.len() > LARGE_CLUSTER_NODES)

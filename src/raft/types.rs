@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use super::request::Request;
+pub(crate) use super::request::SharedCommand;
 use super::runtime::Runtime;
 use crate::state::Applied;
 
@@ -16,7 +16,7 @@ pub(crate) struct Response(pub(crate) Option<Applied>);
 // are fenced off by comparing terms, so a term must identify a single leader.
 openraft::declare_raft_types!(
     pub(crate) Types:
-        D = Request,
+        D = SharedCommand,
         R = Response,
         Node = openraft::BasicNode,
         AsyncRuntime = Runtime,

@@ -37,7 +37,7 @@ use self::metrics::Metrics;
 use self::middleware::refusals::RefusalLog;
 use self::service::RouteService;
 use crate::controller::Controller;
-use crate::tls::Tls;
+use crate::tls::ReloadableTls;
 
 /// One working day.
 pub const DEFAULT_SESSION_LIFETIME: Duration = Duration::from_secs(8 * 3600);
@@ -62,9 +62,9 @@ pub struct ServerConfig {
     /// a rollout on a member that is full of clients.
     pub watchers_max: usize,
     /// The API port's TLS configuration, used to export its certificate's expiry time as a metric.
-    pub api_tls: Option<Arc<Tls>>,
+    pub api_tls: Option<Arc<ReloadableTls>>,
     /// The Raft peer port's TLS configuration, used to export its certificates' expiry times as metrics.
-    pub peer_tls: Option<Arc<Tls>>,
+    pub peer_tls: Option<Arc<ReloadableTls>>,
 }
 
 impl Default for ServerConfig {

@@ -19,8 +19,8 @@ use slotkeeper_core::wire::{
 };
 
 use crate::controller::{
-    Addition, BoundsChange, Departure, DesiredNodes, DesiredShard, Layout, Patch, Previous, Repair, Request,
-    RequestKind, StartMode, Submission, Switchover, UnresolvedRequest,
+    Addition, BoundsChange, Departure, DesiredNodes, Layout, Patch, Previous, Repair, Request, RequestKind,
+    RequestedShard, StartMode, Submission, Switchover, UnresolvedRequest,
 };
 
 /// Validates a request body and converts it. The limits in the body override `policy_limits`.
@@ -140,7 +140,7 @@ fn read_layout(desired: &DesiredState) -> Option<Layout> {
         DesiredNodes::Pool { nodes: desired.nodes.clone(), replicas: desired.replicas.unwrap_or(0) }
     } else if !desired.shards.is_empty() {
         let shards =
-            desired.shards.iter().map(|shard| DesiredShard { nodes: shard.nodes.clone(), weight: shard.weight });
+            desired.shards.iter().map(|shard| RequestedShard { nodes: shard.nodes.clone(), weight: shard.weight });
         DesiredNodes::Shards(shards.collect())
     } else {
         return None;
@@ -225,7 +225,7 @@ fn show_layout(layout: Layout) -> DesiredState {
     let mut desired = DesiredState { prune: layout.prune, ..DesiredState::default() };
     match layout.members {
         DesiredNodes::Shards(shards) => {
-            for DesiredShard { nodes, weight } in shards {
+            for RequestedShard { nodes, weight } in shards {
                 desired.shards.push(wire::DesiredShard { nodes, weight });
             }
         }

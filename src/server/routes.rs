@@ -14,7 +14,7 @@ use crate::server::extract::accept::{EVENT_STREAM, MARKDOWN, TEXT};
 
 /// The access rule of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Access {
+pub enum RouteAccess {
     /// No token is required.
     Open,
     /// One of the caller's roles must have this permission.
@@ -23,18 +23,18 @@ pub enum Access {
 
 /// An entry in the route table.
 #[derive(Clone, Copy, Debug)]
-pub struct Route {
+pub struct ApiRoute {
     /// HTTP method.
     pub method: &'static str,
     /// Path template, as registered with the router.
     pub path: &'static str,
     /// Access rule.
-    pub access: Access,
+    pub access: RouteAccess,
     /// Maximum request body size.
     pub body_max_bytes: usize,
 }
 
-impl Route {
+impl ApiRoute {
     /// Returns whether a token with `scope` may request `path`, which must match this route.
     ///
     /// Any scope may use a read route that has no cluster in its path. The handlers of those routes omit the clusters
@@ -49,7 +49,7 @@ impl Route {
         }
         // Allow `/v1/clusters` here: a new cluster's name is in the body, so the state machine checks it against the
         // scope.
-        matches!(self.access, Access::Needs(Read | ReadTopology)) || self.path == "/v1/clusters"
+        matches!(self.access, RouteAccess::Needs(Read | ReadTopology)) || self.path == "/v1/clusters"
     }
 
     /// Returns the cluster that `path` names. The path must match this route.
@@ -67,26 +67,26 @@ impl Route {
 const SMALL_BODY_BYTES: usize = 256 * 1024;
 const LARGE_BODY_BYTES: usize = 8 * 1024 * 1024;
 
-const fn route(method: &'static str, path: &'static str, permission: Permission) -> Route {
-    Route { method, path, access: Access::Needs(permission), body_max_bytes: SMALL_BODY_BYTES }
+const fn route(method: &'static str, path: &'static str, permission: Permission) -> ApiRoute {
+    ApiRoute { method, path, access: RouteAccess::Needs(permission), body_max_bytes: SMALL_BODY_BYTES }
 }
 
-const fn large(method: &'static str, path: &'static str, permission: Permission) -> Route {
-    Route { method, path, access: Access::Needs(permission), body_max_bytes: LARGE_BODY_BYTES }
+const fn large(method: &'static str, path: &'static str, permission: Permission) -> ApiRoute {
+    ApiRoute { method, path, access: RouteAccess::Needs(permission), body_max_bytes: LARGE_BODY_BYTES }
 }
 
-const fn open(path: &'static str) -> Route {
-    Route { method: "GET", path, access: Access::Open, body_max_bytes: 0 }
+const fn open(path: &'static str) -> ApiRoute {
+    ApiRoute { method: "GET", path, access: RouteAccess::Open, body_max_bytes: 0 }
 }
 
-const fn open_post(path: &'static str) -> Route {
-    Route { method: "POST", path, access: Access::Open, body_max_bytes: 16 * 1024 }
+const fn open_post(path: &'static str) -> ApiRoute {
+    ApiRoute { method: "POST", path, access: RouteAccess::Open, body_max_bytes: 16 * 1024 }
 }
 
 use Permission::{Administer, Join, Maintain, Move, Operate, Read, ReadTopology, Review};
 
 /// Every route.
-pub const ROUTES: &[Route] = &[
+pub const ROUTES: &[ApiRoute] = &[
     open("/livez"),
     open("/readyz"),
     open("/readyz/read"),
@@ -176,7 +176,7 @@ pub fn other_media_types(path: &str) -> &'static [&'static str] {
 }
 
 /// Index of [`ROUTES`] by path template.
-static BY_PATH: LazyLock<HashMap<&str, Vec<&Route>>> = LazyLock::new(|| {
+static BY_PATH: LazyLock<HashMap<&str, Vec<&ApiRoute>>> = LazyLock::new(|| {
     let mut by_path = HashMap::<_, Vec<_>>::new();
     for route in ROUTES {
         by_path.entry(route.path).or_default().push(route);
@@ -186,7 +186,7 @@ static BY_PATH: LazyLock<HashMap<&str, Vec<&Route>>> = LazyLock::new(|| {
 
 /// Looks up a route by method and path template. `HEAD` uses the `GET` entry.
 #[must_use]
-pub fn find(method: &Method, path: &str) -> Option<&'static Route> {
+pub fn find(method: &Method, path: &str) -> Option<&'static ApiRoute> {
     let method = if method == Method::HEAD { "GET" } else { method.as_str() };
     BY_PATH.get(path)?.iter().find(|route| route.method == method).copied()
 }

@@ -29,7 +29,7 @@ use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::html::{review_path, stored_plan_title};
 
 use crate::controller::{
-    AuditRecord, Cluster, ClusterStatus, Edit, Member, Membership, PlanRecord, Receipt, Status, Token, Verdict,
+    AuditRecord, Cluster, ClusterStatus, CommandReceipt, Edit, Member, Membership, PlanRecord, Status, Token, Verdict,
     Versioned,
 };
 use crate::server::findings::Findings;
@@ -147,7 +147,7 @@ fn describe_incomplete_replicas(cluster: &Cluster) -> Vec<String> {
 }
 
 /// Returns the version that a write produced, or the current version if nothing was committed.
-pub fn version_after(receipt: Option<&Receipt>, cluster: &Cluster) -> Version {
+pub fn version_after(receipt: Option<&CommandReceipt>, cluster: &Cluster) -> Version {
     receipt.and_then(|receipt| receipt.version).unwrap_or_else(|| cluster.version())
 }
 

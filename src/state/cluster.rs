@@ -388,7 +388,8 @@ impl Cluster {
         self.shard_of(node).is_some_and(|shard| shard.value.primary == *node)
     }
 
-    /// Returns the nodes that drains and the retained plans have removed, each with its former shard, latest plan first.
+    /// Returns the nodes that drains and the retained plans have removed, each with its former shard, latest plan
+    /// first.
     pub fn list_departed(&self) -> impl Iterator<Item = (&ShardId, &PlanNode)> {
         let started = self.plans.values().filter(|record| record.rollout.is_some());
         let mut records: Vec<_> = started.filter(|record| record.plan.list_removals().next().is_some()).collect();

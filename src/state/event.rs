@@ -1,6 +1,6 @@
 //! The output of applying a command. Each part of [`Applied`] has another receiver:
 //!
-//! - The [`Receipt`] or the rejection goes back to the submitter.
+//! - The [`CommandReceipt`] or the rejection goes back to the submitter.
 //! - The [`Event`]s notify the other components of each member, for example so that they publish a new topology.
 //! - The audit record goes to the audit log.
 
@@ -15,7 +15,7 @@ use super::AuditRecord;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applied {
     /// The response for the submitter.
-    pub outcome: Result<Receipt, Rejection>,
+    pub outcome: Result<CommandReceipt, Rejection>,
     /// Notifications for other components. Empty after a rejection.
     pub events: Vec<Event>,
     /// The audit record. `None` if the command was rejected, was a retry or had no effect.
@@ -24,7 +24,7 @@ pub struct Applied {
 
 /// The response to an accepted command.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Receipt {
+pub struct CommandReceipt {
     /// Version of the cluster after the command.
     pub version: Option<Version>,
     /// The new revision of the resource that the command changed.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{Host, Instant, Node, NodeId, Shard, ShardId, SharedMap};
 
-use super::Receipt;
+use super::CommandReceipt;
 
 type NodeMap = SharedMap<NodeId, Arc<Versioned<Node>>>;
 type ShardMap = SharedMap<ShardId, Arc<Versioned<Shard>>>;
@@ -45,7 +45,7 @@ pub struct IdempotencyRecord {
     /// Hash of the request.
     pub request: String,
     /// The original response.
-    pub receipt: Receipt,
+    pub receipt: CommandReceipt,
     /// Time of the original request.
     pub at: Instant,
 }

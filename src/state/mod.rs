@@ -41,15 +41,15 @@ pub use command::{
     AuditOnlyOp, BASE_VERSION, COMMAND_VERSION, Change, ClaimReport, Command, Failover, HealthReport, Idempotency,
     MaintenanceStep, MemberChange, ObservedAddress, Op, Place, Predecessor, ReplicaMigration, StateVersion, SteerVerb,
 };
-pub use event::{Applied, Event, Receipt};
+pub use event::{Applied, CommandReceipt, Event};
 pub use indexed::{IdempotencyCache, IdempotencyRecord, Nodes, Shards, Versioned};
 pub use members::{Invited, Members};
 pub use ownership::{Overlap, Ownership};
 pub use precondition::{Precondition, Resource};
 pub use problem::{LastingProblem, PROBLEMS_MAX, ProblemSubject};
 pub use request::{
-    Addition, BoundsChange, Departure, Derivation, DesiredNodes, DesiredShard, Expectation, FollowUp, Layout, Patch,
-    Previous, Repair, Request, RequestKind, Switchover, UnresolvedRequest,
+    Addition, BoundsChange, Departure, Derivation, DesiredNodes, Expectation, FollowUp, Layout, Patch, Previous,
+    Repair, Request, RequestKind, RequestedShard, Switchover, UnresolvedRequest,
 };
 pub use restore::Restoration;
 pub use sessions::{Account, AccountId, Credential, Source};

@@ -103,7 +103,7 @@ pub struct Layout {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DesiredNodes {
     /// Servers that are already grouped.
-    Shards(Vec<DesiredShard>),
+    Shards(Vec<RequestedShard>),
     /// Servers to group into shards of equal size.
     Pool {
         /// The servers. Their number is a multiple of `replicas + 1`.
@@ -115,7 +115,7 @@ pub enum DesiredNodes {
 
 /// Servers that should form one shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DesiredShard {
+pub struct RequestedShard {
     /// The servers. Not empty.
     pub nodes: Vec<Address>,
     /// The weight, or `None` to keep it.

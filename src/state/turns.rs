@@ -313,8 +313,8 @@ impl Cluster {
 }
 
 impl PlanRecord {
-    /// Returns whether the plan is urgent, and has not yet done what makes it so. The slot moves that a plan has besides
-    /// its assignments and repairs are ordinary work.
+    /// Returns whether the plan is urgent, and has not yet done what makes it so. The slot moves that a plan has
+    /// besides its assignments and repairs are ordinary work.
     #[must_use]
     pub fn has_urgent_work(&self) -> bool {
         if !self.is_urgent || !self.plan.body.has_moves() {

@@ -113,8 +113,8 @@ impl Cluster {
         added.chain(states).chain(settings).collect()
     }
 
-    /// Lists all differences from `before`, to which [`Self::with_changes`] has applied changes. Besides the edits in the
-    /// undo log, these are the ones that a rollback leaves in place.
+    /// Lists all differences from `before`, to which [`Self::with_changes`] has applied changes. Besides the edits in
+    /// the undo log, these are the ones that a rollback leaves in place.
     #[must_use]
     pub fn list_edits_since(&self, before: &Self) -> Vec<Edit> {
         let mut edits = self.list_edits();
@@ -143,8 +143,8 @@ impl Cluster {
         self.undo.states.iter().filter(|(_, from)| **from == NodeState::Lost).map(|(node, _)| node.clone()).collect()
     }
 
-    /// Whether a drain in the undo log is incomplete: the node's shard is draining but still owns slots, for example because
-    /// they are pinned to it.
+    /// Whether a drain in the undo log is incomplete: the node's shard is draining but still owns slots, for example
+    /// because they are pinned to it.
     #[must_use]
     pub fn has_unfinished_drain(&self) -> bool {
         let mut shards = self.undo.states.keys().filter_map(|node| self.shards.containing(node));

@@ -19,12 +19,12 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Performs TLS handshakes using the files named in a [`TlsConfig`]. If a reload fails, the previously loaded
 /// certificate and key stay in use.
-pub struct Tls {
+pub struct ReloadableTls {
     config: TlsConfig,
     current: ArcSwap<Credentials>,
 }
 
-impl Tls {
+impl ReloadableTls {
     /// Reads and validates the files.
     ///
     /// # Errors
@@ -122,7 +122,7 @@ impl Tls {
 }
 
 /// Implemented by hand so that the private key is never printed.
-impl std::fmt::Debug for Tls {
+impl std::fmt::Debug for ReloadableTls {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Tls").field("config", &self.config).finish_non_exhaustive()
     }

@@ -10,7 +10,7 @@ use slotkeeper::controller::{
     RequestKind, Submission,
 };
 use slotkeeper::executor;
-use slotkeeper::raft::{Config, FatalHook, Raft, Tuning};
+use slotkeeper::raft::{FatalHook, MemberConfig, Raft, Tuning};
 use slotkeeper_core::domain::{
     ActionState, Actor, ClusterName, DriverKind, HealthPolicy, Host, Limits, Node, NodeState, Policy, Principal,
     PrincipalName, Role, RolloutState, Shard, SlotTable, Version, Weight,
@@ -36,7 +36,7 @@ struct Member {
 }
 
 impl Member {
-    async fn start(config: Config) -> Self {
+    async fn start(config: MemberConfig) -> Self {
         let address: SocketAddr = config.peer_address.parse().unwrap();
         let (raft, router) = Raft::open(config).await.unwrap();
         let socket = TcpSocket::new_v4().unwrap();
@@ -105,7 +105,7 @@ async fn start_three_members() -> (Vec<TempDir>, Vec<Member>) {
     for (dir, address) in dirs.iter().zip(&addresses) {
         let (initial_members, tuning) = (initial_members.clone(), tuning.clone());
         let on_fatal = FatalHook::new(|reason| panic!("fatal: {reason}"));
-        let config = Config { initial_members, tuning, on_fatal, ..Config::new(dir.path(), address) };
+        let config = MemberConfig { initial_members, tuning, on_fatal, ..MemberConfig::new(dir.path(), address) };
         members.push(Member::start(config).await);
     }
     (dirs, members)

@@ -10,7 +10,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use secrecy::ExposeSecret as _;
-use slotkeeper_client::{Client, ClientError, Cluster};
+use slotkeeper_client::{Client, ClientError, ClusterClient};
 use slotkeeper_core::domain::{Address, ClusterName, NodeId, Permission, ShardId};
 use slotkeeper_core::wire::{ClusterView, Problem};
 use slotkeeper_render::addresses::Addresses;
@@ -19,7 +19,7 @@ use tokio::runtime::Runtime;
 
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;
-use crate::term::output::{Format, Output};
+use crate::term::output::{Output, OutputFormat};
 use crate::term::prefix::resolve_prefix;
 
 /// Maximum length, in characters, of the `detail` field of an API error that also has a `changes` list. If `detail` is
@@ -97,7 +97,7 @@ fn choose_cluster(names: &[ClusterName], settings: &Settings) -> Result<Settings
 pub struct Api {
     runtime: Runtime,
     pub client: Client,
-    pub cluster: Cluster,
+    pub cluster: ClusterClient,
     output: Output,
     /// See [`Settings::connection_error`].
     connection_error: Option<String>,
@@ -178,8 +178,8 @@ impl Api {
     }
 
     /// Reads the addresses of a cluster's nodes. Returns none if the output format keeps IDs or the request fails.
-    pub fn addresses(&self, cluster: &Cluster) -> Addresses {
-        if self.output.format != Format::Table {
+    pub fn addresses(&self, cluster: &ClusterClient) -> Addresses {
+        if self.output.format != OutputFormat::Table {
             return Addresses::default();
         }
         let request = async { tokio::time::timeout(ADDRESSES_TIMEOUT, cluster.nodes()).await };

@@ -31,12 +31,12 @@ use self::error::CliError;
 use self::local::LocalHooks;
 pub use self::settings::GlobalArgs;
 use self::settings::Settings;
-pub use self::shared::args::Driver;
-use self::term::output::{Format, report_error};
+pub use self::shared::args::DriverArg;
+use self::term::output::{OutputFormat, report_error};
 
 /// Client and offline commands.
 #[derive(Subcommand, Clone, Debug)]
-pub enum Command {
+pub enum ClientCommand {
     /// Add or drain servers, repair a cluster, or make it match a file
     Apply(Box<apply::ApplyArgs>),
     /// Check slot coverage, node health and drift; exits with 3 on a problem
@@ -105,46 +105,55 @@ pub enum Command {
 
 /// Runs a command and returns its exit code. `program` is the root command, used for completions and man pages.
 #[must_use]
-pub fn run(global: &GlobalArgs, command: Command, program: clap::Command, local: LocalHooks) -> ExitCode {
+pub fn run(global: &GlobalArgs, command: ClientCommand, program: clap::Command, local: LocalHooks) -> ExitCode {
     // Do not load TLS files for `init`: the client configuration may name a CA file that it will create.
-    let is_offline = matches!(command, Command::Init(_));
+    let is_offline = matches!(command, ClientCommand::Init(_));
     let resolve = if is_offline { Settings::resolve_offline } else { Settings::resolve };
     let outcome = resolve(global).and_then(|settings| dispatch(command, &settings, program, local));
     outcome.map_or_else(report_error, |()| ExitCode::SUCCESS)
 }
 
-fn dispatch(command: Command, settings: &Settings, program: clap::Command, local: LocalHooks) -> Result<(), CliError> {
-    if settings.output.format == Format::Html && !matches!(&command, Command::Plan(plan) if plan::supports_html(plan)) {
+fn dispatch(
+    command: ClientCommand,
+    settings: &Settings,
+    program: clap::Command,
+    local: LocalHooks,
+) -> Result<(), CliError> {
+    if settings.output.format == OutputFormat::Html
+        && !matches!(&command, ClientCommand::Plan(plan) if plan::supports_html(plan))
+    {
         return Err(CliError::invalid(
             "-o html renders an entire plan; use it with `plan show` or `plan create --offline`",
         ));
     }
-    if settings.output.format == Format::Markdown && !matches!(&command, Command::Apply(args) if args.dry_run) {
+    if settings.output.format == OutputFormat::Markdown
+        && !matches!(&command, ClientCommand::Apply(args) if args.dry_run)
+    {
         return Err(CliError::invalid("-o markdown renders a plan for a pull request; use it with `apply --dry-run`"));
     }
     match command {
-        Command::Apply(args) => apply::run(&args, settings, local.start),
-        Command::Check(args) => check::run(&args, settings, local.start),
-        Command::Maintenance(command) => maintenance::run(&command, settings, local.start),
-        Command::Status => status::run(settings),
-        Command::Cluster(command) => cluster::run(command, settings, local),
-        Command::Node(command) => node::run(command, settings),
-        Command::Shard(command) => shard::run(command, settings),
-        Command::Plan(command) => plan::run(command, settings),
-        Command::Rollout(command) => rollout::run(command, settings),
-        Command::Topology(command) => topology::run(&command, settings),
-        Command::Slot(command) => slot::run(&command, settings),
-        Command::Compare(args) => compare::run(&args, settings),
-        Command::Init(args) => init::run(&args, settings),
-        Command::Member(command) => member::run(command, settings),
-        Command::Token(command) => token::run(command, settings),
-        Command::Login(args) => login::login(&args, settings),
-        Command::Logout => login::logout(settings),
-        Command::Whoami => whoami::run(settings),
-        Command::Audit(command) => audit::run(&command, settings),
-        Command::Config(command) => config::run(&command, settings),
-        Command::Completions { shell } => completions(shell, program, settings),
-        Command::Man { dir } => man(&dir, program),
+        ClientCommand::Apply(args) => apply::run(&args, settings, local.start),
+        ClientCommand::Check(args) => check::run(&args, settings, local.start),
+        ClientCommand::Maintenance(command) => maintenance::run(&command, settings, local.start),
+        ClientCommand::Status => status::run(settings),
+        ClientCommand::Cluster(command) => cluster::run(command, settings, local),
+        ClientCommand::Node(command) => node::run(command, settings),
+        ClientCommand::Shard(command) => shard::run(command, settings),
+        ClientCommand::Plan(command) => plan::run(command, settings),
+        ClientCommand::Rollout(command) => rollout::run(command, settings),
+        ClientCommand::Topology(command) => topology::run(&command, settings),
+        ClientCommand::Slot(command) => slot::run(&command, settings),
+        ClientCommand::Compare(args) => compare::run(&args, settings),
+        ClientCommand::Init(args) => init::run(&args, settings),
+        ClientCommand::Member(command) => member::run(command, settings),
+        ClientCommand::Token(command) => token::run(command, settings),
+        ClientCommand::Login(args) => login::login(&args, settings),
+        ClientCommand::Logout => login::logout(settings),
+        ClientCommand::Whoami => whoami::run(settings),
+        ClientCommand::Audit(command) => audit::run(&command, settings),
+        ClientCommand::Config(command) => config::run(&command, settings),
+        ClientCommand::Completions { shell } => completions(shell, program, settings),
+        ClientCommand::Man { dir } => man(&dir, program),
     }
 }
 

@@ -34,7 +34,7 @@
 //! | Store values in a cache cluster, also while slots move | [`Routes::locate`] | `read_through` |
 //! | Spread the reads of a hot key | [`Routes::locate_hot_copies`] | `read_through` |
 //! | Learn which slots this process owns | [`Worker`] | |
-//! | Add nodes, approve plans, control rollouts | [`Cluster`], [`PlanHandle`] | |
+//! | Add nodes, approve plans, control rollouts | [`ClusterClient`], [`PlanHandle`] | |
 
 mod backoff;
 mod cache;
@@ -49,11 +49,11 @@ mod worker;
 pub use cache::{CacheError, CacheOptions, CacheStatus, TopologyCache};
 pub use error::ClientError;
 pub use http::{
-    Client, ClientBuilder, Cluster, Download, PlanHandle, PollResponse, RawResponse, Request, Steer, Transport,
+    ApiRequest, Client, ClientBuilder, ClusterClient, Download, PlanHandle, PollResponse, RawResponse, Steer, Transport,
 };
 pub use keyslot::slot_of_key;
 pub use placement::{HotPath, Location, Placement, ServerKind};
 pub use routes::Routes;
 pub use slotkeeper_core::{domain, wire};
 pub use topology_file::{read_topology_file, write_topology_file};
-pub use worker::{OwnedRange, SlotChange, SlotChanges, Unhealthy, Worker};
+pub use worker::{SlotChange, SlotChanges, Unhealthy, Worker, WorkerRange};

@@ -40,7 +40,7 @@ pub struct Worker {
 
 /// Adjacent slots that have the same ownership number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OwnedRange {
+pub struct WorkerRange {
     /// The slots.
     pub range: SlotRange,
     /// Each later owner of these slots has a higher number. The number is below 2^53.
@@ -52,9 +52,9 @@ pub struct OwnedRange {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotChange {
     /// The slots that the worker has lost, with their former numbers, in ascending order.
-    pub lost: Vec<OwnedRange>,
+    pub lost: Vec<WorkerRange>,
     /// The slots that the worker has gained, in ascending order.
-    pub gained: Vec<OwnedRange>,
+    pub gained: Vec<WorkerRange>,
 }
 
 /// The changes to the slots of a [`Worker`].
@@ -145,7 +145,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Makes [`Self::check_health`] fail, and waits up to `limit` until the worker has no slots. Keep serving meanwhile.
+    /// Makes [`Self::check_health`] fail, and waits up to `limit` until the worker has no slots. Keep serving
+    /// meanwhile.
     ///
     /// Returns whether the slots are gone. They stay if no other worker can take them.
     pub async fn stop(&self, limit: Duration) -> bool {
@@ -214,7 +215,7 @@ impl SlotChanges {
 }
 
 /// Returns the slots of `numbers` that do not have the same number in `others`.
-fn subtract(numbers: &SlotNumbers, others: &SlotNumbers) -> Vec<OwnedRange> {
+fn subtract(numbers: &SlotNumbers, others: &SlotNumbers) -> Vec<WorkerRange> {
     let mut rest = numbers.clone();
     for (range, other) in others.runs() {
         for (part, ownership) in numbers.runs_in(range) {
@@ -223,7 +224,7 @@ fn subtract(numbers: &SlotNumbers, others: &SlotNumbers) -> Vec<OwnedRange> {
             }
         }
     }
-    rest.runs().map(|(range, ownership)| OwnedRange { range, ownership }).collect()
+    rest.runs().map(|(range, ownership)| WorkerRange { range, ownership }).collect()
 }
 
 #[cfg(test)]
@@ -233,7 +234,7 @@ mod tests {
     #[test]
     fn slot_with_another_number_is_both_lost_and_gained() {
         let range = |text: &str| text.parse::<SlotRange>().unwrap();
-        let owned = |text, ownership| OwnedRange { range: range(text), ownership };
+        let owned = |text, ownership| WorkerRange { range: range(text), ownership };
         let before = SlotNumbers::from(vec![(range("0-99"), 5)]);
         let after = SlotNumbers::from(vec![(range("10-49"), 5), (range("50-59"), 7), (range("16383"), 6)]);
         assert_eq!(subtract(&before, &after), [owned("0-9", 5), owned("50-99", 5)]);

@@ -18,7 +18,7 @@ use slotkeeper_core::domain::{
     Host, Node, NodeId, NodeState, Shard, ShardId, Slot, SlotRange, SlotTable, Weight, inflect, plural,
 };
 
-use super::line::{self, Health, Line, Lines, Role, quote};
+use super::line::{self, FlagHealth, Line, LineRole, Lines, quote};
 use super::{ImportedCluster, Located, NodeEntry, ParseError, TEXT_MAX_BYTES, View};
 
 /// Builds a cluster from the `CLUSTER NODES` output in `text`. When importing a live cluster, `running` holds the
@@ -83,7 +83,7 @@ pub(super) fn adopt(
 /// Rejects a migrating or importing slot, but only on a primary. A replica can still show the marker of a finished
 /// migration.
 fn check_no_open_slots(lines: &Lines) -> Result<(), ParseError> {
-    let primaries = lines.values().filter(|(_, line)| line.role == Role::Master);
+    let primaries = lines.values().filter(|(_, line)| line.role == LineRole::Master);
     let open = primaries.filter_map(|(number, line)| Some((*number, line.open.first()?)));
     match open.min_by_key(|(number, _)| *number) {
         Some((line, open)) => Err(ParseError::OpenSlot { line, slot: open.slot.get(), reason: open.flag.to_string() }),
@@ -218,7 +218,7 @@ fn relocate(lines: &mut Lines, others: &[&View]) -> Option<String> {
     let (id, (_, me)) = lines.iter_mut().find(|(_, (_, line))| line.myself)?;
     let known = others.iter().filter_map(|view| view.node(id));
     let hosts: BTreeSet<&Host> = known
-        .filter(|entry| !entry.myself && entry.connected && entry.health == Health::Good)
+        .filter(|entry| !entry.myself && entry.connected && entry.health == FlagHealth::Good)
         .filter_map(|entry| entry.host.as_ref())
         .collect();
     if hosts.len() > 1 {
@@ -248,7 +248,7 @@ fn insert_located(lines: &mut Lines, Located { address, text }: &Located) -> Res
 /// Checks that only primaries own slots.
 fn check_roles(lines: &Lines) -> Result<(), ParseError> {
     for (id, (number, line)) in lines {
-        if !matches!(line.role, Role::Master)
+        if !matches!(line.role, LineRole::Master)
             && let Some(range) = line.ranges.first()
         {
             return Err(malformed(*number, format!("node {id} is not a primary but lists the slots {range}")));
@@ -260,9 +260,9 @@ fn check_roles(lines: &Lines) -> Result<(), ParseError> {
 /// Checks that each replica refers to a listed primary.
 fn check_primaries(lines: &Lines) -> Result<(), ParseError> {
     for (id, (number, line)) in lines {
-        if let Role::ReplicaOf(primary) = &line.role {
+        if let LineRole::ReplicaOf(primary) = &line.role {
             match lines.get(primary) {
-                Some((_, Line { role: Role::Master, .. })) => {}
+                Some((_, Line { role: LineRole::Master, .. })) => {}
                 Some((other, _)) => {
                     let reason = format!("replica {id} replicates {primary}, which is not a primary (line {other})");
                     return Err(malformed(*number, reason));
@@ -310,8 +310,8 @@ fn two_owners(lines: &Lines, slot: Slot, a: &NodeId, b: &NodeId) -> ParseError {
 /// Returns the addresses of healthy nodes, which are used to recognize stale entries: a server that restarts with a new
 /// ID leaves its old entry behind at the same address.
 fn healthy_addresses(lines: &Lines) -> BTreeSet<(&Host, u16)> {
-    let is_member = |line: &&Line| matches!(line.role, Role::Master | Role::ReplicaOf(_));
-    let healthy = lines.values().map(|(_, line)| line).filter(is_member).filter(|line| line.health == Health::Good);
+    let is_member = |line: &&Line| matches!(line.role, LineRole::Master | LineRole::ReplicaOf(_));
+    let healthy = lines.values().map(|(_, line)| line).filter(is_member).filter(|line| line.health == FlagHealth::Good);
     healthy.filter_map(|line| Some((line.host.as_ref()?, line.port))).collect()
 }
 
@@ -324,28 +324,28 @@ fn members(lines: &Lines, is_live: bool) -> Result<(BTreeMap<&NodeId, Member<'_>
         let owned: usize = line.ranges.iter().map(|range| range.count()).sum();
         let flag = line.health.flag();
         let state = match (&line.role, line.health) {
-            (Role::Handshake, _) => {
+            (LineRole::Handshake, _) => {
                 notes.push(format!("node {id} is in handshake: skipped"));
                 continue;
             }
-            (Role::Unknown, Health::Suspected | Health::Failed) => {
+            (LineRole::Unknown, FlagHealth::Suspected | FlagHealth::Failed) => {
                 notes.push(format!("node {id} is marked {flag} and its primary is unknown: skipped"));
                 continue;
             }
-            (Role::Unknown, _) => {
+            (LineRole::Unknown, _) => {
                 notes.push(format!("node {id} has no role yet: skipped"));
                 continue;
             }
-            (Role::Master, Health::Good) => NodeState::Active,
-            (Role::Master, Health::Addressless) if owned > 0 => {
+            (LineRole::Master, FlagHealth::Good) => NodeState::Active,
+            (LineRole::Master, FlagHealth::Addressless) if owned > 0 => {
                 let reason = format!("primary {id} has no address (noaddr) but owns {}", plural(owned, "slot"));
                 return Err(malformed(*number, reason));
             }
-            (Role::Master, _) if owned == 0 => {
+            (LineRole::Master, _) if owned == 0 => {
                 notes.push(format!("primary {id} is marked {flag} and owns no slots: skipped"));
                 continue;
             }
-            (Role::Master, _) => {
+            (LineRole::Master, _) => {
                 notes.push(format!(
                     "primary {id} is marked {flag} and owns {}: adopted with max_slots {owned}; its \
                      slots cannot move until it recovers or fails over; remove the limit afterwards",
@@ -353,24 +353,26 @@ fn members(lines: &Lines, is_live: bool) -> Result<(BTreeMap<&NodeId, Member<'_>
                 ));
                 NodeState::Active
             }
-            (Role::ReplicaOf(primary), _) if is_skipped(&lines[primary].1) => {
+            (LineRole::ReplicaOf(primary), _) if is_skipped(&lines[primary].1) => {
                 notes.push(format!("replica {id} replicates the skipped primary {primary}: skipped"));
                 continue;
             }
-            (Role::ReplicaOf(_), Health::Good) => NodeState::Active,
-            (Role::ReplicaOf(_), Health::Addressless) => {
+            (LineRole::ReplicaOf(_), FlagHealth::Good) => NodeState::Active,
+            (LineRole::ReplicaOf(_), FlagHealth::Addressless) => {
                 notes.push(format!("replica {id} has no address (noaddr): skipped"));
                 continue;
             }
-            (Role::ReplicaOf(_), _) if line.host.as_ref().is_some_and(|host| healthy.contains(&(host, line.port))) => {
+            (LineRole::ReplicaOf(_), _)
+                if line.host.as_ref().is_some_and(|host| healthy.contains(&(host, line.port))) =>
+            {
                 notes.push(format!("replica {id} is marked {flag} and its address belongs to another node: skipped"));
                 continue;
             }
-            (Role::ReplicaOf(primary), Health::Suspected | Health::Failed) if is_live => {
+            (LineRole::ReplicaOf(primary), FlagHealth::Suspected | FlagHealth::Failed) if is_live => {
                 notes.push(format!("replica {id} of {primary} is marked {flag}: adopted as active; check the cluster"));
                 NodeState::Active
             }
-            (Role::ReplicaOf(primary), Health::Suspected | Health::Failed) => {
+            (LineRole::ReplicaOf(primary), FlagHealth::Suspected | FlagHealth::Failed) => {
                 notes.push(format!(
                     "replica {id} of {primary} is marked {flag}: adopted as lost; undrain it when it recovers"
                 ));
@@ -393,7 +395,7 @@ fn list_failed(lines: &Lines, members: &BTreeMap<&NodeId, Member<'_>>) -> Vec<No
         members.values().map(|member| (&member.node.host, member.node.port)).collect();
     let mut failed = Vec::new();
     for (_, line) in lines.values() {
-        if line.role != Role::Master || !is_skipped(line) || line.port == 0 {
+        if line.role != LineRole::Master || !is_skipped(line) || line.port == 0 {
             continue;
         }
         let Some(host) = &line.host else { continue };
@@ -407,7 +409,7 @@ fn list_failed(lines: &Lines, members: &BTreeMap<&NodeId, Member<'_>>) -> Vec<No
 
 /// Whether the import leaves this primary out, because it is unhealthy and owns no slots.
 fn is_skipped(primary: &Line) -> bool {
-    primary.health != Health::Good && primary.ranges.is_empty()
+    primary.health != FlagHealth::Good && primary.ranges.is_empty()
 }
 
 /// Checks that addresses are unique.
@@ -431,10 +433,10 @@ fn check_addresses(members: &BTreeMap<&NodeId, Member<'_>>) -> Result<(), ParseE
 fn shards(members: &BTreeMap<&NodeId, Member<'_>>) -> Vec<Shard> {
     let mut shards: BTreeMap<&NodeId, Shard> = BTreeMap::new();
     for (&id, member) in members {
-        if matches!(member.line.role, Role::Master) {
+        if matches!(member.line.role, LineRole::Master) {
             let mut shard = Shard::new(shard_id(id), id.clone(), Weight::ONE);
             // A primary that is down must not receive more slots.
-            if member.line.health != Health::Good {
+            if member.line.health != FlagHealth::Good {
                 let owned: usize = member.line.ranges.iter().map(|range| range.count()).sum();
                 shard.max_slots = Some(u16::try_from(owned).expect("a node owns at most 16384 slots"));
             }
@@ -442,7 +444,7 @@ fn shards(members: &BTreeMap<&NodeId, Member<'_>>) -> Vec<Shard> {
         }
     }
     for (&id, member) in members {
-        if let Role::ReplicaOf(primary) = &member.line.role {
+        if let LineRole::ReplicaOf(primary) = &member.line.role {
             shards.get_mut(primary).expect("an imported replica's primary is imported").replicas.push(id.clone());
         }
     }

@@ -9,7 +9,7 @@ mod print;
 
 use std::collections::BTreeMap;
 
-pub use line::{Flag, Health, Open, Role};
+pub use line::{Flag, FlagHealth, LineRole, Open};
 pub use print::print;
 use slotkeeper_core::domain::{Address, Host, Node, NodeId, Shard, Slot, SlotRange, SlotTable};
 
@@ -123,9 +123,9 @@ pub struct NodeEntry {
     /// Whether this is the reporting node.
     pub myself: bool,
     /// The node's role.
-    pub role: Role,
+    pub role: LineRole,
     /// The node's health, taken from the most severe of its `fail?`, `fail` and `noaddr` flags.
-    pub health: Health,
+    pub health: FlagHealth,
     /// When the pending ping was sent, in Unix milliseconds on the reporting node's clock, or 0 if none is pending.
     pub ping_sent_ms: u64,
     /// When the last pong arrived, in Unix milliseconds on the reporting node's clock.
@@ -145,21 +145,21 @@ impl NodeEntry {
     /// Whether the node is a primary, with or without slots.
     #[must_use]
     pub fn is_primary(&self) -> bool {
-        self.role == Role::Master
+        self.role == LineRole::Master
     }
 
     /// Whether the node has not finished joining. Its ID is then made up.
     #[must_use]
     pub fn is_in_handshake(&self) -> bool {
-        self.role == Role::Handshake
+        self.role == LineRole::Handshake
     }
 
     /// Returns the primary that the node replicates.
     #[must_use]
     pub fn followed_primary(&self) -> Option<&NodeId> {
         match &self.role {
-            Role::ReplicaOf(primary) => Some(primary),
-            Role::Master | Role::Handshake | Role::Unknown => None,
+            LineRole::ReplicaOf(primary) => Some(primary),
+            LineRole::Master | LineRole::Handshake | LineRole::Unknown => None,
         }
     }
 
@@ -195,7 +195,7 @@ impl NodeEntry {
     /// Whether the node has no failure flag.
     #[must_use]
     pub fn is_healthy(&self) -> bool {
-        self.health == Health::Good
+        self.health == FlagHealth::Good
     }
 
     /// Whether the node is healthy, and the reporting node has a cluster bus link to it.
@@ -207,7 +207,7 @@ impl NodeEntry {
     /// Whether the node is flagged `fail` or `noaddr`. A node flagged `fail?` is neither healthy nor failed.
     #[must_use]
     pub fn has_failed(&self) -> bool {
-        self.health >= Health::Failed
+        self.health >= FlagHealth::Failed
     }
 }
 
@@ -230,7 +230,7 @@ impl View {
     pub fn depends_on(&self, node: &NodeId) -> bool {
         let names_node = |open: &Open| matches!(&open.flag, Flag::Migrating(id) | Flag::Importing(id) if id == node);
         self.myself().is_some_and(|me| match &me.role {
-            Role::ReplicaOf(primary) => primary == node,
+            LineRole::ReplicaOf(primary) => primary == node,
             _ => me.open.iter().any(names_node),
         })
     }

@@ -26,8 +26,8 @@ pub(super) struct Line {
     pub(super) name: Option<Host>,
     pub(super) port: u16,
     pub(super) myself: bool,
-    pub(super) role: Role,
-    pub(super) health: Health,
+    pub(super) role: LineRole,
+    pub(super) health: FlagHealth,
     /// Whether this is a healthy replica without a primary ID.
     pub(super) orphaned: bool,
     pub(super) ping_sent_ms: u64,
@@ -67,7 +67,7 @@ impl std::fmt::Display for Flag {
 
 /// A node's role in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Role {
+pub enum LineRole {
     /// A primary, which may own slots.
     Master,
     /// A replica of the given node.
@@ -81,7 +81,7 @@ pub enum Role {
 /// A node's health according to its `CLUSTER NODES` flags. The variants are ordered from best to worst. If a node has
 /// several failure flags, the worst one applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Health {
+pub enum FlagHealth {
     /// No failure flag is set.
     Good,
     /// `fail?`: the reporting node cannot reach this node.
@@ -92,7 +92,7 @@ pub enum Health {
     Addressless,
 }
 
-impl Health {
+impl FlagHealth {
     /// Returns the corresponding `CLUSTER NODES` flag.
     #[must_use]
     pub const fn flag(self) -> &'static str {
@@ -119,7 +119,7 @@ pub(super) fn parse(line: &[u8], default_host: Option<&Host>) -> Result<Line, St
     let id = node_id(fields[0])?;
     let (myself, role_flag, health) = flags(fields[2])?;
     let role = role(role_flag, fields[3])?;
-    let orphaned = role_flag == RoleFlag::Replica && role == Role::Unknown && health == Health::Good;
+    let orphaned = role_flag == RoleFlag::Replica && role == LineRole::Unknown && health == FlagHealth::Good;
     let (host, name, port) = address(fields[1], health, if myself { default_host } else { None })?;
     for (name, digits) in [("ping", fields[4]), ("pong", fields[5]), ("epoch", fields[6])] {
         if !is_number(digits) {
@@ -180,7 +180,7 @@ fn error_text(invalid: Invalid) -> String {
 /// brackets. If `host` is empty, uses `default_host`, or else `hostname`.
 fn address(
     text: &str,
-    health: Health,
+    health: FlagHealth,
     default_host: Option<&Host>,
 ) -> Result<(Option<Host>, Option<Host>, u16), String> {
     let (endpoint, extras) = text.split_once(',').unwrap_or((text, ""));
@@ -198,7 +198,7 @@ fn address(
     let hostname = hostname.and_then(|name| Host::new(name).ok());
     let host = if host.is_empty() { None } else { Some(Host::new(host).map_err(error_text)?) };
     let host = host.or_else(|| default_host.cloned()).or_else(|| hostname.clone());
-    if health == Health::Addressless {
+    if health == FlagHealth::Addressless {
         return Ok((host, hostname, port));
     }
     if host.is_none() {
@@ -217,10 +217,10 @@ enum RoleFlag {
 }
 
 /// Parses the flags field into `(is myself, role, health)`.
-fn flags(text: &str) -> Result<(bool, RoleFlag, Health), String> {
+fn flags(text: &str) -> Result<(bool, RoleFlag, FlagHealth), String> {
     let mut myself = false;
     let mut role = RoleFlag::Unknown;
-    let mut health = Health::Good;
+    let mut health = FlagHealth::Good;
     for flag in text.split(',') {
         let mut set_role = |new: RoleFlag| {
             // The `handshake` flag overrides any role flag, because the role is not confirmed until the handshake ends.
@@ -238,9 +238,9 @@ fn flags(text: &str) -> Result<(bool, RoleFlag, Health), String> {
             "master" => set_role(RoleFlag::Master)?,
             "slave" => set_role(RoleFlag::Replica)?,
             "handshake" => set_role(RoleFlag::Handshake)?,
-            "fail?" => health = health.max(Health::Suspected),
-            "fail" => health = health.max(Health::Failed),
-            "noaddr" => health = health.max(Health::Addressless),
+            "fail?" => health = health.max(FlagHealth::Suspected),
+            "fail" => health = health.max(FlagHealth::Failed),
+            "noaddr" => health = health.max(FlagHealth::Addressless),
             "nofailover" | "noflags" => {}
             _ => return Err(format!("unknown flag {}", quote(flag.as_bytes()))),
         }
@@ -248,17 +248,17 @@ fn flags(text: &str) -> Result<(bool, RoleFlag, Health), String> {
     Ok((myself, role, health))
 }
 
-fn role(role_flag: RoleFlag, primary: &str) -> Result<Role, String> {
+fn role(role_flag: RoleFlag, primary: &str) -> Result<LineRole, String> {
     match (role_flag, primary) {
-        (RoleFlag::Handshake, _) => Ok(Role::Handshake),
+        (RoleFlag::Handshake, _) => Ok(LineRole::Handshake),
         // A replica's primary field is `-` after `CLUSTER FORGET` of its primary, or if the reporting node joined after
         // the replica failed. Gossip from other nodes does not say which primary a replica follows.
-        (RoleFlag::Unknown, _) | (RoleFlag::Replica, "-") => Ok(Role::Unknown),
-        (RoleFlag::Master, "-") => Ok(Role::Master),
+        (RoleFlag::Unknown, _) | (RoleFlag::Replica, "-") => Ok(LineRole::Unknown),
+        (RoleFlag::Master, "-") => Ok(LineRole::Master),
         (RoleFlag::Master, _) => {
             Err(format!("the node is flagged master but replicates {}", quote(primary.as_bytes())))
         }
-        (RoleFlag::Replica, _) => Ok(Role::ReplicaOf(node_id(primary)?)),
+        (RoleFlag::Replica, _) => Ok(LineRole::ReplicaOf(node_id(primary)?)),
     }
 }
 

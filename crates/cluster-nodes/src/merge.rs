@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use slotkeeper_core::domain::{Host, NodeId, SLOT_COUNT, Slot, SlotRange, ranges_of};
 
 use super::line::{Line, Lines};
-use super::{Health, NodeEntry, Role, View};
+use super::{FlagHealth, LineRole, NodeEntry, View};
 
 /// The evidence that a node owns a slot, weakest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,8 +58,8 @@ pub(super) fn merge(lines: &mut Lines, views: &[&View]) -> (Vec<String>, bool) {
     flatten_replication(lines);
     // A running replica whose primary no node knows is imported as an empty primary. A repair can attach it later.
     for (id, (_, line)) in lines.iter_mut() {
-        if reporters.contains_key(id) && line.role == Role::Unknown {
-            line.role = Role::Master;
+        if reporters.contains_key(id) && line.role == LineRole::Unknown {
+            line.role = LineRole::Master;
         }
     }
     let notes = keep_dead_primaries(lines, may_hold_keys, &reporters);
@@ -73,14 +73,14 @@ fn correct_role(line: &mut Line, own_entry: Option<&NodeEntry>, views: &[&View])
         && line.host.is_some()
     {
         line.role = own_entry.role.clone();
-        line.health = Health::Good;
+        line.health = FlagHealth::Good;
     } else if !line.ranges.is_empty() {
-        line.role = Role::Master;
-    } else if line.role == Role::Unknown {
+        line.role = LineRole::Master;
+    } else if line.role == LineRole::Unknown {
         // If the seed joined after this replica failed, the seed does not know the replica's primary. Take the role
         // from another node's view.
         let mut entries = views.iter().filter_map(|view| view.node(&line.id));
-        if let Some(entry) = entries.find(|entry| entry.role != Role::Unknown) {
+        if let Some(entry) = entries.find(|entry| entry.role != LineRole::Unknown) {
             line.role = entry.role.clone();
         }
     }
@@ -118,7 +118,7 @@ fn resolve_owners<'a>(
     for entry in views.iter().flat_map(|view| &view.nodes).filter(|entry| !entry.ranges.is_empty()) {
         let evidence = match reporters.get(&entry.id) {
             _ if entry.myself => Evidence::Claimed,
-            Some(me) if me.role == Role::Master => Evidence::Disowned,
+            Some(me) if me.role == LineRole::Master => Evidence::Disowned,
             // The node itself says that it is no primary, so the slots that this peer lists for it are outdated.
             Some(_) => continue,
             None => Evidence::Reported,
@@ -152,15 +152,16 @@ fn resolve_owners<'a>(
 /// Points each replica at the primary at the end of its replication chain. If the chain does not end at a primary, the
 /// replica's role becomes unknown.
 fn flatten_replication(lines: &mut Lines) {
-    let roles: BTreeMap<NodeId, Role> = lines.iter().map(|(id, (_, line))| (id.clone(), line.role.clone())).collect();
-    for (id, (_, line)) in lines.iter_mut().filter(|(_, (_, line))| matches!(line.role, Role::ReplicaOf(_))) {
+    let roles: BTreeMap<NodeId, LineRole> =
+        lines.iter().map(|(id, (_, line))| (id.clone(), line.role.clone())).collect();
+    for (id, (_, line)) in lines.iter_mut().filter(|(_, (_, line))| matches!(line.role, LineRole::ReplicaOf(_))) {
         let chain = std::iter::successors(Some(id), |id| match roles.get(*id) {
-            Some(Role::ReplicaOf(primary)) => Some(primary),
+            Some(LineRole::ReplicaOf(primary)) => Some(primary),
             _ => None,
         });
         // The limit ends the walk if replicas follow each other in a cycle.
-        let primary = chain.take(roles.len()).find(|id| roles.get(*id) == Some(&Role::Master));
-        line.role = primary.cloned().map_or(Role::Unknown, Role::ReplicaOf);
+        let primary = chain.take(roles.len()).find(|id| roles.get(*id) == Some(&LineRole::Master));
+        line.role = primary.cloned().map_or(LineRole::Unknown, LineRole::ReplicaOf);
     }
 }
 
@@ -175,13 +176,13 @@ fn keep_dead_primaries(
     let mut addresses: BTreeSet<_> = running.map(|(_, (_, line))| (line.host.clone(), line.port)).collect();
     let mut notes = Vec::new();
     for (id, (_, line)) in lines.iter_mut().filter(|(id, _)| !reporters.contains_key(id)) {
-        if line.role != Role::Master {
+        if line.role != LineRole::Master {
             continue;
         }
         if line.ranges.is_empty() && !may_hold_keys(id) {
             continue;
         }
-        if line.health == Health::Addressless || !addresses.insert((line.host.clone(), line.port)) {
+        if line.health == FlagHealth::Addressless || !addresses.insert((line.host.clone(), line.port)) {
             // The node has no address, or another node has taken it, so give it a placeholder host. A name under
             // `.invalid` never resolves (RFC 6761).
             let Ok(host) = Host::new(&format!("{id}.invalid")) else { continue };
@@ -189,7 +190,7 @@ fn keep_dead_primaries(
             line.host = Some(host);
             line.port = 1;
         }
-        line.health = Health::Good;
+        line.health = FlagHealth::Good;
     }
     notes
 }

@@ -127,7 +127,7 @@ fn replicas_must_refer_to_a_listed_primary() {
     assert_eq!(parse_error(&chain), format!("line 3: replica {C} replicates {B}, which is not a primary (line 2)"));
     // After a failover, a replica can briefly follow another replica. `view` accepts this, but an import does not.
     let parsed = view(chain.as_bytes(), None).unwrap();
-    assert_eq!(parsed.node(&NodeId::new(C).unwrap()).unwrap().role, Role::ReplicaOf(NodeId::new(B).unwrap()));
+    assert_eq!(parsed.node(&NodeId::new(C).unwrap()).unwrap().role, LineRole::ReplicaOf(NodeId::new(B).unwrap()));
 }
 
 #[test]
@@ -223,7 +223,7 @@ fn failed_replica_without_a_primary_is_skipped() {
             "{flags}"
         );
         let parsed = view(text.as_bytes(), None).unwrap();
-        assert_eq!(parsed.node(&NodeId::new(B).unwrap()).unwrap().role, Role::Unknown);
+        assert_eq!(parsed.node(&NodeId::new(B).unwrap()).unwrap().role, LineRole::Unknown);
     }
 }
 
@@ -232,7 +232,7 @@ fn failed_replica_without_a_primary_is_skipped() {
 fn view_accepts_a_replica_without_a_primary() {
     let text = primary(A, 7000, "0-16383") + &line(B, "10.0.0.2:1@1", "slave", "-", "");
     let parsed = view(text.as_bytes(), None).unwrap();
-    assert_eq!(parsed.node(&NodeId::new(B).unwrap()).unwrap().role, Role::Unknown);
+    assert_eq!(parsed.node(&NodeId::new(B).unwrap()).unwrap().role, LineRole::Unknown);
     assert_eq!(parsed.owner(Slot::at(5)).unwrap().id, NodeId::new(A).unwrap());
 }
 

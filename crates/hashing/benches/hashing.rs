@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use md5::{Digest as _, Md5};
 use slotkeeper_hashing::{
-    Comparison, Family, Key, Member, Options, Outcome, PlacedNode, Sample, Scenario, Tuning, build, evaluate, generate,
-    numbered, summarize,
+    ComparedNode, Comparison, Family, FamilyOutcome, FamilyTuning, Key, KeySample, Options, PlacedNode, Scenario,
+    build, evaluate, generate, numbered, summarize,
 };
 
 const KEYS: u64 = 1_000_000;
@@ -31,7 +31,7 @@ fn compare_all() {
         let threads: Vec<_> = (0..parts).map(part).collect();
         threads.into_iter().flat_map(|thread| thread.join().expect("no panic")).collect()
     });
-    let sample = Sample::of_generated(keys, false).expect("not empty");
+    let sample = KeySample::of_generated(keys, false).expect("not empty");
     let nodes = |count| numbered(count, 11).expect("valid node count");
     let scenario = Scenario::new(nodes(10), nodes(11), Options::default(), None).expect("valid scenario");
     let hashed = started.elapsed();
@@ -45,7 +45,7 @@ fn compare_all() {
         }
         done
     };
-    let outcomes: Vec<Outcome> = std::thread::scope(|scope| {
+    let outcomes: Vec<FamilyOutcome> = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..processors).map(|_| scope.spawn(work)).collect();
         threads.into_iter().flat_map(|thread| thread.join().expect("no panic")).collect()
     });
@@ -69,7 +69,8 @@ fn print_table(comparison: &Comparison, before: &[PlacedNode]) {
     );
     for outcome in &comparison.outcomes {
         let metrics = outcome.figures.as_ref().expect("every family can grow");
-        let placed = build(outcome.family, &members(before.to_vec()), Tuning::default(), None).expect("equal nodes");
+        let placed =
+            build(outcome.family, &members(before.to_vec()), FamilyTuning::default(), None).expect("equal nodes");
         let (balance, views, copies) = (metrics.balance, metrics.views, metrics.copies);
         let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
         let cells = [
@@ -96,12 +97,12 @@ fn print_table(comparison: &Comparison, before: &[PlacedNode]) {
     }
 }
 
-fn members(nodes: Vec<PlacedNode>) -> Vec<Member> {
-    (0..).zip(nodes).map(|(id, node)| Member { id, node }).collect()
+fn members(nodes: Vec<PlacedNode>) -> Vec<ComparedNode> {
+    (0..).zip(nodes).map(|(id, node)| ComparedNode { id, node }).collect()
 }
 
 /// The best of five rounds over a hundred thousand keys.
-fn lookup_ns(placement: &dyn slotkeeper_hashing::Placement) -> f64 {
+fn lookup_ns(placement: &dyn slotkeeper_hashing::KeyMapping) -> f64 {
     let keys = generate(2, 0..100_000);
     let round = |_| {
         let started = Instant::now();
@@ -116,7 +117,8 @@ fn swift() {
     const IDS: u64 = 10_000_000;
     let started = Instant::now();
     let all = members(numbered(101, 101).expect("valid node count"));
-    let modulo = |nodes: &[Member]| build(Family::Modulo, nodes, Tuning::default(), None).expect("equal nodes");
+    let modulo =
+        |nodes: &[ComparedNode]| build(Family::Modulo, nodes, FamilyTuning::default(), None).expect("equal nodes");
     let (before, after) = (modulo(&all[..100]), modulo(&all));
     // As with `bisect_left`, a position belongs to the first range that starts at or after it, wrapping around.
     let range = |place: u64, nodes: u64| place.div_ceil(IDS / nodes).min(nodes) % nodes;
@@ -143,8 +145,12 @@ fn swift() {
 fn rendezvous_imbalance() {
     const ENTRIES: u64 = 655_373;
     let started = Instant::now();
-    let placed =
-        build(Family::Rendezvous, &members(numbered(1000, 1000).expect("valid node count")), Tuning::default(), None);
+    let placed = build(
+        Family::Rendezvous,
+        &members(numbered(1000, 1000).expect("valid node count")),
+        FamilyTuning::default(),
+        None,
+    );
     let mut counts = [0_u32; 1000];
     let owners = placed.expect("equal nodes").place(&generate(3, 0..ENTRIES));
     for &owner in &owners {

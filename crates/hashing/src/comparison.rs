@@ -212,7 +212,7 @@ pub struct MissCurve {
 
 /// The result for one family.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Outcome {
+pub struct FamilyOutcome {
     /// The family.
     pub family: Family,
     /// The metrics, or the reason why the family does not support the event.
@@ -272,7 +272,7 @@ pub struct Comparison {
     /// Theoretical minimum number of keys that must move.
     pub least_keys: u64,
     /// One result per hashing algorithm, in the order of [`Family::ALL`].
-    pub outcomes: Vec<Outcome>,
+    pub outcomes: Vec<FamilyOutcome>,
     /// Uniformity of the slot hash on these keys.
     pub evenness: Evenness,
     /// The load that the most requested keys cause, with and without cache trees.

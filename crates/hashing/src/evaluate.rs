@@ -12,22 +12,22 @@ use super::error::HashingError;
 use super::event::describe;
 use super::key::Key;
 use super::metrics::{hot, measure, misses, takeover};
-use super::placement::{Member, Placement};
+use super::placement::{ComparedNode, KeyMapping};
 use super::recommendation::{advice, imbalance_note};
-use super::sample::Sample;
+use super::sample::KeySample;
 use super::scenario::Scenario;
-use crate::{Comparison, Evenness, Family, FamilyMetrics, Millionths, Outcome, PlacedNode};
+use crate::{Comparison, Evenness, Family, FamilyMetrics, FamilyOutcome, Millionths, PlacedNode};
 
 /// Evaluates one family. `clock` returns monotonic nanoseconds and is used only to time lookups.
 #[must_use]
-pub fn evaluate(scenario: &Scenario, sample: &Sample, family: Family, clock: &dyn Fn() -> u64) -> Outcome {
+pub fn evaluate(scenario: &Scenario, sample: &KeySample, family: Family, clock: &dyn Fn() -> u64) -> FamilyOutcome {
     let figures = compute_metrics(scenario, sample, family, clock).map_err(|error| error.to_string());
-    Outcome { family, figures }
+    FamilyOutcome { family, figures }
 }
 
 fn compute_metrics(
     scenario: &Scenario,
-    sample: &Sample,
+    sample: &KeySample,
     family: Family,
     clock: &dyn Fn() -> u64,
 ) -> Result<FamilyMetrics, HashingError> {
@@ -58,7 +58,7 @@ fn compute_metrics(
 }
 
 /// Times one lookup in picoseconds, taking the best of several rounds to exclude noise.
-fn lookup_ps(placement: &dyn Placement, keys: &[Key], clock: &dyn Fn() -> u64) -> u64 {
+fn lookup_ps(placement: &dyn KeyMapping, keys: &[Key], clock: &dyn Fn() -> u64) -> u64 {
     const ROUNDS: usize = 8;
     let round = |_| {
         let started = clock();
@@ -71,15 +71,16 @@ fn lookup_ps(placement: &dyn Placement, keys: &[Key], clock: &dyn Fn() -> u64) -
 
 /// Returns the size in bytes of the node list that a client needs. Each node takes its name, a terminator byte and a
 /// 16-bit weight.
-fn list_bytes(members: &[Member]) -> u64 {
+fn list_bytes(members: &[ComparedNode]) -> u64 {
     members.iter().map(|member| u64::try_from(member.name().len()).expect("a name's length fits in u64") + 3).sum()
 }
 
 /// Combines the outcomes, given in any order, into a comparison with a recommendation.
 #[must_use]
-pub fn summarize(scenario: &Scenario, sample: &Sample, mut outcomes: Vec<Outcome>) -> Comparison {
+pub fn summarize(scenario: &Scenario, sample: &KeySample, mut outcomes: Vec<FamilyOutcome>) -> Comparison {
     outcomes.sort_unstable_by_key(|outcome| outcome.family);
-    let nodes = |members: &[Member]| -> Vec<PlacedNode> { members.iter().map(|member| member.node.clone()).collect() };
+    let nodes =
+        |members: &[ComparedNode]| -> Vec<PlacedNode> { members.iter().map(|member| member.node.clone()).collect() };
     let before = nodes(&scenario.before);
     let after = nodes(&scenario.after);
     let mut comparison = Comparison {
@@ -102,13 +103,13 @@ pub fn summarize(scenario: &Scenario, sample: &Sample, mut outcomes: Vec<Outcome
 
 /// Measures how evenly the sampled keys are spread over the slots, and over the shards before the scaling event. Both
 /// results are reduced χ² statistics, which are near 1 for uniformly random keys.
-fn evenness(scenario: &Scenario, sample: &Sample) -> Evenness {
+fn evenness(scenario: &Scenario, sample: &KeySample) -> Evenness {
     let mut counts = vec![0_u64; SLOT_COUNT];
     sample.keys.iter().for_each(|key| counts[usize::from(key.slot)] += 1);
     let slots = vec![1_u64; SLOT_COUNT];
     let per_shard = build(Family::Slots, &scenario.before, scenario.options.tuning, scenario.table.as_ref())
         .ok()
-        .and_then(|placement: Box<dyn Placement>| {
+        .and_then(|placement: Box<dyn KeyMapping>| {
             let mut keys = vec![0; scenario.node_count];
             let mut sizes = vec![0; scenario.node_count];
             for (slot, count) in (0_u16..).zip(&counts) {

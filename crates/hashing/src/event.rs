@@ -12,7 +12,7 @@ const LISTED_MAX: usize = 4;
 
 /// Node additions, removals and weight changes that are applied together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Event {
+pub struct ScaleEvent {
     /// Nodes to append to the list.
     pub add: Vec<PlacedNode>,
     /// Nodes to remove.
@@ -21,7 +21,7 @@ pub struct Event {
     pub reweight: Vec<(NodeId, Weight)>,
 }
 
-impl Event {
+impl ScaleEvent {
     /// Returns the nodes after the event.
     ///
     /// # Errors
@@ -137,6 +137,6 @@ fn list_first(items: &[String]) -> String {
 /// Returns [`Invalid`] if a generated name is already in use, or if `to` exceeds [`super::NODES_MAX`].
 pub fn resized(before: &[PlacedNode], to: usize) -> Result<Vec<PlacedNode>, Invalid> {
     let more = numbered(to, before.len())?.split_off(before.len().min(to));
-    let add = Event { add: more, ..Event::default() };
+    let add = ScaleEvent { add: more, ..ScaleEvent::default() };
     add.apply(&before[..before.len().min(to)])
 }

@@ -2,8 +2,8 @@
 //! (adding, removing or reweighting nodes). The module is deterministic and does no I/O. Only rendezvous hashing and
 //! jump hashing use floating point, as their definitions require.
 //!
-//! Build a [`Scenario`] and a [`Sample`], call [`evaluate()`] for each family, and pass the outcomes to [`summarize`].
-//! [`chart()`] renders the result as SVG.
+//! Build a [`Scenario`] and a [`KeySample`], call [`evaluate()`] for each family, and pass the outcomes to
+//! [`summarize`]. [`chart()`] renders the result as SVG.
 
 mod comparison;
 mod error;
@@ -23,15 +23,15 @@ mod chart;
 
 pub use chart::chart;
 pub use comparison::{
-    Balance, Comparison, Evenness, Family, FamilyMetrics, HotKeys, Millionths, MissCurve, Outcome, PlacedNode,
+    Balance, Comparison, Evenness, Family, FamilyMetrics, FamilyOutcome, HotKeys, Millionths, MissCurve, PlacedNode,
     ReplicaMetrics, Takeover, ViewMetrics,
 };
 pub use error::HashingError;
 pub use evaluate::{evaluate, summarize};
-pub use event::{Event, numbered, resized};
+pub use event::{ScaleEvent, numbered, resized};
 pub use key::Key;
-pub use placement::{Member, Placement, preference};
-pub use sample::{KEYS_MAX, Sample, generate};
+pub use placement::{ComparedNode, KeyMapping, preference};
+pub use sample::{KEYS_MAX, KeySample, generate};
 pub use scenario::{NODES_MAX, Options, Scenario};
 use slotkeeper_core::domain::SlotTable;
 
@@ -42,7 +42,7 @@ pub const POINTS_MAX: u64 = 1_000_000;
 
 /// Parameters that apply only to some hash families.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Tuning {
+pub struct FamilyTuning {
     /// Ring points per unit of node weight, for the `vnodes` and `bounded-load` families.
     pub points: u32,
     /// Maximum number of points in a ring.
@@ -53,7 +53,7 @@ pub struct Tuning {
     pub epsilon: Millionths,
 }
 
-impl Default for Tuning {
+impl Default for FamilyTuning {
     /// Uses 160 ring points per unit of weight as nginx does, 21 probes as the multi-probe paper does, and an `epsilon`
     /// of 0.25.
     fn default() -> Self {
@@ -67,10 +67,10 @@ impl Default for Tuning {
 /// [`HashingError`] if the family does not support the members' weights or number.
 pub fn build(
     family: Family,
-    members: &[Member],
-    tuning: Tuning,
+    members: &[ComparedNode],
+    tuning: FamilyTuning,
     table: Option<&SlotTable>,
-) -> Result<Box<dyn Placement>, HashingError> {
+) -> Result<Box<dyn KeyMapping>, HashingError> {
     Ok(match family {
         Family::Modulo => Box::new(modulo::Modulo::new(members)?),
         Family::Ring => Box::new(ring::Ring::plain(members)?),

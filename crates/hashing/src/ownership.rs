@@ -10,11 +10,12 @@ use std::collections::BTreeMap;
 use super::circle::Circle;
 use super::fixed::ONE;
 
-/// The total number of keys that [`Ownership::Circle`] assumes when it records at which point each node becomes full.
+/// The total number of keys that [`KeySpaceOwners::Circle`] assumes when it records at which point each node becomes
+/// full.
 pub const ALL_KEYS: u64 = 1 << 32;
 
 #[derive(Clone, Debug)]
-pub enum Ownership {
+pub enum KeySpaceOwners {
     /// The owner of each entry of a lookup table whose entries are equally likely. Two tables can be compared only if
     /// their lengths are equal or coprime.
     Table(Vec<u16>),
@@ -26,7 +27,7 @@ pub enum Ownership {
     Ranked(BTreeMap<u16, u64>),
 }
 
-impl Ownership {
+impl KeySpaceOwners {
     /// Gives each `(node id, weight)` in `nodes` a share of the key space in proportion to its weight.
     #[must_use]
     pub fn by_weight(nodes: impl Iterator<Item = (u16, u32)> + Clone) -> Self {
@@ -77,7 +78,7 @@ impl Ownership {
                     visit(share.saturating_sub(old_share).into(), removed, node);
                 }
             }
-            _ => unreachable!("both values come from one hash family, so they are the same `Ownership` variant"),
+            _ => unreachable!("both values come from one hash family, so they are the same `KeySpaceOwners` variant"),
         }
     }
 }

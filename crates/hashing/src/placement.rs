@@ -1,26 +1,26 @@
 //! The interface that every hash family implements, and helpers that the families share.
 //!
 //! This is part of `slotkeeper compare`, which measures how *hash families* (algorithms that map keys to nodes) handle
-//! one change of the node list, the *scaling event*. A [`Placement`] is one family applied to one list of nodes. The
+//! one change of the node list, the *scaling event*. A [`KeyMapping`] is one family applied to one list of nodes. The
 //! metrics use only this trait, so they treat all families alike.
 
 use slotkeeper_core::domain::Zone;
 
 use super::error::HashingError;
 use super::key::Key;
-use super::ownership::Ownership;
+use super::ownership::KeySpaceOwners;
 use crate::{Family, PlacedNode};
 
 /// A node in a comparison of hash families, with its numeric id.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Member {
+pub struct ComparedNode {
     /// The node's position in the sorted list of all node names, from both before and after the scaling event.
     pub id: u16,
     /// Name, weight and zone.
     pub node: PlacedNode,
 }
 
-impl Member {
+impl ComparedNode {
     /// Returns the node name.
     #[must_use]
     pub fn name(&self) -> &str {
@@ -29,7 +29,7 @@ impl Member {
 }
 
 /// A mapping from keys to node ids.
-pub trait Placement: Send + Sync {
+pub trait KeyMapping: Send + Sync {
     /// Returns the id of the node that owns `key`. Bounded-load hashing ignores its capacity limits here.
     fn owner(&self, key: &Key) -> u16;
 
@@ -42,24 +42,24 @@ pub trait Placement: Send + Sync {
     ///
     /// # Errors
     /// If the family does not support the change.
-    fn with_members(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError>;
+    fn with_members(&self, members: &[ComparedNode]) -> Result<Box<dyn KeyMapping>, HashingError>;
 
     /// Returns the placement computed by a client that knows only `members`.
     ///
     /// # Errors
     /// If the family does not support these members.
-    fn client_view(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError> {
+    fn client_view(&self, members: &[ComparedNode]) -> Result<Box<dyn KeyMapping>, HashingError> {
         self.with_members(members)
     }
 
     /// Returns, for each client, the node to which it sends each key. `clients` lists the nodes that each client knows.
     /// Omits clients for which [`Self::client_view`] fails.
-    fn place_by_clients(&self, clients: &[Vec<Member>], keys: &[Key]) -> Vec<Vec<u16>> {
+    fn place_by_clients(&self, clients: &[Vec<ComparedNode>], keys: &[Key]) -> Vec<Vec<u16>> {
         clients.iter().filter_map(|known| self.client_view(known).ok()).map(|view| view.place(keys)).collect()
     }
 
     /// Returns exact ownership of the key space, or `None` if it is too costly to compute.
-    fn ownership(&self) -> Option<Ownership>;
+    fn ownership(&self) -> Option<KeySpaceOwners>;
 
     /// Visits the key's owner, then the candidates for its replicas in order of preference, until `visit` returns
     /// false. Nodes may repeat.
@@ -90,7 +90,7 @@ pub trait Placement: Send + Sync {
 /// Amazon's Dynamo. `zones` is indexed by node id, and `zone_count` is the number of distinct zones.
 #[must_use]
 pub fn preference(
-    placement: &dyn Placement,
+    placement: &dyn KeyMapping,
     key: &Key,
     copies: usize,
     zones: &[Option<Zone>],
@@ -119,7 +119,7 @@ pub fn preference(
     chosen
 }
 
-pub fn require_equal_weights(family: Family, members: &[Member]) -> Result<(), HashingError> {
+pub fn require_equal_weights(family: Family, members: &[ComparedNode]) -> Result<(), HashingError> {
     let first = &members[0].node;
     let Some(other) = members.iter().map(|member| &member.node).find(|node| node.weight != first.weight) else {
         return Ok(());

@@ -13,13 +13,13 @@ pub const KEYS_MAX: usize = 10_000_000;
 
 /// Distinct keys in order of first occurrence, with their request counts.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Sample {
+pub struct KeySample {
     pub(super) keys: Vec<Key>,
     pub(super) counts: Vec<u64>,
     pub(super) requests: u64,
 }
 
-impl Sample {
+impl KeySample {
     /// Builds a sample from a trace with one entry per request. Keys are compared by their hashes.
     ///
     /// # Errors

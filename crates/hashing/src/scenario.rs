@@ -5,8 +5,8 @@
 
 use slotkeeper_core::domain::{Invalid, SlotTable, Weight};
 
-use super::Tuning;
-use super::placement::Member;
+use super::FamilyTuning;
+use super::placement::ComparedNode;
 use crate::{Family, PlacedNode};
 
 /// Maximum number of nodes before or after the event.
@@ -20,7 +20,7 @@ pub struct Options {
     /// The families to compare, without duplicates.
     pub families: Vec<Family>,
     /// Parameters that apply only to some hash families.
-    pub tuning: Tuning,
+    pub tuning: FamilyTuning,
     /// Replication factor, including the primary.
     pub copies: u32,
     /// Number of simulated clients that know only some of the nodes.
@@ -39,7 +39,7 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             families: Family::ALL.to_vec(),
-            tuning: Tuning::default(),
+            tuning: FamilyTuning::default(),
             copies: 3,
             views: 10,
             view_part: 2,
@@ -86,8 +86,8 @@ impl Options {
 /// The nodes before and after a scaling event, with the options for comparing it.
 #[derive(Clone, Debug)]
 pub struct Scenario {
-    pub(super) before: Vec<Member>,
-    pub(super) after: Vec<Member>,
+    pub(super) before: Vec<ComparedNode>,
+    pub(super) after: Vec<ComparedNode>,
     pub(super) options: Options,
     pub(super) table: Option<SlotTable>,
     /// Number of distinct nodes in `before` and `after`. All ids are below it.
@@ -119,7 +119,7 @@ impl Scenario {
         names.dedup();
         let member = |node: PlacedNode| {
             let id = names.binary_search(&node.name).expect("`names` contains every node's name");
-            Member { id: u16::try_from(id).expect("the node count fits in u16"), node }
+            ComparedNode { id: u16::try_from(id).expect("the node count fits in u16"), node }
         };
         let node_count = names.len();
         let before = before.into_iter().map(member).collect();

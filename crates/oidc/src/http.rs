@@ -6,7 +6,7 @@ use std::time::Duration;
 use openidconnect::{AsyncHttpClient, HttpRequest, HttpResponse};
 use reqwest::{Certificate, redirect};
 
-use crate::{Config, describe};
+use crate::{OidcConfig, describe};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_MAX_BYTES: usize = 1 << 20;
@@ -23,7 +23,7 @@ pub enum HttpError {
 }
 
 impl Http {
-    pub fn new(config: &Config) -> Result<Self, String> {
+    pub fn new(config: &OidcConfig) -> Result<Self, String> {
         // reqwest needs a process-wide provider. An error means that one is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let is_plaintext = config.issuer.starts_with("http:");

@@ -16,7 +16,7 @@ pub use self::provider::Provider;
 
 /// How to reach the identity provider, and who gets which role.
 #[derive(Clone, Debug)]
-pub struct Config {
+pub struct OidcConfig {
     /// The issuer's URL, exactly as it appears in ID tokens.
     pub issuer: String,
     /// The ID under which the provider knows slotkeeper.

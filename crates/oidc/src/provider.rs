@@ -27,7 +27,7 @@ use tokio::time::Instant;
 use crate::SignInError::{NoAccess, Refused, Unavailable};
 use crate::claims::Claims;
 use crate::http::Http;
-use crate::{Config, SignInError, describe};
+use crate::{OidcConfig, SignInError, describe};
 
 /// How long the provider's metadata and keys are reused.
 const METADATA_MAX_AGE: Duration = Duration::from_secs(300);
@@ -67,7 +67,7 @@ struct Callback {
 /// An identity provider. It is contacted only during a sign-in.
 #[derive(Debug)]
 pub struct Provider {
-    config: Config,
+    config: OidcConfig,
     issuer: IssuerUrl,
     http: Http,
     discovery: Mutex<Option<(Instant, Discovery)>>,
@@ -79,7 +79,7 @@ impl Provider {
     ///
     /// # Errors
     /// Returns a message that names the invalid setting.
-    pub fn new(config: Config) -> Result<Self, String> {
+    pub fn new(config: OidcConfig) -> Result<Self, String> {
         let issuer = IssuerUrl::new(config.issuer.clone()).ok().filter(|issuer| {
             let is_loopback = matches!(issuer.url().host_str(), Some("localhost" | "127.0.0.1" | "[::1]"));
             config.issuer.starts_with("https://") || config.issuer.starts_with("http://") && is_loopback

@@ -240,7 +240,7 @@ pub enum Setting {
 
 /// A suggested value for one shard setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Change {
+pub struct SuggestedValue {
     /// The shard.
     pub shard: ShardId,
     /// The setting to change.
@@ -252,18 +252,18 @@ pub struct Change {
 /// Suggested changes to shard settings that together make the goal feasible. Each changes its setting no further than
 /// necessary. The list is empty if the only fix is to add a shard or cancel a drain.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Adjustment(pub Vec<Change>);
+pub struct Adjustment(pub Vec<SuggestedValue>);
 
 impl Adjustment {
     /// Creates an adjustment that changes a single setting.
     pub(super) fn one(shard: &ShardId, setting: Setting, to: u32) -> Self {
-        Self(vec![Change { shard: shard.clone(), setting, to }])
+        Self(vec![SuggestedValue { shard: shard.clone(), setting, to }])
     }
 }
 
 impl fmt::Display for Adjustment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (i, Change { shard, setting, to }) in self.0.iter().enumerate() {
+        for (i, SuggestedValue { shard, setting, to }) in self.0.iter().enumerate() {
             f.write_str(if i > 0 { " and " } else { "" })?;
             match setting {
                 Setting::MinSlots => write!(f, "lower min_slots of {shard} to {to}")?,

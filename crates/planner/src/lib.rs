@@ -46,7 +46,7 @@ mod switchover;
 mod verify;
 
 pub use assemble::{AssemblyError, AssemblyInput, assemble};
-pub use error::{Adjustment, Change, PlanError, Setting};
+pub use error::{Adjustment, PlanError, Setting, SuggestedValue};
 pub use explain::{SlotHistory, explain_shard, explain_slot};
 pub use model::scope::find_resizes;
 pub use placement::{PlacedShard, PlacementInput, Server, ShardRank, order_replica_moves, place};

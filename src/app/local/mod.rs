@@ -36,7 +36,9 @@ use slotkeeper_core::domain::{
 };
 use slotkeeper_driver::Driver;
 use slotkeeper_driver::nodes::NodesError;
-use slotkeeper_driver::redis::{ConnectionPool, Credentials, Origin, Redis, Secret, Servers, Settings, Tls, Trust};
+use slotkeeper_driver::redis::{
+    ConnectionPool, Credentials, Origin, Redis, RedisSettings, RedisTls, Secret, Servers, Trust,
+};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -52,7 +54,7 @@ use super::telemetry;
 use crate::controller::{BootstrapConfig, Caller, ControlError, Controller, Drivers, Op};
 use crate::executor::{self, LoadLimits};
 use crate::raft::{self, OpenError, Raft};
-use crate::server::listener::{self, Limits};
+use crate::server::listener::{self, ListenerLimits};
 use crate::server::{self, ServerConfig};
 
 /// What the CLI needs from this module.
@@ -98,7 +100,7 @@ fn start(options: &LocalOptions) -> Result<Box<dyn LocalController>, LocalError>
     let state_dir = StateDir::select(&options.state, &nodes)?;
     let log_dir = if matches!(options.state, LocalState::Kept(_)) { Some(state_dir.path()) } else { None };
     log::start(options.verbose, log_dir);
-    let config = raft::Config::new(&state_dir.store_path(), UNUSED_PEER_ADDRESS);
+    let config = raft::MemberConfig::new(&state_dir.store_path(), UNUSED_PEER_ADDRESS);
     let opened = runtimes.raft.block_on(Raft::open(config));
     let (raft, _) = opened.map_err(|error| describe_open_error(error, &format!("the cluster of {}", seed.address)))?;
 
@@ -228,7 +230,7 @@ impl LocalController for Local {
         let socket = self.runtimes.serving.block_on(TcpListener::bind(address)).map_err(cannot_listen)?;
         let address = socket.local_addr().map_err(cannot_listen)?;
         let stopped = wait_for_stop(self.stop.subscribe());
-        self.runtimes.serving.spawn(listener::serve(socket, self.router.clone(), Limits::default(), stopped));
+        self.runtimes.serving.spawn(listener::serve(socket, self.router.clone(), ListenerLimits::default(), stopped));
         Ok((address, self.token.clone()))
     }
 }
@@ -286,7 +288,7 @@ const fn load_limits(pace: Pace) -> Option<LoadLimits> {
     }
 }
 
-fn driver_settings(options: &LocalOptions) -> Result<Settings, LocalError> {
+fn driver_settings(options: &LocalOptions) -> Result<RedisSettings, LocalError> {
     let credentials = options.password.as_ref().map(|password| Credentials {
         username: options.user.clone(),
         password: Secret::new(password.expose_secret()),
@@ -295,16 +297,16 @@ fn driver_settings(options: &LocalOptions) -> Result<Settings, LocalError> {
     if let Some(tls) = &tls {
         tls.validate(Origin::Flags).map_err(LocalError::Invalid)?;
     }
-    Ok(Settings {
+    Ok(RedisSettings {
         credentials,
         tls,
         origin: Origin::Flags,
         failpoints: super::redis::failpoints(),
-        ..Settings::default()
+        ..RedisSettings::default()
     })
 }
 
-fn convert_tls(tls: &LocalTls) -> Tls {
+fn convert_tls(tls: &LocalTls) -> RedisTls {
     // With the user's own CA, the host name is checked only if the user gives one: nodes announce IP addresses, which
     // few certificates list, and `redis-cli` checks no name either. The system's roots always need the name, because
     // they vouch for any public server.
@@ -316,7 +318,7 @@ fn convert_tls(tls: &LocalTls) -> Tls {
     };
     let pem = tls.identity.as_ref().map(SecretString::expose_secret);
     let identity = pem.map(|pem| (pem.as_bytes().to_vec(), Secret::new(pem)));
-    Tls { trust, identity, server_name: tls.server_name.clone() }
+    RedisTls { trust, identity, server_name: tls.server_name.clone() }
 }
 
 /// Returns the first of `seeds` whose cluster owns slots, or else the first, with the IDs of the nodes that it knows.

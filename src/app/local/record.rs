@@ -27,7 +27,7 @@ pub fn read(root: &Path, nodes: &[NodeId]) -> Result<Option<LocalRecord>, LocalE
     let Some(state_dir) = StateDir::find(root, nodes)? else { return Ok(None) };
     let runtime = tokio::runtime::Runtime::new().map_err(|error| failed("cannot start the async runtime", &error))?;
     runtime.block_on(async {
-        let config = raft::Config::new(&state_dir.store_path(), UNUSED_PEER_ADDRESS);
+        let config = raft::MemberConfig::new(&state_dir.store_path(), UNUSED_PEER_ADDRESS);
         let (raft, _) = Raft::open(config).await.map_err(|error| describe_open_error(error, "this cluster"))?;
         // The state is complete only once the member has elected itself and applied its log.
         let recovered = timeout(RECOVERY_TIMEOUT, async {

@@ -33,7 +33,7 @@ use tracing::{info, warn};
 
 use self::checkup::{Checkup, Restraint};
 pub use self::tracker::Treatment;
-use self::tracker::{GRACE_PERIOD, ProblemTracker, Report};
+use self::tracker::{GRACE_PERIOD, ProblemTracker, ProblemUpdate};
 use super::{
     Caller, Cluster, ControlError, Controller, LastingProblem, Op, Patch, PlanRecord, ProblemSubject, Repair, Request,
     RequestKind, SteerVerb, Submission,
@@ -122,7 +122,7 @@ impl Healer {
         } else {
             Arc::new(Checkup::of_probes(cluster))
         };
-        let Report { found, ended } = self.tracker.record(&checkup, &cluster.problems, self.started.elapsed());
+        let ProblemUpdate { found, ended } = self.tracker.record(&checkup, &cluster.problems, self.started.elapsed());
         if !found.is_empty() || !ended.is_empty() {
             self.submit(None, Op::ReportProblems { cluster: self.cluster.clone(), found, ended }).await?;
         }

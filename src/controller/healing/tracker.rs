@@ -54,7 +54,7 @@ impl Treatment {
 
 /// The changes to commit to the recorded problems.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Report {
+pub struct ProblemUpdate {
     /// The new problems, and those with another finding.
     pub found: Vec<(ProblemSubject, Check)>,
     /// The problems that are over.
@@ -84,9 +84,12 @@ pub struct ProblemTracker {
 
 impl ProblemTracker {
     /// Takes in a checkup, and returns how the `recorded` problems must change.
-    pub fn record(&mut self, checkup: &Checkup, recorded: &[LastingProblem], now: Duration) -> Report {
+    pub fn record(&mut self, checkup: &Checkup, recorded: &[LastingProblem], now: Duration) -> ProblemUpdate {
         self.extend_streaks(checkup, now);
-        Report { found: self.list_found(checkup, recorded, now), ended: self.track_absent(checkup, recorded, now) }
+        ProblemUpdate {
+            found: self.list_found(checkup, recorded, now),
+            ended: self.track_absent(checkup, recorded, now),
+        }
     }
 
     /// Returns the findings that have lasted long enough to become a problem, or to replace the finding of one.
@@ -196,7 +199,8 @@ mod tests {
         recorded: &[LastingProblem],
         mut seconds: std::ops::Range<u64>,
     ) -> Option<u64> {
-        seconds.find(|second| tracker.record(checkup, recorded, Duration::from_secs(*second)) != Report::default())
+        seconds
+            .find(|second| tracker.record(checkup, recorded, Duration::from_secs(*second)) != ProblemUpdate::default())
     }
 
     #[test]

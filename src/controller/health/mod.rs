@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
 use self::tracker::HealthTracker;
-use super::nodes::fitness::{Role, check_servers};
+use super::nodes::fitness::{ServerRole, check_servers};
 use super::{Caller, Cluster, ControlError, Controller, Op};
 use crate::state::Edit;
 
@@ -107,7 +107,7 @@ impl HealthChecker {
         let broken_links = self.find_broken_links(cluster).await;
 
         let mut servers: Vec<_> =
-            cluster.nodes.values().map(|node| (&node.value, Role::of(cluster, &node.value))).collect();
+            cluster.nodes.values().map(|node| (&node.value, ServerRole::of(cluster, &node.value))).collect();
         // All servers of a cache must speak the protocol of the first one that passes. That should be a server that
         // has been running all along, so healthy servers go first, and then those with the fewest failed probes.
         servers.sort_by_key(|(node, _)| {

@@ -45,7 +45,7 @@ const STEPS_MAX: usize = 8;
 
 /// The permission to stop the nodes of a maintenance.
 #[derive(Clone, Debug)]
-pub struct Grant {
+pub struct StopPermit {
     /// The cluster, which has the maintenance.
     pub cluster: Arc<Cluster>,
     /// The maintenance.
@@ -91,7 +91,7 @@ pub async fn begin_maintenance(
     target: &MaintenanceTarget,
     duration_ms: Option<u64>,
     roll: Option<&str>,
-) -> Result<Grant, ControlError> {
+) -> Result<StopPermit, ControlError> {
     let request = MaintenanceCall::new(controller, caller, cluster, target, roll);
     for _ in 0..STEPS_MAX {
         match request.step_to_begin(duration_ms).await {
@@ -174,7 +174,7 @@ impl<'a> MaintenanceCall<'a> {
     }
 
     /// Takes the next step towards the grant. Returns the grant, or `None` if another step must follow.
-    async fn step_to_begin(&self, duration_ms: Option<u64>) -> Result<Option<Grant>, ControlError> {
+    async fn step_to_begin(&self, duration_ms: Option<u64>) -> Result<Option<StopPermit>, ControlError> {
         let cluster = self.read_cluster().await?;
         let is_cache = cluster.driver.capabilities().caches_values;
         if !is_cache {
@@ -220,7 +220,7 @@ impl<'a> MaintenanceCall<'a> {
         let run_ids = list_run_ids(&cluster, &nodes, observations.as_ref());
         let maintenance = cluster.maintenance_of(&self.key).cloned();
         let granted = maintenance.filter(|maintenance| maintenance.state == MaintenanceState::Granted);
-        Ok(granted.map(|maintenance| Grant { cluster, maintenance, run_ids }))
+        Ok(granted.map(|maintenance| StopPermit { cluster, maintenance, run_ids }))
     }
 
     /// Takes the next step towards the end of `maintenance`.

@@ -3,14 +3,14 @@
 //! New plans, running rollouts and the leader's health checks all call [`check_servers`], so they apply one rule. Every
 //! server must reply to a *probe*, which is one small request of the kind that the cluster's health policy names. A
 //! cache server must also speak the same protocol (memcached or Redis) as the others, and must accept writes in its
-//! [`Role`], or be a Redis replica that the controller can promote.
+//! [`ServerRole`], or be a Redis replica that the controller can promote.
 //!
 //! A server that does not reply gets `ProbeError::Failed`, which can lead to a failover. One that runs but is set up
 //! wrongly gets `ProbeError::Inconclusive`, which cannot.
 
 use futures::{StreamExt as _, stream};
 use slotkeeper_core::domain::{Node, ProbeKind};
-use slotkeeper_driver::health::{Access, ProbeError, Prober, Protocol};
+use slotkeeper_driver::health::{ProbeError, Prober, Protocol, WriteAccess};
 
 use crate::controller::Cluster;
 
@@ -18,7 +18,7 @@ pub(super) const CONCURRENT_PROBES_MAX: usize = 256;
 
 /// What a server is, or is about to become.
 #[derive(Clone, Copy)]
-pub enum Role<'a> {
+pub enum ServerRole<'a> {
     Primary,
     Replica,
     /// A server that joins the shard of this primary.
@@ -27,7 +27,7 @@ pub enum Role<'a> {
     SuccessorOf(&'a Node),
 }
 
-impl Role<'_> {
+impl ServerRole<'_> {
     /// Returns the present role of `node`.
     pub fn of(cluster: &Cluster, node: &Node) -> Self {
         let is_primary = cluster.shard_of(&node.id).is_some_and(|shard| shard.value.primary == node.id);
@@ -40,7 +40,7 @@ impl Role<'_> {
 pub async fn check_servers<'a>(
     prober: &Prober,
     cluster: &Cluster,
-    servers: Vec<(&'a Node, Role<'a>)>,
+    servers: Vec<(&'a Node, ServerRole<'a>)>,
     mut example: Option<(&'a Node, Protocol)>,
 ) -> Vec<(&'a Node, Result<(), ProbeError>)> {
     let mut checks = Vec::new();
@@ -76,7 +76,7 @@ async fn check_server(
     prober: &Prober,
     cluster: &Cluster,
     node: &Node,
-    role: Role<'_>,
+    role: ServerRole<'_>,
 ) -> Result<Option<Protocol>, ProbeError> {
     let policy = &cluster.policy.health;
     if !cluster.driver.capabilities().caches_values {
@@ -85,21 +85,21 @@ async fn check_server(
     let Some(server) = prober.probe_cache(policy, node).await? else { return Ok(None) };
     match (role, server.access) {
         // Redis copies the values to a replica itself, so a new one must already replicate from its primary.
-        (Role::NewReplicaOf(primary), _) if cluster.manages_replication() => {
+        (ServerRole::NewReplicaOf(primary), _) if cluster.manages_replication() => {
             prober.check_replication(policy, node, primary).await?;
         }
-        (_, Access::Writable) | (Role::Primary, Access::Unknown) => {}
-        (Role::Primary, Access::ReadOnly) => {
+        (_, WriteAccess::Writable) | (ServerRole::Primary, WriteAccess::Unknown) => {}
+        (ServerRole::Primary, WriteAccess::ReadOnly) => {
             let message = "the server is a read-only replica; if it should be a primary, run `REPLICAOF NO ONE` on it";
             return Err(ProbeError::Inconclusive(message.to_owned()));
         }
         // From here on, the server is a replica that is not known to accept writes. That is normal for Redis, as long
         // as it stays a replica or the controller may promote it.
-        (Role::Replica | Role::NewReplicaOf(_), _) if policy.probe == ProbeKind::Redis => {}
-        (Role::SuccessorOf(primary), _) if cluster.manages_replication() => {
+        (ServerRole::Replica | ServerRole::NewReplicaOf(_), _) if policy.probe == ProbeKind::Redis => {}
+        (ServerRole::SuccessorOf(primary), _) if cluster.manages_replication() => {
             prober.check_promotion(policy, node, primary).await?;
         }
-        (Role::Replica | Role::NewReplicaOf(_) | Role::SuccessorOf(_), _) => {
+        (ServerRole::Replica | ServerRole::NewReplicaOf(_) | ServerRole::SuccessorOf(_), _) => {
             return Err(ProbeError::Inconclusive(format!(
                 "the controller may not promote this Redis replica; cluster {} needs the probe `redis` and the \
                  failover mode `propose` or `automatic`",

@@ -23,7 +23,7 @@ use slotkeeper_driver::NodeAdmin;
 use super::address::authorize_connection;
 use crate::controller::planning::desired;
 use crate::controller::planning::task::Difference;
-use crate::controller::{Caller, Cluster, ControlError, Controller, Nodes, Patch, ids};
+use crate::controller::{Caller, Cluster, ControlError, Controller, NodeQueries, Patch, ids};
 
 const CONCURRENT_QUERIES: usize = 32;
 /// The number of recently removed servers that are asked for their ID.
@@ -31,7 +31,7 @@ const FORMER_ADDRESSES_MAX: usize = 8;
 /// Enough attempts to outlast a removal, which pauses its server for 6 s. An attempt to connect times out after 2 s.
 const PAUSED_SERVER_RETRIES: usize = 3;
 
-impl Nodes<'_> {
+impl NodeQueries<'_> {
     /// Identifies the servers that `patch` lists, and returns how `cluster` differs from what the patch asks for. This
     /// is the first step from a request to its plan, and changes nothing.
     ///

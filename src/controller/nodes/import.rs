@@ -20,7 +20,7 @@ use slotkeeper_core::domain::{
 };
 use slotkeeper_driver::nodes::{Discovery, NodeAdmin};
 
-use crate::controller::{Caller, Change, Cluster, ControlError, Controller, Op, Receipt, Versioned};
+use crate::controller::{Caller, Change, Cluster, CommandReceipt, ControlError, Controller, Op, Versioned};
 
 /// Options for importing a cluster.
 #[derive(Clone, Debug, Default)]
@@ -48,7 +48,7 @@ pub struct ImportOptions {
 #[derive(Clone, Debug)]
 pub struct ImportResult {
     /// The receipt of the commit. `None` for a dry run.
-    pub receipt: Option<Receipt>,
+    pub receipt: Option<CommandReceipt>,
     /// The cluster after the import.
     pub cluster: Arc<Cluster>,
     /// Notes for the operator, one sentence each.

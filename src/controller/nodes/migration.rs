@@ -25,14 +25,14 @@ use slotkeeper_driver::nodes::Survey;
 use slotkeeper_planner::{Facts, ReplicaReads};
 use tokio::time::timeout;
 
-use crate::controller::{Cluster, Controller, Nodes};
+use crate::controller::{Cluster, Controller, NodeQueries};
 
 /// How long a rollback request waits for the nodes. A rollback is often requested because one of them hangs.
 const ROLLBACK_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most lists of clients that are read at a time. One can have several megabytes.
 const CLIENT_LISTS_MAX: usize = 16;
 
-impl Nodes<'_> {
+impl NodeQueries<'_> {
     /// Returns a replica from which a client reads keys, among the first few replicas of the sources of `body`. The
     /// executor calls this during a rollout.
     pub async fn find_read_replica(self, cluster: &Cluster, body: &PlanBody) -> Option<Address> {

@@ -1,9 +1,9 @@
 //! Everything in the controller that talks to the data nodes: the Redis servers, cache servers and workers.
 //!
-//! [`Nodes`] queries them afresh for one request, on any member. [`Observer`] polls them on the Raft leader, and shows
-//! the results on every member. Both only borrow the controller, and the submodules add their methods. A *driver* knows
-//! how to talk to one kind of node, and only the `redis` driver can query (*inspect*) its nodes. Other nodes only get
-//! health probes.
+//! [`NodeQueries`] queries them afresh for one request, on any member. [`Observer`] polls them on the Raft leader, and
+//! shows the results on every member. Both only borrow the controller, and the submodules add their methods. A *driver*
+//! knows how to talk to one kind of node, and only the `redis` driver can query (*inspect*) its nodes. Other nodes only
+//! get health probes.
 //!
 //! | Purpose | Modules |
 //! |---|---|
@@ -47,7 +47,7 @@ use super::{Cluster, ControlError, Controller};
 
 /// Queries the data nodes afresh, on this member. It commits nothing.
 #[derive(Clone, Copy)]
-pub struct Nodes<'a> {
+pub struct NodeQueries<'a> {
     pub(super) controller: &'a Controller,
     pub(super) access: &'a NodeAccess,
 }
@@ -68,7 +68,7 @@ pub struct Observer<'a> {
     pub(super) readings: &'a Readings,
 }
 
-impl Nodes<'_> {
+impl NodeQueries<'_> {
     /// Installs the drivers. Call this once, before serving requests.
     pub fn set_drivers(self, drivers: Drivers) {
         // Ignore the error from a repeated call: the drivers from the first call stay installed.

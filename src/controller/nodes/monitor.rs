@@ -21,7 +21,7 @@ use slotkeeper_driver::nodes::{Depth, Survey};
 use tracing::{info, warn};
 
 use super::address;
-use super::status::{ClusterStatus, LoadSample, PollChange, StatusTracker};
+use super::status::{ClusterStatus, PollChange, StatusTracker, TimedLoad};
 use crate::controller::events::DriftCounts;
 use crate::controller::expected::{expected_changes_between, is_planned_outage, is_progressing};
 use crate::controller::healing::checkup::Checkup;
@@ -107,7 +107,7 @@ impl Observed {
         }
     }
 
-    pub(super) fn history(&self, cluster: &ClusterName, node: Option<&NodeId>) -> Vec<LoadSample> {
+    pub(super) fn history(&self, cluster: &ClusterName, node: Option<&NodeId>) -> Vec<TimedLoad> {
         self.0.lock().get(cluster).map(|tracker| tracker.statuses.history(node)).unwrap_or_default()
     }
 
@@ -223,9 +223,9 @@ impl<'a> Observer<'a> {
         self,
         term: u64,
         cluster: &ClusterName,
-        failovers: Vec<drift::Failover>,
+        failovers: Vec<drift::ObservedFailover>,
     ) -> Result<(), ControlError> {
-        for drift::Failover { shard, from, to } in failovers {
+        for drift::ObservedFailover { shard, from, to } in failovers {
             let failover = Failover { shard: shard.clone(), from: from.clone(), to: to.clone() };
             match self.submit(term, Op::Observe { cluster: cluster.clone(), failovers: vec![failover] }).await {
                 Ok(()) => info!(%cluster, %shard, %from, %to, "recorded failover"),
@@ -243,13 +243,13 @@ impl<'a> Observer<'a> {
         self,
         term: u64,
         cluster: &ClusterName,
-        found: Vec<drift::ReplicaMigration>,
+        found: Vec<drift::ObservedMigration>,
     ) -> Result<(), ControlError> {
         if found.is_empty() {
             return Ok(());
         }
         let mut migrations = Vec::new();
-        for drift::ReplicaMigration { node, from, to } in found {
+        for drift::ObservedMigration { node, from, to } in found {
             migrations.push(ReplicaMigration { node, from, to });
         }
         let replicas = migrations.len();

@@ -4,10 +4,10 @@
 //! same small request as in a health check. The cluster's health policy says which kind, and without one nothing is
 //! probed. There are three checks:
 //!
-//! - A request must not list one server under two addresses ([`Nodes::refuse_second_names`]).
-//! - A server that a request adds, or gives a new address, must pass its probe ([`Nodes::probe_new_addresses`]).
+//! - A request must not list one server under two addresses ([`NodeQueries::refuse_second_names`]).
+//! - A server that a request adds, or gives a new address, must pass its probe ([`NodeQueries::probe_new_addresses`]).
 //! - A server that is about to receive slots must pass its probe, both when the plan is proposed and before the action
-//!   begins ([`Nodes::probe_targets`]).
+//!   begins ([`NodeQueries::probe_targets`]).
 //!
 //! `fitness` decides whether a reply is good enough for the role of the server.
 
@@ -20,10 +20,10 @@ use slotkeeper_core::domain::{
 };
 use slotkeeper_driver::health::{ProbeError, Prober, Protocol, lookup_ips};
 
-use super::fitness::{CONCURRENT_PROBES_MAX, Role, check_servers};
-use crate::controller::{Change, Cluster, ControlError, Nodes, Place};
+use super::fitness::{CONCURRENT_PROBES_MAX, ServerRole, check_servers};
+use crate::controller::{Change, Cluster, ControlError, NodeQueries, Place};
 
-impl Nodes<'_> {
+impl NodeQueries<'_> {
     /// Refuses `changes` that would list one server both by its IP address and by a host name. Two host names may share
     /// an IP address, because a proxy can route by name. A driver that queries its servers compares their IDs instead.
     pub(in crate::controller) async fn refuse_second_names(
@@ -119,18 +119,22 @@ async fn find_protocol<'a>(prober: &Prober, cluster: &'a Cluster) -> Option<(&'a
 }
 
 /// Returns the node that `change` adds or gives another address. An import only records what already exists.
-fn find_new_address<'a>(cluster: &'a Cluster, changes: &'a [Change], change: &Change) -> Option<(Node, Role<'a>)> {
+fn find_new_address<'a>(
+    cluster: &'a Cluster,
+    changes: &'a [Change],
+    change: &Change,
+) -> Option<(Node, ServerRole<'a>)> {
     match change {
-        Change::AddNode { node, place: Place::NewShard { .. } } => Some((node.clone(), Role::Primary)),
+        Change::AddNode { node, place: Place::NewShard { .. } } => Some((node.clone(), ServerRole::Primary)),
         Change::AddNode { node, place: Place::ReplicaOf { shard } } => {
             let primary = find_remaining_primary(cluster, changes, shard);
-            Some((node.clone(), primary.map_or(Role::Replica, Role::NewReplicaOf)))
+            Some((node.clone(), primary.map_or(ServerRole::Replica, ServerRole::NewReplicaOf)))
         }
         Change::SetNode { node, host, port, .. } => {
             let old = &cluster.nodes.get(node)?.value;
             let host = host.clone().unwrap_or_else(|| old.host.clone());
             let new = Node { host, port: port.unwrap_or(old.port), ..old.clone() };
-            let role = Role::of(cluster, old);
+            let role = ServerRole::of(cluster, old);
             (new != *old).then_some((new, role))
         }
         _ => None,
@@ -153,7 +157,11 @@ fn find_remaining_primary<'a>(cluster: &'a Cluster, changes: &'a [Change], shard
 }
 
 /// Returns the nodes that serve the slots of the moves and promotions among `actions` once `plan` has run.
-fn list_targets<'a>(cluster: &'a Cluster, plan: &'a PlanBody, actions: &[&'a Action]) -> Vec<(&'a Node, Role<'a>)> {
+fn list_targets<'a>(
+    cluster: &'a Cluster,
+    plan: &'a PlanBody,
+    actions: &[&'a Action],
+) -> Vec<(&'a Node, ServerRole<'a>)> {
     let mut promoted: BTreeMap<&ShardId, &NodeId> = BTreeMap::new();
     for action in &plan.actions {
         if let ActionKind::Promote { shard, to, .. } = &action.kind {
@@ -171,11 +179,15 @@ fn list_targets<'a>(cluster: &'a Cluster, plan: &'a PlanBody, actions: &[&'a Act
 
 /// Returns the node that will serve the slots of `shard`: the replica that the plan has `promoted`, or else its
 /// primary.
-fn find_target<'a>(cluster: &'a Cluster, shard: &ShardId, promoted: Option<&NodeId>) -> Option<(&'a Node, Role<'a>)> {
+fn find_target<'a>(
+    cluster: &'a Cluster,
+    shard: &ShardId,
+    promoted: Option<&NodeId>,
+) -> Option<(&'a Node, ServerRole<'a>)> {
     let primary_id = &cluster.shards.get(shard)?.value.primary;
     let primary = &cluster.nodes.get(primary_id)?.value;
     match promoted {
-        Some(id) if id != primary_id => Some((&cluster.nodes.get(id)?.value, Role::SuccessorOf(primary))),
-        _ => Some((primary, Role::Primary)),
+        Some(id) if id != primary_id => Some((&cluster.nodes.get(id)?.value, ServerRole::SuccessorOf(primary))),
+        _ => Some((primary, ServerRole::Primary)),
     }
 }

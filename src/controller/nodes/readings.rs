@@ -75,7 +75,7 @@ impl Readings {
 }
 
 impl Observer<'_> {
-    /// Like [`Nodes::drift`](crate::controller::Nodes::drift), but shares the reading with other viewers.
+    /// Like [`NodeQueries::drift`](crate::controller::NodeQueries::drift), but shares the reading with other viewers.
     ///
     /// # Errors
     /// Fails if the cluster does not exist or its driver does not query nodes.

@@ -2,7 +2,7 @@
 //!
 //! A *repair* is the request to make the servers and the topology agree again. Most repairs only send commands to
 //! servers. The topology must change too if a server has come back as another node, or if nodes are gone for good.
-//! [`Nodes::find_recovery`] queries the servers and lists those changes, from which the caller then makes a plan.
+//! [`NodeQueries::find_recovery`] queries the servers and lists those changes, from which the caller then makes a plan.
 //!
 //! - A *returning* server joins the cluster again, possibly with keys. A server that has lost its `nodes.conf` returns
 //!   with a new node ID at its old address. A server at a new address must be named in the request.
@@ -24,7 +24,7 @@ use slotkeeper_driver::reading::Reading;
 
 use super::address::authorize_connection;
 use crate::controller::planning::task::Difference;
-use crate::controller::{Caller, Change, Cluster, ControlError, Nodes, Place, Repair};
+use crate::controller::{Caller, Change, Cluster, ControlError, NodeQueries, Place, Repair};
 
 /// What a repair has found out so far.
 #[derive(Default)]
@@ -60,7 +60,7 @@ impl Recovery {
     }
 }
 
-impl Nodes<'_> {
+impl NodeQueries<'_> {
     /// Returns the ID of the server at the address of `node`, if it replies and has another one.
     pub(in crate::controller) async fn find_other_id(self, cluster: &Cluster, node: &Node) -> Option<NodeId> {
         let reading = self.inspector(cluster.driver)?.nodes().read_view(&Address::from(node)).await.ok()?;

@@ -12,7 +12,7 @@ use slotkeeper_core::domain::{ClusterName, Instant, Rejection, Sample, Slot, Slo
 use slotkeeper_driver::NodeAdmin;
 use tokio::time::sleep;
 
-use crate::controller::{Cluster, ControlError, Nodes};
+use crate::controller::{Cluster, ControlError, NodeQueries};
 
 /// How long the recent CPU time of the slots is measured.
 const RECENT_WINDOW: Duration = Duration::from_secs(2);
@@ -39,7 +39,7 @@ pub struct SlotStats {
     pub busy_us: Option<u64>,
 }
 
-impl Nodes<'_> {
+impl NodeQueries<'_> {
     /// Queries a cluster's primaries for per-slot statistics. CPU times are cumulative unless `recent` is set.
     ///
     /// # Errors

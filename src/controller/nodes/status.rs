@@ -32,7 +32,7 @@ const SAMPLE_INTERVAL_MS: u64 = 10_000;
 const HISTORY_MS: u64 = 3_600_000;
 
 /// The load at one time.
-pub type LoadSample = (domain::Instant, LoadFigures);
+pub type TimedLoad = (domain::Instant, LoadFigures);
 
 /// What the leader's polls have found in one cluster.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -95,7 +95,7 @@ struct TrackedNode {
 }
 
 #[derive(Debug, Default)]
-struct History(VecDeque<LoadSample>);
+struct History(VecDeque<TimedLoad>);
 
 impl History {
     /// Adds a sample if one is due, and drops those that are too old.
@@ -205,7 +205,7 @@ impl StatusTracker {
     }
 
     /// Returns the samples of a node, or of the whole cluster.
-    pub fn history(&self, node: Option<&NodeId>) -> Vec<LoadSample> {
+    pub fn history(&self, node: Option<&NodeId>) -> Vec<TimedLoad> {
         let history = match node {
             Some(id) => self.nodes.get(id).map(|node| &node.history),
             None => Some(&self.history),
@@ -235,7 +235,7 @@ impl Observer<'_> {
     }
 
     /// Returns the load of a node, or of the whole cluster, during the last hour of the leader's term.
-    pub async fn load_history(self, cluster: &ClusterName, node: Option<NodeId>) -> Vec<LoadSample> {
+    pub async fn load_history(self, cluster: &ClusterName, node: Option<NodeId>) -> Vec<TimedLoad> {
         self.ask_leader(&StatusQuery::History(cluster.clone(), node)).await
     }
 

@@ -4,7 +4,7 @@
 //! replies and the recorded topology. *Facts* are what the planner's checks need to know about the servers, such as
 //! their memory and versions. The main entry points are:
 //!
-//! | Method of [`Nodes`] | Called | Returns |
+//! | Method of [`NodeQueries`] | Called | Returns |
 //! |---|---|---|
 //! | `drift` | When a user checks the cluster, and after a rollout | The drift, and warnings about risks |
 //! | `observe_for_plan` | Before a plan is proposed | The facts for its checks, and what a repair must do |
@@ -41,7 +41,7 @@ use crate::controller::planning::recovery::{NodeFindings, has_lost_primary};
 use crate::controller::planning::roles::will_join;
 use crate::controller::planning::task::{Strategy, Task};
 use crate::controller::rollouts::StartFailure;
-use crate::controller::{Caller, Change, Cluster, ControlError, Controller, Nodes, PlanRecord};
+use crate::controller::{Caller, Change, Cluster, ControlError, Controller, NodeQueries, PlanRecord};
 use crate::raft::off_thread;
 
 /// How long to keep querying the nodes while the drift found could be caused by gossip delay. This is a time limit
@@ -84,7 +84,7 @@ pub struct DriftReport {
     pub node_timeout_ms: Option<u64>,
 }
 
-impl Nodes<'_> {
+impl NodeQueries<'_> {
     /// Surveys every node of a cluster and compares the replies with the slot table.
     ///
     /// # Errors

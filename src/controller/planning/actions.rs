@@ -18,7 +18,7 @@ use super::revert::plan_revert;
 use super::roles::{
     choose_promotions, has_disk_error, order_joins, order_removals, order_replica_moves, promote_placed,
 };
-use super::scope::Scope;
+use super::scope::MoveScope;
 use super::task::{NodeActions, Strategy, Task};
 use super::{history, recovery};
 use crate::controller::{Change, Cluster, ControlError, Switchover};
@@ -29,7 +29,7 @@ pub fn plan_actions(
     cluster: &Cluster,
     input: Input<'_>,
     task: &Task,
-    scope: &Scope,
+    scope: &MoveScope,
     limits: &Limits,
     observations: Option<&Observations>,
 ) -> Result<PlanBody, ControlError> {
@@ -61,7 +61,7 @@ fn plan_slot_moves(
     cluster: &Cluster,
     input: Input<'_>,
     task: &Task,
-    scope: &Scope,
+    scope: &MoveScope,
     limits: &Limits,
     observations: Option<&Observations>,
 ) -> Result<PlanBody, ControlError> {

@@ -26,7 +26,7 @@ use super::estimates::add_estimates;
 use super::intent::describe_intent;
 use super::recovery;
 use super::roles::{order_removals, will_join};
-use super::scope::{Scope, find_scope};
+use super::scope::{MoveScope, find_scope};
 use super::task::{Strategy, Task};
 use crate::controller::{Caller, Cluster, ControlError, ids};
 
@@ -142,7 +142,7 @@ fn run_checks(
     cluster: &Cluster,
     input: Input<'_>,
     task: &Task,
-    scope: &Scope,
+    scope: &MoveScope,
     body: &PlanBody,
     limits: &Limits,
     facts: Option<&Facts>,

@@ -9,13 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use slotkeeper_core::domain::{Goal, Intent, NodeId, ShardId, ShardState, Weight};
 
 use super::draft::lost_shards;
-use super::scope::Scope;
+use super::scope::MoveScope;
 use super::task::{Strategy, Task};
 use crate::controller::{Change, Cluster};
 use crate::state::Edit;
 
 /// Returns the intent of the plan for `task`. The caller fills in `remove` and `shutdown`, which depend on the actions.
-pub fn describe_intent(cluster: &Cluster, task: &Task, scope: Scope) -> Intent {
+pub fn describe_intent(cluster: &Cluster, task: &Task, scope: MoveScope) -> Intent {
     let (mut add, mut drain) = match task.strategy {
         Strategy::Resize | Strategy::Rebalance(_) => (list_added_shards(cluster, task), list_draining_shards(cluster)),
         Strategy::MoveSlots(_) => (list_added_shards(cluster, task), Vec::new()),

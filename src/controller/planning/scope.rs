@@ -22,7 +22,7 @@ use crate::state::{Edit, ShardSettings};
 
 /// The limit on the moves of a plan.
 #[derive(Default)]
-pub struct Scope {
+pub struct MoveScope {
     /// The goal for all shards, if there is one.
     pub goal: Option<Goal>,
     /// The resized shards, or `None` if the request has a goal for all shards.
@@ -34,22 +34,22 @@ pub struct Scope {
 }
 
 /// Returns the scope of `task`, whose changes must already be applied to `cluster`.
-pub fn find_scope(cluster: &Cluster, input: &Input<'_>, task: &Task) -> Result<Scope, PlanError> {
+pub fn find_scope(cluster: &Cluster, input: &Input<'_>, task: &Task) -> Result<MoveScope, PlanError> {
     if cluster.has_rollout() {
         // The plan interrupts a rollout, whose moves it must leave alone. It only gives owners to unserved slots.
         let unserved = count_lost_slots(cluster, input);
         let goal = Some(Goal::Budget { max_moves: unserved });
-        return Ok(Scope { goal, shards: Some(Resizes::new()), keeps_slots: unserved == 0, note: None });
+        return Ok(MoveScope { goal, shards: Some(Resizes::new()), keeps_slots: unserved == 0, note: None });
     }
     match task.strategy {
-        Strategy::Rebalance(goal) => Ok(Scope { goal: Some(goal), ..Scope::default() }),
+        Strategy::Rebalance(goal) => Ok(MoveScope { goal: Some(goal), ..MoveScope::default() }),
         Strategy::Recovery { .. } => {
             // This budget covers the slots of the lost shards and no others.
             let max_moves = count_lost_slots(cluster, input);
-            Ok(Scope { goal: Some(Goal::Budget { max_moves }), ..Scope::default() })
+            Ok(MoveScope { goal: Some(Goal::Budget { max_moves }), ..MoveScope::default() })
         }
         // The request names its slots, so no shard is resized.
-        Strategy::MoveSlots(_) => Ok(Scope { shards: Some(Resizes::new()), ..Scope::default() }),
+        Strategy::MoveSlots(_) => Ok(MoveScope { shards: Some(Resizes::new()), ..MoveScope::default() }),
         _ => find_resized_shards(cluster, input, task),
     }
 }
@@ -60,7 +60,7 @@ fn count_lost_slots(cluster: &Cluster, input: &Input<'_>) -> u32 {
 }
 
 /// Returns the scope of a request without a goal: its own resizes, and the unfinished ones that it continues.
-fn find_resized_shards(cluster: &Cluster, input: &Input<'_>, task: &Task) -> Result<Scope, PlanError> {
+fn find_resized_shards(cluster: &Cluster, input: &Input<'_>, task: &Task) -> Result<MoveScope, PlanError> {
     let former = list_former_shards(cluster, &task.difference.changes);
     let mut resizes = planner::find_resizes(input, &former);
 
@@ -84,7 +84,7 @@ fn find_resized_shards(cluster: &Cluster, input: &Input<'_>, task: &Task) -> Res
     // as one for a new replica, must not start those moves.
     if former.is_empty() && continued.is_empty() && leaves_unfinished_shards_alone(cluster, input, task) {
         let goal = Some(Goal::Budget { max_moves: 0 });
-        return Ok(Scope { goal, shards: Some(Resizes::new()), keeps_slots: true, note });
+        return Ok(MoveScope { goal, shards: Some(Resizes::new()), keeps_slots: true, note });
     }
 
     // The planner derives the kind of resize from the weights, but once a request is half done, they no longer show
@@ -100,7 +100,7 @@ fn find_resized_shards(cluster: &Cluster, input: &Input<'_>, task: &Task) -> Res
         }
     }
     resizes.extend(continued);
-    Ok(Scope { goal: None, shards: Some(resizes), keeps_slots: false, note })
+    Ok(MoveScope { goal: None, shards: Some(resizes), keeps_slots: false, note })
 }
 
 /// Returns the resizes of the plan that the task plans again, or that the request repeats after an abort. An abort

@@ -35,7 +35,8 @@ use slotkeeper_core::domain::{Address, ClusterName, PlanId, PlanState, Rejection
 
 use super::planning::task::Task;
 use super::{
-    Caller, Cluster, ControlError, Controller, Edit, Op, PlanRecord, Previous, Receipt, Request, UnresolvedRequest,
+    Caller, Cluster, CommandReceipt, ControlError, Controller, Edit, Op, PlanRecord, Previous, Request,
+    UnresolvedRequest,
 };
 
 /// The most attempts to plan a request. It starts over if another one has changed the cluster or taken a generated ID.
@@ -70,7 +71,7 @@ pub enum StartMode {
 #[derive(Clone, Debug)]
 pub struct ChangeResult {
     /// The result of the commit. `None` for a dry run, or if there was neither a change nor a plan to commit.
-    pub receipt: Option<Receipt>,
+    pub receipt: Option<CommandReceipt>,
     /// The cluster after the request. It has the changes only if they need no plan.
     pub cluster: Arc<Cluster>,
     /// The topology version after the commit, or the current version if nothing was committed.
@@ -384,7 +385,7 @@ impl ChangeResult {
         Self { no_plan_reason: Some(reason), ..Self::uncommitted(cluster, None) }
     }
 
-    fn committed(cluster: Arc<Cluster>, receipt: Receipt) -> Self {
+    fn committed(cluster: Arc<Cluster>, receipt: CommandReceipt) -> Self {
         let version = receipt.version.unwrap_or_else(|| cluster.version());
         let plan = receipt.plan.as_ref().and_then(|id| cluster.plans.get(id).cloned());
         Self { receipt: Some(receipt), version, ..Self::uncommitted(cluster, plan) }

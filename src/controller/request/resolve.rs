@@ -15,14 +15,14 @@ use slotkeeper_core::domain::{Address, NodeId, NodeRef, Rejection, ShardId, Shar
 use super::local;
 use crate::controller::ids::name_shard;
 use crate::controller::{
-    Caller, Cluster, ControlError, Nodes, Patch, Repair, Request, RequestKind, Switchover, UnresolvedRequest,
+    Caller, Cluster, ControlError, NodeQueries, Patch, Repair, Request, RequestKind, Switchover, UnresolvedRequest,
 };
 
 type UnresolvedPatch = Patch<NodeRef, ShardRef>;
 
 /// Returns the resolved request, and notes for the user.
 pub(super) async fn resolve(
-    nodes: Nodes<'_>,
+    nodes: NodeQueries<'_>,
     caller: &Caller,
     cluster: &Cluster,
     request: UnresolvedRequest,
@@ -45,7 +45,7 @@ pub(super) async fn resolve(
 }
 
 struct Resolver<'a> {
-    nodes: Nodes<'a>,
+    nodes: NodeQueries<'a>,
     caller: &'a Caller,
     cluster: &'a Cluster,
     notes: Vec<String>,

@@ -15,7 +15,7 @@ use slotkeeper_core::domain::{ClusterName, PlanId, PlanState, Rejection};
 use slotkeeper_driver::Lease;
 
 use super::nodes::migration::rollback_error;
-use super::{Caller, Cluster, ControlError, Controller, Op, PlanRecord, Receipt, SteerVerb};
+use super::{Caller, Cluster, CommandReceipt, ControlError, Controller, Op, PlanRecord, SteerVerb};
 use crate::state::Transitions;
 
 /// Starts and steers rollouts, and measures their speed.
@@ -54,7 +54,12 @@ impl Rollouts<'_> {
     ///
     /// # Errors
     /// Returns [`Rejection::ChecksFailed`] with the failed checks, and the errors of [`Controller::submit`].
-    pub async fn start(self, caller: &Caller, cluster: &ClusterName, id: &PlanId) -> Result<Receipt, ControlError> {
+    pub async fn start(
+        self,
+        caller: &Caller,
+        cluster: &ClusterName,
+        id: &PlanId,
+    ) -> Result<CommandReceipt, ControlError> {
         self.try_start(caller, cluster, id).await.map_err(|failure| failure.error)
     }
 
@@ -63,7 +68,7 @@ impl Rollouts<'_> {
         caller: &Caller,
         cluster: &ClusterName,
         id: &PlanId,
-    ) -> Result<Receipt, StartFailure> {
+    ) -> Result<CommandReceipt, StartFailure> {
         let op = Op::Start { cluster: cluster.clone(), plan: id.clone() };
         let nodes = self.controller.nodes();
         // Catch up with the leader first. A lagging member might not have the cluster or the plan yet, and would then
@@ -142,7 +147,7 @@ impl Rollouts<'_> {
     ///
     /// # Errors
     /// [`Rejection::Conflict`] if the rollback cannot work, and any error of [`Controller::submit`].
-    pub async fn steer(self, caller: &Caller, op: Op) -> Result<Receipt, ControlError> {
+    pub async fn steer(self, caller: &Caller, op: Op) -> Result<CommandReceipt, ControlError> {
         if let Op::Steer { cluster, plan, verb: SteerVerb::RollBack, .. } = &op {
             self.controller.linearize().await?;
             let cluster = self.controller.cluster(cluster)?;

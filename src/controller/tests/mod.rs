@@ -55,7 +55,7 @@ impl Fixture {
         fixture
     }
 
-    async fn submit(&self, op: Op) -> Result<Receipt, ControlError> {
+    async fn submit(&self, op: Op) -> Result<CommandReceipt, ControlError> {
         self.controller.submit(&admin(), op).await
     }
 

@@ -55,7 +55,7 @@ impl Fixture {
         plan
     }
 
-    pub(super) async fn approve(&self, caller: &Caller, record: &PlanRecord) -> Result<Receipt, ControlError> {
+    pub(super) async fn approve(&self, caller: &Caller, record: &PlanRecord) -> Result<CommandReceipt, ControlError> {
         let (plan, acks) = (record.plan.id.clone(), record.plan.required_acks().collect());
         self.controller.submit(caller, Op::Approve { cluster: main(), plan, digest: record.digest, acks }).await
     }

@@ -10,7 +10,7 @@ use tokio::time;
 use super::*;
 use crate::state::fixture::command;
 
-fn authenticate(controller: &Controller, text: &str) -> Option<Identity> {
+fn authenticate(controller: &Controller, text: &str) -> Option<AuthenticatedCaller> {
     controller.tokens().authenticate(&Bearer::read(text)?)
 }
 

@@ -18,7 +18,7 @@ use slotkeeper_core::domain::{
 use subtle::ConstantTimeEq as _;
 use tokio::sync::{Mutex, watch};
 
-use super::{Caller, ControlError, Controller, Op, Receipt, ids};
+use super::{Caller, CommandReceipt, ControlError, Controller, Op, ids};
 use crate::raft::RaftError;
 use crate::state::Token;
 
@@ -31,7 +31,7 @@ pub(super) const FIRST_TOKEN: &str = "first";
 
 /// An authenticated caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Identity {
+pub struct AuthenticatedCaller {
     /// Who the caller is.
     pub principal: Principal,
     /// What the caller may do.
@@ -102,7 +102,7 @@ impl Tokens<'_> {
     /// Returns the holder of a token and its grants, or `None` if it is unknown, revoked or expired. Compares
     /// the secret's hash in constant time.
     #[must_use]
-    pub fn authenticate(self, bearer: &Bearer) -> Option<Identity> {
+    pub fn authenticate(self, bearer: &Bearer) -> Option<AuthenticatedCaller> {
         self.controller.read(|state| {
             let token = state.tokens.get(&bearer.id);
             let known_sha256 = token.map_or("", |token| &token.secret_sha256);
@@ -114,7 +114,7 @@ impl Tokens<'_> {
             if token.expires_at.is_some_and(|end| state.now.max(self.controller.inner.clock.now()) >= end) {
                 return None;
             }
-            Some(Identity {
+            Some(AuthenticatedCaller {
                 principal: token.principal.clone(),
                 grants: token.grants.clone(),
                 token: Some(token.id.clone()),
@@ -213,7 +213,7 @@ impl Tokens<'_> {
         role: Role,
         clusters: ClusterScope,
         expires_at: Option<Instant>,
-    ) -> Result<(Receipt, String), ControlError> {
+    ) -> Result<(CommandReceipt, String), ControlError> {
         let id = ids::token_id(&self.controller.random().bits());
         let (op, bearer) = new_token(&self.controller.random().bits(), id, name, role, clusters, expires_at);
         let receipt = self.controller.submit(caller, op).await?;

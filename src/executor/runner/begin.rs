@@ -17,7 +17,7 @@ use crate::controller::{Cluster, PlanRecord};
 use crate::executor::admission::{admit, check_load};
 use crate::executor::backoff::RecoveryWait;
 use crate::executor::resizes;
-use crate::executor::scheduler::{LocalProgress, OutageWait, Step};
+use crate::executor::scheduler::{LocalProgress, OutageWait, RunnerStep};
 
 /// An outage is reported after the first of these times, and blocks the rollout after the second. They match the times
 /// after which the Redis driver reports and ends a stalled attempt.
@@ -48,7 +48,7 @@ impl RolloutRunner {
         record: &PlanRecord,
         driver: &dyn Driver,
         local: &mut LocalProgress,
-    ) -> Option<Step> {
+    ) -> Option<RunnerStep> {
         let report = self.shards(cluster, record, driver).check(&ids).await;
         // The scheduler commits a loss of data next, which blocks the rollout.
         if self.progress.pending_data_loss().is_some() {
@@ -57,7 +57,7 @@ impl RolloutRunner {
         // Without a committed checkpoint from before the move, a later leader could not tell whether the target has
         // lost writes. The scheduler chooses the same actions again afterwards.
         if !report.checkpoints.is_empty() {
-            return Some(Step::AddCheckpoints(report.checkpoints));
+            return Some(RunnerStep::AddCheckpoints(report.checkpoints));
         }
 
         // Both waits end here, unless a check below finds that they still apply.
@@ -85,7 +85,7 @@ impl RolloutRunner {
 
         let (delay_ms, cause) = match local.reservations.admit(step, &self.shards(cluster, record, driver)).await {
             // The target is full. A rollback has no blocked state, so it waits and shows the cause.
-            Ok(Some(Step::Block(cause))) if is_ending(record) => (IDLE_CHECK_MS, Some(cause)),
+            Ok(Some(RunnerStep::Block(cause))) if is_ending(record) => (IDLE_CHECK_MS, Some(cause)),
             Ok(Some(step)) => return Some(step),
             // The move may fit into the target once the other moves to it have ended.
             Ok(None) => (OUTAGE_CHECK_MS, None),
@@ -97,12 +97,12 @@ impl RolloutRunner {
     }
 
     /// Schedules the next check of a shard that is down, or returns the step that blocks the rollout.
-    fn wait_for_outage(&self, outage: &Reason, since_ms: Option<u64>, local: &mut LocalProgress) -> Option<Step> {
+    fn wait_for_outage(&self, outage: &Reason, since_ms: Option<u64>, local: &mut LocalProgress) -> Option<RunnerStep> {
         let now_ms = self.now_ms();
         let since_ms = since_ms.unwrap_or(now_ms);
         let cause = outage.to_cause(CauseCode::Outage);
         if now_ms - since_ms >= OUTAGE_BLOCK_MS && !self.is_rejoining() {
-            return Some(Step::Block(cause));
+            return Some(RunnerStep::Block(cause));
         }
         let cause = if now_ms - since_ms >= OUTAGE_REPORT_MS { Some(cause) } else { None };
         local.outage = Some(OutageWait { since_ms, next_check_ms: now_ms + OUTAGE_CHECK_MS, cause });

@@ -1,7 +1,7 @@
 //! Commits the scheduler's next step to the Raft log.
 //!
-//! A `Step` records progress in a rollout, for example that actions begin, finish or fail. The scheduler chooses it
-//! without any I/O, so the runner's main loop calls `commit` to do the rest:
+//! A `RunnerStep` records progress in a rollout, for example that actions begin, finish or fail. The scheduler chooses
+//! it without any I/O, so the runner's main loop calls `commit` to do the rest:
 //!
 //! 1. Query the servers if the step depends on them. That can replace the step or postpone it.
 //! 2. If the step reports a failure, find out whether a shard is down. A rollout that such an *outage* has blocked
@@ -21,7 +21,7 @@ use tracing::warn;
 use super::record::{is_aborting, is_ending, is_reverting, merged_action, slot_count, with_merged};
 use super::state::{RETRY_MS_MAX, RolloutRunner, WaitFor, backoff_ms};
 use crate::controller::{Cluster, ControlError, PlanRecord};
-use crate::executor::scheduler::{LocalProgress, Step};
+use crate::executor::scheduler::{LocalProgress, RunnerStep};
 
 /// After this many consecutive failed commits, the rollout is blocked if the state machine rejected the last one.
 const COMMIT_FAILURES_MAX: u32 = 8;
@@ -30,7 +30,7 @@ impl RolloutRunner {
     /// Commits `step`, or the step that replaces it after a look at the servers.
     pub(super) async fn commit(
         &mut self,
-        step: Step,
+        step: RunnerStep,
         cluster: &Cluster,
         record: &PlanRecord,
         driver: &dyn Driver,
@@ -40,10 +40,10 @@ impl RolloutRunner {
             ControlFlow::Continue(step) => step,
             ControlFlow::Break(wait_for) => return wait_for,
         };
-        if matches!(step, Step::Block(_) | Step::Fail(..)) && !is_ending(record) {
+        if matches!(step, RunnerStep::Block(_) | RunnerStep::Fail(..)) && !is_ending(record) {
             step = self.attribute_to_outage(step, cluster, record, driver).await;
         }
-        if matches!(step, Step::Block(_)) {
+        if matches!(step, RunnerStep::Block(_)) {
             // The scheduler would otherwise choose this block again, even if it is skipped below as a repetition.
             local.has_new_stall = false;
         }
@@ -53,7 +53,7 @@ impl RolloutRunner {
 
         let result = self.submit(record, step.clone(), &local.arrivals).await;
         // Count the actions as begun even after a timeout, because the commit may still be applied.
-        if let Step::Begin(actions) | Step::BeginMerged(actions) = &step
+        if let RunnerStep::Begin(actions) | RunnerStep::BeginMerged(actions) = &step
             && matches!(result, Ok(()) | Err(ControlError::Timeout))
         {
             local.rate_limiter.take(slot_count(record, actions));
@@ -66,7 +66,7 @@ impl RolloutRunner {
         };
         // The state machine refused one action because the cluster has changed since planning. Retry that action later,
         // so that the others can proceed.
-        if matches!(step, Step::Begin(_) | Step::BeginMerged(_))
+        if matches!(step, RunnerStep::Begin(_) | RunnerStep::BeginMerged(_))
             && let ControlError::Rejected(Rejection::ActionRefused { action, reason }) = &error
             && let Ok(id) = action.parse::<ActionId>()
         {
@@ -82,14 +82,14 @@ impl RolloutRunner {
     /// with what to wait for if there is nothing to commit now.
     async fn prepare(
         &mut self,
-        step: Step,
+        step: RunnerStep,
         cluster: &Cluster,
         record: &PlanRecord,
         driver: &dyn Driver,
         local: &mut LocalProgress,
-    ) -> ControlFlow<WaitFor, Step> {
+    ) -> ControlFlow<WaitFor, RunnerStep> {
         match step {
-            Step::Begin(ids) => {
+            RunnerStep::Begin(ids) => {
                 self.mark_resizes(&ids, cluster, record, driver).await;
                 match self.prepare_begin(ids, cluster, record, driver, local).await {
                     Some(prepared) => ControlFlow::Continue(prepared),
@@ -97,27 +97,27 @@ impl RolloutRunner {
                 }
             }
             // An abort or an urgent repair wants to leave this action partly applied.
-            Step::Fail(id, cause) if cause.code == CauseCode::ActionIncomplete => {
+            RunnerStep::Fail(id, cause) if cause.code == CauseCode::ActionIncomplete => {
                 if !self.prepare_to_give_up(id, cluster, record, driver).await {
                     local.failed.remove(&id);
                     local.mark_incomplete(id, cause, self.now_ms());
                     return ControlFlow::Break(WaitFor::Nothing);
                 }
-                ControlFlow::Continue(Step::Fail(id, cause.with_remedy(Remedy::FixFindings)))
+                ControlFlow::Continue(RunnerStep::Fail(id, cause.with_remedy(Remedy::FixFindings)))
             }
-            Step::Finish(ref ids) => {
+            RunnerStep::Finish(ref ids) => {
                 if let Some(warning) = self.readers.check(&self.controller, cluster, record, ids).await {
-                    self.try_report(record, Step::Warn(warning)).await;
+                    self.try_report(record, RunnerStep::Warn(warning)).await;
                 }
                 ControlFlow::Continue(step)
             }
-            Step::ReportDataLoss(_) => {
+            RunnerStep::ReportDataLoss(_) => {
                 // The same fault may have hit finished actions. Find them now, so that the operator sees the entire
                 // loss.
                 self.shards(cluster, record, driver).check(&[]).await;
                 ControlFlow::Continue(step)
             }
-            Step::Complete => self.prepare_completion(cluster, record, driver, local).await,
+            RunnerStep::Complete => self.prepare_completion(cluster, record, driver, local).await,
             step => ControlFlow::Continue(step),
         }
     }
@@ -137,31 +137,33 @@ impl RolloutRunner {
             return false;
         }
         let warning = Cause::new(CauseCode::ActionWarning, describe_unfinished(record, &merged_action(record, id)));
-        self.submit(record, Step::Warn(warning.for_action(id)), &BTreeMap::new()).await.is_ok()
+        self.submit(record, RunnerStep::Warn(warning.for_action(id)), &BTreeMap::new()).await.is_ok()
     }
 
     /// Marks a failure that an outage explains, so that the rollout continues by itself afterwards.
     async fn attribute_to_outage(
         &self,
-        step: Step,
+        step: RunnerStep,
         cluster: &Cluster,
         record: &PlanRecord,
         driver: &dyn Driver,
-    ) -> Step {
+    ) -> RunnerStep {
         let shards = self.shards(cluster, record, driver);
         match step {
-            Step::Fail(id, cause) if cause.code == CauseCode::ActionFailed && shards.has_outage(&[id]).await => {
-                Step::Fail(id, Cause { code: CauseCode::Outage, ..cause })
+            RunnerStep::Fail(id, cause) if cause.code == CauseCode::ActionFailed && shards.has_outage(&[id]).await => {
+                RunnerStep::Fail(id, Cause { code: CauseCode::Outage, ..cause })
             }
             // The outage is already over, so retry the failed actions instead of blocking the rollout.
-            Step::Block(cause) if cause.code == CauseCode::Outage && shards.is_resolved(&cause).await => Step::Retry,
+            RunnerStep::Block(cause) if cause.code == CauseCode::Outage && shards.is_resolved(&cause).await => {
+                RunnerStep::Retry
+            }
             // An outage does not explain a lack of memory, so these causes are kept.
-            Step::Block(cause) if matches!(cause.code, CauseCode::TargetFull | CauseCode::KeysEvicted) => {
-                Step::Block(cause)
+            RunnerStep::Block(cause) if matches!(cause.code, CauseCode::TargetFull | CauseCode::KeysEvicted) => {
+                RunnerStep::Block(cause)
             }
             // Report the outage instead of the original error, which is often only a symptom, such as `CLUSTERDOWN`
             // from a healthy node.
-            Step::Block(cause) => Step::Block(match driver.find_outage(&shards.topology).await {
+            RunnerStep::Block(cause) => RunnerStep::Block(match driver.find_outage(&shards.topology).await {
                 Some(outage) if cause.code == CauseCode::ActionFailed => outage.to_cause(CauseCode::Outage),
                 Some(outage) => outage.to_cause(cause.code),
                 None => cause,
@@ -171,12 +173,12 @@ impl RolloutRunner {
     }
 
     /// Updates the local progress after `step` was committed. `record` is the state before the commit.
-    fn after_commit(&self, step: Step, record: &PlanRecord, local: &mut LocalProgress) {
-        if matches!(step, Step::Block(_) | Step::SetCause(_)) {
+    fn after_commit(&self, step: RunnerStep, record: &PlanRecord, local: &mut LocalProgress) {
+        if matches!(step, RunnerStep::Block(_) | RunnerStep::SetCause(_)) {
             local.reported_at_ms = self.now_ms();
         }
         match step {
-            Step::Fail(id, cause) => {
+            RunnerStep::Fail(id, cause) => {
                 local.rate_limiter.refund(slot_count(record, &with_merged(record, id)));
                 let was_attempted = !local.undispatched.remove(&id);
                 // A rollback begins a failed revert again, so delay that. Otherwise it would retry without a pause.
@@ -184,17 +186,17 @@ impl RolloutRunner {
                     local.defer(id, cause, self.now_ms());
                 }
             }
-            Step::Block(cause) => {
+            RunnerStep::Block(cause) => {
                 local.block = None;
                 local.reported = Some(cause);
             }
-            Step::SetCause(None) | Step::Retry => {
+            RunnerStep::SetCause(None) | RunnerStep::Retry => {
                 local.block = None;
                 local.reported = None;
             }
-            Step::Abort(_) => local.abort = None,
-            Step::Warn(_) => self.progress.pop_warning(),
-            Step::ReportDataLoss(_) => self.progress.pop_data_loss(),
+            RunnerStep::Abort(_) => local.abort = None,
+            RunnerStep::Warn(_) => self.progress.pop_warning(),
+            RunnerStep::ReportDataLoss(_) => self.progress.pop_data_loss(),
             _ => {}
         }
     }
@@ -206,7 +208,7 @@ impl RolloutRunner {
         warn!(cluster = %self.cluster, %error, failures = self.commit_failures, "could not commit a rollout step");
         if self.commit_failures.is_multiple_of(COMMIT_FAILURES_MAX) && matches!(error, ControlError::Rejected(_)) {
             let cause = Cause::new(CauseCode::CommitRejected, format!("the next rollout step was rejected: {error}"));
-            if let Err(error) = self.submit(record, Step::Block(cause), &BTreeMap::new()).await {
+            if let Err(error) = self.submit(record, RunnerStep::Block(cause), &BTreeMap::new()).await {
                 warn!(cluster = %self.cluster, %error, "could not block the rollout");
             }
         }
@@ -216,8 +218,8 @@ impl RolloutRunner {
 
 /// Returns whether `step` would tell the operator of a blocked rollout nothing new. Only the code and the remedy are
 /// compared, because the message varies between attempts.
-fn repeats_block(step: &Step, record: &PlanRecord) -> bool {
-    let (Step::Block(cause), Some(rollout)) = (step, &record.rollout) else { return false };
+fn repeats_block(step: &RunnerStep, record: &PlanRecord) -> bool {
+    let (RunnerStep::Block(cause), Some(rollout)) = (step, &record.rollout) else { return false };
     let Some(stored) = &rollout.cause else { return false };
     if rollout.state != RolloutState::Blocked || stored.code != cause.code {
         return false;

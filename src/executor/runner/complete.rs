@@ -1,7 +1,7 @@
 //! Checks the servers before a rollout ends.
 //!
-//! When no action is left, the scheduler chooses `Step::Complete`, and the runner calls `prepare_completion` before it
-//! commits that step:
+//! When no action is left, the scheduler chooses `RunnerStep::Complete`, and the runner calls `prepare_completion`
+//! before it commits that step:
 //!
 //! 1. Verify that the nodes agree with the slot table. An abort or a rollback only has to show that it leaves no slot
 //!    *open*, which means marked as `MIGRATING` or `IMPORTING`.
@@ -23,7 +23,7 @@ use super::record::{is_aborting, is_ending};
 use super::state::{OUTAGE_CHECK_MS, REJOIN_RETRY_MS, RETRY_MS, RETRY_MS_MAX, RolloutRunner, WaitFor};
 use crate::controller::{Cluster, PlanRecord};
 use crate::executor::interrupted::check_interrupted;
-use crate::executor::scheduler::{ATTEMPTS_MAX, LocalProgress, Step};
+use crate::executor::scheduler::{ATTEMPTS_MAX, LocalProgress, RunnerStep};
 use crate::executor::{evictions, resizes};
 
 /// Initial retry delay of the final verification. It is short because nodes that disagree with the slot table just
@@ -42,15 +42,15 @@ enum Verification {
 }
 
 impl RolloutRunner {
-    /// Continues with the step to commit, which is `Step::Complete` if the rollout may end. Breaks with a delay if the
-    /// checks must be repeated later.
+    /// Continues with the step to commit, which is `RunnerStep::Complete` if the rollout may end. Breaks with a delay
+    /// if the checks must be repeated later.
     pub(super) async fn prepare_completion(
         &mut self,
         cluster: &Cluster,
         record: &PlanRecord,
         driver: &dyn Driver,
         local: &LocalProgress,
-    ) -> ControlFlow<WaitFor, Step> {
+    ) -> ControlFlow<WaitFor, RunnerStep> {
         // This rollout may be a switchover that has interrupted another rollout. Once it ends, a maintenance may stop
         // the former primary, so the other rollout needs its checkpoint of the new primary now.
         check_interrupted(&self.controller, self.term, cluster, driver).await;
@@ -62,7 +62,7 @@ impl RolloutRunner {
             Verification::Failed(cause) if local.reported.as_ref() == Some(&cause) => {
                 return ControlFlow::Break(WaitFor::Delay(RETRY_MS_MAX));
             }
-            Verification::Failed(cause) => return ControlFlow::Continue(Step::Block(cause)),
+            Verification::Failed(cause) => return ControlFlow::Continue(RunnerStep::Block(cause)),
         }
 
         // An abort leaves its shards half resized, so their marks stay on the servers.
@@ -75,9 +75,9 @@ impl RolloutRunner {
             }
         }
         if let Some(warning) = evictions::find_warning(&self.shards(cluster, record, driver)).await {
-            self.try_report(record, Step::Warn(warning)).await;
+            self.try_report(record, RunnerStep::Warn(warning)).await;
         }
-        ControlFlow::Continue(Step::Complete)
+        ControlFlow::Continue(RunnerStep::Complete)
     }
 
     /// Checks that the nodes match the slot table or, after an abort or a rollback, that no slot is left open.
@@ -142,7 +142,7 @@ impl RolloutRunner {
             let message =
                 format!("the abort leaves open slots, which need a repair; for example, {}", error.reason().message);
             let warning = Cause::new(CauseCode::SlotsOpen, message).with_remedy(Remedy::FixFindings);
-            self.try_report(record, Step::Warn(warning)).await;
+            self.try_report(record, RunnerStep::Warn(warning)).await;
             return Verification::Passed;
         }
         self.verification_retries = 0;

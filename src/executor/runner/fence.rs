@@ -21,7 +21,7 @@ use tracing::warn;
 use super::record::{is_aborting, may_resume_by_itself};
 use super::state::{RolloutRunner, backoff_ms};
 use crate::controller::{Cluster, PlanRecord};
-use crate::executor::scheduler::Step;
+use crate::executor::scheduler::RunnerStep;
 
 /// A failure to fence former leaders is reported only after both this time and this many attempts. Retries continue
 /// after the report.
@@ -96,7 +96,7 @@ pub(super) fn needs_fence(record: &PlanRecord) -> bool {
 }
 
 /// Returns the step that reports a fencing failure, unless the failure is already reported.
-fn fence_failure_step(record: &PlanRecord, error: &DriverError) -> Option<Step> {
+fn fence_failure_step(record: &PlanRecord, error: &DriverError) -> Option<RunnerStep> {
     let rollout = record.rollout.as_ref()?;
     if rollout.cause.as_ref().is_some_and(|cause| cause.code == CauseCode::FencingFailed) {
         return None;
@@ -106,7 +106,7 @@ fn fence_failure_step(record: &PlanRecord, error: &DriverError) -> Option<Step> 
 }
 
 /// Returns the steps that report another slotkeeper, unless that is already reported.
-fn list_interference_steps(record: &PlanRecord, cause: Cause) -> Vec<Step> {
+fn list_interference_steps(record: &PlanRecord, cause: Cause) -> Vec<RunnerStep> {
     let Some(rollout) = &record.rollout else { return Vec::new() };
     match &rollout.cause {
         Some(reported) if cause.is_stored_as(reported) => Vec::new(),
@@ -115,7 +115,7 @@ fn list_interference_steps(record: &PlanRecord, cause: Cause) -> Vec<Step> {
         Some(Cause { code: CauseCode::FencingFailed | CauseCode::Outage | CauseCode::ActionIncomplete, .. })
             if may_resume_by_itself(rollout) =>
         {
-            vec![Step::Retry, Step::Block(cause)]
+            vec![RunnerStep::Retry, RunnerStep::Block(cause)]
         }
         _ => Vec::from_iter(report_step(rollout, cause)),
     }
@@ -126,12 +126,12 @@ fn is_repair_of(action: &Action, slot: Slot) -> bool {
 }
 
 /// Returns the step that shows `cause` to the operator, if the rollout's state allows one.
-fn report_step(rollout: &Rollout, cause: Cause) -> Option<Step> {
+fn report_step(rollout: &Rollout, cause: Cause) -> Option<RunnerStep> {
     match rollout.state {
-        RolloutState::Running | RolloutState::Aborting | RolloutState::RollingBack => Some(Step::Block(cause)),
+        RolloutState::Running | RolloutState::Aborting | RolloutState::RollingBack => Some(RunnerStep::Block(cause)),
         // Report the failure even during a pause, because the actions in flight still affect clients.
         RolloutState::Pausing | RolloutState::Paused => {
-            Some(Step::SetCause(Some(cause.for_action(rollout.in_flight().next()?))))
+            Some(RunnerStep::SetCause(Some(cause.for_action(rollout.in_flight().next()?))))
         }
         _ => None,
     }

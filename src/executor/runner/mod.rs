@@ -6,7 +6,7 @@
 //! 1. Read the cluster from the replicated state.
 //! 2. Before the first action, make sure that nobody else changes the servers (`fence`).
 //! 3. Update `LocalProgress`, which is what only this leader knows: results that are not committed yet, and timers.
-//! 4. Ask the scheduler for the next `Step`.
+//! 4. Ask the scheduler for the next `RunnerStep`.
 //! 5. Call the driver (`calls`), or commit the step through Raft (`commit`). The steps that begin actions or end the
 //!    rollout query the servers first (`begin`, `complete`).
 //! 6. Wait for a driver call to return, for the state to change or for a timer.
@@ -45,7 +45,7 @@ use super::in_flight::{InFlightCalls, drive_calls_until};
 use super::interrupted::check_interrupted;
 use super::movers::IdleTimer;
 use super::readers::ReaderWatch;
-use super::scheduler::{LocalProgress, Step, next_step, request_stops, surveys_max};
+use super::scheduler::{LocalProgress, RunnerStep, next_step, request_stops, surveys_max};
 use super::values;
 use crate::controller::{Cluster, PlanRecord, hold_if_busy};
 
@@ -109,7 +109,7 @@ impl RolloutRunner {
             }
             self.update_progress(&cluster, record, &mut local);
             let step = self.choose_step(&cluster, record, driver.as_ref(), &mut local);
-            if !matches!(step, Step::Wait(_)) {
+            if !matches!(step, RunnerStep::Wait(_)) {
                 debug!(cluster = %self.cluster, ?step, "scheduled step");
             }
             let wait_for = self.perform(step, &cluster, record, &driver, &mut local, &mut calls).await;
@@ -130,7 +130,7 @@ impl RolloutRunner {
     /// Performs one step of the scheduler, and returns what to wait for before the next one.
     async fn perform(
         &mut self,
-        step: Step,
+        step: RunnerStep,
         cluster: &Cluster,
         record: &PlanRecord,
         driver: &Arc<dyn Driver>,
@@ -138,15 +138,15 @@ impl RolloutRunner {
         calls: &mut InFlightCalls,
     ) -> WaitFor {
         match step {
-            Step::Execute(ids) => {
+            RunnerStep::Execute(ids) => {
                 self.execute(&ids, cluster, record, driver, local, calls);
                 WaitFor::Nothing
             }
             // The runner uses a wait to check the servers: for lost keys if nothing runs, and otherwise for load.
-            Step::Wait(wait_ms) if calls.is_empty() && driver.is_executor_driven() => {
+            RunnerStep::Wait(wait_ms) if calls.is_empty() && driver.is_executor_driven() => {
                 self.check_while_idle(wait_ms, cluster, record, driver.as_ref(), local).await
             }
-            Step::Wait(_) if !calls.is_empty() && self.now_ms() >= self.moving_check_ms => {
+            RunnerStep::Wait(_) if !calls.is_empty() && self.now_ms() >= self.moving_check_ms => {
                 let checking = stop_if_overloaded(cluster, record, driver.as_ref(), local);
                 let ((), results) = drive_calls_until(checking, calls).await;
                 for result in results {
@@ -155,7 +155,7 @@ impl RolloutRunner {
                 self.moving_check_ms = self.now_ms() + MOVING_CHECK_MS;
                 WaitFor::Nothing
             }
-            Step::Wait(wait_ms) => WaitFor::Change(wait_ms),
+            RunnerStep::Wait(wait_ms) => WaitFor::Change(wait_ms),
             step => {
                 let committing = self.commit(step, cluster, record, driver.as_ref(), local);
                 let (wait_for, results) = drive_calls_until(committing, calls).await;
@@ -258,12 +258,12 @@ impl RolloutRunner {
         record: &PlanRecord,
         driver: &dyn Driver,
         local: &mut LocalProgress,
-    ) -> Step {
+    ) -> RunnerStep {
         let now_ms = self.now_ms();
         let step = next_step(record, cluster.driver, driver.is_executor_driven(), local, now_ms, self.controller.now());
         if !driver.is_executor_driven() {
             // External programs execute the actions. If nothing else is due, check that one of them is at work.
-            if step == Step::Wait(None) {
+            if step == RunnerStep::Wait(None) {
                 return self.idle.next_step(cluster, record, now_ms, self.controller.now());
             }
             return step;
@@ -275,19 +275,19 @@ impl RolloutRunner {
         let total = self.progress.total();
         let is_count_due = match step {
             // The count must not rise after the rollout has paused or ended.
-            Step::Complete => true,
-            Step::Stop(..) => local.executing.is_empty(),
-            Step::Wait(_) => now_ms >= self.migrated_due_ms,
+            RunnerStep::Complete => true,
+            RunnerStep::Stop(..) => local.executing.is_empty(),
+            RunnerStep::Wait(_) => now_ms >= self.migrated_due_ms,
             _ => false,
         };
         if is_count_due && record.rollout.as_ref().is_some_and(|rollout| rollout.migrated != total) {
             self.migrated_due_ms = now_ms + MIGRATED_INTERVAL_MS;
-            return Step::SetMigrated(total);
+            return RunnerStep::SetMigrated(total);
         }
         match step {
             // The driver does not wake the runner for each batch of keys, so poll while keys move.
-            Step::Wait(wait_ms) if cluster.driver.capabilities().counts_bytes && !local.executing.is_empty() => {
-                Step::Wait(Some(wait_ms.map_or(MOVING_CHECK_MS, |ms| ms.min(MOVING_CHECK_MS))))
+            RunnerStep::Wait(wait_ms) if cluster.driver.capabilities().counts_bytes && !local.executing.is_empty() => {
+                RunnerStep::Wait(Some(wait_ms.map_or(MOVING_CHECK_MS, |ms| ms.min(MOVING_CHECK_MS))))
             }
             step => step,
         }
@@ -335,12 +335,12 @@ impl RolloutRunner {
             // The scheduler commits the loss first, because a new checkpoint would hide it from the next check.
             None
         } else if !report.checkpoints.is_empty() {
-            Some(Step::AddCheckpoints(report.checkpoints))
+            Some(RunnerStep::AddCheckpoints(report.checkpoints))
         } else if let Some(cause) = &rollout.cause
             && may_resume_by_itself(rollout)
             && shards.is_resolved(cause).await
         {
-            Some(Step::Retry)
+            Some(RunnerStep::Retry)
         } else {
             None
         };
@@ -379,7 +379,7 @@ impl RolloutRunner {
 
     async fn block_without_driver(&self, cluster: &Cluster, record: &PlanRecord) {
         let message = format!("the {} driver is not available on the leader", cluster.driver.as_str());
-        self.try_report(record, Step::Block(Cause::new(CauseCode::DriverUnavailable, message))).await;
+        self.try_report(record, RunnerStep::Block(Cause::new(CauseCode::DriverUnavailable, message))).await;
         sleep(Duration::from_millis(RETRY_MS_MAX)).await;
     }
 }

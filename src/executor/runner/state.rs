@@ -1,8 +1,8 @@
 //! Defines the rollout runner's fields, and how it writes a step to the Raft log.
 //!
 //! A `RolloutRunner` executes the rollout of one cluster during one leader term. A rollout is the execution of a plan,
-//! and a `Step` is the scheduler's decision about what to do next. The other files of this directory add the runner's
-//! methods, and all of them commit steps through `submit`.
+//! and a `RunnerStep` is the scheduler's decision about what to do next. The other files of this directory add the
+//! runner's methods, and all of them commit steps through `submit`.
 //!
 //! The fields are only timers, counters and caches in the leader's memory. The next leader starts with a new runner,
 //! and continues from the replicated record of the rollout.
@@ -22,7 +22,7 @@ use crate::controller::{Caller, Cluster, ControlError, Controller, Drivers, Op, 
 use crate::executor::backoff::LoadLimits;
 use crate::executor::movers::IdleTimer;
 use crate::executor::readers::ReaderWatch;
-use crate::executor::scheduler::Step;
+use crate::executor::scheduler::RunnerStep;
 use crate::executor::shards::RolloutShards;
 
 /// Base and maximum of the exponential backoff after a failed commit or a failed check of the nodes.
@@ -154,7 +154,7 @@ impl RolloutRunner {
 
     /// Commits a step that reports why the rollout is blocked or waiting. Errors are only logged, because callers
     /// report again while the condition lasts.
-    pub(super) async fn try_report(&self, record: &PlanRecord, step: Step) {
+    pub(super) async fn try_report(&self, record: &PlanRecord, step: RunnerStep) {
         if let Err(error) = self.submit(record, step, &BTreeMap::new()).await {
             debug!(cluster = %self.cluster, %error, "could not commit the rollout's cause");
         }
@@ -167,38 +167,40 @@ impl RolloutRunner {
     pub(super) async fn submit(
         &self,
         record: &PlanRecord,
-        step: Step,
+        step: RunnerStep,
         arrivals: &BTreeMap<ActionId, Arrival>,
     ) -> Result<(), ControlError> {
         let cluster = self.cluster.clone();
         let plan = record.plan.id.clone();
         let mut caller = self.caller.clone();
         let op = match step {
-            Step::Begin(actions) => Op::Begin { cluster, plan, actions },
-            Step::BeginMerged(actions) => Op::BeginMerged { cluster, plan, actions },
-            Step::Finish(actions) => {
+            RunnerStep::Begin(actions) => Op::Begin { cluster, plan, actions },
+            RunnerStep::BeginMerged(actions) => Op::BeginMerged { cluster, plan, actions },
+            RunnerStep::Finish(actions) => {
                 let arrivals = select_arrivals(record, &actions, arrivals);
                 Op::Finish { cluster, plan, actions, undone: None, arrivals }
             }
-            Step::Stop(action, unmoved) => {
+            RunnerStep::Stop(action, unmoved) => {
                 let arrivals = select_arrivals(record, &[action], arrivals);
                 Op::Stop { cluster, plan, action, unmoved, arrivals }
             }
-            Step::AddCheckpoints(checkpoints) => Op::AddCheckpoints { cluster, plan, checkpoints },
-            Step::SetTargetMemory(shard, memory) => Op::SetTargetMemory { cluster, plan, shard, memory },
-            Step::SetMigrated(total) => Op::SetMigrated { cluster, plan, total },
-            Step::Retry => Op::Retry { cluster, plan },
-            Step::Fail(action, error) => Op::Fail { cluster, plan, action, error },
-            Step::Block(cause) => Op::Block { cluster, plan, cause },
-            Step::Abort(cause) => {
+            RunnerStep::AddCheckpoints(checkpoints) => Op::AddCheckpoints { cluster, plan, checkpoints },
+            RunnerStep::SetTargetMemory(shard, memory) => Op::SetTargetMemory { cluster, plan, shard, memory },
+            RunnerStep::SetMigrated(total) => Op::SetMigrated { cluster, plan, total },
+            RunnerStep::Retry => Op::Retry { cluster, plan },
+            RunnerStep::Fail(action, error) => Op::Fail { cluster, plan, action, error },
+            RunnerStep::Block(cause) => Op::Block { cluster, plan, cause },
+            RunnerStep::Abort(cause) => {
                 caller.reason = Some(cause.to_string());
                 Op::Steer { cluster, plan, verb: SteerVerb::Abort, acks: [].into() }
             }
-            Step::SetCause(cause) => Op::SetCause { cluster, plan, cause },
-            Step::Warn(warning) => Op::Warn { cluster, plan, warning },
-            Step::ReportDataLoss(report) => Op::ReportDataLoss { cluster, plan, report },
-            Step::Complete => Op::Complete { cluster, plan },
-            Step::Execute(_) | Step::Wait(_) => unreachable!("`Execute` and `Wait` steps are never submitted to Raft"),
+            RunnerStep::SetCause(cause) => Op::SetCause { cluster, plan, cause },
+            RunnerStep::Warn(warning) => Op::Warn { cluster, plan, warning },
+            RunnerStep::ReportDataLoss(report) => Op::ReportDataLoss { cluster, plan, report },
+            RunnerStep::Complete => Op::Complete { cluster, plan },
+            RunnerStep::Execute(_) | RunnerStep::Wait(_) => {
+                unreachable!("`Execute` and `Wait` steps are never submitted to Raft")
+            }
         };
         let op = Op::InTerm { term: self.term, what: Box::new(op) };
         self.controller.submit_in(self.term, &caller, op).await.map(drop)

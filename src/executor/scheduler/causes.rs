@@ -1,29 +1,29 @@
 //! Chooses a rollout's cause: the message that tells the operator why the rollout is delayed or blocked.
 //!
 //! The scheduler calls `report_obstacle` before it begins more actions. There are two ways to commit a cause.
-//! `Step::Block` stops a running rollout, and `Step::SetCause` only explains a wait. An abort or a rollback has no
-//! blocked state, so there `Step::Block` records the cause and the work continues.
+//! `RunnerStep::Block` stops a running rollout, and `RunnerStep::SetCause` only explains a wait. An abort or a rollback
+//! has no blocked state, so there `RunnerStep::Block` records the cause and the work continues.
 //!
 //! One cause is reported at a time and kept while it applies. Otherwise, two causes could keep replacing each other,
 //! with a Raft commit each time.
 
 use slotkeeper_core::domain::{Action, ActionKind, ActionState, Cause, CauseCode, Remedy, RolloutState};
 
-use super::{LocalProgress, Scheduler, Step};
+use super::{LocalProgress, RunnerStep, Scheduler};
 
 /// The message of a waiting action shows its progress, and is committed at most once in this time.
 const REFRESH_INTERVAL_MS: u64 = 10_000;
 
 impl Scheduler<'_> {
     /// Reports what blocks the rollout or, if nothing does, what it is waiting for.
-    pub(super) fn report_obstacle(&self, local: &LocalProgress, now_ms: u64) -> Option<Step> {
+    pub(super) fn report_obstacle(&self, local: &LocalProgress, now_ms: u64) -> Option<RunnerStep> {
         // An incomplete action is partly applied. It is retried even while the rollout is blocked.
         let incomplete = local.incomplete.values().next();
         if self.rollout.state == RolloutState::Blocked && local.has_new_stall && incomplete.is_some() {
             // Another attempt has failed, so update the cause. Prefer one that can end by itself, because the `apply`
             // command exits as soon as it sees a cause that needs an operator's decision.
             let stall = local.incomplete.values().chain(&local.waiting).min_by_key(|cause| cause.needs_decision)?;
-            return Some(Step::Block(Cause { code: CauseCode::ActionIncomplete, ..stall.clone() }));
+            return Some(RunnerStep::Block(Cause { code: CauseCode::ActionIncomplete, ..stall.clone() }));
         }
         let obstacle = match self.rollout.state {
             RolloutState::Running => local.block.as_ref().or(incomplete),
@@ -34,14 +34,14 @@ impl Scheduler<'_> {
         match obstacle {
             // A block does not change the state of an abort or a rollback, so it would be repeated forever.
             Some(cause) if self.rollout.is_ending() && local.reported.as_ref() == Some(cause) => None,
-            Some(cause) => Some(Step::Block(cause.clone())),
+            Some(cause) => Some(RunnerStep::Block(cause.clone())),
             None => self.report_wait(local, now_ms),
         }
     }
 
     /// Returns the step that records what the rollout is waiting for, or that clears this cause when the wait is over.
     /// Returns `None` if the recorded cause needs no change.
-    fn report_wait(&self, local: &LocalProgress, now_ms: u64) -> Option<Step> {
+    fn report_wait(&self, local: &LocalProgress, now_ms: u64) -> Option<RunnerStep> {
         let is_recent = now_ms < local.reported_at_ms + REFRESH_INTERVAL_MS;
         match self.rollout.state {
             RolloutState::Running | RolloutState::Pausing | RolloutState::Paused => {
@@ -53,14 +53,14 @@ impl Scheduler<'_> {
     }
 
     /// Handles a rollout that runs or is paused. `is_recent` says whether its cause was committed a short time ago.
-    fn report_forward_wait(&self, local: &LocalProgress, is_recent: bool) -> Option<Step> {
+    fn report_forward_wait(&self, local: &LocalProgress, is_recent: bool) -> Option<RunnerStep> {
         let backoff = local.recovery_wait.as_ref().map(|wait| &wait.violation.cause);
         let outage = local.outage.as_ref().and_then(|wait| wait.cause.as_ref());
         // Partly applied actions normally block the rollout, but a paused rollout cannot become blocked. They still
         // affect clients, so report them as something that the rollout is waiting for.
         let mut candidates = local.waiting.iter().chain(local.incomplete.values()).chain(backoff).chain(outage);
         let Some(current) = &self.rollout.cause else {
-            return candidates.next().map(|cause| Step::SetCause(Some(cause.clone())));
+            return candidates.next().map(|cause| RunnerStep::SetCause(Some(cause.clone())));
         };
         for cause in candidates.clone() {
             // The message of a waiting action changes with its progress, which is not worth a commit each time.
@@ -69,7 +69,7 @@ impl Scheduler<'_> {
                 return None;
             }
         }
-        Some(Step::SetCause(candidates.next().cloned()))
+        Some(RunnerStep::SetCause(candidates.next().cloned()))
     }
 
     /// Explains why failed actions block the rollout, using the error of `first`, the first failed action in the plan.
@@ -84,12 +84,12 @@ impl Scheduler<'_> {
 }
 
 /// Returns the step that records or clears what an abort or a rollback is waiting for.
-fn report_wait_while_ending(local: &LocalProgress, is_recent: bool) -> Option<Step> {
+fn report_wait_while_ending(local: &LocalProgress, is_recent: bool) -> Option<RunnerStep> {
     let outage = local.outage.as_ref().and_then(|wait| wait.cause.as_ref());
     let Some(cause) = local.waiting.as_ref().or(outage) else {
         // Keep a `SlotsOpen` cause, because only the next verification can show that the slots were closed.
         let reported = local.reported.as_ref()?;
-        return if reported.code == CauseCode::SlotsOpen { None } else { Some(Step::SetCause(None)) };
+        return if reported.code == CauseCode::SlotsOpen { None } else { Some(RunnerStep::SetCause(None)) };
     };
     if let Some(reported) = &local.reported
         && cause.action == reported.action
@@ -97,7 +97,7 @@ fn report_wait_while_ending(local: &LocalProgress, is_recent: bool) -> Option<St
     {
         return None;
     }
-    Some(Step::Block(cause.clone()))
+    Some(RunnerStep::Block(cause.clone()))
 }
 
 fn describe(kind: &ActionKind) -> String {

@@ -1,6 +1,6 @@
 //! Chooses the next step of a rollout, which is the execution of a plan's actions. Performs no I/O.
 //!
-//! The runner calls [`next_step`] in a loop on the leader, and performs each [`Step`]. The choice depends on the
+//! The runner calls [`next_step`] in a loop on the leader, and performs each [`RunnerStep`]. The choice depends on the
 //! replicated record of the rollout, and on [`LocalProgress`], which has the results and timers that only this leader
 //! knows.
 //!
@@ -48,7 +48,7 @@ const WINDOW_POLL_MS: u64 = 30_000;
 
 /// What the runner should do next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum RunnerStep {
     /// Call the driver for these actions.
     Execute(Vec<ActionId>),
     /// Commit the intent to execute these actions.
@@ -98,19 +98,19 @@ pub fn next_step(
     local: &mut LocalProgress,
     now_ms: u64,
     now: Instant,
-) -> Step {
+) -> RunnerStep {
     // Do not continue a rollout that was restored from a backup, because its recorded progress may be days old. Leaving
     // actions in flight is safe: all keys of a partly migrated slot remain accessible.
     let Some(rollout) = record.rollout.as_ref().filter(|rollout| !rollout.state.is_final() && !rollout.restored) else {
-        return Step::Wait(None);
+        return RunnerStep::Wait(None);
     };
     // Commit data loss reports and warnings before action outcomes. An action with a committed outcome never runs
     // again, so a leader change would lose its uncommitted reports.
     if let Some(report) = &local.data_loss {
-        return Step::ReportDataLoss(report.clone());
+        return RunnerStep::ReportDataLoss(report.clone());
     }
     if let Some(warning) = &local.warning {
-        return Step::Warn(warning.clone());
+        return RunnerStep::Warn(warning.clone());
     }
     let scheduler = Scheduler {
         body: &record.plan.body,
@@ -170,8 +170,8 @@ impl NextWakeup {
     }
 
     /// Returns the step that waits for a change, but no longer than until this time.
-    fn into_wait(self, now_ms: u64) -> Step {
-        Step::Wait(self.0.map(|at| at.saturating_sub(now_ms)))
+    fn into_wait(self, now_ms: u64) -> RunnerStep {
+        RunnerStep::Wait(self.0.map(|at| at.saturating_sub(now_ms)))
     }
 }
 
@@ -194,26 +194,26 @@ impl Scheduler<'_> {
     }
 
     /// Returns the step that commits or retries a failed action, or the driver's request to abort, if there is one.
-    fn handle_failures(&self, local: &LocalProgress) -> Option<Step> {
+    fn handle_failures(&self, local: &LocalProgress) -> Option<RunnerStep> {
         if let Some((id, cause)) = local.failed.first_key_value() {
-            return Some(Step::Fail(*id, cause.clone()));
+            return Some(RunnerStep::Fail(*id, cause.clone()));
         }
         // After data loss, only an operator may change the rollout's state. Actions whose intent was being committed
         // when the loss was reported are cancelled before they reach the driver.
         if !self.rollout.data_loss.unacknowledged().is_empty() {
             let id = self.rollout.jobs().find(|id| local.undispatched.contains(id))?;
             let cause = Cause::new(CauseCode::ActionFailed, "not started because another action reported data loss");
-            return Some(Step::Fail(id, cause));
+            return Some(RunnerStep::Fail(id, cause));
         }
         if let Some(cause) = &local.abort
             && self.rollout.state.after(RolloutVerb::Abort).is_some()
         {
-            return Some(Step::Abort(cause.clone()));
+            return Some(RunnerStep::Abort(cause.clone()));
         }
         // A resume retries the failed actions, but has missed those whose failure was committed only afterwards.
         let has_failed = |id: &ActionId| self.rollout.state_of(*id) == Some(ActionState::Failed);
         if self.rollout.state == RolloutState::Running && local.failed_before_resume.iter().any(has_failed) {
-            return Some(Step::Retry);
+            return Some(RunnerStep::Retry);
         }
         None
     }
@@ -226,7 +226,7 @@ impl Scheduler<'_> {
         local: &LocalProgress,
         now_ms: u64,
         wakeup: &mut NextWakeup,
-    ) -> Option<Step> {
+    ) -> Option<RunnerStep> {
         // A driver that moves the data itself leaves nothing on the previous owner, so it needs no overlap.
         let overlap_ms = if driver.capabilities().moves_data { 0 } else { self.limits.overlap_ms };
         let mut execute = Vec::new();
@@ -236,7 +236,7 @@ impl Scheduler<'_> {
                 continue;
             }
             if let Some(unmoved) = local.unmoved.get(&id) {
-                return Some(Step::Stop(id, unmoved.clone()));
+                return Some(RunnerStep::Stop(id, unmoved.clone()));
             }
             if local.executed.contains_key(&id) {
                 // A cache move stays in flight until its values have moved and its overlap is over. An abort or a
@@ -259,10 +259,10 @@ impl Scheduler<'_> {
             }
         }
         if !execute.is_empty() {
-            return Some(Step::Execute(execute));
+            return Some(RunnerStep::Execute(execute));
         }
         if !finish.is_empty() {
-            return Some(Step::Finish(self.batch(finish)));
+            return Some(RunnerStep::Finish(self.batch(finish)));
         }
         None
     }
@@ -270,7 +270,7 @@ impl Scheduler<'_> {
     /// Chooses the actions to begin, in wave order, or in reverse during a rollback.
     ///
     /// An action may overtake one that is waiting for a concurrency limit, but not one that is rate limited.
-    fn begin(&self, local: &mut LocalProgress, now_ms: u64, wakeup: &mut NextWakeup) -> Option<Step> {
+    fn begin(&self, local: &mut LocalProgress, now_ms: u64, wakeup: &mut NextWakeup) -> Option<RunnerStep> {
         let reverting = match self.rollout.state {
             RolloutState::Running => false,
             RolloutState::RollingBack => true,
@@ -315,7 +315,7 @@ impl Scheduler<'_> {
             chosen.push(id);
             slots += size;
         }
-        if chosen.is_empty() { None } else { Some(Step::Begin(chosen)) }
+        if chosen.is_empty() { None } else { Some(RunnerStep::Begin(chosen)) }
     }
 
     /// Returns the actions of the waves that may begin now, in the order in which they should.
@@ -401,7 +401,7 @@ impl Scheduler<'_> {
         executor_driven: bool,
         timer_pending: bool,
         now: Instant,
-    ) -> Option<Step> {
+    ) -> Option<RunnerStep> {
         let is_running = self.rollout.state == RolloutState::Running;
         // The values of a cache are moved, and its new replicas are filled, outside the actions.
         let awaits_fill = is_running && !local.filling.is_empty();
@@ -410,14 +410,14 @@ impl Scheduler<'_> {
         }
         if is_running {
             return match self.complete_or_block(local, executor_driven, timer_pending)? {
-                Step::Complete => Some(self.complete_after_overlap(now)),
+                RunnerStep::Complete => Some(self.complete_after_overlap(now)),
                 block => Some(block),
             };
         }
         // An abort or a rollback needs a last step only to verify real servers or to wait for an overlap. Otherwise,
         // the state machine ends it together with its last action.
         if executor_driven && self.has_live_nodes && self.can_end() {
-            return Some(Step::Complete);
+            return Some(RunnerStep::Complete);
         }
         if self.rollout.overlap_ends_at.is_some() && self.can_end() {
             return Some(self.complete_after_overlap(now));
@@ -426,18 +426,23 @@ impl Scheduler<'_> {
     }
 
     /// Waits for the overlap, because the end of the rollout removes the nodes from which clients read until then.
-    fn complete_after_overlap(&self, now: Instant) -> Step {
+    fn complete_after_overlap(&self, now: Instant) -> RunnerStep {
         match self.rollout.overlap_ends_at {
-            Some(end) if end > now => Step::Wait(Some(end.since_ms(now))),
-            _ => Step::Complete,
+            Some(end) if end > now => RunnerStep::Wait(Some(end.since_ms(now))),
+            _ => RunnerStep::Complete,
         }
     }
 
     /// Decides the outcome of a running rollout that has no action in flight and none that can begin now.
-    fn complete_or_block(&self, local: &LocalProgress, executor_driven: bool, timer_pending: bool) -> Option<Step> {
+    fn complete_or_block(
+        &self,
+        local: &LocalProgress,
+        executor_driven: bool,
+        timer_pending: bool,
+    ) -> Option<RunnerStep> {
         // A deferred action without a timer has used up its attempts.
         if !timer_pending && let Some((_, cause)) = local.deferred.values().next() {
-            return Some(Step::Block(cause.clone().context("cannot begin")));
+            return Some(RunnerStep::Block(cause.clone().context("cannot begin")));
         }
         let mut failed = None;
         let mut pending = false;
@@ -449,14 +454,14 @@ impl Scheduler<'_> {
             }
         }
         let Some(failed) = failed else {
-            return if pending { None } else { Some(Step::Complete) };
+            return if pending { None } else { Some(RunnerStep::Complete) };
         };
         // Other actions can still proceed if a timer or an external program will begin them. Otherwise they depend on
         // the failed action, such as a promotion.
         if pending && (timer_pending || !executor_driven) {
             return None;
         }
-        Some(Step::Block(self.failure_cause(failed)))
+        Some(RunnerStep::Block(self.failure_cause(failed)))
     }
 
     /// Returns whether an abort or a rollback has no more actions to begin.

@@ -97,7 +97,7 @@ fn set_state(record: &mut PlanRecord, state: RolloutState) {
 }
 
 /// Updates `local` from the replicated record, then returns the scheduler's next step at `now_ms`.
-fn step(record: &PlanRecord, local: &mut LocalProgress, now_ms: u64) -> Step {
+fn step(record: &PlanRecord, local: &mut LocalProgress, now_ms: u64) -> RunnerStep {
     local.observe(record.rollout.as_ref().unwrap(), now_ms, record.plan.created_at.plus_ms(now_ms));
     next_step(record, DriverKind::Manual, true, local, now_ms, Instant(0))
 }
@@ -111,13 +111,13 @@ fn batch_has_at_most_64_slots_unless_one_action_is_larger() {
         let mut record = record(five(size), wide);
         assert_eq!(
             step(&record, &mut LocalProgress::new(0), 0),
-            Step::Begin(ids(1..=batch)),
+            RunnerStep::Begin(ids(1..=batch)),
             "{size} slots per action"
         );
         set_actions(&mut record, ActionState::Begun, 1..=5);
         let mut local = LocalProgress::new(0);
         local.executed = ids(1..=5).into_iter().map(|id| (id, 0)).collect();
-        assert_eq!(step(&record, &mut local, 0), Step::Finish(ids(1..=batch)));
+        assert_eq!(step(&record, &mut local, 0), RunnerStep::Finish(ids(1..=batch)));
     }
 }
 
@@ -125,14 +125,14 @@ fn batch_has_at_most_64_slots_unless_one_action_is_larger() {
 fn actions_overtake_a_busy_shard_but_not_the_rate_limit() {
     let kinds = || vec![move_slots("a", "c", "0-3"), move_slots("a", "c", "4-7"), move_slots("b", "c", "9000-9003")];
     let tight = record(kinds(), |limits| (limits.moves_per_source, limits.moves_per_target) = (1, 2));
-    assert_eq!(step(&tight, &mut LocalProgress::new(0), 0), Step::Begin(ids([1, 3])));
+    assert_eq!(step(&tight, &mut LocalProgress::new(0), 0), RunnerStep::Begin(ids([1, 3])));
     let paced = record(kinds(), |limits| (limits.moves_per_source, limits.slots_per_second) = (9, Some(8)));
     let mut local = LocalProgress::new(0);
-    assert_eq!(step(&paced, &mut local, 0), Step::Wait(Some(500)), "4 slots at 8 a second");
-    assert_eq!(step(&paced, &mut local, 500), Step::Begin(ids([1])));
+    assert_eq!(step(&paced, &mut local, 0), RunnerStep::Wait(Some(500)), "4 slots at 8 a second");
+    assert_eq!(step(&paced, &mut local, 500), RunnerStep::Begin(ids([1])));
     let mut throttled = paced;
     throttled.rollout.as_mut().unwrap().slots_per_second = Some(2);
-    assert_eq!(step(&throttled, &mut LocalProgress::new(0), 0), Step::Wait(Some(2000)));
+    assert_eq!(step(&throttled, &mut LocalProgress::new(0), 0), RunnerStep::Wait(Some(2000)));
 }
 
 #[test]
@@ -140,26 +140,26 @@ fn redis_shard_never_imports_and_exports_concurrently() {
     let kinds = vec![move_slots("a", "c", "0-3"), move_slots("c", "b", "9000-9003"), move_slots("b", "a", "8192-8195")];
     let mut record = record(kinds, |_| {});
     let step = |record: &PlanRecord, driver| next_step(record, driver, true, &mut LocalProgress::new(0), 0, Instant(0));
-    assert_eq!(step(&record, DriverKind::Cache), Step::Begin(ids([1, 2, 3])));
-    assert_eq!(step(&record, DriverKind::Redis), Step::Begin(ids([1])));
+    assert_eq!(step(&record, DriverKind::Cache), RunnerStep::Begin(ids([1, 2, 3])));
+    assert_eq!(step(&record, DriverKind::Redis), RunnerStep::Begin(ids([1])));
     set_actions(&mut record, ActionState::Done, [1]);
-    assert_eq!(step(&record, DriverKind::Redis), Step::Begin(ids([2])));
+    assert_eq!(step(&record, DriverKind::Redis), RunnerStep::Begin(ids([2])));
     set_actions(&mut record, ActionState::Done, [2]);
-    assert_eq!(step(&record, DriverKind::Redis), Step::Begin(ids([3])));
+    assert_eq!(step(&record, DriverKind::Redis), RunnerStep::Begin(ids([3])));
 }
 
 #[test]
 fn promotion_precedes_moves_and_reverts_after_them() {
     let wide = |limits: &mut Limits| limits.moves_per_source = 9;
     let mut record = record(vec![promote("a"), move_slots("a", "c", "0-3"), move_slots("b", "c", "9000-9003")], wide);
-    assert_eq!(step(&record, &mut LocalProgress::new(0), 0), Step::Begin(ids([1, 3])));
+    assert_eq!(step(&record, &mut LocalProgress::new(0), 0), RunnerStep::Begin(ids([1, 3])));
     set_actions(&mut record, ActionState::Done, [1]);
-    assert_eq!(step(&record, &mut LocalProgress::new(0), 0), Step::Begin(ids([2, 3])));
+    assert_eq!(step(&record, &mut LocalProgress::new(0), 0), RunnerStep::Begin(ids([2, 3])));
     set_actions(&mut record, ActionState::Done, [2]);
     set_state(&mut record, RolloutState::RollingBack);
-    assert_eq!(step(&record, &mut LocalProgress::new(0), 0), Step::Begin(ids([2])));
+    assert_eq!(step(&record, &mut LocalProgress::new(0), 0), RunnerStep::Begin(ids([2])));
     set_actions(&mut record, ActionState::Reverted, [2]);
-    assert_eq!(step(&record, &mut LocalProgress::new(0), 0), Step::Begin(ids([1])));
+    assert_eq!(step(&record, &mut LocalProgress::new(0), 0), RunnerStep::Begin(ids([1])));
 }
 
 #[test]
@@ -170,13 +170,13 @@ fn election_shares_its_epoch_with_no_other_action() {
         local.executing.extend(record.rollout.as_ref().unwrap().in_flight());
         next_step(record, DriverKind::Redis, true, &mut local, 0, Instant(0))
     };
-    assert_eq!(next(&record), Step::Begin(ids([1])));
+    assert_eq!(next(&record), RunnerStep::Begin(ids([1])));
     set_actions(&mut record, ActionState::Begun, [1]);
-    assert_eq!(next(&record), Step::Wait(None));
+    assert_eq!(next(&record), RunnerStep::Wait(None));
     set_actions(&mut record, ActionState::Done, [1]);
-    assert_eq!(next(&record), Step::Begin(ids([2])));
+    assert_eq!(next(&record), RunnerStep::Begin(ids([2])));
     set_actions(&mut record, ActionState::Begun, [3]);
-    assert_eq!(next(&record), Step::Wait(None));
+    assert_eq!(next(&record), RunnerStep::Wait(None));
 }
 
 #[test]
@@ -193,9 +193,9 @@ fn rollback_reverses_the_waves_and_respects_limits() {
     set_actions(&mut record, ActionState::Failed, [4]);
     set_state(&mut record, RolloutState::RollingBack);
     let mut local = LocalProgress::new(0);
-    assert_eq!(step(&record, &mut local, 0), Step::Execute(ids([3])), "actions in flight finish first");
+    assert_eq!(step(&record, &mut local, 0), RunnerStep::Execute(ids([3])), "actions in flight finish first");
     local.executing.extend(ids([3]));
-    assert_eq!(step(&record, &mut local, 0), Step::Begin(ids([2])), "shard a accepts one move at a time");
+    assert_eq!(step(&record, &mut local, 0), RunnerStep::Begin(ids([2])), "shard a accepts one move at a time");
 }
 
 #[test]
@@ -206,9 +206,9 @@ fn restored_rollout_waits_for_an_operator() {
     for state in [S::Paused, S::Blocked, S::Aborting, S::RollingBack] {
         set_state(&mut record, state);
         record.rollout.as_mut().unwrap().restored = true;
-        assert_eq!(step(&record, &mut LocalProgress::new(0), 0), Step::Wait(None), "{state:?}");
+        assert_eq!(step(&record, &mut LocalProgress::new(0), 0), RunnerStep::Wait(None), "{state:?}");
         record.rollout.as_mut().unwrap().restored = false;
-        assert_eq!(step(&record, &mut LocalProgress::new(0), 0), Step::Execute(ids([1])), "{state:?}");
+        assert_eq!(step(&record, &mut LocalProgress::new(0), 0), RunnerStep::Execute(ids([1])), "{state:?}");
     }
 }
 
@@ -219,20 +219,20 @@ fn transient_error_gets_five_attempts_with_backoff() {
     let (mut local, mut now, mut pauses) = (LocalProgress::new(0), 0, Vec::new());
     loop {
         match step(&record, &mut local, now) {
-            Step::Execute(_) => local.retry_later(ActionId(1), failure(1, "node-a: busy"), now),
-            Step::Wait(Some(ms)) => {
+            RunnerStep::Execute(_) => local.retry_later(ActionId(1), failure(1, "node-a: busy"), now),
+            RunnerStep::Wait(Some(ms)) => {
                 pauses.push(ms);
                 now += ms;
             }
             other => {
-                assert_eq!(other, Step::Fail(ActionId(1), failure(1, "node-a: busy (5 attempts)")));
+                assert_eq!(other, RunnerStep::Fail(ActionId(1), failure(1, "node-a: busy (5 attempts)")));
                 break;
             }
         }
     }
     assert_eq!(pauses, [250, 500, 1000, 2000]);
     set_actions(&mut record, ActionState::Failed, [1]);
-    let Step::Block(cause) = step(&record, &mut local, now) else { panic!("not blocked") };
+    let RunnerStep::Block(cause) = step(&record, &mut local, now) else { panic!("not blocked") };
     assert_eq!(cause, failure(1, "move a -> c failed: node-a: busy"));
 }
 
@@ -240,13 +240,13 @@ fn transient_error_gets_five_attempts_with_backoff() {
 fn blocked_only_when_nothing_else_can_proceed() {
     let mut record = record(vec![move_slots("a", "c", "0-3"), move_slots("b", "c", "9000-9003")], |_| {});
     set_actions(&mut record, ActionState::Failed, [1]);
-    assert_eq!(step(&record, &mut LocalProgress::new(0), 0), Step::Begin(ids([2])));
+    assert_eq!(step(&record, &mut LocalProgress::new(0), 0), RunnerStep::Begin(ids([2])));
     set_actions(&mut record, ActionState::Begun, [2]);
     let mut local = LocalProgress::new(0);
     local.executing.extend(ids([2]));
-    assert_eq!(step(&record, &mut local, 0), Step::Wait(None));
+    assert_eq!(step(&record, &mut local, 0), RunnerStep::Wait(None));
     set_actions(&mut record, ActionState::Done, [2]);
-    assert!(matches!(step(&record, &mut local, 0), Step::Block(_)));
+    assert!(matches!(step(&record, &mut local, 0), RunnerStep::Block(_)));
 }
 
 /// While a rejected promotion is retried, actions that do not depend on it proceed. The rollout blocks when the retries
@@ -257,20 +257,20 @@ fn rejected_action_delays_only_its_dependents() {
     let kinds = vec![promote("a"), move_slots("a", "c", "0-3"), move_slots("b", "c", "9000-9003")];
     let mut record = record(kinds, |_| {});
     let (mut local, mut now) = (LocalProgress::new(0), 0);
-    assert_eq!(step(&record, &mut local, now), Step::Begin(ids([1, 3])));
+    assert_eq!(step(&record, &mut local, now), RunnerStep::Begin(ids([1, 3])));
     local.defer(ActionId(1), rejection.clone(), now);
-    assert_eq!(step(&record, &mut local, now), Step::Begin(ids([3])));
+    assert_eq!(step(&record, &mut local, now), RunnerStep::Begin(ids([3])));
     set_actions(&mut record, ActionState::Done, [3]);
     let mut tries = 1;
     let cause = loop {
         match step(&record, &mut local, now) {
-            Step::Wait(Some(wait_ms)) => now += wait_ms,
-            Step::Begin(actions) => {
+            RunnerStep::Wait(Some(wait_ms)) => now += wait_ms,
+            RunnerStep::Begin(actions) => {
                 assert_eq!(actions, ids([1]));
                 tries += 1;
                 local.defer(ActionId(1), rejection.clone(), now);
             }
-            Step::Block(cause) => break cause,
+            RunnerStep::Block(cause) => break cause,
             other => panic!("{other:?}"),
         }
     };
@@ -280,7 +280,7 @@ fn rejected_action_delays_only_its_dependents() {
     set_state(&mut record, RolloutState::Paused);
     step(&record, &mut local, now);
     set_state(&mut record, RolloutState::Running);
-    assert_eq!(step(&record, &mut local, now), Step::Begin(ids([1])));
+    assert_eq!(step(&record, &mut local, now), RunnerStep::Begin(ids([1])));
 }
 
 #[test]
@@ -290,21 +290,21 @@ fn driver_abort_does_not_interrupt_a_later_rollback() {
     let mut local = LocalProgress::new(0);
     let cause = Cause::new(CauseCode::UnsafeToContinue, "the lost node restarted");
     local.abort = Some(cause.clone());
-    assert_eq!(step(&record, &mut local, 0), Step::Abort(cause.clone()));
+    assert_eq!(step(&record, &mut local, 0), RunnerStep::Abort(cause.clone()));
     set_state(&mut record, RolloutState::Aborting);
     step(&record, &mut local, 0);
     set_state(&mut record, RolloutState::RollingBack);
-    assert_eq!(step(&record, &mut local, 0), Step::Begin(ids([1])));
+    assert_eq!(step(&record, &mut local, 0), RunnerStep::Begin(ids([1])));
     // An abort request that arrives during the rollback, from an action that was already in flight, is ignored too.
     local.abort = Some(cause);
-    assert_eq!(step(&record, &mut local, 0), Step::Begin(ids([1])));
+    assert_eq!(step(&record, &mut local, 0), RunnerStep::Begin(ids([1])));
 }
 
 #[test]
 fn failed_promotion_blocks_despite_pending_dependents() {
     let mut record = record(vec![promote("a"), move_slots("a", "c", "0-3")], |_| {});
     set_actions(&mut record, ActionState::Failed, [1]);
-    let Step::Block(cause) = step(&record, &mut LocalProgress::new(0), 0) else { panic!("not blocked") };
+    let RunnerStep::Block(cause) = step(&record, &mut LocalProgress::new(0), 0) else { panic!("not blocked") };
     assert_eq!(cause, failure(1, "promotion of new in a failed: node-a: busy"));
 }
 
@@ -313,7 +313,7 @@ fn failure_does_not_block_while_actions_are_rate_limited() {
     let kinds = vec![move_slots("a", "c", "0-3"), move_slots("b", "c", "9000-9003")];
     let mut record = record(kinds, |limits| limits.slots_per_second = Some(1));
     set_actions(&mut record, ActionState::Failed, [1]);
-    assert_eq!(step(&record, &mut LocalProgress::new(0), 0), Step::Wait(Some(4000)));
+    assert_eq!(step(&record, &mut LocalProgress::new(0), 0), RunnerStep::Wait(Some(4000)));
 }
 
 #[test]
@@ -329,15 +329,15 @@ fn overlap_survives_leader_changes_and_clock_jumps() {
     let mut local = LocalProgress::new(0);
     assert_eq!(
         decide(&record, &mut local, 5_000, begun.plus_ms(400)),
-        Step::Wait(Some(600)),
+        RunnerStep::Wait(Some(600)),
         "an earlier leader began it"
     );
     // The wall clock jumps back a day and then forward. Only the monotonic clock counts.
-    assert_eq!(decide(&record, &mut local, 5_300, Instant(begun.0 - 86_400_000)), Step::Wait(Some(300)));
-    assert_eq!(decide(&record, &mut local, 5_600, begun), Step::Finish(ids([1])));
+    assert_eq!(decide(&record, &mut local, 5_300, Instant(begun.0 - 86_400_000)), RunnerStep::Wait(Some(300)));
+    assert_eq!(decide(&record, &mut local, 5_600, begun), RunnerStep::Finish(ids([1])));
     assert_eq!(
         decide(&record, &mut LocalProgress::new(0), 0, begun.plus_ms(700)),
-        Step::Wait(Some(300)),
+        RunnerStep::Wait(Some(300)),
         "a new leader"
     );
 }
@@ -347,16 +347,16 @@ fn external_mover_rollout_ends_after_its_last_action() {
     let mut record = record(vec![move_slots("a", "c", "0-3"), move_slots("b", "c", "9000-9003")], |_| {});
     let decide =
         |record: &PlanRecord| next_step(record, DriverKind::Manual, false, &mut LocalProgress::new(0), 0, Instant(0));
-    assert_eq!(decide(&record), Step::Wait(None));
+    assert_eq!(decide(&record), RunnerStep::Wait(None));
     set_actions(&mut record, ActionState::Begun, [1, 2]);
-    assert_eq!(decide(&record), Step::Wait(None));
+    assert_eq!(decide(&record), RunnerStep::Wait(None));
     set_actions(&mut record, ActionState::Failed, [1]);
     set_actions(&mut record, ActionState::Done, [2]);
-    assert_eq!(decide(&record), Step::Block(failure(1, "move a -> c failed: node-a: busy")));
+    assert_eq!(decide(&record), RunnerStep::Block(failure(1, "move a -> c failed: node-a: busy")));
     set_actions(&mut record, ActionState::Done, [1]);
-    assert_eq!(decide(&record), Step::Complete);
+    assert_eq!(decide(&record), RunnerStep::Complete);
     set_state(&mut record, RolloutState::Paused);
-    assert_eq!(decide(&record), Step::Wait(None));
+    assert_eq!(decide(&record), RunnerStep::Wait(None));
 }
 
 #[test]
@@ -364,9 +364,13 @@ fn paused_blocked_and_aborting_begin_nothing() {
     for state in [RolloutState::Paused, RolloutState::Blocked, RolloutState::Aborting] {
         let mut record = record(vec![move_slots("a", "c", "0-3"), move_slots("b", "c", "9000-9003")], |_| {});
         set_state(&mut record, state);
-        assert_eq!(step(&record, &mut LocalProgress::new(0), 0), Step::Wait(None));
+        assert_eq!(step(&record, &mut LocalProgress::new(0), 0), RunnerStep::Wait(None));
         set_actions(&mut record, ActionState::Begun, [1]);
-        assert_eq!(step(&record, &mut LocalProgress::new(0), 0), Step::Execute(ids([1])), "actions in flight finish");
+        assert_eq!(
+            step(&record, &mut LocalProgress::new(0), 0),
+            RunnerStep::Execute(ids([1])),
+            "actions in flight finish"
+        );
     }
 }
 
@@ -379,17 +383,17 @@ fn time_windows_restrict_new_actions_but_not_rollbacks() {
     let at = |hour: u64, minute: u64| Instant((hour * 60 + minute) * 60_000);
     let decide =
         |record: &PlanRecord, now| next_step(record, DriverKind::Manual, true, &mut LocalProgress::new(0), 0, now);
-    assert_eq!(decide(&record, at(9, 0)), Step::Wait(Some(WINDOW_POLL_MS)), "the wall clock may be adjusted");
-    assert_eq!(decide(&record, Instant(at(9, 59).0 + 55_000)), Step::Wait(Some(5_000)));
-    assert_eq!(decide(&record, at(10, 0)), Step::Begin(ids([1, 2])));
-    assert_eq!(decide(&record, at(11, 0)), Step::Wait(Some(WINDOW_POLL_MS)));
+    assert_eq!(decide(&record, at(9, 0)), RunnerStep::Wait(Some(WINDOW_POLL_MS)), "the wall clock may be adjusted");
+    assert_eq!(decide(&record, Instant(at(9, 59).0 + 55_000)), RunnerStep::Wait(Some(5_000)));
+    assert_eq!(decide(&record, at(10, 0)), RunnerStep::Begin(ids([1, 2])));
+    assert_eq!(decide(&record, at(11, 0)), RunnerStep::Wait(Some(WINDOW_POLL_MS)));
     set_actions(&mut record, ActionState::Begun, [1]);
-    assert_eq!(decide(&record, at(11, 0)), Step::Execute(ids([1])), "actions in flight continue");
+    assert_eq!(decide(&record, at(11, 0)), RunnerStep::Execute(ids([1])), "actions in flight continue");
     set_actions(&mut record, ActionState::Done, [1]);
     set_actions(&mut record, ActionState::Failed, [2]);
-    assert!(matches!(decide(&record, at(11, 0)), Step::Block(_)), "nothing waits for the window");
+    assert!(matches!(decide(&record, at(11, 0)), RunnerStep::Block(_)), "nothing waits for the window");
     record.rollout.as_mut().unwrap().state = RolloutState::RollingBack;
-    assert_eq!(decide(&record, at(11, 0)), Step::Begin(ids([1])));
+    assert_eq!(decide(&record, at(11, 0)), RunnerStep::Begin(ids([1])));
 }
 
 #[test]
@@ -404,13 +408,13 @@ fn ending_rollout_reports_one_cause_at_a_time() {
     local.executing.insert(ActionId(2));
     local.defer(ActionId(1), failure(1, "shard is down"), 0);
     local.waiting = Some(waiting(2));
-    let Step::Block(reported) = step(&record, &mut local, 1) else { panic!("no cause was reported") };
+    let RunnerStep::Block(reported) = step(&record, &mut local, 1) else { panic!("no cause was reported") };
     assert_eq!(reported, failure(1, "shard is down"));
     local.reported = Some(reported);
-    assert!(matches!(step(&record, &mut local, 2), Step::Wait(_)));
+    assert!(matches!(step(&record, &mut local, 2), RunnerStep::Wait(_)));
     // An abort reverts nothing, so the failed revert no longer matters.
     set_state(&mut record, RolloutState::Aborting);
-    assert_eq!(step(&record, &mut local, 3), Step::Block(waiting(2)));
+    assert_eq!(step(&record, &mut local, 3), RunnerStep::Block(waiting(2)));
 }
 
 #[test]
@@ -422,7 +426,7 @@ fn resume_discards_earlier_causes() {
     local.block = Some(failure(2, "disk full"));
     local.reported = Some(Cause::new(CauseCode::VerificationFailed, "a slot is open"));
     set_state(&mut record, RolloutState::Running);
-    assert!(matches!(step(&record, &mut local, 1), Step::Begin(_)));
+    assert!(matches!(step(&record, &mut local, 1), RunnerStep::Begin(_)));
     assert_eq!(local.reported, None, "the cause can be reported again");
 }
 
@@ -433,19 +437,19 @@ fn at_most_64_slots_are_repaired_at_a_time() {
         next_step(record, DriverKind::Redis, true, local, 0, Instant(0))
     };
     let mut record = record((0..100).map(repair).collect(), |_| {});
-    assert_eq!(step(&record, &mut LocalProgress::new(0)), Step::Begin(ids(1..=64)));
+    assert_eq!(step(&record, &mut LocalProgress::new(0)), RunnerStep::Begin(ids(1..=64)));
     set_actions(&mut record, ActionState::Begun, 1..=64);
     set_actions(&mut record, ActionState::Done, 1..=3);
     let mut local = LocalProgress::new(0);
     local.executing.extend(ids(4..=64));
-    assert_eq!(step(&record, &mut local), Step::Begin(ids(65..=67)));
+    assert_eq!(step(&record, &mut local), RunnerStep::Begin(ids(65..=67)));
     // The concurrency limit is lower in large clusters, where querying every primary needs more memory.
     assert_eq!(
         [(3, 6), (100, 200), (500, 1000), (4000, 8000)].map(|(all, nodes)| surveys_max(all, nodes)),
         [64, 64, 4, 1]
     );
     local.surveys_max = 62;
-    assert_eq!(step(&record, &mut local), Step::Begin(ids([65])));
+    assert_eq!(step(&record, &mut local), RunnerStep::Begin(ids([65])));
 }
 
 #[test]
@@ -455,7 +459,7 @@ fn assignments_precede_repairs_and_repairs_precede_moves() {
     let mut record = record(vec![move_slots("b", "c", "9000-9003"), assign, repair], |_| {});
     for next in [2, 3, 1] {
         let step = next_step(&record, DriverKind::Redis, true, &mut LocalProgress::new(0), 0, Instant(0));
-        assert_eq!(step, Step::Begin(ids([next])));
+        assert_eq!(step, RunnerStep::Begin(ids([next])));
         set_actions(&mut record, ActionState::Done, [next]);
     }
 }
@@ -467,8 +471,8 @@ fn repairs_respect_the_rate_limit() {
     let step =
         |local: &mut LocalProgress, now_ms| next_step(&record, DriverKind::Redis, true, local, now_ms, Instant(0));
     let mut local = LocalProgress::new(0);
-    assert_eq!(step(&mut local, 0), Step::Wait(Some(125)), "one slot at 8 a second");
-    assert_eq!(step(&mut local, 500), Step::Begin(ids(1..=4)));
+    assert_eq!(step(&mut local, 0), RunnerStep::Wait(Some(125)), "one slot at 8 a second");
+    assert_eq!(step(&mut local, 500), RunnerStep::Begin(ids(1..=4)));
 }
 
 /// Retrying the revert cannot succeed, and each attempt would add two audit records.
@@ -481,12 +485,12 @@ fn failed_revert_of_an_assignment_is_not_retried() {
     let (mut local, day_ms) = (LocalProgress::new(0), 24 * 3600 * 1000);
     let step =
         |local: &mut LocalProgress, now_ms| next_step(&record, DriverKind::Redis, true, local, now_ms, Instant(0));
-    assert_eq!(step(&mut local, 0), Step::Begin(ids([2, 1])));
+    assert_eq!(step(&mut local, 0), RunnerStep::Begin(ids([2, 1])));
     for id in ids([1, 2]) {
         local.defer(id, failure(id.0, "cannot revert"), 0);
     }
     local.reported = Some(failure(1, "cannot revert"));
-    assert_eq!(step(&mut local, day_ms), Step::Begin(ids([2])), "only the move is retried");
+    assert_eq!(step(&mut local, day_ms), RunnerStep::Begin(ids([2])), "only the move is retried");
 }
 
 /// The data loss report arrives while the `Begin` of action 2 is being committed.
@@ -500,13 +504,13 @@ fn data_loss_cancels_begun_actions_that_were_not_dispatched() {
     local.executed.insert(ActionId(1), 0);
     local.undispatched.insert(ActionId(2));
     local.data_loss = Some(report.clone());
-    assert_eq!(step(&record, &mut local, 0), Step::ReportDataLoss(report));
+    assert_eq!(step(&record, &mut local, 0), RunnerStep::ReportDataLoss(report));
     record.rollout.as_mut().unwrap().data_loss.reports.extend(local.data_loss.take());
     set_state(&mut record, RolloutState::Blocked);
-    assert!(matches!(step(&record, &mut local, 0), Step::Fail(ActionId(2), _)));
+    assert!(matches!(step(&record, &mut local, 0), RunnerStep::Fail(ActionId(2), _)));
     set_actions(&mut record, ActionState::Failed, [2]);
     local.abort = Some(Cause::new(CauseCode::UnsafeToContinue, "the lost node restarted"));
-    assert_eq!(step(&record, &mut local, 0), Step::Finish(ids([1])), "the driver cannot abort the rollout");
+    assert_eq!(step(&record, &mut local, 0), RunnerStep::Finish(ids([1])), "the driver cannot abort the rollout");
 }
 
 /// The runner asks the servers about an outage before it commits a failure. An operator can resume in that time.
@@ -525,18 +529,18 @@ fn resume_covers_a_failure_that_is_committed_after_it() {
         } else {
             local.undispatched.insert(ActionId(1));
         }
-        assert!(matches!(step(&record, &mut local, 0), Step::Fail(ActionId(1), _)));
+        assert!(matches!(step(&record, &mut local, 0), RunnerStep::Fail(ActionId(1), _)));
 
         record.rollout.as_mut().unwrap().data_loss.acknowledged = 1;
         set_state(&mut record, RolloutState::Running);
         set_actions(&mut record, ActionState::Failed, [1]);
         local.undispatched.clear();
-        assert_eq!(step(&record, &mut local, 0), Step::Retry);
+        assert_eq!(step(&record, &mut local, 0), RunnerStep::Retry);
         record.rollout.as_mut().unwrap().actions.forget_failed();
-        assert_eq!(step(&record, &mut local, 0), Step::Begin(ids([1])));
+        assert_eq!(step(&record, &mut local, 0), RunnerStep::Begin(ids([1])));
 
         set_actions(&mut record, ActionState::Failed, [1]);
-        assert!(matches!(step(&record, &mut local, 0), Step::Block(_)), "a later failure needs another resume");
+        assert!(matches!(step(&record, &mut local, 0), RunnerStep::Block(_)), "a later failure needs another resume");
     }
 }
 
@@ -548,15 +552,15 @@ fn paused_rollout_reports_an_incomplete_action() {
     record.rollout.as_mut().unwrap().reason = Some("lunch".to_owned());
     let mut local = LocalProgress::new(0);
     local.executing.extend(ids([1, 2]));
-    assert_eq!(step(&record, &mut local, 0), Step::Wait(None));
+    assert_eq!(step(&record, &mut local, 0), RunnerStep::Wait(None));
     let cause = failure(2, "slot 9000 is open");
     local.incomplete.insert(ActionId(2), cause.clone());
-    assert_eq!(step(&record, &mut local, 0), Step::SetCause(Some(cause.clone())));
+    assert_eq!(step(&record, &mut local, 0), RunnerStep::SetCause(Some(cause.clone())));
     record.rollout.as_mut().unwrap().cause = Some(cause);
     local.waiting = Some(waiting(1));
-    assert_eq!(step(&record, &mut local, 0), Step::Wait(None), "only one cause is reported");
+    assert_eq!(step(&record, &mut local, 0), RunnerStep::Wait(None), "only one cause is reported");
     (local.waiting, local.incomplete) = (None, BTreeMap::new());
-    assert_eq!(step(&record, &mut local, 0), Step::SetCause(None));
+    assert_eq!(step(&record, &mut local, 0), RunnerStep::SetCause(None));
 }
 
 #[test]
@@ -568,14 +572,14 @@ fn many_failing_reverts_do_not_flood_the_audit_log() {
     let (mut local, mut now_ms, mut records) = (LocalProgress::new(0), 0, 0);
     while now_ms < 24 * 3600 * 1000 {
         match step(&record, &mut local, now_ms) {
-            Step::Begin(actions) => {
+            RunnerStep::Begin(actions) => {
                 records += 1 + actions.len();
                 for id in actions {
                     local.defer(id, failure(id.0, "shard is down"), now_ms);
                 }
             }
-            Step::Block(cause) => local.reported = Some(cause),
-            Step::Wait(Some(wait_ms)) => now_ms += wait_ms.max(1),
+            RunnerStep::Block(cause) => local.reported = Some(cause),
+            RunnerStep::Wait(Some(wait_ms)) => now_ms += wait_ms.max(1),
             other => panic!("{other:?}"),
         }
     }
@@ -596,8 +600,8 @@ fn successful_revert_resets_the_backoff_of_the_others() {
     set_actions(&mut record, ActionState::Reverted, [7]);
     let tried = loop {
         match step(&record, &mut local, 0) {
-            Step::Begin(actions) => break actions,
-            Step::Block(cause) => local.reported = Some(cause),
+            RunnerStep::Begin(actions) => break actions,
+            RunnerStep::Block(cause) => local.reported = Some(cause),
             other => panic!("{other:?}"),
         }
     };
@@ -613,15 +617,15 @@ fn abort_or_rollback_retries_incomplete_actions_immediately() {
         set_actions(&mut record, ActionState::Begun, [1]);
         set_state(&mut record, RolloutState::Blocked);
         let mut local = LocalProgress::new(0);
-        assert_eq!(step(&record, &mut local, 0), Step::Execute(ids([1])));
+        assert_eq!(step(&record, &mut local, 0), RunnerStep::Execute(ids([1])));
         for _ in 0..6 {
             local.mark_incomplete(ActionId(1), failure(1, "slot 0 is open"), 0);
         }
         // The runner has reported the stall.
         local.has_new_stall = false;
-        assert_eq!(step(&record, &mut local, 0), Step::Wait(Some(5_000)));
+        assert_eq!(step(&record, &mut local, 0), RunnerStep::Wait(Some(5_000)));
         set_state(&mut record, state);
-        assert_eq!(step(&record, &mut local, 1), Step::Execute(ids([1])), "{state:?}");
+        assert_eq!(step(&record, &mut local, 1), RunnerStep::Execute(ids([1])), "{state:?}");
     }
 }
 
@@ -632,14 +636,14 @@ fn rollback_clears_its_cause_when_the_wait_is_over() {
     set_state(&mut record, RolloutState::RollingBack);
     let mut local = LocalProgress::new(0);
     local.executing.insert(ActionId(1));
-    assert_eq!(step(&record, &mut local, 0), Step::Wait(None));
+    assert_eq!(step(&record, &mut local, 0), RunnerStep::Wait(None));
     local.waiting = Some(waiting(1));
-    let Step::Block(reported) = step(&record, &mut local, 0) else { panic!("no cause was reported") };
+    let RunnerStep::Block(reported) = step(&record, &mut local, 0) else { panic!("no cause was reported") };
     (local.reported, local.waiting) = (Some(reported), None);
-    assert_eq!(step(&record, &mut local, 0), Step::SetCause(None));
+    assert_eq!(step(&record, &mut local, 0), RunnerStep::SetCause(None));
     // Open slots stay reported until the next verification.
     local.reported = Some(Cause::new(CauseCode::SlotsOpen, "a slot is open"));
-    assert_eq!(step(&record, &mut local, 0), Step::Wait(None));
+    assert_eq!(step(&record, &mut local, 0), RunnerStep::Wait(None));
 }
 
 #[test]
@@ -717,6 +721,6 @@ fn lower_rate_stops_a_move_and_delays_only_its_rest() {
     let moved = SlotSet::from_ranges([id("0-53")]).unwrap();
     let stopped = ActionProgress { state: ActionState::Stopped, moved, ..actions[&ActionId(1)].clone() };
     actions.insert(ActionId(1), stopped);
-    assert_eq!(step(&record, &mut local, 0), Step::Wait(Some(5000)), "10 slots at 2 a second");
-    assert_eq!(step(&record, &mut local, 5000), Step::Begin(ids([1])));
+    assert_eq!(step(&record, &mut local, 0), RunnerStep::Wait(Some(5000)), "10 slots at 2 a second");
+    assert_eq!(step(&record, &mut local, 5000), RunnerStep::Begin(ids([1])));
 }

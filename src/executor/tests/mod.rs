@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use slotkeeper_core::domain::{
-    ActionId, ActionState, Actor, Cause, CauseCode, Continuation, Limits, Plan, PlanId, PlanState, Remedy, Role,
-    RolloutState, Serving, ShardId, Slot,
+    ActionId, ActionState, Actor, Cause, CauseCode, Continuation, DriverKind, Limits, Plan, PlanId, PlanState, Remedy,
+    Role, RolloutState, Serving, ShardId, Slot,
 };
 use slotkeeper_driver::{ClaimLog as _, Direction, DriverError, Job, Manual, Scripted, TableOnly};
 use tokio::sync::Semaphore;

@@ -19,7 +19,7 @@ use crate::raft::LEADER_SILENCE_MAX_MS;
 use crate::raft::feature_level::FeatureLevels;
 use crate::raft::state_machine::Core;
 use crate::raft::status::millis;
-use crate::raft::types::{Freshness, Request, Types};
+use crate::raft::types::{Freshness, SharedCommand, Types};
 use crate::state::Applied;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -52,7 +52,7 @@ pub(crate) async fn write(
     core: &Core,
     levels: &FeatureLevels,
     term: Option<u64>,
-    request: Request,
+    request: SharedCommand,
     time_limit: Duration,
 ) -> SubmitOutcome {
     // During an upgrade, a member of the older release could not apply a newer command.

@@ -23,14 +23,16 @@ use tokio::time::Instant;
 
 use super::signature::{Scope, Signer};
 use crate::raft::FatalHook;
-use crate::raft::identity::{BootHistory, Identity, LogWatermark, PeerClaim, PeerRecord, Verdict, compare_identity};
+use crate::raft::identity::{
+    BootHistory, IdentityMatch, LogWatermark, PeerClaim, PeerRecord, StoreIdentity, compare_identity,
+};
 use crate::raft::store::Store;
 
 /// The sender's group ID.
 pub(crate) const GROUP_HEADER: &str = "x-slotkeeper-group";
 /// The sender's member ID.
 pub(crate) const MEMBER_HEADER: &str = "x-slotkeeper-member";
-/// The random ID of the sender's store; see [`Identity::incarnation`].
+/// The random ID of the sender's store; see [`StoreIdentity::incarnation`].
 pub(crate) const INCARNATION_HEADER: &str = "x-slotkeeper-incarnation";
 /// The sender's recent process starts; see [`BootHistory`]. This header is optional.
 pub(crate) const BOOTS_HEADER: &str = "x-slotkeeper-boots";
@@ -82,7 +84,7 @@ pub(crate) enum Origin {
 
 /// Holds this member's identity headers and the last known identity of each peer.
 pub(crate) struct PeerAuthenticator {
-    pub(crate) identity: Identity,
+    pub(crate) identity: StoreIdentity,
     pub(crate) store: Store,
     own: RwLock<OwnHeaders>,
     peers: Mutex<BTreeMap<MemberId, PeerRecord>>,
@@ -105,7 +107,7 @@ struct OwnHeaders {
 impl PeerAuthenticator {
     /// `at_start` is the last index in this member's log or snapshot, and `peers` are the stored records.
     pub(crate) fn new(
-        identity: Identity,
+        identity: StoreIdentity,
         boots: &BootHistory,
         at_start: u64,
         store: Store,
@@ -208,7 +210,7 @@ impl PeerAuthenticator {
             let mut peers = self.peers.lock();
             let known = peers.get_mut(&member);
             match compare_identity(known.as_deref(), &claim) {
-                Verdict::Same => {
+                IdentityMatch::Same => {
                     // This is the path of nearly every message, so it does not write to the disk. The index is saved
                     // later by `persist_watermarks`.
                     if let (Some(known), Some(watermark)) = (known, claim.watermark) {
@@ -216,14 +218,14 @@ impl PeerAuthenticator {
                     }
                     return Ok(member);
                 }
-                Verdict::OtherStore => return Err(PeerRejection::OtherStore(member)),
-                Verdict::StaleStore => return Err(PeerRejection::StaleStore(member)),
+                IdentityMatch::OtherStore => return Err(PeerRejection::OtherStore(member)),
+                IdentityMatch::StaleStore => return Err(PeerRejection::StaleStore(member)),
                 // A copy of the store that runs elsewhere also looks like a restart. Recording it would lock out the
                 // original, so the caller must first ask the process at the member's registered address.
-                Verdict::Later(_) if known.is_some() && origin == Origin::Request => {
+                IdentityMatch::Later(_) if known.is_some() && origin == Origin::Request => {
                     return Err(PeerRejection::Unverified(member));
                 }
-                Verdict::Later(record) => {
+                IdentityMatch::Later(record) => {
                     peers.insert(member, record);
                     peers.clone()
                 }
@@ -337,7 +339,7 @@ mod tests {
         let (store, _) = Store::open(dir.path(), no_fatal()).unwrap();
         let member = |member_id, disk: &str, peers| {
             let (group_id, incarnation) = ("g".to_owned(), disk.to_owned());
-            let identity = Identity { member_id, group_id, incarnation, restored: false, joined: false };
+            let identity = StoreIdentity { member_id, group_id, incarnation, restored: false, joined: false };
             PeerAuthenticator::new(
                 identity,
                 &BootHistory::default().with_boot("a".into()),

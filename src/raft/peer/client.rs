@@ -31,7 +31,7 @@ use super::heartbeat_pause::HeartbeatPause;
 use super::log_reversion::{AckTracker, AppendAttempt};
 use super::outgoing::OutgoingSnapshots;
 use super::signature::{Scope, signature_of};
-use super::transport::{Lane, Transport, TransportError, chain};
+use super::transport::{Lane, PeerTransport, TransportError, chain};
 use crate::raft::config::replication_timeout;
 use crate::raft::feature_level::{FeatureLevels, LEVEL_HEADER};
 use crate::raft::leader::requests::unconfirmed_ms;
@@ -67,7 +67,7 @@ pub(crate) struct PeerClient {
     pub(crate) auth: Arc<PeerAuthenticator>,
     acknowledged: Arc<AckTracker>,
     pub(crate) levels: Arc<FeatureLevels>,
-    transport: Arc<dyn Transport>,
+    transport: Arc<dyn PeerTransport>,
     pub(crate) outgoing: Arc<OutgoingSnapshots>,
     heartbeat_pause: HeartbeatPause,
     /// Set once Raft has started.
@@ -78,7 +78,7 @@ impl PeerClient {
     pub(crate) fn new(
         auth: Arc<PeerAuthenticator>,
         levels: Arc<FeatureLevels>,
-        transport: Arc<dyn Transport>,
+        transport: Arc<dyn PeerTransport>,
         heartbeat_pause: HeartbeatPause,
     ) -> Self {
         let acknowledged = Arc::default();

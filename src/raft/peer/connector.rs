@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::oneshot;
 use tower::{Service, ServiceExt as _};
 
-use crate::tls::Tls;
+use crate::tls::ReloadableTls;
 
 const TCP_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Total time limit for name resolution, the TCP connect and the TLS handshake.
@@ -46,7 +46,7 @@ struct Attempt {
 /// next request takes it over.
 #[derive(Clone)]
 pub(super) struct Connector {
-    tls: Option<Arc<Tls>>,
+    tls: Option<Arc<ReloadableTls>>,
     attempts: Arc<Mutex<HashMap<Uri, AttemptSlot>>>,
 }
 
@@ -54,7 +54,7 @@ pub(super) struct Connector {
 type AttemptSlot = Arc<tokio::sync::Mutex<Option<Attempt>>>;
 
 impl Connector {
-    pub fn new(tls: Option<Arc<Tls>>) -> Self {
+    pub fn new(tls: Option<Arc<ReloadableTls>>) -> Self {
         Self { tls, attempts: Arc::default() }
     }
 
@@ -76,7 +76,7 @@ impl Connector {
     }
 }
 
-async fn open(tls: Option<Arc<Tls>>, uri: Uri) -> io::Result<Box<dyn PeerStream>> {
+async fn open(tls: Option<Arc<ReloadableTls>>, uri: Uri) -> io::Result<Box<dyn PeerStream>> {
     let mut connector = HttpConnector::new();
     connector.set_connect_timeout(Some(TCP_CONNECT_TIMEOUT));
     connector.set_nodelay(true);

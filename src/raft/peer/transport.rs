@@ -1,5 +1,5 @@
 //! Carries HTTP requests to the other members of the Raft group. `peer::client` sends every request through a
-//! [`Transport`]. Production uses [`Http`], over TCP or TLS, and the simulation tests provide their own network.
+//! [`PeerTransport`]. Production uses [`Http`], over TCP or TLS, and the simulation tests provide their own network.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use reqwest::Body;
 
 use super::connector::Connector;
-use crate::tls::Tls;
+use crate::tls::ReloadableTls;
 
 /// How long an idle connection to a peer is kept. This is shorter than the peer's 10 s idle timeout, because a command
 /// sent just as the peer closes the connection would have an unknown outcome.
@@ -42,7 +42,7 @@ pub enum TransportError {
 }
 
 /// Sends requests to absolute URIs. The caller applies timeouts; dropping the future cancels the request.
-pub trait Transport: Send + Sync {
+pub trait PeerTransport: Send + Sync {
     /// Sends `request` on a connection of the traffic class `lane`. Returns once the response headers have arrived.
     fn send(&self, lane: Lane, request: Request<Body>) -> BoxFuture<'_, Result<Response<Body>, TransportError>>;
 }
@@ -57,7 +57,7 @@ pub(crate) struct Http {
 }
 
 impl Http {
-    pub(crate) fn new(tls: Option<&Arc<Tls>>) -> Self {
+    pub(crate) fn new(tls: Option<&Arc<ReloadableTls>>) -> Self {
         let client = |idle: usize| {
             Client::builder(TokioExecutor::new())
                 // Keep the pool small, because a peer restart leaves dead connections in it.
@@ -70,7 +70,7 @@ impl Http {
     }
 }
 
-impl Transport for Http {
+impl PeerTransport for Http {
     fn send(&self, lane: Lane, request: Request<Body>) -> BoxFuture<'_, Result<Response<Body>, TransportError>> {
         let client = match lane {
             Lane::Heartbeats => &self.heartbeats,

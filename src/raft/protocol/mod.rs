@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::MemberId;
 
 pub(crate) use self::convert::snapshot_meta;
-use super::request::Request;
+use super::request::SharedCommand;
 use crate::state::BASE_VERSION;
 
 /// HTTP status for a request of another protocol version.
@@ -71,7 +71,7 @@ struct Entry {
 enum Payload {
     /// The first entry of a leader's term.
     Blank,
-    Command(Request),
+    Command(SharedCommand),
     Membership(Membership),
 }
 

@@ -87,7 +87,7 @@ fn append_request() {
     let command_json = serde_json::to_string(&command).unwrap();
     let entries = vec![
         types::Entry { log_id: id(7), payload: EntryPayload::Blank },
-        types::Entry { log_id: id(8), payload: EntryPayload::Normal(Request::new(command)) },
+        types::Entry { log_id: id(8), payload: EntryPayload::Normal(SharedCommand::new(command)) },
         types::Entry { log_id: id(9), payload: EntryPayload::Membership(membership()) },
     ];
     let sent = raft::AppendEntriesRequest::<Types> {

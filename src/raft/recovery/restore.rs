@@ -19,7 +19,7 @@ use sha2::{Digest, Sha256};
 use slotkeeper_core::domain::{Actor, ClusterName, Instant, MemberId, Version, hex};
 
 use crate::raft::OpenError;
-use crate::raft::identity::Identity;
+use crate::raft::identity::StoreIdentity;
 use crate::raft::runtime::random_id;
 use crate::raft::store::snapshot_format::{self, AuditSpan, Header, SnapshotError, SnapshotFile};
 use crate::raft::store::{DATABASE, OfflineStore, Staging, create, reset_to_snapshot};
@@ -28,7 +28,7 @@ use crate::state::{Restoration, RestoreSource, State};
 
 /// Summary of a snapshot file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SnapshotSummary {
+pub struct SnapshotContents {
     /// The slotkeeper version that wrote the snapshot.
     pub written_by: String,
     /// The group that took the snapshot.
@@ -109,11 +109,11 @@ fn open_snapshot(path: &Path) -> Result<(SnapshotFile, State), OpenError> {
 ///
 /// # Errors
 /// Returns [`OpenError`] if the file is corrupt or has another format.
-pub fn inspect(path: &Path) -> Result<SnapshotSummary, OpenError> {
+pub fn inspect(path: &Path) -> Result<SnapshotContents, OpenError> {
     let (snapshot_file, state) = open_snapshot(path)?;
     let Header { written_by, group_id, meta, audit, records, .. } = snapshot_file.header;
     let nodes = meta.last_membership.membership().nodes();
-    Ok(SnapshotSummary {
+    Ok(SnapshotContents {
         written_by,
         group_id,
         index: meta.last_log_id.map_or(0, |id| id.index),
@@ -276,7 +276,7 @@ impl NewGroup {
         let file = create(&new_snapshot).map_err(failed)?;
         snapshot_format::write(&file, true, &header, state, audit_lines.into_iter().map(Ok)).map_err(failed)?;
         let incarnation = self.incarnation.unwrap_or_else(random_id);
-        let identity = Identity::restored(self.member_id, self.group_id.clone(), incarnation);
+        let identity = StoreIdentity::restored(self.member_id, self.group_id.clone(), incarnation);
         let term = self.term.max(**position.committed_leader_id());
         let vote = Vote::new(term, self.member_id);
         reset_to_snapshot(dir, &new_snapshot, &identity, &vote, &position)?;

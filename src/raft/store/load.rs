@@ -23,14 +23,14 @@ use super::snapshot_format::AuditSpan;
 use super::snapshots::{self, LoadedSnapshot};
 use super::writer::{import_audit, signed};
 use crate::raft::OpenError;
-use crate::raft::identity::{BootHistory, Identity, PeerRecord};
+use crate::raft::identity::{BootHistory, PeerRecord, StoreIdentity};
 use crate::raft::types::{Entry, LogId, SnapshotMeta, Vote};
 use crate::state::{AuditRecord, State};
 
 /// The contents of a store, except for audit records.
 #[derive(Default)]
 pub(crate) struct StoredData {
-    pub(crate) identity: Option<Identity>,
+    pub(crate) identity: Option<StoreIdentity>,
     pub(crate) boots: BootHistory,
     /// Why the other members permanently rejected this member's data directory, if they did.
     pub(crate) rejection: Option<String>,

@@ -14,7 +14,7 @@ use slotkeeper_core::domain::MemberId;
 
 use super::files::{DATABASE, create, sync_directory};
 use crate::raft::OpenError;
-use crate::raft::identity::{BootHistory, Identity};
+use crate::raft::identity::{BootHistory, StoreIdentity};
 
 pub(crate) const MARKER: &str = "slotkeeper.member";
 
@@ -22,7 +22,7 @@ pub(crate) const MARKER: &str = "slotkeeper.member";
 struct Marker {
     member: MemberId,
     group: String,
-    /// The random ID of the store; see [`Identity::incarnation`].
+    /// The random ID of the store; see [`StoreIdentity::incarnation`].
     store: String,
     /// The random ID of the last start; see [`BootHistory`].
     start: String,
@@ -97,7 +97,7 @@ pub(crate) fn mark_checkpointed(dir: &Path) -> Result<(), OpenError> {
 pub(crate) fn check(
     dir: &Path,
     database: &Path,
-    identity: Option<&Identity>,
+    identity: Option<&StoreIdentity>,
     boots: &BootHistory,
 ) -> Result<(), OpenError> {
     let Some(marker) = Marker::read(dir)? else { return Ok(()) };
@@ -116,7 +116,7 @@ pub(crate) fn check(
 
 /// Writes and syncs the marker file. Call this at startup, after the first SQLite commit and before acknowledging any
 /// write.
-pub(crate) fn write(dir: &Path, identity: &Identity, boots: &BootHistory) -> Result<(), OpenError> {
+pub(crate) fn write(dir: &Path, identity: &StoreIdentity, boots: &BootHistory) -> Result<(), OpenError> {
     let marker = Marker {
         member: identity.member_id,
         group: identity.group_id.clone(),
@@ -138,8 +138,8 @@ mod tests {
         ids.iter().fold(BootHistory::default(), |boots, id| boots.with_boot((*id).to_owned()))
     }
 
-    fn identity() -> Identity {
-        Identity { member_id: 3, group_id: "g".into(), incarnation: "s".into(), joined: false, restored: false }
+    fn identity() -> StoreIdentity {
+        StoreIdentity { member_id: 3, group_id: "g".into(), incarnation: "s".into(), joined: false, restored: false }
     }
 
     #[test]
@@ -154,7 +154,7 @@ mod tests {
         assert!(has_member(dir.path()).unwrap());
         assert!(check(Some(&identity), &now).is_ok());
         assert!(check(Some(&identity), &now.with_boot("c".into())).is_ok(), "a crash may precede the marker update");
-        let other = Identity { incarnation: "t".into(), ..identity.clone() };
+        let other = StoreIdentity { incarnation: "t".into(), ..identity.clone() };
         for (identity, boots, reason) in [
             (None, &BootHistory::default(), "database is empty, but slotkeeper.member identifies member 3"),
             (Some(&identity), &before, "predates the last start"),

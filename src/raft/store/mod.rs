@@ -58,7 +58,7 @@ use tokio::time::Instant;
 use writer::{Deferred, Job, JobSender, Queue, Sweep, Writer, signed};
 
 use super::election::ElectionBackoff;
-use super::identity::{BootHistory, Identity, PeerRecord};
+use super::identity::{BootHistory, PeerRecord, StoreIdentity};
 use super::runtime::off_thread;
 use super::types::{Entry, LogId, SnapshotMeta, Types, Vote};
 use super::{FatalHook, OpenError};
@@ -214,7 +214,7 @@ impl Store {
         self.times.read()
     }
 
-    pub(crate) async fn save_identity(&self, identity: &Identity) -> io::Result<()> {
+    pub(crate) async fn save_identity(&self, identity: &StoreIdentity) -> io::Result<()> {
         identity.group_id.clone_into(&mut self.group_id.lock());
         self.save("identity", writer::to_json(identity)?).await
     }

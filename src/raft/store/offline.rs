@@ -20,7 +20,7 @@ use super::snapshot_format::AuditSpan;
 use super::snapshots::{self, is_snapshot};
 use super::writer::{put_audit, put_meta, to_json};
 use crate::raft::OpenError;
-use crate::raft::identity::Identity;
+use crate::raft::identity::StoreIdentity;
 use crate::raft::types::{LogId, Vote};
 use crate::state::{AuditRecord, State};
 
@@ -71,7 +71,7 @@ impl OfflineStore {
 pub(crate) fn reset_to_snapshot(
     dir: &Path,
     snapshot: &Path,
-    identity: &Identity,
+    identity: &StoreIdentity,
     vote: &Vote,
     position: &LogId,
 ) -> Result<(), OpenError> {

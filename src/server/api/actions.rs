@@ -31,10 +31,10 @@ use crate::server::{App, Shared};
 #[into_params(parameter_in = Path)]
 pub struct ActionPath {
     /// Cluster name.
-    #[param(value_type = schema::Name, inline)]
+    #[param(value_type = schema::NameSchema, inline)]
     pub cluster: ClusterName,
     /// Plan ID.
-    #[param(value_type = schema::Name, inline)]
+    #[param(value_type = schema::NameSchema, inline)]
     pub plan: PlanId,
     /// Action ID, such as `a-1`.
     #[param(value_type = String, pattern = "^a-(0|[1-9][0-9]{0,8})$", example = "a-1")]

@@ -17,7 +17,7 @@ use crate::controller::{
 };
 use crate::server::error::ApiError;
 use crate::server::extract::query::PathParams;
-use crate::server::extract::write::{ConditionalWrite, Json as Body, Payload, unsupported};
+use crate::server::extract::write::{ConditionalWrite, Json as Body, WriteBody, unsupported};
 use crate::server::{Shared, views};
 
 /// Options, for use with a `text/plain` body.
@@ -64,7 +64,7 @@ impl Source {
     }
 }
 
-impl Payload for ImportPayload {
+impl WriteBody for ImportPayload {
     fn read(media: Option<&str>, bytes: &[u8]) -> Result<Self, ApiError> {
         match media {
             Some("text/plain") => {

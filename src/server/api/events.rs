@@ -32,7 +32,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::ClusterPath;
 use super::waiting::{STALE_MAX, WAIT_MAX, WaiterLimit};
-use crate::controller::{Event, EventKind, subscribe};
+use crate::controller::{ClusterEvent, EventKind, subscribe};
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
 use crate::server::extract::accept::EVENT_STREAM;
@@ -208,7 +208,7 @@ pub async fn stream_events(
 }
 
 /// Returns the frame for an event, or `None` if its cluster has been deleted since.
-fn encode(app: &App, Event { cluster, kind }: Event) -> Option<Bytes> {
+fn encode(app: &App, ClusterEvent { cluster, kind }: ClusterEvent) -> Option<Bytes> {
     let (name, field, value) = match kind {
         EventKind::Cluster(version) => ("cluster", "version", json!(version.map(|version| version.to_string()))),
         EventKind::Plan(record) => {
@@ -294,7 +294,8 @@ impl OpenStream {
             // Check the token before sending each event. Otherwise, an event that follows the token's revocation could
             // be sent before this task is notified of the revocation.
             frame = self.frames.next() => {
-                // The event stands in for a heartbeat. Without the random part, all streams would send the next at once.
+                // The event stands in for a heartbeat. Without the random part, all streams would send the next at
+                // once.
                 let delay = self.heartbeat.mul_f64(1.0 - app.controller.random().fraction() / 2.0);
                 self.heartbeat_at = self.heartbeat_at.max(round_down_to_tick(app, Instant::now() + delay));
                 Some(auth::recheck_token(app, Some(context)).and(frame?))

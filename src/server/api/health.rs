@@ -18,7 +18,7 @@ use crate::server::Shared;
 use crate::server::error::ApiError;
 use crate::server::extract::query::{Query, flag};
 use crate::server::extract::scope::CallerScope;
-use crate::server::metrics::Format;
+use crate::server::metrics::MetricsFormat;
 
 /// The result of a successful health check.
 #[derive(Debug, Serialize, ToSchema)]
@@ -147,7 +147,7 @@ pub async fn metrics(
     headers: HeaderMap,
     _: Query,
 ) -> Response {
-    let format = Format::negotiate(&headers);
+    let format = MetricsFormat::negotiate(&headers);
     ([(CONTENT_TYPE, format.media_type())], app.metrics.render(&scope, format).await).into_response()
 }
 

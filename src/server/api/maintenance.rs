@@ -12,7 +12,7 @@ use slotkeeper_core::wire::{
 };
 
 use super::{ClusterPath, ConditionalHeaders, node_id};
-use crate::controller::{self, EndOptions, Grant, Resource};
+use crate::controller::{self, EndOptions, Resource, StopPermit};
 use crate::server::error::ApiError;
 use crate::server::extract::query::PathParams;
 use crate::server::extract::write::{ConditionalWrite, Json as Body};
@@ -51,7 +51,7 @@ pub async fn begin_maintenance(
     let roll = request.roll.as_ref().map(Text::as_str);
     let result =
         controller::begin_maintenance(&app.controller, &caller, &name, &target, request.duration_ms, roll).await;
-    let Grant { cluster, maintenance, run_ids } = result.map_err(|error| app.cluster_error(&name, error))?;
+    let StopPermit { cluster, maintenance, run_ids } = result.map_err(|error| app.cluster_error(&name, error))?;
     Ok(Json(MaintenanceGrant { maintenance: views::maintenance(&cluster, &maintenance), run_ids }))
 }
 

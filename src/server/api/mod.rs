@@ -53,9 +53,9 @@ use utoipa_axum::routes;
 pub(super) use self::waiting::WaiterLimit;
 use super::error::ApiError;
 use super::extract::query::{ListQuery, ReadQuery};
-use super::routes::Route;
+use super::routes::ApiRoute;
 use super::{App, Shared};
-use crate::controller::{Cluster, ControlError, PlanRecord, Receipt};
+use crate::controller::{Cluster, CommandReceipt, ControlError, PlanRecord};
 
 /// Returns all routes. Both the router and the `OpenAPI` document are built from them.
 pub fn routes() -> OpenApiRouter<Shared> {
@@ -126,7 +126,7 @@ pub fn routes() -> OpenApiRouter<Shared> {
 
 /// Serves the most common request, a topology `GET` without a query, without calling its handler. The request must
 /// already be authorized. Returns `None` if the handler is needed.
-pub fn fast_path(app: &App, route: &Route, request: &Request) -> Option<Response> {
+pub fn fast_path(app: &App, route: &ApiRoute, request: &Request) -> Option<Response> {
     if route.path == topology::PATH { app.topology_fast_path(request) } else { None }
 }
 
@@ -135,7 +135,7 @@ pub fn fast_path(app: &App, route: &Route, request: &Request) -> Option<Response
 #[into_params(parameter_in = Path)]
 pub struct ClusterPath {
     /// Cluster name.
-    #[param(value_type = schema::Name, inline)]
+    #[param(value_type = schema::NameSchema, inline)]
     pub cluster: ClusterName,
 }
 
@@ -144,7 +144,7 @@ pub struct ClusterPath {
 #[into_params(parameter_in = Path)]
 pub struct NodePath {
     /// Cluster name.
-    #[param(value_type = schema::Name, inline)]
+    #[param(value_type = schema::NameSchema, inline)]
     pub cluster: ClusterName,
     /// Node ID, or the node's `HOST:PORT`.
     #[param(value_type = String, min_length = 1, example = "10.0.4.12:6379")]
@@ -156,7 +156,7 @@ pub struct NodePath {
 #[into_params(parameter_in = Path)]
 pub struct ShardPath {
     /// Cluster name.
-    #[param(value_type = schema::Name, inline)]
+    #[param(value_type = schema::NameSchema, inline)]
     pub cluster: ClusterName,
     /// Shard ID, or the `HOST:PORT` of one of the shard's nodes.
     #[param(value_type = String, min_length = 1, example = "10.0.4.12:6379")]
@@ -168,10 +168,10 @@ pub struct ShardPath {
 #[into_params(parameter_in = Path)]
 pub struct PlanPath {
     /// Cluster name.
-    #[param(value_type = schema::Name, inline)]
+    #[param(value_type = schema::NameSchema, inline)]
     pub cluster: ClusterName,
     /// Plan ID.
-    #[param(value_type = schema::Name, inline)]
+    #[param(value_type = schema::NameSchema, inline)]
     pub plan: PlanId,
 }
 
@@ -206,7 +206,7 @@ fn with_etag<T: Serialize>(status: StatusCode, revision: u64, body: T) -> Respon
 
 /// Returns the error for a resource that does not exist, normally 404. If `receipt` shows that the request repeats an
 /// earlier one with the same `Idempotency-Key`, the resource was deleted since, and the error is 409.
-fn missing_resource(receipt: Option<&Receipt>, resource: &str, id: &dyn Display) -> ApiError {
+fn missing_resource(receipt: Option<&CommandReceipt>, resource: &str, id: &dyn Display) -> ApiError {
     if receipt.is_some_and(|receipt| receipt.repeated) {
         let detail = format!(
             "this request was already applied, but {resource} {id} was deleted since; use a new idempotency key"

@@ -40,13 +40,13 @@ pub struct ProposeQuery {
 #[into_params(parameter_in = Path)]
 pub struct PairPath {
     /// Cluster name.
-    #[param(value_type = schema::Name, inline)]
+    #[param(value_type = schema::NameSchema, inline)]
     pub cluster: ClusterName,
     /// The first plan's id.
-    #[param(value_type = schema::Name, inline)]
+    #[param(value_type = schema::NameSchema, inline)]
     pub plan: PlanId,
     /// The second plan's id.
-    #[param(value_type = schema::Name, inline)]
+    #[param(value_type = schema::NameSchema, inline)]
     pub other: PlanId,
 }
 

@@ -14,7 +14,7 @@ use slotkeeper_core::wire::{ApprovalRequest, PlanResponse, ReasonRequest};
 
 use super::plans::ProposeQuery;
 use super::{ConditionalHeaders, PlanPath, with_etag};
-use crate::controller::{Caller, ControlError, Op, PlanRecord, Receipt, Resource};
+use crate::controller::{Caller, CommandReceipt, ControlError, Op, PlanRecord, Resource};
 use crate::server::error::ApiError;
 use crate::server::extract::query::PathParams;
 use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson};
@@ -34,8 +34,8 @@ impl App {
         caller: &Caller,
         path: &PlanPath,
         op: &Op,
-        result: Result<Receipt, ControlError>,
-    ) -> Result<Option<Receipt>, ApiError> {
+        result: Result<CommandReceipt, ControlError>,
+    ) -> Result<Option<CommandReceipt>, ApiError> {
         use Rejection::{ApprovalRefused, ChecksFailed, PlanState};
         match result {
             // The checks of a start can fail because a concurrent one has begun to move slots.
@@ -48,7 +48,7 @@ impl App {
         }
     }
 
-    fn respond_with_plan(&self, path: &PlanPath, receipt: Option<&Receipt>) -> Result<Response, ApiError> {
+    fn respond_with_plan(&self, path: &PlanPath, receipt: Option<&CommandReceipt>) -> Result<Response, ApiError> {
         let (cluster, record) = self.plan(path)?;
         let version = views::version_after(receipt, &cluster);
         let response = PlanResponse {

@@ -18,7 +18,9 @@ use slotkeeper_core::wire::{
 use utoipa::{IntoParams, ToSchema};
 
 use super::{ConditionalHeaders, PlanPath};
-use crate::controller::{Caller, Cluster, ControlError, Controller, Op, PlanRecord, Receipt, Resource, SteerVerb};
+use crate::controller::{
+    Caller, Cluster, CommandReceipt, ControlError, Controller, Op, PlanRecord, Resource, SteerVerb,
+};
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
 use crate::server::extract::query::{Consistency, HasConsistency, PathParams, Read, duration};
@@ -133,7 +135,7 @@ impl App {
     fn respond_with_rollout(
         &self,
         path: &PlanPath,
-        receipt: Option<&Receipt>,
+        receipt: Option<&CommandReceipt>,
         filter: impl Fn(&RolloutAction) -> bool,
     ) -> Result<RolloutResponse, ApiError> {
         let (cluster, record) = self.plan(path)?;

@@ -20,7 +20,7 @@ use crate::server::{Shared, views};
 #[into_params(parameter_in = Path)]
 pub struct SlotPath {
     /// Cluster name.
-    #[param(value_type = schema::Name, inline)]
+    #[param(value_type = schema::NameSchema, inline)]
     pub cluster: ClusterName,
     /// Slot number.
     #[param(value_type = u16, maximum = 16383)]

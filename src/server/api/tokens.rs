@@ -25,7 +25,7 @@ use crate::server::{Shared, views};
 #[into_params(parameter_in = Path)]
 pub struct TokenPath {
     /// The token's id.
-    #[param(value_type = schema::Name, inline)]
+    #[param(value_type = schema::NameSchema, inline)]
     pub token: TokenId,
 }
 

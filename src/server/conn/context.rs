@@ -13,26 +13,26 @@ use parking_lot::Mutex;
 use slotkeeper_core::domain::{Actor, ClusterScope};
 use tokio::sync::watch;
 
-use crate::controller::{Bearer, Identity};
-use crate::server::routes::Route;
+use crate::controller::{AuthenticatedCaller, Bearer};
+use crate::server::routes::ApiRoute;
 
 /// State attached to a request.
 #[derive(Clone, Default)]
 pub struct Context {
     /// The connection that the request arrived on. `None` if a test calls the service directly.
-    pub connection: Option<Arc<Connection>>,
+    pub connection: Option<Arc<ConnectionContext>>,
     /// The caller's identity. `None` until the request is authenticated.
-    pub identity: Option<Identity>,
+    pub identity: Option<AuthenticatedCaller>,
     /// The caller with the role that permits the request. `None` until the request is authorized.
     pub actor: Option<Actor>,
     /// The clusters on which the caller has the route's permission. Set with `actor`.
     pub scope: ClusterScope,
     /// The route that the request matched. `None` until the request is authorized.
-    pub route: Option<&'static Route>,
+    pub route: Option<&'static ApiRoute>,
 }
 
 /// State shared by all requests on a connection.
-pub struct Connection {
+pub struct ConnectionContext {
     /// The client's address.
     pub remote: SocketAddr,
     authenticated: Arc<AtomicBool>,
@@ -42,7 +42,7 @@ pub struct Connection {
     bearer: Mutex<Option<(Vec<u8>, Bearer)>>,
 }
 
-impl Connection {
+impl ConnectionContext {
     pub const fn new(remote: SocketAddr, stopping: watch::Receiver<bool>, authenticated: Arc<AtomicBool>) -> Self {
         Self { remote, authenticated, stopping, bearer: Mutex::new(None) }
     }

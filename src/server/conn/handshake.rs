@@ -15,7 +15,7 @@ use tokio_rustls::server::TlsStream;
 
 use crate::server::conn::problem;
 use crate::server::error::ApiError;
-use crate::tls::Tls;
+use crate::tls::ReloadableTls;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum interval between warnings about failed handshakes. Without it, any client could flood the log.
@@ -25,12 +25,12 @@ const HANDSHAKE_RECORD: u8 = 22;
 
 /// Performs the handshakes of one listener and logs their failures.
 pub struct Handshaker {
-    pub tls: Arc<Tls>,
+    pub tls: Arc<ReloadableTls>,
     last_warning: Mutex<Option<Instant>>,
 }
 
 impl Handshaker {
-    pub const fn new(tls: Arc<Tls>) -> Self {
+    pub const fn new(tls: Arc<ReloadableTls>) -> Self {
         Self { tls, last_warning: Mutex::new(None) }
     }
 

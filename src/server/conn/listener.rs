@@ -26,16 +26,16 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tower::ServiceExt;
 
-use crate::server::conn::context::{Connection, Context};
+use crate::server::conn::context::{ConnectionContext, Context};
 use crate::server::conn::handshake::Handshaker;
 use crate::server::conn::limiter::ConnectionLimiter;
 use crate::server::conn::problem::{self, ProblemStream};
 use crate::server::error::ApiError;
-use crate::tls::Tls;
+use crate::tls::ReloadableTls;
 
 /// Limits and timeouts of a listener.
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
+pub struct ListenerLimits {
     /// Maximum concurrent connections. At the limit, a new connection replaces the oldest unauthenticated one. If all
     /// are authenticated, the listener closes the new connection, after sending a 503 response if TLS is off.
     pub connections_max: usize,
@@ -47,7 +47,7 @@ pub struct Limits {
     pub drain: Duration,
 }
 
-impl Default for Limits {
+impl Default for ListenerLimits {
     fn default() -> Self {
         Self {
             connections_max: 12_000,
@@ -72,16 +72,16 @@ const HEAD_READ_MAX_BYTES: usize = 128 * 1024;
 
 /// Serves `router` until `shutdown` resolves, then ends long polls and waits up to `limits.drain` for in-flight
 /// requests.
-pub async fn serve(listener: TcpListener, router: Router, limits: Limits, shutdown: impl Future<Output = ()>) {
+pub async fn serve(listener: TcpListener, router: Router, limits: ListenerLimits, shutdown: impl Future<Output = ()>) {
     serve_with_tls(listener, None, router, limits, shutdown).await;
 }
 
 /// Like [`serve`], over TLS if `tls` is set.
 pub async fn serve_with_tls(
     listener: TcpListener,
-    tls: Option<Arc<Tls>>,
+    tls: Option<Arc<ReloadableTls>>,
     router: Router,
-    limits: Limits,
+    limits: ListenerLimits,
     shutdown: impl Future<Output = ()>,
 ) {
     let graceful = GracefulShutdown::new();
@@ -134,7 +134,7 @@ pub fn mark_authenticated(extensions: &Extensions) {
 struct ConnectionTask {
     remote: SocketAddr,
     router: Router,
-    limits: Limits,
+    limits: ListenerLimits,
     stopping: watch::Receiver<bool>,
     watcher: Watcher,
     authenticated: Arc<AtomicBool>,
@@ -173,7 +173,7 @@ impl ConnectionTask {
     ) {
         let Self { remote, router, limits, stopping, watcher, authenticated } = self;
         let stream = ProblemStream::new(stream);
-        let shared = Arc::new(Connection::new(remote, stopping, authenticated));
+        let shared = Arc::new(ConnectionContext::new(remote, stopping, authenticated));
         let service = service_fn(move |mut request: Request<Incoming>| {
             let context = Context { connection: Some(Arc::clone(&shared)), ..Context::default() };
             request.extensions_mut().insert(context);
@@ -221,7 +221,7 @@ mod tests {
         let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(socket.local_addr().unwrap()).await.unwrap();
         client.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
-        let limits = Limits { head_timeout: Duration::from_millis(300), ..Limits::default() };
+        let limits = ListenerLimits { head_timeout: Duration::from_millis(300), ..ListenerLimits::default() };
         let router = Router::new().fallback(move || tokio::time::sleep(limits.head_timeout));
         let started = std::time::Instant::now();
         let server = tokio::spawn(serve(socket, router, limits, std::future::pending()));

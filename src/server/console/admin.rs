@@ -7,7 +7,7 @@ use axum::http::Method;
 use serde_json::json;
 use slotkeeper_core::domain::parse_duration;
 use slotkeeper_core::wire::{self, MemberView, Timestamp, TokenCreated, TokenView};
-use slotkeeper_render::html::{Admin, Confirm, Page};
+use slotkeeper_render::html::{Admin, Confirm, RenderedPage};
 
 use super::{PageRequest, Reply, Result, encode, invalid, not_found};
 
@@ -26,7 +26,7 @@ pub async fn show(request: &mut PageRequest<'_>) -> Result<Reply> {
     let mut tokens: Vec<TokenView> = request.rest.list("/v1/tokens").await?;
     tokens.sort_by_cached_key(|token| token.principal.to_string());
     let members = request.rest.get::<wire::Page<_>>("/v1/members").await?.items;
-    Ok(Reply::Page(Page::new("Admin", &Admin { form: &request.form, members, tokens, created })))
+    Ok(Reply::Page(RenderedPage::new("Admin", &Admin { form: &request.form, members, tokens, created })))
 }
 
 async fn create_token(request: &PageRequest<'_>) -> Result<TokenCreated> {
@@ -79,5 +79,5 @@ pub async fn confirm(request: &mut PageRequest<'_>, collection: &str, id: &str, 
     };
     let form = &request.form;
     let page = Confirm { form, action, subject, effect, destructive, acks: Vec::new(), cause: None, back: PATH };
-    Ok(Reply::Page(Page::new(action, &page)))
+    Ok(Reply::Page(RenderedPage::new(action, &page)))
 }

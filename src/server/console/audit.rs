@@ -3,7 +3,7 @@
 
 use slotkeeper_core::domain::{ClusterName, Principal};
 use slotkeeper_core::wire::{self, AuditView};
-use slotkeeper_render::html::{Audit, Form, Page};
+use slotkeeper_render::html::{Audit, Form, RenderedPage};
 
 use super::{PageRequest, Reply, Result};
 
@@ -37,7 +37,7 @@ pub async fn show(request: &PageRequest<'_>) -> Result<Reply> {
         None => None,
     };
     records.truncate(RECORDS_SHOWN);
-    Ok(Reply::Page(Page::new("Audit log", &Audit { form, records, older })))
+    Ok(Reply::Page(RenderedPage::new("Audit log", &Audit { form, records, older })))
 }
 
 /// Returns whether `record` passes the filters on the cluster, the actor and the plan. An empty filter passes all.

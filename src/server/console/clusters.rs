@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use futures::future::try_join_all;
 use slotkeeper_core::domain::PlanState;
 use slotkeeper_core::wire::{self, ClusterView, NodeView, ShardView};
-use slotkeeper_render::html::{ClusterPage, ClusterSummary, HotSlots, Overview, Page, Shards};
+use slotkeeper_render::html::{ClusterPage, ClusterSummary, HotSlots, Overview, RenderedPage, ShardIndex};
 
 use super::{PageRequest, Reply, Result, encode};
 
@@ -29,7 +29,7 @@ pub async fn overview(request: &PageRequest<'_>) -> Result<Reply> {
     let clusters: Vec<ClusterView> = request.rest.list("/v1/clusters").await?;
     let clusters = try_join_all(clusters.into_iter().map(|cluster| summarize(request, cluster))).await?;
     let members = request.rest.get::<wire::Page<_>>("/v1/members").await?.items;
-    Ok(Reply::Page(Page::new("Overview", &Overview { clusters, members }).live()))
+    Ok(Reply::Page(RenderedPage::new("Overview", &Overview { clusters, members }).live()))
 }
 
 pub async fn show(request: &PageRequest<'_>, name: &str) -> Result<Reply> {
@@ -51,19 +51,19 @@ pub async fn show(request: &PageRequest<'_>, name: &str) -> Result<Reply> {
         "" => None,
         key => Some(rest.read(&format!("{path}/keyslot?{}", encode("key", key).replace('+', "%20"))).await?),
     };
-    let shards = Shards::of_topology(topology, Some(form.get("shard")));
+    let shards = ShardIndex::of_topology(topology, Some(form.get("shard")));
     let views: Vec<ShardView> = rest.list(&format!("{path}/shards")).await?;
     let shard_views = views.into_iter().map(|shard| (shard.id.clone(), shard)).collect();
     let history = rest.read(&format!("{path}/load")).await?;
     let now = request.console.app.controller.now();
     let page =
         ClusterPage { summary, outcomes, topology, node_views, shard_views, history, now, shards, lookup, user, form };
-    Ok(Reply::Page(Page::new(name, &page).under(&[]).live()))
+    Ok(Reply::Page(RenderedPage::new(name, &page).under(&[]).live()))
 }
 
 pub async fn hot_slots(request: &PageRequest<'_>, name: &str) -> Result<Reply> {
     let topology = &request.rest.topology(name).await?;
     let statistics = request.rest.read(&format!("/v1/clusters/{name}/statistics?recent=true")).await?;
-    let page = HotSlots { statistics, table: &topology.table, shards: Shards::of_topology(topology, None) };
-    Ok(Reply::Page(Page::new("Hottest slots", &page).under(&[name])))
+    let page = HotSlots { statistics, table: &topology.table, shards: ShardIndex::of_topology(topology, None) };
+    Ok(Reply::Page(RenderedPage::new("Hottest slots", &page).under(&[name])))
 }

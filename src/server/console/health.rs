@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use slotkeeper_core::domain::ClusterId;
 use slotkeeper_core::wire::{ClusterView, DriftView};
-use slotkeeper_render::html::Health;
+use slotkeeper_render::html::ClusterCheck;
 use tokio::sync::watch;
 
 use super::Rest;
@@ -27,7 +27,7 @@ const WAIT: Duration = Duration::from_secs(1);
 
 /// A cluster's latest drift check result and when it was obtained. The check's task holds the sender, so an open
 /// channel means that a check is still running.
-type Entry = watch::Receiver<Option<(Instant, Health)>>;
+type Entry = watch::Receiver<Option<(Instant, ClusterCheck)>>;
 
 #[derive(Default)]
 pub struct HealthCache {
@@ -40,19 +40,19 @@ pub struct HealthCache {
 impl HealthCache {
     /// Returns the health of the cluster's nodes. Cached results are shared by all users without a permission check, so
     /// the caller must have fetched `cluster` with this user's API client, `rest`.
-    pub async fn get(&self, rest: &Rest, cluster: &ClusterView) -> Health {
+    pub async fn get(&self, rest: &Rest, cluster: &ClusterView) -> ClusterCheck {
         // A cluster with health probes has its health in the replicated state, and needs no check.
         if let Some(health) = &cluster.health {
-            return Health::Probed(health.clone());
+            return ClusterCheck::Probed(health.clone());
         }
         if !cluster.driver.capabilities().observes_nodes || cluster.nodes == 0 {
-            return Health::Unmonitored;
+            return ClusterCheck::Unmonitored;
         }
         let mut entry = self.entry(rest, cluster);
         if recent(&entry, WAIT_AGE).is_none() {
             let _ = tokio::time::timeout(WAIT, entry.changed()).await;
         }
-        recent(&entry, MAX_AGE).unwrap_or_else(|| Health::Unknown("the nodes are still being checked".to_owned()))
+        recent(&entry, MAX_AGE).unwrap_or_else(|| ClusterCheck::Unknown("the nodes are still being checked".to_owned()))
     }
 
     /// Discards the cached result, because the user has just changed the cluster.
@@ -78,8 +78,8 @@ impl HealthCache {
         tokio::spawn(async move {
             let _turn = turn.lock().await;
             let health = match rest.get::<DriftView>(&path).await {
-                Ok(view) => Health::Checked(view.into()),
-                Err(problem) => Health::Unknown(problem.detail),
+                Ok(view) => ClusterCheck::Checked(view.into()),
+                Err(problem) => ClusterCheck::Unknown(problem.detail),
             };
             sender.send_replace(Some((Instant::now(), health)));
         });
@@ -87,6 +87,6 @@ impl HealthCache {
     }
 }
 
-fn recent(entry: &Entry, max_age: Duration) -> Option<Health> {
+fn recent(entry: &Entry, max_age: Duration) -> Option<ClusterCheck> {
     entry.borrow().clone().filter(|(time, _)| time.elapsed() < max_age).map(|(_, health)| health)
 }

@@ -6,7 +6,7 @@
 
 use serde_json::{Value, json};
 use slotkeeper_core::wire::ClusterView;
-use slotkeeper_render::html::{MaintenancePage, Page};
+use slotkeeper_render::html::{MaintenancePage, RenderedPage};
 
 use super::{PageRequest, Reply, Result, invalid};
 
@@ -27,7 +27,7 @@ pub async fn show(request: &mut PageRequest<'_>, name: &str) -> Result<Reply> {
     let cluster = request.rest.read(&format!("/v1{path}")).await?;
     let now = request.console.app.controller.now();
     let page = MaintenancePage { cluster, pending, now, user: &request.user, form: &request.form };
-    let page = Page::new("Maintenance", &page).under(&[name]);
+    let page = RenderedPage::new("Maintenance", &page).under(&[name]);
     // A live update would remove the answer to the request.
     Ok(Reply::Page(if request.is_post { page } else { page.live() }))
 }

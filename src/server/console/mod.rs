@@ -33,7 +33,7 @@ use axum::routing::get;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use slotkeeper_core::wire::{Problem, WhoAmI};
-use slotkeeper_render::html::{self, ErrorPage, Form, Layout, Page};
+use slotkeeper_render::html::{self, ErrorPage, Form, PageLayout, RenderedPage};
 
 use self::health::HealthCache;
 use self::local_sessions::LocalSessions;
@@ -85,7 +85,7 @@ struct PageRequest<'a> {
 }
 
 enum Reply {
-    Page(Page),
+    Page(RenderedPage),
     Redirect(String),
 }
 
@@ -220,7 +220,7 @@ impl Console {
         let PageRequest { user, form, .. } = &request;
         Ok(match reply {
             Ok(Reply::Page(page)) => {
-                render(parts, &Layout { has_leader, ..self.layout(parts, page, Some(user), form) })
+                render(parts, &PageLayout { has_leader, ..self.layout(parts, page, Some(user), form) })
             }
             Ok(Reply::Redirect(path)) => Redirect::to(&path).into_response(),
             Err(problem) if problem.status == 401 => session::require_sign_in(parts),
@@ -228,12 +228,18 @@ impl Console {
         })
     }
 
-    fn layout<'a>(&self, parts: &'a Parts, page: Page, user: Option<&'a WhoAmI>, form: &'a Form) -> Layout<'a> {
-        Layout { page, path: parts.uri.path(), user, form, has_leader: true, now: self.app.controller.now().into() }
+    fn layout<'a>(
+        &self,
+        parts: &'a Parts,
+        page: RenderedPage,
+        user: Option<&'a WhoAmI>,
+        form: &'a Form,
+    ) -> PageLayout<'a> {
+        PageLayout { page, path: parts.uri.path(), user, form, has_leader: true, now: self.app.controller.now().into() }
     }
 
     fn error_page(&self, parts: &Parts, user: Option<&WhoAmI>, problem: &Problem) -> Response {
-        let page = Page::new(&problem.title, &ErrorPage { problem });
+        let page = RenderedPage::new(&problem.title, &ErrorPage { problem });
         (status(problem), render(parts, &self.layout(parts, page, user, &Form::default()))).into_response()
     }
 }
@@ -274,7 +280,7 @@ fn status(problem: &Problem) -> StatusCode {
     StatusCode::from_u16(problem.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
 }
 
-fn render(parts: &Parts, layout: &Layout<'_>) -> Response {
+fn render(parts: &Parts, layout: &PageLayout<'_>) -> Response {
     let status = layout.form.error.as_deref().map_or(StatusCode::OK, status);
     let page = layout.to_string();
     // Never compress the response to a POST. It can contain a new token's secret, which an attacker could infer from

@@ -7,7 +7,7 @@
 use serde_json::{Map, Value, json};
 use slotkeeper_core::domain::{Address, SlotRange, Tolerance};
 use slotkeeper_core::wire::PlanResponse;
-use slotkeeper_render::html::{Mode, NewPlan, Page, Review};
+use slotkeeper_render::html::{Mode, NewPlan, RenderedPage, Review};
 
 use super::{PageRequest, Reply, Result, invalid};
 
@@ -34,7 +34,7 @@ pub async fn show(request: &mut PageRequest<'_>, cluster: &str) -> Result<Reply>
         preview: document.map(|plan| Review::new(plan, Some(&topology.table), Mode::Preview)),
         no_plan_reason: response.and_then(|response| response.no_plan_reason.as_deref()),
     };
-    Ok(Reply::Page(Page::new("New plan", &page).under(&[cluster])))
+    Ok(Reply::Page(RenderedPage::new("New plan", &page).under(&[cluster])))
 }
 
 async fn propose(request: &PageRequest<'_>, cluster: &str, dry_run: bool) -> Result<PlanResponse> {

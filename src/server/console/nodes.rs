@@ -5,7 +5,7 @@
 
 use serde_json::json;
 use slotkeeper_core::wire::{ClusterView, NodeView, PlanResponse};
-use slotkeeper_render::html::{Confirm, NodePage, Page};
+use slotkeeper_render::html::{Confirm, NodePage, RenderedPage};
 
 use super::{PageRequest, Reply, Result};
 
@@ -18,7 +18,7 @@ pub async fn show(request: &PageRequest<'_>, name: &str, node: &str) -> Result<R
     let history = rest.read(&format!("{path}/nodes/{}/load", node.id)).await?;
     let title = node.address.to_string();
     let page = NodePage { cluster, node, shard, history, now: request.console.app.controller.now(), user };
-    Ok(Reply::Page(Page::new(&title, &page).under(&[name]).live()))
+    Ok(Reply::Page(RenderedPage::new(&title, &page).under(&[name]).live()))
 }
 
 pub async fn remove(request: &mut PageRequest<'_>, name: &str, node: &str) -> Result<Reply> {
@@ -50,5 +50,5 @@ pub async fn remove(request: &mut PageRequest<'_>, name: &str, node: &str) -> Re
         cause: None,
         back: &format!("/ui{path}"),
     };
-    Ok(Reply::Page(Page::new(action, &page).under(&[name])))
+    Ok(Reply::Page(RenderedPage::new(action, &page).under(&[name])))
 }

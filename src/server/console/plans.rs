@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use slotkeeper_core::domain::{FindingCode, PlanState, RequestStatus, Rollback, SlotSet, SlotTable};
 use slotkeeper_core::wire::plan::ActionKindView;
 use slotkeeper_core::wire::{ActionStatus, OutcomeView, PlanView, Problem, RolloutAction, RolloutView};
-use slotkeeper_render::html::{Confirm, Diff, Mode, Page, Review, Reviewer, RolloutPage, Shards};
+use slotkeeper_render::html::{Confirm, Diff, Mode, RenderedPage, Review, Reviewer, RolloutPage, ShardIndex};
 
 use super::{PageRequest, Reply, Rest, Result, not_found};
 
@@ -46,12 +46,12 @@ pub async fn show(request: &mut PageRequest<'_>, cluster: &str, id: &str, subpag
     let reviewer = Reviewer { user, cluster: &view, form, is_fulfilled };
     let review = Review::new(&plan, Some(table), Mode::Interactive(reviewer));
     Ok(Reply::Page(match (subpage, &rollout) {
-        (None, _) => Page::new(id, &review).under(&[cluster]).live(),
+        (None, _) => RenderedPage::new(id, &review).under(&[cluster]).live(),
         (Some("rollout"), Some(rollout)) => {
             let now = request.console.app.controller.now();
             let moved = moved_slots(rest, &path, &plan, rollout, table).await?;
             let health = request.console.health.get(rest, &view).await;
-            Page::new("Rollout", &RolloutPage { review, reviewer, rollout, health, moved, now })
+            RenderedPage::new("Rollout", &RolloutPage { review, reviewer, rollout, health, moved, now })
                 .under(&[cluster, id])
                 .live()
         }
@@ -142,7 +142,7 @@ fn confirm(
     path: &str,
     rollback: Rollback,
     rollout: Option<&RolloutView>,
-) -> Result<Page> {
+) -> Result<RenderedPage> {
     const CLOSES: &str = "The plan is closed permanently. The cluster stays as it is.";
     let (action, effect) = match op {
         "reject" => ("Reject plan", CLOSES),
@@ -184,13 +184,16 @@ fn confirm(
     let back = &format!("/ui{path}{}", if rollout.is_some() { "/rollout" } else { "" });
     let destructive = !matches!(op, "start" | "resume");
     let cause = rollout.and_then(|rollout| rollout.cause.as_ref());
-    Ok(Page::new(action, &Confirm { form: reviewer.form, action, subject, effect, destructive, acks, cause, back }))
+    Ok(RenderedPage::new(
+        action,
+        &Confirm { form: reviewer.form, action, subject, effect, destructive, acks, cause, back },
+    ))
 }
 
 pub async fn diff(request: &PageRequest<'_>, cluster: &str, first: &str, second: &str) -> Result<Reply> {
     let diff = request.rest.read(&format!("/v1/clusters/{cluster}/plans/{first}/diff/{second}")).await?;
     let old: PlanView = request.rest.read(&format!("/v1/clusters/{cluster}/plans/{first}")).await?;
     let new: PlanView = request.rest.read(&format!("/v1/clusters/{cluster}/plans/{second}")).await?;
-    let page = Diff { diff, first: Shards::of_plan(&old, None), second: Shards::of_plan(&new, None) };
-    Ok(Reply::Page(Page::new("Diff", &page).under(&[cluster, first])))
+    let page = Diff { diff, first: ShardIndex::of_plan(&old, None), second: ShardIndex::of_plan(&new, None) };
+    Ok(Reply::Page(RenderedPage::new("Diff", &page).under(&[cluster, first])))
 }

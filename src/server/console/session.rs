@@ -15,7 +15,7 @@ use cookie::time::Duration;
 use cookie::{Cookie, CookieBuilder, SameSite};
 use serde_json::json;
 use slotkeeper_core::wire::{SignInBegun, TokenCreated, WhoAmI};
-use slotkeeper_render::html::{Form, Page, SignIn};
+use slotkeeper_render::html::{Form, RenderedPage, SignIn};
 
 use super::{Console, Rest, Result, decode, encode, header, render};
 use crate::server::ServerConfig;
@@ -119,7 +119,7 @@ fn render_sign_in(console: &Console, parts: &Parts, form: &Form, next: &str) -> 
         format!("{}/ui/sign-in/begin?{}", config.public_url.as_deref().unwrap_or_default(), encode("next", next));
     let provider = config.oidc.as_ref().map(|provider| (provider.host(), link.as_str()));
     let page = SignIn { form, provider, action: &format!("/ui/sign-in?{}", encode("next", next)) };
-    render(parts, &console.layout(parts, Page::new("Sign in", &page), None, form))
+    render(parts, &console.layout(parts, RenderedPage::new("Sign in", &page), None, form))
 }
 
 /// Exchanges a token for the secret of a session.

@@ -34,7 +34,7 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 const KEY_MAX_BYTES: usize = 128;
 
 /// A request body type.
-pub trait Payload: Sized {
+pub trait WriteBody: Sized {
     /// Parses the body. `media` is the lowercase content type without parameters.
     fn read(media: Option<&str>, bytes: &[u8]) -> Result<Self, ApiError>;
 }
@@ -102,7 +102,7 @@ fn parse_if_match(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
     Ok(Some(revision))
 }
 
-impl<P: Payload, Q: DeserializeOwned + Send, const CONDITIONAL: bool> FromRequest<Shared>
+impl<P: WriteBody, Q: DeserializeOwned + Send, const CONDITIONAL: bool> FromRequest<Shared>
     for WriteRequest<P, Q, CONDITIONAL>
 {
     type Rejection = ApiError;
@@ -141,7 +141,7 @@ fn hash_request(parts: &Parts, body: &[u8]) -> String {
 /// The body of a write request that needs no token.
 pub struct OpenWrite<P>(pub P);
 
-impl<P: Payload> FromRequest<Shared> for OpenWrite<P> {
+impl<P: WriteBody> FromRequest<Shared> for OpenWrite<P> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, _: &Shared) -> Result<Self, ApiError> {
@@ -152,7 +152,7 @@ impl<P: Payload> FromRequest<Shared> for OpenWrite<P> {
 }
 
 /// Returns the parsed body and its bytes.
-async fn read_payload<P: Payload>(parts: &Parts, body: Body) -> Result<(P, Bytes), ApiError> {
+async fn read_payload<P: WriteBody>(parts: &Parts, body: Body) -> Result<(P, Bytes), ApiError> {
     if let Some(coding) = parts.headers.get(CONTENT_ENCODING).filter(|coding| *coding != "identity") {
         discard(body);
         let detail = format!("unsupported content encoding {coding:?}; send an uncompressed body");
@@ -230,7 +230,7 @@ fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, ApiError> {
     }
 }
 
-impl<T: DeserializeOwned> Payload for Json<T> {
+impl<T: DeserializeOwned> WriteBody for Json<T> {
     fn read(media: Option<&str>, bytes: &[u8]) -> Result<Self, ApiError> {
         match media {
             Some("application/json") => json::read(bytes).map(Json),
@@ -239,7 +239,7 @@ impl<T: DeserializeOwned> Payload for Json<T> {
     }
 }
 
-impl<T: DeserializeOwned + Default> Payload for MaybeJson<T> {
+impl<T: DeserializeOwned + Default> WriteBody for MaybeJson<T> {
     fn read(media: Option<&str>, bytes: &[u8]) -> Result<Self, ApiError> {
         // Generated Go and Java clients send `null` for an omitted body.
         let is_omitted = bytes.is_empty() || bytes.trim_ascii() == b"null";
@@ -247,7 +247,7 @@ impl<T: DeserializeOwned + Default> Payload for MaybeJson<T> {
     }
 }
 
-impl Payload for NoBody {
+impl WriteBody for NoBody {
     fn read(_: Option<&str>, bytes: &[u8]) -> Result<Self, ApiError> {
         if bytes.is_empty() {
             Ok(Self)

@@ -30,16 +30,16 @@ use slotkeeper_core::domain::ClusterScope;
 use self::clusters::ClusterCollector;
 use super::routes::ROUTES;
 use crate::controller::{BOUNDS_US, CommitLatency, Controller};
-use crate::tls::Tls;
+use crate::tls::ReloadableTls;
 
 /// The text format of the `/metrics` response.
 #[derive(Clone, Copy)]
-pub enum Format {
+pub enum MetricsFormat {
     Prometheus,
     OpenMetrics,
 }
 
-impl Format {
+impl MetricsFormat {
     /// Selects `OpenMetrics` only if the `Accept` header lists it, because tools such as `promtool` read only the
     /// Prometheus format.
     pub fn negotiate(headers: &HeaderMap) -> Self {
@@ -161,7 +161,7 @@ impl Metrics {
     }
 
     /// Exports the expiry times of the certificates that are in use.
-    pub fn register_certificates(&mut self, api: Option<Arc<Tls>>, peer: Option<Arc<Tls>>) {
+    pub fn register_certificates(&mut self, api: Option<Arc<ReloadableTls>>, peer: Option<Arc<ReloadableTls>>) {
         self.registry.register_collector(Box::new(CertificateCollector([("api", api), ("peer", peer)])));
     }
 
@@ -176,7 +176,7 @@ impl Metrics {
     }
 
     /// Encodes all metrics except those of clusters outside `scope`.
-    pub async fn render(&self, scope: &ClusterScope, format: Format) -> String {
+    pub async fn render(&self, scope: &ClusterScope, format: MetricsFormat) -> String {
         let mut clusters = self.controller.clusters();
         clusters.retain(|cluster| scope.allows(&cluster.name));
         let names: Vec<_> = clusters.iter().map(|cluster| cluster.name.clone()).collect();
@@ -189,9 +189,9 @@ impl Metrics {
         }));
         let mut out = String::new();
         let encoded = match format {
-            Format::Prometheus => prometheus_text::encode(&mut out, &self.registry)
+            MetricsFormat::Prometheus => prometheus_text::encode(&mut out, &self.registry)
                 .and_then(|()| prometheus_text::encode(&mut out, &scoped)),
-            Format::OpenMetrics => {
+            MetricsFormat::OpenMetrics => {
                 text::encode_registry(&mut out, &self.registry).and_then(|()| text::encode(&mut out, &scoped))
             }
         };
@@ -283,7 +283,7 @@ fn gauges(
 
 /// Collects the certificate expiry time of each listener at scrape time.
 #[derive(Debug)]
-struct CertificateCollector([(&'static str, Option<Arc<Tls>>); 2]);
+struct CertificateCollector([(&'static str, Option<Arc<ReloadableTls>>); 2]);
 
 impl Collector for CertificateCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {

@@ -14,16 +14,16 @@ use axum::http::{HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use slotkeeper_core::domain::{Actor, ClusterScope, Grants, Permission, Principal, PrincipalName, Role};
 
-use crate::controller::{Bearer, Identity};
+use crate::controller::{AuthenticatedCaller, Bearer};
 use crate::server::App;
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
-use crate::server::routes::{Access, Route, find};
+use crate::server::routes::{ApiRoute, RouteAccess, find};
 
 /// The result of authorizing a request that was not rejected.
 pub enum Admission {
     /// The request may proceed to this route. `None` means that no route matched, so the router responds with 404.
-    Granted(Option<&'static Route>),
+    Granted(Option<&'static ApiRoute>),
     /// `routes::ROUTES` has access rules for this path, but none for the request's method. The response must be passed
     /// through [`reject_unlisted`].
     Unlisted(MatchedPath),
@@ -39,7 +39,7 @@ pub fn authorize(app: &App, request: &mut Request) -> Result<Admission, ApiError
         let is_listed = methods.iter().any(|method| find(method, path.as_str()).is_some());
         return if is_listed { Ok(Admission::Unlisted(path.clone())) } else { Err(missing_route_error(path.as_str())) };
     };
-    if let Access::Needs(permission) = route.access {
+    if let RouteAccess::Needs(permission) = route.access {
         let identity = authenticate(app, request)?;
         let permitted = check_access(route, permission, &identity, request.uri().path());
         let context = request.extensions_mut().get_or_insert_default::<Context>();
@@ -74,9 +74,9 @@ fn missing_route_error(path: &str) -> ApiError {
 
 /// Returns the role that permits a request for `path`, and the clusters on which the caller has `permission`.
 fn check_access(
-    route: &Route,
+    route: &ApiRoute,
     permission: Permission,
-    identity: &Identity,
+    identity: &AuthenticatedCaller,
     path: &str,
 ) -> Result<(Role, ClusterScope), ApiError> {
     let grants = &identity.grants;
@@ -95,7 +95,7 @@ fn check_access(
     Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", detail))
 }
 
-fn authenticate(app: &App, request: &Request) -> Result<Identity, ApiError> {
+fn authenticate(app: &App, request: &Request) -> Result<AuthenticatedCaller, ApiError> {
     let reject = |detail: &str| Err(ApiError::new(StatusCode::UNAUTHORIZED, "unauthenticated", detail));
     let mut values = request.headers().get_all(AUTHORIZATION).iter();
     let value = values.next();
@@ -151,7 +151,11 @@ fn parse_bearer(value: &HeaderValue) -> Option<Bearer> {
     if scheme.eq_ignore_ascii_case("bearer") { Bearer::read(token.trim()) } else { None }
 }
 
-fn dev_identity() -> Identity {
+fn dev_identity() -> AuthenticatedCaller {
     let name = PrincipalName::new("dev").expect("`dev` is a valid principal name");
-    Identity { principal: Principal::program(name), grants: Grants::one(Role::Admin, ClusterScope::ALL), token: None }
+    AuthenticatedCaller {
+        principal: Principal::program(name),
+        grants: Grants::one(Role::Admin, ClusterScope::ALL),
+        token: None,
+    }
 }

@@ -21,7 +21,7 @@ use utoipa_swagger_ui::{Config, SwaggerUi};
 
 use crate::server::Shared;
 use crate::server::error::codes;
-use crate::server::routes::{Access, ROUTES, Route};
+use crate::server::routes::{ApiRoute, ROUTES, RouteAccess};
 
 const BEARER: &str = "bearer";
 
@@ -92,7 +92,7 @@ fn operations(item: &mut PathItem) -> impl Iterator<Item = (&'static str, &mut O
         .filter_map(|(method, operation)| Some((method, operation.as_mut()?)))
 }
 
-fn add_common_responses(operation: &mut Operation, route: &Route) {
+fn add_common_responses(operation: &mut Operation, route: &ApiRoute) {
     let mut problems = vec![
         ("400", "The request is malformed."),
         ("403", "The caller does not have the required permission."),
@@ -104,7 +104,7 @@ fn add_common_responses(operation: &mut Operation, route: &Route) {
         ("503", "There is no leader, or this member has not caught up. Retry the request."),
     ];
     operation.security = Some(Vec::new());
-    if let Access::Needs(permission) = route.access {
+    if let RouteAccess::Needs(permission) = route.access {
         problems.push(("401", "A valid token is required."));
         let requirement = SecurityRequirement::new(BEARER, Vec::<String>::new());
         operation.security = Some(vec![requirement]);

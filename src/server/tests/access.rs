@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use super::fixture::{Server, TestResponse};
 use crate::controller::{Caller, Controller, Credential, InMemoryGroup, Op, Source};
 use crate::server::ServerConfig;
-use crate::server::routes::{Access, ROUTES};
+use crate::server::routes::{ROUTES, RouteAccess};
 use crate::state::Command;
 use crate::state::fixture::{command, id};
 
@@ -66,7 +66,7 @@ async fn every_route_permits_a_person_what_either_of_two_roles_permits() {
     let server = Server::start().await;
     server.post("/v1/clusters", r#"{"name":"other","driver":"manual"}"#).await;
     let mut requests = BTreeSet::new();
-    for route in ROUTES.iter().filter(|route| route.access != Access::Open) {
+    for route in ROUTES.iter().filter(|route| route.access != RouteAccess::Open) {
         for cluster in ["default", "other", "d%65fault"] {
             requests.insert((route.method, fill_path(&route.path.replace("{cluster}", cluster))));
         }
@@ -178,8 +178,8 @@ async fn every_route_admits_exactly_the_permitted_roles() {
             let response = server.send(role, route.method, &fill_path(route.path), &["if-match: x"], b"").await;
             let admitted = response.status != 403 && response.status != 401;
             let expected = match route.access {
-                Access::Open => true,
-                Access::Needs(permission) => role.may(permission),
+                RouteAccess::Open => true,
+                RouteAccess::Needs(permission) => role.may(permission),
             };
             let context = format!("{role} {} {}: {}", route.method, route.path, response.status);
             assert_eq!(expected, admitted, "{context}");
@@ -206,7 +206,7 @@ async fn every_route_treats_a_session_like_a_token_with_its_role_and_clusters() 
                 server.controller.tokens().sign_in(credential, Source::default(), Duration::from_secs(3600)).await;
             secrets.push(session.unwrap().1);
         }
-        for route in ROUTES.iter().filter(|route| route.access != Access::Open) {
+        for route in ROUTES.iter().filter(|route| route.access != RouteAccess::Open) {
             let mut refusals = Vec::new();
             for secret in &secrets {
                 let request = format!(
@@ -227,7 +227,8 @@ async fn every_route_treats_a_session_like_a_token_with_its_role_and_clusters() 
 #[tokio::test]
 async fn only_health_docs_and_sign_in_are_served_without_a_token() {
     let server = Server::start().await;
-    let open: Vec<&str> = ROUTES.iter().filter(|route| route.access == Access::Open).map(|route| route.path).collect();
+    let open: Vec<&str> =
+        ROUTES.iter().filter(|route| route.access == RouteAccess::Open).map(|route| route.path).collect();
     let expected =
         "/livez /readyz /readyz/read /openapi.json /docs /docs/ /docs/{*rest} /v1/oidc/begin /v1/oidc/finish";
     assert_eq!(expected, open.join(" "));
@@ -244,7 +245,7 @@ async fn only_health_docs_and_sign_in_are_served_without_a_token() {
             assert_eq!("not-found", response.problem(404), "no provider is configured");
         } else if route.path == "/v1/oidc/finish" {
             assert_eq!("unsupported-media-type", response.problem(415));
-        } else if route.access == Access::Open {
+        } else if route.access == RouteAccess::Open {
             assert_eq!(200, response.status, "{}", route.path);
         } else {
             assert_eq!("unauthenticated", response.problem(401), "{}", route.path);

@@ -439,7 +439,7 @@ async fn connection_over_the_limit_receives_503() {
     use tokio::io::AsyncReadExt;
     let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = socket.local_addr().unwrap();
-    let limits = listener::Limits { connections_max: 0, ..listener::Limits::default() };
+    let limits = listener::ListenerLimits { connections_max: 0, ..listener::ListenerLimits::default() };
     let serving = tokio::spawn(listener::serve(socket, axum::Router::new(), limits, std::future::pending()));
     let mut received = Vec::new();
     tokio::net::TcpStream::connect(address).await.unwrap().read_to_end(&mut received).await.unwrap();

@@ -103,7 +103,7 @@ impl Server {
         let address = socket.local_addr().unwrap();
         let (stop, stopping) = oneshot::channel();
         let app = router(controller.clone(), config);
-        let serving = tokio::spawn(listener::serve(socket, app, listener::Limits::default(), async {
+        let serving = tokio::spawn(listener::serve(socket, app, listener::ListenerLimits::default(), async {
             let _ = stopping.await;
         }));
         let (stop, serving) = (Mutex::new(Some(stop)), Mutex::new(Some(serving)));

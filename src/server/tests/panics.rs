@@ -27,7 +27,7 @@ async fn handler_panic_returns_500_and_is_counted() {
     assert!(!problem.detail.contains("injected panic"), "the panic message must not reach the client");
     let metrics = app
         .metrics
-        .render(&slotkeeper_core::domain::ClusterScope::ALL, crate::server::metrics::Format::Prometheus)
+        .render(&slotkeeper_core::domain::ClusterScope::ALL, crate::server::metrics::MetricsFormat::Prometheus)
         .await;
     assert!(metrics.contains("slotkeeper_http_panics_total 1\n"));
 }

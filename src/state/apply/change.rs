@@ -14,7 +14,7 @@ use slotkeeper_core::domain::{NodeId, Permission, Rejection, ShardId};
 
 use super::edit::apply_changes;
 use super::{ChangeLog, Context, Outcome, actions, remainder};
-use crate::state::{Change, Cluster, PlanRecord, Receipt};
+use crate::state::{Change, Cluster, CommandReceipt, PlanRecord};
 
 impl Cluster {
     /// Returns a copy of the cluster with `changes` applied, for use as planner input. An active rollout is set aside
@@ -93,7 +93,8 @@ pub(super) fn change(cluster: &mut Cluster, context: &Context<'_>, changes: &[Ch
         _ => None,
     };
     outcome.audit.extend(log.audit);
-    outcome.receipt = Receipt { revision: log.revision, node: log.node, shard: log.shard, ..Receipt::default() };
+    outcome.receipt =
+        CommandReceipt { revision: log.revision, node: log.node, shard: log.shard, ..CommandReceipt::default() };
     if affects_rollout && let Some(active) = cluster.active.clone() {
         outcome.audit.extend(remainder::adapt(cluster, context, &active)?);
     }

@@ -15,7 +15,7 @@ use slotkeeper_core::domain::{
 use super::{Context, Outcome, check_revision};
 use crate::state::cluster::CLUSTERS_MAX;
 use crate::state::{
-    AuditEvent, Cluster, Event, Nodes, Ownership, Receipt, SettingChange, Shards, State, UndoLog, invariants,
+    AuditEvent, Cluster, CommandReceipt, Event, Nodes, Ownership, SettingChange, Shards, State, UndoLog, invariants,
 };
 
 impl State {
@@ -79,7 +79,7 @@ impl State {
         Ok(Outcome {
             cluster: Some(name.clone()),
             audit: vec![AuditEvent::ClusterCreated { driver, generation }],
-            receipt: Receipt { version: Some(version), revision, ..Receipt::default() },
+            receipt: CommandReceipt { version: Some(version), revision, ..CommandReceipt::default() },
             events: vec![Event::TopologyChanged { cluster: name.clone(), version }],
             ..Outcome::default()
         })
@@ -90,7 +90,7 @@ impl State {
         check_revision("cluster", name, cluster.revision, if_match)?;
         cluster.ensure_no_rollout()?;
         let audit = vec![AuditEvent::ClusterDeleted { shards: cluster.shards.len(), epoch: cluster.epoch }];
-        let receipt = Receipt { version: Some(cluster.version()), ..Receipt::default() };
+        let receipt = CommandReceipt { version: Some(cluster.version()), ..CommandReceipt::default() };
         self.revision_high = self.revision_high.max(cluster.revision).max(cluster.highest_revision());
         // Cache clients put ownership numbers into their keys, and those of a new cluster start at its generation. If
         // it used the same servers and repeated a number, its clients would find this cluster's values.
@@ -142,7 +142,7 @@ pub(super) fn configure(
     let audit = vec![AuditEvent::ClusterConfigured { changes }];
     Ok(Outcome {
         audit,
-        receipt: Receipt { revision: Some(cluster.revision), ..Receipt::default() },
+        receipt: CommandReceipt { revision: Some(cluster.revision), ..CommandReceipt::default() },
         ..Outcome::default()
     })
 }

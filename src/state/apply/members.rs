@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use slotkeeper_core::domain::{ClusterScope, Grants, MemberId, PrincipalName, Rejection, Role, is_peer_address};
 
 use super::{Context, Outcome};
-use crate::state::{AuditEvent, AuditOnlyOp, Invited, MemberChange, Receipt, State, Token};
+use crate::state::{AuditEvent, AuditOnlyOp, CommandReceipt, Invited, MemberChange, State, Token};
 
 /// Maximum Raft member id. Ids are never reused, so this also limits the size of `members.removed`.
 const MEMBERS_EVER_MAX: u64 = 10_000;
@@ -127,7 +127,7 @@ pub(super) fn note(what: &AuditOnlyOp) -> Outcome {
 }
 
 fn outcome(member: MemberId, audit: Vec<AuditEvent>) -> Outcome {
-    let receipt = Receipt { member: Some(member), ..Receipt::default() };
+    let receipt = CommandReceipt { member: Some(member), ..CommandReceipt::default() };
     Outcome { subject: Some(member.to_string()), audit, receipt, ..Outcome::default() }
 }
 

@@ -57,8 +57,8 @@ use slotkeeper_core::domain::{Actor, ClusterName, Instant, NodeId, PlanId, PlanS
 
 use super::cluster::{FINISHED_PLAN_SHARDS_MAX, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX};
 use super::{
-    Applied, AuditEvent, AuditRecord, BASE_VERSION, COMMAND_VERSION, Change, Cluster, Command, Event,
-    IdempotencyRecord, Op, PlanRecord, Receipt, State, StateVersion, invariants,
+    Applied, AuditEvent, AuditRecord, BASE_VERSION, COMMAND_VERSION, Change, Cluster, Command, CommandReceipt, Event,
+    IdempotencyRecord, Op, PlanRecord, State, StateVersion, invariants,
 };
 
 /// Maximum length in bytes of a command's reason or an error message. A longer reason is rejected. A longer error
@@ -84,7 +84,7 @@ struct Outcome {
     /// Events for the audit record. Empty if the command had no effect, in which case no record is written.
     audit: Vec<AuditEvent>,
     /// The response to the submitter.
-    receipt: Receipt,
+    receipt: CommandReceipt,
     /// Notifications for the other components of this process.
     events: Vec<Event>,
 }
@@ -303,7 +303,7 @@ impl State {
     }
 
     /// Returns the receipt of an earlier request with the same idempotency key.
-    fn cached_receipt(&self, command: &Command) -> Result<Option<Receipt>, Rejection> {
+    fn cached_receipt(&self, command: &Command) -> Result<Option<CommandReceipt>, Rejection> {
         let Some(idempotency) = &command.idempotency else { return Ok(None) };
         if idempotency.key.is_empty()
             || idempotency.key.len() > KEY_MAX_BYTES
@@ -317,14 +317,14 @@ impl State {
         match self.idempotency.get(&idempotency.scoped_key(&command.by, command.op.cluster())) {
             None => Ok(None),
             Some(record) if record.request == idempotency.request => {
-                Ok(Some(Receipt { repeated: true, ..record.receipt.clone() }))
+                Ok(Some(CommandReceipt { repeated: true, ..record.receipt.clone() }))
             }
             Some(_) => Err(Rejection::IdempotencyMismatch { key: idempotency.key.clone() }),
         }
     }
 
     /// Saves the receipt for retries, if the command has an idempotency key.
-    fn cache_receipt(&mut self, command: &Command, receipt: &Receipt) {
+    fn cache_receipt(&mut self, command: &Command, receipt: &CommandReceipt) {
         let Some(idempotency) = &command.idempotency else { return };
         if self.idempotency.len() >= IDEMPOTENCY_KEYS_MAX {
             let oldest = self.idempotency.oldest().map(|(_, key)| key.clone());

@@ -24,7 +24,7 @@ use super::policy::check_policy;
 use super::staleness::invalid_plan_state;
 use super::{Context, Outcome, change, healing};
 use crate::state::{
-    AuditEvent, Change, Cluster, Derivation, PlanRecord, Previous, ProposedPlan, Receipt, Request, Verdict,
+    AuditEvent, Change, Cluster, CommandReceipt, Derivation, PlanRecord, Previous, ProposedPlan, Request, Verdict,
 };
 
 /// Maximum number of open plans that one principal has in a cluster.
@@ -81,7 +81,8 @@ pub(super) fn propose(
     cluster.plans.insert(plan.id.clone(), Arc::new(record));
     outcome.events.push(cluster.plan_changed(&plan.id));
     outcome.subject = Some(plan.id.to_string());
-    outcome.receipt = Receipt { plan: Some(plan.id.clone()), node: log.node, shard: log.shard, ..Receipt::default() };
+    outcome.receipt =
+        CommandReceipt { plan: Some(plan.id.clone()), node: log.node, shard: log.shard, ..CommandReceipt::default() };
     Ok(outcome)
 }
 

@@ -13,7 +13,7 @@ use slotkeeper_core::domain::{
 
 use super::staleness::{check_startable, invalid_plan_state};
 use super::{Context, Outcome, healing};
-use crate::state::{Approval, AuditEvent, Cluster, PlanClosure, PlanRecord, Receipt, Verdict};
+use crate::state::{Approval, AuditEvent, Cluster, CommandReceipt, PlanClosure, PlanRecord, Verdict};
 
 /// Maximum stored length of the reason why a start has failed or is delayed.
 const FAILURE_CHARS_MAX: usize = 1024;
@@ -176,7 +176,7 @@ pub(super) fn plan_outcome(cluster: &Cluster, id: &PlanId, audit: Vec<AuditEvent
     Outcome {
         subject: Some(id.to_string()),
         audit,
-        receipt: Receipt { plan: Some(id.clone()), ..Receipt::default() },
+        receipt: CommandReceipt { plan: Some(id.clone()), ..CommandReceipt::default() },
         events: vec![cluster.plan_changed(id)],
         ..Outcome::default()
     }

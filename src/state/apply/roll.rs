@@ -41,8 +41,8 @@ impl ApprovedRoll {
             && plan.checks.iter().all(|check| !check.needs_ack && check.level != CheckLevel::Fail)
     }
 
-    /// Whether `action` of `plan` is one of the remaining switchovers between servers that the reviewers saw in its shard,
-    /// or takes such a server back under a new ID.
+    /// Whether `action` of `plan` is one of the remaining switchovers between servers that the reviewers saw in its
+    /// shard, or takes such a server back under a new ID.
     fn covers(&self, plan: &Plan, action: &Action) -> bool {
         match &action.kind {
             ActionKind::Promote { shard, from, to } => {

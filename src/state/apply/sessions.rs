@@ -10,7 +10,7 @@ use slotkeeper_core::domain::{Instant, Principal, Rejection, Role, TokenId};
 
 use super::Outcome;
 use crate::state::sessions::{ACCOUNTS_MAX, SESSIONS_MAX, SESSIONS_PER_ACCOUNT_MAX, SIGN_INS_PER_DAY_MAX};
-use crate::state::{Account, AccountId, AuditEvent, Credential, Receipt, Source, State, Token};
+use crate::state::{Account, AccountId, AuditEvent, CommandReceipt, Credential, Source, State, Token};
 
 impl State {
     /// Checks that `account` may sign in once more at `now`.
@@ -61,7 +61,7 @@ impl State {
         self.limit_sessions(id, SESSIONS_MAX, |_| true);
         self.count_sign_in(&account);
         let audit = vec![AuditEvent::SignedIn { principal, grants, source }];
-        let receipt = Receipt { token: Some(id.clone()), ..Receipt::default() };
+        let receipt = CommandReceipt { token: Some(id.clone()), ..CommandReceipt::default() };
         Ok(Outcome { subject: Some(id.to_string()), audit, receipt, ..Outcome::default() })
     }
 

@@ -8,7 +8,7 @@ use slotkeeper_core::domain::{Actor, ClusterScope, Grants, Instant, Permission, 
 
 use super::{Context, Outcome, review};
 use crate::state::cluster::{CLUSTERS_MAX, TOKENS_MAX};
-use crate::state::{AccountId, AuditEvent, Event, Receipt, State, Token};
+use crate::state::{AccountId, AuditEvent, CommandReceipt, Event, State, Token};
 
 /// The length of a SHA-256 hash in hex digits.
 const SHA256_HEX_DIGITS: usize = 64;
@@ -145,6 +145,6 @@ impl State {
 }
 
 fn outcome(id: &TokenId, event: AuditEvent) -> Outcome {
-    let receipt = Receipt { token: Some(id.clone()), ..Receipt::default() };
+    let receipt = CommandReceipt { token: Some(id.clone()), ..CommandReceipt::default() };
     Outcome { subject: Some(id.to_string()), audit: vec![event], receipt, ..Outcome::default() }
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use serde_json::json;
-use slotkeeper_client::{Client, Request};
+use slotkeeper_client::{ApiRequest, Client};
 use slotkeeper_core::wire::ClusterCreate;
 
 use super::*;
@@ -38,7 +38,7 @@ impl Load {
                         match client.create_cluster(&body).await {
                             Err(error) => errors.push(format!("create: {error}")),
                             Ok(created) => {
-                                let delete = Request::delete(format!("/v1/clusters/{name}"));
+                                let delete = ApiRequest::delete(format!("/v1/clusters/{name}"));
                                 let delete = delete.if_match(created.revision);
                                 if let Err(error) = client.send(delete).await {
                                     errors.push(format!("delete: {error}"));

@@ -2,7 +2,7 @@
 
 use reqwest::Method;
 use serde_json::{Value, json};
-use slotkeeper::server::routes::{Access, ROUTES};
+use slotkeeper::server::routes::{ROUTES, RouteAccess};
 use tempfile::TempDir;
 
 use super::{cli_json, verify_audit_log};
@@ -78,7 +78,7 @@ async fn every_route_respects_the_scope() {
     fixture.swap_tokens();
     let before = verify_audit_log(&fixture.member).await.len();
     fixture.swap_tokens();
-    for route in ROUTES.iter().filter(|route| route.access != Access::Open) {
+    for route in ROUTES.iter().filter(|route| route.access != RouteAccess::Open) {
         let name = format!("{} {}", route.method, route.path);
         let send = async |cluster: &str| {
             // The body is invalid, so an authorized write changes nothing.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::http::StatusCode;
-use slotkeeper::raft::{Config, FatalHook, GroupChange, GroupError, RestoreContext, force_new_group, restore};
+use slotkeeper::raft::{FatalHook, GroupChange, GroupError, MemberConfig, RestoreContext, force_new_group, restore};
 use slotkeeper_core::domain::{Actor, Instant, MemberId};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -56,7 +56,7 @@ async fn address_change_requires_the_same_member_at_the_new_address() {
     for file in std::fs::read_dir(&group.configs[moved].data_dir).unwrap().map(Result::unwrap) {
         std::fs::copy(file.path(), dir.path().join(file.file_name())).unwrap();
     }
-    let copied = Config {
+    let copied = MemberConfig {
         data_dir: dir.path().to_owned(),
         member_id: Some(id),
         peer_address: address.to_string(),
@@ -105,7 +105,7 @@ async fn restored_member_uses_listed_address_only_if_it_has_none() {
     restore(&old.path().join("snapshot-0000000000000001.jsonl"), new.path(), 1, &alone, &context).unwrap();
 
     let initial_members: BTreeMap<MemberId, String> = (1..).zip(addresses.iter().map(ToString::to_string)).collect();
-    let listed = Config { initial_members, ..config(new.path(), addresses[0]) };
+    let listed = MemberConfig { initial_members, ..config(new.path(), addresses[0]) };
     let known = async || {
         let member = Member::start(listed.clone()).await;
         member.recovered().await;

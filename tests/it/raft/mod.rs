@@ -18,7 +18,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use slotkeeper::raft::{Committed, Config, FatalHook, OpenError, Raft, RaftError, Tuning};
+use slotkeeper::raft::{Committed, FatalHook, MemberConfig, OpenError, Raft, RaftError, Tuning};
 use slotkeeper::state::{BASE_VERSION, COMMAND_VERSION, Command, Op};
 use slotkeeper_core::domain::{Actor, ClusterId, ClusterName, DriverKind, Instant, MemberId, Policy};
 use slotkeeper_test_support::{PollResult, eventually_every};
@@ -88,7 +88,7 @@ pub struct Member {
 }
 
 impl Member {
-    pub async fn start(config: Config) -> Self {
+    pub async fn start(config: MemberConfig) -> Self {
         let address: SocketAddr = config.peer_address.parse().unwrap();
         let (raft, router) = Raft::open(config).await.unwrap();
         let socket = TcpSocket::new_v4().unwrap();
@@ -114,9 +114,9 @@ pub fn fast_tuning() -> Tuning {
     Tuning { heartbeat_ms: 50, election_min_ms: 200, election_max_ms: 400, ..Tuning::default() }
 }
 
-pub fn config(dir: &Path, address: SocketAddr) -> Config {
+pub fn config(dir: &Path, address: SocketAddr) -> MemberConfig {
     let on_fatal = FatalHook::new(|reason| panic!("fatal: {reason}"));
-    Config { tuning: fast_tuning(), on_fatal, ..Config::new(dir, &address.to_string()) }
+    MemberConfig { tuning: fast_tuning(), on_fatal, ..MemberConfig::new(dir, &address.to_string()) }
 }
 
 /// Returns distinct free loopback addresses.
@@ -131,7 +131,7 @@ pub async fn free_addresses(count: usize) -> Vec<SocketAddr> {
 /// Configurations of a group of three.
 pub struct GroupConfig {
     _dirs: Vec<TempDir>,
-    pub configs: Vec<Config>,
+    pub configs: Vec<MemberConfig>,
 }
 
 impl GroupConfig {
@@ -143,7 +143,7 @@ impl GroupConfig {
         let configs = dirs
             .iter()
             .zip(&addresses)
-            .map(|(dir, address)| Config {
+            .map(|(dir, address)| MemberConfig {
                 initial_members: initial_members.clone(),
                 tuning: tuning.clone(),
                 ..config(dir.path(), *address)
@@ -385,7 +385,7 @@ async fn leadership_is_transferred_on_request() {
     group.stop().await;
 }
 
-async fn open_error(config: Config) -> OpenError {
+async fn open_error(config: MemberConfig) -> OpenError {
     Raft::open(config).await.err().expect("refused")
 }
 
@@ -394,14 +394,14 @@ async fn conflicting_config_or_foreign_store_is_rejected() {
     let group = GroupConfig::new(fast_tuning()).await;
     let first = &group.configs[0];
 
-    let unlisted = Config { peer_address: "127.0.0.1:9".into(), ..first.clone() };
+    let unlisted = MemberConfig { peer_address: "127.0.0.1:9".into(), ..first.clone() };
     assert!(open_error(unlisted.clone()).await.to_string().contains("is not among the initial members"));
-    let wrong_id = Config { member_id: Some(2), ..first.clone() };
+    let wrong_id = MemberConfig { member_id: Some(2), ..first.clone() };
     let message = open_error(wrong_id).await.to_string();
     assert!(message.contains("--member-id is 2") && message.contains("to member 1"), "{message}");
-    let unknown_id = Config { member_id: Some(7), ..unlisted };
+    let unknown_id = MemberConfig { member_id: Some(7), ..unlisted };
     assert!(open_error(unknown_id).await.to_string().contains("member 7 is not among the initial members"));
-    let invalid_timing = Config { tuning: Tuning { heartbeat_ms: 500, ..fast_tuning() }, ..first.clone() };
+    let invalid_timing = MemberConfig { tuning: Tuning { heartbeat_ms: 500, ..fast_tuning() }, ..first.clone() };
     assert_eq!(open_error(invalid_timing).await.exit_code(), 2);
 
     let (raft, _) = Raft::open(first.clone()).await.unwrap();
@@ -409,7 +409,7 @@ async fn conflicting_config_or_foreign_store_is_rejected() {
     assert!(matches!(error, OpenError::Locked { .. }) && error.exit_code() == 2, "{error}");
     raft.shutdown().await;
 
-    let other_member = Config { data_dir: first.data_dir.clone(), ..group.configs[1].clone() };
+    let other_member = MemberConfig { data_dir: first.data_dir.clone(), ..group.configs[1].clone() };
     let error = open_error(other_member).await;
     assert!(error.to_string().contains("belongs to member 1, not to member 2") && error.exit_code() == 10, "{error}");
     let mut other_group = first.clone();
@@ -418,7 +418,7 @@ async fn conflicting_config_or_foreign_store_is_rejected() {
     assert!(error.to_string().contains("belongs to group ") && error.exit_code() == 10, "{error}");
 
     // Without initial members, the stored identity is used.
-    let bare = Config { initial_members: BTreeMap::new(), ..first.clone() };
+    let bare = MemberConfig { initial_members: BTreeMap::new(), ..first.clone() };
     let (raft, _) = Raft::open(bare).await.unwrap();
     assert_eq!(raft.status().id, 1);
     raft.shutdown().await;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
-use slotkeeper::raft::{Config, GroupChange, RaftError};
+use slotkeeper::raft::{GroupChange, MemberConfig, RaftError};
 use slotkeeper::state::{BASE_VERSION, Command};
 use slotkeeper_test_support::http_client;
 use tempfile::TempDir;
@@ -93,7 +93,7 @@ async fn peers_without_the_secret_are_rejected() {
 /// The last start has the right secret. It shows that a member which is admitted catches up within the same wait.
 #[tokio::test(start_paused = true)]
 async fn member_reads_and_writes_only_with_the_secret() {
-    let config = |id, secret: Option<&str>| Config {
+    let config = |id, secret: Option<&str>| MemberConfig {
         peer_secret: secret.map(str::to_owned),
         ..simulated::member_config(id, 3, fast_tuning())
     };

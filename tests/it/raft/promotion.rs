@@ -24,7 +24,7 @@ impl Pair {
         must_submit(&leader.raft, &Command { version: COMMAND_VERSION, ..create("a") }).await;
         let members = (1..).zip(addresses.iter().map(ToString::to_string)).collect();
         let join = Some(Join { group_id: leader.raft.status().group_id, member_id: LEARNER, members });
-        let learner = Member::start(Config { join, level, ..config(dirs[1].path(), addresses[1]) }).await;
+        let learner = Member::start(MemberConfig { join, level, ..config(dirs[1].path(), addresses[1]) }).await;
         let add = GroupChange::AddLearner { id: LEARNER, address: addresses[1].to_string() };
         leader.raft.change_group(add).await.unwrap();
         Self { leader, learner, _dirs: dirs }

@@ -12,7 +12,7 @@ use axum::body::{Body, Bytes, to_bytes};
 use axum::http::{Request, Response};
 use futures::future::{BoxFuture, join_all, pending};
 use serde::Deserialize;
-use slotkeeper::raft::{Config, Disk, FatalHook, Lane, Raft, Transport, TransportError, Tuning, seeded};
+use slotkeeper::raft::{Disk, FatalHook, Lane, MemberConfig, PeerTransport, Raft, TransportError, Tuning, seeded};
 use slotkeeper_core::domain::MemberId;
 use tempfile::TempDir;
 use tokio::sync::Notify;
@@ -128,7 +128,7 @@ impl Endpoint {
     }
 }
 
-impl Transport for Endpoint {
+impl PeerTransport for Endpoint {
     fn send(
         &self,
         lane: Lane,
@@ -161,14 +161,14 @@ impl Transport for Endpoint {
 }
 
 /// Configures member `id` of a group that was founded by the members 1 to `count`.
-pub fn member_config(id: MemberId, count: u64, tuning: Tuning) -> Config {
+pub fn member_config(id: MemberId, count: u64, tuning: Tuning) -> MemberConfig {
     let address = |id| format!("m{id}:7000");
-    Config {
+    MemberConfig {
         member_id: Some(id),
         initial_members: (1..=count).map(|id| (id, address(id))).collect(),
         tuning,
         on_fatal: FatalHook::new(|reason| panic!("fatal: {reason}")),
-        ..Config::new(Path::new("unused"), &address(id))
+        ..MemberConfig::new(Path::new("unused"), &address(id))
     }
 }
 
@@ -187,7 +187,7 @@ pub struct Member {
 }
 
 impl Member {
-    pub async fn start(network: &Arc<Network>, config: Config, dir: TempDir, seed: u64) -> Self {
+    pub async fn start(network: &Arc<Network>, config: MemberConfig, dir: TempDir, seed: u64) -> Self {
         let id = config.member_id.unwrap();
         let address = config.peer_address.clone();
         let disk = Disk::new(dir.path().to_owned(), seed + id);
@@ -216,7 +216,7 @@ impl Group {
         Self::start_with((1..=count).map(|id| member_config(id, count, tuning.clone())), seed).await
     }
 
-    pub async fn start_with(configs: impl IntoIterator<Item = Config>, seed: u64) -> Self {
+    pub async fn start_with(configs: impl IntoIterator<Item = MemberConfig>, seed: u64) -> Self {
         let mut group = Self { network: Arc::default(), members: Vec::new() };
         for config in configs {
             group.members.push(Member::start(&group.network, config, data_dir(), seed).await);

@@ -10,7 +10,8 @@ use axum::http::{Request, Response};
 use futures::future::BoxFuture;
 use slotkeeper::controller::{Caller, Controller, Op, Removal};
 use slotkeeper::raft::{
-    Config, Disk, FatalHook, GroupChange, LEADER_SILENCE_MAX_MS, Lane, Raft, Transport, TransportError, Tuning,
+    Disk, FatalHook, GroupChange, LEADER_SILENCE_MAX_MS, Lane, MemberConfig, PeerTransport, Raft, TransportError,
+    Tuning,
 };
 use slotkeeper::state::{Command, MemberChange};
 use tempfile::TempDir;
@@ -21,7 +22,7 @@ use super::{churn, create, eventually, first_entry, must_submit};
 
 struct Disconnected;
 
-impl Transport for Disconnected {
+impl PeerTransport for Disconnected {
     fn send(
         &self,
         _: Lane,
@@ -33,7 +34,7 @@ impl Transport for Disconnected {
 
 async fn start(dir: &TempDir, tuning: Tuning) -> Raft {
     let on_fatal = FatalHook::new(|reason| panic!("fatal: {reason}"));
-    let config = Config { on_fatal, tuning, ..Config::new(Path::new("unused"), "m1:7000") };
+    let config = MemberConfig { on_fatal, tuning, ..MemberConfig::new(Path::new("unused"), "m1:7000") };
     let disk = Disk::new(dir.path().to_owned(), 1);
     Raft::open_simulated(config, disk, Arc::new(Disconnected)).await.unwrap().0
 }

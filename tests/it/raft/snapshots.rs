@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use slotkeeper::raft::{Config, GroupChange, Join, Tuning};
+use slotkeeper::raft::{GroupChange, Join, MemberConfig, Tuning};
 use slotkeeper::state::{Change, Command, Op};
 use slotkeeper_cluster_nodes::{ImportedCluster, adopt};
 use tokio::time::{Instant, sleep};
@@ -159,7 +159,7 @@ async fn cluster_of_4096_shards_is_transferred_in_a_snapshot() {
     let changes = vec![Change::Import { nodes, shards, table, replaces: None }];
     let op = Op::Change { cluster: "large".parse().unwrap(), changes };
     let index = must_submit(&members[0].raft, &Command { op, ..create("large") }).await.index;
-    let is_purged = |config: &Config| first_entry(&config.data_dir).is_some_and(|first| first > index);
+    let is_purged = |config: &MemberConfig| first_entry(&config.data_dir).is_some_and(|first| first > index);
     eventually("the import is purged from both logs", || async {
         must_submit(&members[0].raft, &create("large")).await;
         group.configs[..2].iter().all(is_purged)

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use slotkeeper::raft::{Config, FatalHook};
+use slotkeeper::raft::{FatalHook, MemberConfig};
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::time::timeout;
 
@@ -29,7 +29,7 @@ async fn disk_from_an_old_group_stops_only_its_own_member() {
     let start = async |number: usize| {
         let sender = sender.clone();
         let on_fatal = FatalHook::new(move |reason| drop(sender.send((number, reason.to_owned()))));
-        Member::start(Config { on_fatal, ..group.configs[number].clone() }).await
+        Member::start(MemberConfig { on_fatal, ..group.configs[number].clone() }).await
     };
     let mut members = vec![start(0).await, start(1).await, start(2).await];
     for member in &members {
@@ -66,7 +66,7 @@ async fn wiped_member_cannot_rejoin_under_its_old_id() {
     std::fs::remove_dir_all(&group.configs[lost].data_dir).unwrap();
     let (sender, mut fatal) = tokio::sync::mpsc::unbounded_channel();
     let on_fatal = FatalHook::new(move |reason| drop(sender.send(reason.to_owned())));
-    let wiped = Member::start(Config { on_fatal, ..group.configs[lost].clone() }).await;
+    let wiped = Member::start(MemberConfig { on_fatal, ..group.configs[lost].clone() }).await;
 
     // The member has forgotten its vote and could vote twice, so it must stop.
     let reason = timeout(DEADLINE, fatal.recv()).await.expect("no fatal error").unwrap();

@@ -2,7 +2,7 @@
 
 use futures::StreamExt;
 use serde_json::{Value, json};
-use slotkeeper::raft::{Config, RaftError};
+use slotkeeper::raft::{MemberConfig, RaftError};
 use slotkeeper::state::{Command, Op};
 use slotkeeper_core::domain::Rejection;
 use slotkeeper_test_support::http_client;
@@ -119,7 +119,7 @@ impl FakePeer {
     async fn start() -> Self {
         let dir = tempfile::TempDir::new().unwrap();
         let address = free_addresses(1).await[0];
-        let member = Member::start(Config { ..config(dir.path(), address) }).await;
+        let member = Member::start(MemberConfig { ..config(dir.path(), address) }).await;
         must_submit(&member.raft, &create("a")).await;
         let group = member.raft.status().group_id;
         let client = http_client().build().unwrap();

@@ -16,7 +16,7 @@ use rand::{Rng, SeedableRng};
 use serde_json::Value;
 use slotkeeper::controller::{BootstrapConfig, Controller};
 use slotkeeper::executor;
-use slotkeeper::raft::{Config, Disk, FatalHook, Join, OpenError, Raft, Tuning, seeded};
+use slotkeeper::raft::{Disk, FatalHook, Join, MemberConfig, OpenError, Raft, Tuning, seeded};
 use slotkeeper::server::{self, ServerConfig};
 use slotkeeper_core::domain::{DriverKind, Instant, Limits, MemberId, Policy};
 use slotkeeper_driver::Driver;
@@ -173,10 +173,10 @@ fn parse_join(response: &Value) -> Join {
     }
 }
 
-fn config(machine: &Arc<Machine>) -> Config {
+fn config(machine: &Arc<Machine>) -> MemberConfig {
     let hook = Arc::downgrade(machine);
     let join = machine.join.lock().unwrap().clone();
-    Config {
+    MemberConfig {
         member_id: join.is_none().then_some(machine.number),
         initial_members: machine.initial_members.clone(),
         join,
@@ -186,7 +186,7 @@ fn config(machine: &Arc<Machine>) -> Config {
                 machine.fatal.lock().unwrap().get_or_insert_with(|| reason.to_owned());
             }
         }),
-        ..Config::new(std::path::Path::new("unused"), &machine.address())
+        ..MemberConfig::new(std::path::Path::new("unused"), &machine.address())
     }
 }
 

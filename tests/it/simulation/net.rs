@@ -14,7 +14,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use reqwest::Body;
 use serde_json::Value;
-use slotkeeper::raft::{Lane, Transport, TransportError};
+use slotkeeper::raft::{Lane, PeerTransport, TransportError};
 use tokio::time::timeout;
 use turmoil::net::{TcpListener, TcpStream};
 
@@ -56,7 +56,7 @@ impl SimulatedTransport {
     }
 }
 
-impl Transport for SimulatedTransport {
+impl PeerTransport for SimulatedTransport {
     fn send(&self, lane: Lane, request: Request<Body>) -> BoxFuture<'_, Result<Response<Body>, TransportError>> {
         Box::pin(async move {
             let to = request.uri().authority().expect("an absolute URI").to_string();

@@ -15,7 +15,7 @@ use slotkeeper_render::short_ids::ShortIds;
 use crate::api::Api;
 use crate::error::CliError;
 use crate::settings::Settings;
-use crate::term::output::{Format, WIDTH, escape, plural, wrap};
+use crate::term::output::{OutputFormat, WIDTH, escape, plural, wrap};
 
 const PAGE_SIZE: u16 = 200;
 /// Indentation of continuation lines: the width of the sequence number column.
@@ -138,7 +138,7 @@ fn print(records: &[AuditView], settings: &Settings) -> Result<(), CliError> {
         return records.iter().try_for_each(|record| settings.output.json(record));
     }
     let lines: Vec<String> = records.iter().map(format_record).collect();
-    let is_wide = settings.output.format == Format::Wide;
+    let is_wide = settings.output.format == OutputFormat::Wide;
     let names = if is_wide { ShortIds::full() } else { ShortIds::within(lines.iter().map(String::as_str)) };
     for line in &lines {
         let line = names.shorten(line);

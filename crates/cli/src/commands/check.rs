@@ -9,8 +9,8 @@
 //! - Warnings about standing risks, such as a shard without a replica. They do not affect the exit code.
 //!
 //! A problem can have a *remedy*, which is printed as a hint. What can be checked depends on the cluster's *driver*:
-//! only Redis nodes are queried for drift. `apply` uses [`Health`] for its summary. With `--seed`, a *local* controller
-//! in this process first reads the topology from the servers.
+//! only Redis nodes are queried for drift. `apply` uses [`HealthSummary`] for its summary. With `--seed`, a *local*
+//! controller in this process first reads the topology from the servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -30,10 +30,10 @@ use crate::api::Api;
 use crate::error::{CliError, Exit};
 use crate::local::StartLocal;
 use crate::settings::Settings;
-use crate::shared::hints::Report;
+use crate::shared::hints::HintedText;
 use crate::shared::load;
 use crate::shared::session::{ServerArgs, Session, StateUse};
-use crate::term::output::{Format, escape, plural};
+use crate::term::output::{OutputFormat, escape, plural};
 use crate::term::table::{left, render, right};
 
 /// Maximum number of drift items of one kind listed without `-o wide`.
@@ -61,7 +61,7 @@ pub fn run(args: &CheckArgs, settings: &Settings, start: StartLocal) -> Result<(
     if let Some(local) = &session.local {
         local.start_monitor();
     }
-    let mut health = Health::read(&session.api)?;
+    let mut health = HealthSummary::read(&session.api)?;
     health.lacks_replica = session.local.is_some() && health.has_forgotten_replica();
     // The users of a controller group have `node list`, so only a local check includes the table of nodes.
     let nodes = if session.local.is_some() { Some(read_nodes(&session.api)?) } else { None };
@@ -93,7 +93,7 @@ fn read_nodes(api: &Api) -> Result<Vec<NodeView>, CliError> {
 }
 
 /// The problems and risks of a cluster.
-pub struct Health {
+pub struct HealthSummary {
     topology: Topology,
     /// `None` if the driver does not query nodes.
     drift: Option<DriftView>,
@@ -104,7 +104,7 @@ pub struct Health {
     lacks_replica: bool,
 }
 
-impl Health {
+impl HealthSummary {
     pub fn read(api: &Api) -> Result<Self, CliError> {
         let topology = api.call(api.cluster.topology_linearizable())?;
         let cluster = api.call(api.cluster.show())?;
@@ -162,7 +162,7 @@ impl Health {
 
     /// Returns one entry per problem, with its hint.
     pub fn problems(&self, settings: &Settings) -> String {
-        let mut report = Report::default();
+        let mut report = HintedText::default();
         // The first violation is about unassigned slots, if there are any. It gets the general advice to assign them
         // only if no drift item has a remedy, because such an item knows why they are unassigned.
         let lacks_hint = self.drift.is_some() && self.items().iter().all(|item| item.remedy.is_none());
@@ -170,15 +170,15 @@ impl Health {
         let rollout = self.rollout.as_ref().map(|rollout| (&rollout.plan, rollout.state));
         let mut remedy = needs_cover.then(|| Remedy::Cover.during(rollout));
         for violation in &self.violations {
-            report.append(Report::entry(&format!("FAIL  {}", escape(violation)), remedy.take(), settings));
+            report.append(HintedText::entry(&format!("FAIL  {}", escape(violation)), remedy.take(), settings));
         }
         report.append(format_drift(&self.topology, self.items(), settings));
         if let Some(cause) = self.find_blockage() {
             let text = format!("FAIL  the rollout is blocked: {}", escape(&cause.to_string()));
-            report.append(Report::entry(&text, cause.remedy(), settings));
+            report.append(HintedText::entry(&text, cause.remedy(), settings));
         }
         if self.lacks_replica {
-            report.append(Report::entry(
+            report.append(HintedText::entry(
                 &format!("FAIL  {FORGOTTEN_REPLICA}"),
                 Some(Remedy::TakeBackReplica),
                 settings,
@@ -226,7 +226,7 @@ impl Health {
         text += &self.problems(settings);
         for warning in warnings {
             let line = format!("warn  {}: {}", warning.code, escape(&warning.message));
-            text += &Report::entry(&line, warning.remedy(), settings).render(settings);
+            text += &HintedText::entry(&line, warning.remedy(), settings).render(settings);
         }
         settings.output.text(text.trim_end())
     }
@@ -279,15 +279,15 @@ fn heading(topology: &Topology, drift: Option<&DriftView>, settings: &Settings) 
 
 /// Formats drift items, and each distinct hint once. If more than `MAX_ITEMS` items have the same kind, lists
 /// only the first `MAX_ITEMS`, or one summary per zone for unreachable nodes without slots. `-o wide` lists every item.
-pub fn format_drift(topology: &Topology, items: &[FindingView], settings: &Settings) -> Report {
+pub fn format_drift(topology: &Topology, items: &[FindingView], settings: &Settings) -> HintedText {
     let mut printed_hints = BTreeSet::new();
     let mut format_item = |message: &str, item: &FindingView| {
         let remedy = item.remedy().filter(|remedy| printed_hints.insert(remedy.to_string()));
-        Report::entry(&format!("FAIL  {}: {}", item.label(), escape(message)), remedy, settings)
+        HintedText::entry(&format!("FAIL  {}: {}", item.label(), escape(message)), remedy, settings)
     };
-    let mut text = Report::default();
+    let mut text = HintedText::default();
     for group in items.chunk_by(is_same_kind) {
-        let lists_all = settings.output.format == Format::Wide || group.len() <= MAX_ITEMS;
+        let lists_all = settings.output.format == OutputFormat::Wide || group.len() <= MAX_ITEMS;
         let are_down_without_slots = group[0].condition == Some(Condition::Unreachable) && group[0].ranges.is_empty();
         if !lists_all && are_down_without_slots {
             for (message, item) in summarize_by_zone(topology, items, group) {
@@ -443,7 +443,7 @@ mod tests {
         expected.extend((0..5).map(|n| entry("missing-node", &format!("r{n}"))));
         expected += "      … and 2 more like these (-o wide lists all)\n";
         assert_eq!(text, expected);
-        settings.output.format = Format::Wide;
+        settings.output.format = OutputFormat::Wide;
         let text = format_drift(&topology, &drift.drift, &settings).render(&settings);
         assert_eq!(text.matches("FAIL").count(), 15, "{text}");
     }

@@ -15,7 +15,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use slotkeeper_client::{ClientError, Request};
+use slotkeeper_client::{ApiRequest, ClientError};
 use slotkeeper_core::wire::{SignInBegin, SignInBegun, SignInFinish, TokenCreated, TokenResponse};
 use url::Url;
 
@@ -40,10 +40,10 @@ pub struct LoginArgs {
 pub fn login(args: &LoginArgs, settings: &Settings) -> Result<(), CliError> {
     let api = Api::open(&settings.with_token(None))?;
     let port = Some(args.port);
-    let begun: SignInBegun = api.call(api.client.call(Request::post("/v1/oidc/begin", &SignInBegin { port })))?;
+    let begun: SignInBegun = api.call(api.client.call(ApiRequest::post("/v1/oidc/begin", &SignInBegin { port })))?;
     let query = wait_for_browser(&begun.url, args.port)?;
     // The code can be redeemed only once, so one controller must get enough time.
-    let request = Request::post("/v1/oidc/finish", &SignInFinish { port, attempt: begun.attempt, query });
+    let request = ApiRequest::post("/v1/oidc/finish", &SignInFinish { port, attempt: begun.attempt, query });
     let session: TokenCreated = api.call(api.client.call(request.with_nodes_timeout()))?;
     let replaced = list_sessions(settings);
     sessions::write(&settings.endpoints, &session.secret)?;
@@ -101,7 +101,7 @@ fn list_sessions(settings: &Settings) -> Vec<Settings> {
 
 fn end_session(session: &Settings) -> Result<(), CliError> {
     let api = Api::open(session)?;
-    let request = api.client.call::<TokenResponse>(Request::delete("/v1/sessions/current"));
+    let request = api.client.call::<TokenResponse>(ApiRequest::delete("/v1/sessions/current"));
     match api.try_while("signing out", request) {
         Ok(_) => Ok(()),
         // The session has already ended.

@@ -22,7 +22,7 @@ use crate::shared::args::ReasonArgs;
 use crate::shared::node_spec::parse_optional;
 use crate::shared::prompt::{confirm, require_interactive};
 use crate::shared::{hints, load, proposal};
-use crate::term::output::{Format, escape};
+use crate::term::output::{OutputFormat, escape};
 use crate::term::table::{left, render};
 
 #[derive(Subcommand, Clone, Debug)]
@@ -167,7 +167,7 @@ fn list(nodes: &[NodeView], settings: &Settings) -> Result<(), CliError> {
         return settings.output.json_list(nodes);
     }
     let ids = nodes.iter().flat_map(|node| [node.id.as_str(), node.shard.as_str()]);
-    let is_wide = settings.output.format == Format::Wide;
+    let is_wide = settings.output.format == OutputFormat::Wide;
     let names = if is_wide { ShortIds::full() } else { ShortIds::of(ids) };
     let has_health = nodes.iter().any(|node| node.health.is_some());
     let has_status = nodes.iter().any(|node| node.status.is_some());

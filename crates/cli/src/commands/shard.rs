@@ -18,7 +18,7 @@ use crate::settings::Settings;
 use crate::shared::args::{Bound, ReasonArgs, number_or_none};
 use crate::shared::node_spec::parse_weight;
 use crate::shared::{load, proposal};
-use crate::term::output::Format;
+use crate::term::output::OutputFormat;
 use crate::term::table::{format_ranges, left, render, right};
 
 #[derive(Subcommand, Clone, Debug)]
@@ -78,7 +78,11 @@ pub fn run(command: ShardCommand, settings: &Settings) -> Result<(), CliError> {
         ShardCommand::List => {
             let shards = api.call(cluster.shards())?;
             if settings.output.is_human_readable() {
-                settings.output.text(&list(&shards, &api.addresses(cluster), settings.output.format == Format::Wide))
+                settings.output.text(&list(
+                    &shards,
+                    &api.addresses(cluster),
+                    settings.output.format == OutputFormat::Wide,
+                ))
             } else {
                 settings.output.json_list(&shards)
             }

@@ -22,7 +22,7 @@ use slotkeeper_render::short_ids::ShortIds;
 use crate::api::{Api, select_cluster};
 use crate::error::CliError;
 use crate::settings::Settings;
-use crate::term::output::{Format, warn_line};
+use crate::term::output::{OutputFormat, warn_line};
 use crate::term::table::{format_ranges, left, render, right};
 
 #[derive(Subcommand, Clone, Debug)]
@@ -92,7 +92,7 @@ pub fn run(command: &TopologyCommand, settings: &Settings) -> Result<(), CliErro
         TopologyCommand::Show => {
             if settings.output.is_human_readable() {
                 let topology = api.call(api.cluster.topology())?;
-                settings.output.text(&table(&topology, settings.output.format == Format::Wide))
+                settings.output.text(&table(&topology, settings.output.format == OutputFormat::Wide))
             } else {
                 settings.output.json(&api.call(api.cluster.topology_body())?)
             }

@@ -22,10 +22,10 @@ use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::ClusterName;
 use slotkeeper_render::addresses::Addresses;
 
-use self::tls::{Tls, TlsFiles};
+use self::tls::{ClientTls, TlsFiles};
 use crate::error::CliError;
 use crate::term::input;
-use crate::term::output::{Color, Format, Output};
+use crate::term::output::{Color, Output, OutputFormat};
 use crate::toml_file;
 
 const DEFAULT_ENDPOINT: &str = "http://127.0.0.1:7373";
@@ -81,7 +81,7 @@ pub struct GlobalArgs {
         value_enum,
         value_name = "FORMAT"
     )]
-    pub output: Option<Format>,
+    pub output: Option<OutputFormat>,
     /// Request timeout, such as 500ms, 10s or 2m [default: 10s, or 1m for requests that query data nodes]
     #[arg(long, global = true, env = "SLOTKEEPER_TIMEOUT", hide_env_values = true, value_name = "DURATION", value_parser = duration)]
     pub timeout: Option<Duration>,
@@ -131,7 +131,7 @@ pub struct Settings {
     /// Where the token comes from if `slotkeeper login` has stored no session.
     pub token_without_session: Option<TokenSource>,
     pub endpoint_source: EndpointSource,
-    pub tls: Tls,
+    pub tls: ClientTls,
     /// The TLS files that flags and variables name. With `--seed`, only these apply to the Redis servers, because those
     /// of the configuration file are for controllers.
     pub given_tls: TlsFiles,
@@ -197,7 +197,7 @@ impl Settings {
     /// Returns settings whose messages name these servers by address. `-o wide` and JSON keep the IDs.
     #[must_use]
     pub fn with_addresses(&self, addresses: Addresses) -> Self {
-        if self.output.format != Format::Table {
+        if self.output.format != OutputFormat::Table {
             return self.clone();
         }
         Self { addresses: Arc::new(Addresses::clone(&self.addresses).merge(addresses)), ..self.clone() }
@@ -239,7 +239,7 @@ impl Settings {
         let token_without_session = TokenSource::select(args.token_file.clone(), file.token_file.clone());
         let (token, token_from) =
             if online { read_token(token_without_session.as_ref(), &endpoints)? } else { (None, None) };
-        let tls = if online { read_tls(given_tls.clone(), &file, output)? } else { Tls::default() };
+        let tls = if online { read_tls(given_tls.clone(), &file, output)? } else { ClientTls::default() };
 
         let selected_cluster = args.cluster.clone().or(file.cluster.clone());
         let is_cluster_selected = selected_cluster.is_some();
@@ -320,8 +320,8 @@ fn resolve_output_and_timeout(
     };
     let format = match (args.output, &file.output) {
         (Some(format), _) => format,
-        (None, Some(text)) => Format::from_str(text, false).map_err(|message| invalid("output", message))?,
-        (None, None) => Format::Table,
+        (None, Some(text)) => OutputFormat::from_str(text, false).map_err(|message| invalid("output", message))?,
+        (None, None) => OutputFormat::Table,
     };
     let color = match (args.color, &file.color) {
         (Some(color), _) => color,
@@ -337,7 +337,7 @@ fn resolve_output_and_timeout(
 }
 
 /// Reads the TLS files for the controllers: the `given` ones, and for the rest those of the configuration file.
-fn read_tls(given: TlsFiles, file: &ClientConfig, output: Output) -> Result<Tls, CliError> {
+fn read_tls(given: TlsFiles, file: &ClientConfig, output: Output) -> Result<ClientTls, CliError> {
     let files = TlsFiles {
         cacert: given.cacert.or(file.cacert.clone()),
         cert: given.cert.or(file.cert.clone()),

@@ -1,8 +1,8 @@
 //! Loads the files of `--cacert`, `--cert` and `--key`, for TLS connections to controllers or, with `--seed`, to Redis
 //! servers.
 //!
-//! [`TlsFiles`] has the paths, and [`Tls`] the contents. The contents keep their file names, so that an error from the
-//! TLS library can say which file is wrong.
+//! [`TlsFiles`] has the paths, and [`ClientTls`] the contents. The contents keep their file names, so that an error
+//! from the TLS library can say which file is wrong.
 
 use std::path::{Path, PathBuf};
 
@@ -13,7 +13,7 @@ use crate::error::CliError;
 use crate::term::input;
 
 #[derive(Clone, Debug, Default)]
-pub struct Tls {
+pub struct ClientTls {
     /// File name and PEM of the trusted CA certificates.
     pub authorities: Option<(String, String)>,
     /// File names and PEM of the client certificate and its key.
@@ -35,7 +35,7 @@ impl TlsFiles {
         files.filter_map(|(flag, path)| Some(format!(" --{flag} {}", path.as_ref()?.display()))).collect()
     }
 
-    pub fn read(&self) -> Result<Tls, CliError> {
+    pub fn read(&self) -> Result<ClientTls, CliError> {
         let Self { cacert, cert, key } = self.clone();
         let authorities = cacert.map(|path| pem(&path, "CERTIFICATE")).transpose()?;
         let identity = match (cert, key) {
@@ -50,11 +50,11 @@ impl TlsFiles {
                 Some((format!("{name} with {key_name}"), SecretString::from(format!("{}\n{key}", cert.trim_end()))))
             }
         };
-        Ok(Tls { authorities, identity })
+        Ok(ClientTls { authorities, identity })
     }
 }
 
-impl Tls {
+impl ClientTls {
     #[must_use]
     pub fn apply(&self, mut builder: ClientBuilder) -> ClientBuilder {
         if let Some((_, pem)) = &self.authorities {

@@ -294,7 +294,7 @@ impl LimitArgs {
 
 /// A value of `--driver`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Driver {
+pub enum DriverArg {
     /// Change ownership without moving data (for caches)
     Cache,
     /// An external mover executes actions through the REST API
@@ -305,7 +305,7 @@ pub enum Driver {
     None,
 }
 
-impl Driver {
+impl DriverArg {
     /// Returns the driver that this value names.
     #[must_use]
     pub const fn kind(self) -> DriverKind {

@@ -1,8 +1,8 @@
 //! Prints *remedies*, the controller's advice on what to do about a problem, as `hint:` lines.
 //!
 //! A remedy arrives as data. The commands in its hint depend on how the user reaches the cluster: through a controller
-//! group, or with `--seed`. They must work when pasted into a shell, so [`Report`] keeps hints apart from the text that
-//! is wrapped and abbreviated.
+//! group, or with `--seed`. They must work when pasted into a shell, so [`HintedText`] keeps hints apart from the text
+//! that is wrapped and abbreviated.
 
 use std::fmt;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ pub fn render(remedy: &Remedy, settings: &Settings) -> String {
 /// Terminal output that consists of ordinary text and hints (advice on how to fix a problem). Hints contain commands
 /// that operators paste into a shell, so rendering never wraps a hint or abbreviates the IDs in it.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Report(Vec<Part>);
+pub struct HintedText(Vec<Part>);
 
 #[derive(Debug, PartialEq, Eq)]
 enum Part {
@@ -49,7 +49,7 @@ enum Part {
     Hint(String),
 }
 
-impl Report {
+impl HintedText {
     /// Creates a report of one line and its hint.
     #[must_use]
     pub fn entry(text: &str, remedy: Option<Remedy>, settings: &Settings) -> Self {
@@ -86,7 +86,7 @@ impl Report {
     }
 }
 
-impl fmt::Write for Report {
+impl fmt::Write for HintedText {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         self.push_str(text);
         Ok(())
@@ -106,7 +106,7 @@ mod tests {
     #[test]
     fn ids_are_abbreviated_except_in_hints() {
         let (settings, id) = (Settings::resolve_offline(&GlobalArgs::default()).unwrap(), "ab".repeat(20));
-        let report = Report::entry(&format!("hint: {id}"), Some(Remedy::Newer(id.clone())), &settings);
+        let report = HintedText::entry(&format!("hint: {id}"), Some(Remedy::Newer(id.clone())), &settings);
         assert_eq!(report.render(&settings), format!("hint: abababab\n      hint: {id}\n"));
     }
 
@@ -138,7 +138,8 @@ mod tests {
 
     #[test]
     fn every_command_parses_on_its_surface() {
-        let program = crate::Command::augment_subcommands(GlobalArgs::augment_args(clap::Command::new("slotkeeper")));
+        let program =
+            crate::ClientCommand::augment_subcommands(GlobalArgs::augment_args(clap::Command::new("slotkeeper")));
         let for_rollouts = [
             Remedy::Resume,
             Remedy::ReviewLoss { ack: Ack::KeysLost(1), in_flight: None },

@@ -12,7 +12,7 @@ use slotkeeper_render::format::describe_keys;
 
 use crate::error::CliError;
 use crate::settings::Settings;
-use crate::term::output::{Format, WIDTH, escape, plural, wrap};
+use crate::term::output::{OutputFormat, WIDTH, escape, plural, wrap};
 use crate::term::table::notes;
 
 /// Prints what a request has led to. `effect` says what holds once it is done. Fails if its plan cannot be approved.
@@ -91,7 +91,7 @@ fn format_failed_checks(checks: &[FindingView], settings: &Settings) -> String {
         1 => "1 check FAILS; the plan cannot be approved:\n".to_owned(),
         more => format!("{more} checks FAIL; the plan cannot be approved:\n"),
     };
-    let max_width = if settings.output.format == Format::Wide { usize::MAX } else { WIDTH - 4 };
+    let max_width = if settings.output.format == OutputFormat::Wide { usize::MAX } else { WIDTH - 4 };
     for check in failing {
         let message = escape(&format!("{}: {}", check.code, settings.describe(&check.message)));
         let _ = writeln!(text, "  {}", wrap(&message, max_width).join("\n    "));
@@ -121,7 +121,7 @@ mod tests {
             message.ends_with("\n  nodes: c\n") && message.lines().all(|line| line.chars().count() <= WIDTH),
             "{message}"
         );
-        settings.output.format = Format::Wide;
+        settings.output.format = OutputFormat::Wide;
         assert_eq!(format_failed_checks(&two, &settings).lines().count(), 3);
     }
 }

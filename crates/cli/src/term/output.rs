@@ -14,7 +14,7 @@ pub use slotkeeper_render::text::{WIDTH, escape, escape_lines, plural, wrap};
 use crate::error::{CliError, Exit};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum Format {
+pub enum OutputFormat {
     /// Human-readable, within 94 columns
     #[default]
     Table,
@@ -54,7 +54,7 @@ impl Color {
 
 #[derive(Clone, Copy, Debug)]
 pub struct Output {
-    pub format: Format,
+    pub format: OutputFormat,
     pub color: bool,
     /// Suppresses [`Self::note`].
     pub quiet: bool,
@@ -63,7 +63,7 @@ pub struct Output {
 impl Output {
     #[must_use]
     pub const fn is_human_readable(self) -> bool {
-        matches!(self.format, Format::Table | Format::Wide)
+        matches!(self.format, OutputFormat::Table | OutputFormat::Wide)
     }
 
     /// Writes text to stdout, adding a final newline if it has none.
@@ -79,11 +79,15 @@ impl Output {
 
     /// Returns how to show the Redis IDs in `texts`: by address or abbreviated, and in full with `-o wide`.
     pub fn names<'a>(self, texts: impl IntoIterator<Item = &'a str>, addresses: Arc<Addresses>) -> ShortIds {
-        if self.format == Format::Wide { ShortIds::full() } else { ShortIds::within(texts).with_addresses(addresses) }
+        if self.format == OutputFormat::Wide {
+            ShortIds::full()
+        } else {
+            ShortIds::within(texts).with_addresses(addresses)
+        }
     }
 
     pub fn json(self, value: &impl Serialize) -> Result<(), CliError> {
-        let text = if self.format == Format::Jsonl {
+        let text = if self.format == OutputFormat::Jsonl {
             serde_json::to_string(value)
         } else {
             serde_json::to_string_pretty(value)
@@ -93,7 +97,7 @@ impl Output {
 
     /// Writes a JSON array, or one value per line for JSONL.
     pub fn json_list<T: Serialize>(self, values: &[T]) -> Result<(), CliError> {
-        if self.format == Format::Jsonl {
+        if self.format == OutputFormat::Jsonl {
             values.iter().try_for_each(|value| self.json(value))
         } else {
             self.json(&values)
@@ -133,7 +137,7 @@ pub fn format_explanation(explanation: &[String], output: Output, addresses: Arc
     let joined = output.names([joined.as_str()], addresses).shorten(&joined);
     for (number, sentence) in joined.lines().enumerate() {
         let indent = if number == 0 { "" } else { "  " };
-        let max_width = if output.format == Format::Wide { usize::MAX } else { WIDTH - 4 };
+        let max_width = if output.format == OutputFormat::Wide { usize::MAX } else { WIDTH - 4 };
         for (line, words) in wrap(&escape(sentence), max_width).into_iter().enumerate() {
             let hanging = if line == 0 { "" } else { "  " };
             let _ = writeln!(text, "{indent}{hanging}{words}");

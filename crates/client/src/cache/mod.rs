@@ -18,7 +18,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use super::{Client, ClientError, Cluster, Routes};
+use super::{Client, ClientError, ClusterClient, Routes};
 
 /// Minimum interval between refresh requests.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
@@ -72,7 +72,7 @@ impl CacheStatus {
 
 #[derive(Debug)]
 struct Shared {
-    cluster: Cluster,
+    cluster: ClusterClient,
     endpoints: Vec<String>,
     current: CurrentTopology,
     status: parking_lot::Mutex<CacheStatus>,

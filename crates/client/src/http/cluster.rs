@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::send::Failure;
 use super::stream::{StreamEnd, TopologyStream};
 use super::topology_response::{PollResponse, read_poll_response, read_topology, read_update};
-use super::{Client, RawResponse, Request};
+use super::{ApiRequest, Client, RawResponse};
 use crate::ClientError;
 
 /// The `max_stale` value of topology requests: a controller rejects the request if its state may be older than this. A
@@ -24,19 +24,19 @@ const STALE_MAX: &str = "10s";
 const POLL_GRACE_PERIOD: Duration = Duration::from_millis(1500);
 
 /// Makes a partitioned member reject the request instead of returning stale state.
-fn with_max_stale(request: Request) -> Request {
+fn with_max_stale(request: ApiRequest) -> ApiRequest {
     request.query("max_stale", STALE_MAX)
 }
 
 /// A handle for requests to one cluster.
 #[derive(Clone, Debug)]
-pub struct Cluster {
+pub struct ClusterClient {
     pub(super) client: Client,
     name: ClusterName,
     reason: Option<Text>,
 }
 
-impl Cluster {
+impl ClusterClient {
     pub(super) const fn new(client: Client, name: ClusterName) -> Self {
         Self { client, name, reason: None }
     }
@@ -58,8 +58,8 @@ impl Cluster {
         format!("/v1/clusters/{}{rest}", self.name)
     }
 
-    fn delete_request(&self, rest: &str) -> Request {
-        let request = Request::delete(self.path(rest));
+    fn delete_request(&self, rest: &str) -> ApiRequest {
+        let request = ApiRequest::delete(self.path(rest));
         match &self.reason {
             Some(reason) => request.query("reason", reason.as_str()),
             None => request,
@@ -71,7 +71,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn show(&self) -> Result<ClusterView, ClientError> {
-        self.client.call(Request::get(self.path(""))).await
+        self.client.call(ApiRequest::get(self.path(""))).await
     }
 
     /// Changes the cluster's driver or policy.
@@ -79,7 +79,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn configure(&self, revision: Revision, body: &ClusterPatch) -> Result<ClusterView, ClientError> {
-        self.client.call(Request::patch(self.path(""), revision, body)).await
+        self.client.call(ApiRequest::patch(self.path(""), revision, body)).await
     }
 
     /// Deletes the cluster.
@@ -95,7 +95,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn adopt(&self, body: &AdoptRequest) -> Result<AdoptResponse, ClientError> {
-        self.client.call(Request::post(self.path("/adopt"), body).with_nodes_timeout()).await
+        self.client.call(ApiRequest::post(self.path("/adopt"), body).with_nodes_timeout()).await
     }
 
     /// Queries the nodes and compares them with the slot table.
@@ -103,7 +103,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn drift(&self) -> Result<DriftView, ClientError> {
-        self.client.call(Request::get(self.path("/drift")).with_nodes_timeout()).await
+        self.client.call(ApiRequest::get(self.path("/drift")).with_nodes_timeout()).await
     }
 
     /// Collects per-slot statistics from the primaries.
@@ -111,7 +111,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn statistics(&self) -> Result<LiveStatisticsView, ClientError> {
-        self.client.call(Request::get(self.path("/statistics")).with_nodes_timeout()).await
+        self.client.call(ApiRequest::get(self.path("/statistics")).with_nodes_timeout()).await
     }
 
     /// Lists all nodes, sorted by ID.
@@ -119,7 +119,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn nodes(&self) -> Result<Vec<NodeView>, ClientError> {
-        self.client.list(Request::get(self.path("/nodes"))).await
+        self.client.list(ApiRequest::get(self.path("/nodes"))).await
     }
 
     /// Fetches a node.
@@ -127,7 +127,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn node(&self, id: &NodeId) -> Result<NodeView, ClientError> {
-        self.client.call(Request::get(self.path(&format!("/nodes/{id}")))).await
+        self.client.call(ApiRequest::get(self.path(&format!("/nodes/{id}")))).await
     }
 
     /// Proposes a plan that adds a node.
@@ -135,7 +135,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn add_node(&self, body: &NodeAdd) -> Result<PlanResponse, ClientError> {
-        self.client.call(Request::post(self.path("/nodes"), body).with_nodes_timeout()).await
+        self.client.call(ApiRequest::post(self.path("/nodes"), body).with_nodes_timeout()).await
     }
 
     /// Changes a node's address or zone.
@@ -143,7 +143,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn set_node(&self, id: &NodeId, revision: Revision, body: &NodePatch) -> Result<NodeView, ClientError> {
-        self.client.call(Request::patch(self.path(&format!("/nodes/{id}")), revision, body)).await
+        self.client.call(ApiRequest::patch(self.path(&format!("/nodes/{id}")), revision, body)).await
     }
 
     /// Proposes a plan that drains and removes a node.
@@ -151,7 +151,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn drain_node(&self, id: &NodeId, body: &DrainRequest) -> Result<PlanResponse, ClientError> {
-        self.client.call(Request::post(self.path(&format!("/nodes/{id}/drain")), body).with_nodes_timeout()).await
+        self.client.call(ApiRequest::post(self.path(&format!("/nodes/{id}/drain")), body).with_nodes_timeout()).await
     }
 
     /// Lists all shards, sorted by ID.
@@ -159,7 +159,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn shards(&self) -> Result<Vec<ShardView>, ClientError> {
-        self.client.list(Request::get(self.path("/shards"))).await
+        self.client.list(ApiRequest::get(self.path("/shards"))).await
     }
 
     /// Fetches a shard.
@@ -167,7 +167,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn shard(&self, id: &ShardId) -> Result<ShardView, ClientError> {
-        self.client.call(Request::get(self.path(&format!("/shards/{id}")))).await
+        self.client.call(ApiRequest::get(self.path(&format!("/shards/{id}")))).await
     }
 
     /// Moves the primaries away from some nodes, and returns the permission to stop them. Safe to repeat.
@@ -176,7 +176,7 @@ impl Cluster {
     /// Returns the problem `maintenance-pending` until the switchovers are done, `maintenance-refused` if stopping the
     /// nodes is not safe, and any other [`ClientError`] if the request fails.
     pub async fn begin_maintenance(&self, body: &MaintenanceBegin) -> Result<MaintenanceGrant, ClientError> {
-        self.client.call(Request::post(self.path("/maintenance/begin"), body).with_nodes_timeout()).await
+        self.client.call(ApiRequest::post(self.path("/maintenance/begin"), body).with_nodes_timeout()).await
     }
 
     /// Returns the nodes of a maintenance to service. Safe to repeat.
@@ -185,7 +185,7 @@ impl Cluster {
     /// Returns the problem `maintenance-pending` until the nodes are synchronized, and any other [`ClientError`] if the
     /// request fails.
     pub async fn end_maintenance(&self, body: &MaintenanceEnd) -> Result<MaintenanceEnded, ClientError> {
-        self.client.call(Request::post(self.path("/maintenance/end"), body).with_nodes_timeout()).await
+        self.client.call(ApiRequest::post(self.path("/maintenance/end"), body).with_nodes_timeout()).await
     }
 
     /// Lists all retained plans, newest first.
@@ -193,7 +193,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn plans(&self) -> Result<Vec<PlanItem>, ClientError> {
-        self.client.list(Request::get(self.path("/plans"))).await
+        self.client.list(ApiRequest::get(self.path("/plans"))).await
     }
 
     /// Proposes a plan for the changes in `body`, such as adding or draining nodes. The controller stores the changes
@@ -202,7 +202,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn propose(&self, body: &PlanRequest, dry_run: bool) -> Result<PlanResponse, ClientError> {
-        let request = Request::post(self.path("/plans"), body).with_nodes_timeout();
+        let request = ApiRequest::post(self.path("/plans"), body).with_nodes_timeout();
         self.client.call(if dry_run { request.query("dry_run", "true") } else { request }).await
     }
 
@@ -211,13 +211,13 @@ impl Cluster {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn topology(&self) -> Result<Topology, ClientError> {
-        read_topology(&self.send_prefer_fresh(&Request::get(self.path("/topology")), self.deadline()).await?)
+        read_topology(&self.send_prefer_fresh(&ApiRequest::get(self.path("/topology")), self.deadline()).await?)
     }
 
     /// Fetches the topology if it is newer than `cached`.
     pub(crate) async fn fetch_newer(&self, cached: Option<&Topology>) -> Result<Option<Topology>, ClientError> {
         let Some(cached) = cached else { return self.topology().await.map(Some) };
-        let full = Request::get(self.path("/topology"));
+        let full = ApiRequest::get(self.path("/topology"));
         let deadline = self.deadline();
         let delta = since(full.clone(), cached.version).query("delta", "true");
         let received = self.send_prefer_fresh(&delta, deadline).await?;
@@ -233,7 +233,7 @@ impl Cluster {
     }
 
     /// Sends `request` to an up-to-date member, or to any member if all are stale.
-    async fn send_prefer_fresh(&self, request: &Request, deadline: Instant) -> Result<RawResponse, ClientError> {
+    async fn send_prefer_fresh(&self, request: &ApiRequest, deadline: Instant) -> Result<RawResponse, ClientError> {
         match self.client.try_each_endpoint(&with_max_stale(request.clone()), deadline).await {
             Some(received) => received,
             None => self.client.send_with_deadline(request, deadline).await,
@@ -245,7 +245,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn topology_linearizable(&self) -> Result<Topology, ClientError> {
-        let request = Request::get(self.path("/topology")).query("consistency", "linearizable");
+        let request = ApiRequest::get(self.path("/topology")).query("consistency", "linearizable");
         read_topology(&self.client.send(request).await?)
     }
 
@@ -254,7 +254,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn topology_body(&self) -> Result<TopologyBody, ClientError> {
-        self.send_prefer_fresh(&Request::get(self.path("/topology")), self.deadline()).await?.read()
+        self.send_prefer_fresh(&ApiRequest::get(self.path("/topology")), self.deadline()).await?.read()
     }
 
     /// Waits up to `wait` (capped at 55 s) for a topology newer than `after`, without retrying. Use
@@ -304,7 +304,7 @@ impl Cluster {
         delta: bool,
         require_fresh: bool,
     ) -> Result<RawResponse, Failure> {
-        let mut request = Request::get(self.path("/topology"));
+        let mut request = ApiRequest::get(self.path("/topology"));
         if let Some(after) = after {
             request = since(request, after).query("wait", format!("{}ms", wait.as_millis()));
         }
@@ -324,7 +324,7 @@ impl Cluster {
         after: Version,
         heartbeat: Duration,
     ) -> Result<TopologyStream, StreamEnd> {
-        let request = with_max_stale(since(Request::get(self.path("/topology/events")), after));
+        let request = with_max_stale(since(ApiRequest::get(self.path("/topology/events")), after));
         let request = request.query("heartbeat", format!("{}ms", heartbeat.as_millis()));
         TopologyStream::open(&self.client, endpoint, request, self.silence_limit(heartbeat)).await
     }
@@ -339,7 +339,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn slot(&self, slot: Slot) -> Result<SlotView, ClientError> {
-        self.client.call(Request::get(self.path(&format!("/slots/{slot}")))).await
+        self.client.call(ApiRequest::get(self.path(&format!("/slots/{slot}")))).await
     }
 
     /// Explains a slot's owner and how the open plan affects the slot.
@@ -347,7 +347,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn explain(&self, slot: Slot) -> Result<ExplainView, ClientError> {
-        self.client.call(Request::get(self.path("/explain")).query("slot", slot.to_string())).await
+        self.client.call(ApiRequest::get(self.path("/explain")).query("slot", slot.to_string())).await
     }
 
     /// Asks the controller for the hash slot of `key`, which may contain any bytes.
@@ -355,10 +355,10 @@ impl Cluster {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn key_slot(&self, key: &[u8]) -> Result<KeySlotView, ClientError> {
-        self.client.call(Request::get(self.path("/keyslot")).query("key", key)).await
+        self.client.call(ApiRequest::get(self.path("/keyslot")).query("key", key)).await
     }
 }
 
-fn since(request: Request, version: Version) -> Request {
+fn since(request: ApiRequest, version: Version) -> ApiRequest {
     request.query("after", version.to_string())
 }

@@ -7,7 +7,7 @@ use slotkeeper_core::wire::{
     StatusView, Text, TokenCreate, TokenCreated, TokenResponse, TokenView, WhoAmI,
 };
 
-use super::{Client, Request};
+use super::{ApiRequest, Client};
 use crate::ClientError;
 
 /// Page size for list requests.
@@ -19,7 +19,7 @@ impl Client {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn whoami(&self) -> Result<WhoAmI, ClientError> {
-        self.call(Request::get("/v1/whoami")).await
+        self.call(ApiRequest::get("/v1/whoami")).await
     }
 
     /// Fetches the status of the responding member.
@@ -27,7 +27,7 @@ impl Client {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn status(&self) -> Result<StatusView, ClientError> {
-        self.call(Request::get("/v1/status")).await
+        self.call(ApiRequest::get("/v1/status")).await
     }
 
     /// Lists the members of the group.
@@ -35,7 +35,7 @@ impl Client {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn members(&self) -> Result<Vec<MemberView>, ClientError> {
-        let page: Page<MemberView> = self.call(Request::get("/v1/members")).await?;
+        let page: Page<MemberView> = self.call(ApiRequest::get("/v1/members")).await?;
         Ok(page.items)
     }
 
@@ -44,7 +44,7 @@ impl Client {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn add_member(&self, body: &MemberRequest) -> Result<MemberAdded, ClientError> {
-        self.call(Request::post("/v1/members", body)).await
+        self.call(ApiRequest::post("/v1/members", body)).await
     }
 
     /// Joins the group using this client's join token.
@@ -52,7 +52,7 @@ impl Client {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn join(&self) -> Result<JoinResponse, ClientError> {
-        self.call(Request::post("/v1/join", &serde_json::json!({}))).await
+        self.call(ApiRequest::post("/v1/join", &serde_json::json!({}))).await
     }
 
     /// Promotes a learner to voter and returns the updated members.
@@ -60,7 +60,7 @@ impl Client {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn promote_member(&self, id: MemberId, reason: Option<Text>) -> Result<Vec<MemberView>, ClientError> {
-        let request = Request::post(format!("/v1/members/{id}/promote"), &ReasonRequest { reason });
+        let request = ApiRequest::post(format!("/v1/members/{id}/promote"), &ReasonRequest { reason });
         Ok(self.call::<Page<MemberView>>(request).await?.items)
     }
 
@@ -69,7 +69,10 @@ impl Client {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn change_member(&self, id: MemberId, body: &MemberRequest) -> Result<Vec<MemberView>, ClientError> {
-        Ok(self.call::<Page<MemberView>>(Request::patch_unconditional(format!("/v1/members/{id}"), body)).await?.items)
+        Ok(self
+            .call::<Page<MemberView>>(ApiRequest::patch_unconditional(format!("/v1/members/{id}"), body))
+            .await?
+            .items)
     }
 
     /// Removes a member and returns the updated members. The member is still listed while a forced removal is pending.
@@ -82,7 +85,7 @@ impl Client {
         force: bool,
         reason: Option<Text>,
     ) -> Result<Vec<MemberView>, ClientError> {
-        let mut request = Request::delete(format!("/v1/members/{id}"));
+        let mut request = ApiRequest::delete(format!("/v1/members/{id}"));
         if force {
             request = request.query("force", "true");
         }
@@ -101,7 +104,7 @@ impl Client {
         to: MemberId,
         reason: Option<Text>,
     ) -> Result<Vec<MemberView>, ClientError> {
-        let request = Request::post(format!("/v1/members/{to}/transfer-leadership"), &ReasonRequest { reason });
+        let request = ApiRequest::post(format!("/v1/members/{to}/transfer-leadership"), &ReasonRequest { reason });
         Ok(self.call::<Page<MemberView>>(request).await?.items)
     }
 
@@ -110,7 +113,7 @@ impl Client {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn clusters(&self) -> Result<Vec<ClusterView>, ClientError> {
-        self.list(Request::get("/v1/clusters")).await
+        self.list(ApiRequest::get("/v1/clusters")).await
     }
 
     /// Lists all clusters from the responding member's local state. Works without a leader but may be stale.
@@ -118,7 +121,7 @@ impl Client {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn clusters_local(&self) -> Result<Vec<ClusterView>, ClientError> {
-        self.list(Request::get("/v1/clusters").query("consistency", "local")).await
+        self.list(ApiRequest::get("/v1/clusters").query("consistency", "local")).await
     }
 
     /// Creates a cluster.
@@ -126,7 +129,7 @@ impl Client {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn create_cluster(&self, body: &ClusterCreate) -> Result<ClusterView, ClientError> {
-        self.call(Request::post("/v1/clusters", body)).await
+        self.call(ApiRequest::post("/v1/clusters", body)).await
     }
 
     /// Lists all tokens, without their secrets.
@@ -134,7 +137,7 @@ impl Client {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn tokens(&self) -> Result<Vec<TokenView>, ClientError> {
-        self.list(Request::get("/v1/tokens")).await
+        self.list(ApiRequest::get("/v1/tokens")).await
     }
 
     /// Creates a token. The secret is returned only once.
@@ -142,7 +145,7 @@ impl Client {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn create_token(&self, body: &TokenCreate) -> Result<TokenCreated, ClientError> {
-        self.call(Request::post("/v1/tokens", body)).await
+        self.call(ApiRequest::post("/v1/tokens", body)).await
     }
 
     /// Revokes a token.
@@ -150,7 +153,7 @@ impl Client {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn revoke_token(&self, id: &TokenId) -> Result<TokenResponse, ClientError> {
-        self.call(Request::delete(format!("/v1/tokens/{id}"))).await
+        self.call(ApiRequest::delete(format!("/v1/tokens/{id}"))).await
     }
 
     /// Fetches up to `limit` audit records with sequence numbers above `after`, oldest first. With `cluster`,
@@ -164,7 +167,7 @@ impl Client {
         after: u64,
         limit: u16,
     ) -> Result<Page<AuditView>, ClientError> {
-        let mut request = Request::get("/v1/audit").query("after", after.to_string());
+        let mut request = ApiRequest::get("/v1/audit").query("after", after.to_string());
         if let Some(cluster) = cluster {
             request = request.query("cluster", cluster.as_str());
         }
@@ -172,7 +175,7 @@ impl Client {
     }
 
     /// Fetches all pages of a list.
-    pub(super) async fn list<T: DeserializeOwned>(&self, request: Request) -> Result<Vec<T>, ClientError> {
+    pub(super) async fn list<T: DeserializeOwned>(&self, request: ApiRequest) -> Result<Vec<T>, ClientError> {
         let request = request.query("limit", PAGE_SIZE);
         let mut items = Vec::new();
         let mut cursor = None::<String>;

@@ -15,11 +15,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
-pub use cluster::Cluster;
+pub use cluster::ClusterClient;
 use futures::future::BoxFuture;
 pub use plans::{PlanHandle, Steer};
 pub(crate) use send::Failure;
-pub use send::{RawResponse, Request};
+pub use send::{ApiRequest, RawResponse};
 use slotkeeper_core::domain::ClusterName;
 pub use snapshot::Download;
 pub(crate) use stream::StreamEnd;
@@ -93,8 +93,8 @@ impl Client {
 
     /// Returns a handle for a cluster.
     #[must_use]
-    pub fn cluster(&self, name: &ClusterName) -> Cluster {
-        Cluster::new(self.clone(), name.clone())
+    pub fn cluster(&self, name: &ClusterName) -> ClusterClient {
+        ClusterClient::new(self.clone(), name.clone())
     }
 
     /// The endpoints, in the order given.

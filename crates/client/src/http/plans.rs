@@ -6,13 +6,13 @@ use slotkeeper_core::wire::{
     ReasonRequest, RenewRequest, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest,
 };
 
-use super::{Cluster, Request};
+use super::{ApiRequest, ClusterClient};
 use crate::ClientError;
 
 /// A handle for requests to one plan.
 #[derive(Clone, Debug)]
 pub struct PlanHandle {
-    cluster: Cluster,
+    cluster: ClusterClient,
     id: PlanId,
 }
 
@@ -29,7 +29,7 @@ pub enum Steer {
     RollBack,
 }
 
-impl Cluster {
+impl ClusterClient {
     /// Returns a handle for a plan.
     #[must_use]
     pub fn plan(&self, id: &PlanId) -> PlanHandle {
@@ -53,7 +53,7 @@ impl PlanHandle {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn show(&self) -> Result<PlanView, ClientError> {
-        self.cluster.client.call(Request::get(self.path(""))).await
+        self.cluster.client.call(ApiRequest::get(self.path(""))).await
     }
 
     /// Compares the plan with another plan of the same cluster.
@@ -61,7 +61,7 @@ impl PlanHandle {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn diff(&self, other: &PlanId) -> Result<PlanDiff, ClientError> {
-        self.cluster.client.call(Request::get(self.path(&format!("/diff/{other}")))).await
+        self.cluster.client.call(ApiRequest::get(self.path(&format!("/diff/{other}")))).await
     }
 
     /// Explains the plan's decision for a slot or shard. Exactly one of them must be given.
@@ -69,7 +69,7 @@ impl PlanHandle {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn explain(&self, slot: Option<Slot>, shard: Option<&ShardId>) -> Result<ExplainView, ClientError> {
-        let mut request = Request::get(self.cluster.path("/explain")).query("plan", self.id.as_str());
+        let mut request = ApiRequest::get(self.cluster.path("/explain")).query("plan", self.id.as_str());
         if let Some(slot) = slot {
             request = request.query("slot", slot.to_string());
         }
@@ -84,7 +84,7 @@ impl PlanHandle {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn approve(&self, body: &ApprovalRequest) -> Result<PlanResponse, ClientError> {
-        self.cluster.client.call(Request::post(self.path("/approvals"), body)).await
+        self.cluster.client.call(ApiRequest::post(self.path("/approvals"), body)).await
     }
 
     /// Rejects the plan as a reviewer.
@@ -92,7 +92,7 @@ impl PlanHandle {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn reject(&self, body: &ReasonRequest) -> Result<PlanResponse, ClientError> {
-        self.cluster.client.call(Request::post(self.path("/rejection"), body)).await
+        self.cluster.client.call(ApiRequest::post(self.path("/rejection"), body)).await
     }
 
     /// Withdraws the plan as an operator.
@@ -100,7 +100,7 @@ impl PlanHandle {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn withdraw(&self, body: &ReasonRequest) -> Result<PlanResponse, ClientError> {
-        self.cluster.client.call(Request::post(self.path("/withdrawal"), body)).await
+        self.cluster.client.call(ApiRequest::post(self.path("/withdrawal"), body)).await
     }
 
     /// Proposes a new plan to replace this one, computed from the current cluster state.
@@ -108,7 +108,7 @@ impl PlanHandle {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn refresh(&self, body: &ReasonRequest) -> Result<PlanResponse, ClientError> {
-        self.cluster.client.call(Request::post(self.path("/refresh"), body).with_nodes_timeout()).await
+        self.cluster.client.call(ApiRequest::post(self.path("/refresh"), body).with_nodes_timeout()).await
     }
 
     /// Has the controller start the rollout as soon as the plan is approved.
@@ -116,7 +116,7 @@ impl PlanHandle {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn start_on_approval(&self, body: &ReasonRequest) -> Result<(), ClientError> {
-        let request = Request::post(self.path("/rollout"), body).query("on_approval", "true").with_nodes_timeout();
+        let request = ApiRequest::post(self.path("/rollout"), body).query("on_approval", "true").with_nodes_timeout();
         self.cluster.client.send(request).await.map(drop)
     }
 
@@ -125,7 +125,7 @@ impl PlanHandle {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn outcome(&self) -> Result<OutcomeView, ClientError> {
-        self.cluster.client.call(Request::get(self.path("/outcome"))).await
+        self.cluster.client.call(ApiRequest::get(self.path("/outcome"))).await
     }
 
     /// Starts the rollout. Returns `None` if it must wait for its turn, and the controller starts it then.
@@ -135,7 +135,7 @@ impl PlanHandle {
     pub async fn start(&self, body: &ReasonRequest) -> Result<Option<RolloutResponse>, ClientError> {
         const ACCEPTED: u16 = 202;
         let response =
-            self.cluster.client.send(Request::post(self.path("/rollout"), body).with_nodes_timeout()).await?;
+            self.cluster.client.send(ApiRequest::post(self.path("/rollout"), body).with_nodes_timeout()).await?;
         if response.status == ACCEPTED { Ok(None) } else { response.read().map(Some) }
     }
 
@@ -144,7 +144,7 @@ impl PlanHandle {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn rollout(&self) -> Result<RolloutView, ClientError> {
-        self.cluster.client.call(Request::get(self.path("/rollout"))).await
+        self.cluster.client.call(ApiRequest::get(self.path("/rollout"))).await
     }
 
     /// Fetches the rollout with all of its actions. The actions are fetched in later requests, so their states can be
@@ -154,7 +154,7 @@ impl PlanHandle {
     /// Returns [`ClientError`] if the request fails.
     pub async fn rollout_in_full(&self) -> Result<RolloutView, ClientError> {
         let rollout = self.rollout().await?;
-        Ok(RolloutView { actions: self.cluster.client.list(Request::get(self.path("/actions"))).await?, ..rollout })
+        Ok(RolloutView { actions: self.cluster.client.list(ApiRequest::get(self.path("/actions"))).await?, ..rollout })
     }
 
     /// Pauses, resumes, aborts or rolls back the rollout.
@@ -168,7 +168,7 @@ impl PlanHandle {
             Steer::Abort => "abort",
             Steer::RollBack => "rollback",
         };
-        self.cluster.client.call(Request::post(self.path(&format!("/rollout/{verb}")), body)).await
+        self.cluster.client.call(ApiRequest::post(self.path(&format!("/rollout/{verb}")), body)).await
     }
 
     /// Lowers the rollout's rate limit or restores the approved one.
@@ -176,7 +176,7 @@ impl PlanHandle {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn throttle(&self, body: &ThrottleRequest) -> Result<RolloutResponse, ClientError> {
-        self.cluster.client.call(Request::post(self.path("/rollout/throttle"), body)).await
+        self.cluster.client.call(ApiRequest::post(self.path("/rollout/throttle"), body)).await
     }
 
     /// Tells the controller that the caller is starting `action`. Used with the `manual` driver, where an external tool
@@ -218,6 +218,6 @@ impl PlanHandle {
         verb: &str,
         body: &impl serde::Serialize,
     ) -> Result<RolloutResponse, ClientError> {
-        self.cluster.client.call(Request::post(self.path(&format!("/rollout/actions/{action}/{verb}")), body)).await
+        self.cluster.client.call(ApiRequest::post(self.path(&format!("/rollout/actions/{action}/{verb}")), body)).await
     }
 }

@@ -27,7 +27,7 @@ const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(250);
 
 /// A request, independent of the endpoint.
 #[derive(Clone, Debug)]
-pub struct Request {
+pub struct ApiRequest {
     method: Method,
     path: String,
     query: String,
@@ -68,7 +68,7 @@ impl Failure {
     }
 }
 
-impl Request {
+impl ApiRequest {
     /// Creates a `GET` request. `path` must start with a slash.
     #[must_use]
     pub fn get(path: impl Into<String>) -> Self {
@@ -167,7 +167,7 @@ impl Client {
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn call<T: DeserializeOwned>(&self, request: Request) -> Result<T, ClientError> {
+    pub async fn call<T: DeserializeOwned>(&self, request: ApiRequest) -> Result<T, ClientError> {
         let received = self.send(request).await?;
         received.read()
     }
@@ -177,7 +177,7 @@ impl Client {
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn send(&self, request: Request) -> Result<RawResponse, ClientError> {
+    pub async fn send(&self, request: ApiRequest) -> Result<RawResponse, ClientError> {
         let started = Instant::now();
         let inner = &self.inner;
         if !request.contacts_nodes {
@@ -186,14 +186,14 @@ impl Client {
         if inner.endpoints.len() > 1 {
             // A hung controller would use up much of this request's long timeout. Probe `/livez` first with a short
             // timeout, so that the request is sent first to a controller that responds.
-            drop(self.try_each_endpoint(&Request::get("/livez"), started + inner.timeout.min(TIMEOUT)).await);
+            drop(self.try_each_endpoint(&ApiRequest::get("/livez"), started + inner.timeout.min(TIMEOUT)).await);
         }
         self.send_with_deadline(&request, started + inner.nodes_timeout).await
     }
 
     pub(super) async fn send_with_deadline(
         &self,
-        request: &Request,
+        request: &ApiRequest,
         deadline: Instant,
     ) -> Result<RawResponse, ClientError> {
         let first = self.preferred();
@@ -226,7 +226,7 @@ impl Client {
     /// `None` if a retry may succeed.
     pub(super) async fn try_each_endpoint(
         &self,
-        request: &Request,
+        request: &ApiRequest,
         deadline: Instant,
     ) -> Option<Result<RawResponse, ClientError>> {
         let first = self.preferred();
@@ -258,7 +258,7 @@ impl Client {
     pub(crate) async fn attempt(
         &self,
         index: usize,
-        request: &Request,
+        request: &ApiRequest,
         limit: Duration,
     ) -> Result<RawResponse, Failure> {
         let endpoint = &self.inner.endpoints[index];
@@ -270,7 +270,7 @@ impl Client {
         outcome.unwrap_or_else(|_| Err(Failure::Transient(timeout_error(), Duration::ZERO)))
     }
 
-    async fn exchange(&self, endpoint: &str, request: &Request) -> Result<RawResponse, Failure> {
+    async fn exchange(&self, endpoint: &str, request: &ApiRequest) -> Result<RawResponse, Failure> {
         let unreachable = |error| connection_failure(endpoint, &error);
         let mut response = self.begin(endpoint, request).await?;
         let status = response.status();
@@ -292,7 +292,7 @@ impl Client {
     }
 
     /// Sends the request and waits for the response headers.
-    pub(super) async fn begin(&self, endpoint: &str, request: &Request) -> Result<reqwest::Response, Failure> {
+    pub(super) async fn begin(&self, endpoint: &str, request: &ApiRequest) -> Result<reqwest::Response, Failure> {
         let url = format!("{endpoint}{}{}", request.path, request.query);
         let mut outgoing = self.inner.http.request(request.method.clone(), url).header(ACCEPT, request.accept);
         if let Some(authorization) = &self.inner.authorization {

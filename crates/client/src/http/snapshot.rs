@@ -5,7 +5,7 @@ use slotkeeper_core::wire::SnapshotTaken;
 
 use super::failures::Failures;
 use super::send::{Failure, RawResponse, classify_error_response, connection_failure};
-use super::{Client, Request};
+use super::{ApiRequest, Client};
 use crate::ClientError;
 
 /// A snapshot download in progress.
@@ -21,7 +21,7 @@ impl Client {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn take_snapshot(&self) -> Result<SnapshotTaken, ClientError> {
-        self.call(Request::post_empty("/v1/snapshots")).await
+        self.call(ApiRequest::post_empty("/v1/snapshots")).await
     }
 
     /// Starts downloading a snapshot of all committed state from the first available endpoint.
@@ -29,7 +29,7 @@ impl Client {
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn download_snapshot(&self) -> Result<Download, ClientError> {
-        let request = Request::get("/v1/snapshots/latest");
+        let request = ApiRequest::get("/v1/snapshots/latest");
         let mut failures = Failures::default();
         for endpoint in &self.inner.endpoints {
             let attempt = async {

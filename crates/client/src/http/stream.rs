@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use super::send::RESPONSE_MAX_BYTES;
 use super::topology_response::{PollResponse, read_update};
-use super::{Client, RawResponse, Request};
+use super::{ApiRequest, Client, RawResponse};
 use crate::ClientError;
 
 /// Why a stream ended.
@@ -57,7 +57,7 @@ impl TopologyStream {
     pub(super) async fn open(
         client: &Client,
         endpoint: usize,
-        request: Request,
+        request: ApiRequest,
         silence_limit: Duration,
     ) -> Result<Self, StreamEnd> {
         let endpoint = client.endpoints()[endpoint].clone();

@@ -49,7 +49,7 @@ pub struct AdoptRequest {
         deserialize_with = "super::distinct_keys::deserialize",
         skip_serializing_if = "BTreeMap::is_empty"
     )]
-    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, schema::Name>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, schema::NameSchema>))]
     pub zones: BTreeMap<String, Zone>,
     /// Derives the zone from the host name, for nodes that are not listed in `zones`. The pattern has one `{zone}`,
     /// and `*` matches any characters.

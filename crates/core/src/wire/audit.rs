@@ -19,19 +19,19 @@ pub struct AuditView {
     /// Time of the operation.
     pub at: Timestamp,
     /// Principal that performed the operation.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Principal))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::PrincipalSchema))]
     pub by: Principal,
     /// Role that permitted the operation.
     #[cfg_attr(feature = "openapi", schema(schema_with = schema::role))]
     pub role: Role,
     /// The token or session that was used, if any.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::NameSchema>))]
     pub token: Option<TokenId>,
     /// Operation name.
     #[cfg_attr(feature = "openapi", schema(example = "plan.approve"))]
     pub action: String,
     /// Affected cluster, if any.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::NameSchema>))]
     pub cluster: Option<ClusterName>,
     /// Affected plan, node, shard or token, if any.
     pub subject: Option<String>,

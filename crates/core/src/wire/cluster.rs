@@ -17,10 +17,10 @@ use crate::domain::{ClusterId, ClusterName, DriverKind, PlanId, RolloutState};
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ClusterView {
     /// Cluster name.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::NameSchema))]
     pub name: ClusterName,
     /// Unique ID. A cluster that is recreated under the same name has a different ID.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::NameSchema))]
     pub id: ClusterId,
     /// Increases when the cluster is recreated or restored from a backup.
     pub generation: u64,
@@ -31,7 +31,7 @@ pub struct ClusterView {
     /// Creation time.
     pub created_at: Timestamp,
     /// Driver that executes slot moves.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Driver))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::DriverSchema))]
     pub driver: DriverKind,
     /// Review policy and rollout limits.
     pub policy: PolicyBody,
@@ -42,11 +42,11 @@ pub struct ClusterView {
     /// Number of unassigned slots.
     pub unassigned: u32,
     /// ID of the plan being rolled out, if any.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::NameSchema>))]
     pub active_plan: Option<PlanId>,
     /// IDs of all plans that have not ended, in the order in which they would run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::Name>, required = false))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::NameSchema>, required = false))]
     pub queue: Vec<PlanId>,
     /// Status of the active rollout, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -83,10 +83,10 @@ pub struct RolloutBrief {
 #[serde(deny_unknown_fields)]
 pub struct ClusterCreate {
     /// Cluster name.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::NameSchema))]
     pub name: ClusterName,
     /// Driver that executes slot moves.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Driver))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::DriverSchema))]
     pub driver: DriverKind,
     /// Overrides for the driver's default policy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -103,7 +103,7 @@ pub struct ClusterCreate {
 pub struct ClusterPatch {
     /// New driver.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Driver>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::DriverSchema>))]
     pub driver: Option<DriverKind>,
     /// Policy fields to change.
     #[serde(default, skip_serializing_if = "Option::is_none")]

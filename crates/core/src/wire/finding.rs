@@ -28,7 +28,7 @@ pub struct FindingView {
     pub message: String,
     /// IDs of the affected nodes. A finding about a shard has its primary.
     #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::Name>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::NameSchema>))]
     pub nodes: Vec<NodeId>,
     /// What resolves the finding, or `null` if nothing is needed or known.
     pub remedy: Option<RemedyView>,
@@ -38,11 +38,11 @@ pub struct FindingView {
     pub condition: Option<Condition>,
     /// For drift, the first node's shard, or the shard that should own the slots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::NameSchema>))]
     pub shard: Option<ShardId>,
     /// For drift, the affected slots.
     #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::SlotPair>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::SlotPairSchema>))]
     pub ranges: Vec<SlotRange>,
     /// Opaque identifiers of the causes and nodes that an acknowledgement covers. Another one prevents the start.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

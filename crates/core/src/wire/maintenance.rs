@@ -26,7 +26,7 @@ pub struct MaintenanceSelector {
     pub host: Option<Host>,
     /// The nodes in this zone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::NameSchema>))]
     pub zone: Option<Zone>,
 }
 
@@ -139,10 +139,10 @@ pub struct MaintenanceView {
     pub state: MaintenanceState,
     /// The latest plan that moves primaries or takes empty servers back for this maintenance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::NameSchema>))]
     pub plan: Option<PlanId>,
     /// Principal that requested it.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Principal))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::PrincipalSchema))]
     pub by: Principal,
     /// Reason given with the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -161,7 +161,7 @@ pub struct StatusView {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DriftSummary {
     /// The cluster.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::NameSchema))]
     pub cluster: ClusterName,
     /// Counts the nodes in each condition other than `healthy`, and lists the kinds of drift.
     pub message: String,

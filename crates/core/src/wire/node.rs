@@ -38,7 +38,7 @@ impl NodeRole {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeView {
     /// Node ID.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::NameSchema))]
     pub id: NodeId,
     /// The `HOST:PORT` that the controller connects to. Clients also use it, unless `announced` is present.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::AddressText))]
@@ -49,7 +49,7 @@ pub struct NodeView {
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub announced: Option<Address>,
     /// Failure domain.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::NameSchema>))]
     pub zone: Option<Zone>,
     /// Desired state.
     #[cfg_attr(feature = "openapi", schema(schema_with = schema::node_state))]
@@ -63,7 +63,7 @@ pub struct NodeView {
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub maintenance: bool,
     /// Shard that the node belongs to.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::NameSchema))]
     pub shard: ShardId,
     /// Role in the shard.
     #[cfg_attr(feature = "openapi", schema(schema_with = schema::node_role))]
@@ -89,7 +89,7 @@ macro_rules! node_request {
         pub struct $name {
             /// Node ID. Generated if omitted. The `redis` driver uses the server's own ID.
             #[serde(default, skip_serializing_if = "Option::is_none")]
-            #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+            #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::NameSchema>))]
             pub name: Option<NodeId>,
             /// The `HOST:PORT` that clients connect to. Required unless `host` and `port` are given.
             #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -105,7 +105,7 @@ macro_rules! node_request {
             pub port: Option<NonZeroU16>,
             /// Failure domain.
             #[serde(default, skip_serializing_if = "Option::is_none")]
-            #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+            #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::NameSchema>))]
             pub zone: Option<Zone>,
             /// Weight of the new shard. Defaults to 1.
             #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -113,7 +113,7 @@ macro_rules! node_request {
             pub weight: Option<Weight>,
             /// ID of the new shard. Defaults to `name`. If `name` is also omitted, both IDs are generated.
             #[serde(default, skip_serializing_if = "Option::is_none")]
-            #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+            #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::NameSchema>))]
             pub shard: Option<ShardId>,
             /// Add the node as a replica of this shard instead of creating a shard. Takes a shard ID or the `HOST:PORT`
             /// of a node, which can be a primary that the same request adds.
@@ -162,7 +162,7 @@ pub struct NodePatch {
     pub port: Option<NonZeroU16>,
     /// New zone. `null` clears it.
     #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::NameSchema>))]
     pub zone: Option<Option<Zone>>,
     /// Reason to record in the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]

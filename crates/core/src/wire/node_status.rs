@@ -43,7 +43,7 @@ pub struct ServerView {
     #[cfg_attr(feature = "openapi", schema(schema_with = schema::node_role))]
     pub role: NodeRole,
     /// Memory, keys, operations and lag.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::LoadFigures))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::LoadFiguresSchema))]
     pub load: LoadFigures,
 }
 
@@ -56,7 +56,7 @@ pub struct ShardStatusView {
     pub condition: Condition,
     /// The shard's load. Omitted while the primary is unavailable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::LoadFigures>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::LoadFiguresSchema>))]
     pub load: Option<LoadFigures>,
 }
 
@@ -75,7 +75,7 @@ pub struct LoadSample {
     /// Time of the poll.
     pub at: Timestamp,
     /// The load.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::LoadFigures))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::LoadFiguresSchema))]
     pub load: LoadFigures,
 }
 

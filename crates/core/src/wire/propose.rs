@@ -66,7 +66,7 @@ pub struct PlanRequest {
     pub start: bool,
     /// An open plan of the caller that this request corrects. Nothing carries over from it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::NameSchema>))]
     pub replaces: Option<PlanId>,
     /// New weights, by the shard's ID or the `HOST:PORT` of one of its nodes.
     #[serde(
@@ -101,7 +101,7 @@ pub struct PlanRequest {
     pub limits: Option<LimitsPatch>,
     /// ID of a finished plan to revert. Can only be combined with `reason` and `limits`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::NameSchema>))]
     pub revert: Option<PlanId>,
     /// Whether to propose a repair plan, which changes the servers to match the slot owners, replicas and nodes that
     /// the controller has recorded. A slot with no recorded owner is assigned to the shard that serves it, or else to
@@ -133,7 +133,7 @@ pub struct PlanRequest {
 #[serde(deny_unknown_fields)]
 pub struct SlotMoveRequest {
     /// Inclusive slot ranges that do not overlap. Slots that the shard already owns stay.
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::SlotPair>, min_items = 1))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::SlotPairSchema>, min_items = 1))]
     pub ranges: Vec<SlotRange>,
     /// The shard's ID, or the `HOST:PORT` of one of its nodes.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
@@ -206,7 +206,7 @@ pub struct PlanResponse {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PlanItem {
     /// Plan ID.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::NameSchema))]
     pub id: PlanId,
     /// Lifecycle state.
     #[cfg_attr(feature = "openapi", schema(schema_with = schema::plan_state))]
@@ -251,7 +251,7 @@ pub struct PlanItem {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shortfalls: Vec<super::ShortfallView>,
     /// Principal that proposed the plan.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Principal))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::PrincipalSchema))]
     pub author: Principal,
     /// Creation time.
     pub created_at: Timestamp,

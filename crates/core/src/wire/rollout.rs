@@ -140,7 +140,7 @@ pub struct UnhealthyNode {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RolloutView {
     /// Plan ID.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::NameSchema))]
     pub plan: PlanId,
     /// Rollout state.
     #[cfg_attr(feature = "openapi", schema(schema_with = schema::rollout_state))]
@@ -169,7 +169,7 @@ pub struct RolloutView {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<CauseView>,
     /// Principal that started the rollout.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Principal))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::PrincipalSchema))]
     pub started_by: Principal,
     /// Start time.
     pub started_at: Timestamp,

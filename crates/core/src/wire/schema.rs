@@ -80,7 +80,8 @@ fn principal_kind() -> Object {
 
 /// A person, a program that holds a token, or a task of the controller.
 #[derive(ToSchema)]
-pub struct Principal {
+#[schema(as = Principal)]
+pub struct PrincipalSchema {
     /// The kind of principal.
     #[schema(schema_with = principal_kind)]
     pub kind: String,
@@ -94,17 +95,18 @@ pub struct Principal {
     pub subject: Option<String>,
     /// Who created the token of a program. A person remains the creator through any chain of tokens.
     #[schema(no_recursion)]
-    pub created_by: Option<Box<Principal>>,
+    pub created_by: Option<Box<PrincipalSchema>>,
 }
 
 /// A role on some or all clusters.
 #[derive(ToSchema)]
-pub struct Grant {
+#[schema(as = Grant)]
+pub struct GrantSchema {
     /// The role.
     #[schema(schema_with = role)]
     pub role: String,
     /// The clusters on which the role applies, or `null` for all clusters.
-    pub clusters: Option<Vec<Name>>,
+    pub clusters: Option<Vec<NameSchema>>,
 }
 
 /// The schema that lists the serialized values of [`crate::domain::ShardState`].
@@ -158,7 +160,8 @@ pub fn rebalance_by() -> Object {
 /// A name or id: a letter or digit first, then letters, digits, `.`, `_` and `-`.
 #[derive(ToSchema)]
 #[schema(min_length = 1, max_length = 64, pattern = "^[A-Za-z0-9][A-Za-z0-9._-]*$", example = "shard-a")]
-pub struct Name(#[expect(dead_code, reason = "only used to generate the schema")] String);
+#[schema(as = Name)]
+pub struct NameSchema(#[expect(dead_code, reason = "only used to generate the schema")] String);
 
 /// A host name or IP address, without port or brackets.
 #[derive(ToSchema)]
@@ -183,7 +186,8 @@ pub struct SlotNumber(#[expect(dead_code, reason = "only used to generate the sc
 /// An inclusive slot range, `[first, last]`.
 #[derive(ToSchema)]
 #[schema(min_items = 2, max_items = 2, example = json!([0, 5460]))]
-pub struct SlotPair(#[expect(dead_code, reason = "only used to generate the schema")] Vec<SlotNumber>);
+#[schema(as = SlotPair)]
+pub struct SlotPairSchema(#[expect(dead_code, reason = "only used to generate the schema")] Vec<SlotNumber>);
 
 /// A relative share of the slots.
 #[derive(ToSchema)]
@@ -194,7 +198,8 @@ pub struct WeightNumber(#[expect(dead_code, reason = "only used to generate the 
 /// owner of cached values, `manual` leaves each move to an external program, and `none` only changes the slot table.
 #[derive(ToSchema)]
 #[schema(rename_all = "snake_case")]
-pub enum Driver {
+#[schema(as = Driver)]
+pub enum DriverSchema {
     /// Changes ownership without moving data. Intended for caches.
     Cache,
     /// An external program (the mover) claims actions through the HTTP API, executes them and reports the results.
@@ -247,7 +252,8 @@ pub struct DigestText(#[expect(dead_code, reason = "only used to generate the sc
 /// The load of a node, a shard or a cluster. Shards and clusters count their primaries, and have the largest lag of
 /// their replicas.
 #[derive(ToSchema)]
-pub struct LoadFigures {
+#[schema(as = LoadFigures)]
+pub struct LoadFiguresSchema {
     /// Memory in use.
     pub used_bytes: u64,
     /// `maxmemory`. Omitted if it is not set.

@@ -17,7 +17,7 @@ use crate::domain::{
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ShardView {
     /// Shard ID.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::NameSchema))]
     pub id: ShardId,
     /// Relative share of the slots.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::WeightNumber))]
@@ -26,22 +26,22 @@ pub struct ShardView {
     #[cfg_attr(feature = "openapi", schema(schema_with = schema::shard_state))]
     pub state: ShardState,
     /// Primary node.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::NameSchema))]
     pub primary: NodeId,
     /// Replica nodes.
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::Name>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::NameSchema>))]
     pub replicas: Vec<NodeId>,
     /// Number of slots owned.
     pub slots: u32,
     /// Slot ranges owned.
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::SlotPair>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::SlotPairSchema>))]
     pub ranges: Vec<SlotRange>,
     /// Minimum slot count while the shard is active.
     pub min_slots: Option<u16>,
     /// Maximum slot count.
     pub max_slots: Option<u16>,
     /// Slots that must not leave the shard while it owns them.
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::SlotPair>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::SlotPairSchema>))]
     pub pinned: Vec<SlotRange>,
     /// Revision of the shard.
     pub revision: Revision,
@@ -70,7 +70,7 @@ pub struct BoundsPatch {
     pub max_slots: Option<Option<u16>>,
     /// The slot ranges that must stay on this shard. Replaces the previous list. The ranges must not overlap.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<schema::SlotPair>>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<schema::SlotPairSchema>>))]
     pub pinned: Option<Vec<SlotRange>>,
 }
 

@@ -15,13 +15,13 @@ use crate::domain::{Address, Node, NodeId, PlanId, ShardId, Slot, Zone};
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeAddress {
     /// Node ID.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::NameSchema))]
     pub id: NodeId,
     /// The `HOST:PORT` that clients connect to.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::AddressText))]
     pub address: Address,
     /// Failure domain.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::NameSchema>))]
     pub zone: Option<Zone>,
 }
 
@@ -37,7 +37,7 @@ pub struct SlotView {
     #[cfg_attr(feature = "openapi", schema(value_type = schema::SlotNumber))]
     pub slot: Slot,
     /// Owning shard, or `null` if the slot is unassigned.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::NameSchema>))]
     pub shard: Option<ShardId>,
     /// The primary node of the shard that owns the slot, or `null` if the slot is unassigned.
     pub primary: Option<NodeAddress>,
@@ -65,13 +65,13 @@ pub struct ExplainView {
     #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::SlotNumber>))]
     pub slot: Option<Slot>,
     /// Requested shard, if any.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::NameSchema>))]
     pub shard: Option<ShardId>,
     /// The shard that owns the requested slot now, if any.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::NameSchema>))]
     pub owner: Option<ShardId>,
     /// Plan that the explanation refers to, if any.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::NameSchema>))]
     pub plan: Option<PlanId>,
     /// The explanation, one sentence per entry.
     pub explanation: Vec<String>,

@@ -15,13 +15,13 @@ use crate::domain::{ClusterScope, Grants, Principal, PrincipalName, Role, TokenI
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TokenView {
     /// Token ID.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::NameSchema))]
     pub id: TokenId,
     /// The program that holds the token, or the person or program that has signed in.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Principal))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::PrincipalSchema))]
     pub principal: Principal,
     /// Roles of the holder. Only the session of a person can have more than one.
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::Grant>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::GrantSchema>))]
     pub grants: Grants,
     /// Creation time.
     pub created_at: Timestamp,
@@ -37,7 +37,7 @@ pub struct TokenView {
 #[serde(deny_unknown_fields)]
 pub struct TokenCreate {
     /// Name of the program, as shown in plans and audit records. Tokens with the same name are one program.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::NameSchema))]
     pub name: PrincipalName,
     /// Role to grant. `system` and `joiner` are not allowed.
     #[cfg_attr(feature = "openapi", schema(schema_with = schema::role))]
@@ -45,7 +45,7 @@ pub struct TokenCreate {
     /// Limits the token to the 1 to 256 clusters with these names. The clusters need not exist yet. A limited token
     /// cannot manage tokens, members or snapshots. If omitted, the token may access all clusters.
     #[serde(default, skip_serializing_if = "ClusterScope::is_all")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<schema::Name>>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<schema::NameSchema>>))]
     pub clusters: ClusterScope,
     /// Expiry time. If omitted, the token does not expire.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -70,7 +70,7 @@ pub struct TokenCreated {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TokenResponse {
     /// ID of the revoked token.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::NameSchema))]
     pub revoked: TokenId,
 }
 
@@ -115,13 +115,13 @@ pub struct SignInFinish {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WhoAmI {
     /// The caller.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Principal))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::PrincipalSchema))]
     pub principal: Principal,
     /// Roles of the caller. A request is permitted if any of them permits it.
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::Grant>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::GrantSchema>))]
     pub grants: Grants,
     /// Token ID, or `null` for unauthenticated requests in development mode.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::NameSchema>))]
     pub token: Option<TokenId>,
 }
 

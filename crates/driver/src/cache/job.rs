@@ -16,7 +16,7 @@ use tokio::sync::watch;
 
 use super::key_file::{Batch, KeyReader, KeyWriter};
 use super::server::{CALL_TIMEOUT, CacheServer, KeySink, VALUE_BYTES_MAX, ValueError};
-use crate::redis::{ByteRateLimiter, Settings};
+use crate::redis::{ByteRateLimiter, RedisSettings};
 use crate::{Lease, MigrationCounters, StopSignal};
 
 /// Clients that change a key of the batch wait for its locks, so a batch must take only a few milliseconds.
@@ -56,11 +56,11 @@ impl fmt::Display for Protocol {
 #[derive(Debug)]
 pub struct CacheAccess {
     pub(super) protocol: Protocol,
-    pub(super) settings: Settings,
+    pub(super) settings: RedisSettings,
 }
 
 impl CacheAccess {
-    pub(crate) const fn new(protocol: Protocol, mut settings: Settings) -> Self {
+    pub(crate) const fn new(protocol: Protocol, mut settings: RedisSettings) -> Self {
         settings.connect_timeout = CALL_TIMEOUT;
         settings.call_timeout = CALL_TIMEOUT;
         // Redis only estimates the size of a value, and the value can grow after the scan.

@@ -1,8 +1,9 @@
 //! Keeps the keys of a scan in a temporary file. A job that moves or copies the values of a cache server first lists
 //! its keys with a [`KeyWriter`], and then works through them in batches with the [`KeyReader`].
 //!
-//! A job must read a memcached dump as fast as the server sends it: before 1.6.44, a slow reader can corrupt the dump or
-//! crash the server. The keys of a large server would not fit in memory. The file has no name, so it ends with the job.
+//! A job must read a memcached dump as fast as the server sends it: before 1.6.44, a slow reader can corrupt the dump
+//! or crash the server. The keys of a large server would not fit in memory. The file has no name, so it ends with the
+//! job.
 
 use std::io::{self, SeekFrom};
 use std::path::Path;

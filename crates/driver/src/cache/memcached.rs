@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use super::server::{
     CALL_TIMEOUT, CacheServer, Item, KeySink, LOCK_TTL, Storage, VALUE_BYTES_MAX, ValueError, Version, limit_time,
 };
-use crate::redis::{Settings, tcp};
+use crate::redis::{RedisSettings, tcp};
 
 /// The first release with the present syntax of the meta commands.
 const RELEASE_MIN: [u32; 3] = [1, 6, 10];
@@ -50,7 +50,7 @@ pub(super) struct Memcached {
 type Stats = BTreeMap<String, String>;
 
 /// Returns the process ID and the start time of the server at `address`.
-pub(crate) async fn read_run_id(settings: &Settings, address: &Address) -> Option<String> {
+pub(crate) async fn read_run_id(settings: &RedisSettings, address: &Address) -> Option<String> {
     let stats = Memcached::open(settings, address).await.ok()?.read_stats().await.ok()?;
     // Both figures come from one reading of the server's own clock, so their difference is constant.
     let started_at = find_number(&stats, "time")?.checked_sub(find_number(&stats, "uptime")?)?;
@@ -58,7 +58,7 @@ pub(crate) async fn read_run_id(settings: &Settings, address: &Address) -> Optio
 }
 
 impl Memcached {
-    async fn open(settings: &Settings, address: &Address) -> Result<Self, ValueError> {
+    async fn open(settings: &RedisSettings, address: &Address) -> Result<Self, ValueError> {
         let connected = tcp::connect(&settings.networks, &address.host, address.port).await;
         let (stream, _) = connected.map_err(|error| ValueError::Unavailable(error.to_string()))?;
         // A failure only makes the last segment of a pipeline wait.
@@ -121,7 +121,8 @@ impl Memcached {
 
     /// Begins a dump, and reads its first line.
     async fn begin_dump(&mut self, sink: &impl KeySink) -> Result<(), ValueError> {
-        // The walk of the hash table finds every key. That of the LRU lists misses keys that change their list meanwhile.
+        // The walk of the hash table finds every key. That of the LRU lists misses keys that change their list
+        // meanwhile.
         let order = if self.release >= HASH_DUMP_RELEASE_MIN { "hash" } else { "all" };
         let started = Instant::now();
         loop {
@@ -234,7 +235,7 @@ impl Memcached {
 }
 
 impl CacheServer for Memcached {
-    async fn connect(settings: &Settings, address: &Address, _database: u32) -> Result<Self, ValueError> {
+    async fn connect(settings: &RedisSettings, address: &Address, _database: u32) -> Result<Self, ValueError> {
         let mut server = limit_time(address, CALL_TIMEOUT, Self::open(settings, address)).await?;
         let stats = server.read_stats().await?;
         server.release = stats.get("version").map(|text| parse_release(text)).unwrap_or_default();

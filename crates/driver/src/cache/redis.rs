@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use super::server::{CALL_TIMEOUT, CacheServer, Item, KeySink, LOCK_TTL, Storage, ValueError, Version};
 use crate::redis::reply::{bytes, command, field, list, number, text};
-use crate::redis::{Connection, ConnectionError, ErrorReply, Reply, Settings};
+use crate::redis::{Connection, ConnectionError, ErrorReply, RedisSettings, Reply};
 
 /// One `SCAN` of this many keys blocks a server for less than a millisecond.
 const SCAN_COUNT: usize = 500;
@@ -96,7 +96,7 @@ impl Redis {
 }
 
 impl CacheServer for Redis {
-    async fn connect(settings: &Settings, address: &Address, database: u32) -> Result<Self, ValueError> {
+    async fn connect(settings: &RedisSettings, address: &Address, database: u32) -> Result<Self, ValueError> {
         let (term, term_ended) = watch::channel(false);
         let (credentials, _) = settings.access(&address.host, address.port);
         let dial = Connection::dial(settings, credentials, (&address.host, address.port), term_ended);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use slotkeeper_core::domain::Address;
 use tokio::time::timeout;
 
-use crate::redis::Settings;
+use crate::redis::RedisSettings;
 
 /// The TTL of a move lock, from the cache protocol.
 pub(super) const LOCK_TTL: Duration = Duration::from_secs(10);
@@ -77,7 +77,7 @@ pub(super) trait KeySink: Send + Sync {
 /// A connection to one database of a cache server. It must not be used after an error.
 pub(super) trait CacheServer: Sized + Send {
     fn connect(
-        settings: &Settings,
+        settings: &RedisSettings,
         address: &Address,
         database: u32,
     ) -> impl Future<Output = Result<Self, ValueError>> + Send;

@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use slotkeeper_cluster_nodes::{Health, NodeEntry};
+use slotkeeper_cluster_nodes::{FlagHealth, NodeEntry};
 use slotkeeper_core::domain::{Address, Drift, Finding, Node, NodeId, NodeState, Topology};
 
 use super::{SurveyIndex, has_expected_id, members, node_drift};
@@ -103,7 +103,7 @@ fn has_dns_name(node: &Node) -> bool {
 /// Outputs that have no address for `node` are not counted.
 fn majority_address(voters: &[&Reading], node: &NodeId) -> Option<Address> {
     let entries =
-        voters.iter().filter_map(|reading| reading.entry(node)).filter(|entry| entry.health != Health::Addressless);
+        voters.iter().filter_map(|reading| reading.entry(node)).filter(|entry| entry.health != FlagHealth::Addressless);
     let mut tally = BTreeMap::<Address, usize>::new();
     for entry in entries.clone().filter(|entry| entry.connected && entry.port > 0) {
         *tally.entry(Address { host: entry.host.clone()?, port: entry.port }).or_default() += 1;
@@ -154,7 +154,7 @@ pub fn misaddressed<'a>(topology: &Topology, survey: &'a Survey) -> BTreeMap<&'a
         let me = report.own_entry()?;
         let is_current =
             entry.port == me.port && entry.host.as_ref().is_some_and(|host| endpoints.hosts.contains(host));
-        Some(entry.health == Health::Addressless || !is_current)
+        Some(entry.health == FlagHealth::Addressless || !is_current)
     };
     let mut found = BTreeMap::<_, Vec<_>>::new();
     for (&peer, &report) in &members {

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use slotkeeper_cluster_nodes::{Flag, NodeEntry, Role};
+use slotkeeper_cluster_nodes::{Flag, LineRole, NodeEntry};
 use slotkeeper_core::domain::{
     Address, Host, NodeId, NodeState, SLOT_COUNT, ShardId, ShardState, Slot, SlotRange, SlotSet, Topology,
     TopologyShard, is_redis_id, ranges_of,
@@ -16,7 +16,7 @@ use slotkeeper_core::domain::{
 
 use super::claims::Claims;
 use super::members::can_return;
-use super::{ExpectedChanges, Failover, has_expected_id, members};
+use super::{ExpectedChanges, ObservedFailover, has_expected_id, members};
 use crate::nodes::Survey;
 use crate::reading::Reading;
 
@@ -122,11 +122,11 @@ impl<'a> SurveyIndex<'a> {
     pub fn foreign_replication(&self, shard: &ShardId) -> Option<(&'a NodeId, &'a NodeId)> {
         let entry = self.topology.shards.iter().find(|entry| entry.id == *shard)?;
         let nodes = || std::iter::once(&entry.primary).chain(&entry.replicas).map(|node| &node.id);
-        if nodes().any(|node| self.role(node) == Some(&Role::Master)) {
+        if nodes().any(|node| self.role(node) == Some(&LineRole::Master)) {
             return None;
         }
         nodes().find_map(|node| match self.role(node)? {
-            Role::ReplicaOf(upstream) if self.shard_of(upstream) != Some(shard) => Some((node, upstream)),
+            LineRole::ReplicaOf(upstream) if self.shard_of(upstream) != Some(shard) => Some((node, upstream)),
             _ => None,
         })
     }
@@ -158,7 +158,7 @@ impl<'a> SurveyIndex<'a> {
         // that role: after a failover, the repair does read keys from the promoted replica.
         let mut replicas: BTreeMap<&NodeId, &ShardId> = BTreeMap::new();
         for shard in &self.topology.shards {
-            if self.role(&shard.primary.id) == Some(&Role::Master) {
+            if self.role(&shard.primary.id) == Some(&LineRole::Master) {
                 replicas.extend(shard.replicas.iter().map(|node| (&node.id, &shard.id)));
             }
         }
@@ -270,7 +270,7 @@ impl<'a> SurveyIndex<'a> {
     }
 
     /// Returns the role that a node reports for itself.
-    pub fn role(&self, node: &NodeId) -> Option<&'a Role> {
+    pub fn role(&self, node: &NodeId) -> Option<&'a LineRole> {
         self.reading(node)?.own_entry().map(|me| &me.role)
     }
 
@@ -279,9 +279,9 @@ impl<'a> SurveyIndex<'a> {
     }
 
     /// Returns the shard's failover if the promoted replica and a majority of the primaries confirm it.
-    pub fn failover(&self, shard: &TopologyShard) -> Option<Failover> {
+    pub fn failover(&self, shard: &TopologyShard) -> Option<ObservedFailover> {
         let to = shard.replicas.iter().map(|node| &node.id).find(|node| self.is_confirmed_primary(node, shard))?;
-        Some(Failover { shard: shard.id.clone(), from: shard.primary.id.clone(), to: to.clone() })
+        Some(ObservedFailover { shard: shard.id.clone(), from: shard.primary.id.clone(), to: to.clone() })
     }
 
     /// Whether `node` has become the primary of `shard`, and has left no slot to the shard's recorded nodes.
@@ -294,7 +294,7 @@ impl<'a> SurveyIndex<'a> {
 
     /// Whether `node` and a majority of the primaries say that it has replaced the recorded primary of `shard`.
     fn is_confirmed_primary(&self, node: &NodeId, shard: &TopologyShard) -> bool {
-        if self.role(node) != Some(&Role::Master) {
+        if self.role(node) != Some(&LineRole::Master) {
             return false;
         }
         let old = &shard.primary.id;

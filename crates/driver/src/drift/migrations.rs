@@ -8,7 +8,7 @@
 //! - Replicas have swapped shards. Each is then the only replica of its new primary, and a repair would leave those
 //!   primaries without a copy while their replicas synchronize.
 
-use slotkeeper_cluster_nodes::Role;
+use slotkeeper_cluster_nodes::LineRole;
 use slotkeeper_core::domain::{Node, NodeId, NodeState, ShardId, Topology, TopologyShard};
 
 use super::ExpectedChanges;
@@ -18,7 +18,7 @@ use crate::nodes::Survey;
 
 /// A replica that the servers have moved to another shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReplicaMigration {
+pub struct ObservedMigration {
     /// The replica.
     pub node: NodeId,
     /// Its recorded shard.
@@ -34,7 +34,7 @@ pub fn replica_migrations(
     topology: &Topology,
     survey: &Survey,
     expected_changes: &ExpectedChanges,
-) -> Vec<ReplicaMigration> {
+) -> Vec<ObservedMigration> {
     let index = SurveyIndex::new(topology, survey);
     let mut migrations = Vec::new();
     // The nodes of a shard that is being drained must stay together, because its plan removes them.
@@ -46,7 +46,7 @@ pub fn replica_migrations(
             let Some(actual) = find_actual_shard(&index, home, &replica.id) else { continue };
             if is_active(&actual.primary) {
                 let (from, to) = (home.id.clone(), actual.id.clone());
-                migrations.push(ReplicaMigration { node: replica.id.clone(), from, to });
+                migrations.push(ObservedMigration { node: replica.id.clone(), from, to });
             }
         }
     }
@@ -54,7 +54,7 @@ pub fn replica_migrations(
         return swap;
     }
     // Any other replica stands in for one that is down. A repair moves it back when that one has returned.
-    migrations.retain(|migration| index.role(&migration.node) == Some(&Role::Master));
+    migrations.retain(|migration| index.role(&migration.node) == Some(&LineRole::Master));
     migrations
 }
 
@@ -66,14 +66,14 @@ fn is_active(node: &Node) -> bool {
 fn find_actual_shard<'a>(index: &SurveyIndex<'a>, home: &TopologyShard, node: &NodeId) -> Option<&'a TopologyShard> {
     let mut others = index.topology.shards.iter().filter(|shard| shard.id != home.id);
     match index.role(node)? {
-        Role::ReplicaOf(primary) => others.find(|shard| shard.primary.id == *primary && index.claims.has(primary)),
-        Role::Master => others.find(|shard| index.has_taken_over(node, shard)),
+        LineRole::ReplicaOf(primary) => others.find(|shard| shard.primary.id == *primary && index.claims.has(primary)),
+        LineRole::Master => others.find(|shard| index.has_taken_over(node, shard)),
         _ => None,
     }
 }
 
 /// Returns migrations that form a cycle of shards, and therefore leave each shard with as many replicas as it had.
-fn find_swap(migrations: &[ReplicaMigration]) -> Option<Vec<ReplicaMigration>> {
+fn find_swap(migrations: &[ObservedMigration]) -> Option<Vec<ObservedMigration>> {
     for first in migrations {
         let mut cycle = vec![first.clone()];
         let mut shard = &first.to;

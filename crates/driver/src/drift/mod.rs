@@ -30,7 +30,7 @@ mod stray_keys;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_cluster_nodes::{Health, NodeEntry, Role};
+use slotkeeper_cluster_nodes::{FlagHealth, LineRole, NodeEntry};
 use slotkeeper_core::domain::{
     Absence, Address, Condition, Drift, Finding, FindingCode, Node, NodeId, NodeState, Outage, Remedy, ShardId, Slot,
     SlotSet, Topology, TopologyShard, Until, WrongRole,
@@ -42,7 +42,7 @@ pub(crate) use self::index::count_recorded_slots;
 pub use self::lost::{LostMoves, find_lost_moves};
 pub use self::members::can_return;
 pub(super) use self::members::{has_expected_id, live_shards, members};
-pub use self::migrations::{ReplicaMigration, replica_migrations};
+pub use self::migrations::{ObservedMigration, replica_migrations};
 pub(crate) use self::repairs::is_taken_for_primary;
 pub use self::repairs::{find_new_identities, find_replaced_nodes, find_unmet, node_repairs};
 pub use self::stray_keys::COVERED_MAX;
@@ -77,14 +77,14 @@ impl ExpectedChanges {
     }
 
     /// Returns whether the controller itself requested this failover.
-    fn promotes(&self, failover: &Failover) -> bool {
+    fn promotes(&self, failover: &ObservedFailover) -> bool {
         [&failover.from, &failover.to].into_iter().all(|node| self.roles.contains(node))
     }
 }
 
 /// A change of primary within a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failover {
+pub struct ObservedFailover {
     /// The shard.
     pub shard: ShardId,
     /// The recorded primary.
@@ -143,7 +143,7 @@ pub fn drift(topology: &Topology, survey: &Survey, expected_changes: &ExpectedCh
 
 /// Returns the unplanned failovers that both the new primary and a majority of the primaries confirm.
 #[must_use]
-pub fn failovers(topology: &Topology, survey: &Survey, expected_changes: &ExpectedChanges) -> Vec<Failover> {
+pub fn failovers(topology: &Topology, survey: &Survey, expected_changes: &ExpectedChanges) -> Vec<ObservedFailover> {
     let index = SurveyIndex::new(topology, survey);
     let found = topology.shards.iter().filter_map(|shard| index.failover(shard));
     found.filter(|failover| !expected_changes.promotes(failover)).collect()
@@ -394,7 +394,7 @@ fn misinformed_replicas(topology: &Topology, survey: &Survey) -> Vec<Drift> {
 fn explain_down_replica(survey: &Survey, node: &Node) -> Option<Finding> {
     let report = survey.report(&node.id).filter(|report| report.facts.serves == Some(false))?;
     let replica = node.to_string();
-    if let Some(owner) = report.slot_owners().find(|entry| entry.health == Health::Failed) {
+    if let Some(owner) = report.slot_owners().find(|entry| entry.health == FlagHealth::Failed) {
         return Some(Finding::OwnerFlaggedFailed { replica, owner: survey.nodes.get(&owner.id)?.address.to_string() });
     }
     let unknown: SlotSet = Slot::all().filter(|slot| report.owner(*slot).is_none()).collect();
@@ -422,7 +422,7 @@ fn roles(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Dri
     let mut found = Vec::new();
     for shard in &index.topology.shards {
         let failover = index.failover(shard);
-        if let Some(Failover { from, to, .. }) =
+        if let Some(ObservedFailover { from, to, .. }) =
             failover.as_ref().filter(|failover| !expected_changes.promotes(failover))
         {
             let finding = Finding::Failover { shard: shard.id.clone(), from: index.name(from), to: index.name(to) };
@@ -435,17 +435,17 @@ fn roles(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Dri
             let may_follow_others = may_follow_another_shard(index.topology, shard, node);
             let can_reattach = || repairs::can_reattach(index, shard, &node.id);
             let wrong_role = match role {
-                Role::ReplicaOf(primary) if may_follow_others && !index.is_unreachable_owner(primary) => continue,
-                Role::ReplicaOf(primary) if index.shard_of(primary) != Some(&shard.id) => {
+                LineRole::ReplicaOf(primary) if may_follow_others && !index.is_unreachable_owner(primary) => continue,
+                LineRole::ReplicaOf(primary) if index.shard_of(primary) != Some(&shard.id) => {
                     WrongRole::FollowsOtherShard(index.name(primary))
                 }
-                Role::ReplicaOf(_) if is_primary && failover.is_none() => WrongRole::Demoted,
-                Role::Master if !is_primary => WrongRole::Promoted,
-                Role::ReplicaOf(_) if is_taken_for_primary(index.survey, &node.id) => WrongRole::TakenForPrimary,
-                Role::ReplicaOf(other) if *other == shard.primary.id && can_reattach() => {
+                LineRole::ReplicaOf(_) if is_primary && failover.is_none() => WrongRole::Demoted,
+                LineRole::Master if !is_primary => WrongRole::Promoted,
+                LineRole::ReplicaOf(_) if is_taken_for_primary(index.survey, &node.id) => WrongRole::TakenForPrimary,
+                LineRole::ReplicaOf(other) if *other == shard.primary.id && can_reattach() => {
                     WrongRole::FollowsOldAddress(index.name(other))
                 }
-                Role::ReplicaOf(other) if !expected_changes.roles.contains(other) && can_reattach() => {
+                LineRole::ReplicaOf(other) if !expected_changes.roles.contains(other) && can_reattach() => {
                     WrongRole::FollowsReplica(index.name(other))
                 }
                 _ => continue,
@@ -457,7 +457,7 @@ fn roles(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Dri
                 index.topology.table.count_of(&shard.id) == 0 || node.state != NodeState::Active && !is_primary;
             let remedy = match role {
                 _ if repairs::can_reattach(index, shard, &node.id) => Remedy::Repair,
-                Role::ReplicaOf(other) if index.is_unreachable_owner(other) => remedies::import(index),
+                LineRole::ReplicaOf(other) if index.is_unreachable_owner(other) => remedies::import(index),
                 _ if is_drained && !index.claims.has(&node.id) => remove(index, &node.id),
                 _ if index.is_second_primary(&shard.id, &node.id, expected_changes) => Remedy::Repair,
                 _ => remedies::import(index),
@@ -553,7 +553,7 @@ fn unknown_node_drift(
 fn marked_failed(index: &SurveyIndex<'_>, found: &[Drift]) -> Vec<Drift> {
     let mut failed: BTreeMap<&NodeId, Vec<&NodeId>> = BTreeMap::new();
     for (observer, reading) in index.primaries() {
-        for entry in reading.entries().filter(|entry| entry.health == Health::Failed) {
+        for entry in reading.entries().filter(|entry| entry.health == FlagHealth::Failed) {
             if index.reading(&entry.id).is_some() && !index.is_lost(&entry.id) {
                 failed.entry(&entry.id).or_default().push(observer);
             }

@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_cluster_nodes::{Health, NodeEntry, Role};
+use slotkeeper_cluster_nodes::{FlagHealth, LineRole, NodeEntry};
 use slotkeeper_core::domain::{NodeId, NodeRepair, NodeState, Topology, TopologyShard};
 
 use super::index::SurveyIndex;
@@ -61,7 +61,7 @@ pub fn find_new_identities(topology: &Topology, survey: &Survey) -> BTreeMap<Nod
 #[must_use]
 pub fn find_replaced_nodes(survey: &Survey) -> BTreeSet<NodeId> {
     let entries = survey.reports().flat_map(|(_, report)| report.entries());
-    entries.filter(|node| node.health == Health::Addressless).map(|node| node.id.clone()).collect()
+    entries.filter(|node| node.health == FlagHealth::Addressless).map(|node| node.id.clone()).collect()
 }
 
 /// Whether the nodes can forget a node once the other repairs have run: it is not in the topology, is down, owns no
@@ -69,7 +69,7 @@ pub fn find_replaced_nodes(survey: &Survey) -> BTreeSet<NodeId> {
 pub(super) fn is_ghost(index: &SurveyIndex<'_>, node: &NodeId) -> bool {
     let entries = || index.readings.iter().filter_map(|(_, reading)| reading.entry(node));
     let must_stay = |id: &NodeId| {
-        matches!(index.role(id), Some(Role::ReplicaOf(primary)) if primary == node)
+        matches!(index.role(id), Some(LineRole::ReplicaOf(primary)) if primary == node)
             && !index.topology.shards.iter().any(|shard| can_reattach(index, shard, id))
     };
     index.shard_of(node).is_none()
@@ -106,14 +106,14 @@ pub(super) fn can_reattach(index: &SurveyIndex<'_>, shard: &TopologyShard, node:
         return false;
     }
     // The recorded primary must still be the shard's primary, as far as the nodes tell.
-    index.role(&shard.primary.id).is_none_or(|role| *role == Role::Master) && index.failover(shard).is_none()
+    index.role(&shard.primary.id).is_none_or(|role| *role == LineRole::Master) && index.failover(shard).is_none()
 }
 
 /// Whether `node` does not replicate the primary of `shard` properly, and is not needed in its present role.
 fn is_detached_and_free(index: &SurveyIndex<'_>, shard: &TopologyShard, node: &NodeId) -> bool {
     let primary = &shard.primary.id;
     let followed = match index.role(node) {
-        Some(Role::ReplicaOf(followed)) => followed,
+        Some(LineRole::ReplicaOf(followed)) => followed,
         Some(_) => return !index.claims.has(node),
         None => return index.list_isolated().any(|id| id == node),
     };
@@ -139,5 +139,9 @@ fn is_detached_and_free(index: &SurveyIndex<'_>, shard: &TopologyShard, node: &N
 
 /// Returns how many nodes say that they replicate `primary`.
 fn count_replicas(index: &SurveyIndex<'_>, primary: &NodeId) -> usize {
-    index.readings.iter().filter(|(id, _)| matches!(index.role(id), Some(Role::ReplicaOf(id)) if id == primary)).count()
+    index
+        .readings
+        .iter()
+        .filter(|(id, _)| matches!(index.role(id), Some(LineRole::ReplicaOf(id)) if id == primary))
+        .count()
 }

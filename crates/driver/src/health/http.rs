@@ -13,17 +13,18 @@ use slotkeeper_core::domain::{HealthPolicy, Node, ProbeKind};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use super::{ERROR_CHARS_MAX, ProbeError};
-use crate::redis::{Origin, Settings, Tls, Trust, tcp, tls};
+use crate::redis::{Origin, RedisSettings, RedisTls, Trust, tcp, tls};
 
 /// Tells the node under which address the topology lists it.
 const NODE_HEADER: &str = "slotkeeper-node";
 
 /// Reading the system's certificates takes too long to repeat it for each probe.
-static SYSTEM_TRUST: LazyLock<Result<ClientConfig, String>> =
-    LazyLock::new(|| tls::config(&Tls { trust: Trust::SystemRoots, identity: None, server_name: None }, Origin::File));
+static SYSTEM_TRUST: LazyLock<Result<ClientConfig, String>> = LazyLock::new(|| {
+    tls::config(&RedisTls { trust: Trust::SystemRoots, identity: None, server_name: None }, Origin::File)
+});
 
 /// Sends a `GET` request to `node`, and fails unless its status is 2xx. The caller sets the time limit.
-pub(super) async fn probe(settings: &Settings, policy: &HealthPolicy, node: &Node) -> Result<(), ProbeError> {
+pub(super) async fn probe(settings: &RedisSettings, policy: &HealthPolicy, node: &Node) -> Result<(), ProbeError> {
     let addresses = tcp::resolve(&settings.networks, &node.host, node.port).await?;
     let mut authority = node.to_string();
     let tls_config = match (policy.probe, settings.access(&node.host, node.port)) {

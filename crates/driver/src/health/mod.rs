@@ -22,7 +22,7 @@ use tokio::time::timeout;
 
 pub use super::cache::Protocol;
 use super::cache::{CacheAccess, read_run_id};
-use super::redis::{Connection, ConnectionError, ErrorReply, Settings, tcp};
+use super::redis::{Connection, ConnectionError, ErrorReply, RedisSettings, tcp};
 
 const LINE_BYTES_MAX: u64 = 1024;
 const ERROR_CHARS_MAX: usize = 200;
@@ -32,7 +32,7 @@ const OTHER_PROBES: &str = "a cache with a password or TLS needs the probe `redi
 
 /// Whether a cache server accepts writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Access {
+pub enum WriteAccess {
     /// The server accepts writes.
     Writable,
     /// The server is a read-only Redis replica.
@@ -47,13 +47,13 @@ pub struct CacheServer {
     /// The protocol of the server's reply.
     pub protocol: Protocol,
     /// Whether the server accepts writes.
-    pub access: Access,
+    pub access: WriteAccess,
 }
 
 impl CacheServer {
-    const MEMCACHED: Self = Self { protocol: Protocol::Memcached, access: Access::Writable };
+    const MEMCACHED: Self = Self { protocol: Protocol::Memcached, access: WriteAccess::Writable };
 
-    const fn redis(access: Access) -> Self {
+    const fn redis(access: WriteAccess) -> Self {
         Self { protocol: Protocol::Redis, access }
     }
 }
@@ -114,17 +114,17 @@ impl ReplicationSource {
 /// Sends health probes and failover commands to cache servers. Connects only to addresses that the Redis driver's
 /// settings allow.
 #[derive(Debug)]
-pub struct Prober(ArcSwap<Settings>);
+pub struct Prober(ArcSwap<RedisSettings>);
 
 impl Prober {
     /// Creates a prober. The credentials apply only to Redis servers, and the TLS settings also to HTTPS probes.
     #[must_use]
-    pub fn new(settings: Settings) -> Self {
+    pub fn new(settings: RedisSettings) -> Self {
         Self(ArcSwap::from_pointee(adapt_to_probes(settings)))
     }
 
     /// Replaces the settings, for example after a password has changed.
-    pub fn set_settings(&self, settings: Settings) {
+    pub fn set_settings(&self, settings: RedisSettings) {
         self.0.store(Arc::new(adapt_to_probes(settings)));
     }
 
@@ -150,7 +150,7 @@ impl Prober {
     /// nothing, because a replica, a Sentinel and a node of a Redis Cluster also reply to `PING`.
     ///
     /// # Errors
-    /// Fails as [`Self::probe`] does, or if Redis refuses the write for a reason that [`Access`] does not list.
+    /// Fails as [`Self::probe`] does, or if Redis refuses the write for a reason that [`WriteAccess`] does not list.
     pub async fn probe_cache(&self, policy: &HealthPolicy, node: &Node) -> Result<Option<CacheServer>, ProbeError> {
         match policy.probe {
             ProbeKind::Auto => with_timeout(policy, self.identify(node)).await.map(Some),
@@ -178,10 +178,10 @@ impl Prober {
         let Some(server) = self.probe_cache(policy, node).await? else {
             return Err(ProbeError::Inconclusive(format!("the {} probe sends no commands", policy.probe.as_str())));
         };
-        let mut settings = Settings::clone(&self.0.load());
+        let mut settings = RedisSettings::clone(&self.0.load());
         if policy.probe == ProbeKind::Auto {
             // Only the probe `redis` entrusts the servers with the controller's credentials.
-            settings = Settings { networks: settings.networks, ..Settings::default() };
+            settings = RedisSettings { networks: settings.networks, ..RedisSettings::default() };
         }
         Ok(CacheAccess::new(server.protocol, settings))
     }
@@ -285,7 +285,7 @@ impl Prober {
         let needs_password = || ProbeError::Inconclusive(format!("the server requires a password; {OTHER_PROBES}"));
         match (line.as_str(), ErrorReply::parse(&line)) {
             ("ERROR\r\n", _) => Ok(CacheServer::MEMCACHED),
-            (":0\r\n", _) => Ok(CacheServer::redis(Access::Writable)),
+            (":0\r\n", _) => Ok(CacheServer::redis(WriteAccess::Writable)),
             ("CLIENT_ERROR unauthenticated\r\n", _) => Err(needs_password()),
             (_, Some(reply)) if reply.is_denied() => Err(needs_password()),
             (_, Some(reply)) => interpret_refusal(&reply).map(CacheServer::redis),
@@ -295,14 +295,14 @@ impl Prober {
     }
 
     /// Deletes the unused keys as the controller's Redis user.
-    async fn try_write(&self, node: &Node) -> Result<Access, ProbeError> {
+    async fn try_write(&self, node: &Node) -> Result<WriteAccess, ProbeError> {
         let (_term, term_ended) = watch::channel(false);
         let connection = self.dial_redis(node, term_ended).await?;
         // A replica that is still loading its data would reply only `READONLY` to the write.
         connection.call(&redis::cmd("PING")).await?;
         match connection.call(redis::cmd("DEL").arg(UNUSED_KEYS.as_slice())).await {
-            Ok(_) => Ok(Access::Writable),
-            Err(ConnectionError::Denied { .. }) => Ok(Access::Unknown),
+            Ok(_) => Ok(WriteAccess::Writable),
+            Err(ConnectionError::Denied { .. }) => Ok(WriteAccess::Unknown),
             Err(ConnectionError::Server { reply, .. }) => interpret_refusal(&reply),
             Err(error) => Err(error.into()),
         }
@@ -338,9 +338,9 @@ async fn read_reply(mut stream: TcpStream, request: &str) -> std::io::Result<Str
 }
 
 /// Explains why Redis has refused a write. Does not quote the reply, for the reason that [`read_reply`] gives.
-fn interpret_refusal(reply: &ErrorReply) -> Result<Access, ProbeError> {
+fn interpret_refusal(reply: &ErrorReply) -> Result<WriteAccess, ProbeError> {
     let reason = match (reply.code(), reply.condition()) {
-        ("READONLY", _) => return Ok(Access::ReadOnly),
+        ("READONLY", _) => return Ok(WriteAccess::ReadOnly),
         ("CROSSSLOT" | "CLUSTERDOWN" | "MOVED", _) => "runs in cluster mode, but a cache needs standalone servers",
         ("DENIED", _) => "runs in protected mode",
         (_, Condition::RefusingConnections) => "has reached its limit of clients",
@@ -352,7 +352,7 @@ fn interpret_refusal(reply: &ErrorReply) -> Result<Access, ProbeError> {
     Err(ProbeError::Failed(format!("the server {reason}")))
 }
 
-const fn adapt_to_probes(mut settings: Settings) -> Settings {
+const fn adapt_to_probes(mut settings: RedisSettings) -> RedisSettings {
     // Effectively disable the connection's own timeouts. Each call uses the timeout of the health policy instead.
     settings.connect_timeout = Duration::from_secs(3600);
     settings.call_timeout = settings.connect_timeout;

@@ -62,7 +62,7 @@ pub enum Trust {
 
 /// TLS settings. Certificates and keys are PEM-encoded.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Tls {
+pub struct RedisTls {
     /// How to verify the servers.
     pub trust: Trust,
     /// The client certificate and key for mutual TLS.
@@ -71,7 +71,7 @@ pub struct Tls {
     pub server_name: Option<String>,
 }
 
-impl fmt::Debug for Tls {
+impl fmt::Debug for RedisTls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Tls").field("server_name", &self.server_name).finish_non_exhaustive()
     }
@@ -146,15 +146,15 @@ impl Origin {
 
 /// Settings of the driver.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct RedisSettings {
     /// The credentials, or `None` for the default user without a password.
     pub credentials: Option<Credentials>,
     /// The TLS settings, or `None` for plain TCP.
-    pub tls: Option<Tls>,
+    pub tls: Option<RedisTls>,
     /// Where `credentials` and `tls` come from.
     pub origin: Origin,
     /// Per-server overrides. The first match replaces both `credentials` and `tls`.
-    pub overrides: Vec<Access>,
+    pub overrides: Vec<ServerAccess>,
     /// The addresses that the driver may connect to.
     pub networks: Networks,
     /// The permitted migration methods.
@@ -176,7 +176,7 @@ pub struct Settings {
     pub failpoints: Failpoints,
 }
 
-impl Default for Settings {
+impl Default for RedisSettings {
     fn default() -> Self {
         Self {
             credentials: None,
@@ -196,10 +196,10 @@ impl Default for Settings {
     }
 }
 
-impl Settings {
+impl RedisSettings {
     /// Returns the credentials and TLS settings for a server.
     #[must_use]
-    pub fn access(&self, host: &Host, port: u16) -> (Option<&Credentials>, Option<&Tls>) {
+    pub fn access(&self, host: &Host, port: u16) -> (Option<&Credentials>, Option<&RedisTls>) {
         match self.access_of(host, port) {
             Some(access) => (access.credentials.as_ref(), access.tls.as_ref()),
             None => (self.credentials.as_ref(), self.tls.as_ref()),
@@ -211,10 +211,10 @@ impl Settings {
     #[must_use]
     pub fn table(&self, host: &Host, port: u16) -> String {
         let main = self.origin.select("[redis]", "this command");
-        self.access_of(host, port).map_or_else(|| main.to_owned(), |access| Access::table(&access.servers))
+        self.access_of(host, port).map_or_else(|| main.to_owned(), |access| ServerAccess::table(&access.servers))
     }
 
-    fn access_of(&self, host: &Host, port: u16) -> Option<&Access> {
+    fn access_of(&self, host: &Host, port: u16) -> Option<&ServerAccess> {
         self.overrides.iter().find(|access| access.servers.iter().any(|servers| servers.contains(host, port)))
     }
 }
@@ -287,16 +287,16 @@ impl Networks {
 
 /// Credentials and TLS settings for a subset of the servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Access {
+pub struct ServerAccess {
     /// The servers to which the override applies.
-    pub servers: Vec<Addresses>,
+    pub servers: Vec<AddressPattern>,
     /// The credentials, or `None` for the default user without a password.
     pub credentials: Option<Credentials>,
     /// The TLS settings, or `None` for plain TCP.
-    pub tls: Option<Tls>,
+    pub tls: Option<RedisTls>,
 }
 
-impl Access {
+impl ServerAccess {
     /// Returns the text by which error messages identify the `[[redis.access]]` TOML table that lists `servers`.
     #[must_use]
     pub fn table(servers: &[impl fmt::Display]) -> String {
@@ -311,7 +311,7 @@ impl Access {
 /// A pattern for registered node addresses: `10.2.0.0/16`, `10.2.0.7`, `cache-1.example.com` or `*.example.com`. A port
 /// is optional, as in `10.2.0.7:6380` or `[fd00::7]:6380`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Addresses {
+pub struct AddressPattern {
     /// The pattern as configured.
     text: String,
     hosts: Hosts,
@@ -326,7 +326,7 @@ enum Hosts {
     Suffix(String),
 }
 
-impl Addresses {
+impl AddressPattern {
     /// Returns whether the pattern matches a server. Host names are not resolved.
     #[must_use]
     pub fn contains(&self, host: &Host, port: u16) -> bool {
@@ -341,7 +341,7 @@ impl Addresses {
     }
 }
 
-impl fmt::Display for Addresses {
+impl fmt::Display for AddressPattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)
     }
@@ -352,7 +352,7 @@ fn normalize_host(name: &str) -> String {
     name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase()
 }
 
-impl FromStr for Addresses {
+impl FromStr for AddressPattern {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -442,12 +442,12 @@ mod tests {
     #[test]
     fn secrets_are_not_printed() {
         let credentials = Credentials { username: Some("mover".into()), password: Secret::new("canary") };
-        let tls = Tls {
+        let tls = RedisTls {
             trust: Trust::Ca(b"canary".to_vec()),
             identity: Some((vec![], Secret::new("canary"))),
             server_name: None,
         };
-        let settings = Settings { credentials: Some(credentials), tls: Some(tls), ..Settings::default() };
+        let settings = RedisSettings { credentials: Some(credentials), tls: Some(tls), ..RedisSettings::default() };
         let debug = format!("{settings:?}");
         assert!(!debug.contains("canary") && debug.contains("mover"), "{debug}");
     }
@@ -472,7 +472,7 @@ mod tests {
             ("*.example.com", "example.com", 6379, false),
             ("*.example.com", "badexample.com", 6379, false),
         ] {
-            let found = servers.parse::<Addresses>().unwrap().contains(&Host::new(host).unwrap(), port);
+            let found = servers.parse::<AddressPattern>().unwrap().contains(&Host::new(host).unwrap(), port);
             assert_eq!(found, expected, "{servers} {host}:{port}");
         }
         for bad in [
@@ -490,7 +490,7 @@ mod tests {
             "a:1:2",
             ":6379",
         ] {
-            assert!(bad.parse::<Addresses>().unwrap_err().contains("invalid server pattern"), "{bad}");
+            assert!(bad.parse::<AddressPattern>().unwrap_err().contains("invalid server pattern"), "{bad}");
         }
     }
 }

@@ -265,7 +265,8 @@ impl<'a> Replicas<'a> {
     }
 }
 
-/// Runs `queries` in order until `needed` of them have succeeded. Only a failure or a silence starts more than that many.
+/// Runs `queries` in order until `needed` of them have succeeded. Only a failure or a silence starts more than that
+/// many.
 ///
 /// # Errors
 /// Returns the failures if too few queries are left.

@@ -59,17 +59,17 @@ use self::actions::assign::{AssignmentKind, SlotAssignment};
 use self::actions::atomic::busy_shards::BusyShards;
 use self::actions::atomic::capability::DialectCache;
 use self::actions::atomic::fallback::FailedRoutes;
-use self::actions::atomic::{AtomicMigration, Outcome};
+use self::actions::atomic::{AtomicMigration, AtomicOutcome};
 use self::actions::classic::{ClassicMigration, RetryState, check_returned};
-use self::actions::completion::{Completion, Verdict};
+use self::actions::completion::{Completion, CompletionResult};
 use self::actions::former_primary::{Recovery, close_on_replica};
 use self::actions::loss_check::LossCheck;
 use self::actions::replica_migration::Suspensions;
 use self::actions::stray_keys::KeyCollection;
 use self::actions::{arrivals, membership, promotion, roles};
 pub use self::config::{
-    Access, ActionTimeouts, Addresses, Credentials, MethodSetting, Network, Networks, Origin, Secret, Settings, Tls,
-    Trust,
+    ActionTimeouts, AddressPattern, Credentials, MethodSetting, Network, Networks, Origin, RedisSettings, RedisTls,
+    Secret, ServerAccess, Trust,
 };
 pub use self::conn::connection::Connection;
 pub use self::conn::error::{ConnectionError, ErrorReply, Reply};
@@ -78,7 +78,7 @@ pub(super) use self::conn::{reply, tcp, tls};
 pub use self::failpoints::Failpoints;
 use self::migration_state::MigrationState;
 pub use self::nodes::Servers;
-pub use self::probe::{NodeError, NodeProbe, Scope, member_ids, members, probe_primaries, probe_primary};
+pub use self::probe::{NodeError, NodeProbe, ProbeScope, member_ids, members, probe_primaries, probe_primary};
 pub use self::throttle::ByteRateLimiter;
 use self::wait::{Interval, PollTimer};
 use crate::hold::{Hold, HoldRequest};
@@ -293,12 +293,12 @@ impl Redis {
             let timer = repetition.get_or_insert_with(|| PollTimer::start(HAND_OVER_DELAY));
             let repeating_for = timer.elapsed();
             match self.complete(job, (Some(from), to), &moved, &loss_check).await? {
-                Verdict::Confirmed => break unmoved,
+                CompletionResult::Confirmed => break unmoved,
                 // The source or the target failed over to a replica that had not learned of the slots.
-                Verdict::NotOwned(_) if repeating_for < hints::stall_timeout(&self.pool, job) => {
+                CompletionResult::NotOwned(_) if repeating_for < hints::stall_timeout(&self.pool, job) => {
                     timer.pause().await;
                 }
-                Verdict::NotOwned(reason) => return Err(DriverError::Incomplete(reason)),
+                CompletionResult::NotOwned(reason) => return Err(DriverError::Incomplete(reason)),
             }
         };
         if !unmoved.is_empty() {
@@ -334,7 +334,7 @@ impl Redis {
         (former, owner): (Option<&TopologyShard>, &TopologyShard),
         slots: &[Slot],
         loss_check: &LossCheck,
-    ) -> Result<Verdict, DriverError> {
+    ) -> Result<CompletionResult, DriverError> {
         Completion { pool: &self.pool, job, former, owner, slots, loss_check }.run().await
     }
 
@@ -357,8 +357,8 @@ impl Redis {
             let message = format!("{node} restarted while it had the only copy of the slots");
             job.report_data_loss(Loss::Possible, &recovery.slots.iter().copied().collect(), &message);
         }
-        // Run the recovery as a rollback job without the stop signal, so that an abort or a pause cannot leave the slots
-        // on the former primary.
+        // Run the recovery as a rollback job without the stop signal, so that an abort or a pause cannot leave the
+        // slots on the former primary.
         let stop = StopSignal::default();
         let mut job = Job { direction: Direction::Back, ending: false, stop, checkpoint: None, ..job.clone() };
         // The job can be older than the failover. The target's keys in these slots then are not stray keys.
@@ -373,7 +373,7 @@ impl Redis {
         result.map_err(|error| incomplete(error.reason()))?;
         let verdict = self.complete(job, (None, &recovery.to), &recovery.slots, &loss_check).await;
         loss_check.transit.finish(job);
-        verdict.and_then(Verdict::into_result).map_err(|error| incomplete(error.reason()))?;
+        verdict.and_then(CompletionResult::into_result).map_err(|error| incomplete(error.reason()))?;
         if let Err(error) = recovery.reattach(&self.pool, job).await {
             info!(cluster = %job.cluster, %node, reason = %error.reason(), "could not reattach the former primary");
         }
@@ -404,17 +404,17 @@ impl Redis {
                 loss_check,
             };
             let outcome = migration.run(slots).await;
-            if outcome == Ok(Outcome::Migrated) {
+            if outcome == Ok(AtomicOutcome::Migrated) {
                 migration.record_migrated().await;
             }
             outcome
         } else {
-            Ok(Outcome::Classic)
+            Ok(AtomicOutcome::Classic)
         };
         let result = match outcome {
-            Ok(Outcome::Migrated) => Ok(SlotSet::new()),
-            Ok(Outcome::Stopped { unmoved }) => Ok(unmoved),
-            Ok(Outcome::Classic) => {
+            Ok(AtomicOutcome::Migrated) => Ok(SlotSet::new()),
+            Ok(AtomicOutcome::Stopped { unmoved }) => Ok(unmoved),
+            Ok(AtomicOutcome::Classic) => {
                 let result = self.move_by_key(job, shards, slots, loss_check).await;
                 if job.resumed && !matches!(result, Err(DriverError::Incomplete(_))) {
                     self.dialects.check_earlier_hand_over(&self.pool, job, shards, slots).await;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
 use redis::{Cmd, Value};
-use slotkeeper_cluster_nodes::{Health, NodeEntry};
+use slotkeeper_cluster_nodes::{FlagHealth, NodeEntry};
 use slotkeeper_core::domain::{
     Checkpoint, ClusterName, Fork, MemoryFacts, Node, NodeFacts, NodeId, NodeState, Remedy, ShardId, Slot, Topology,
     TopologyShard,
@@ -367,7 +367,7 @@ impl NodeProbe {
         if let Some(newer) = self.successor(other, shard) {
             return Some(format!("{} reports that {} took over from {}", other.node, newer.id, self.node));
         }
-        let fails_over = entry.health == Health::Failed && members(shard).count() > 1;
+        let fails_over = entry.health == FlagHealth::Failed && members(shard).count() > 1;
         fails_over.then(|| format!("{} reports that {} failed", other.node, self.node))
     }
 }
@@ -432,18 +432,18 @@ pub fn member_ids(shard: &TopologyShard) -> Vec<NodeId> {
 /// The cluster in which to look for a shard's primary. A [`Job`] converts to a scope with fenced connections, and a
 /// [`Topology`] to one without.
 #[derive(Clone, Copy, Debug)]
-pub struct Scope<'a> {
+pub struct ProbeScope<'a> {
     cluster: Option<&'a ClusterName>,
     topology: &'a Topology,
 }
 
-impl<'a> From<&'a Job> for Scope<'a> {
+impl<'a> From<&'a Job> for ProbeScope<'a> {
     fn from(job: &'a Job) -> Self {
         Self { cluster: Some(&job.cluster), topology: &job.topology }
     }
 }
 
-impl<'a> From<&'a Topology> for Scope<'a> {
+impl<'a> From<&'a Topology> for ProbeScope<'a> {
     fn from(topology: &'a Topology) -> Self {
         Self { cluster: None, topology }
     }
@@ -456,7 +456,7 @@ impl<'a> From<&'a Topology> for Scope<'a> {
 /// Fails if no node reports itself as a primary. The message includes each node's result.
 pub async fn probe_primary(
     pool: &ConnectionPool,
-    Scope { cluster, topology }: Scope<'_>,
+    ProbeScope { cluster, topology }: ProbeScope<'_>,
     shard: &TopologyShard,
     last_primary: &NodeId,
     slots: &[Slot],
@@ -549,7 +549,7 @@ fn explain_missing_primary(
 /// Runs [`probe_primary`] concurrently for each shard.
 pub async fn probe_primaries<'a>(
     pool: &ConnectionPool,
-    scope: Scope<'_>,
+    scope: ProbeScope<'_>,
     shards: impl IntoIterator<Item = &'a TopologyShard>,
     slots: &[Slot],
 ) -> Vec<Result<NodeProbe, NodeError>> {
@@ -575,7 +575,7 @@ pub async fn probe_primaries<'a>(
 /// cluster, because that node's `CLUSTER NODES` output describes another cluster.
 pub(crate) async fn probe_topology<'a>(
     pool: &ConnectionPool,
-    scope: Scope<'a>,
+    scope: ProbeScope<'a>,
     excluded: Option<&ShardId>,
     slots: &[Slot],
 ) -> Vec<(&'a TopologyShard, Result<NodeProbe, NodeError>)> {

@@ -43,7 +43,8 @@ return redis.call('CLUSTER', 'SETSLOT', ARGV[#ARGV], 'NODE', ARGV[1])"
 );
 
 /// Like [`SCRIPT`], but without a broadcast, which would void the veto for the slots that follow. Valkey allows no
-/// `SETSLOT` in a script, because it waits for the replicas. `ADDSLOTS` ends the import too, but would work on a replica.
+/// `SETSLOT` in a script, because it waits for the replicas. `ADDSLOTS` ends the import too, but would work on a
+/// replica.
 const QUIET_SCRIPT: &str = concat!(
     deadline_check!("2"),
     "\

@@ -15,7 +15,7 @@ use super::conn::pool::ConnectionPool;
 use super::conn::reply::{command, fields, list, number, text};
 use super::info::Info;
 use super::probe::NodeError;
-use super::protocol::atomic::{self, Dialect, Task};
+use super::protocol::atomic::{self, Dialect, MigrationTask};
 use crate::Job;
 
 /// The minimum and maximum poll interval. Within these bounds, the interval grows with the time spent in the current
@@ -25,9 +25,9 @@ pub(super) const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(20
 /// The tasks on one server.
 pub(super) struct TaskList {
     /// Tasks that this server drives: exports on Valkey, imports on Redis.
-    pub(super) tasks: Vec<Task>,
+    pub(super) tasks: Vec<MigrationTask>,
     /// Tasks that the other server of the migration drives: imports on Valkey, exports on Redis.
-    pub(super) others: Vec<Task>,
+    pub(super) others: Vec<MigrationTask>,
     /// Whether the server cannot accept another task. Redis runs one at a time.
     pub(super) busy: bool,
 }
@@ -64,7 +64,10 @@ fn list_command(dialect: Dialect) -> (Cmd, &'static str) {
 ///
 /// # Errors
 /// Fails unless the server lists its tasks or has no atomic migration.
-pub(crate) async fn list_running_tasks(conn: &Connection, time_limit: Duration) -> Result<Vec<Task>, NodeError> {
+pub(crate) async fn list_running_tasks(
+    conn: &Connection,
+    time_limit: Duration,
+) -> Result<Vec<MigrationTask>, NodeError> {
     let info = conn.request(&command(&["INFO", "server"]), time_limit).await?;
     let info = info.map_err(|reply| conn.reply_error(reply))?;
     let info = text(&info).ok_or_else(|| conn.unexpected("INFO"))?;
@@ -98,7 +101,7 @@ pub(super) async fn target_error(pool: &ConnectionPool, job: &Job, target: &Node
 }
 
 /// Parses a list entry into its operation (import or export) and task.
-fn parse_task(dialect: Dialect, entry: &Value, conn: &Connection) -> Result<(String, Task), NodeError> {
+fn parse_task(dialect: Dialect, entry: &Value, conn: &Connection) -> Result<(String, MigrationTask), NodeError> {
     let fields = fields(entry);
     let string = |name: &str| fields.get(name).and_then(|value| text(value)).unwrap_or_default().to_owned();
     let (id, slots, source, target, message) = match dialect {
@@ -107,7 +110,7 @@ fn parse_task(dialect: Dialect, entry: &Value, conn: &Connection) -> Result<(Str
     };
     let slots = atomic::slots(&string(slots))
         .map_err(|reason| NodeError::Permanent(format!("{}: {reason}", conn.address()).into()))?;
-    let task = Task {
+    let task = MigrationTask {
         id: string(id),
         slots,
         source: string(source),

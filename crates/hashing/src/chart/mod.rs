@@ -6,7 +6,7 @@ mod svg;
 
 use self::curves::curves;
 use self::svg::{Anchor, Svg};
-use crate::{Comparison, FamilyMetrics, Millionths, Outcome};
+use crate::{Comparison, FamilyMetrics, FamilyOutcome, Millionths};
 
 const WIDTH: i64 = 1000;
 const ROW: i64 = 24;
@@ -71,7 +71,7 @@ fn truncate(text: &str) -> String {
     if text.chars().count() <= 80 { text.to_owned() } else { text.chars().take(79).chain(['…']).collect() }
 }
 
-fn metrics(outcome: &Outcome) -> Option<&FamilyMetrics> {
+fn metrics(outcome: &FamilyOutcome) -> Option<&FamilyMetrics> {
     outcome.figures.as_ref().ok()
 }
 

@@ -9,8 +9,8 @@
 use crate::Family;
 use crate::error::HashingError;
 use crate::key::{Key, combine, scale};
-use crate::ownership::Ownership;
-use crate::placement::{Member, Placement, bytes_of, require_equal_weights};
+use crate::ownership::KeySpaceOwners;
+use crate::placement::{ComparedNode, KeyMapping, bytes_of, require_equal_weights};
 
 /// The state of `AnchorHash`. Each node occupies one bucket, and the arrays have room for the maximum number of
 /// buckets. The capital letters below are the names of the arrays in the paper.
@@ -34,7 +34,7 @@ pub struct Anchor {
 
 impl Anchor {
     /// Assigns buckets in list order. Capacity is twice the node count, at least 64, rounded up to a power of 2.
-    pub fn new(members: &[Member]) -> Result<Self, HashingError> {
+    pub fn new(members: &[ComparedNode]) -> Result<Self, HashingError> {
         require_equal_weights(Family::Anchor, members)?;
         let capacity =
             u32::try_from((2 * members.len()).next_power_of_two().max(64)).expect("the node count fits in u32");
@@ -78,7 +78,7 @@ impl Anchor {
     }
 }
 
-impl Placement for Anchor {
+impl KeyMapping for Anchor {
     fn owner(&self, key: &Key) -> u16 {
         let capacity = self.nodes.len() as u64;
         let index = |hash, bound: u64| usize::try_from(scale(hash, bound)).expect("a bucket index fits in usize");
@@ -96,7 +96,7 @@ impl Placement for Anchor {
         self.nodes[bucket]
     }
 
-    fn with_members(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError> {
+    fn with_members(&self, members: &[ComparedNode]) -> Result<Box<dyn KeyMapping>, HashingError> {
         require_equal_weights(Family::Anchor, members)?;
         let mut after = self.clone();
         let stays = |bucket: u32| members.iter().any(|member| member.id == self.nodes[bucket as usize]);
@@ -118,9 +118,9 @@ impl Placement for Anchor {
         Ok(Box::new(after))
     }
 
-    fn ownership(&self) -> Option<Ownership> {
+    fn ownership(&self) -> Option<KeySpaceOwners> {
         let working = &self.working[..self.count as usize];
-        Some(Ownership::by_weight(working.iter().map(|&bucket| (self.nodes[bucket as usize], 1))))
+        Some(KeySpaceOwners::by_weight(working.iter().map(|&bucket| (self.nodes[bucket as usize], 1))))
     }
 
     fn memory_bytes(&self) -> u64 {

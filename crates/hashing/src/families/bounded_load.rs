@@ -7,9 +7,9 @@ use crate::circle::Circle;
 use crate::error::HashingError;
 use crate::families::ring::weighted_circle;
 use crate::key::Key;
-use crate::ownership::{ALL_KEYS, Ownership};
-use crate::placement::{Member, Placement};
-use crate::{Family, Millionths, Tuning};
+use crate::ownership::{ALL_KEYS, KeySpaceOwners};
+use crate::placement::{ComparedNode, KeyMapping};
+use crate::{Family, FamilyTuning, Millionths};
 
 /// Work limit of [`BoundedLoad::full_at`], in ring points visited.
 const FILL_WORK: usize = 3_000_000;
@@ -17,12 +17,12 @@ const FILL_WORK: usize = 3_000_000;
 #[derive(Clone, Debug)]
 pub struct BoundedLoad {
     circle: Circle,
-    tuning: Tuning,
+    tuning: FamilyTuning,
     weights: Vec<u32>,
 }
 
 impl BoundedLoad {
-    pub fn new(members: &[Member], tuning: Tuning) -> Result<Self, HashingError> {
+    pub fn new(members: &[ComparedNode], tuning: FamilyTuning) -> Result<Self, HashingError> {
         let circle = weighted_circle(Family::BoundedLoad, members, tuning)?;
         let mut weights = vec![0; members.iter().map(|member| usize::from(member.id) + 1).max().unwrap_or(0)];
         for member in members {
@@ -70,7 +70,7 @@ impl BoundedLoad {
     }
 }
 
-impl Placement for BoundedLoad {
+impl KeyMapping for BoundedLoad {
     fn owner(&self, key: &Key) -> u16 {
         self.circle.owner(key.hash)
     }
@@ -91,7 +91,7 @@ impl Placement for BoundedLoad {
         keys.iter().map(place).collect()
     }
 
-    fn with_members(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError> {
+    fn with_members(&self, members: &[ComparedNode]) -> Result<Box<dyn KeyMapping>, HashingError> {
         Ok(Box::new(Self::new(members, self.tuning)?))
     }
 
@@ -99,8 +99,8 @@ impl Placement for BoundedLoad {
         let _ = self.circle.clockwise(key.hash).all(visit);
     }
 
-    fn ownership(&self) -> Option<Ownership> {
-        Some(Ownership::Circle(self.circle.clone(), self.full_at()?))
+    fn ownership(&self) -> Option<KeySpaceOwners> {
+        Some(KeySpaceOwners::Circle(self.circle.clone(), self.full_at()?))
     }
 
     fn memory_bytes(&self) -> u64 {

@@ -8,8 +8,8 @@ use slotkeeper_core::domain::NodeId;
 use crate::Family;
 use crate::error::HashingError;
 use crate::key::Key;
-use crate::ownership::Ownership;
-use crate::placement::{Member, Placement, bytes_of, require_equal_weights};
+use crate::ownership::KeySpaceOwners;
+use crate::placement::{ComparedNode, KeyMapping, bytes_of, require_equal_weights};
 
 #[must_use]
 pub fn bucket(mut key: u64, buckets: u32) -> u32 {
@@ -38,20 +38,20 @@ pub struct Jump {
 }
 
 impl Jump {
-    pub fn new(members: &[Member]) -> Result<Self, HashingError> {
+    pub fn new(members: &[ComparedNode]) -> Result<Self, HashingError> {
         require_equal_weights(Family::Jump, members)?;
         let (nodes, names) = members.iter().map(|member| (member.id, member.node.name.clone())).unzip();
         Ok(Self { nodes, names })
     }
 }
 
-impl Placement for Jump {
+impl KeyMapping for Jump {
     fn owner(&self, key: &Key) -> u16 {
         let buckets = u32::try_from(self.nodes.len()).expect("the node count fits in u32");
         self.nodes[bucket(key.hash, buckets) as usize]
     }
 
-    fn with_members(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError> {
+    fn with_members(&self, members: &[ComparedNode]) -> Result<Box<dyn KeyMapping>, HashingError> {
         let common = self.nodes.iter().zip(members).take_while(|(id, member)| **id == member.id).count();
         if let (Some(leaving), Some(last)) = (self.names.get(common), self.names.last())
             && common < members.len()
@@ -63,12 +63,12 @@ impl Placement for Jump {
 
     /// Builds the placement of a client that knows only `members`. The client numbers these nodes from 0, so any node
     /// may be missing, not only the last.
-    fn client_view(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError> {
+    fn client_view(&self, members: &[ComparedNode]) -> Result<Box<dyn KeyMapping>, HashingError> {
         Ok(Box::new(Self::new(members)?))
     }
 
-    fn ownership(&self) -> Option<Ownership> {
-        Some(Ownership::by_weight(self.nodes.iter().map(|&node| (node, 1))))
+    fn ownership(&self) -> Option<KeySpaceOwners> {
+        Some(KeySpaceOwners::by_weight(self.nodes.iter().map(|&node| (node, 1))))
     }
 
     fn memory_bytes(&self) -> u64 {

@@ -7,8 +7,8 @@ use md5::{Digest as _, Md5};
 use crate::circle::Circle;
 use crate::error::HashingError;
 use crate::key::Key;
-use crate::ownership::Ownership;
-use crate::placement::{Member, Placement};
+use crate::ownership::KeySpaceOwners;
+use crate::placement::{ComparedNode, KeyMapping};
 use crate::{Family, POINTS_MAX};
 
 /// The number of MD5 digests for a node of average weight. Each digest yields four ring points.
@@ -24,9 +24,9 @@ pub struct Ketama {
 impl Ketama {
     /// Builds the ring. Each node's point count depends on all weights, so with unequal weights a change to one node
     /// can also move keys between other nodes.
-    pub fn new(members: &[Member]) -> Result<Self, HashingError> {
+    pub fn new(members: &[ComparedNode]) -> Result<Self, HashingError> {
         let node = |member| -> (u16, &str, u32) {
-            let m: &Member = member;
+            let m: &ComparedNode = member;
             (m.id, m.name(), m.node.weight)
         };
         Self::of(&members.iter().map(node).collect::<Vec<_>>())
@@ -52,12 +52,12 @@ impl Ketama {
     }
 }
 
-impl Placement for Ketama {
+impl KeyMapping for Ketama {
     fn owner(&self, key: &Key) -> u16 {
         self.circle.owner(key.ketama.into())
     }
 
-    fn with_members(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError> {
+    fn with_members(&self, members: &[ComparedNode]) -> Result<Box<dyn KeyMapping>, HashingError> {
         Ok(Box::new(Self::new(members)?))
     }
 
@@ -65,8 +65,8 @@ impl Placement for Ketama {
         let _ = self.circle.clockwise(key.ketama.into()).all(visit);
     }
 
-    fn ownership(&self) -> Option<Ownership> {
-        Some(Ownership::Circle(self.circle.widened(), Vec::new()))
+    fn ownership(&self) -> Option<KeySpaceOwners> {
+        Some(KeySpaceOwners::Circle(self.circle.widened(), Vec::new()))
     }
 
     fn memory_bytes(&self) -> u64 {

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use crate::Family;
 use crate::error::HashingError;
 use crate::key::{Key, point, scale};
-use crate::ownership::Ownership;
-use crate::placement::{Member, Placement, bytes_of};
+use crate::ownership::KeySpaceOwners;
+use crate::placement::{ComparedNode, KeyMapping, bytes_of};
 
 /// The number of lookup table entries for up to 655 nodes, from the Maglev paper.
 pub const SMALL_TABLE: u32 = 65_537;
@@ -34,13 +34,13 @@ pub struct Backend {
 
 impl Maglev {
     /// Builds the table. Fails if there would be fewer than 100 entries per node.
-    pub fn new(members: &[Member]) -> Result<Self, HashingError> {
+    pub fn new(members: &[ComparedNode]) -> Result<Self, HashingError> {
         let size = if members.len() * 100 <= SMALL_TABLE as usize { SMALL_TABLE } else { LARGE_TABLE };
         if members.len() * 100 > size as usize {
             let capacity = size as usize / 100;
             return Err(HashingError::CapacityExceeded { family: Family::Maglev, capacity, nodes: members.len() });
         }
-        let backend = |member: &Member| Backend {
+        let backend = |member: &ComparedNode| Backend {
             offset: below(point(member.name(), 0), size),
             skip: below(point(member.name(), 1), size - 1) + 1,
             weight: member.node.weight,
@@ -97,18 +97,18 @@ pub fn fill(backends: &[Backend], size: u32) -> Vec<u16> {
     }
 }
 
-impl Placement for Maglev {
+impl KeyMapping for Maglev {
     fn owner(&self, key: &Key) -> u16 {
         let size = u64::try_from(self.entries.len()).expect("the table size fits in u64");
         self.entries[usize::try_from(key.hash % size).expect("a table index fits in usize")]
     }
 
-    fn with_members(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError> {
+    fn with_members(&self, members: &[ComparedNode]) -> Result<Box<dyn KeyMapping>, HashingError> {
         Ok(Box::new(Self::new(members)?))
     }
 
-    fn ownership(&self) -> Option<Ownership> {
-        Some(Ownership::Table(self.entries.clone()))
+    fn ownership(&self) -> Option<KeySpaceOwners> {
+        Some(KeySpaceOwners::Table(self.entries.clone()))
     }
 
     fn memory_bytes(&self) -> u64 {

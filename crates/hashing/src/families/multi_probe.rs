@@ -8,8 +8,8 @@ use crate::circle::Circle;
 use crate::error::HashingError;
 use crate::fixed::{ONE, power};
 use crate::key::{Key, point};
-use crate::ownership::Ownership;
-use crate::placement::{Member, Placement, require_equal_weights};
+use crate::ownership::KeySpaceOwners;
+use crate::placement::{ComparedNode, KeyMapping, require_equal_weights};
 
 #[derive(Clone, Debug)]
 pub struct MultiProbe {
@@ -19,20 +19,20 @@ pub struct MultiProbe {
 
 impl MultiProbe {
     /// `probes` must be at least 1.
-    pub fn new(members: &[Member], probes: u32) -> Result<Self, HashingError> {
+    pub fn new(members: &[ComparedNode], probes: u32) -> Result<Self, HashingError> {
         require_equal_weights(Family::MultiProbe, members)?;
         let points = members.iter().map(|member| (point(member.name(), 0), member.id)).collect();
         Ok(Self { circle: Circle::new(points), probes })
     }
 }
 
-impl Placement for MultiProbe {
+impl KeyMapping for MultiProbe {
     fn owner(&self, key: &Key) -> u16 {
         let probe = |number| self.circle.distance(key.rehash(number).hash);
         (0..u64::from(self.probes)).map(probe).min().expect("`probes` is at least 1").1
     }
 
-    fn with_members(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError> {
+    fn with_members(&self, members: &[ComparedNode]) -> Result<Box<dyn KeyMapping>, HashingError> {
         Ok(Box::new(Self::new(members, self.probes)?))
     }
 
@@ -47,9 +47,9 @@ impl Placement for MultiProbe {
     /// point. One probe is farther than `x` from the next point with probability `S(x) = Σ max(arc − x, 0)`, so all `k`
     /// probes are with probability `S(x)^k`. If the closest probe is at distance `x`, every node whose arc is longer
     /// than `x` is equally likely to own the key.
-    fn ownership(&self) -> Option<Ownership> {
+    fn ownership(&self) -> Option<KeySpaceOwners> {
         if self.probes == 1 {
-            return Some(Ownership::Circle(self.circle.clone(), Vec::new()));
+            return Some(KeySpaceOwners::Circle(self.circle.clone(), Vec::new()));
         }
         let lengths = self.circle.lengths(|_| true);
         let mut arcs: Vec<(u128, u16)> = lengths.into_iter().zip(0..).filter(|(arc, _)| *arc > 0).collect();
@@ -68,7 +68,7 @@ impl Placement for MultiProbe {
             probability = farther;
             (node, u64::try_from(share).expect("a node's share is at most 2^62"))
         });
-        Some(Ownership::Ranked(shares.collect()))
+        Some(KeySpaceOwners::Ranked(shares.collect()))
     }
 
     fn memory_bytes(&self) -> u64 {

@@ -8,8 +8,8 @@ use std::cmp::Ordering;
 
 use crate::error::HashingError;
 use crate::key::{Key, mix, point};
-use crate::ownership::Ownership;
-use crate::placement::{Member, Placement, bytes_of};
+use crate::ownership::KeySpaceOwners;
+use crate::placement::{ComparedNode, KeyMapping, bytes_of};
 
 #[derive(Clone, Copy, Debug)]
 struct Candidate {
@@ -27,9 +27,12 @@ pub struct Rendezvous {
 
 impl Rendezvous {
     #[must_use]
-    pub fn new(members: &[Member]) -> Self {
-        let candidate =
-            |member: &Member| Candidate { hash: point(member.name(), 0), weight: member.node.weight, id: member.id };
+    pub fn new(members: &[ComparedNode]) -> Self {
+        let candidate = |member: &ComparedNode| Candidate {
+            hash: point(member.name(), 0),
+            weight: member.node.weight,
+            id: member.id,
+        };
         let mut candidates: Vec<Candidate> = members.iter().map(candidate).filter(|node| node.weight > 0).collect();
         candidates.sort_unstable_by_key(|node| node.id);
         let equal_weights = candidates.windows(2).all(|pair| pair[0].weight == pair[1].weight);
@@ -69,7 +72,7 @@ impl Candidate {
     }
 }
 
-impl Placement for Rendezvous {
+impl KeyMapping for Rendezvous {
     fn owner(&self, key: &Key) -> u16 {
         let mut nodes = self.candidates.iter();
         let mut best = nodes.next().expect("at least one node has a weight above 0");
@@ -95,15 +98,15 @@ impl Placement for Rendezvous {
         best.id
     }
 
-    fn with_members(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError> {
+    fn with_members(&self, members: &[ComparedNode]) -> Result<Box<dyn KeyMapping>, HashingError> {
         Ok(Box::new(Self::new(members)))
     }
 
     /// Returns the owner of each key for each client, given the nodes that the client knows. To save time, each node's
     /// score for a key is computed once for all clients.
-    fn place_by_clients(&self, clients: &[Vec<Member>], keys: &[Key]) -> Vec<Vec<u16>> {
+    fn place_by_clients(&self, clients: &[Vec<ComparedNode>], keys: &[Key]) -> Vec<Vec<u16>> {
         let knows = |node: &Candidate| -> Vec<usize> {
-            let knows_it = |known: &[Member]| known.iter().any(|member| member.id == node.id);
+            let knows_it = |known: &[ComparedNode]| known.iter().any(|member| member.id == node.id);
             (0..clients.len()).filter(|&client| knows_it(&clients[client])).collect()
         };
         let known_by: Vec<Vec<usize>> = self.candidates.iter().map(knows).collect();
@@ -129,8 +132,8 @@ impl Placement for Rendezvous {
         owners
     }
 
-    fn ownership(&self) -> Option<Ownership> {
-        Some(Ownership::by_weight(self.candidates.iter().map(|node| (node.id, node.weight))))
+    fn ownership(&self) -> Option<KeySpaceOwners> {
+        Some(KeySpaceOwners::by_weight(self.candidates.iter().map(|node| (node.id, node.weight))))
     }
 
     fn walk(&self, key: &Key, visit: &mut dyn FnMut(u16) -> bool) {

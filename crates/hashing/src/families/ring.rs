@@ -5,26 +5,26 @@
 use crate::circle::Circle;
 use crate::error::HashingError;
 use crate::key::{Key, point};
-use crate::ownership::Ownership;
-use crate::placement::{Member, Placement, require_equal_weights};
-use crate::{Family, Tuning};
+use crate::ownership::KeySpaceOwners;
+use crate::placement::{ComparedNode, KeyMapping, require_equal_weights};
+use crate::{Family, FamilyTuning};
 
 /// A hash ring. Each node has `tuning.points` points per unit of weight, or a single point if `tuning` is `None`.
 #[derive(Clone, Debug)]
 pub struct Ring {
     circle: Circle,
-    tuning: Option<Tuning>,
+    tuning: Option<FamilyTuning>,
 }
 
 impl Ring {
-    pub fn plain(members: &[Member]) -> Result<Self, HashingError> {
+    pub fn plain(members: &[ComparedNode]) -> Result<Self, HashingError> {
         require_equal_weights(Family::Ring, members)?;
         let points = members.iter().map(|member| (point(member.name(), 0), member.id)).collect();
         Ok(Self { circle: Circle::new(points), tuning: None })
     }
 
     /// Builds a ring with virtual nodes. Increasing a weight keeps the node's existing points.
-    pub fn weighted(members: &[Member], tuning: Tuning) -> Result<Self, HashingError> {
+    pub fn weighted(members: &[ComparedNode], tuning: FamilyTuning) -> Result<Self, HashingError> {
         let circle = weighted_circle(Family::VirtualNodes, members, tuning)?;
         Ok(Self { circle, tuning: Some(tuning) })
     }
@@ -32,8 +32,8 @@ impl Ring {
 
 /// Builds a ring with `tuning.points` points per unit of node weight. Each point is the hash of the node name, seeded
 /// with the point's index.
-pub fn weighted_circle(family: Family, members: &[Member], tuning: Tuning) -> Result<Circle, HashingError> {
-    let point_count = |member: &Member| u64::from(member.node.weight) * u64::from(tuning.points);
+pub fn weighted_circle(family: Family, members: &[ComparedNode], tuning: FamilyTuning) -> Result<Circle, HashingError> {
+    let point_count = |member: &ComparedNode| u64::from(member.node.weight) * u64::from(tuning.points);
     let points: u64 = members.iter().map(point_count).sum();
     if points > tuning.points_max {
         return Err(HashingError::TooManyPoints { family, points, max: tuning.points_max });
@@ -42,12 +42,12 @@ pub fn weighted_circle(family: Family, members: &[Member], tuning: Tuning) -> Re
     Ok(Circle::new(members.iter().flat_map(points_of).collect()))
 }
 
-impl Placement for Ring {
+impl KeyMapping for Ring {
     fn owner(&self, key: &Key) -> u16 {
         self.circle.owner(key.hash)
     }
 
-    fn with_members(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError> {
+    fn with_members(&self, members: &[ComparedNode]) -> Result<Box<dyn KeyMapping>, HashingError> {
         Ok(Box::new(match self.tuning {
             None => Self::plain(members)?,
             Some(tuning) => Self::weighted(members, tuning)?,
@@ -58,8 +58,8 @@ impl Placement for Ring {
         let _ = self.circle.clockwise(key.hash).all(visit);
     }
 
-    fn ownership(&self) -> Option<Ownership> {
-        Some(Ownership::Circle(self.circle.clone(), Vec::new()))
+    fn ownership(&self) -> Option<KeySpaceOwners> {
+        Some(KeySpaceOwners::Circle(self.circle.clone(), Vec::new()))
     }
 
     fn memory_bytes(&self) -> u64 {

@@ -11,8 +11,8 @@ use slotkeeper_planner::{Input, plan};
 
 use crate::error::HashingError;
 use crate::key::Key;
-use crate::ownership::Ownership;
-use crate::placement::{Member, Placement, bytes_of};
+use crate::ownership::KeySpaceOwners;
+use crate::placement::{ComparedNode, KeyMapping, bytes_of};
 
 #[derive(Clone, Debug)]
 pub struct Slots {
@@ -27,7 +27,7 @@ pub struct Slots {
 impl Slots {
     /// Creates a placement from `table`, whose shard IDs must be the names of `members`. Without a table, plans a
     /// balanced one.
-    pub fn new(members: &[Member], table: Option<&SlotTable>) -> Result<Self, HashingError> {
+    pub fn new(members: &[ComparedNode], table: Option<&SlotTable>) -> Result<Self, HashingError> {
         match table {
             None => Self::rebalance(&SlotTable::new(), members),
             Some(table) => Ok(Self::of(table.clone(), members, Vec::new())),
@@ -35,7 +35,7 @@ impl Slots {
     }
 
     /// Rebalances `table` over `members`.
-    fn rebalance(table: &SlotTable, members: &[Member]) -> Result<Self, HashingError> {
+    fn rebalance(table: &SlotTable, members: &[ComparedNode]) -> Result<Self, HashingError> {
         let mut after = table.clone();
         let mut shards = Vec::new();
         for member in members {
@@ -69,7 +69,7 @@ impl Slots {
         Ok(Self::of(applied, members, moved))
     }
 
-    fn of(table: SlotTable, members: &[Member], moved: Vec<u16>) -> Self {
+    fn of(table: SlotTable, members: &[ComparedNode], moved: Vec<u16>) -> Self {
         let owners = owner_ids(&table, members);
         let mut active = owners.clone();
         active.sort_unstable();
@@ -79,7 +79,7 @@ impl Slots {
 }
 
 /// Returns the member id of each slot's owner.
-fn owner_ids(table: &SlotTable, members: &[Member]) -> Vec<u16> {
+fn owner_ids(table: &SlotTable, members: &[ComparedNode]) -> Vec<u16> {
     let number_of = |id: &ShardId| {
         let member = members.iter().find(|member| member.name() == id.as_str());
         member.expect("every shard in the slot table is named after a member").id
@@ -88,12 +88,12 @@ fn owner_ids(table: &SlotTable, members: &[Member]) -> Vec<u16> {
     table.owners().iter().map(|&owner| by_index[usize::from(owner)]).collect()
 }
 
-impl Placement for Slots {
+impl KeyMapping for Slots {
     fn owner(&self, key: &Key) -> u16 {
         self.owners[usize::from(key.slot)]
     }
 
-    fn with_members(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError> {
+    fn with_members(&self, members: &[ComparedNode]) -> Result<Box<dyn KeyMapping>, HashingError> {
         Ok(Box::new(Self::rebalance(&self.table, members)?))
     }
 
@@ -110,8 +110,8 @@ impl Placement for Slots {
         &self.moved
     }
 
-    fn ownership(&self) -> Option<Ownership> {
-        Some(Ownership::Table(self.owners.clone()))
+    fn ownership(&self) -> Option<KeySpaceOwners> {
+        Some(KeySpaceOwners::Table(self.owners.clone()))
     }
 
     fn memory_bytes(&self) -> u64 {

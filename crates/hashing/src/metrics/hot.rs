@@ -12,8 +12,8 @@
 use slotkeeper_core::domain::tree::Tree;
 
 use crate::key::{Key, SplitMix64, combine, scale};
-use crate::placement::Member;
-use crate::sample::Sample;
+use crate::placement::ComparedNode;
+use crate::sample::KeySample;
 use crate::scenario::Scenario;
 use crate::{HotKeys, Millionths};
 
@@ -22,7 +22,7 @@ const KEYS_MAX: usize = 64;
 const REQUESTS_PER_NODE: u64 = 200;
 
 /// Simulates requests for the sample's most requested keys, using the nodes that exist after the scaling event.
-pub fn analyze(scenario: &Scenario, sample: &Sample) -> HotKeys {
+pub fn analyze(scenario: &Scenario, sample: &KeySample) -> HotKeys {
     let nodes = scenario.after.iter().filter(|member| member.node.weight > 0).count();
     let hot = hottest(sample, nodes);
     let (_, max) = hot[0];
@@ -35,7 +35,7 @@ pub fn analyze(scenario: &Scenario, sample: &Sample) -> HotKeys {
 
 /// Returns the keys that each receive more than `1 / nodes` of all requests, with their request counts, highest first.
 /// If there are none, returns the most requested key.
-fn hottest(sample: &Sample, nodes: usize) -> Vec<(Key, u64)> {
+fn hottest(sample: &KeySample, nodes: usize) -> Vec<(Key, u64)> {
     let nodes = u64::try_from(nodes).expect("the node count fits in u64");
     let is_hot = |count: u64| u128::from(count) * u128::from(nodes) > u128::from(sample.requests);
     let mut hot = Vec::new();
@@ -55,7 +55,7 @@ fn hottest(sample: &Sample, nodes: usize) -> Vec<(Key, u64)> {
 
 /// Simulates requests for `keys`, in proportion to `counts`. Each key has its own tree of caches, built from the
 /// members of non-zero weight, with `arity` children per tree node.
-pub fn simulate(members: &[Member], arity: u32, keys: &[Key], counts: &[u64]) -> HotKeys {
+pub fn simulate(members: &[ComparedNode], arity: u32, keys: &[Key], counts: &[u64]) -> HotKeys {
     let nodes = members.iter().filter(|member| member.node.weight > 0).count();
     let positions = u32::try_from(nodes).expect("the node count fits in u32");
     let tree = Tree::new(positions, arity).expect("node count and arity were validated");

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use slotkeeper_core::domain::Zone;
 
 use crate::key::{Key, SplitMix64, synthetic_keys};
-use crate::placement::{Member, Placement, preference};
+use crate::placement::{ComparedNode, KeyMapping, preference};
 use crate::scenario::Scenario;
 use crate::{Balance, Millionths, ReplicaMetrics, ViewMetrics};
 
@@ -34,10 +34,10 @@ pub fn tally(owners: &[u16], counts: Option<&[u64]>, node_count: usize) -> Vec<u
 }
 
 /// Returns each node's count in `tally` divided by its fair share by weight, in millionths. Omits nodes of weight 0.
-fn loads(members: &[Member], tally: &[u64]) -> Vec<u64> {
+fn loads(members: &[ComparedNode], tally: &[u64]) -> Vec<u64> {
     let total: u64 = tally.iter().sum();
     let weights: u64 = members.iter().map(|member| u64::from(member.node.weight)).sum();
-    let load = |member: &Member| {
+    let load = |member: &ComparedNode| {
         let share = u128::from(total) * u128::from(member.node.weight);
         let scaled = u128::from(tally[usize::from(member.id)]) * u128::from(weights) * 1_000_000;
         u64::try_from((scaled + share / 2) / share).unwrap_or(u64::MAX)
@@ -45,11 +45,11 @@ fn loads(members: &[Member], tally: &[u64]) -> Vec<u64> {
     members.iter().filter(|member| member.node.weight > 0).map(load).collect()
 }
 
-pub fn heaviest(members: &[Member], tally: &[u64]) -> Millionths {
+pub fn heaviest(members: &[ComparedNode], tally: &[u64]) -> Millionths {
     Millionths(loads(members, tally).into_iter().max().unwrap_or(0))
 }
 
-pub fn balance(members: &[Member], tally: &[u64]) -> Balance {
+pub fn balance(members: &[ComparedNode], tally: &[u64]) -> Balance {
     let loads = loads(members, tally);
     let count = u128::try_from(loads.len()).expect("the node count fits in u128");
     let squares: u128 = loads.iter().map(|&load| u128::from(load.abs_diff(Millionths::ONE.0)).pow(2)).sum();
@@ -65,7 +65,7 @@ pub fn balance(members: &[Member], tally: &[u64]) -> Balance {
 /// Returns the number of keys whose owner changed, and how many of those moved between two nodes that the scaling event
 /// neither added, removed nor reweighted.
 pub fn moves(scenario: &Scenario, before: &[u16], after: &[u16]) -> (u64, u64) {
-    let weight = |members: &[Member], id: usize| {
+    let weight = |members: &[ComparedNode], id: usize| {
         members.iter().find(|member| usize::from(member.id) == id).map(|member| member.node.weight)
     };
     let steady: Vec<bool> = (0..scenario.node_count)
@@ -87,11 +87,11 @@ pub fn moves(scenario: &Scenario, before: &[u16], after: &[u16]) -> (u64, u64) {
 /// Returns the minimum number of keys that must move to keep the nodes balanced. Each node whose fair share shrinks
 /// must give up the difference.
 pub fn least_moves(scenario: &Scenario, keys: usize) -> u64 {
-    let total = |members: &[Member]| members.iter().map(|member| u128::from(member.node.weight)).sum::<u128>();
+    let total = |members: &[ComparedNode]| members.iter().map(|member| u128::from(member.node.weight)).sum::<u128>();
     let before = total(&scenario.before);
     let after = total(&scenario.after);
     // Shares are weights divided by the total weight. Multiply both by the other total, to compare integers.
-    let shrinks = |member: &Member| {
+    let shrinks = |member: &ComparedNode| {
         let old = u128::from(member.node.weight) * after;
         let new = scenario.after.iter().find(|other| other.id == member.id);
         old.saturating_sub(new.map_or(0, |new| u128::from(new.node.weight) * before))
@@ -105,11 +105,12 @@ pub fn least_moves(scenario: &Scenario, keys: usize) -> u64 {
 /// Simulates clients that each know a random subset of at least `1 / view_part` of the nodes. Measures how many nodes a
 /// key is sent to (spread) and how many keys a node is sent (load), as in Karger et al. 1997. Uses synthetic keys,
 /// because the user's sample may have too few per node.
-pub fn views(scenario: &Scenario, placement: &dyn Placement) -> ViewMetrics {
+pub fn views(scenario: &Scenario, placement: &dyn KeyMapping) -> ViewMetrics {
     let members = &scenario.after;
     let options = &scenario.options;
     let mut rng = SplitMix64::seeded(u64::from(options.view_part));
-    let clients: Vec<Vec<Member>> = (0..options.views).map(|_| view(members, options.view_part, &mut rng)).collect();
+    let clients: Vec<Vec<ComparedNode>> =
+        (0..options.views).map(|_| view(members, options.view_part, &mut rng)).collect();
     let max = (VIEW_WORK / clients.len()).max(VIEW_KEYS_MIN);
     let keys = synthetic_keys((VIEW_KEYS_PER_NODE * members.len()).clamp(VIEW_KEYS_MIN, max));
     let owners = placement.place_by_clients(&clients, &keys);
@@ -140,9 +141,9 @@ pub fn views(scenario: &Scenario, placement: &dyn Placement) -> ViewMetrics {
 /// Estimates how many keys the busiest node is sent, relative to its fair share. `halves` holds the counts per node for
 /// two halves of the keys. The busiest node is chosen from one half and measured on the other, because the plain
 /// maximum of many noisy counts would be too high.
-fn max_view_load(members: &[Member], halves: &[Vec<u64>; 2], keys: u64) -> Millionths {
+fn max_view_load(members: &[ComparedNode], halves: &[Vec<u64>; 2], keys: u64) -> Millionths {
     let weights: u64 = members.iter().map(|member| u64::from(member.node.weight)).sum();
-    let load = |half: &[u64], member: &Member| {
+    let load = |half: &[u64], member: &ComparedNode| {
         Millionths::ratio(half[usize::from(member.id)] * weights * 2, keys * u64::from(member.node.weight)).0
     };
     let chosen = |selection: &[u64], holdout: &[u64]| {
@@ -154,7 +155,7 @@ fn max_view_load(members: &[Member], halves: &[Vec<u64>; 2], keys: u64) -> Milli
 
 /// Returns one client's partial node list: a random subset of at least `1 / part` of `members`, in their original
 /// order. Returns all members if the subset has only nodes of weight 0.
-fn view(members: &[Member], part: u32, rng: &mut SplitMix64) -> Vec<Member> {
+fn view(members: &[ComparedNode], part: u32, rng: &mut SplitMix64) -> Vec<ComparedNode> {
     let count = u64::try_from(members.len()).expect("the node count fits in u64");
     let least = count.div_ceil(part.into());
     let size = least + rng.below(count - least + 1);
@@ -164,13 +165,13 @@ fn view(members: &[Member], part: u32, rng: &mut SplitMix64) -> Vec<Member> {
     let mut chosen: Vec<usize> =
         order.into_iter().map(|(_, index)| index).take(usize::try_from(size).expect("node count is bounded")).collect();
     chosen.sort_unstable();
-    let known: Vec<Member> = chosen.into_iter().map(|index| members[index].clone()).collect();
+    let known: Vec<ComparedNode> = chosen.into_iter().map(|index| members[index].clone()).collect();
     if known.iter().any(|member| member.node.weight > 0) { known } else { members.to_vec() }
 }
 
 /// Measures how often a key's copies are on distinct nodes and in distinct zones, and the fraction of copies that the
 /// scaling event moves.
-pub fn copies(scenario: &Scenario, before: &dyn Placement, after: &dyn Placement, keys: &[Key]) -> ReplicaMetrics {
+pub fn copies(scenario: &Scenario, before: &dyn KeyMapping, after: &dyn KeyMapping, keys: &[Key]) -> ReplicaMetrics {
     let old = ReplicaRules::of(scenario, &scenario.before);
     let new = ReplicaRules::of(scenario, &scenario.after);
     let mut keys_on_distinct_nodes = 0;
@@ -207,7 +208,7 @@ struct ReplicaRules {
 }
 
 impl ReplicaRules {
-    fn of(scenario: &Scenario, members: &[Member]) -> Self {
+    fn of(scenario: &Scenario, members: &[ComparedNode]) -> Self {
         let mut zones = vec![None; scenario.node_count];
         for member in members {
             zones[usize::from(member.id)].clone_from(&member.node.zone);

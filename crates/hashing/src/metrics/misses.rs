@@ -13,14 +13,14 @@ use slotkeeper_core::domain::SLOT_COUNT;
 
 use crate::MissCurve;
 use crate::fixed::{BITS, ONE, power};
-use crate::sample::Sample;
+use crate::sample::KeySample;
 use crate::scenario::Scenario;
 
 pub const STEPS: u32 = 40;
 
 /// Returns the length of one time step, which all miss curves share. A curve covers 1.5 to 4 times the duration of a
 /// minimal rollout (closer to 4 if the cache warms slowly), but at least 10 s and at most one day.
-pub fn step_ms(scenario: &Scenario, sample: &Sample, least_keys: u64) -> u64 {
+pub fn step_ms(scenario: &Scenario, sample: &KeySample, least_keys: u64) -> u64 {
     let keys = u128::try_from(sample.len()).expect("the key count fits in u128");
     let slots = u128::from(least_keys) * 16_384 / keys;
     let rollout_ms = slots * 1000 / u128::from(scenario.options.slots_per_second);
@@ -34,7 +34,7 @@ pub fn step_ms(scenario: &Scenario, sample: &Sample, least_keys: u64) -> u64 {
 /// `moved_slots` is in migration order, and empty if all keys move at once.
 pub fn curve(
     scenario: &Scenario,
-    sample: &Sample,
+    sample: &KeySample,
     before: &[u16],
     after: &[u16],
     moved_slots: &[u16],

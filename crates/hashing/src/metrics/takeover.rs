@@ -7,8 +7,8 @@
 
 use std::cmp::Reverse;
 
-use crate::ownership::Ownership;
-use crate::placement::{Member, Placement};
+use crate::ownership::KeySpaceOwners;
+use crate::placement::{ComparedNode, KeyMapping};
 use crate::scenario::Scenario;
 use crate::{Millionths, Takeover};
 
@@ -17,7 +17,7 @@ const REMOVALS: usize = 4;
 
 /// Simulates the removal of several nodes, one at a time, and returns the case in which a remaining node grows most.
 /// Returns `None` if no node can be removed or exact key ownership is too costly to compute.
-pub fn takeover(scenario: &Scenario, before: &dyn Placement) -> Option<Takeover> {
+pub fn takeover(scenario: &Scenario, before: &dyn KeyMapping) -> Option<Takeover> {
     let members = &scenario.before;
     let old = before.ownership()?;
     let active: Vec<usize> = (0..members.len()).filter(|&index| members[index].node.weight > 0).collect();
@@ -25,7 +25,7 @@ pub fn takeover(scenario: &Scenario, before: &dyn Placement) -> Option<Takeover>
     // Always try the last node, because jump consistent hashing can remove no other.
     let (last, others) = active.split_last()?;
     let found = others.iter().step_by(step).chain([last]).filter_map(|&index| {
-        let mut rest: Vec<Member> = members.clone();
+        let mut rest: Vec<ComparedNode> = members.clone();
         let removed = rest.remove(index).id;
         if rest.iter().all(|member| member.node.weight == 0) {
             return None;
@@ -38,7 +38,7 @@ pub fn takeover(scenario: &Scenario, before: &dyn Placement) -> Option<Takeover>
 
 /// Compares key ownership before (`old`) and after (`new`) the removal of a node. Returns how many nodes receive its
 /// keys and their largest growth factor, or `None` if it owned no keys.
-fn measure_removal(old: &Ownership, new: &Ownership, removed: u16, node_count: usize) -> Option<Takeover> {
+fn measure_removal(old: &KeySpaceOwners, new: &KeySpaceOwners, removed: u16, node_count: usize) -> Option<Takeover> {
     let mut old_sizes = vec![0_u128; node_count];
     let mut new_sizes = vec![0_u128; node_count];
     let mut gains_keys = vec![false; node_count];

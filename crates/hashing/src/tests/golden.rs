@@ -23,14 +23,14 @@ fn slots_as_keys() -> Vec<Key> {
 /// from that.
 #[test]
 fn modulo_moves_nearly_every_slot() {
-    let by_modulo = |members: &[Member]| placed(Family::Modulo, members);
+    let by_modulo = |members: &[ComparedNode]| placed(Family::Modulo, members);
     for (nodes, expected) in [(3, 12_286), (10, 14_894), (100, 16_184), (1000, 15_384)] {
         let all = equal(nodes + 1);
         let (before, after) = (by_modulo(&all[..nodes]), by_modulo(&all));
         assert_eq!(expected, moved(&*before, &*after, &slots_as_keys()), "{nodes}");
     }
     let all = equal(22);
-    let without = |count: usize, gone: usize| -> Vec<Member> {
+    let without = |count: usize, gone: usize| -> Vec<ComparedNode> {
         all[..count].iter().enumerate().filter(|(index, _)| *index != gone).map(|(_, member)| member.clone()).collect()
     };
     let slots = slots_as_keys();
@@ -216,7 +216,7 @@ fn overprovisioning_matches_the_maglev_paper() {
         let ring = build(
             Family::VirtualNodes,
             &all,
-            Tuning { points: 2 * table / 1000, points_max: 2_000_000, ..Tuning::default() },
+            FamilyTuning { points: 2 * table / 1000, points_max: 2_000_000, ..FamilyTuning::default() },
             None,
         )
         .unwrap();
@@ -244,7 +244,8 @@ fn overprovisioning_matches_the_maglev_paper() {
 fn multi_probe_peak_load_matches_the_paper() {
     for (probes, bound) in [(21, 1.05), (6, 1.2)] {
         let all = equal(50);
-        let placement = build(Family::MultiProbe, &all, Tuning { probes, ..Tuning::default() }, None).unwrap();
+        let placement =
+            build(Family::MultiProbe, &all, FamilyTuning { probes, ..FamilyTuning::default() }, None).unwrap();
         let peak = peak(&*placement, &keys(200_000), 50);
         // Allow 0.05 above the paper's bound, which is an average over many rings. This test builds a single ring, and
         // its key sample adds 1.6 % of noise.
@@ -297,10 +298,10 @@ fn bounded_load_keeps_its_bound() {
     let all = equal(11);
     let keys = keys(100_000);
     for epsilon in [50_000, 250_000] {
-        let build = |members: &[Member]| {
+        let build = |members: &[ComparedNode]| {
             bounded_load::BoundedLoad::new(
                 members,
-                Tuning { points: 1, epsilon: Millionths(epsilon), ..Tuning::default() },
+                FamilyTuning { points: 1, epsilon: Millionths(epsilon), ..FamilyTuning::default() },
             )
             .unwrap()
         };
@@ -334,7 +335,7 @@ fn weighted_families_give_each_node_its_share() {
     let mut rng = SplitMix64::seeded(1);
     assert!((0..1000).all(|_| rng.below(7) < 7));
     let heavy = weighted(&[("a", 10_000)]);
-    let tuning = Tuning { points: 101, ..Tuning::default() };
+    let tuning = FamilyTuning { points: 101, ..FamilyTuning::default() };
     let error = ring::Ring::weighted(&heavy, tuning).unwrap_err().to_string();
     assert!(error.contains("vnodes would need 1010000 points, more than 1000000"), "{error}");
 }

@@ -4,15 +4,15 @@ use slotkeeper_core::domain::{Weight, Zone};
 
 use super::*;
 use crate::{
-    Comparison, Event, FamilyMetrics, Millionths, Options, Sample, Scenario, chart, evaluate, generate, numbered,
-    summarize,
+    Comparison, FamilyMetrics, KeySample, Millionths, Options, ScaleEvent, Scenario, chart, evaluate, generate,
+    numbered, summarize,
 };
 
-fn sample(count: u64) -> Sample {
-    Sample::of_generated(generate(7, 0..count), false).unwrap()
+fn sample(count: u64) -> KeySample {
+    KeySample::of_generated(generate(7, 0..count), false).unwrap()
 }
 
-fn compare(scenario: &Scenario, sample: &Sample) -> Comparison {
+fn compare(scenario: &Scenario, sample: &KeySample) -> Comparison {
     let outcomes = scenario.families().iter().rev().map(|&family| evaluate(scenario, sample, family, &|| 0)).collect();
     summarize(scenario, sample, outcomes)
 }
@@ -87,7 +87,8 @@ fn spread_and_load_grow_with_t_and_the_logarithm() {
 #[test]
 fn moves_between_nodes_that_did_not_change_are_strays() {
     let before = numbered(3, 3).unwrap();
-    let event = Event { reweight: vec![(before[2].name.clone(), Weight::new(4).unwrap())], ..Event::default() };
+    let event =
+        ScaleEvent { reweight: vec![(before[2].name.clone(), Weight::new(4).unwrap())], ..ScaleEvent::default() };
     let options = Options { families: vec![Family::Ketama, Family::Rendezvous, Family::Ring], ..Options::default() };
     let scenario = Scenario::new(before.clone(), event.apply(&before).unwrap(), options, None).unwrap();
     let comparison = compare(&scenario, &sample(20_000));
@@ -132,7 +133,7 @@ fn repeated_keys_are_requests() {
     let mut trace = generate(7, 0..100);
     let hot = trace[3];
     trace.extend(std::iter::repeat_n(hot, 100));
-    let sample = Sample::of_trace(&trace).unwrap();
+    let sample = KeySample::of_trace(&trace).unwrap();
     assert_eq!((100, 200, 101), (sample.len(), sample.requests, sample.counts[3]));
     assert_eq!(hot, sample.keys[3], "keys keep the order of first occurrence");
     let comparison = compare(&grow(10, 11), &sample);
@@ -182,16 +183,23 @@ fn invalid_input_is_named_in_the_error() {
     let twice = [nodes(2), nodes(2)].concat();
     assert_eq!("nodes: node-1 is given twice", error(twice, nodes(2)));
     assert!(numbered(1025, 0).is_err());
-    let event = |event: Event| event.apply(&nodes(3)).unwrap_err().to_string();
+    let event = |event: ScaleEvent| event.apply(&nodes(3)).unwrap_err().to_string();
     let name = |text: &str| NodeId::new(text).unwrap();
-    assert_eq!("drain: unknown node x", event(Event { drain: vec![name("x")], ..Event::default() }));
-    let of_ten = Event { drain: vec![name("node-3")], ..Event::default() }.apply(&nodes(10)).unwrap_err().to_string();
+    assert_eq!("drain: unknown node x", event(ScaleEvent { drain: vec![name("x")], ..ScaleEvent::default() }));
+    let of_ten =
+        ScaleEvent { drain: vec![name("node-3")], ..ScaleEvent::default() }.apply(&nodes(10)).unwrap_err().to_string();
     assert_eq!("drain: unknown node node-3 (did you mean node-03?)", of_ten);
-    assert_eq!("drain: node-1 is given twice", event(Event { drain: vec![name("node-1"); 2], ..Event::default() }));
-    assert_eq!("add: node-2 already exists", event(Event { add: vec![nodes(2)[1].clone()], ..Event::default() }));
+    assert_eq!(
+        "drain: node-1 is given twice",
+        event(ScaleEvent { drain: vec![name("node-1"); 2], ..ScaleEvent::default() })
+    );
+    assert_eq!(
+        "add: node-2 already exists",
+        event(ScaleEvent { add: vec![nodes(2)[1].clone()], ..ScaleEvent::default() })
+    );
     let reweight = |text| (name(text), Weight::ONE);
-    assert_eq!("weights: unknown node x", event(Event { reweight: vec![reweight("x")], ..Event::default() }));
-    assert!(Sample::of_trace(&[]).unwrap_err().to_string().contains("keys: must not be empty"));
+    assert_eq!("weights: unknown node x", event(ScaleEvent { reweight: vec![reweight("x")], ..ScaleEvent::default() }));
+    assert!(KeySample::of_trace(&[]).unwrap_err().to_string().contains("keys: must not be empty"));
     let bad = |options: Options| options.validate().unwrap_err().what;
     assert_eq!("families", bad(Options { families: vec![], ..Options::default() }));
     assert_eq!("families", bad(Options { families: vec![Family::Ring; 2], ..Options::default() }));

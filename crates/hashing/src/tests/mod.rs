@@ -8,13 +8,13 @@ mod trees;
 
 use slotkeeper_core::domain::NodeId;
 
-use super::{Key, Member, Placement, Tuning, build};
+use super::{ComparedNode, FamilyTuning, Key, KeyMapping, build};
 use crate::{Family, PlacedNode};
 
 /// Builds members from names and weights. Names must be sorted.
-fn weighted(nodes: &[(&str, u32)]) -> Vec<Member> {
+fn weighted(nodes: &[(&str, u32)]) -> Vec<ComparedNode> {
     assert!(nodes.is_sorted_by(|a, b| a.0 < b.0), "ids must follow name order");
-    let member = |(id, &(name, weight)): (u16, &(&str, u32))| Member {
+    let member = |(id, &(name, weight)): (u16, &(&str, u32))| ComparedNode {
         id,
         node: PlacedNode { name: NodeId::new(name).unwrap(), weight, zone: None },
     };
@@ -22,13 +22,13 @@ fn weighted(nodes: &[(&str, u32)]) -> Vec<Member> {
 }
 
 /// Builds `count` members of weight 1.
-fn equal(count: usize) -> Vec<Member> {
+fn equal(count: usize) -> Vec<ComparedNode> {
     let names: Vec<String> = (0..count).map(|number| format!("node-{number:04}")).collect();
     weighted(&names.iter().map(|name| (name.as_str(), 1)).collect::<Vec<_>>())
 }
 
-fn placed(family: Family, members: &[Member]) -> Box<dyn Placement> {
-    build(family, members, Tuning::default(), None).unwrap()
+fn placed(family: Family, members: &[ComparedNode]) -> Box<dyn KeyMapping> {
+    build(family, members, FamilyTuning::default(), None).unwrap()
 }
 
 fn keys(count: usize) -> Vec<Key> {
@@ -36,12 +36,12 @@ fn keys(count: usize) -> Vec<Key> {
 }
 
 /// Counts keys whose owner differs.
-fn moved(before: &dyn Placement, after: &dyn Placement, keys: &[Key]) -> usize {
+fn moved(before: &dyn KeyMapping, after: &dyn KeyMapping, keys: &[Key]) -> usize {
     before.place(keys).iter().zip(after.place(keys)).filter(|(a, b)| **a != *b).count()
 }
 
 /// Returns the ratio of maximum to mean keys per node.
-fn peak(placement: &dyn Placement, keys: &[Key], nodes: usize) -> f64 {
+fn peak(placement: &dyn KeyMapping, keys: &[Key], nodes: usize) -> f64 {
     let mut counts = vec![0_u32; nodes];
     placement.place(keys).iter().for_each(|&node| counts[usize::from(node)] += 1);
     f64::from(*counts.iter().max().unwrap()) * nodes as f64 / keys.len() as f64

@@ -102,7 +102,7 @@ fn monotone_families_move_keys_only_to_the_new_node() {
     let all = equal(12);
     let keys = keys(20_000);
     // Use a load limit so tight that bounded-load passes keys on to other nodes.
-    let tuning = Tuning { epsilon: crate::Millionths(10_000), ..Tuning::default() };
+    let tuning = FamilyTuning { epsilon: crate::Millionths(10_000), ..FamilyTuning::default() };
     for &family in Family::ALL {
         let before = build(family, &all[..11], tuning, None).unwrap();
         let after = before.with_members(&all).unwrap();
@@ -142,7 +142,7 @@ fn readded_node_gets_its_keys_back() {
 fn unsupported_events_name_the_nodes() {
     let uneven = weighted(&[("a", 1), ("b", 3)]);
     for &family in Family::ALL {
-        let built = build(family, &uneven, Tuning::default(), None);
+        let built = build(family, &uneven, FamilyTuning::default(), None);
         assert_eq!(family.has_weights(), built.is_ok(), "{family}");
         if let Err(error) = built {
             let text = error.to_string();

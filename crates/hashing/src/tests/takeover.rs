@@ -15,13 +15,13 @@ fn scenario(nodes: Vec<PlacedNode>, options: Options, table: Option<SlotTable>) 
     Scenario::new(nodes, more, options, table).unwrap()
 }
 
-fn found(scenario: &Scenario, family: Family, tuning: Tuning) -> Option<Takeover> {
+fn found(scenario: &Scenario, family: Family, tuning: FamilyTuning) -> Option<Takeover> {
     takeover(scenario, &*build(family, &scenario.before, tuning, scenario.table.as_ref()).unwrap())
 }
 
 /// Removes each node in turn and counts where its `keys` go. For the worst removal, returns the number of nodes that
 /// receive keys and the largest factor by which one of them grows.
-fn sample_takeover(scenario: &Scenario, family: Family, tuning: Tuning, keys: &[Key]) -> (usize, f64) {
+fn sample_takeover(scenario: &Scenario, family: Family, tuning: FamilyTuning, keys: &[Key]) -> (usize, f64) {
     let before = build(family, &scenario.before, tuning, None).unwrap();
     let old = before.place(keys);
     let of = |owners: &[u16], node: u16| owners.iter().filter(|&&owner| owner == node).count() as f64;
@@ -45,7 +45,7 @@ fn sample_takeover(scenario: &Scenario, family: Family, tuning: Tuning, keys: &[
 fn exact_takeover_matches_sampling() {
     let keys = keys(40_000);
     // Use few ring points and a small `epsilon`, so that some nodes reach their capacity under bounded-load hashing.
-    let tuning = Tuning { points: 20, epsilon: Millionths(50_000), ..Tuning::default() };
+    let tuning = FamilyTuning { points: 20, epsilon: Millionths(50_000), ..FamilyTuning::default() };
     let mut uneven = numbered(4, 4).unwrap();
     uneven.iter_mut().zip([2, 3, 1, 4]).for_each(|(node, weight)| node.weight = weight);
     for nodes in [numbered(4, 4).unwrap(), uneven] {
@@ -65,7 +65,7 @@ fn exact_takeover_matches_sampling() {
 #[test]
 fn all_receivers_are_found_among_1000_nodes() {
     let scenario = scenario(numbered(1000, 1000).unwrap(), Options::default(), None);
-    let found = |family| found(&scenario, family, Tuning::default()).unwrap();
+    let found = |family| found(&scenario, family, FamilyTuning::default()).unwrap();
     let slots = found(Family::Slots);
     assert_eq!(Some(Millionths(1_062_500)), slots.receiver_growth, "{slots:?}");
     assert!((16..=17).contains(&slots.receivers), "{slots:?}");
@@ -99,7 +99,7 @@ fn empty_receiver_has_no_growth_factor() {
     let unbalanced = scenario(nodes, Options::default(), Some(table));
     assert_eq!(
         Some(Takeover { receivers: 1, receiver_growth: None }),
-        found(&unbalanced, Family::Slots, Tuning::default())
+        found(&unbalanced, Family::Slots, FamilyTuning::default())
     );
     assert!(imbalance_note(&unbalanced).is_some(), "one of three equal nodes has no slots");
     let nodes = weighted(&[("a", 1), ("b", 1), ("c", 0)]).into_iter().map(|member| member.node).collect();

@@ -11,7 +11,7 @@ use slotkeeper_core::domain::{SLOT_COUNT, Shard, ShardState, Weight};
 
 use super::quota::Bounds;
 use crate::PlanError;
-use crate::error::{Adjustment, Change, Setting};
+use crate::error::{Adjustment, Setting, SuggestedValue};
 
 impl Adjustment {
     /// Suggests lowering the shards' `min_slots` by `excess` in total, starting with the shard that allows the largest
@@ -31,7 +31,7 @@ impl Adjustment {
             let less = reducible(i).min(left);
             if less > 0 {
                 left -= less;
-                changes.push(Change {
+                changes.push(SuggestedValue {
                     shard: shards[i].id.clone(),
                     setting: Setting::MinSlots,
                     to: bounds[i].lb - less,
@@ -58,7 +58,7 @@ impl Adjustment {
         let mut adjustment = Self::one(&shards[i].id, Setting::Weight, 1);
         let needed = owned(i) + unplaced;
         if shards[i].max_slots.is_some_and(|max| u32::from(max) < needed) {
-            adjustment.0.push(Change { shard: shards[i].id.clone(), setting: Setting::MaxSlots, to: needed });
+            adjustment.0.push(SuggestedValue { shard: shards[i].id.clone(), setting: Setting::MaxSlots, to: needed });
         }
         adjustment
     }
@@ -94,10 +94,10 @@ fn complete(mut adjustment: Adjustment, shards: &[Shard], pins: &[u32]) -> Optio
 }
 
 /// Checks whether all slot count limits could be met after applying `changes` to the shard settings.
-fn check_changes(changes: &[Change], shards: &[Shard], pins: &[u32]) -> Result<(), PlanError> {
+fn check_changes(changes: &[SuggestedValue], shards: &[Shard], pins: &[u32]) -> Result<(), PlanError> {
     let mut shards = shards.to_vec();
     let mut pins = pins.to_vec();
-    for Change { shard, setting, to } in changes {
+    for SuggestedValue { shard, setting, to } in changes {
         let i = shards.iter().position(|known| known.id == *shard).expect("adjustments refer to existing shards");
         let slots = u16::try_from(*to).ok();
         match setting {
@@ -130,7 +130,7 @@ fn minimize(mut adjustment: Adjustment, shards: &[Shard], pins: &[u32]) -> Adjus
         let mut enough = change.to;
         while insufficient.abs_diff(enough) > 1 {
             let to = insufficient.midpoint(enough);
-            adjustment.0.insert(at, Change { to, ..change.clone() });
+            adjustment.0.insert(at, SuggestedValue { to, ..change.clone() });
             if check_changes(&adjustment.0, shards, pins).is_ok() {
                 enough = to;
             } else {
@@ -138,7 +138,7 @@ fn minimize(mut adjustment: Adjustment, shards: &[Shard], pins: &[u32]) -> Adjus
             }
             adjustment.0.remove(at);
         }
-        adjustment.0.insert(at, Change { to: enough, ..change });
+        adjustment.0.insert(at, SuggestedValue { to: enough, ..change });
         at += 1;
     }
     adjustment

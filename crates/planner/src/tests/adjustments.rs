@@ -4,14 +4,14 @@ use slotkeeper_core::domain::{Goal, Shard, ShardState, SlotSet};
 use slotkeeper_test_support::cases;
 
 use super::{BALANCE, Cluster, range, weight};
-use crate::{Change, PlanError, Setting, plan};
+use crate::{PlanError, Setting, SuggestedValue, plan};
 
 fn plan_error(cluster: &Cluster, goal: Goal) -> Option<PlanError> {
     plan(&cluster.input(), goal, &super::limits()).err()
 }
 
 /// Applies the suggested setting change, but stops `less` short of the suggested value.
-fn apply(cluster: &mut Cluster, change: &Change, less: u32) {
+fn apply(cluster: &mut Cluster, change: &SuggestedValue, less: u32) {
     let shard = cluster.shards.iter_mut().find(|shard| shard.id == change.shard).unwrap();
     match change.setting {
         Setting::MinSlots => shard.min_slots = Some(u16::try_from(change.to + less).unwrap()),

@@ -29,7 +29,7 @@ use super::form::{Button, Buttons};
 use super::load::{LoadCharts, meter};
 use super::slot_map::SlotMap;
 use super::text::{Markup, Number, ToHtml, Words};
-use super::{Form, Shards, node, review_path};
+use super::{Form, ShardIndex, node, review_path};
 use crate::format::si;
 use crate::remedy::{DISCARD_LABEL, GIVE_UP_LABEL, REPAIR_LABEL, hint};
 use crate::short_ids::ShortIds;
@@ -40,7 +40,7 @@ const PLANS_SHOWN: usize = 4;
 
 /// The result of querying a cluster's nodes.
 #[derive(Clone)]
-pub enum Health {
+pub enum ClusterCheck {
     /// The driver does not query nodes, or the cluster has none.
     Unmonitored,
     /// The node query has not finished or has failed. The string explains which, for display.
@@ -50,7 +50,7 @@ pub enum Health {
     Probed(ClusterHealthView),
 }
 
-impl Health {
+impl ClusterCheck {
     fn drift(&self) -> &[FindingView] {
         if let Self::Checked(view) = self { &view.drift } else { &[] }
     }
@@ -97,7 +97,7 @@ pub struct ClusterSummary {
     pub cluster: ClusterView,
     /// The cluster's plans, newest first.
     pub plans: Vec<PlanItem>,
-    pub health: Health,
+    pub health: ClusterCheck,
     /// The first failed action of the active rollout. The rollout's state does not show the failure at first, because
     /// it stays `running` until the other actions are done.
     pub failed_action: Option<RolloutAction>,
@@ -185,7 +185,7 @@ impl ClusterSummary {
     /// Returns the overview's entry for the cluster's most urgent problem, if it has one.
     fn most_urgent_problem(&self) -> Option<Item> {
         let name = &self.cluster.name;
-        let (title, message) = if let Health::Unknown(reason) = &self.health {
+        let (title, message) = if let ClusterCheck::Unknown(reason) = &self.health {
             (format!("The node health of {name} is unknown"), reason)
         } else if let Some(drift) = self.health.drift().first() {
             let kind = if self.health.has_unhealthy_node() { "Unhealthy nodes" } else { "Topology drift" };
@@ -250,7 +250,7 @@ pub struct ClusterPage<'a> {
     pub shard_views: BTreeMap<ShardId, ShardView>,
     pub history: LoadHistoryView,
     pub now: Instant,
-    pub shards: Shards<'a>,
+    pub shards: ShardIndex<'a>,
     /// The result of the form that finds a key's slot.
     pub lookup: Option<KeySlotView>,
     pub user: &'a WhoAmI,

@@ -11,7 +11,7 @@ use askama::Template;
 use slotkeeper_core::domain::ShardId;
 use slotkeeper_core::wire::plan::MoveView;
 
-use super::Shards;
+use super::ShardIndex;
 use super::text::Number;
 
 /// Maximum number of bars on the source or target side of the diagram. If there are more shards, the last bar combines
@@ -63,7 +63,7 @@ struct Ribbon {
 }
 
 impl Flows {
-    pub fn new(moves: &[MoveView], shards: &Shards<'_>) -> Self {
+    pub fn new(moves: &[MoveView], shards: &ShardIndex<'_>) -> Self {
         let (mut sources, source_of) = group(moves, shards, "source", |entry| entry.from.as_ref());
         let (mut targets, target_of) = group(moves, shards, "target", |entry| Some(&entry.to));
         // Each pair of a source bar and a target bar gets one ribbon. A bar is as high as its ribbons together.
@@ -108,7 +108,7 @@ impl Flows {
 /// shards, largest first, and for each move the index of its bar.
 fn group(
     moves: &[MoveView],
-    shards: &Shards<'_>,
+    shards: &ShardIndex<'_>,
     role: &'static str,
     side: fn(&MoveView) -> Option<&ShardId>,
 ) -> (Vec<Bar>, Vec<usize>) {

@@ -12,7 +12,7 @@ use askama::filters::HtmlSafe;
 use slotkeeper_core::domain::{Instant, LoadFigures, SlotTable};
 use slotkeeper_core::wire::{LiveSlotView, LiveStatisticsView, LoadHistoryView};
 
-use super::Shards;
+use super::ShardIndex;
 use super::text::{Markup, Number, ToHtml, escape};
 use crate::format::{duration, si};
 
@@ -126,7 +126,7 @@ fn draw(points: &[(u64, u64)], span_ms: u64, peak: u64) -> String {
 pub struct HotSlots<'a> {
     pub statistics: LiveStatisticsView,
     pub table: &'a SlotTable,
-    pub shards: Shards<'a>,
+    pub shards: ShardIndex<'a>,
 }
 
 impl HotSlots<'_> {

@@ -17,15 +17,15 @@ mod slot_map;
 pub(crate) mod text;
 mod title;
 
-pub use cluster::{ClusterPage, ClusterSummary, Health, Overview};
+pub use cluster::{ClusterCheck, ClusterPage, ClusterSummary, Overview};
 pub use form::Form;
 pub use load::HotSlots;
 pub use maintenance::MaintenancePage;
 pub use node::NodePage;
-pub use pages::{Admin, Audit, Confirm, Diff, ErrorPage, Export, Layout, NewPlan, Page, SignIn};
+pub use pages::{Admin, Audit, Confirm, Diff, ErrorPage, Export, NewPlan, PageLayout, RenderedPage, SignIn};
 pub use review::{Mode, Review, Reviewer};
 pub use rollout::RolloutPage;
-pub use shards::Shards;
+pub use shards::ShardIndex;
 pub use title::stored_plan_title;
 
 /// The stylesheet of all pages.

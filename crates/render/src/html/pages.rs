@@ -1,7 +1,7 @@
 //! The layout that surrounds every page of the web console, and the simple pages that consist mostly of a template.
 //!
-//! A handler of the server fills in one of the structs, renders it into a [`Page`], and wraps that in the [`Layout`].
-//! Each struct names its template, which reads its fields and calls its methods.
+//! A handler of the server fills in one of the structs, renders it into a [`RenderedPage`], and wraps that in the
+//! [`PageLayout`]. Each struct names its template, which reads its fields and calls its methods.
 
 use std::cmp::Reverse;
 
@@ -14,12 +14,12 @@ use slotkeeper_core::wire::{
 
 use super::form::{Button, Buttons};
 use super::text::{Number, ToHtml, Words};
-use super::{Form, Review, Shards};
+use super::{Form, Review, ShardIndex};
 use crate::remedy::hint;
 use crate::short_ids::ShortIds;
 
 /// The rendered content of a page.
-pub struct Page {
+pub struct RenderedPage {
     title: String,
     body: String,
     /// The label and path of each breadcrumb.
@@ -27,7 +27,7 @@ pub struct Page {
     live: bool,
 }
 
-impl Page {
+impl RenderedPage {
     pub fn new(title: &str, body: &impl Template) -> Self {
         Self { title: title.to_owned(), body: body.to_string(), parents: Vec::new(), live: false }
     }
@@ -53,8 +53,8 @@ impl Page {
 
 #[derive(Template)]
 #[template(path = "layout.html")]
-pub struct Layout<'a> {
-    pub page: Page,
+pub struct PageLayout<'a> {
+    pub page: RenderedPage,
     pub path: &'a str,
     pub user: Option<&'a WhoAmI>,
     pub form: &'a Form,
@@ -62,7 +62,7 @@ pub struct Layout<'a> {
     pub now: Timestamp,
 }
 
-impl Layout<'_> {
+impl PageLayout<'_> {
     /// Returns the navigation bar's entries as `(label, URL path, whether the current page belongs to it)`.
     fn sections(&self) -> Vec<(&'static str, &'static str, bool)> {
         let mut sections = vec![("Overview", "/ui"), ("Audit", "/ui/audit")];
@@ -124,13 +124,13 @@ impl NewPlan<'_> {
 pub struct Diff<'a> {
     pub diff: PlanDiff,
     /// The names that each plan recorded.
-    pub first: Shards<'a>,
-    pub second: Shards<'a>,
+    pub first: ShardIndex<'a>,
+    pub second: ShardIndex<'a>,
 }
 
 impl Diff<'_> {
     /// Returns the names of the second plan, unless only the first has the shard.
-    fn names(&self, shard: &ShardId) -> &Shards<'_> {
+    fn names(&self, shard: &ShardId) -> &ShardIndex<'_> {
         if self.second.contains(shard) { &self.second } else { &self.first }
     }
 

@@ -24,7 +24,7 @@ use super::load::meter;
 use super::slot_map::{Cell, SlotMap};
 use super::text::{Markup, Number, ToHtml, Words, code_spans, escape};
 use super::title::plan_title;
-use super::{Form, Shards, review_path};
+use super::{Form, ShardIndex, review_path};
 use crate::format::{describe_keys, duration, span};
 
 /// The signed-in user who views a stored plan.
@@ -50,7 +50,7 @@ pub enum Mode<'a> {
 #[template(path = "review.html")]
 pub struct Review<'a> {
     pub(super) plan: &'a PlanView,
-    pub(super) shards: Shards<'a>,
+    pub(super) shards: ShardIndex<'a>,
     /// Maximum number of rows per table.
     pub(super) limit: usize,
     /// The slot table, if available. It supplies the owners of the slots that the plan does not move.
@@ -78,7 +78,7 @@ impl<'a> Review<'a> {
             Mode::Preview => (None, ROWS_SHOWN),
             Mode::Export => (None, usize::MAX),
         };
-        let review = Self { plan, shards: Shards::of_plan(plan, selected), limit, table, mode };
+        let review = Self { plan, shards: ShardIndex::of_plan(plan, selected), limit, table, mode };
         if review.has_matching_table() { review } else { Self { table: None, ..review } }
     }
 

@@ -11,7 +11,7 @@ use slotkeeper_core::wire::plan::MoveView;
 use super::form::{Button, Buttons};
 use super::slot_map::SlotMap;
 use super::text::{Number, ToHtml, Words};
-use super::{Health, Review, Reviewer, review_path};
+use super::{ClusterCheck, Review, Reviewer, review_path};
 use crate::format::{duration, si, span};
 use crate::remedy::hint;
 
@@ -22,7 +22,7 @@ pub struct RolloutPage<'a> {
     pub reviewer: Reviewer<'a>,
     pub rollout: &'a RolloutView,
     /// The present health of the cluster.
-    pub health: Health,
+    pub health: ClusterCheck,
     /// The slots that have reached their target.
     pub moved: SlotSet,
     pub now: Instant,

@@ -20,7 +20,7 @@ use crate::short_ids::ShortIds;
 const PALETTE: [&str; 8] = ["s0", "s1", "s2", "s3", "s4", "s5", "s6", "s7"];
 
 #[derive(Default)]
-pub struct Shards<'a> {
+pub struct ShardIndex<'a> {
     addresses: Arc<Addresses>,
     /// The CSS class of each shard, by ID.
     classes: BTreeMap<&'a str, &'static str>,
@@ -36,7 +36,7 @@ pub struct Shards<'a> {
     replaced: BTreeSet<&'a NodeId>,
 }
 
-impl<'a> Shards<'a> {
+impl<'a> ShardIndex<'a> {
     #[must_use]
     pub fn of_plan(plan: &'a PlanView, selected: Option<&'a str>) -> Self {
         let roles =

@@ -10,7 +10,7 @@ use std::fmt::Write as _;
 use askama::Template;
 use slotkeeper_core::domain::ShardId;
 
-use super::Shards;
+use super::ShardIndex;
 use super::text::Number;
 
 const SIDE: usize = 128;
@@ -34,7 +34,7 @@ struct ShardPath {
 
 impl SlotMap {
     /// Builds the slot map from `cells`, which has one entry per slot, in slot order.
-    pub fn new(label: &'static str, cells: &[Cell<'_>], shards: &Shards<'_>) -> Self {
+    pub fn new(label: &'static str, cells: &[Cell<'_>], shards: &ShardIndex<'_>) -> Self {
         // For each kind of cell: its first slot, its SVG path, and its number of slots.
         let mut outlines = BTreeMap::<_, (usize, String, usize)>::new();
         for (y, row) in cells.chunks(SIDE).enumerate() {

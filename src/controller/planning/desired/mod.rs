@@ -25,7 +25,7 @@ use slotkeeper_core::domain::{
 use super::task::Difference;
 use crate::controller::ids::name_shard;
 use crate::controller::{
-    Addition, BoundsChange, Change, Cluster, Departure, DesiredNodes, DesiredShard, FollowUp, Patch, Place,
+    Addition, BoundsChange, Change, Cluster, Departure, DesiredNodes, FollowUp, Patch, Place, RequestedShard,
 };
 
 /// Compares `cluster` with `patch`. `ids` has the ID of each server that the patch lists.
@@ -103,7 +103,7 @@ fn list_resumable(cluster: &Cluster, kept: &BTreeSet<&ShardId>, difference: &Dif
 
 /// A desired shard, and the existing shard that it describes.
 struct Group<'a> {
-    shard: DesiredShard,
+    shard: RequestedShard,
     existing: Option<&'a Shard>,
 }
 
@@ -197,7 +197,7 @@ impl<'a> Comparison<'a> {
 
     /// Finds the existing shard that each of `shards` describes: that of its first primary, or else that of a replica,
     /// if no other entry has taken it.
-    fn match_shards(&self, shards: &[DesiredShard]) -> Vec<Group<'a>> {
+    fn match_shards(&self, shards: &[RequestedShard]) -> Vec<Group<'a>> {
         let mut groups = Vec::new();
         for shard in shards {
             let primary = shard.nodes.iter().find(|address| self.is_primary(address));
@@ -237,7 +237,7 @@ impl<'a> Comparison<'a> {
                     result.notes.push(format!("{address} is already a node, and stays in the shard of {primary}"));
                 }
             }
-            let shard = DesiredShard { nodes: vec![address.clone()], weight: addition.weight };
+            let shard = RequestedShard { nodes: vec![address.clone()], weight: addition.weight };
             groups.push(Group { shard, existing });
         }
         Ok(groups)
@@ -262,7 +262,7 @@ impl<'a> Comparison<'a> {
                 ShardRef::Address(_) => None,
             };
             let existing = existing.ok_or_else(|| Rejection::not_found("shard", named))?;
-            let shard = DesiredShard { nodes: vec![addition.address.clone()], weight: None };
+            let shard = RequestedShard { nodes: vec![addition.address.clone()], weight: None };
             groups.push(Group { shard, existing: Some(&existing.value) });
         }
         Ok(())
@@ -353,7 +353,7 @@ impl<'a> Comparison<'a> {
     }
 
     /// Adds the new servers of `shard`, moves its replicas from other shards, and sets its weight.
-    fn form_shard(&self, shard: &DesiredShard, existing: Option<&Shard>, result: &mut Difference) {
+    fn form_shard(&self, shard: &RequestedShard, existing: Option<&Shard>, result: &mut Difference) {
         let mut new = shard.nodes.iter().filter(|address| self.shard_at(address).is_none());
         let id = if let Some(existing) = existing {
             if shard.weight.is_some_and(|weight| weight != existing.weight) {

@@ -16,7 +16,7 @@ use slotkeeper_core::domain::{Address, DriverKind, NodeId, NodeState, Rejection,
 use slotkeeper_planner::{self as planner, PlacementInput, Server, ShardRank};
 
 use super::{Comparison, Difference, Group};
-use crate::controller::{DesiredShard, FollowUp};
+use crate::controller::{FollowUp, RequestedShard};
 use crate::raft::run_blocking;
 
 impl<'a> Comparison<'a> {
@@ -49,7 +49,7 @@ impl<'a> Comparison<'a> {
         for placed in run_blocking(|| planner::place(&input)) {
             let nodes = placed.servers.iter().map(|&server| nodes[server].clone()).collect();
             let existing = placed.existing.map(|shard| existing[shard]);
-            groups.push(Group { shard: DesiredShard { nodes, weight: None }, existing });
+            groups.push(Group { shard: RequestedShard { nodes, weight: None }, existing });
         }
         Ok(groups)
     }
@@ -105,8 +105,8 @@ impl<'a> Comparison<'a> {
         is_marked || (self.patch.lost && self.is_leaving(id))
     }
 
-    /// Leaves the replicas of the `incomplete` shards in place until their successors have rejoined. The shards that wait
-    /// for those replicas are then incomplete too.
+    /// Leaves the replicas of the `incomplete` shards in place until their successors have rejoined. The shards that
+    /// wait for those replicas are then incomplete too.
     pub(super) fn defer_replica_moves(&self, groups: &mut [Group<'a>], incomplete: &mut Vec<&'a Shard>) {
         let mut pending = incomplete.clone();
         while let Some(source) = pending.pop() {

@@ -54,7 +54,7 @@ fn desired(members: DesiredNodes) -> Patch {
 }
 
 fn shards(layout: &[&str]) -> Patch {
-    let shards = layout.iter().map(|names| DesiredShard { nodes: addresses(names), weight: None });
+    let shards = layout.iter().map(|names| RequestedShard { nodes: addresses(names), weight: None });
     desired(DesiredNodes::Shards(shards.collect()))
 }
 

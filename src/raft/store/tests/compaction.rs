@@ -64,7 +64,7 @@ fn large(index: u64, bytes: usize) -> Entry {
     let Entry { log_id, payload } = entry(index);
     let EntryPayload::Normal(request) = payload else { unreachable!("`entry` returns a command entry") };
     let command = Command { reason: Some("x".repeat(bytes)), ..request.command().clone() };
-    Entry { log_id, payload: EntryPayload::Normal(Request::new(command)) }
+    Entry { log_id, payload: EntryPayload::Normal(SharedCommand::new(command)) }
 }
 
 #[tokio::test]

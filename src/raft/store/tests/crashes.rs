@@ -3,7 +3,7 @@
 
 use openraft::StorageHelper;
 
-use super::super::super::{Config, Join, Raft};
+use super::super::super::{Join, MemberConfig, Raft};
 use super::receiving::received;
 use super::*;
 use crate::state::AuditHead;
@@ -372,7 +372,7 @@ async fn crash_between_first_entry_and_first_vote_is_recoverable() {
     let dir = TempDir::new().unwrap();
     // Open the store as a joining member, so that startup appends no log entries.
     let join = Join { group_id: "group".to_owned(), member_id: 1, members: BTreeMap::new() };
-    let config = Config { join: Some(join), on_fatal: no_fatal(), ..Config::new(dir.path(), "m1:1") };
+    let config = MemberConfig { join: Some(join), on_fatal: no_fatal(), ..MemberConfig::new(dir.path(), "m1:1") };
     let (raft, _) = Raft::open(config).await.unwrap();
     raft.shutdown().await;
     let (mut store, _) = Store::open(dir.path(), no_fatal()).unwrap();

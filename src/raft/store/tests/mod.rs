@@ -18,7 +18,7 @@ use slotkeeper_core::domain::{Actor, ClusterId, ClusterName, DriverKind, Instant
 use tempfile::TempDir;
 
 use super::super::state_machine::{AppliedState, StateMachine};
-use super::super::types::Request;
+use super::super::types::SharedCommand;
 use super::*;
 use crate::state::{COMMAND_VERSION, Command, Op};
 
@@ -59,8 +59,14 @@ async fn simulated_store_passes_the_openraft_suite() {
     Suite::test_all(Simulated).await.unwrap();
 }
 
-fn identity() -> Identity {
-    Identity { member_id: 1, group_id: "group".into(), incarnation: "first".into(), restored: false, joined: false }
+fn identity() -> StoreIdentity {
+    StoreIdentity {
+        member_id: 1,
+        group_id: "group".into(),
+        incarnation: "first".into(),
+        restored: false,
+        joined: false,
+    }
 }
 
 /// Appends until a simulated crash. Returns the number of entries acknowledged and the number recovered.
@@ -138,7 +144,7 @@ fn entry(index: u64) -> Entry {
         precondition: None,
         op,
     };
-    Entry { log_id: log_id(index), payload: EntryPayload::Normal(Request::new(command)) }
+    Entry { log_id: log_id(index), payload: EntryPayload::Normal(SharedCommand::new(command)) }
 }
 
 async fn append(store: &mut Store, indexes: std::ops::Range<u64>) {
@@ -281,7 +287,7 @@ async fn partial_and_foreign_snapshots_are_not_loaded() {
     execute_sql(&dir, "UPDATE raft_meta SET value = value WHERE key = 'identity'");
     let (store, _) = Store::open(dir.path(), no_fatal()).unwrap();
     assert!(!dir.path().join("snapshot.new").exists() && !dir.path().join("snapshot.part").exists());
-    let identity = Identity {
+    let identity = StoreIdentity {
         member_id: 1,
         group_id: "another".into(),
         incarnation: "first".into(),
@@ -408,7 +414,7 @@ async fn stored_entry_with_newer_version_is_rejected() {
     let unknown = r#"{"v":999,"body":{"log_id":{},"payload":{"Normal":{"version":999,"op":{"op":"teleport"}}}}}"#;
     let mut newer = entry(20);
     let EntryPayload::Normal(request) = &mut newer.payload else { panic!("a command") };
-    *request = Request::new(Command { version: 999, ..request.command().clone() });
+    *request = SharedCommand::new(Command { version: 999, ..request.command().clone() });
     for text in [unknown, &codec::encode_entry(&newer).unwrap()] {
         let dir = filled().await;
         let crc = codec::checksum(&20_i64.to_le_bytes(), text.as_bytes());

@@ -21,7 +21,7 @@ fn note(index: u64) -> Entry {
         precondition: None,
         op,
     };
-    Entry { log_id: log_id(index), payload: EntryPayload::Normal(Request::new(command)) }
+    Entry { log_id: log_id(index), payload: EntryPayload::Normal(SharedCommand::new(command)) }
 }
 
 async fn apply_notes(machine: &mut StateMachine, indexes: std::ops::Range<u64>) {

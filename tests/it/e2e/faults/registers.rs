@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::Value;
-use slotkeeper_client::{Client, ClientError, Cluster};
+use slotkeeper_client::{Client, ClientError, ClusterClient};
 use slotkeeper_core::domain::{ClusterName, NodeId, Zone};
 use slotkeeper_core::wire::{NodePatch, NodeView};
 use tokio::task::JoinHandle;
@@ -127,7 +127,7 @@ impl Registers {
     }
 }
 
-fn cluster(client: &Client) -> Cluster {
+fn cluster(client: &Client) -> ClusterClient {
     client.cluster(&ClusterName::new(CLUSTER).unwrap())
 }
 
@@ -152,7 +152,7 @@ fn assert_audit_matches<'a>(audit: &[Value], operations: impl Iterator<Item = &'
 
 struct Worker {
     number: usize,
-    cluster: Cluster,
+    cluster: ClusterClient,
     nodes: Vec<NodeId>,
     history: Arc<History>,
     rng: StdRng,
@@ -199,7 +199,7 @@ impl Worker {
     }
 }
 
-async fn read(history: &History, client: usize, cluster: &Cluster, id: &NodeId) -> Option<NodeView> {
+async fn read(history: &History, client: usize, cluster: &ClusterClient, id: &NodeId) -> Option<NodeView> {
     let start = history.now();
     match cluster.node(id).await {
         Ok(node) => {

@@ -11,7 +11,7 @@ use slotkeeper_core::domain::{FindingCode, PlanState, RemedyStep};
 use slotkeeper_core::wire::{FindingView, PlanRequest};
 
 use super::Apply;
-use crate::commands::check::Health;
+use crate::commands::check::HealthSummary;
 use crate::commands::rollout::wait_for_verdict;
 use crate::error::CliError;
 use crate::term::output::warn_line;
@@ -59,7 +59,8 @@ impl Apply<'_> {
             return Ok(());
         }
         let started = Instant::now();
-        while started.elapsed() < GOSSIP_TIMEOUT && Health::read(self.api)?.items().iter().any(is_running_unknown_node)
+        while started.elapsed() < GOSSIP_TIMEOUT
+            && HealthSummary::read(self.api)?.items().iter().any(is_running_unknown_node)
         {
             self.print_notes(vec!["waiting for the nodes to agree on a server that may have been reset".to_owned()])?;
             std::thread::sleep(GOSSIP_POLL_INTERVAL);
@@ -72,7 +73,7 @@ impl Apply<'_> {
         if self.outcome.borrow().plan.is_some() {
             return;
         }
-        let Ok(health) = Health::read(self.api) else { return };
+        let Ok(health) = HealthSummary::read(self.api) else { return };
         let has_open_slots = health.items().iter().any(|item| item.code == FindingCode::OpenSlot);
         if has_open_slots {
             warn_line(health.problems(&health.name_servers(self.settings)).trim_end());

@@ -33,14 +33,14 @@ use slotkeeper_core::wire::{
 
 pub use self::args::ApplyArgs;
 use self::interrupts::Interrupts;
-use super::check::Health;
+use super::check::HealthSummary;
 use super::rollout::{describe_running_servers, describe_shortfalls};
 use crate::api::Api;
 use crate::error::{CliError, Exit};
 use crate::local::StartLocal;
 use crate::settings::{EndpointSource, Settings};
 use crate::shared::session::{Session, StateUse};
-use crate::term::output::Format;
+use crate::term::output::OutputFormat;
 
 /// One run of the command.
 struct Apply<'a> {
@@ -81,7 +81,7 @@ struct ApplyReport {
 
 pub fn run(args: &ApplyArgs, settings: &Settings, start: StartLocal) -> Result<(), CliError> {
     let request = args.request()?;
-    let is_json = matches!(settings.output.format, Format::Json | Format::Jsonl);
+    let is_json = matches!(settings.output.format, OutputFormat::Json | OutputFormat::Jsonl);
     if is_json && !args.dry_run && !settings.yes {
         return Err(CliError::invalid("JSON output needs --dry-run or --yes, because it shows no plan to confirm"));
     }
@@ -248,7 +248,7 @@ impl Apply<'_> {
         let health = self.read_final_health(changed)?;
         let settings = &health.name_servers(self.settings);
         let shortfall = describe_shortfalls(&self.outcome.borrow().shortfalls, settings);
-        if !matches!(settings.output.format, Format::Json | Format::Jsonl) {
+        if !matches!(settings.output.format, OutputFormat::Json | OutputFormat::Jsonl) {
             let outcome = self.outcome.borrow();
             let verdict = match no_plan_reason {
                 Some(reason) if !changed => format!("No changes: {}.", settings.describe(reason)),
@@ -265,18 +265,18 @@ impl Apply<'_> {
     }
 
     /// Reads the problems that the cluster has at the end of the command.
-    fn read_final_health(&self, changed: bool) -> Result<Health, CliError> {
-        let health = Health::read(self.api)?;
+    fn read_final_health(&self, changed: bool) -> Result<HealthSummary, CliError> {
+        let health = HealthSummary::read(self.api)?;
         let Some(local) = &self.session.local else { return Ok(health) };
         // The hints of the problems must work in the next run, which begins by reading the topology from the servers.
         if changed && !health.is_ok() && self.read_cluster_again(&local.seed().address).is_ok() {
-            return Health::read(self.api);
+            return HealthSummary::read(self.api);
         }
         Ok(health)
     }
 
     /// Fails unless the cluster is as the user has asked. `shortfall` is the controller's reason why it is not.
-    fn require_fulfilled(&self, health: &Health, shortfall: Option<String>) -> Result<(), CliError> {
+    fn require_fulfilled(&self, health: &HealthSummary, shortfall: Option<String>) -> Result<(), CliError> {
         let outcome = self.outcome.borrow();
         if self.args.repair && !health.is_ok() {
             return Err(CliError::conflict("problems remain that a repair cannot fix"));

@@ -28,7 +28,7 @@ use crate::shared::hints;
 use crate::shared::prompt::confirm;
 use crate::shared::proposal::{describe_changes, review_url};
 use crate::shared::session::is_open;
-use crate::term::output::{Format, WIDTH, escape, wrap};
+use crate::term::output::{OutputFormat, WIDTH, escape, wrap};
 
 /// A note names at most this many nodes.
 const NAMES_MAX: usize = 5;
@@ -163,7 +163,7 @@ impl Apply<'_> {
         self.print_notes(notes)?;
         // The real request returns the same changes as its preview, and they should be printed only once.
         let shown = std::mem::replace(&mut self.outcome.borrow_mut().changes, response.changes.clone());
-        let is_json = matches!(self.settings.output.format, Format::Json | Format::Jsonl);
+        let is_json = matches!(self.settings.output.format, OutputFormat::Json | OutputFormat::Jsonl);
         if shown != response.changes && !is_json {
             self.settings.output.text(&describe_changes(&response.changes))?;
         }
@@ -178,9 +178,11 @@ impl Apply<'_> {
         for note in notes {
             let text = format!("note: {}", escape(&note));
             match output.format {
-                Format::Markdown => output.text(&format!("> {}\n\n", slotkeeper_render::screen::inline(&note)))?,
-                Format::Table | Format::Wide => output.text(&wrap(&text, WIDTH - 2).join("\n  "))?,
-                Format::Json | Format::Jsonl | Format::Html => {}
+                OutputFormat::Markdown => {
+                    output.text(&format!("> {}\n\n", slotkeeper_render::screen::inline(&note)))?
+                }
+                OutputFormat::Table | OutputFormat::Wide => output.text(&wrap(&text, WIDTH - 2).join("\n  "))?,
+                OutputFormat::Json | OutputFormat::Jsonl | OutputFormat::Html => {}
             }
             printed.push(note);
         }
@@ -242,14 +244,14 @@ impl Apply<'_> {
             global_flags: Some(""),
             now: now(),
             full: self.args.full,
-            wide: output.format == Format::Wide,
+            wide: output.format == OutputFormat::Wide,
             stored: !self.args.dry_run,
             color: output.color,
         };
         match output.format {
-            Format::Table | Format::Wide => output.text(&format!("{}\n", screen.render_proposal())),
-            Format::Markdown => output.text(&Screen { color: false, ..screen }.markdown_proposal()),
-            Format::Json | Format::Jsonl | Format::Html => Ok(()),
+            OutputFormat::Table | OutputFormat::Wide => output.text(&format!("{}\n", screen.render_proposal())),
+            OutputFormat::Markdown => output.text(&Screen { color: false, ..screen }.markdown_proposal()),
+            OutputFormat::Json | OutputFormat::Jsonl | OutputFormat::Html => Ok(()),
         }
     }
 
@@ -280,8 +282,8 @@ impl Apply<'_> {
         api.call(handle.approve(&ApprovalRequest { digest: plan.digest, acks, reason: None })).map(drop)
     }
 
-    /// Waits until the unfinished rollout has stopped, and the urgent plan has started or needs another approval. Returns
-    /// that plan or its refresh.
+    /// Waits until the unfinished rollout has stopped, and the urgent plan has started or needs another approval.
+    /// Returns that plan or its refresh.
     fn wait_for_local_turn(&self, handle: &PlanHandle) -> Result<PlanView, CliError> {
         let Self { api, settings, .. } = *self;
         let is_queued =

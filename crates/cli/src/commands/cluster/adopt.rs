@@ -16,7 +16,7 @@ use slotkeeper_core::wire::{
     AdoptRequest, AdoptResponse, ClusterCreate, ClusterView, DesiredState, NodeRole, NodeView,
 };
 
-use super::adoption_report::{Source, add_withdrawal_hint, report};
+use super::adoption_report::{ImportSource, add_withdrawal_hint, report};
 use crate::api::Api;
 use crate::error::{CliError, Exit};
 use crate::local::{LocalRecord, ReadLocal};
@@ -86,9 +86,9 @@ pub fn adopt(args: &AdoptArgs, api: &Api, settings: &Settings, read_local: ReadL
         ..AdoptRequest::default()
     };
     let source = match &request.nodes_text {
-        None => Source::Seed,
-        Some(text) if AdoptRequest::find_topology(text.as_bytes()).is_some() => Source::Topology,
-        Some(_) => Source::ClusterNodes,
+        None => ImportSource::Seed,
+        Some(text) if AdoptRequest::find_topology(text.as_bytes()).is_some() => ImportSource::Topology,
+        Some(_) => ImportSource::ClusterNodes,
     };
     let response = if args.replace {
         // The group's own weights and zones are newer than those of `apply`, so those are not read.
@@ -96,7 +96,7 @@ pub fn adopt(args: &AdoptArgs, api: &Api, settings: &Settings, read_local: ReadL
         confirm(settings, &format!("Replace the topology of cluster {name} with the adopted one?"))?;
         let response = api.call_while(ADOPTING, api.cluster.adopt(&request));
         response.map_err(|error| add_withdrawal_hint(error, api, settings))?
-    } else if source == Source::Seed {
+    } else if source == ImportSource::Seed {
         let created = create_if_missing(args, api)?;
         adopt_with_placement(args, &file, request, api, read_local).inspect_err(|_| {
             // Remove the cluster that this run has created. The revision makes the deletion fail if another run has

@@ -17,14 +17,14 @@ use crate::term::table;
 
 /// What an import has read.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Source {
+pub enum ImportSource {
     Seed,
     ClusterNodes,
     Topology,
 }
 
 /// Prints the result of an import, and after one from a seed also the problems of the cluster.
-pub fn report(response: &AdoptResponse, source: Source, api: &Api, settings: &Settings) -> Result<(), CliError> {
+pub fn report(response: &AdoptResponse, source: ImportSource, api: &Api, settings: &Settings) -> Result<(), CliError> {
     if !settings.output.is_human_readable() {
         return settings.output.json(response);
     }
@@ -38,7 +38,7 @@ pub fn report(response: &AdoptResponse, source: Source, api: &Api, settings: &Se
         plural(cluster.unassigned, "slot"),
         response.epoch
     );
-    if !cluster.driver.capabilities().moves_data && source == Source::ClusterNodes {
+    if !cluster.driver.capabilities().moves_data && source == ImportSource::ClusterNodes {
         let _ = writeln!(
             text,
             "The cache driver only updates the slot table and sends nothing to the servers. To migrate their \
@@ -49,7 +49,7 @@ pub fn report(response: &AdoptResponse, source: Source, api: &Api, settings: &Se
     }
     text += &table::notes(&response.notes);
     settings.prose(&text)?;
-    if source != Source::Seed {
+    if source != ImportSource::Seed {
         return Ok(());
     }
     show_problems(api, settings).map_err(|error| error.context("the cluster was adopted, but it could not be checked"))

@@ -11,7 +11,7 @@ mod adoption_report;
 mod stats;
 
 use clap::{Args, Subcommand};
-use slotkeeper_client::Cluster;
+use slotkeeper_client::ClusterClient;
 use slotkeeper_cluster_nodes as cluster_nodes;
 use slotkeeper_core::domain::{ClusterName, DriverKind, NodeState, ProbeKind, Remedy, Topology, Window, format_millis};
 use slotkeeper_core::wire::{
@@ -25,7 +25,7 @@ use crate::api::{Api, select_cluster};
 use crate::error::CliError;
 use crate::local::{LocalHooks, StartLocal};
 use crate::settings::Settings;
-use crate::shared::args::{Driver, PolicyArgs, ReasonArgs};
+use crate::shared::args::{DriverArg, PolicyArgs, ReasonArgs};
 use crate::shared::prompt::{confirm, require_interactive};
 use crate::shared::session::{ServerArgs, Session, StateUse};
 use crate::shared::{cluster_toml, hints};
@@ -66,7 +66,7 @@ pub struct ClusterCreateArgs {
     pub name: ClusterName,
     /// Who moves the data: the Redis servers, the clients of a cache, your own mover, or nobody
     #[arg(long, value_enum, value_name = "cache|manual|redis|none")]
-    pub driver: Driver,
+    pub driver: DriverArg,
     #[command(flatten)]
     pub reason: ReasonArgs,
     #[command(flatten)]
@@ -80,7 +80,7 @@ pub struct ClusterSetArgs {
     pub name: Option<ClusterName>,
     /// Who moves the data: the Redis servers, the clients of a cache, your own mover, or nobody
     #[arg(long, value_enum)]
-    pub driver: Option<Driver>,
+    pub driver: Option<DriverArg>,
     #[command(flatten)]
     pub reason: ReasonArgs,
     #[command(flatten)]
@@ -140,9 +140,9 @@ pub fn run(command: ClusterCommand, settings: &Settings, local: LocalHooks) -> R
     }
 }
 
-fn set(args: &ClusterSetArgs, cluster: &Cluster, api: &Api, settings: &Settings) -> Result<(), CliError> {
+fn set(args: &ClusterSetArgs, cluster: &ClusterClient, api: &Api, settings: &Settings) -> Result<(), CliError> {
     let patch = ClusterPatch {
-        driver: args.driver.map(Driver::kind),
+        driver: args.driver.map(DriverArg::kind),
         policy: args.policy.patch(),
         reason: args.reason.text()?,
     };

@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use clap::Args;
-use slotkeeper_client::Cluster;
+use slotkeeper_client::ClusterClient;
 use slotkeeper_core::domain::{ClusterName, Slot, format_millis};
 use slotkeeper_core::wire::{LiveStatisticsView, SlotStatistics, StatisticsView};
 
@@ -28,7 +28,7 @@ pub struct StatsArgs {
     pub duration: Option<Duration>,
 }
 
-pub fn stats(args: &StatsArgs, cluster: &Cluster, api: &Api, settings: &Settings) -> Result<(), CliError> {
+pub fn stats(args: &StatsArgs, cluster: &ClusterClient, api: &Api, settings: &Settings) -> Result<(), CliError> {
     let mut sample = api.call_while("reading the slot statistics", cluster.statistics())?;
     let mut load = None;
     if let Some(period) = args.duration {

@@ -5,7 +5,7 @@
 //! millionths and times as picoseconds, which this file converts to plain numbers and nanoseconds.
 
 use serde_json::{Value, json};
-use slotkeeper_hashing::{Comparison, FamilyMetrics, Millionths, Outcome, PlacedNode};
+use slotkeeper_hashing::{Comparison, FamilyMetrics, FamilyOutcome, Millionths, PlacedNode};
 
 pub fn comparison(comparison: &Comparison) -> Value {
     let hot = &comparison.hot;
@@ -44,7 +44,7 @@ fn node(node: &PlacedNode) -> Value {
     value
 }
 
-fn family(outcome: &Outcome) -> Value {
+fn family(outcome: &FamilyOutcome) -> Value {
     let family = outcome.family.as_str();
     match &outcome.figures {
         Ok(figures) => json!({"family": family, "metrics": metrics(figures)}),

@@ -6,7 +6,7 @@
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read as _};
 
-use slotkeeper_hashing::{self as hashing, KEYS_MAX, Key, Sample};
+use slotkeeper_hashing::{self as hashing, KEYS_MAX, Key, KeySample};
 
 use super::CompareKeyArgs;
 use crate::error::CliError;
@@ -16,7 +16,7 @@ const DEFAULT_SAMPLE: usize = 100_000;
 const KEY_MAX_BYTES: usize = 64 * 1024;
 const FILE_MAX_BYTES: u64 = 1 << 30;
 
-pub fn sample(args: &CompareKeyArgs) -> Result<Sample, CliError> {
+pub fn sample(args: &CompareKeyArgs) -> Result<KeySample, CliError> {
     if let Some(path) = &args.keys {
         let name = if path == "-" { "stdin" } else { path };
         let terminator = if args.null { 0 } else { b'\n' };
@@ -27,13 +27,13 @@ pub fn sample(args: &CompareKeyArgs) -> Result<Sample, CliError> {
             read(BufReader::new(file), terminator)
         };
         let keys = read.map_err(|error| error.context(name))?;
-        Sample::of_trace(&keys).map_err(|error| CliError::from(error).context(name))
+        KeySample::of_trace(&keys).map_err(|error| CliError::from(error).context(name))
     } else {
         let count = args.sample.unwrap_or(DEFAULT_SAMPLE);
         if !(1..=KEYS_MAX).contains(&count) {
             return Err(CliError::invalid(format!("--sample {count}: expected a count in 1..={KEYS_MAX}")));
         }
-        Ok(Sample::of_generated(generate(args.seed, count as u64), args.zipf)?)
+        Ok(KeySample::of_generated(generate(args.seed, count as u64), args.zipf)?)
     }
 }
 

@@ -19,7 +19,8 @@ use std::time::Instant;
 use clap::Args;
 use slotkeeper_core::domain::{Invalid, NodeId, ShardState, SlotTable, Weight, Zone};
 use slotkeeper_hashing::{
-    self as hashing, Comparison, Event, Family, Options, Outcome, PlacedNode, Sample, Scenario, Tuning,
+    self as hashing, Comparison, Family, FamilyOutcome, FamilyTuning, KeySample, Options, PlacedNode, ScaleEvent,
+    Scenario,
 };
 
 use crate::api::{Api, select_cluster};
@@ -141,7 +142,7 @@ pub fn run(args: &CompareArgs, settings: &Settings) -> Result<(), CliError> {
 }
 
 /// Evaluates the scenario for each hash family, using one thread per CPU. The slowest families start first.
-fn compare(scenario: &Scenario, sample: &Sample) -> Comparison {
+fn compare(scenario: &Scenario, sample: &KeySample) -> Comparison {
     let (mut families, fast): (Vec<Family>, Vec<Family>) = scenario
         .families()
         .iter()
@@ -157,7 +158,7 @@ fn compare(scenario: &Scenario, sample: &Sample) -> Comparison {
         }
         done
     };
-    let outcomes: Vec<Outcome> = std::thread::scope(|scope| {
+    let outcomes: Vec<FamilyOutcome> = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..keys::processors()).map(|_| scope.spawn(work)).collect();
         threads.into_iter().flat_map(|thread| thread.join().expect("evaluation thread panicked")).collect()
     });
@@ -235,7 +236,7 @@ fn parse_weight(flag: &str, argument: &str, weight: &str) -> Result<Weight, CliE
     weight.ok_or_else(|| CliError::invalid(format!("{flag} {argument:?}: weight must be an integer in 0..=10000")))
 }
 
-fn parse_event(args: &CompareArgs) -> Result<Event, CliError> {
+fn parse_event(args: &CompareArgs) -> Result<ScaleEvent, CliError> {
     let reweight = |text: &String| {
         let (name, weight) =
             text.split_once('=').ok_or_else(|| CliError::invalid(format!("--weight {text:?}: expected NAME=W")))?;
@@ -244,7 +245,7 @@ fn parse_event(args: &CompareArgs) -> Result<Event, CliError> {
     };
     let drain =
         |name: &String| NodeId::new(name).map_err(|error| CliError::invalid(format!("--drain {name:?}: {error}")));
-    Ok(Event {
+    Ok(ScaleEvent {
         add: args.add.iter().map(parse_added_node).collect::<Result<_, CliError>>()?,
         drain: args.drain.iter().map(drain).collect::<Result<_, CliError>>()?,
         reweight: args.weight.iter().map(reweight).collect::<Result<_, CliError>>()?,
@@ -252,7 +253,7 @@ fn parse_event(args: &CompareArgs) -> Result<Event, CliError> {
 }
 
 /// Replaces the shard ID prefixes in `event` with full IDs. Ignores `--drain` for a shard that is already draining.
-fn resolve_prefixes(event: Event, shards: &[PlacedNode], active: &[PlacedNode]) -> Result<Event, CliError> {
+fn resolve_prefixes(event: ScaleEvent, shards: &[PlacedNode], active: &[PlacedNode]) -> Result<ScaleEvent, CliError> {
     let resolve = |name: &NodeId| -> Result<NodeId, CliError> {
         let names = shards.iter().map(|shard| shard.name.as_str());
         Ok(NodeId::new(resolve_prefix("shard", name.as_str(), names, Exit::NotFound)?)?)
@@ -260,7 +261,7 @@ fn resolve_prefixes(event: Event, shards: &[PlacedNode], active: &[PlacedNode]) 
     let mut drain: Vec<NodeId> = event.drain.iter().map(resolve).collect::<Result<_, CliError>>()?;
     drain.retain(|name| active.iter().any(|shard| shard.name == *name));
     let reweight = event.reweight.iter().map(|(name, weight)| Ok((resolve(name)?, *weight)));
-    Ok(Event { reweight: reweight.collect::<Result<_, CliError>>()?, drain, add: event.add })
+    Ok(ScaleEvent { reweight: reweight.collect::<Result<_, CliError>>()?, drain, add: event.add })
 }
 
 fn parse_options(args: &CompareArgs) -> Result<Options, CliError> {
@@ -268,7 +269,7 @@ fn parse_options(args: &CompareArgs) -> Result<Options, CliError> {
     let options = &args.options;
     let options = Options {
         families: if families.is_empty() { Family::ALL.to_vec() } else { families },
-        tuning: Tuning { points: options.points, ..Tuning::default() },
+        tuning: FamilyTuning { points: options.points, ..FamilyTuning::default() },
         copies: u32::from(options.replicas) + 1,
         requests_per_second: options.requests_per_second,
         slots_per_second: options.slots_per_second,
@@ -323,10 +324,10 @@ mod tests {
     #[test]
     fn shard_prefixes_are_expanded() {
         let shards = parse_nodes("aaaa1=1,aaab2=1,bbbb3=1,cccc4=1", None).unwrap();
-        let event = |drain: &[&str], heavier: &str| Event {
+        let event = |drain: &[&str], heavier: &str| ScaleEvent {
             drain: drain.iter().map(|text| NodeId::new(text).unwrap()).collect(),
             reweight: vec![(NodeId::new(heavier).unwrap(), Weight::ONE)],
-            ..Event::default()
+            ..ScaleEvent::default()
         };
         let resolve = |event| resolve_prefixes(event, &shards, &shards[..3]).map_err(|error| format!("{error:?}"));
         assert_eq!(Ok(event(&["aaaa1", "bbbb3"], "aaab2")), resolve(event(&["aaaa", "bbbb3"], "aaab")));

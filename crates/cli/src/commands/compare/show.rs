@@ -118,7 +118,7 @@ fn client_table(comparison: &Comparison) -> String {
 
 /// Builds one table row per hash family. The row shows dashes if the family cannot handle the requested node change.
 fn rows(comparison: &Comparison, columns: usize, row: impl Fn(&FamilyMetrics) -> Vec<String>) -> Vec<Vec<String>> {
-    let family_row = |outcome: &slotkeeper_hashing::Outcome| {
+    let family_row = |outcome: &slotkeeper_hashing::FamilyOutcome| {
         let cells = outcome.figures.as_ref().map_or_else(|_| vec!["-".to_owned(); columns - 1], &row);
         [vec![outcome.family.to_string()], cells].concat()
     };

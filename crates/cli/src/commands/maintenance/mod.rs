@@ -19,7 +19,7 @@ use clap::{Args, Subcommand};
 use slotkeeper_core::domain::{Ack, Host, MaintenanceTarget, Zone};
 use slotkeeper_core::wire::{MaintenanceBegin, MaintenanceEnd, MaintenanceView};
 
-use self::requests::{Requests, WaitPolicy};
+use self::requests::{SwitchoverSession, WaitPolicy};
 use super::plan::now;
 use crate::api::Api;
 use crate::error::CliError;
@@ -140,7 +140,7 @@ impl TargetArgs {
 }
 
 fn begin(args: &BeginArgs, session: &Session) -> Result<(), CliError> {
-    let requests = Requests::prepare(session, &args.acks.ack)?;
+    let requests = SwitchoverSession::prepare(session, &args.acks.ack)?;
     let request = MaintenanceBegin {
         target: args.target.resolve(&session.api)?.into(),
         duration_ms: args.duration.map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)),
@@ -161,7 +161,7 @@ fn begin(args: &BeginArgs, session: &Session) -> Result<(), CliError> {
 }
 
 fn end(args: &MaintenanceEndArgs, session: &Session) -> Result<(), CliError> {
-    let requests = Requests::prepare(session, &args.acks.ack)?;
+    let requests = SwitchoverSession::prepare(session, &args.acks.ack)?;
     let target = args.target.resolve(&session.api)?;
     let title = session.api.name_servers(&session.settings).describe(&target.to_string());
     let request = MaintenanceEnd {

@@ -45,12 +45,12 @@ pub enum WaitPolicy {
 }
 
 /// A session that is ready to run switchovers, and the risks that the user has accepted with `--ack`.
-pub struct Requests<'a> {
+pub struct SwitchoverSession<'a> {
     session: &'a Session,
     acks: &'a [Ack],
 }
 
-impl<'a> Requests<'a> {
+impl<'a> SwitchoverSession<'a> {
     /// Makes a local controller read the cluster and execute plans.
     ///
     /// # Errors

@@ -22,7 +22,7 @@ use slotkeeper_core::wire::{MaintenanceBegin, MaintenanceEnd, MaintenanceView, N
 use slotkeeper_render::format::duration;
 
 use super::journal::{CurrentStep, Journal, Progress};
-use super::requests::{Requests, WaitPolicy};
+use super::requests::{SwitchoverSession, WaitPolicy};
 use super::{AckArgs, WaitArgs};
 use crate::api::Api;
 use crate::commands::plan::now;
@@ -38,7 +38,8 @@ const NODE_PLACEHOLDERS: [&str; 3] = ["{port}", "{address}", "{id}"];
 
 #[derive(Args, Clone, Debug)]
 pub struct RollArgs {
-    /// Shell command that restarts a node, with {host}, {port}, {address} or {id}; with only {host}, it runs once per host
+    /// Shell command that restarts a node, with {host}, {port}, {address} or {id}; with only {host}, it runs once per
+    /// host
     #[arg(long, value_name = "COMMAND")]
     exec: String,
     #[command(flatten)]
@@ -155,7 +156,7 @@ impl Roll<'_> {
             return self.show(&self.plan_steps()?);
         }
         self.session.require_no_holder()?;
-        let requests = Requests::prepare(self.session, &self.args.acks.ack)?;
+        let requests = SwitchoverSession::prepare(self.session, &self.args.acks.ack)?;
         let steps = self.plan_steps()?;
         if api.call(api.cluster.show())?.driver.capabilities().observes_nodes {
             // A `lockout` means that a replica would refuse logins after its promotion. The first switchover would find
@@ -278,7 +279,7 @@ impl Roll<'_> {
     }
 
     /// Begins the maintenance of `step`, restarts its servers, and ends the maintenance.
-    fn run_step(&mut self, requests: &Requests<'_>, step: &RollStep, label: &str) -> Result<(), CliError> {
+    fn run_step(&mut self, requests: &SwitchoverSession<'_>, step: &RollStep, label: &str) -> Result<(), CliError> {
         let output = self.session.settings.output;
         let report = |activity: &str| output.note(&format!("{label}: {activity}"));
         let timeout = self.args.wait.wait;

@@ -15,7 +15,7 @@ use super::args::DiffArgs;
 use crate::api::{Api, select_cluster};
 use crate::error::CliError;
 use crate::settings::Settings;
-use crate::term::output::{Format, WIDTH, escape, wrap};
+use crate::term::output::{OutputFormat, WIDTH, escape, wrap};
 use crate::term::table::{left, render, right};
 
 pub fn run(args: &DiffArgs, settings: &Settings) -> Result<(), CliError> {
@@ -29,7 +29,7 @@ pub fn run(args: &DiffArgs, settings: &Settings) -> Result<(), CliError> {
     // The plans have the addresses of the shards that the difference names.
     let first = api.call(api.cluster.plan(&one).show())?;
     let second = api.call(api.cluster.plan(&other).show())?;
-    let body = format_diff(&diff, [&first, &second], settings.output.format == Format::Wide);
+    let body = format_diff(&diff, [&first, &second], settings.output.format == OutputFormat::Wide);
     settings.output.text(&format!("first {one}, second {other}\n{body}"))
 }
 

@@ -24,7 +24,7 @@ use slotkeeper_render::screen::Screen;
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;
 use crate::shared::proposal::require_approvable;
-use crate::term::output::Format;
+use crate::term::output::OutputFormat;
 
 pub fn run(command: PlanCommand, settings: &Settings) -> Result<(), CliError> {
     match command {
@@ -47,7 +47,7 @@ fn create_offline(file: &str, args: &PlanCreateArgs, settings: &Settings) -> Res
     let offline::OfflinePlan { plan, table } = offline::create(file, args, settings.output)?;
     let mut view = PlanView::new(&plan, PlanStatus::proposed(&plan));
     view.title = slotkeeper_render::screen::plan_title(&view);
-    if settings.output.format == Format::Html {
+    if settings.output.format == OutputFormat::Html {
         print_html(&view, Some(&table), cluster_file::OFFLINE, settings)?;
     } else if settings.output.is_human_readable() {
         let options = ShowOptions { cluster: cluster_file::OFFLINE, full: args.full, stored: true };
@@ -80,7 +80,7 @@ fn detailed_exit(not_empty: bool) -> Result<(), CliError> {
 }
 
 fn show(plan: &PlanView, options: &ShowOptions<'_>, settings: &Settings) -> Result<(), CliError> {
-    let wide = settings.output.format == Format::Wide;
+    let wide = settings.output.format == OutputFormat::Wide;
     let global_flags = settings.global_flags();
     let output = settings.output;
     let ShowOptions { cluster, full, stored } = *options;

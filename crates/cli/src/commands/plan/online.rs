@@ -30,7 +30,7 @@ use crate::shared::args::{limits_patch, parse_reason};
 use crate::shared::node_spec::{parse_spec, parse_weight};
 use crate::shared::prompt::{confirm, require_interactive};
 use crate::shared::proposal::{describe_changes, require_approvable, review_url};
-use crate::term::output::{Format, escape, format_explanation};
+use crate::term::output::{OutputFormat, escape, format_explanation};
 use crate::term::prefix::resolve_prefix;
 use crate::term::table::{left, render, right};
 
@@ -180,7 +180,7 @@ pub fn list(args: &PlanListArgs, settings: &Settings) -> Result<(), CliError> {
     if !settings.output.is_human_readable() {
         return settings.output.json_list(&plans);
     }
-    let max_width = if settings.output.format == Format::Wide { usize::MAX } else { REASON_SHOWN };
+    let max_width = if settings.output.format == OutputFormat::Wide { usize::MAX } else { REASON_SHOWN };
     let row = |plan: &PlanItem| {
         let state = match plan.rollout_state {
             // The rollout's state says more, such as `paused` or `blocked`.
@@ -234,7 +234,7 @@ pub fn show_one(args: &PlanShowArgs, settings: &Settings) -> Result<(), CliError
         let addresses = api.name_servers(&settings.with_addresses(Addresses::of_plan(&plan))).addresses;
         return settings.output.text(&format_explanation(&response.explanation, settings.output, addresses));
     }
-    if settings.output.format == Format::Html {
+    if settings.output.format == OutputFormat::Html {
         super::print_html(&plan, Some(&api.call(api.cluster.topology())?.table), &settings.cluster, settings)
     } else if settings.output.is_human_readable() {
         show(&plan, &ShowOptions { cluster: &settings.cluster, full: args.full, stored: true }, settings)

@@ -32,7 +32,7 @@ use crate::api::{self, Api, CONTROLLER_WAIT, select_cluster};
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;
 use crate::shared::args::{Bound, ReasonArgs, number_or_none};
-use crate::shared::hints::{self, Report};
+use crate::shared::hints::{self, HintedText};
 use crate::shared::prompt::{confirm, require_interactive};
 use crate::term::output::escape;
 
@@ -271,9 +271,9 @@ fn show(rollout: &RolloutView, full: bool, settings: &Settings) -> Result<(), Cl
 
 /// Formats the rollout's state and progress, its failed actions and its warnings.
 pub fn render_status(rollout: &RolloutView, settings: &Settings) -> String {
-    let mut text = Report::entry(&line(rollout), rollout.remedy(), settings);
+    let mut text = HintedText::entry(&line(rollout), rollout.remedy(), settings);
     for action in rollout.actions.iter().filter(|action| is_failed(action.state)).take(ACTIONS_SHOWN) {
-        text.append(Report::entry(&watch::action_line(action, &settings.addresses), None, settings));
+        text.append(HintedText::entry(&watch::action_line(action, &settings.addresses), None, settings));
     }
     for warning in format_warnings(rollout, settings) {
         text.append(warning);
@@ -284,7 +284,7 @@ pub fn render_status(rollout: &RolloutView, settings: &Settings) -> String {
 /// Formats the output of `rollout show`. With `full`, it lists every action.
 fn render(rollout: &RolloutView, full: bool, settings: &Settings) -> String {
     let heading = format!("Rollout of {} in cluster {}: {}", rollout.plan, settings.cluster, line(rollout));
-    let mut text = Report::entry(&heading, rollout.remedy(), settings);
+    let mut text = HintedText::entry(&heading, rollout.remedy(), settings);
     text.append(format_unhealthy_nodes(rollout, settings));
     let _ = writeln!(text, "started by {} {}", rollout.started_by.describe(), rollout.started_at);
     if let Some(ended) = rollout.ended_at {
@@ -318,7 +318,7 @@ fn render(rollout: &RolloutView, full: bool, settings: &Settings) -> String {
 }
 
 /// Formats one action of `rollout show`, with its hint.
-fn format_action(action: &RolloutAction, rollout: &RolloutView, settings: &Settings) -> Report {
+fn format_action(action: &RolloutAction, rollout: &RolloutView, settings: &Settings) -> HintedText {
     let mut line = format!("  {}", watch::action_line(action, &settings.addresses));
     // Show the time of a failure, because the problem that the error describes may have been fixed since then.
     if is_failed(action.state)
@@ -331,36 +331,36 @@ fn format_action(action: &RolloutAction, rollout: &RolloutView, settings: &Setti
         is_failed(action.state) && matches!(rollout.state, RolloutState::Aborting | RolloutState::RollingBack);
     let repeats_rollout_hint = action.hint() == rollout.hint();
     let remedy = if is_abandoned || repeats_rollout_hint { None } else { action.remedy() };
-    Report::entry(&line, remedy, settings)
+    HintedText::entry(&line, remedy, settings)
 }
 
 /// Formats the nodes that are not healthy now. The rollout's cause may be older.
-fn format_unhealthy_nodes(rollout: &RolloutView, settings: &Settings) -> Report {
-    let mut report = Report::default();
+fn format_unhealthy_nodes(rollout: &RolloutView, settings: &Settings) -> HintedText {
+    let mut report = HintedText::default();
     for UnhealthyNode { address, status } in &rollout.unhealthy_nodes {
         let repeats_rollout_hint = match (rollout.hint(), status.hint.as_deref()) {
             (Some(rollout_hint), Some(node_hint)) => rollout_hint.contains(node_hint),
             _ => false,
         };
         let hint = if repeats_rollout_hint { None } else { status.condition.remedy() };
-        report.append(Report::entry(&format!("node {address}: {}", status.condition.as_str()), hint, settings));
+        report.append(HintedText::entry(&format!("node {address}: {}", status.condition.as_str()), hint, settings));
     }
     report
 }
 
 /// Repeats the warnings about removed servers that the operator must still stop.
 pub fn describe_running_servers(rollout: &RolloutView, settings: &Settings) -> String {
-    let mut text = Report::default();
+    let mut text = HintedText::default();
     for warning in &rollout.warnings {
         if matches!(warning.code, CauseCode::ClientsRemain | CauseCode::ShutdownFailed) {
-            text.append(Report::entry(&escape(&warning.message), warning.remedy(), settings));
+            text.append(HintedText::entry(&escape(&warning.message), warning.remedy(), settings));
         }
     }
     text.render(settings)
 }
 
 /// Formats each data loss report and each warning, with its hint.
-fn format_warnings(rollout: &RolloutView, settings: &Settings) -> Vec<Report> {
+fn format_warnings(rollout: &RolloutView, settings: &Settings) -> Vec<HintedText> {
     let mut entries = Vec::new();
     for loss in &rollout.data_loss {
         let slots: Vec<String> = loss.slots.iter().map(ToString::to_string).collect();
@@ -371,10 +371,10 @@ fn format_warnings(rollout: &RolloutView, settings: &Settings) -> Vec<Report> {
         if has_stopped && !loss.keys.is_empty() {
             let _ = write!(text, "; keys: {}", loss.format_keys());
         }
-        entries.push(Report::entry(&escape(&text), loss.evidence.remedy(), settings));
+        entries.push(HintedText::entry(&escape(&text), loss.evidence.remedy(), settings));
     }
     for warning in &rollout.warnings {
-        entries.push(Report::entry(&escape(&format!("warning: {warning}")), warning.remedy(), settings));
+        entries.push(HintedText::entry(&escape(&format!("warning: {warning}")), warning.remedy(), settings));
     }
     entries
 }

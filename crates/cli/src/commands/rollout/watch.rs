@@ -25,8 +25,8 @@ use super::{describe_progress, describe_state, format_warnings, is_failed, line,
 use crate::api::Api;
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;
-use crate::shared::hints::Report;
-use crate::term::output::{Format, Output, escape, warn_line, wrap};
+use crate::shared::hints::HintedText;
+use crate::term::output::{Output, OutputFormat, escape, warn_line, wrap};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Poll interval once all remaining slots are in flight. It is short so that completion is noticed promptly, and
@@ -51,7 +51,7 @@ pub fn watch(api: &Api, handle: &PlanHandle, settings: &Settings) -> Result<(), 
             _ = tokio::signal::ctrl_c() => Err(stopped_watching(handle, settings)),
         }
     })?;
-    if settings.output.format == Format::Json {
+    if settings.output.format == OutputFormat::Json {
         settings.output.json(&rollout)?;
     }
     // A rollout that has not succeeded fails the command here. After a success, the controller still checks on the
@@ -154,14 +154,14 @@ impl<'a> ProgressDisplay<'a> {
             return Ok(());
         }
         match self.output.format {
-            Format::Jsonl => self.output.json(rollout)?,
-            Format::Json | Format::Html | Format::Markdown => {}
-            Format::Table | Format::Wide if self.bar.is_some() => {
+            OutputFormat::Jsonl => self.output.json(rollout)?,
+            OutputFormat::Json | OutputFormat::Html | OutputFormat::Markdown => {}
+            OutputFormat::Table | OutputFormat::Wide if self.bar.is_some() => {
                 if should_announce(self.last.as_ref(), rollout) {
                     self.print_status(rollout)?;
                 }
             }
-            Format::Table | Format::Wide => {
+            OutputFormat::Table | OutputFormat::Wide => {
                 // `last` stays as it is, so that the skipped progress still counts as a change when a line is due.
                 if !self.is_line_due(rollout) {
                     return Ok(());
@@ -179,7 +179,7 @@ impl<'a> ProgressDisplay<'a> {
             if is_new {
                 // Omit the action's hint if the rollout has the same hint, which is printed with the rollout's status.
                 let hint = if action.hint() == rollout.hint() { None } else { action.remedy() };
-                self.print(&Report::entry(&action_line(action, &self.settings.addresses), hint, self.settings))?;
+                self.print(&HintedText::entry(&action_line(action, &self.settings.addresses), hint, self.settings))?;
             }
         }
         Ok(())
@@ -203,11 +203,11 @@ impl<'a> ProgressDisplay<'a> {
 
     fn print_status(&mut self, rollout: &RolloutView) -> Result<(), CliError> {
         self.printed_at = Some(Instant::now());
-        self.print(&Report::entry(&line(rollout), rollout.remedy(), self.settings))
+        self.print(&HintedText::entry(&line(rollout), rollout.remedy(), self.settings))
     }
 
     /// Prints above the progress bar, or to stdout if there is none.
-    fn print(&self, report: &Report) -> Result<(), CliError> {
+    fn print(&self, report: &HintedText) -> Result<(), CliError> {
         if let Some(bar) = &self.bar {
             bar.println(report.render_with(self.settings, wrap_lines).trim_end());
             return Ok(());
@@ -231,7 +231,7 @@ impl<'a> ProgressDisplay<'a> {
     fn end(&self, rollout: &RolloutView) -> Result<(), CliError> {
         let Some(bar) = &self.bar else { return Ok(()) };
         bar.finish_and_clear();
-        self.output.text(&Report::entry(&line(rollout), rollout.remedy(), self.settings).render(self.settings))
+        self.output.text(&HintedText::entry(&line(rollout), rollout.remedy(), self.settings).render(self.settings))
     }
 }
 
@@ -355,7 +355,7 @@ mod tests {
     fn lines_wrap_at_words_except_for_hints() {
         let (words, hint_line) = ("a-word-of-15-ch ".repeat(9), format!("      hint: {}", "typed ".repeat(30)));
         let settings = Settings::resolve_offline(&crate::settings::GlobalArgs::default()).unwrap();
-        let report = Report::entry(words.trim_end(), Some(Remedy::Newer("typed ".repeat(30))), &settings);
+        let report = HintedText::entry(words.trim_end(), Some(Remedy::Newer("typed ".repeat(30))), &settings);
         let text = report.render_with(&settings, wrap_lines);
         let lines: Vec<&str> = text.lines().collect();
         // Four words take 63 columns and five take 79. Continuation lines are indented.

@@ -122,7 +122,8 @@ fn expand(patterns: &Patterns, seen: &mut BTreeSet<Address>) -> Result<Vec<Addre
     if addresses.is_empty() { Err(Mistake::at(patterns, "the list is empty")) } else { Ok(addresses) }
 }
 
-/// Writes the file for the active nodes of `topology`. Sorts the nodes by address, so that a failover does not change it.
+/// Writes the file for the active nodes of `topology`. Sorts the nodes by address, so that a failover does not change
+/// it.
 pub fn write(topology: &Topology) -> String {
     let is_active = |node: &&Node| node.state == NodeState::Active;
     let list = |addresses: &BTreeSet<Address>| {

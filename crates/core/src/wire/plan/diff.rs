@@ -37,7 +37,7 @@ pub struct FieldDiff {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ShardCount {
     /// Shard ID.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::NameSchema))]
     pub shard: ShardId,
     /// Slot count after the first plan, or `null` if that plan does not include the shard.
     pub first: Option<u32>,
@@ -50,10 +50,10 @@ pub struct ShardCount {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PlanDiff {
     /// The first plan.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::NameSchema))]
     pub first: PlanId,
     /// The second plan.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::NameSchema))]
     pub second: PlanId,
     /// Differences in addresses, limits, time windows, checks, actions on nodes and all other properties.
     pub fields: Vec<FieldDiff>,

@@ -109,7 +109,7 @@ pub struct PlanView {
     /// Cluster state that the plan was computed from.
     pub base: BaseView,
     /// Driver that executes the plan.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Driver))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::DriverSchema))]
     pub driver: DriverKind,
     /// Whether keys move with their slots. `false` if the plan reassigns the slots of a lost shard, or if the
     /// controller cannot move the values of a cache.
@@ -160,7 +160,7 @@ pub struct PlanView {
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub acks: Vec<Ack>,
     /// Principal that proposed the plan.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Principal))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::PrincipalSchema))]
     pub author: Principal,
     /// Creation time.
     #[serde(default)]

@@ -401,7 +401,7 @@ pub struct LimitsView {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ApprovalView {
     /// Approver.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Principal))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::PrincipalSchema))]
     pub by: Principal,
     /// Approval time.
     #[cfg_attr(feature = "openapi", schema(value_type = String, format = DateTime))]
@@ -416,7 +416,7 @@ pub struct ApprovalView {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EndedView {
     /// Principal that rejected or withdrew the plan.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::Principal))]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::PrincipalSchema))]
     pub by: Principal,
     /// Time of the rejection or withdrawal.
     #[cfg_attr(feature = "openapi", schema(value_type = String, format = DateTime))]

@@ -83,7 +83,7 @@ fn takeover_by_another_shard_is_not_a_failover() {
 fn detected_migrations(texts: &NodeOutputs) -> Vec<String> {
     let topology = topology();
     let found = replica_migrations(&topology, &texts.survey(&topology, &[]), &ExpectedChanges::default());
-    found.iter().map(|ReplicaMigration { node, from, to }| format!("{node} {from} {to}")).collect()
+    found.iter().map(|ObservedMigration { node, from, to }| format!("{node} {from} {to}")).collect()
 }
 
 #[test]

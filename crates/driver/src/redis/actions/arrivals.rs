@@ -67,8 +67,9 @@ async fn check_shard(
 ) -> Result<NodeProbe, NodeError> {
     let mut primary = probe_primary(pool, query.topology.into(), shard, &shard.primary.id, &[]).await?;
     let Some(finished) = query.finished.get(&shard.id) else { return Ok(primary) };
-    // A server deletes its keys in a slot that another node takes. The slot has no owner if that node gives it up again,
-    // as a returning primary does that has won it through redis#12564. Replication would prove nothing about such keys.
+    // A server deletes its keys in a slot that another node takes. The slot has no owner if that node gives it up
+    // again, as a returning primary does that has won it through redis#12564. Replication would prove nothing about
+    // such keys.
     let orphaned: SlotSet = finished.iter().filter(|slot| primary.owner(*slot).is_none()).collect();
     if !orphaned.is_empty() && !primary.hides_unowned_keys() {
         let arrivals: Vec<_> = query.evidence.arrivals_at(&shard.id).collect();

@@ -34,13 +34,13 @@ const GOSSIP_DELAY_MAX: Duration = Duration::from_millis(250);
 
 /// The result of a completion that reached the shard's primary.
 #[derive(Debug)]
-pub(crate) enum Verdict {
+pub(crate) enum CompletionResult {
     Confirmed,
     /// The primary does not own all slots, or may lose them, so they must be handed over again.
     NotOwned(Reason),
 }
 
-impl Verdict {
+impl CompletionResult {
     pub(crate) fn into_result(self) -> Result<(), DriverError> {
         match self {
             Self::Confirmed => Ok(()),
@@ -62,7 +62,7 @@ pub(crate) struct Completion<'a> {
 
 impl Completion<'_> {
     /// Repeats the confirmation until it succeeds or the action has stalled.
-    pub(crate) async fn run(&self) -> Result<Verdict, DriverError> {
+    pub(crate) async fn run(&self) -> Result<CompletionResult, DriverError> {
         let mut timer = PollTimer::start(RETRY_DELAY);
         let started = timer.started_at();
         loop {
@@ -79,18 +79,22 @@ impl Completion<'_> {
 
     /// If `must_end`, a missing confirmation causes only a warning. The slots have moved, and an abort cannot wait for
     /// a replica forever.
-    async fn attempt(&self, started: Instant, must_end: bool) -> Result<Verdict, NodeError> {
+    async fn attempt(&self, started: Instant, must_end: bool) -> Result<CompletionResult, NodeError> {
         let Self { pool, job, owner, slots, loss_check, .. } = *self;
         let primary = probe_primary(pool, job.into(), owner, &owner.primary.id, slots).await?;
         loss_check.transit.follow(job, &primary, []);
         if let Some(slot) = slots.iter().find(|slot| !primary.owns(**slot)) {
-            return Ok(Verdict::NotOwned(format!("{} has lost slot {slot} after the hand-over", primary.node).into()));
+            return Ok(CompletionResult::NotOwned(
+                format!("{} has lost slot {slot} after the hand-over", primary.node).into(),
+            ));
         }
         loss_check.transit.find_doubtful(pool, job, &[&primary]).await?;
         let (stragglers, mut confirmation) =
             futures::join!(self.inform_former(&primary, started), self.confirm(&primary));
         if let Some(successor) = stragglers.iter().find(|straggler| straggler.outranks_target) {
-            return Ok(Verdict::NotOwned(format!("{} was promoted during the hand-over", successor.node).into()));
+            return Ok(CompletionResult::NotOwned(
+                format!("{} was promoted during the hand-over", successor.node).into(),
+            ));
         }
         if confirmation.is_ok()
             && let Some(Straggler { node, .. }) = stragglers.first()
@@ -113,7 +117,7 @@ impl Completion<'_> {
         let counts = slots.iter().map(|slot| (*slot, primary.slot_state(*slot).keys));
         let keys = counts.filter(|(_, keys)| *keys > 0 || may_hide_keys).collect();
         job.progress.record_arrival(job.action.id, Arrival { shard: owner.id.clone(), checkpoint, keys });
-        Ok(Verdict::Confirmed)
+        Ok(CompletionResult::Confirmed)
     }
 
     /// Returns the nodes of the former shard that have not learned of the claim. Once that is overdue, makes sure that

@@ -157,8 +157,8 @@ pub(super) async fn forget_leaving_slots(
     }
 }
 
-/// Closes the slots that are open on `replica` but not on `primary`, if they are `selected`. A replica accepts `SETSLOT`
-/// only through replication, once it is synchronized.
+/// Closes the slots that are open on `replica` but not on `primary`, if they are `selected`. A replica accepts
+/// `SETSLOT` only through replication, once it is synchronized.
 pub(crate) async fn close_on_replica(
     pool: &ConnectionPool,
     job: &Job,

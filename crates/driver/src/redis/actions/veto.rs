@@ -139,8 +139,8 @@ impl<'a> Veto<'a> {
     /// Runs `claiming`, the claim of `slots`, and places the veto on the other primaries at the same time. If the
     /// controller died in between, those would refuse the source's replicas for good.
     ///
-    /// Only the target ends a veto by itself. If it dies, the voters take the slot for unserved and go down. The veto is
-    /// therefore lifted as soon as the claim has missed its deadline, without waiting for the reply.
+    /// Only the target ends a veto by itself. If it dies, the voters take the slot for unserved and go down. The veto
+    /// is therefore lifted as soon as the claim has missed its deadline, without waiting for the reply.
     pub(crate) async fn accompany<T>(&self, slots: &[Slot], claiming: impl Future<Output = T>) -> T {
         let answered = Notify::new();
         let claiming = claiming.inspect(|_| answered.notify_one());

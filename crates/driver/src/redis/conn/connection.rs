@@ -23,7 +23,7 @@ use super::reply::{command, text};
 use super::stream::{Budget, Stream, detect_tls_mismatch, read_refusal};
 use super::tcp::{self, format_address};
 use crate::nodes::NodesError;
-use crate::redis::config::{Credentials, Origin, Settings};
+use crate::redis::config::{Credentials, Origin, RedisSettings};
 
 /// The timeout for checking whether a server accepts TCP connections.
 const ACCEPT_TIMEOUT: Duration = Duration::from_millis(300);
@@ -71,7 +71,7 @@ impl Connection {
     /// # Errors
     /// Fails if the address is not allowed, the server is unreachable or rejects the credentials, or the term ends.
     pub async fn dial(
-        settings: &Settings,
+        settings: &RedisSettings,
         credentials: Option<&Credentials>,
         (host, port): (&Host, u16),
         term_ended: watch::Receiver<bool>,
@@ -85,7 +85,7 @@ impl Connection {
     }
 
     async fn connect(
-        settings: &Settings,
+        settings: &RedisSettings,
         credentials: Option<&Credentials>,
         (host, port): (&Host, u16),
         address: String,
@@ -378,7 +378,7 @@ impl Connection {
 
 /// Explains why a server did not reply within `time_limit`. Returns `None` if it does not accept connections either.
 pub(crate) async fn diagnose_timeout(
-    settings: &Settings,
+    settings: &RedisSettings,
     (host, port): (&Host, u16),
     time_limit: Duration,
 ) -> Option<NodesError> {

@@ -21,7 +21,7 @@ use super::tcp::format_address;
 use crate::Lease;
 use crate::hold::{Hold, HoldRequest};
 use crate::redis::capabilities::CapabilityCache;
-use crate::redis::config::Settings;
+use crate::redis::config::RedisSettings;
 
 /// The cluster and the server's `host:port`.
 type Key = (Option<ClusterName>, String);
@@ -29,7 +29,7 @@ type Key = (Option<ClusterName>, String);
 /// Connections, by cluster and address.
 #[derive(Debug)]
 pub struct ConnectionPool {
-    settings: Arc<ArcSwap<Settings>>,
+    settings: Arc<ArcSwap<RedisSettings>>,
     term: Mutex<Term>,
     pub(crate) capabilities: CapabilityCache,
     pub(crate) outages: Outages,
@@ -67,7 +67,7 @@ const IDLE_MAX: usize = 8;
 impl ConnectionPool {
     /// Creates an empty pool.
     #[must_use]
-    pub fn new(settings: Settings) -> Self {
+    pub fn new(settings: RedisSettings) -> Self {
         Self {
             settings: Arc::new(ArcSwap::from_pointee(settings)),
             term: Mutex::new(Term::new()),
@@ -80,7 +80,7 @@ impl ConnectionPool {
 
     /// Creates the pool of a command, which keeps each hold until it exits. Others see `description` as the holder.
     #[must_use]
-    pub fn for_command(settings: Settings, description: &str) -> Self {
+    pub fn for_command(settings: RedisSettings, description: &str) -> Self {
         Self { holds: Holds::for_command(description), ..Self::new(settings) }
     }
 
@@ -91,13 +91,13 @@ impl ConnectionPool {
 
     /// Returns the driver settings.
     #[must_use]
-    pub fn settings(&self) -> Arc<Settings> {
+    pub fn settings(&self) -> Arc<RedisSettings> {
         self.settings.load_full()
     }
 
     /// Replaces the settings, for example after a password has changed. A pooled connection that they would not open
     /// in the same way is not handed out again. Calls in progress, fences and holds are not affected.
-    pub fn set_settings(&self, settings: Settings) {
+    pub fn set_settings(&self, settings: RedisSettings) {
         let new = Arc::new(settings);
         let old = self.settings.swap(Arc::clone(&new));
         let is_current = |conn: &Connection| {

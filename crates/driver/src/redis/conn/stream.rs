@@ -18,7 +18,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::error::ErrorReply;
 use super::tls::{config, explain};
-use crate::redis::config::{Origin, Tls};
+use crate::redis::config::{Origin, RedisTls};
 
 /// The timeout for detecting whether a server uses TLS.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
@@ -95,7 +95,7 @@ impl Stream {
     /// Wraps `tcp`, performing a TLS handshake if `tls` is set. The server's certificate must match `name`.
     pub async fn new(
         tcp: TcpStream,
-        tls: Option<&Tls>,
+        tls: Option<&RedisTls>,
         origin: Origin,
         name: &str,
         budget: Arc<Budget>,
@@ -210,7 +210,7 @@ mod tests {
     fn largest_key_listing_fits_default_budget() {
         // Simulate the key names of the largest action: 1024 slots, each with ten names of 100 bytes.
         let name = format!("$100\r\n{}\r\n", "k".repeat(100));
-        let budget = Budget::new(crate::redis::Settings::default().reply_bytes);
+        let budget = Budget::new(crate::redis::RedisSettings::default().reply_bytes);
         budget.consume(name.repeat(1024 * 10).as_bytes()).unwrap();
     }
 }

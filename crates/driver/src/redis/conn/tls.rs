@@ -14,9 +14,9 @@ use tokio_rustls::rustls::{
     AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
 };
 
-use crate::redis::config::{Origin, Tls, Trust};
+use crate::redis::config::{Origin, RedisTls, Trust};
 
-impl Tls {
+impl RedisTls {
     /// Checks that the certificates and the key can be used together.
     ///
     /// # Errors
@@ -26,7 +26,7 @@ impl Tls {
     }
 }
 
-pub(crate) fn config(tls: &Tls, origin: Origin) -> Result<ClientConfig, String> {
+pub(crate) fn config(tls: &RedisTls, origin: Origin) -> Result<ClientConfig, String> {
     let builder = ClientConfig::builder();
     let algorithms = builder.crypto_provider().signature_verification_algorithms;
     let any_name = |roots| Arc::new(AnyNameVerifier { roots, algorithms });

@@ -7,7 +7,7 @@ use slotkeeper_core::domain::{Host, Node, Remedy};
 
 use super::listing::config_value;
 use crate::Reason;
-use crate::redis::config::{Credentials, Settings};
+use crate::redis::config::{Credentials, RedisSettings};
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::reply::command;
 use crate::redis::peer_address;
@@ -26,7 +26,7 @@ impl Destination {
     /// # Errors
     /// Fails if the target cannot be queried, or has no address that the source could use.
     pub(crate) async fn find(
-        settings: &Settings,
+        settings: &RedisSettings,
         source: (&NodeProbe, &Connection),
         target: (&Node, &Connection),
     ) -> Result<Self, NodeError> {
@@ -76,7 +76,7 @@ impl Destination {
 /// Returns the IP address at which the controller reaches the target. The source may be unable to resolve the target's
 /// name, or resolve it to an address that `allow_networks` forbids.
 fn find_host(
-    settings: &Settings,
+    settings: &RedisSettings,
     (source, source_conn): (&NodeProbe, &Connection),
     (target, target_conn): (&Node, &Connection),
 ) -> Result<String, NodeError> {

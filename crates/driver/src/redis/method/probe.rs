@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 use super::select::{CLASSIC_SOURCE_COMMANDS, CLASSIC_TARGET_COMMANDS, GENERATED_COMMANDS};
 use crate::redis::capabilities::{Capabilities, CapabilityCache};
-use crate::redis::config::{Credentials, Secret, Settings};
+use crate::redis::config::{Credentials, RedisSettings, Secret};
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::error::{ConnectionError, Reply};
 use crate::redis::conn::reply::{bytes, command, field, list, text};
@@ -192,7 +192,7 @@ async fn will_have_enough_replicas(conn: &Connection, replicas: &[Node]) -> Resu
 ///
 /// `conn` is a connection to `replica`.
 pub(super) async fn find_login_error(
-    settings: &Settings,
+    settings: &RedisSettings,
     conn: &Connection,
     replica: &Address,
     primary: &Address,

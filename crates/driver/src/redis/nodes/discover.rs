@@ -16,7 +16,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream;
-use slotkeeper_cluster_nodes::{self as cluster_nodes, Flag, Health, ImportedCluster, Located, NodeEntry};
+use slotkeeper_cluster_nodes::{self as cluster_nodes, Flag, FlagHealth, ImportedCluster, Located, NodeEntry};
 use slotkeeper_core::domain::{
     Address, Durability, Host, NodeFacts, NodeId, SLOT_COUNT, ServerVersion, Slot, SlotSet, Topology, inflect, plural,
 };
@@ -298,7 +298,7 @@ async fn locate(
 
 /// Returns whether a server without peers may be a node that `reading` lists without an address. A repair takes it in.
 fn may_have_new_id(reading: &Reading, server: &Reading) -> bool {
-    reading.entries().any(|node| node.health == Health::Addressless)
+    reading.entries().any(|node| node.health == FlagHealth::Addressless)
         && list_assigned(server).iter().any(|slot| reading.owner(slot).is_some())
 }
 

@@ -215,7 +215,8 @@ pub(super) fn list_lagging(survey: &Survey, id: &NodeId) -> Vec<NodeId> {
     lagging.map(|(node, _)| node).chain(own).cloned().collect()
 }
 
-/// Returns `survey` as it will be once every node has heard of the latest changes of roles, other than that of `except`.
+/// Returns `survey` as it will be once every node has heard of the latest changes of roles, other than that of
+/// `except`.
 pub(super) fn anticipate_gossip(survey: &Survey, except: Option<&NodeId>) -> Survey {
     let mut settled = survey.clone();
     let reports = settled.nodes.values_mut().filter_map(|node| node.report.as_mut().ok());

@@ -41,7 +41,8 @@ const REMOVAL: &str = "removal";
 /// What is marked, and for which node.
 type Mark<'a> = (&'static str, &'a NodeId);
 
-/// Notes on `node` whether slotkeeper has its replica migration turned off. A restart ends both the mark and the change.
+/// Notes on `node` whether slotkeeper has its replica migration turned off. A restart ends both the mark and the
+/// change.
 pub(crate) async fn write_suspension(pool: &ConnectionPool, node: &Node, is_suspended: bool) -> Result<(), NodesError> {
     let address = Address::from(node);
     let mark = (REPLICA_MIGRATION, &node.id);

@@ -2,8 +2,8 @@
 //! and [`Servers::meet`] sends those that are harmless.
 //!
 //! Since Redis 7, a `MEET` between nodes that know each other replaces their cluster bus link, and the pub/sub messages
-//! and votes of up to 100 ms are lost (`setClusterNodeToInboundClusterLink`). It also names an address instead of an ID,
-//! so a late one brings back a server that has been reset. It is therefore never sent on a link in use.
+//! and votes of up to 100 ms are lost (`setClusterNodeToInboundClusterLink`). It also names an address instead of an
+//! ID, so a late one brings back a server that has been reset. It is therefore never sent on a link in use.
 
 use std::net::IpAddr;
 

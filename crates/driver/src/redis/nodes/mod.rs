@@ -353,7 +353,7 @@ impl NodeAdmin for Servers {
         routes: &'a BTreeSet<Route>,
         sample: &'a Sample,
     ) -> BoxFuture<'a, Vec<String>> {
-        // Atomic migration tries_new_connection to the addresses that the servers announce, and cannot be rehearsed.
+        // Atomic migration connects to the addresses that the servers announce, and cannot be rehearsed.
         if self.links.settings().migration_method == MethodSetting::Atomic {
             return Box::pin(std::future::ready(Vec::new()));
         }

@@ -57,8 +57,8 @@ const LARGEST_MAX: usize = 16;
 const NAME_MAX: usize = 64;
 
 impl Effort {
-    /// Returns the most keys of a slot and the most elements of a key that are measured. A server always reads both from
-    /// their start in one command, so only the check that prevents evictions may block it for some milliseconds.
+    /// Returns the most keys of a slot and the most elements of a key that are measured. A server always reads both
+    /// from their start in one command, so only the check that prevents evictions may block it for some milliseconds.
     const fn command_limits(self) -> (u64, &'static str) {
         match self {
             Self::Quick | Self::Estimate => (LISTED_KEYS_MAX, "6000"),

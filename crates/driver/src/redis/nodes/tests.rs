@@ -17,7 +17,7 @@ use super::members::{check_last_copy, members};
 use super::{CONCURRENCY, QUERY_TIMEOUT, Servers, UNREACHABLE_CONCURRENCY, nodes_of};
 use crate::nodes::{Depth, NodeSurvey, NodesError, Survey};
 use crate::reading::Reading;
-use crate::redis::config::{Credentials, Secret, Settings};
+use crate::redis::config::{Credentials, RedisSettings, Secret};
 use crate::redis::conn::pool::ConnectionPool;
 
 const HEALTHY: &str = include_str!("../../../../../tests/fixtures/redis/01-3m3r.nodes.txt");
@@ -251,7 +251,7 @@ fn unresponsive_cluster(servers: usize) -> (Vec<TcpListener>, Topology) {
 /// Times two consecutive surveys of an unresponsive cluster.
 async fn time_two_surveys(servers: usize) -> [Duration; 2] {
     let (listeners, topology) = unresponsive_cluster(servers);
-    let servers = Servers::new(Arc::new(ConnectionPool::new(Settings::default())));
+    let servers = Servers::new(Arc::new(ConnectionPool::new(RedisSettings::default())));
     let mut durations = [Duration::ZERO; 2];
     for duration in &mut durations {
         let start = Instant::now();
@@ -284,7 +284,7 @@ async fn concurrency_for_unreachable_nodes_is_bounded() {
 #[tokio::test]
 async fn hung_server_is_reported_as_unresponsive() {
     let credentials = Some(Credentials { username: None, password: Secret::new("canary") });
-    for settings in [Settings::default(), Settings { credentials, ..Settings::default() }] {
+    for settings in [RedisSettings::default(), RedisSettings { credentials, ..RedisSettings::default() }] {
         let (_listeners, topology) = unresponsive_cluster(1);
         let servers = Servers::new(Arc::new(ConnectionPool::new(settings)));
         let later = async {

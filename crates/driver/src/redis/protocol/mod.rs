@@ -1,8 +1,9 @@
 //! The classic (key-by-key) migration protocol for one slot, as pure functions from observed state to the next step.
 //!
 //! `actions::classic` reads (*probes*) the source and the target, calls [`forward`], or [`back`] in a rollback, and
-//! executes the resulting [`Step`]. A node *claims* a slot by making itself the owner, which is the *hand-over*, and
-//! the former owner then *releases* it. A slot is *open* on a node while it has the flag `MIGRATING` or `IMPORTING`.
+//! executes the resulting [`SlotStep`]. A node *claims* a slot by making itself the owner, which is the *hand-over*,
+//! and the former owner then *releases* it. A slot is *open* on a node while it has the flag `MIGRATING` or
+//! `IMPORTING`.
 //!
 //! The controller stores only the slot, the source shard and the target shard, not the current step. After any crash,
 //! the driver probes both nodes and continues from their state.
@@ -91,7 +92,7 @@ impl<N: PartialEq> SlotPair<'_, N> {
 
 /// The next step for a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Step {
+pub enum SlotStep {
     /// Send `SETSLOT <slot> IMPORTING <source>` to the target. If the target names another owner, first send it
     /// `SETSLOT <slot> NODE <source>`.
     Import,
@@ -195,7 +196,7 @@ impl<N> Obstacle<N> {
 ///
 /// # Errors
 /// Returns an [`Obstacle`] if no step is safe.
-pub fn forward<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obstacle<N>> {
+pub fn forward<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<SlotStep, Obstacle<N>> {
     let source = pair.source;
     let target = pair.target;
     let source_owns = source.owner.as_ref() == Some(&source.me);
@@ -206,10 +207,10 @@ pub fn forward<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obstacle<N
         // Both nodes think that they own the slot. The source may have accepted writes, so move its keys to the target
         // before it gives up the slot.
         return Ok(match (&source.flag, source.keys) {
-            (Some(Flag::Migrating(to)), 0) if *to == target.me => Step::Release,
-            (Some(Flag::Migrating(to)), _) if *to == target.me => Step::MoveKeys,
-            (None | Some(Flag::Migrating(_)), _) => Step::Migrate,
-            (Some(Flag::Importing(_)), _) => Step::CloseSource,
+            (Some(Flag::Migrating(to)), 0) if *to == target.me => SlotStep::Release,
+            (Some(Flag::Migrating(to)), _) if *to == target.me => SlotStep::MoveKeys,
+            (None | Some(Flag::Migrating(_)), _) => SlotStep::Migrate,
+            (Some(Flag::Importing(_)), _) => SlotStep::CloseSource,
         });
     }
     if let Some(owner) = &target.owner
@@ -223,9 +224,9 @@ pub fn forward<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obstacle<N
         // The source has released the slot, but the target has not claimed it or lost the claim in a failover.
         Some(owner) if pair.to.contains(owner) => match (&target.flag, source.keys) {
             (_, 1..) => Err(Obstacle::Stray { node: source.me.clone(), keys: source.keys }),
-            (Some(Flag::Importing(from)), 0) if pair.from.contains(from) => Ok(Step::Own),
-            (None, 0) => Ok(Step::Import),
-            (Some(flag), 0) if is_stale_flag(pair, flag) => Ok(Step::CloseTarget),
+            (Some(Flag::Importing(from)), 0) if pair.from.contains(from) => Ok(SlotStep::Own),
+            (None, 0) => Ok(SlotStep::Import),
+            (Some(flag), 0) if is_stale_flag(pair, flag) => Ok(SlotStep::CloseTarget),
             (Some(flag), 0) => Err(open_elsewhere(target, flag)),
         },
         Some(owner) => Err(Obstacle::OwnedElsewhere { node: source.me.clone(), owner: owner.clone() }),
@@ -238,7 +239,7 @@ pub fn forward<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obstacle<N
 ///
 /// # Errors
 /// Returns an [`Obstacle`] if no step is safe.
-pub fn back<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obstacle<N>> {
+pub fn back<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<SlotStep, Obstacle<N>> {
     let source = pair.source;
     let target = pair.target;
     #[cfg(any(test, feature = "test-util"))]
@@ -255,20 +256,20 @@ pub fn back<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obstacle<N>> 
         (Some(Flag::Migrating(to)), _) if !pair.to.contains(to) => {
             Err(open_elsewhere(source, &Flag::Migrating(to.clone())))
         }
-        (Some(_), _) => Ok(Step::CloseSource),
+        (Some(_), _) => Ok(SlotStep::CloseSource),
         // The target must send its keys back. It does not own the slot, so it can run `MIGRATE` only after the slot is
         // set to `IMPORTING`.
-        (None, None) if target.keys > 0 => Ok(Step::Import),
+        (None, None) if target.keys > 0 => Ok(SlotStep::Import),
         (None, Some(Flag::Importing(from))) if pair.from.contains(from) => Ok(match target.keys {
-            0 => Step::CloseTarget,
+            0 => SlotStep::CloseTarget,
             // Correct the target's view of the owner first. An importing node ignores gossip about the slot, and its
             // `MIGRATE` returns `CLUSTERDOWN` if it considers a failed node the owner.
-            _ if target.owner.as_ref() != Some(&source.me) => Step::Import,
-            _ => Step::MoveKeys,
+            _ if target.owner.as_ref() != Some(&source.me) => SlotStep::Import,
+            _ => SlotStep::MoveKeys,
         }),
-        (None, Some(flag)) if is_stale_flag(pair, flag) => Ok(Step::CloseTarget),
+        (None, Some(flag)) if is_stale_flag(pair, flag) => Ok(SlotStep::CloseTarget),
         (None, Some(flag)) => Err(open_elsewhere(target, flag)),
-        (None, None) => Ok(Step::Done),
+        (None, None) => Ok(SlotStep::Done),
     }
 }
 
@@ -284,7 +285,7 @@ fn is_stale_flag<N: PartialEq>(pair: &SlotPair<'_, N>, flag: &Flag<N>) -> bool {
 /// # Errors
 /// Returns an [`Obstacle`] if the source or target owns the slot, another tool has opened it, or closing it would hide
 /// imported keys.
-pub fn abandon<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obstacle<N>> {
+pub fn abandon<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<SlotStep, Obstacle<N>> {
     let source = pair.source;
     let target = pair.target;
     for (state, own_shard, other) in [(source, pair.from, pair.to), (target, pair.to, pair.from)] {
@@ -297,23 +298,25 @@ pub fn abandon<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obstacle<N
             return Err(Obstacle::OwnedElsewhere { node: state.me.clone(), owner: owner.clone() });
         }
     }
-    let close_if_empty = |state: &SlotState<N>, close: Step| match state.keys {
+    let close_if_empty = |state: &SlotState<N>, close: SlotStep| match state.keys {
         0 => Ok(close),
         keys => Err(Obstacle::Imported { node: state.me.clone(), keys }),
     };
     match (&source.flag, &target.flag) {
-        (Some(Flag::Migrating(to)), _) if pair.to.contains(to) => Ok(Step::CloseSource),
-        (Some(Flag::Importing(from)), _) if pair.to.contains(from) => close_if_empty(source, Step::CloseSource),
+        (Some(Flag::Migrating(to)), _) if pair.to.contains(to) => Ok(SlotStep::CloseSource),
+        (Some(Flag::Importing(from)), _) if pair.to.contains(from) => close_if_empty(source, SlotStep::CloseSource),
         (Some(flag), _) => Err(open_elsewhere(source, flag)),
-        (None, Some(Flag::Importing(from))) if pair.from.contains(from) => close_if_empty(target, Step::CloseTarget),
-        (None, Some(flag)) if is_stale_flag(pair, flag) => Ok(Step::CloseTarget),
+        (None, Some(Flag::Importing(from))) if pair.from.contains(from) => {
+            close_if_empty(target, SlotStep::CloseTarget)
+        }
+        (None, Some(flag)) if is_stale_flag(pair, flag) => Ok(SlotStep::CloseTarget),
         (None, Some(flag)) => Err(open_elsewhere(target, flag)),
-        (None, None) => Ok(Step::Done),
+        (None, None) => Ok(SlotStep::Done),
     }
 }
 
 /// Returns the next step while only the source owns the slot: open it on both nodes, move the keys, and claim it.
-fn before_hand_over<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obstacle<N>> {
+fn before_hand_over<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<SlotStep, Obstacle<N>> {
     let source = pair.source;
     let target = pair.target;
     // Before opening the slot, check that no other tool is migrating it elsewhere. The keys that such a tool has moved
@@ -325,38 +328,38 @@ fn before_hand_over<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obsta
     }
     match &target.flag {
         // An importing node ignores gossip about the slot. If it names a failed primary as the owner, it answers
-        // `CLUSTERDOWN` for all slots until another `Step::Import` corrects that.
+        // `CLUSTERDOWN` for all slots until another `SlotStep::Import` corrects that.
         Some(Flag::Importing(from)) if *from == source.me && target.owner == source.owner => {}
         // An import from outside the source shard belongs to another tool. If the flag is missing or names a former
         // primary of the source shard, the next arm sets it again.
         Some(Flag::Importing(from)) if !pair.from.contains(from) => {
             return Err(open_elsewhere(target, &Flag::Importing(from.clone())));
         }
-        None | Some(Flag::Importing(_)) => return Ok(Step::Import),
-        Some(flag) if is_stale_flag(pair, flag) => return Ok(Step::CloseTarget),
+        None | Some(Flag::Importing(_)) => return Ok(SlotStep::Import),
+        Some(flag) if is_stale_flag(pair, flag) => return Ok(SlotStep::CloseTarget),
         Some(flag) => return Err(open_elsewhere(target, flag)),
     }
     match &source.flag {
         Some(Flag::Migrating(to)) if *to == target.me => {}
-        None | Some(Flag::Migrating(_)) => return Ok(Step::Migrate),
-        Some(Flag::Importing(_)) => return Ok(Step::CloseSource),
+        None | Some(Flag::Migrating(_)) => return Ok(SlotStep::Migrate),
+        Some(Flag::Importing(_)) => return Ok(SlotStep::CloseSource),
     }
-    Ok(if source.keys > 0 { Step::MoveKeys } else { Step::Own })
+    Ok(if source.keys > 0 { SlotStep::MoveKeys } else { SlotStep::Own })
 }
 
 /// Returns the next step once only the target owns the slot: tell the source, and clear the remaining flags.
-fn after_hand_over<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obstacle<N>> {
+fn after_hand_over<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<SlotStep, Obstacle<N>> {
     let source = pair.source;
     let target = pair.target;
     if source.keys > 0 {
         return Err(Obstacle::Stray { node: source.me.clone(), keys: source.keys });
     }
     Ok(match (&source.flag, &target.flag) {
-        (Some(Flag::Importing(_)), _) => Step::CloseSource,
-        (Some(Flag::Migrating(_)), _) => Step::Release,
-        (None, _) if source.owner.as_ref() != Some(&target.me) => Step::Release,
-        (None, Some(_)) => Step::CloseTarget,
-        (None, None) => Step::Done,
+        (Some(Flag::Importing(_)), _) => SlotStep::CloseSource,
+        (Some(Flag::Migrating(_)), _) => SlotStep::Release,
+        (None, _) if source.owner.as_ref() != Some(&target.me) => SlotStep::Release,
+        (None, Some(_)) => SlotStep::CloseTarget,
+        (None, None) => SlotStep::Done,
     })
 }
 

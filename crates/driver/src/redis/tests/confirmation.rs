@@ -10,7 +10,7 @@ use slotkeeper_core::domain::{Action, ActionId, CauseCode, DataLossReport, Evide
 use slotkeeper_test_support::{Flavor, eventually, test_on};
 
 use super::fixture::{Cluster, Server, driver, execute_with_retries, key_in};
-use crate::redis::{Failpoints, MethodSetting, Settings};
+use crate::redis::{Failpoints, MethodSetting, RedisSettings};
 use crate::{Driver as _, DriverError, Job, ProgressReporter, ShardQuery, ShardReport};
 
 const SOURCE: usize = 0;
@@ -68,14 +68,14 @@ pub(super) fn once_at(
     migration_method: MethodSetting,
     failpoint: &'static str,
     action: fn(&Cluster),
-) -> Settings {
+) -> RedisSettings {
     let cluster = Mutex::new(Some(Arc::clone(cluster)));
     let failpoints = Failpoints::new(move |reached| {
         let cluster = cluster.lock().unwrap().take_if(|_| reached == failpoint);
         cluster.inspect(|cluster| action(cluster));
         Box::pin(async {})
     });
-    Settings { migration_method, failpoints, ..Settings::default() }
+    RedisSettings { migration_method, failpoints, ..RedisSettings::default() }
 }
 
 async fn wait_reason(job: &Job) -> String {
@@ -277,7 +277,7 @@ async fn stray_keys_on_the_target_stay_hidden(flavor: Flavor) {
         pipe().cmd("ASKING").cmd("SET").arg(&key).arg("old").exec(&mut target.connect().unwrap()).unwrap();
         target.call(&["CLUSTER", "SETSLOT", &slot.to_string(), "STABLE"]);
         let job = cluster.job(&topology, SOURCE, TARGET, &[(slot, slot)]);
-        let result = driver(Settings { migration_method, ..Settings::default() }).execute(&job).await;
+        let result = driver(RedisSettings { migration_method, ..RedisSettings::default() }).execute(&job).await;
         if flavor == Flavor::Redis8 && migration_method == MethodSetting::Auto {
             // The import deletes the key.
             result.unwrap();
@@ -304,7 +304,7 @@ async fn check_arrival(cluster: &Cluster, job: &Job, evidence: &Evidence) -> (Sh
         targets: BTreeSet::new(),
         progress: &progress,
     };
-    (driver(Settings::default()).check_shards(&query).await, progress.pending_data_loss())
+    (driver(RedisSettings::default()).check_shards(&query).await, progress.pending_data_loss())
 }
 
 async fn move_with_evidence(cluster: &Cluster, job: &Job) -> Evidence {
@@ -413,7 +413,7 @@ async fn restart_without_the_files_during_an_action_is_reported() {
         }
         Box::pin(async {})
     });
-    driver(Settings { failpoints, ..Settings::default() }).execute(&job).await.unwrap();
+    driver(RedisSettings { failpoints, ..RedisSettings::default() }).execute(&job).await.unwrap();
     assert_eq!(job.progress.pending_data_loss().expect("the loss is reported").slots.to_string(), "100");
 }
 

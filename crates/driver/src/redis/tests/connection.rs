@@ -8,7 +8,7 @@ use redis::cmd;
 use slotkeeper_core::domain::{ClusterName, Host, Node, NodeId, NodeState};
 
 use super::fixture::Server;
-use crate::redis::{ConnectionError, ConnectionPool, Credentials, Networks, Secret, Settings, Tls, Trust};
+use crate::redis::{ConnectionError, ConnectionPool, Credentials, Networks, RedisSettings, RedisTls, Secret, Trust};
 
 fn pem(name: &str) -> String {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/tls").join(name).to_str().unwrap().to_owned()
@@ -20,7 +20,7 @@ pub(super) fn node(port: u16) -> Node {
 }
 
 /// Sends `PING` over a new connection.
-pub(super) async fn ping(settings: Settings, port: u16) -> Result<redis::Value, ConnectionError> {
+pub(super) async fn ping(settings: RedisSettings, port: u16) -> Result<redis::Value, ConnectionError> {
     let pool = ConnectionPool::new(settings);
     let connection = pool.shared(&ClusterName::new("c").unwrap(), &node(port)).await?;
     connection.call(&cmd("PING")).await
@@ -30,13 +30,18 @@ pub(super) async fn ping(settings: Settings, port: u16) -> Result<redis::Value, 
 async fn tls_and_passwords_are_verified_without_leaking_secrets() {
     let plain = Server::start(&["--requirepass", "canary"]);
     let credentials = |password: &str| Some(Credentials { username: None, password: Secret::new(password) });
-    assert!(ping(Settings { credentials: credentials("canary"), ..Settings::default() }, plain.port).await.is_ok());
-    let wrong = ping(Settings { credentials: credentials("canary2"), ..Settings::default() }, plain.port).await;
+    assert!(
+        ping(RedisSettings { credentials: credentials("canary"), ..RedisSettings::default() }, plain.port)
+            .await
+            .is_ok()
+    );
+    let wrong =
+        ping(RedisSettings { credentials: credentials("canary2"), ..RedisSettings::default() }, plain.port).await;
     assert!(
         matches!(wrong, Err(ConnectionError::Denied { .. })) && !format!("{wrong:?}").contains("canary"),
         "{wrong:?}"
     );
-    let none = ping(Settings::default(), plain.port).await;
+    let none = ping(RedisSettings::default(), plain.port).await;
     assert!(matches!(none, Err(ConnectionError::Denied { .. })), "{none:?}");
 
     let (cert, key, ca) = (pem("server.pem"), pem("server.key"), pem("ca.pem"));
@@ -54,28 +59,30 @@ async fn tls_and_passwords_are_verified_without_leaking_secrets() {
     ]);
     let read = |name: &str| std::fs::read(pem(name)).unwrap();
     let identity = || Some((read("client.pem"), Secret::new(&String::from_utf8(read("client.key")).unwrap())));
-    let settings = |tls| Settings { tls: Some(tls), ..Settings::default() };
-    let tls = Tls { trust: Trust::Ca(read("ca.pem")), identity: identity(), server_name: None };
+    let settings = |tls| RedisSettings { tls: Some(tls), ..RedisSettings::default() };
+    let tls = RedisTls { trust: Trust::Ca(read("ca.pem")), identity: identity(), server_name: None };
     ping(settings(tls.clone()), port).await.unwrap();
-    ping(settings(Tls { server_name: Some("localhost".to_owned()), ..tls.clone() }), port).await.unwrap();
+    ping(settings(RedisTls { server_name: Some("localhost".to_owned()), ..tls.clone() }), port).await.unwrap();
     for (wrong, case) in [
-        (Tls { server_name: Some("elsewhere".to_owned()), ..tls.clone() }, "wrong server name"),
-        (Tls { identity: None, ..tls.clone() }, "no client certificate"),
-        (Tls { trust: Trust::Ca(read("server.pem")), ..tls.clone() }, "wrong CA"),
-        (Tls { trust: Trust::CaForAnyName(read("server.pem")), ..tls.clone() }, "wrong CA for any name"),
-        (Tls { trust: Trust::SystemRoots, ..tls.clone() }, "not a public CA"),
+        (RedisTls { server_name: Some("elsewhere".to_owned()), ..tls.clone() }, "wrong server name"),
+        (RedisTls { identity: None, ..tls.clone() }, "no client certificate"),
+        (RedisTls { trust: Trust::Ca(read("server.pem")), ..tls.clone() }, "wrong CA"),
+        (RedisTls { trust: Trust::CaForAnyName(read("server.pem")), ..tls.clone() }, "wrong CA for any name"),
+        (RedisTls { trust: Trust::SystemRoots, ..tls.clone() }, "not a public CA"),
     ] {
         assert!(ping(settings(wrong), port).await.is_err(), "{case}");
     }
     for trust in [Trust::CaForAnyName(read("ca.pem")), Trust::Any] {
-        ping(settings(Tls { trust, server_name: Some("elsewhere".to_owned()), ..tls.clone() }), port).await.unwrap();
+        ping(settings(RedisTls { trust, server_name: Some("elsewhere".to_owned()), ..tls.clone() }), port)
+            .await
+            .unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pool_replaces_broken_connections_and_closes_all_on_step_down() {
     let mut server = Server::start(&[]);
-    let (pool, cluster) = (Arc::new(ConnectionPool::new(Settings::default())), ClusterName::new("c").unwrap());
+    let (pool, cluster) = (Arc::new(ConnectionPool::new(RedisSettings::default())), ClusterName::new("c").unwrap());
     let server_node = node(server.port);
     // An error reply does not affect later commands in the pipeline.
     let connection = pool.shared(&cluster, &server_node).await.unwrap();
@@ -121,14 +128,14 @@ async fn pool_replaces_broken_connections_and_closes_all_on_step_down() {
     pool.shared(&cluster, &server_node).await.unwrap().call(&cmd("PING")).await.unwrap();
 
     let networks = Networks { allowed: vec!["10.0.0.0/8".parse().unwrap()], own: Vec::new() };
-    let result = ping(Settings { networks, ..Settings::default() }, server.port).await;
+    let result = ping(RedisSettings { networks, ..RedisSettings::default() }, server.port).await;
     assert!(matches!(&result, Err(error @ ConnectionError::Address { .. }) if !error.is_transient()), "{result:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pool_finds_nodes_by_id_and_rejects_other_servers() {
     let cluster = super::fixture::Cluster::start(3, 0, 0, &[]);
-    let (pool, name) = (Arc::new(ConnectionPool::new(Settings::default())), ClusterName::new("c").unwrap());
+    let (pool, name) = (Arc::new(ConnectionPool::new(RedisSettings::default())), ClusterName::new("c").unwrap());
     let mut topology = cluster.topology();
     let (first, second) = (topology.shards[0].primary.clone(), topology.shards[1].primary.clone());
     let outdated = Node { port: second.port, ..first.clone() };
@@ -147,7 +154,7 @@ async fn pool_finds_nodes_by_id_and_rejects_other_servers() {
 #[tokio::test(flavor = "multi_thread")]
 async fn shared_connection_that_a_restart_closed_is_not_reused() {
     let mut server = Server::start(&[]);
-    let pool = ConnectionPool::new(Settings::default());
+    let pool = ConnectionPool::new(RedisSettings::default());
     let cluster = ClusterName::new("c").unwrap();
     let closed = pool.shared(&cluster, &node(server.port)).await.unwrap();
     closed.call(&cmd("PING")).await.unwrap();

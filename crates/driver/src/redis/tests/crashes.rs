@@ -10,7 +10,7 @@ use slotkeeper_test_support::{Flavor, test_on};
 
 use super::fixture::{Cluster, Server, key_in};
 use crate::Job;
-use crate::redis::{ConnectionPool, Settings, probe_primary};
+use crate::redis::{ConnectionPool, RedisSettings, probe_primary};
 
 const KEYS: usize = 12;
 /// `AT_STEP[n]` is the slot whose migration stops after step `n`.
@@ -105,7 +105,7 @@ async fn target_failover_after_each_step_keeps_keys(flavor: Flavor) {
     let topology = Arc::new(cluster.topology());
     let job = cluster.job(&topology, 0, 2, &[(600, 606)]);
     let target = topology.shards.iter().find(|shard| shard.id == cluster.shard(2)).unwrap();
-    let pool = ConnectionPool::new(Settings::default());
+    let pool = ConnectionPool::new(RedisSettings::default());
     let checkpoint =
         probe_primary(&pool, (&*job.topology).into(), target, &target.primary.id, &[]).await.unwrap().checkpoint;
     let job = Job { resumed: true, checkpoint: Some(checkpoint), ..job };
@@ -137,7 +137,7 @@ async fn restart_with_aof_after_each_step_keeps_keys(flavor: Flavor) {
         cluster.servers[0].restart();
         cluster
     });
-    let (new_driver, settings) = (super::fixture::driver, Settings::default());
+    let (new_driver, settings) = (super::fixture::driver, RedisSettings::default());
     let result = crate::Driver::execute(&new_driver(settings), &job).await;
     let cluster = restart.join().unwrap();
     result.unwrap();

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use super::fixture::{Cluster, driver, execute_with_retries, key_in};
 use crate::Driver as _;
-use crate::redis::{Failpoints, Settings};
+use crate::redis::{Failpoints, RedisSettings};
 
 const SLOT: u16 = 700;
 /// A slot owned by server 1, whose shard a test treats as lost.
@@ -57,7 +57,9 @@ async fn paused_target_claims_no_slots_after_failover() {
     });
     let job = cluster.job(&topology, 0, target, &[(SLOT, SLOT)]);
     let moving =
-        tokio::spawn(async move { driver(Settings { failpoints, ..Settings::default() }).execute(&job).await });
+        tokio::spawn(
+            async move { driver(RedisSettings { failpoints, ..RedisSettings::default() }).execute(&job).await },
+        );
     let promoted = 4 + target;
     let shared = Arc::clone(&cluster);
     tokio::task::spawn_blocking(move || {
@@ -97,7 +99,7 @@ async fn target_cut_off_from_majority_gets_no_slots() {
     cluster.wait("the target has three pending pings", || pending_pings(cluster.servers[4].view()) == 3);
     tokio::time::sleep(Duration::from_millis(1100)).await;
     let job = cluster.job(&topology, 0, 4, &[(SLOT, SLOT)]);
-    let driver = driver(Settings::default());
+    let driver = driver(RedisSettings::default());
     let result = timeout(Duration::from_secs(3), driver.execute(&job)).await;
     assert!(!matches!(result, Ok(Ok(()))), "{result:?}");
     let owner = cluster.servers[0].view().owner(Slot::new(SLOT).unwrap()).unwrap().id.clone();
@@ -129,7 +131,7 @@ async fn replica_that_was_reset_has_not_replaced_its_primary() {
     assert!(epoch(&cluster, 3) > epoch(&cluster, 0));
     let repair = ActionKind::RepairSlot { slot: Slot::new(LOST).unwrap(), owner: cluster.shard(0) };
     let job = cluster.job_for(&record_as_replica(&cluster), repair);
-    execute_with_retries(&driver(Settings::default()), &job).await.unwrap();
+    execute_with_retries(&driver(RedisSettings::default()), &job).await.unwrap();
     cluster.assert_owned(LOST, 0);
 }
 

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use redis::cmd;
-use slotkeeper_cluster_nodes::Health;
+use slotkeeper_cluster_nodes::FlagHealth;
 use slotkeeper_core::domain::{ActionKind, Slot, SlotRange, Topology};
 
 use super::fixture::{Cluster, Server, driver, key_in};
-use crate::redis::Settings;
+use crate::redis::RedisSettings;
 use crate::{Driver as _, DriverError, Job};
 
 const SLOT: u16 = 700;
@@ -31,10 +31,10 @@ async fn reset_empty_nodes_do_not_block_repair_or_verification() {
     cluster.servers[4].call(&["CLUSTER", "RESET", "HARD"]);
     cluster.wait("the old node id is marked as failed", || {
         let reports_failed =
-            |server: &Server| server.view().node(&departed).is_some_and(|entry| entry.health >= Health::Failed);
+            |server: &Server| server.view().node(&departed).is_some_and(|entry| entry.health >= FlagHealth::Failed);
         cluster.servers[..3].iter().all(reports_failed)
     });
-    let driver = driver(Settings::default());
+    let driver = driver(RedisSettings::default());
     driver.execute(&repair(&cluster, &topology)).await.unwrap();
     assert_eq!(cluster.servers[0].view().flag(Slot::new(SLOT).unwrap()), None);
     driver.verify(&topology).await.unwrap();

@@ -7,7 +7,7 @@ use redis::cmd;
 use slotkeeper_core::domain::{Moving, Remedy, Serving, Slot, SlotRange, Topology};
 
 use super::fixture::{Cluster, Server, driver, key_in};
-use crate::redis::Settings;
+use crate::redis::RedisSettings;
 use crate::redis::hints::for_open_slot;
 use crate::{Driver as _, DriverError, Job};
 
@@ -53,7 +53,7 @@ async fn rollback_waits_while_target_imports_other_slots() {
     open("16000", third);
     let mut job = cluster.job(&topology, 0, 1, &[(SLOT, SLOT + 1)]);
     job.ending = true;
-    let driver = driver(Settings { big_key_bytes: 1 << 20, ..Settings::default() });
+    let driver = driver(RedisSettings { big_key_bytes: 1 << 20, ..RedisSettings::default() });
     let mut run = driver.execute(&job);
     let message = tokio::select! {
         result = &mut run => panic!("{result:?}"),

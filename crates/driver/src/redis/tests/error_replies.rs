@@ -9,7 +9,7 @@ use redis::cmd;
 use tokio::time::timeout;
 
 use super::fixture::{Cluster, TIMEOUT, abort_hiding_keys, driver, key_in, topology_from};
-use crate::redis::{Credentials, Failpoints, Secret, Settings};
+use crate::redis::{Credentials, Failpoints, RedisSettings, Secret};
 use crate::{Driver as _, DriverError};
 
 const SLOT: u16 = 700;
@@ -86,7 +86,7 @@ async fn missing_restore_permission_blocks_slot_until_granted() {
     }
     cluster.servers[1].call(&["ACL", "SETUSER", "mover", "-restore-asking"]);
     let mover = Credentials { username: Some("mover".to_owned()), password: Secret::new("canary") };
-    let driver = driver(Settings { credentials: Some(mover), ..Settings::default() });
+    let driver = driver(RedisSettings { credentials: Some(mover), ..RedisSettings::default() });
     let result = driver.execute(&job).await;
     let Err(DriverError::Incomplete(reason)) = result else { panic!("{result:?}") };
     assert!(reason.contains("NOPERM") && reason.contains("on both servers") && !reason.contains("canary"), "{reason}");
@@ -151,7 +151,7 @@ async fn rollback_returns_oversized_keys() {
         cmd("ASKING").exec(&mut target_client).unwrap();
         cmd("SET").arg(key_in(slot, 1)).arg(&large).exec(&mut target_client).unwrap();
     }
-    let result = driver(Settings { big_key_bytes: 1 << 20, ..Settings::default() }).execute(&job).await;
+    let result = driver(RedisSettings { big_key_bytes: 1 << 20, ..RedisSettings::default() }).execute(&job).await;
     assert!(matches!(&result, Err(DriverError::Failed(reason)) if reason.contains("more than")), "{result:?}");
     for (slot, keys) in [(SLOT, 1), (HALF, 2)] {
         cluster.assert_owned(slot, 0);
@@ -201,7 +201,7 @@ async fn source_that_became_replica_counts_as_released() {
         Box::pin(std::future::ready(()))
     });
     let job = cluster.job(&topology, 2, 1, &[(SLOT, SLOT)]);
-    driver(Settings { failpoints, ..Settings::default() }).execute(&job).await.unwrap();
+    driver(RedisSettings { failpoints, ..RedisSettings::default() }).execute(&job).await.unwrap();
     assert!(!cluster.servers[2].is_primary());
     cluster.assert_owned(SLOT, 1);
 }

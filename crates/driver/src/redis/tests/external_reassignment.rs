@@ -6,7 +6,7 @@ use redis::cmd;
 use slotkeeper_core::domain::{ActionKind, NodeId, Remedy, RemedyStep, Slot, SlotRange, SlotSet};
 
 use super::fixture::{Cluster, driver, key_in};
-use crate::redis::Settings;
+use crate::redis::RedisSettings;
 use crate::{Direction, Driver as _, DriverError, Job};
 
 const SLOT: u16 = 700;
@@ -46,7 +46,7 @@ async fn slot_reassigned_to_third_node_is_reported_and_left_for_repair() {
     for index in [1, 0, 2, 3] {
         set_slot(&cluster, index, "NODE", &third);
     }
-    let verification = driver(Settings::default()).verify_slots_closed(&topology, &slots()).await;
+    let verification = driver(RedisSettings::default()).verify_slots_closed(&topology, &slots()).await;
     let message = verification.unwrap_err().to_string();
     assert!(message.contains(&format!("slots {SLOT} of the plan open")) && !message.contains("redis-cli"), "{message}");
     let Err(DriverError::Incomplete(reason)) = cluster.execute(&job).await else { panic!("expected Incomplete") };
@@ -65,7 +65,7 @@ async fn slot_reassigned_to_third_node_is_reported_and_left_for_repair() {
     cluster.assert_owned(SLOT, 1);
     cluster.assert_owned(OTHER, 0);
     assert_eq!(cluster.servers[0].keys_in(OTHER), 10);
-    driver(Settings::default()).verify_slots_closed(&topology, &slots()).await.unwrap();
+    driver(RedisSettings::default()).verify_slots_closed(&topology, &slots()).await.unwrap();
     cluster.assert_healthy();
     let repair = ActionKind::RepairSlot { slot: Slot::new(SLOT).unwrap(), owner: cluster.shard(0) };
     let repair = cluster.job_for(&topology, repair);
@@ -88,12 +88,14 @@ async fn external_migration_is_left_open_without_stable_hint() {
     }
     set_slot(&cluster, 1, "IMPORTING", &cluster.servers[0].id());
     set_slot(&cluster, 0, "MIGRATING", &cluster.servers[1].id());
-    let untouched = driver(Settings::default()).verify_slots_closed(&topology, &slots()).await.unwrap_err().to_string();
+    let untouched =
+        driver(RedisSettings::default()).verify_slots_closed(&topology, &slots()).await.unwrap_err().to_string();
     assert!(untouched.contains("slots 700 of the plan open") && !untouched.contains("STABLE"), "{untouched}");
     let mut migrate = cmd("MIGRATE");
     migrate.arg("127.0.0.1").arg(cluster.servers[1].port).arg("").arg(0).arg(500).arg("KEYS").arg(key_in(SLOT, 1));
     migrate.exec(&mut connection).unwrap();
-    let split = driver(Settings::default()).verify_slots_closed(&topology, &slots()).await.unwrap_err().to_string();
+    let split =
+        driver(RedisSettings::default()).verify_slots_closed(&topology, &slots()).await.unwrap_err().to_string();
     assert!(split.contains("slots 700 of the plan open") && !split.contains("STABLE"), "{split}");
     for ending in [false, true] {
         let job = Job { ending, ..cluster.job(&topology, 0, 3, &[(SLOT, SLOT)]) };

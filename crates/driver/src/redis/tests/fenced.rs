@@ -8,7 +8,7 @@ use slotkeeper_test_support::{Flavor, test_on};
 
 use super::fixture::{Cluster, Server, driver};
 use crate::nodes::{Candidate, LeaseGuard, NodesError};
-use crate::redis::{ConnectionError, ConnectionPool, Credentials, Failpoints, Redis, Secret, Settings};
+use crate::redis::{ConnectionError, ConnectionPool, Credentials, Failpoints, Redis, RedisSettings, Secret};
 use crate::{Driver as _, Lease};
 
 fn address(server: &Server) -> Address {
@@ -37,7 +37,7 @@ pub(super) fn driver_with_lease_expiring_at(failpoint: &'static str) -> (Redis, 
         }
         Box::pin(std::future::ready(()))
     });
-    (driver(Settings { failpoints, ..Settings::default() }), lease)
+    (driver(RedisSettings { failpoints, ..RedisSettings::default() }), lease)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -78,7 +78,7 @@ async fn expired_lease_prevents_adding_and_removing_nodes() {
     );
     assert!(new_node.is_primary(), "the new node must not have received CLUSTER REPLICATE");
     // The next leader completes the operation.
-    let driver = super::fixture::driver(Settings::default());
+    let driver = super::fixture::driver(RedisSettings::default());
     let lease_guard = lease_guard(&cluster, Lease::new(5, || true));
     driver.servers.admit(&lease_guard, &topology, &topology, &candidate, Some(shard)).await.unwrap();
     assert!(!new_node.is_primary());
@@ -89,7 +89,7 @@ async fn expired_lease_prevents_adding_and_removing_nodes() {
 async fn fence_prevents_adding_and_removing_nodes() {
     let cluster = Cluster::start(3, 1, 0, &[]);
     let (topology, new_node) = (cluster.topology(), Server::start(&[]));
-    let (old, new) = (driver(Settings::default()), driver(Settings::default()));
+    let (old, new) = (driver(RedisSettings::default()), driver(RedisSettings::default()));
     // Both leases appear valid, so only the fence can stop the old leader.
     let (lease, next) = (Lease::new(4, || true), Lease::new(5, || true));
     old.fence(&cluster.name, &topology, &lease).await.unwrap();
@@ -132,7 +132,7 @@ fn leader_connections(server: &Server) -> Vec<String> {
 async fn stalled_command_does_not_reach_the_server(flavor: Flavor) {
     let cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &[]);
     let topology = cluster.topology();
-    let old = ConnectionPool::new(Settings::default());
+    let old = ConnectionPool::new(RedisSettings::default());
     let is_leader = Arc::new(AtomicBool::new(true));
     let lease = Lease::new(4, {
         let is_leader = Arc::clone(&is_leader);
@@ -143,7 +143,7 @@ async fn stalled_command_does_not_reach_the_server(flavor: Flavor) {
     let conn = old.shared(&cluster.name, target).await.unwrap();
 
     is_leader.store(false, Ordering::Relaxed);
-    let new = driver(Settings::default());
+    let new = driver(RedisSettings::default());
     new.fence(&cluster.name, &topology, &Lease::new(5, || true)).await.unwrap();
     drop(new);
     cluster.wait("the new leader has disconnected", || leader_connections(&cluster.servers[1]).is_empty());
@@ -162,7 +162,7 @@ async fn unfenced_server_is_not_used() {
     let mut topology = cluster.topology();
     let node = Node { id: other.id(), port: other.port, ..topology.shards[0].primary.clone() };
     topology.shards[0].replicas.push(node.clone());
-    let pool = ConnectionPool::new(Settings::default());
+    let pool = ConnectionPool::new(RedisSettings::default());
     pool.fence(&cluster.name, &topology, &Lease::new(4, || true)).await.unwrap();
     let result = pool.shared(&cluster.name, &node).await;
     assert!(matches!(result, Err(ConnectionError::Denied { .. })), "{result:?}");
@@ -194,7 +194,7 @@ async fn documented_acl_permits_a_fenced_move() {
     }
     cluster.servers[0].call(&["SET", "{06S}key", "value"]);
     let credentials = Credentials { username: Some("slotkeeper".to_owned()), password: Secret::new("PASSWORD") };
-    let driver = driver(Settings { credentials: Some(credentials), ..Settings::default() });
+    let driver = driver(RedisSettings { credentials: Some(credentials), ..RedisSettings::default() });
     let job = cluster.job(&Arc::new(cluster.topology()), 0, 1, &[(0, 0)]);
     driver.fence(&cluster.name, &job.topology, &job.lease).await.unwrap();
     driver.execute(&job).await.unwrap();

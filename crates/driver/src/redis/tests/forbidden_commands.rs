@@ -12,7 +12,7 @@ use redis::cmd;
 use slotkeeper_core::domain::Slot;
 
 use super::fixture::{Cluster, abort_hiding_keys, driver, key_in, topology_from};
-use crate::redis::{Failpoints, Settings};
+use crate::redis::{Failpoints, RedisSettings};
 use crate::{Driver as _, DriverError};
 
 type Command = Vec<Vec<u8>>;
@@ -201,7 +201,7 @@ async fn trace_migration(keys: usize, ending: bool) -> (Trace, (String, String),
     }
     let job = cluster.job(&Arc::new(topology_from(&text)), 0, 2, &[(700, 702), (900, 900)]);
     let job = if ending { abort_hiding_keys(job) } else { job };
-    let mut settings = Settings::default();
+    let mut settings = RedisSettings::default();
     if ending {
         // Add oversized keys after the first listing, so that the migration blocks after sending some keys.
         settings.big_key_bytes = 1 << 20;

@@ -11,7 +11,7 @@ use slotkeeper_test_support::{Flavor, test_on};
 use super::fixture::{Cluster, Server, driver, key_in};
 use crate::drift::{self, ExpectedChanges};
 use crate::nodes::Depth;
-use crate::redis::Settings;
+use crate::redis::RedisSettings;
 use crate::{Direction, Driver as _, DriverError, Job};
 
 const SOURCE: usize = 0;
@@ -113,7 +113,7 @@ async fn move_recovers_slots_from_node_with_most_slots(flavor: Flavor) {
         let config = config.replace(" 0-5460", " 3001-5460").replace(" 5461-10921", " 9001-10921");
         config.replace(" 10922-16383", " 0-3000 5461-9000 10922-16383")
     });
-    let survey = driver(Settings::default()).nodes().unwrap().survey(&job.topology, Depth::Views).await;
+    let survey = driver(RedisSettings::default()).nodes().unwrap().survey(&job.topology, Depth::Views).await;
     let failovers = drift::failovers(&job.topology, &survey, &ExpectedChanges::default());
     assert_eq!(failovers.iter().map(|failover| &failover.to).collect::<Vec<_>>(), [&cluster.servers[PROMOTED].id()]);
     cluster.execute(&job).await.unwrap();
@@ -164,7 +164,7 @@ async fn repair_resolves_two_primaries(flavor: Flavor) {
     // The slots belong to the shard, as after a finished action.
     let mut topology = Topology::clone(&job.topology);
     topology.table.assign("0-2".parse().unwrap(), Some(&job.action.kind.target().unwrap().clone())).unwrap();
-    let driver = driver(Settings::default());
+    let driver = driver(RedisSettings::default());
     let expected = ExpectedChanges::default();
     let survey = driver.nodes().unwrap().survey(&topology, Depth::Views).await;
     let failovers = drift::failovers(&topology, &survey, &expected);

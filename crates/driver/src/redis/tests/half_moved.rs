@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use redis::{Cmd, Value, cmd};
-use slotkeeper_cluster_nodes::{Flag, Role};
+use slotkeeper_cluster_nodes::{Flag, LineRole};
 use slotkeeper_core::domain::{Ack, CauseCode, FindingCode, LossKind, Remedy, RemedyStep, Slot};
 use slotkeeper_test_support::{Flavor, eventually, test_on};
 
@@ -13,7 +13,7 @@ use super::hand_over::follow_redirects;
 use super::network_latency::repair;
 use crate::drift::{ExpectedChanges, drift};
 use crate::nodes::Depth;
-use crate::redis::{Failpoints, MethodSetting, Settings};
+use crate::redis::{Failpoints, MethodSetting, RedisSettings};
 use crate::{Driver as _, DriverError, Job};
 
 const SOURCE: usize = 0;
@@ -57,7 +57,8 @@ async fn promoted_source_redirects_clients_while_the_action_waits(flavor: Flavor
     let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(SLOT, SLOT)]);
     let failpoints =
         Failpoints::new(|name| if name == "in-drain" { Box::pin(std::future::pending()) } else { Box::pin(async {}) });
-    let stuck = driver(Settings { failpoints, migration_method: MethodSetting::Classic, ..Settings::default() });
+    let stuck =
+        driver(RedisSettings { failpoints, migration_method: MethodSetting::Classic, ..RedisSettings::default() });
     let failing_over = async {
         eventually("keys have moved", || async { (target.keys_in(SLOT) > 0).then_some(()) }).await;
         heir.call(&["CLUSTER", "FAILOVER"]);
@@ -113,7 +114,7 @@ async fn misdirected_slot_cannot_be_discarded_and_moves_forward(flavor: Flavor) 
             }
             Box::pin(async {})
         });
-        let driver = driver(Settings { failpoints, ..Settings::default() });
+        let driver = driver(RedisSettings { failpoints, ..RedisSettings::default() });
         let survey = driver.nodes().unwrap().survey(&topology, Depth::Keys).await;
         let found = drift(&topology, &survey, &ExpectedChanges::default());
         assert!(found.iter().all(|finding| finding.remedy == Remedy::Repair), "{found:?}");
@@ -141,13 +142,13 @@ async fn moved_keys_are_no_stray_keys_after_a_failover_of_their_source() {
     let mut topology = cluster.topology();
     half_move(source, target);
     heir.call(&["CLUSTER", "FAILOVER"]);
-    let role = Role::ReplicaOf(heir.id());
+    let role = LineRole::ReplicaOf(heir.id());
     let has_heard = |server: &Server| server.view().node(&source.id()).unwrap().role == role;
     cluster.wait("the failover has ended", || cluster.servers.iter().all(has_heard));
     let shard = topology.shards.iter_mut().find(|shard| shard.primary.id == source.id()).unwrap();
     std::mem::swap(&mut shard.primary, &mut shard.replicas[0]);
 
-    let driver = driver(Settings::default());
+    let driver = driver(RedisSettings::default());
     let survey = driver.nodes().unwrap().survey(&topology, Depth::Keys).await;
     assert_eq!(survey.report(&target.id()).unwrap().facts.stray_keys.found(), 0);
     let job = repair(&cluster, &Arc::new(topology), SLOT, SOURCE);
@@ -195,7 +196,7 @@ async fn second_value_that_vanishes_before_the_comparison_is_reported() {
         }
         Box::pin(async {})
     });
-    driver(Settings { failpoints, ..Settings::default() }).execute(&job).await.unwrap();
+    driver(RedisSettings { failpoints, ..RedisSettings::default() }).execute(&job).await.unwrap();
     assert_one_conflict(&job);
 }
 
@@ -231,6 +232,6 @@ async fn target_that_names_the_failed_source_as_owner_is_corrected() {
     let target = &cluster.servers[TARGET];
     set_slot(target, "IMPORTING", &cluster.servers[heir]);
     cluster.wait("the target is down", || target.text(&["CLUSTER", "INFO"]).contains("cluster_state:fail"));
-    execute_with_retries(&driver(Settings::default()), &Job { resumed: true, ..job }).await.unwrap();
+    execute_with_retries(&driver(RedisSettings::default()), &Job { resumed: true, ..job }).await.unwrap();
     assert_eq!(target.keys_in(SLOT), KEYS);
 }

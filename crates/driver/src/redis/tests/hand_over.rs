@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 
 use super::confirmation::{fill, once_at};
 use super::fixture::{Cluster, Server, driver, execute_with_retries, key_in};
-use crate::redis::{Failpoints, MethodSetting, Settings};
+use crate::redis::{Failpoints, MethodSetting, RedisSettings};
 use crate::{Driver as _, DriverError, Job};
 
 const SOURCE: usize = 0;
@@ -33,8 +33,8 @@ fn start(flavor: Flavor, args: &[&str]) -> (Arc<Cluster>, Job) {
     (Arc::new(cluster), job)
 }
 
-fn classic() -> Settings {
-    Settings { migration_method: MethodSetting::Classic, ..Settings::default() }
+fn classic() -> RedisSettings {
+    RedisSettings { migration_method: MethodSetting::Classic, ..RedisSettings::default() }
 }
 
 fn owner(server: &Server, slot: u16) -> Option<NodeId> {
@@ -64,7 +64,7 @@ async fn run_until(job: &Job, failpoint: &'static str) {
         notify.notify_one();
         Box::pin(std::future::pending())
     });
-    let driver = driver(Settings { failpoints, ..classic() });
+    let driver = driver(RedisSettings { failpoints, ..classic() });
     tokio::select! {
         result = driver.execute(job) => panic!("{result:?}"),
         () = reached.notified() => {}
@@ -115,7 +115,7 @@ async fn replica_that_missed_the_claim_cannot_win_the_slots_back(flavor: Flavor)
         }
         Box::pin(async {})
     });
-    let driver = driver(Settings { failpoints, ..classic() });
+    let driver = driver(RedisSettings { failpoints, ..classic() });
     for slot in (200..240).step_by(2).take_while(|_| !has_stood.load(Ordering::Relaxed)) {
         fill(&cluster.servers[SOURCE], slot, KEYS);
         let job = cluster.job(&job.topology, SOURCE, TARGET, &[(slot, slot + 1)]);
@@ -255,7 +255,7 @@ async fn claim_that_was_rolled_back_is_no_loss() {
     cmd("SET").arg(key_in(SLOT, 1)).arg(vec![7_u8; 3 << 20]).exec(&mut source.connect().unwrap()).unwrap();
     target.call(&["CLUSTER", "SETSLOT", &SLOT.to_string(), "IMPORTING", source.id().as_str()]);
     let ending = Job { ending: true, ..job.clone() };
-    let result = driver(Settings { big_key_bytes: 1 << 20, ..classic() }).execute(&ending).await;
+    let result = driver(RedisSettings { big_key_bytes: 1 << 20, ..classic() }).execute(&ending).await;
     assert!(matches!(result, Err(DriverError::Failed(_))), "{result:?}");
     cluster.assert_owned(SLOT + 1, SOURCE);
     cluster.execute(&Job { resumed: true, ..job.clone() }).await.unwrap();
@@ -279,7 +279,7 @@ async fn late_atomic_hand_over_is_reported_by_a_classic_retry(flavor: Flavor) {
     let slot = slot.expect("a hand-over was late");
     target.call(&["CLUSTER", "SETSLOT", &slot.to_string(), "MIGRATING", source.id().as_str()]);
     let job = Job { resumed: true, ..cluster.job(&topology, SOURCE, TARGET, &[(slot, slot)]) };
-    execute_with_retries(&driver(Settings::default()), &job).await.unwrap();
+    execute_with_retries(&driver(RedisSettings::default()), &job).await.unwrap();
     assert_eq!(job.progress.pending_data_loss().expect("the loss is reported").slots.to_string(), slot.to_string());
 }
 test_on!(late_atomic_hand_over_is_reported_by_a_classic_retry: redis8);
@@ -299,7 +299,7 @@ async fn restart_during_a_move_is_reported_only_if_keys_are_gone(flavor: Flavor)
             }
             Box::pin(async {})
         });
-        driver(Settings { failpoints, ..classic() }).execute(&job).await.unwrap();
+        driver(RedisSettings { failpoints, ..classic() }).execute(&job).await.unwrap();
         let has_lost = cluster.lock().unwrap().servers[TARGET].keys_in(SLOT) < KEYS;
         assert_eq!((has_lost, job.progress.pending_data_loss().is_some()), (lost_bytes > 0, lost_bytes > 0));
     }
@@ -323,7 +323,7 @@ async fn restart_from_an_old_snapshot_is_reported() {
         }
         Box::pin(async {})
     });
-    driver(Settings { failpoints, ..classic() }).execute(&job).await.unwrap();
+    driver(RedisSettings { failpoints, ..classic() }).execute(&job).await.unwrap();
     assert_eq!(job.progress.pending_data_loss().expect("the loss is reported").slots.to_string(), SLOT.to_string());
 }
 
@@ -345,7 +345,7 @@ async fn replica_that_missed_the_claim_does_not_inherit_the_slots() {
     // A ping can bring the news in time, so try until none has.
     for slot in (SLOT..SLOT + 20).take_while(|_| !has_forgotten()) {
         let job = cluster.job(&job.topology, SOURCE, TARGET, &[(slot, slot)]);
-        execute_with_retries(&driver(Settings::default()), &job).await.unwrap();
+        execute_with_retries(&driver(RedisSettings::default()), &job).await.unwrap();
         assert_eq!(owner(replica, slot), Some(cluster.servers[TARGET].id()));
     }
     replica.call(&["DEBUG", "DROP-CLUSTER-PACKET-FILTER", NO_PACKET]);

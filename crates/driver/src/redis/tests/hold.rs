@@ -8,7 +8,7 @@ use slotkeeper_core::domain::{ClusterId, Topology};
 use super::fixture::Cluster;
 use crate::Lease;
 use crate::hold::{Hold, HoldRequest, HoldState};
-use crate::redis::{ConnectionError, ConnectionPool, Settings};
+use crate::redis::{ConnectionError, ConnectionPool, RedisSettings};
 
 fn request(pool: &ConnectionPool, cluster: &Cluster, topology: &Topology, id: &str) -> Hold {
     let nodes = topology.nodes().cloned().collect();
@@ -16,7 +16,7 @@ fn request(pool: &ConnectionPool, cluster: &Cluster, topology: &Topology, id: &s
 }
 
 fn new_pool() -> Arc<ConnectionPool> {
-    Arc::new(ConnectionPool::new(Settings::default()))
+    Arc::new(ConnectionPool::new(RedisSettings::default()))
 }
 
 async fn is_held(hold: &mut Hold) -> bool {

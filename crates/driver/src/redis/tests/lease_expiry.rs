@@ -8,7 +8,7 @@ use slotkeeper_core::domain::{ActionKind, Slot, SlotRange};
 use tokio::time::sleep;
 
 use super::fixture::{Cluster, driver, key_in};
-use crate::redis::{Failpoints, Settings};
+use crate::redis::{Failpoints, RedisSettings};
 use crate::{Driver as _, Job, Lease};
 
 /// How long to watch for commands after expiry. A faulty driver would send them immediately.
@@ -35,7 +35,7 @@ fn mutation_counts(cluster: &Cluster) -> Vec<String> {
 
 /// Runs the job and asserts that it sends no mutating command after its lease expires. At the moment of expiry, the
 /// caller must store the result of `mutation_counts` in `before`.
-async fn assert_no_mutations(cluster: &Cluster, settings: Settings, job: &Job, before: &OnceLock<Vec<String>>) {
+async fn assert_no_mutations(cluster: &Cluster, settings: RedisSettings, job: &Job, before: &OnceLock<Vec<String>>) {
     let (driver, quiet_period) = (driver(settings), async {
         while before.get().is_none() {
             sleep(Duration::from_millis(10)).await;
@@ -78,7 +78,7 @@ async fn expired_lease_stops_migration_at_every_step() {
         });
         let lease = Lease::new(4, move || expired.get().is_none());
         let job = Job { lease, ..cluster.job(&topology, 0, 1, &[(slot, slot)]) };
-        assert_no_mutations(&cluster, Settings { failpoints, ..Settings::default() }, &job, &before).await;
+        assert_no_mutations(&cluster, RedisSettings { failpoints, ..RedisSettings::default() }, &job, &before).await;
     }
     // The next leader completes every slot.
     cluster.execute(&cluster.job(&topology, 0, 1, &[(700, 705)])).await.unwrap();
@@ -103,7 +103,7 @@ async fn expired_lease_prevents_slot_assignment() {
     // Only the first lease check succeeds.
     let lease = Lease::new(4, move || baseline.get().is_none() && baseline.set(mutation_counts(&shared)).is_ok());
     let expiring_job = Job { lease, ..job.clone() };
-    assert_no_mutations(&cluster, Settings::default(), &expiring_job, &before).await;
+    assert_no_mutations(&cluster, RedisSettings::default(), &expiring_job, &before).await;
     cluster.execute(&job).await.unwrap();
     cluster.assert_owned(5, 1);
 }

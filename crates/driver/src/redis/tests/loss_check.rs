@@ -8,7 +8,7 @@ use slotkeeper_core::domain::{Cause, CauseCode, DataLossReport};
 use slotkeeper_test_support::{Flavor, test_on};
 
 use super::fixture::{Cluster, driver, key_in};
-use crate::redis::{Failpoints, Settings};
+use crate::redis::{Failpoints, RedisSettings};
 use crate::{Driver as _, Job, ProgressReporter};
 
 const SOURCE: usize = 0;
@@ -48,7 +48,7 @@ async fn migrate_with(
         Box::pin(async {})
     });
     let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(slot, slot + 1)]);
-    driver(Settings { failpoints, ..Settings::default() }).execute(&job).await.unwrap();
+    driver(RedisSettings { failpoints, ..RedisSettings::default() }).execute(&job).await.unwrap();
     assert!(pending.lock().unwrap().is_none(), "no failpoint was reached");
     job
 }

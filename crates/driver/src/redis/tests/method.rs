@@ -7,7 +7,7 @@ use slotkeeper_core::domain::{ActionKind, Slot};
 use slotkeeper_test_support::{Flavor, test_on};
 
 use super::fixture::{Cluster, driver, key_in};
-use crate::redis::{Credentials, MethodSetting, Redis, Secret, Settings};
+use crate::redis::{Credentials, MethodSetting, Redis, RedisSettings, Secret};
 use crate::{Driver as _, DriverError};
 
 /// Writes a key to `slot`, migrates the slot from server 0 to server 1, and returns whether it moved key by key.
@@ -28,7 +28,7 @@ async fn migrate(cluster: &Cluster, driver: &Redis, slot: u16) -> Result<bool, D
 }
 
 fn driver_with(migration_method: MethodSetting) -> Redis {
-    driver(Settings { migration_method, ..Settings::default() })
+    driver(RedisSettings { migration_method, ..RedisSettings::default() })
 }
 
 test_on!(setting_selects_the_method: redis8; matrix: valkey);
@@ -48,7 +48,10 @@ async fn documented_acl_permits_atomic_migration(flavor: Flavor) {
         server.call(&acl.split(' ').collect::<Vec<_>>());
     }
     let credentials = Some(Credentials { username: Some("slotkeeper".to_owned()), password: Secret::new("PASSWORD") });
-    assert_eq!(migrate(&cluster, &driver(Settings { credentials, ..Settings::default() }), 1).await, Ok(false));
+    assert_eq!(
+        migrate(&cluster, &driver(RedisSettings { credentials, ..RedisSettings::default() }), 1).await,
+        Ok(false)
+    );
 }
 
 test_on!(min_replicas_is_checked_before_every_action: redis8);
@@ -111,7 +114,7 @@ async fn key_that_the_target_rejects_is_named() {
     let elements = vec!["x".repeat(500_000); 4];
     cmd("RPUSH").arg(&key).arg(elements).exec(&mut cluster.servers[0].connect().unwrap()).unwrap();
     let job = cluster.job(&Arc::new(cluster.topology()), 0, 1, &[(1, 1)]);
-    let driver = driver(Settings::default());
+    let driver = driver(RedisSettings::default());
     let error = driver.execute(&job).await.unwrap_err().to_string();
     assert!(error.contains(std::str::from_utf8(&key).unwrap()) && !error.contains("reach each other"), "{error}");
     cluster.servers[1].call(&["CONFIG", "SET", "proto-max-bulk-len", "8mb"]);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use redis::{Cmd, ErrorKind, FromRedisValue, RedisError, ServerErrorKind, cmd};
 
 use super::fixture::{Cluster, TIMEOUT, abort_hiding_keys, driver, key_in};
-use crate::redis::{Credentials, Failpoints, Secret, Settings};
+use crate::redis::{Credentials, Failpoints, RedisSettings, Secret};
 use crate::{Driver as _, DriverError};
 
 const SLOT: u16 = 700;
@@ -91,7 +91,7 @@ async fn assert_deletes_persist(has_password: bool) {
         }
         Box::pin(std::future::ready(()))
     });
-    let mut settings = Settings { failpoints, ..Settings::default() };
+    let mut settings = RedisSettings { failpoints, ..RedisSettings::default() };
     if has_password {
         for server in &cluster.servers {
             server.call(&["ACL", "SETUSER", "admin", "on", ">canary", "~*", "&*", "+@all"]);
@@ -153,7 +153,7 @@ async fn keys_deleted_during_auth_failure_stay_deleted() {
         Box::pin(std::future::ready(()))
     });
     let credentials = Some(Credentials { username: Some("mover".to_owned()), password: Secret::new("canary") });
-    let driver = driver(Settings { credentials, failpoints, ..Settings::default() });
+    let driver = driver(RedisSettings { credentials, failpoints, ..RedisSettings::default() });
     driver.execute(&cluster.job(&topology, 0, 1, &[(SLOT + 1, SLOT + 1)])).await.unwrap();
     change_password.store(true, Ordering::Relaxed);
     let job = cluster.job(&topology, 0, 1, &[(SLOT, SLOT)]);
@@ -188,7 +188,7 @@ async fn migrated_keys_are_served_and_rolled_back_despite_auth_failure() {
         Box::pin(std::future::ready(()))
     });
     let credentials = Some(Credentials { username: Some("mover".to_owned()), password: Secret::new("canary") });
-    let driver = driver(Settings { credentials, failpoints, ..Settings::default() });
+    let driver = driver(RedisSettings { credentials, failpoints, ..RedisSettings::default() });
     let mut job = cluster.job(&Arc::new(cluster.topology()), 0, 1, &[(SLOT, SLOT)]);
     let result = driver.execute(&job).await;
     assert!(matches!(&result, Err(DriverError::Incomplete(reason)) if reason.contains("WRONGPASS")), "{result:?}");
@@ -273,7 +273,7 @@ async fn warns_if_in_flight_keys_cannot_be_discarded() {
     }
     let mover = Credentials { username: Some("mover".to_owned()), password: Secret::new("canary") };
     let job = cluster.job(&Arc::new(cluster.topology()), 0, 1, &[(SLOT, SLOT)]);
-    driver(Settings { credentials: Some(mover), ..Settings::default() }).execute(&job).await.unwrap();
+    driver(RedisSettings { credentials: Some(mover), ..RedisSettings::default() }).execute(&job).await.unwrap();
     cluster.assert_owned(SLOT, 1);
     let warning = job.progress.warning().expect("a warning is reported");
     let expected = format!("action a-1: slot 700: keys sent to 127.0.0.1:{} earlier", cluster.servers[1].port);
@@ -298,7 +298,7 @@ async fn warns_if_stale_copies_cannot_be_deleted() {
     });
     let credentials = Some(Credentials { username: Some("mover".to_owned()), password: Secret::new("canary") });
     let job = cluster.job(&Arc::new(cluster.topology()), 0, 1, &[(SLOT, SLOT)]);
-    let result = driver(Settings { credentials, failpoints, ..Settings::default() }).execute(&job).await;
+    let result = driver(RedisSettings { credentials, failpoints, ..RedisSettings::default() }).execute(&job).await;
     assert!(matches!(&result, Err(DriverError::Incomplete(reason)) if reason.contains("WRONGPASS")), "{result:?}");
     let warning = job.progress.warning().expect("a warning is reported");
     let expected =
@@ -342,7 +342,7 @@ async fn stalled_target_blocks_source_once_for_all_slots() {
         Box::pin(std::future::ready(()))
     });
     let job = cluster.job(&topology, 0, 1, &[(slots.start, slots.end - 1)]);
-    driver(Settings { failpoints, ..Settings::default() }).execute(&job).await.unwrap();
+    driver(RedisSettings { failpoints, ..RedisSettings::default() }).execute(&job).await.unwrap();
     for slot in slots {
         cluster.assert_owned(slot, 1);
         assert_eq!((cluster.servers[0].keys_in(slot), cluster.servers[1].keys_in(slot)), (0, 1), "{slot}");

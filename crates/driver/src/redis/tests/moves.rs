@@ -8,7 +8,7 @@ use slotkeeper_test_support::{Flavor, test_on};
 
 use super::fixture::{Cluster, driver, key_in};
 use crate::Driver as _;
-use crate::redis::{Access, Credentials, Networks, Secret, Settings};
+use crate::redis::{Credentials, Networks, RedisSettings, Secret, ServerAccess};
 
 /// Writes 26 keys to a slot: 20 strings with binary names, one key of each collection type, and one with a TTL.
 pub(super) fn fill_with_every_type(connection: &mut redis::Connection, slot: u16) {
@@ -83,7 +83,7 @@ async fn migration_works_without_eval_permission(flavor: Flavor) {
         server.call(&["ACL", "SETUSER", "mover", "on", ">canary", "~*", "&*", "+@all", "-eval", "-acl"]);
     }
     let mover = Credentials { username: Some("mover".to_owned()), password: Secret::new("canary") };
-    let settings = Settings { credentials: Some(mover), ..Settings::default() };
+    let settings = RedisSettings { credentials: Some(mover), ..RedisSettings::default() };
     let job = cluster.job(&Arc::new(cluster.topology()), 0, 1, &[(100, 119)]);
     driver(settings).execute(&job).await.unwrap();
     assert_eq!((cluster.servers[0].keys_in(101), cluster.servers[1].keys_in(101)), (0, 26));
@@ -131,7 +131,7 @@ async fn migrate_uses_resolved_target_address(flavor: Flavor) {
     // Exclude `::1`, on which the servers do not listen.
     let networks = Networks { allowed: vec!["127.0.0.0/8".parse().unwrap()], own: Vec::new() };
     let job = cluster.job(&Arc::new(topology), 0, 1, &[(100, 100)]);
-    driver(Settings { networks, ..Settings::default() }).execute(&job).await.unwrap();
+    driver(RedisSettings { networks, ..RedisSettings::default() }).execute(&job).await.unwrap();
     assert_eq!((source.keys_in(100), cluster.servers[1].keys_in(100)), (0, 1));
     let log = format!("{:?}", source.call(&["SLOWLOG", "GET", "-1"]));
     assert!(log.contains("\"MIGRATE\"") && !log.contains("localhost"), "{log}");
@@ -149,11 +149,11 @@ async fn migrate_uses_the_peer_address_only_where_the_password_may_go() {
     source.call(&["CONFIG", "SET", "slowlog-log-slower-than", "0", "slowlog-max-len", "100000"]);
     let networks = Networks { allowed: vec![recorded.parse().unwrap()], own: Vec::new() };
     let credentials = Some(Credentials { username: Some("default".to_owned()), password: Secret::new("any") });
-    let access = Access { servers: vec![recorded.parse().unwrap()], credentials: credentials.clone(), tls: None };
+    let access = ServerAccess { servers: vec![recorded.parse().unwrap()], credentials: credentials.clone(), tls: None };
     for (slot, settings, expected) in [
-        (100, Settings { credentials, ..Settings::default() }, peer),
-        (101, Settings { networks, ..Settings::default() }, recorded),
-        (102, Settings { overrides: vec![access], ..Settings::default() }, recorded),
+        (100, RedisSettings { credentials, ..RedisSettings::default() }, peer),
+        (101, RedisSettings { networks, ..RedisSettings::default() }, recorded),
+        (102, RedisSettings { overrides: vec![access], ..RedisSettings::default() }, recorded),
     ] {
         cmd("SET").arg(key_in(slot, 1)).arg(1).exec(&mut source.connect().unwrap()).unwrap();
         source.call(&["SLOWLOG", "RESET"]);

@@ -17,7 +17,7 @@ use slotkeeper_test_support::{Flavor, test_on};
 use super::fixture::{Cluster, abort_hiding_keys, driver, key_in};
 use crate::drift::{ExpectedChanges, drift, repairs};
 use crate::nodes::Depth;
-use crate::redis::{Failpoints, MethodSetting, Settings};
+use crate::redis::{Failpoints, MethodSetting, RedisSettings};
 use crate::{Driver as _, DriverError, Job};
 
 /// One-way latency of a proxy.
@@ -91,7 +91,7 @@ async fn controller_latency_does_not_shrink_batches() {
     let shard = topology.shards.iter_mut().find(|shard| shard.id == source).unwrap();
     shard.primary.port = start_delay_proxy(port, &Arc::default());
     // Allow for scheduling delays on a loaded machine.
-    let driver = driver(Settings { max_block_time: Duration::from_millis(5), ..Settings::default() });
+    let driver = driver(RedisSettings { max_block_time: Duration::from_millis(5), ..RedisSettings::default() });
     driver.execute(&cluster.job(&Arc::new(topology), 0, 2, &[(SLOT, SLOT)])).await.unwrap();
     assert_eq!(usize::try_from(cluster.servers[2].keys_in(SLOT)), Ok(KEYS));
     let stats = cluster.servers[0].text(&["INFO", "commandstats"]);
@@ -144,7 +144,7 @@ fn partition_cluster_bus(cluster: &Cluster) -> Arc<AtomicBool> {
 
 /// Returns settings that heal the partition after the first batch of keys, and then wait until all nodes know that
 /// [`NEWEST`] has claimed `slot`.
-fn heal_after_first_batch(cluster: &Arc<Cluster>, partitioned: &Arc<AtomicBool>, slot: u16) -> Settings {
+fn heal_after_first_batch(cluster: &Arc<Cluster>, partitioned: &Arc<AtomicBool>, slot: u16) -> RedisSettings {
     let (shared, partitioned) = (Arc::clone(cluster), Arc::clone(partitioned));
     let failpoints = Failpoints::new(move |failpoint| {
         if failpoint == "in-drain" && partitioned.swap(false, Ordering::Relaxed) {
@@ -152,7 +152,7 @@ fn heal_after_first_batch(cluster: &Arc<Cluster>, partitioned: &Arc<AtomicBool>,
         }
         Box::pin(std::future::ready(()))
     });
-    Settings { failpoints, ..Settings::default() }
+    RedisSettings { failpoints, ..RedisSettings::default() }
 }
 
 /// Returns one key name in `slot` for each of `numbers`. The names match those that [`key_in`] generates.
@@ -200,7 +200,7 @@ async fn repair_merges_keys_of_two_owners() {
         // Two keys exist on both nodes.
         claim(&cluster, 0, slot, 0..KEYS);
         claim(&cluster, NEWEST, slot, KEYS - 2..KEYS + 8);
-        let survey = driver(Settings::default()).nodes().unwrap().survey(&topology, Depth::Views).await;
+        let survey = driver(RedisSettings::default()).nodes().unwrap().survey(&topology, Depth::Views).await;
         let found = drift(&topology, &survey, &ExpectedChanges::default());
         assert_eq!(found.iter().filter(|drift| drift.code() == FindingCode::TwoOwners).count(), 1, "{found:?}");
         let expected = BTreeMap::from([(Slot::new(slot).unwrap(), cluster.shard(owner))]);
@@ -286,7 +286,7 @@ async fn repair_keeps_keys_of_node_whose_slots_are_all_contested() {
             }
         })
     });
-    let driver = driver(Settings { failpoints, ..Settings::default() });
+    let driver = driver(RedisSettings { failpoints, ..RedisSettings::default() });
     let [first, last] = ALL.map(|slot| repair(&cluster, &topology, slot, 3));
     futures::try_join!(driver.execute(&first), driver.execute(&last)).unwrap();
     assert!(!partitioned.load(Ordering::Relaxed), "the partition was never healed");
@@ -334,7 +334,7 @@ async fn concurrent_repairs_in_a_cycle_keep_keys() {
         cluster.execute(&displace).await.unwrap();
     }
     let jobs: Vec<Job> = all.iter().map(|(owner, slot)| repair(&cluster, &topology, *slot, *owner)).collect();
-    let driver = driver(Settings::default());
+    let driver = driver(RedisSettings::default());
     for result in join_all(jobs.iter().map(|job| driver.execute(job))).await {
         result.unwrap();
     }
@@ -349,7 +349,7 @@ test_on!(aborted_slots_keep_their_keys_when_moved_again: valkey; matrix: redis8)
 async fn aborted_slots_keep_their_keys_when_moved_again(flavor: Flavor) {
     // More slots than one SETSLOT batch holds.
     const LAST: u16 = SLOT + 150;
-    let classic = Settings { migration_method: MethodSetting::Classic, ..Settings::default() };
+    let classic = RedisSettings { migration_method: MethodSetting::Classic, ..RedisSettings::default() };
     let cluster = Arc::new(Cluster::start_with(&flavor.binary(), (3, 0, 0), &[]));
     delay_cluster_bus(&cluster);
     let topology = Arc::new(cluster.topology());
@@ -364,7 +364,7 @@ async fn aborted_slots_keep_their_keys_when_moved_again(flavor: Flavor) {
     cmd("ASKING").exec(&mut target_client).unwrap();
     cmd("SET").arg(key_in(SLOT, 1)).arg("kept").exec(&mut target_client).unwrap();
     let job = abort_hiding_keys(cluster.job(&topology, 0, 1, &[(SLOT, LAST)]));
-    let result = driver(Settings { big_key_bytes: 100_000, ..classic.clone() }).execute(&job).await;
+    let result = driver(RedisSettings { big_key_bytes: 100_000, ..classic.clone() }).execute(&job).await;
     assert!(matches!(result, Err(DriverError::Failed(_))), "{result:?}");
     cluster.assert_owned(LAST, 0);
 
@@ -382,7 +382,7 @@ async fn aborted_slots_keep_their_keys_when_moved_again(flavor: Flavor) {
         Box::pin(std::future::ready(()))
     });
     let again = cluster.job(&topology, 0, 1, &[(SLOT + 1, LAST)]);
-    driver(Settings { failpoints, ..classic }).execute(&again).await.unwrap();
+    driver(RedisSettings { failpoints, ..classic }).execute(&again).await.unwrap();
     thread::sleep(4 * LATENCY);
     assert_eq!((source.keys_in(LAST), target.keys_in(LAST)), (0, 1));
     cluster.assert_owned(LAST, 1);

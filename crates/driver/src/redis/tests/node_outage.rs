@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use redis::{Client, cmd};
 
 use super::fixture::{Cluster, driver, key_in};
-use crate::redis::{Failpoints, Settings};
+use crate::redis::{Failpoints, RedisSettings};
 use crate::{Driver as _, DriverError, Job};
 
 const SLOTS: [u16; 3] = [700, 701, 702];
@@ -43,7 +43,7 @@ async fn assert_recovers_from_outage(victim: usize, trigger: &'static str) {
     fill(&cluster);
     let job = cluster.job(&topology, 0, 2, &[(700, 702)]);
     let failpoints = shutdown_at(cluster.servers[victim].port, trigger);
-    let result = driver(Settings { failpoints, ..Settings::default() }).execute(&job).await;
+    let result = driver(RedisSettings { failpoints, ..RedisSettings::default() }).execute(&job).await;
     let Err(DriverError::Incomplete(reason)) = result else { panic!("expected Incomplete, got {result:?}") };
     assert!(reason.contains("700-702"), "{reason}");
     cluster.servers[victim].kill_9();
@@ -78,7 +78,7 @@ async fn later_jobs_fail_fast_for_unreachable_node() {
     let topology = Arc::new(cluster.topology());
     let jobs = SLOTS.map(|slot| cluster.job(&topology, 0, 2, &[(slot, slot)]));
     cluster.servers[2].kill_9();
-    let driver = driver(Settings::default());
+    let driver = driver(RedisSettings::default());
     let mut durations = Vec::new();
     for job in jobs {
         let started = std::time::Instant::now();

@@ -13,7 +13,7 @@ use slotkeeper_test_support::{Flavor, test_on};
 
 use super::fixture::{Cluster, Server, driver, key_in};
 use crate::nodes::{Depth, LeaseGuard, NodesError};
-use crate::redis::{Failpoints, Settings};
+use crate::redis::{Failpoints, RedisSettings};
 use crate::{Driver as _, DriverError, Lease};
 
 const SLOT: u16 = 700;
@@ -43,7 +43,7 @@ async fn slots_of_loading_node_are_not_reassigned() {
     cluster.wait("the node is loading", || {
         cluster.servers[0].try_call(&["PING"]).is_err_and(|error| error.code() == Some("LOADING"))
     });
-    let survey = driver(Settings::default()).nodes().unwrap().survey(&topology, Depth::Views).await;
+    let survey = driver(RedisSettings::default()).nodes().unwrap().survey(&topology, Depth::Views).await;
     assert_eq!(
         (
             matches!(survey.nodes[&owner].report, Err(NodesError::Loading(_))),
@@ -87,7 +87,7 @@ async fn new_primary_receives_function_libraries() {
         server.call(&["FUNCTION", "LOAD", code]);
     }
     let address: Address = format!("127.0.0.1:{}", new_node.port).parse().unwrap();
-    let driver = driver(Settings::default());
+    let driver = driver(RedisSettings::default());
     let nodes = driver.nodes().unwrap();
     let candidate = nodes.inspect(&topology, &address, &[]).await.unwrap();
     // Adding a node is idempotent.
@@ -103,7 +103,7 @@ async fn replica_from_earlier_attempt_is_not_added_as_primary() {
     let cluster = Cluster::start(3, 0, 0, &[]);
     let (topology, new_node, lease_guard) = (cluster.topology(), Server::start(&[]), lease_guard(&cluster));
     let address: Address = format!("127.0.0.1:{}", new_node.port).parse().unwrap();
-    let driver = driver(Settings::default());
+    let driver = driver(RedisSettings::default());
     let nodes = driver.nodes().unwrap();
     let candidate = nodes.inspect(&topology, &address, &[]).await.unwrap();
     driver.servers.admit(&lease_guard, &topology, &topology, &candidate, Some(&cluster.servers[0].id())).await.unwrap();
@@ -122,7 +122,7 @@ async fn replica_of_dead_primary_is_not_added_to_another_shard() {
     let (mut topology, lease_guard) = (cluster.topology(), lease_guard(&cluster));
     let (dead, other) = (cluster.servers[0].id(), cluster.servers[1].id());
     let address: Address = format!("127.0.0.1:{}", new_node.port).parse().unwrap();
-    let driver = driver(Settings::default());
+    let driver = driver(RedisSettings::default());
     let nodes = driver.nodes().unwrap();
     let candidate = nodes.inspect(&topology, &address, &[]).await.unwrap();
     driver.servers.admit(&lease_guard, &topology, &topology, &candidate, Some(&dead)).await.unwrap();
@@ -155,7 +155,7 @@ async fn replica_promoted_during_removal_is_kept() {
             }
         })
     });
-    let driver = driver(Settings { failpoints, ..Settings::default() });
+    let driver = driver(RedisSettings { failpoints, ..RedisSettings::default() });
     let forgotten = driver.servers.forget(&lease_guard(&cluster), &topology, &leaving).await;
     assert!(matches!(forgotten, Err(NodesError::Refused(_))), "{forgotten:?}");
     assert!(cluster.servers.iter().all(|server| known_nodes(server).contains(leaving.as_str())));
@@ -218,7 +218,7 @@ async fn survey_reconnects_after_silent_connection_loss() {
     let (mut topology, owner) = (cluster.topology(), cluster.servers[0].id());
     let (port, generation) = start_blackhole_proxy(cluster.servers[0].port);
     topology.shards.iter_mut().find(|shard| shard.primary.id == owner).unwrap().primary.port = port;
-    let driver = driver(Settings::default());
+    let driver = driver(RedisSettings::default());
     let is_reachable = async |depth| driver.nodes().unwrap().survey(&topology, depth).await.report(&owner).is_some();
     assert!(is_reachable(Depth::Full).await);
     generation.fetch_add(1, Ordering::Relaxed);
@@ -231,7 +231,7 @@ async fn survey_reconnects_after_silent_connection_loss() {
 /// The leader of a large cluster reads the views only when this hash changes.
 async fn cluster_hash_ignores_gossip_but_not_ownership(flavor: Flavor) {
     let cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &[]);
-    let (topology, server, driver) = (cluster.topology(), &cluster.servers[0], driver(Settings::default()));
+    let (topology, server, driver) = (cluster.topology(), &cluster.servers[0], driver(RedisSettings::default()));
     let hash = async |depth| {
         let survey = driver.nodes().unwrap().survey(&topology, depth).await;
         survey.report(&server.id()).unwrap().facts.cluster_hash

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use super::fixture::{Cluster, abort_hiding_keys, driver, key_in};
 use super::network_latency::{assert_slot_intact, names, repair};
-use crate::redis::{Failpoints, Settings};
+use crate::redis::{Failpoints, RedisSettings};
 use crate::{Driver as _, DriverError};
 
 const SLOT: u16 = 700;
@@ -52,7 +52,7 @@ async fn repair_keeps_imported_keys_of_node_losing_its_last_slot() {
             }
         })
     });
-    let driver = driver(Settings { failpoints, ..Settings::default() });
+    let driver = driver(RedisSettings { failpoints, ..RedisSettings::default() });
     let [last, half] = [SLOT, OTHER].map(|slot| repair(&cluster, &topology, slot, 0));
     futures::try_join!(driver.execute(&last), driver.execute(&half)).unwrap();
     cluster.assert_owned(SLOT, 0);
@@ -69,7 +69,7 @@ async fn repair_returns_oversized_keys() {
     cmd("ASKING").exec(&mut importer).unwrap();
     cmd("SET").arg(key_in(SLOT, 1)).arg(vec![7_u8; 3 << 20]).exec(&mut importer).unwrap();
     let job = repair(&cluster, &Arc::new(cluster.topology()), SLOT, 0);
-    let driver = driver(Settings { big_key_bytes: 1 << 20, ..Settings::default() });
+    let driver = driver(RedisSettings { big_key_bytes: 1 << 20, ..RedisSettings::default() });
     assert!(matches!(driver.execute(&job).await, Err(DriverError::Pause(_))));
     job.progress.set_acks(&[Ack::HiddenKeys].into());
     driver.execute(&job).await.unwrap();
@@ -146,7 +146,7 @@ async fn repairs_in_opposite_directions_do_not_block_each_other() {
         }
         set.exec(&mut cluster.servers[from].connect().unwrap()).unwrap();
     }
-    let driver = driver(Settings::default());
+    let driver = driver(RedisSettings::default());
     let [there, back] = moves.map(|(slot, _, to)| repair(&cluster, &topology, slot, to));
     futures::try_join!(driver.execute(&there), driver.execute(&back)).unwrap();
     for (slot, _, to) in moves {

@@ -6,7 +6,7 @@ use redis::{Cmd, cmd};
 use slotkeeper_core::domain::Slot;
 
 use super::fixture::{Cluster, Server, abort_hiding_keys, driver, key_in};
-use crate::redis::{Failpoints, Settings};
+use crate::redis::{Failpoints, RedisSettings};
 use crate::{Driver as _, DriverError};
 
 const SLOT: u16 = 700;
@@ -40,7 +40,7 @@ fn open(cluster: &Cluster, slot: u16) {
 }
 
 /// Returns settings that run `action` the first time that the driver reaches `failpoint`.
-fn once_at(failpoint: &'static str, action: impl Fn() + Send + Sync + 'static) -> Settings {
+fn once_at(failpoint: &'static str, action: impl Fn() + Send + Sync + 'static) -> RedisSettings {
     let (action, once) = (Arc::new(action), Arc::new(std::sync::Once::new()));
     let failpoints = Failpoints::new(move |reached| {
         let (action, once) = (Arc::clone(&action), Arc::clone(&once));
@@ -50,7 +50,7 @@ fn once_at(failpoint: &'static str, action: impl Fn() + Send + Sync + 'static) -
             }
         })
     });
-    Settings { failpoints, ..Settings::default() }
+    RedisSettings { failpoints, ..RedisSettings::default() }
 }
 
 fn value(cluster: &Cluster, number: usize) -> Option<String> {
@@ -70,7 +70,7 @@ async fn equal_duplicates_are_merged_and_conflicts_are_reported() {
     asking(&cluster.servers[1], cmd("SET").arg(key_in(701, 4)).arg("newer or older"));
     let job = cluster.job(&topology, 0, 1, &[(700, 702)]);
     // Keep each slot in one batch, even on a slow machine.
-    let settings = Settings { max_block_time: std::time::Duration::from_millis(100), ..Settings::default() };
+    let settings = RedisSettings { max_block_time: std::time::Duration::from_millis(100), ..RedisSettings::default() };
     let reason = match driver(settings).execute(&job).await {
         Err(DriverError::Incomplete(reason)) => reason,
         other => panic!("{other:?}"),
@@ -150,10 +150,10 @@ async fn source_copy_wins_after_first_replica_attaches() {
 
 /// Writes a big key to the slot. Returns settings under which that key blocks the migration and each slot fits in one
 /// batch, even on a slow machine.
-fn block_with_big_key(cluster: &Cluster, slot: u16, settings: Settings) -> Settings {
+fn block_with_big_key(cluster: &Cluster, slot: u16, settings: RedisSettings) -> RedisSettings {
     let mut connection = cluster.servers[0].connect().unwrap();
     cmd("SET").arg(key_in(slot, 99)).arg(vec![7_u8; 200_000]).exec(&mut connection).unwrap();
-    Settings { big_key_bytes: 100_000, max_block_time: std::time::Duration::from_millis(100), ..settings }
+    RedisSettings { big_key_bytes: 100_000, max_block_time: std::time::Duration::from_millis(100), ..settings }
 }
 
 /// The target owned the entire slot, so any duplicate on the original source is stale.
@@ -316,7 +316,7 @@ async fn big_key_requires_acknowledgement() {
     let mut big = key_in(SLOT, 99);
     big.extend(b"\x00\"\xff");
     cmd("SET").arg(&big).arg(vec![7_u8; 3 << 20]).exec(&mut connection).unwrap();
-    let driver = || driver(Settings { big_key_bytes: 1 << 20, ..Settings::default() });
+    let driver = || driver(RedisSettings { big_key_bytes: 1 << 20, ..RedisSettings::default() });
     let mut job = cluster.job(&topology, 0, 1, &[(700, 701)]);
     let escaped = format!("{}:99\\x00\\\"\\xff", String::from_utf8_lossy(&key_in(SLOT, 99)).split(':').next().unwrap());
     // No slot was opened, so the action fails cleanly.
@@ -352,7 +352,7 @@ async fn big_key_requires_acknowledgement() {
 }
 
 /// Returns settings that suspend server `victim` once at `failpoint`, until the driver's last probe of it has expired.
-fn pause_at(cluster: &Arc<Cluster>, failpoint: &'static str, victim: usize) -> Settings {
+fn pause_at(cluster: &Arc<Cluster>, failpoint: &'static str, victim: usize) -> RedisSettings {
     let shared = Arc::clone(cluster);
     once_at(failpoint, move || {
         shared.servers[victim].signal("STOP");
@@ -448,7 +448,7 @@ async fn rollback_closes_only_a_few_slots_at_a_time() {
         }
         Box::pin(std::future::ready(()))
     });
-    let settings = Settings { big_key_bytes: 1 << 20, failpoints, ..Settings::default() };
+    let settings = RedisSettings { big_key_bytes: 1 << 20, failpoints, ..RedisSettings::default() };
     let mut job = cluster.job(&topology, 0, 1, &[(slots.start, slots.end - 1)]);
     job = abort_hiding_keys(job);
     let result = driver(settings).execute(&job).await;

@@ -8,7 +8,7 @@ use slotkeeper_core::domain::{ActionKind, Check, FindingCode, Risk, Slot, SlotRa
 use slotkeeper_test_support::{Flavor, test_on};
 
 use super::fixture::{Cluster, driver, key_in};
-use crate::redis::{Credentials, Failpoints, Secret, Settings};
+use crate::redis::{Credentials, Failpoints, RedisSettings, Secret};
 use crate::{Direction, Driver as _, DriverError, Lease, Reason};
 
 fn slot(number: u16) -> Slot {
@@ -22,7 +22,7 @@ fn ranges(first: u16, last: u16) -> Vec<SlotRange> {
 async fn replica_is_promoted_demoted_and_reassigned(flavor: Flavor) {
     let cluster = Cluster::start_with(&flavor.binary(), (3, 0, 1), &[]);
     let topology = Arc::new(cluster.topology());
-    let driver = driver(Settings::default());
+    let driver = driver(RedisSettings::default());
     driver.verify(&topology).await.unwrap();
     let (primary, replica) = (cluster.servers[1].id(), cluster.servers[4].id());
     let promote = ActionKind::Promote { shard: cluster.shard(1), from: primary.clone(), to: replica.clone() };
@@ -89,7 +89,7 @@ async fn forced_promotion_of_stale_replica_requires_acknowledgement(flavor: Flav
     });
     // The `data-loss` acknowledgement applies to lost shards and does not cover a stale replica.
     job.acks = Arc::new(["data-loss".parse().unwrap()].into());
-    let result = driver(Settings::default()).execute(&job).await;
+    let result = driver(RedisSettings::default()).execute(&job).await;
     let is_expected = |reason: &Reason| {
         reason.contains("cannot force a failover")
             && reason.contains("the replica missed the last ")
@@ -103,10 +103,10 @@ async fn forced_promotion_of_stale_replica_requires_acknowledgement(flavor: Flav
         Arc::new([Check::ack(FindingCode::StaleReplica, "").with_risks([risk])])
     };
     job.checks = warn_about(3);
-    let result = driver(Settings::default()).execute(&job).await;
+    let result = driver(RedisSettings::default()).execute(&job).await;
     assert!(matches!(&result, Err(DriverError::Failed(reason)) if is_expected(reason)), "{result:?}");
     job.checks = warn_about(4);
-    driver(Settings::default()).execute(&job).await.unwrap();
+    driver(RedisSettings::default()).execute(&job).await.unwrap();
     assert!(cluster.servers[4].is_primary());
 }
 test_on!(forced_promotion_of_stale_replica_requires_acknowledgement: redis7; matrix: redis8, valkey);
@@ -119,22 +119,22 @@ async fn unassigned_and_lost_slots_are_assigned(flavor: Flavor) {
     }
     let (lost, to) = (cluster.shard(3), cluster.shard(2));
     let assign = ActionKind::AssignSlots { from: None, to: to.clone(), ranges: ranges(5, 6) };
-    driver(Settings::default()).execute(&cluster.job_for(&topology, assign)).await.unwrap();
+    driver(RedisSettings::default()).execute(&cluster.job_for(&topology, assign)).await.unwrap();
     cluster.assert_owned(5, 2);
     let assign = ActionKind::AssignSlots { from: Some(lost), to, ranges: ranges(12288, 16383) };
     let job = cluster.job_for(&topology, assign);
     // The lost node is running, so reassigning its slots would discard client writes.
-    let result = driver(Settings::default()).execute(&job).await;
+    let result = driver(RedisSettings::default()).execute(&job).await;
     assert!(matches!(&result, Err(DriverError::Abort(reason)) if reason.contains("is running again")), "{result:?}");
     cluster.assert_owned(12288, 3);
     cluster.servers[3].kill_9();
     cluster.wait("the node is marked as failed", || {
         cluster.primaries().all(|server| server.text(&["CLUSTER", "NODES"]).contains("fail -"))
     });
-    driver(Settings::default()).execute(&job).await.unwrap();
+    driver(RedisSettings::default()).execute(&job).await.unwrap();
     // The node returns after the reassignment. A retry must succeed so that the table records the new owner.
     cluster.servers[3].restart();
-    driver(Settings::default()).execute(&job).await.unwrap();
+    driver(RedisSettings::default()).execute(&job).await.unwrap();
     cluster.assert_owned(12288, 2);
     cluster.assert_owned(16383, 2);
 }
@@ -173,7 +173,7 @@ async fn abort_reverts_replica_that_cannot_sync(flavor: Flavor) {
     let reassign = ActionKind::SetReplicaOf { node: cluster.servers[4].id(), shard: cluster.shard(0) };
     let mut job = cluster.job_for(&topology, reassign);
     job.ending = true;
-    let result = driver(Settings::default()).execute(&job).await;
+    let result = driver(RedisSettings::default()).execute(&job).await;
     assert!(
         matches!(&result, Err(DriverError::Failed(reason)) if reason.contains("did not become a replica")),
         "{result:?}"
@@ -260,7 +260,7 @@ async fn promotion_rejects_primary_without_slots(flavor: Flavor) {
     let shard = topology.shards.iter_mut().find(|shard| shard.primary.id == cluster.servers[1].id()).unwrap();
     shard.replicas.push(empty.clone());
     let promote = ActionKind::Promote { shard: shard.id.clone(), from: shard.primary.id.clone(), to: empty.id };
-    let result = driver(Settings::default()).execute(&cluster.job_for(&Arc::new(topology), promote)).await;
+    let result = driver(RedisSettings::default()).execute(&cluster.job_for(&Arc::new(topology), promote)).await;
     assert!(
         matches!(&result, Err(DriverError::Failed(reason)) if reason.contains("primary without slots")),
         "{result:?}"
@@ -281,7 +281,7 @@ async fn repair_succeeds_after_empty_shard_becomes_replica(flavor: Flavor) {
         cluster.servers.iter().all(|server| server.text(&["CLUSTER", "NODES"]).contains(&replica_entry))
     });
     cluster.servers[0].call(&["CLUSTER", "SETSLOT", "5", "MIGRATING", other.as_str()]);
-    driver(Settings::default()).execute(&job).await.unwrap();
+    driver(RedisSettings::default()).execute(&job).await.unwrap();
     assert!(cluster.servers[0].view().flag(slot(5)).is_none());
 }
 test_on!(repair_succeeds_after_empty_shard_becomes_replica: redis7; matrix: redis8, valkey);
@@ -300,7 +300,7 @@ async fn repair_consolidates_slot_on_one_owner(flavor: Flavor) {
     let mut connection = third.connect().unwrap();
     cmd("ASKING").exec(&mut connection).unwrap();
     cmd("SET").arg(key_in(800, 2)).arg("theirs").exec(&mut connection).unwrap();
-    let driver = driver(Settings::default());
+    let driver = driver(RedisSettings::default());
     let result = driver.verify(&topology).await;
     assert!(matches!(&result, Err(DriverError::Retry(reason)) if reason.contains("slot 800: ")), "{result:?}");
     for owner in [1, 0, 2] {
@@ -319,7 +319,7 @@ test_on!(repair_consolidates_slot_on_one_owner: redis7; matrix: redis8, valkey);
 async fn fence_rejects_deposed_leader(flavor: Flavor) {
     let mut cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &[]);
     let topology = Arc::new(cluster.topology());
-    let (old, new) = (driver(Settings::default()), driver(Settings::default()));
+    let (old, new) = (driver(RedisSettings::default()), driver(RedisSettings::default()));
     let lease = |term| Lease::new(term, || true);
     old.fence(&cluster.name, &topology, &lease(4)).await.unwrap();
     for number in 0..20 {
@@ -376,7 +376,7 @@ async fn connections_are_fenced_after_restart_during_migration() {
             }
             Box::pin(std::future::ready(()))
         });
-        let settings = Settings { credentials: Some(admin), failpoints, ..Settings::default() };
+        let settings = RedisSettings { credentials: Some(admin), failpoints, ..RedisSettings::default() };
         let driver = driver(settings);
         driver.fence(&cluster.name, &topology, &Lease::new(7, || true)).await.unwrap();
         let mut job = cluster.job(&topology, 0, 1, &[(100, 109)]);

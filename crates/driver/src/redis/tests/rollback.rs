@@ -3,11 +3,11 @@
 use std::sync::{Arc, Once};
 
 use redis::{Cmd, FromRedisValue, Value, cmd};
-use slotkeeper_cluster_nodes::Role;
+use slotkeeper_cluster_nodes::LineRole;
 use slotkeeper_core::domain::{ActionKind, Slot};
 
 use super::fixture::{Cluster, Server, abort_hiding_keys, driver, key_in};
-use crate::redis::{Failpoints, Settings};
+use crate::redis::{Failpoints, RedisSettings};
 use crate::{Driver as _, DriverError, Job};
 
 const SLOT: u16 = 700;
@@ -58,7 +58,7 @@ async fn retry_does_not_migrate_rolled_back_slots_again() {
         migrate(source, target, slot);
     }
     write(target, SLOT, 1, "there");
-    let driver = driver(Settings::default());
+    let driver = driver(RedisSettings::default());
     let result = driver.execute(&job).await;
     assert!(is_key_conflict(&result), "{result:?}");
     cluster.assert_owned(OTHER, 0);
@@ -88,7 +88,7 @@ async fn key_recreated_while_slot_was_closed_is_a_conflict() {
         import(source, target, SLOT);
         write(target, SLOT, 1, "100");
         write(source, SLOT, 1, "1");
-        let driver = driver(Settings::default());
+        let driver = driver(RedisSettings::default());
         // The second attempt finds the slot left open by the first.
         for attempt in 0..2 {
             let result = driver.execute(&job).await;
@@ -116,7 +116,7 @@ async fn rollback_recovers_target_importing_from_dead_primary() {
     cluster.wait("the target reports the cluster as down", || {
         cluster.servers[2].text(&["CLUSTER", "INFO"]).contains("cluster_state:fail")
     });
-    let result = driver(Settings { big_key_bytes: 100_000, ..Settings::default() }).execute(&job).await;
+    let result = driver(RedisSettings { big_key_bytes: 100_000, ..RedisSettings::default() }).execute(&job).await;
     assert!(matches!(&result, Err(DriverError::Failed(reason)) if reason.contains("big-key")), "{result:?}");
     cluster.assert_owned(SLOT, promoted);
     assert_eq!([promoted, 2].map(|index| cluster.servers[index].keys_in(SLOT)), [2, 0]);
@@ -144,7 +144,10 @@ async fn action_succeeds_if_source_becomes_replica_during_rollback() {
         Box::pin(std::future::ready(()))
     });
     let job = abort_hiding_keys(cluster.job(&topology, 2, 1, &[(SLOT, SLOT)]));
-    driver(Settings { big_key_bytes: 100_000, failpoints, ..Settings::default() }).execute(&job).await.unwrap();
+    driver(RedisSettings { big_key_bytes: 100_000, failpoints, ..RedisSettings::default() })
+        .execute(&job)
+        .await
+        .unwrap();
     assert!(!source.is_primary());
     cluster.assert_owned(SLOT, 1);
     assert_eq!(target.keys_in(SLOT), 1);
@@ -162,7 +165,7 @@ fn finish_manually(cluster: &Cluster, from: usize, to: usize) {
     }
     source.call(&["CLUSTER", "REPLICATE", target_id.as_str()]);
     cluster.wait("the target knows its replica", || {
-        target.view().node(&source_id).is_some_and(|entry| entry.role != Role::Master)
+        target.view().node(&source_id).is_some_and(|entry| entry.role != LineRole::Master)
     });
 }
 
@@ -175,7 +178,7 @@ async fn keys_on_unreachable_target_are_reported_and_repaired() {
     import(&cluster.servers[0], &cluster.servers[2], SLOT);
     write(&cluster.servers[2], SLOT, 1, "kept");
     write(&cluster.servers[0], SLOT, 1, "recreated");
-    let driver = driver(Settings::default());
+    let driver = driver(RedisSettings::default());
     let result = driver.execute(&job).await;
     assert!(is_key_conflict(&result), "{result:?}");
     delete(&cluster.servers[0], 1);

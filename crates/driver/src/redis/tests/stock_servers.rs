@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redis::cmd;
-use slotkeeper_cluster_nodes::Role;
+use slotkeeper_cluster_nodes::LineRole;
 use slotkeeper_core::domain::{ActionKind, CauseCode, Topology, TopologyShard};
 use slotkeeper_test_support::{Flavor, eventually, test_on};
 use tokio::time::timeout;
 
 use super::fixture::{Cluster, Server, driver, key_in};
 use crate::nodes::Depth;
-use crate::redis::{ActionTimeouts, ConnectionPool, Failpoints, Redis, Settings};
+use crate::redis::{ActionTimeouts, ConnectionPool, Failpoints, Redis, RedisSettings};
 use crate::{Driver as _, DriverError, Job};
 
 const SLOT: u16 = 100;
@@ -37,11 +37,11 @@ fn delay_full_syncs(cluster: &Cluster, seconds: &str) {
 }
 
 fn driver_with(action_timeouts: ActionTimeouts) -> Redis {
-    Redis::new(Arc::new(ConnectionPool::new(Settings { action_timeouts, ..Settings::default() })))
+    Redis::new(Arc::new(ConnectionPool::new(RedisSettings { action_timeouts, ..RedisSettings::default() })))
 }
 
 fn replicates(replica: &Server, primary: &Server) -> bool {
-    replica.view().myself().unwrap().role == Role::ReplicaOf(primary.id())
+    replica.view().myself().unwrap().role == LineRole::ReplicaOf(primary.id())
 }
 
 async fn wait_for_reason(job: &Job, text: &str) {
@@ -50,7 +50,7 @@ async fn wait_for_reason(job: &Job, text: &str) {
 
 async fn emptied_shard_copies_nothing_and_keeps_its_setting(flavor: Flavor) {
     let (cluster, job) = prepare_last_move(flavor, 1).await;
-    let driver = driver(Settings::default());
+    let driver = driver(RedisSettings::default());
     driver.execute(&job).await.unwrap();
     cluster.assert_healthy();
     driver.verify(&cluster.topology()).await.unwrap();
@@ -68,7 +68,7 @@ async fn move_does_not_wait_for_a_replica_that_cannot_be_elected(flavor: Flavor)
     let (receiver, drained) = (&cluster.servers[RECEIVER], &cluster.servers[DRAINED]);
     drained.call(&["ACL", "SETUSER", "default", "-config|set"]);
     cluster.execute(&job).await.unwrap();
-    let role = Role::ReplicaOf(receiver.id());
+    let role = LineRole::ReplicaOf(receiver.id());
     cluster.wait("the receiver lists its new replica", || receiver.view().node(&drained.id()).unwrap().role == role);
     // A new leader repeats the action.
     cluster.execute(&Job { resumed: true, ..job }).await.unwrap();
@@ -188,7 +188,7 @@ async fn clients_are_disconnected_before_the_node_is_forgotten() {
         _ => Box::pin(std::future::ready(())),
     });
     let action_timeouts = ActionTimeouts { redirect: Duration::ZERO, ..ActionTimeouts::default() };
-    let driver = driver(Settings { action_timeouts, failpoints, ..Settings::default() });
+    let driver = driver(RedisSettings { action_timeouts, failpoints, ..RedisSettings::default() });
     client.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     let closed = tokio::task::spawn_blocking(move || client.recv_response().unwrap_err());
     tokio::select! {
@@ -230,7 +230,7 @@ async fn server_that_a_late_handshake_brings_back_is_removed_again(flavor: Flavo
         }
         Box::pin(std::future::ready(()))
     });
-    driver(Settings { failpoints, ..Settings::default() }).execute(&job).await.unwrap();
+    driver(RedisSettings { failpoints, ..RedisSettings::default() }).execute(&job).await.unwrap();
     assert_eq!(cluster.servers.iter().map(|server| server.view().nodes.len()).collect::<Vec<_>>(), [2, 2, 1]);
 }
 test_on!(server_that_a_late_handshake_brings_back_is_removed_again: redis7, valkey; matrix: redis8);
@@ -238,7 +238,7 @@ test_on!(server_that_a_late_handshake_brings_back_is_removed_again: redis7, valk
 #[tokio::test(flavor = "multi_thread")]
 async fn one_late_reply_does_not_make_a_node_unreachable_for_a_plan() {
     let cluster = Cluster::start(2, 0, 0, &[]);
-    let (topology, driver) = (cluster.topology(), driver(Settings::default()));
+    let (topology, driver) = (cluster.topology(), driver(RedisSettings::default()));
     cluster.servers[0].call(&["CLIENT", "PAUSE", "3500"]);
     // A missed poll must not shorten the wait.
     driver.nodes().unwrap().survey(&topology, Depth::Status).await;

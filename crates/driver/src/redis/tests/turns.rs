@@ -8,7 +8,7 @@ use slotkeeper_test_support::{Flavor, eventually, test_on};
 
 use super::confirmation::once_at;
 use super::fixture::{Cluster, abort, assert_unmoved, driver, execute_with_retries, key_in};
-use crate::redis::{Failpoints, MethodSetting, Settings};
+use crate::redis::{Failpoints, MethodSetting, RedisSettings};
 use crate::{Driver as _, DriverError, Job, StopMode};
 
 const SOURCE: usize = 0;
@@ -57,11 +57,11 @@ async fn record_turns_at(
     });
     let mut job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(100, last)]);
     job.limits.pace = pace;
-    let settings = Settings {
+    let settings = RedisSettings {
         failpoints,
         migration_method: MethodSetting::Classic,
         big_key_bytes: BIG_KEY_BYTES as u64,
-        ..Settings::default()
+        ..RedisSettings::default()
     };
     let result = driver(settings).execute(&job).await;
     (result, turns.lock().unwrap().clone())
@@ -106,7 +106,7 @@ async fn stop_finishes_the_open_slots_and_opens_no_more(flavor: Flavor) {
         }
         Box::pin(async {})
     });
-    let settings = Settings { failpoints, migration_method: MethodSetting::Classic, ..Settings::default() };
+    let settings = RedisSettings { failpoints, migration_method: MethodSetting::Classic, ..RedisSettings::default() };
     driver(settings).execute(&job).await.unwrap();
     assert_unmoved(&job, "103-105");
     assert_stopped_after(&cluster, &[100, 101, 102]);
@@ -123,7 +123,10 @@ async fn abort_of_a_blocked_move_keeps_its_finished_slots() {
     assert!(matches!(result, Err(DriverError::Incomplete(_))), "{result:?}");
     let mut job = abort(&cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(100, 105)]));
     job.resumed = true;
-    driver(Settings { big_key_bytes: BIG_KEY_BYTES as u64, ..Settings::default() }).execute(&job).await.unwrap();
+    driver(RedisSettings { big_key_bytes: BIG_KEY_BYTES as u64, ..RedisSettings::default() })
+        .execute(&job)
+        .await
+        .unwrap();
     assert_unmoved(&job, "101-105");
     assert_stopped_after(&cluster, &[100]);
     assert_eq!(job.progress.pending_data_loss(), None);
@@ -162,7 +165,7 @@ async fn next_turn_moves_during_a_hand_over() {
         Box::pin(async {})
     });
     let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(100, 119)]);
-    let first = driver(Settings { failpoints, ..Settings::default() });
+    let first = driver(RedisSettings { failpoints, ..RedisSettings::default() });
     let is_moved = || async {
         let source = &cluster.servers[SOURCE];
         let open = source.view().myself()?.open.clone();
@@ -174,7 +177,7 @@ async fn next_turn_moves_during_a_hand_over() {
     }
     cluster.settle_replicas(SOURCE);
     cluster.fail_over(SOURCE);
-    execute_with_retries(&driver(Settings::default()), &Job { resumed: true, ..job.clone() }).await.unwrap();
+    execute_with_retries(&driver(RedisSettings::default()), &Job { resumed: true, ..job.clone() }).await.unwrap();
     assert_eq!(job.progress.pending_data_loss(), None);
     (100..=119).for_each(|slot| assert_eq!(cluster.servers[TARGET].keys_in(slot), 300));
 }
@@ -221,7 +224,7 @@ async fn new_shard_stays_a_primary_when_its_only_move_rolls_back() {
     job.ending = true;
     let block = |cluster: &Cluster| write(cluster, 101, 1, 2 * BIG_KEY_BYTES);
     let settings = once_at(&cluster, MethodSetting::Classic, "after-import", block);
-    let result = driver(Settings { big_key_bytes: BIG_KEY_BYTES as u64, ..settings }).execute(&job).await;
+    let result = driver(RedisSettings { big_key_bytes: BIG_KEY_BYTES as u64, ..settings }).execute(&job).await;
     assert!(matches!(result, Err(DriverError::Failed(_))), "{result:?}");
     cluster.assert_owned(100, SOURCE);
     assert!(cluster.servers[2].is_primary());
@@ -235,7 +238,7 @@ async fn slow_claims_do_not_starve_each_other() {
         let delay_ms = if failpoint == "before-veto" { 400 } else { 0 };
         Box::pin(tokio::time::sleep(std::time::Duration::from_millis(delay_ms)))
     });
-    let driver = driver(Settings { failpoints, ..Settings::default() });
+    let driver = driver(RedisSettings { failpoints, ..RedisSettings::default() });
     let topology = Arc::new(cluster.topology());
     let moves = [(1, 4000), (2, 7000), (3, 10_000), (4, 14_000)];
     let jobs = moves.map(|(source, slot)| cluster.job(&topology, source, 0, &[(slot, slot)]));

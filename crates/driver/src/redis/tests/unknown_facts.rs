@@ -8,13 +8,13 @@ use slotkeeper_test_support::{Flavor, test_on};
 use super::fixture::{Cluster, driver, key_in};
 use crate::Driver as _;
 use crate::nodes::Depth;
-use crate::redis::Settings;
+use crate::redis::RedisSettings;
 
 async fn server_that_does_not_list_its_migrations_may_have_one(flavor: Flavor) {
     let cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &[]);
     let topology = cluster.topology();
     let rule = if matches!(flavor, Flavor::Redis8) { "-cluster|migration" } else { "-cluster|getslotmigrations" };
-    let driver = driver(Settings::default());
+    let driver = driver(RedisSettings::default());
     let nodes = driver.nodes().unwrap();
     let survey = nodes.survey(&topology, Depth::Full).await;
     assert_eq!(nodes.find_other_migrations(&topology).await.into_obstacles(&survey).len(), 0);
@@ -32,7 +32,7 @@ async fn stray_keys_are_counted_without_scripts(flavor: Flavor) {
     writes.exec(&mut holder.connect().unwrap()).unwrap();
     holder.call(&["CLUSTER", "SETSLOT", "100", "STABLE"]);
     holder.call(&["ACL", "SETUSER", "default", "-@scripting"]);
-    let survey = driver(Settings::default()).nodes().unwrap().survey(&cluster.topology(), Depth::Keys).await;
+    let survey = driver(RedisSettings::default()).nodes().unwrap().survey(&cluster.topology(), Depth::Keys).await;
     assert_eq!(survey.report(&holder.id()).unwrap().facts.stray_keys.found(), 1);
 }
 test_on!(stray_keys_are_counted_without_scripts: redis7, redis8; matrix: valkey);
@@ -40,7 +40,7 @@ test_on!(stray_keys_are_counted_without_scripts: redis7, redis8; matrix: valkey)
 async fn stray_keys_are_counted_in_short_steps_and_only_after_a_change(flavor: Flavor) {
     let cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &[]);
     let [owner, holder] = [0, 1].map(|index| &cluster.servers[index]);
-    let driver = driver(Settings::default());
+    let driver = driver(RedisSettings::default());
     let count = async |depth| {
         let survey = driver.nodes().unwrap().survey(&cluster.topology(), depth).await;
         let facts = &survey.report(&holder.id()).unwrap().facts;

@@ -11,7 +11,9 @@ use slotkeeper_core::domain::ClusterName;
 
 use super::connection::{node, ping};
 use super::fixture::{Server, free_port};
-use crate::redis::{Access, ConnectionError, ConnectionPool, Credentials, NodeError, Secret, Settings, Tls};
+use crate::redis::{
+    ConnectionError, ConnectionPool, Credentials, NodeError, RedisSettings, RedisTls, Secret, ServerAccess,
+};
 
 /// Starts a server that replies with `prefix` and then repeats `chunk` forever. Returns its port and a count of the
 /// bytes sent.
@@ -50,7 +52,7 @@ async fn endless_reply_is_rejected_at_the_size_limit() {
         (b"*1\r\n*1\r\n*500000000\r\n", b":1\r\n"),
     ] {
         let (port, sent) = start_endless_server(prefix, chunk);
-        let result = ping(Settings { reply_bytes: REPLY_LIMIT, ..Settings::default() }, port).await;
+        let result = ping(RedisSettings { reply_bytes: REPLY_LIMIT, ..RedisSettings::default() }, port).await;
         let Err(ConnectionError::Lost { reason, address }) = result else { panic!("{result:?}") };
         assert!(reason.contains("more than 1048576 bytes") && address.ends_with(&port.to_string()), "{reason}");
         assert!(
@@ -62,7 +64,7 @@ async fn endless_reply_is_rejected_at_the_size_limit() {
     // The limit also applies during authentication.
     let (port, _) = start_endless_server(b"$999999999999\r\n", b"x");
     let credentials = Some(Credentials { username: None, password: Secret::new("canary") });
-    let result = ping(Settings { reply_bytes: REPLY_LIMIT, credentials, ..Settings::default() }, port).await;
+    let result = ping(RedisSettings { reply_bytes: REPLY_LIMIT, credentials, ..RedisSettings::default() }, port).await;
     assert!(
         matches!(&result, Err(ConnectionError::Unreachable { reason, .. }) if reason.contains("more than")),
         "{result:?}"
@@ -72,7 +74,7 @@ async fn endless_reply_is_rejected_at_the_size_limit() {
 #[tokio::test(flavor = "multi_thread")]
 async fn reply_limit_is_not_cumulative() {
     let server = Server::start(&[]);
-    let pool = ConnectionPool::new(Settings { reply_bytes: 1 << 20, ..Settings::default() });
+    let pool = ConnectionPool::new(RedisSettings { reply_bytes: 1 << 20, ..RedisSettings::default() });
     let name = ClusterName::new("c").unwrap();
     server.call(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
     server.wait_until_healthy();
@@ -105,24 +107,27 @@ async fn tls_mismatch_and_auth_errors_name_the_cause() {
         "--tls-auth-clients",
         "no",
     ]);
-    let tls =
-        Some(Tls { trust: crate::redis::Trust::Ca(std::fs::read(&ca).unwrap()), identity: None, server_name: None });
-    ping(Settings { tls: tls.clone(), ..Settings::default() }, tls_port).await.unwrap();
-    let plain = ping(Settings { tls, ..Settings::default() }, server.port).await.unwrap_err().to_string();
+    let tls = Some(RedisTls {
+        trust: crate::redis::Trust::Ca(std::fs::read(&ca).unwrap()),
+        identity: None,
+        server_name: None,
+    });
+    ping(RedisSettings { tls: tls.clone(), ..RedisSettings::default() }, tls_port).await.unwrap();
+    let plain = ping(RedisSettings { tls, ..RedisSettings::default() }, server.port).await.unwrap_err().to_string();
     assert!(plain.contains("the server does not use TLS"), "{plain}");
-    let error = ping(Settings::default(), tls_port).await.unwrap_err().to_string();
+    let error = ping(RedisSettings::default(), tls_port).await.unwrap_err().to_string();
     assert!(error.contains("the server requires TLS: set tls in [redis]"), "{error}");
-    let with_override = |servers: &str, credentials: Option<Credentials>| Settings {
-        overrides: vec![Access { servers: vec![servers.parse().unwrap()], credentials, tls: None }],
-        ..Settings::default()
+    let with_override = |servers: &str, credentials: Option<Credentials>| RedisSettings {
+        overrides: vec![ServerAccess { servers: vec![servers.parse().unwrap()], credentials, tls: None }],
+        ..RedisSettings::default()
     };
     let error = ping(with_override("127.0.0.0/8", None), tls_port).await.unwrap_err().to_string();
     assert!(error.contains("the server requires TLS: set tls in [[redis.access]] of 127.0.0.0/8"), "{error}");
     let error = ping(with_override("10.0.0.0/8", None), tls_port).await.unwrap_err().to_string();
     assert!(error.contains("the server requires TLS: set tls in [redis]"), "{error}");
-    let credentials = |user: Option<&str>| Settings {
+    let credentials = |user: Option<&str>| RedisSettings {
         credentials: Some(Credentials { username: user.map(str::to_owned), password: Secret::new("canary") }),
-        ..Settings::default()
+        ..RedisSettings::default()
     };
     let error = ping(credentials(Some("mover")), tls_port).await.unwrap_err().to_string();
     assert!(error.contains("the server requires TLS"), "{error}");

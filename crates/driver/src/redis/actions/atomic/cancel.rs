@@ -17,7 +17,7 @@ use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, number};
 use crate::redis::deadline::{deadline_check, deadline_ms};
 use crate::redis::probe::{NodeError, NodeProbe};
-use crate::redis::protocol::atomic::{Dialect, Task};
+use crate::redis::protocol::atomic::{Dialect, MigrationTask};
 use crate::redis::tasks::{self, POLL_INTERVAL};
 use crate::redis::wait::{Interval, PollTimer};
 
@@ -142,7 +142,7 @@ pub(super) async fn cancel_import(
 }
 
 /// Returns whether `task` has not ended and has any of `slots`.
-pub(super) fn is_active(dialect: Dialect, task: &Task, slots: &[Slot]) -> bool {
+pub(super) fn is_active(dialect: Dialect, task: &MigrationTask, slots: &[Slot]) -> bool {
     !dialect.has_ended(task) && slots.iter().any(|slot| task.slots.contains(*slot))
 }
 

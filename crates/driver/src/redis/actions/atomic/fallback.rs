@@ -13,7 +13,7 @@ use slotkeeper_core::domain::{Route, Slot, SlotSet};
 use tokio::time::Instant;
 
 use super::cancel::{cancel_failed_exports, is_active};
-use super::{AtomicMigration, Interrupt, NextPoll, Observation, Outcome, PollState, abandon};
+use super::{AtomicMigration, AtomicOutcome, Interrupt, NextPoll, Observation, PollState, abandon};
 use crate::redis::config::MethodSetting;
 use crate::redis::conn::reply::{command, field, text};
 use crate::redis::probe::NodeError;
@@ -146,7 +146,7 @@ impl AtomicMigration<'_> {
             state.rejection = format!("{} has not ended the failed import", observed.target.node);
             return self.wait_for_other_task(slots, state);
         }
-        Err(Interrupt::Finished(Outcome::Classic))
+        Err(Interrupt::Finished(AtomicOutcome::Classic))
     }
 
     /// Cancels the failed exports on a Redis source, because they would block classic migration. Errors are ignored: if

@@ -9,8 +9,8 @@
 //! 3. `advance` executes the step: it starts a task (see `start`), watches it, or cancels it (see `cancel`).
 //!
 //! The *hand-over* is the end of a task, in which the source pauses writes and the target becomes the owner. If atomic
-//! migration is impossible or keeps failing, the attempt ends with [`Outcome::Classic`], and the caller moves the slots
-//! key by key (see `fallback`). A *dialect* is one of the two protocols, that of Valkey or that of Redis.
+//! migration is impossible or keeps failing, the attempt ends with [`AtomicOutcome::Classic`], and the caller moves the
+//! slots key by key (see `fallback`). A *dialect* is one of the two protocols, that of Valkey or that of Redis.
 
 pub(crate) mod busy_shards;
 mod cancel;
@@ -45,7 +45,7 @@ use crate::redis::hints::{self, REPORT_AFTER};
 use crate::redis::ownership::authorize_claim;
 use crate::redis::probe::{NodeError, NodeProbe, has_absorbed, member_ids, probe_primary};
 use crate::redis::protocol::atomic::{
-    self, Dialect, FAILURES_MAX, Failures, MigrationRequest, Next, PendingSlots, Task,
+    self, Dialect, FAILURES_MAX, Failures, MigrationRequest, MigrationTask, Next, PendingSlots,
 };
 use crate::redis::replication::read_info;
 use crate::redis::tasks::{self, POLL_INTERVAL, TaskList};
@@ -63,7 +63,7 @@ const OTHER_TASK_RUNNING: &str = "the source or target has another task, and run
 
 /// The result of an atomic migration that did not fail.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum AtomicOutcome {
     /// The target owns every slot.
     Migrated,
     /// The executor has asked for a stop. No task is running, and the source keeps `unmoved`.
@@ -92,7 +92,7 @@ struct Observation {
     source: NodeProbe,
     target: NodeProbe,
     pending: PendingSlots,
-    tasks: Vec<Task>,
+    tasks: Vec<MigrationTask>,
     /// Whether the target cannot accept another task now.
     busy: bool,
 }
@@ -164,7 +164,7 @@ enum NextPoll {
 
 /// An event that interrupts polling.
 enum Interrupt {
-    Finished(Outcome),
+    Finished(AtomicOutcome),
     Driver(DriverError),
     Node(NodeError),
 }
@@ -177,7 +177,7 @@ impl From<NodeError> for Interrupt {
 
 impl AtomicMigration<'_> {
     /// Migrates the slots, or determines that classic migration is needed.
-    pub(crate) async fn run(&self, slots: &[Slot]) -> Result<Outcome, DriverError> {
+    pub(crate) async fn run(&self, slots: &[Slot]) -> Result<AtomicOutcome, DriverError> {
         let slots: SlotSet = slots.iter().copied().collect();
         let mut state = self.initial_state(&slots);
         let started = Instant::now();
@@ -200,12 +200,12 @@ impl AtomicMigration<'_> {
                     if result.is_ok() {
                         last_success = Instant::now();
                     }
-                    if matches!(result, Err(Interrupt::Finished(Outcome::Classic))) {
+                    if matches!(result, Err(Interrupt::Finished(AtomicOutcome::Classic))) {
                         self.prepare_fallback(&observed, &slots).await;
                     }
                     result
                 }
-                Ok(None) => return Ok(Outcome::Migrated),
+                Ok(None) => return Ok(AtomicOutcome::Migrated),
                 Err(error) => Err(Interrupt::Node(error)),
             };
             match result {
@@ -220,7 +220,7 @@ impl AtomicMigration<'_> {
                         if state.last.is_none() {
                             // No poll has succeeded, so the nodes may no longer support atomic migration. Fall back to
                             // classic migration.
-                            return Ok(Outcome::Classic);
+                            return Ok(AtomicOutcome::Classic);
                         }
                         return Err(DriverError::Incomplete(self.with_context(&slots, error.reason())));
                     }
@@ -315,7 +315,7 @@ impl AtomicMigration<'_> {
             Ok(next) => next,
             // No task is running, so `try_start` can end the move.
             Err(_) if must_stop => Next::Start,
-            Err(reason) if is_about_open_slots(&reason) => return Err(Interrupt::Finished(Outcome::Classic)),
+            Err(reason) if is_about_open_slots(&reason) => return Err(Interrupt::Finished(AtomicOutcome::Classic)),
             Err(reason) => {
                 let mut reason = state.failure.take().unwrap_or(reason);
                 if self.dialect == Dialect::Valkey
@@ -337,7 +337,7 @@ impl AtomicMigration<'_> {
             Next::Done => {
                 self.check_hand_over(observed, slots).await?;
                 self.reach("after-task").await;
-                return Err(Interrupt::Finished(Outcome::Migrated));
+                return Err(Interrupt::Finished(AtomicOutcome::Migrated));
             }
             Next::Settle => {
                 if since.elapsed() >= self.pool.settings().action_timeouts.stall {
@@ -350,7 +350,7 @@ impl AtomicMigration<'_> {
             Next::Cancel(id, reason) => {
                 cancel_task(self.pool, self.job, &observed.target.node, &id).await?;
                 if is_about_open_slots(&reason) {
-                    return Err(Interrupt::Finished(Outcome::Classic));
+                    return Err(Interrupt::Finished(AtomicOutcome::Classic));
                 }
                 state.failure = Some(reason);
             }

@@ -15,7 +15,7 @@ use slotkeeper_core::domain::{MigrationMethod, Remedy, Slot, SlotSet};
 use tokio::time::{Instant, timeout};
 
 use super::{
-    AtomicMigration, Interrupt, NextPoll, OTHER_TASK_RUNNING, Observation, Outcome, PollState, abandon,
+    AtomicMigration, AtomicOutcome, Interrupt, NextPoll, OTHER_TASK_RUNNING, Observation, PollState, abandon,
     is_about_open_slots,
 };
 use crate::redis::confirm::Replicas;
@@ -57,12 +57,12 @@ impl AtomicMigration<'_> {
             // Use classic migration if either node has an open slot. Redis checks for open slots only on the target. If
             // the target lost its `IMPORTING` flags in a failover, an atomic import would delete the keys that it
             // already has.
-            return Err(Interrupt::Finished(Outcome::Classic));
+            return Err(Interrupt::Finished(AtomicOutcome::Classic));
         }
         // Release the reservation of both shards while waiting, so that other actions can use them.
         state.permit = None;
         if !state.target_is_empty && self.target_has_keys(observed).await? {
-            return Err(Interrupt::Finished(Outcome::Classic));
+            return Err(Interrupt::Finished(AtomicOutcome::Classic));
         }
         state.target_is_empty = true;
         if must_stop {
@@ -74,7 +74,7 @@ impl AtomicMigration<'_> {
         let choice = choice.map_err(|reason| abandon(observed, slots, reason))?;
         if choice.method == MigrationMethod::Classic {
             tracing::debug!(action = %self.job.action.id, reason = choice.reason, "migrating key by key");
-            return Err(Interrupt::Finished(Outcome::Classic));
+            return Err(Interrupt::Finished(AtomicOutcome::Classic));
         }
         if !self.wait_for_rate_limit(observed, state).await? {
             return Ok(NextPoll::Now);
@@ -139,7 +139,9 @@ impl AtomicMigration<'_> {
                 state.obstructed_since = None;
                 state.failures.requested = true;
             }
-            Err(rejection) if is_about_open_slots(&rejection) => return Err(Interrupt::Finished(Outcome::Classic)),
+            Err(rejection) if is_about_open_slots(&rejection) => {
+                return Err(Interrupt::Finished(AtomicOutcome::Classic));
+            }
             // Another task started after the poll, or the command missed its deadline.
             Err(rejection) if atomic::is_task_conflict(&rejection) || rejection.contains("TRYAGAIN") => {
                 state.rejection = rejection;
@@ -186,7 +188,12 @@ impl AtomicMigration<'_> {
     }
 
     /// Ends a move that must stop and has no running task.
-    async fn stop(&self, observed: &Observation, slots: &SlotSet, state: &mut PollState) -> Result<Outcome, NodeError> {
+    async fn stop(
+        &self,
+        observed: &Observation,
+        slots: &SlotSet,
+        state: &mut PollState,
+    ) -> Result<AtomicOutcome, NodeError> {
         let unmoved = observed.pending.remaining.clone();
         let moved: SlotSet = slots.iter().filter(|slot| !unmoved.contains(*slot)).collect();
         if !moved.is_empty() {
@@ -195,7 +202,7 @@ impl AtomicMigration<'_> {
         if state.start_at.take().is_some() {
             self.limiter.refund(state.reserved_bytes, self.job.limits.bytes_per_second);
         }
-        Ok(Outcome::Stopped { unmoved })
+        Ok(AtomicOutcome::Stopped { unmoved })
     }
 
     /// Like [`Self::check_replicas`], but also waits for a target that is out of memory. An import ignores `maxmemory`,

@@ -24,7 +24,7 @@ use super::send::{SetSlotStep, set_slots};
 use super::turns::LISTING_AGE_MAX;
 use crate::redis::actions::claims;
 use crate::redis::probe::{NodeError, NodeProbe};
-use crate::redis::protocol::{Mode, Step};
+use crate::redis::protocol::{Mode, SlotStep};
 use crate::redis::setslot::SetSlot;
 
 impl ClassicMigration<'_> {
@@ -42,47 +42,51 @@ impl ClassicMigration<'_> {
                 Mode::Forward | Mode::ReturnKeys => (&pair.source, &pair.target),
                 Mode::Reverse => (&pair.target, &pair.source),
             };
-            let slots_at = |step: Step| steps.get(&(mode, step)).cloned().unwrap_or_default();
+            let slots_at = |step: SlotStep| steps.get(&(mode, step)).cloned().unwrap_or_default();
             let checks = ClaimChecks { context, source, target, mode };
-            let unfinished = [slots_at(Step::Migrate), slots_at(Step::MoveKeys)].concat();
+            let unfinished = [slots_at(SlotStep::Migrate), slots_at(SlotStep::MoveKeys)].concat();
             if checks.withdraw_losing_claims(&unfinished, &mut self.changes).await? {
                 return Ok(());
             }
 
             // Assign slots to the target before the other steps, because this requires a recent probe
             // (`MAX_PROBE_AGE`).
-            let own =
-                if claimed { Vec::new() } else { checks.select(slots_at(Step::Own), &mut self.problems.rejections) };
+            let own = if claimed {
+                Vec::new()
+            } else {
+                checks.select(slots_at(SlotStep::Own), &mut self.problems.rejections)
+            };
             claimed |= !own.is_empty();
             // If all slots simply move forward, the next turn can begin during this hand-over.
-            let is_routine = steps.keys().all(|key| matches!(key, (Mode::Forward, Step::Own | Step::Migrate)));
-            let next = slots_at(Step::Migrate);
-            if is_routine && !own.is_empty() && own == slots_at(Step::Own) && self.turns.can_overlap(source, &next) {
+            let is_routine = steps.keys().all(|key| matches!(key, (Mode::Forward, SlotStep::Own | SlotStep::Migrate)));
+            let next = slots_at(SlotStep::Migrate);
+            if is_routine && !own.is_empty() && own == slots_at(SlotStep::Own) && self.turns.can_overlap(source, &next)
+            {
                 return Box::pin(self.overlap_turns(pair, &own, next)).await;
             }
             // Otherwise use the time of the hand-over to list the keys of the next turn.
             let listing = self.turns.list_next_turn(source, next, !own.is_empty());
-            let handing_over = self.hand_over((source, target), &own, slots_at(Step::Release));
+            let handing_over = self.hand_over((source, target), &own, slots_at(SlotStep::Release));
             let (owned, listings) = futures::try_join!(handing_over, async { Ok(listing.await) })?;
             self.turns.add_listings(listings.unwrap_or_default());
 
             if mode != Mode::ReturnKeys {
-                context.resolve_in_doubt(source, target, &slots_at(Step::CloseSource)).await?;
-                self.set(source, slots_at(Step::CloseSource), SetSlot::Stable, SetSlotStep::CloseSource).await?;
+                context.resolve_in_doubt(source, target, &slots_at(SlotStep::CloseSource)).await?;
+                self.set(source, slots_at(SlotStep::CloseSource), SetSlot::Stable, SetSlotStep::CloseSource).await?;
             }
-            self.set(target, slots_at(Step::CloseTarget), SetSlot::Stable, SetSlotStep::CloseTarget).await?;
+            self.set(target, slots_at(SlotStep::CloseTarget), SetSlot::Stable, SetSlotStep::CloseTarget).await?;
 
             // Redis 8.4 counts keys only in slots that it owns or imports. It therefore shows the keys of an earlier
             // attempt only in a probe that follows the import, and no turn may begin before that.
             let may_hide_keys = !self.changes.is_first_attempt(context.job) && target.hides_unowned_keys();
             let imported = self
                 .importer
-                .import((source, target), slots_at(Step::Import), &mut self.changes, &mut self.problems)
+                .import((source, target), slots_at(SlotStep::Import), &mut self.changes, &mut self.problems)
                 .await?;
             if mode == Mode::ReturnKeys {
                 // The source still owns these slots, so the keys move from the target to the source.
-                let returning = [imported, slots_at(Step::MoveKeys)].concat();
-                let closing = slots_at(Step::CloseSource);
+                let returning = [imported, slots_at(SlotStep::MoveKeys)].concat();
+                let closing = slots_at(SlotStep::CloseSource);
                 let rejections = &mut self.problems.rejections;
                 let closed =
                     close_for_return(context, (source, target), closing, returning.is_empty(), rejections).await?;
@@ -92,14 +96,14 @@ impl ClassicMigration<'_> {
 
             let is_counted = imported.is_empty() || !may_hide_keys;
             // A new turn begins only when the earlier ones have been handed over, which keeps few slots open.
-            let is_idle = slots_at(Step::MoveKeys).is_empty() && owned == slots_at(Step::Own).len();
-            let mut candidates = [imported, slots_at(Step::Migrate)].concat();
+            let is_idle = slots_at(SlotStep::MoveKeys).is_empty() && owned == slots_at(SlotStep::Own).len();
+            let mut candidates = [imported, slots_at(SlotStep::Migrate)].concat();
             if owned == 0 && !target.has_slots() {
                 self.turns.keep_narrowest_turn(source, &mut candidates);
             }
             let may_begin = is_idle && is_counted && self.may_begin_turn();
             let migrating = self.turns.choose_migrating(source, candidates, may_begin);
-            self.take_turn((source, target), migrating, slots_at(Step::MoveKeys), mode).await?;
+            self.take_turn((source, target), migrating, slots_at(SlotStep::MoveKeys), mode).await?;
         }
         Ok(())
     }

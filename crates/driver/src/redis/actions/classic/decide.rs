@@ -17,10 +17,10 @@ use super::problems::Problems;
 use crate::Reason;
 use crate::redis::hints;
 use crate::redis::probe::{find_address, member_ids};
-use crate::redis::protocol::{self, Mode, Obstacle, SlotPair, Step};
+use crate::redis::protocol::{self, Mode, Obstacle, SlotPair, SlotStep};
 
 /// Slots grouped by their next step.
-pub(super) type StepGroups = BTreeMap<(Mode, Step), Vec<Slot>>;
+pub(super) type StepGroups = BTreeMap<(Mode, SlotStep), Vec<Slot>>;
 
 /// What to do after a probe.
 pub(super) struct Decision {
@@ -76,7 +76,7 @@ pub(super) fn decide(
             },
         };
         match next {
-            Ok(Step::Done) => {
+            Ok(SlotStep::Done) => {
                 done.insert(*slot);
                 problems.remove_obstacle(*slot);
                 return false;
@@ -86,7 +86,7 @@ pub(super) fn decide(
                 let (owner, other) = if mode == Mode::Reverse { (&target, &source) } else { (&source, &target) };
                 // A slot can wait only while its owner has all its keys and serves it as usual.
                 let is_whole = owner.is_stable_owner() && other.keys == 0 && other.owner.as_ref() != Some(&other.me);
-                if is_whole && matches!(step, Step::Import | Step::Migrate) && !pair.redirected.contains(slot) {
+                if is_whole && matches!(step, SlotStep::Import | SlotStep::Migrate) && !pair.redirected.contains(slot) {
                     waiting.insert(*slot);
                 }
                 steps.entry((mode, step)).or_default().push(*slot);

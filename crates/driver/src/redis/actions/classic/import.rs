@@ -23,7 +23,7 @@ use crate::redis::actions::veto::{Unready, Veto};
 use crate::redis::hints;
 use crate::redis::ownership::authorize_claim;
 use crate::redis::probe::{NodeError, NodeProbe};
-use crate::redis::protocol::{Mode, Step};
+use crate::redis::protocol::{Mode, SlotStep};
 use crate::redis::setslot::SetSlot;
 
 /// Opens slots on the target.
@@ -54,7 +54,7 @@ impl<'a> Importer<'a> {
     ) -> Result<bool, NodeError> {
         let Context { pool, migrations, job, .. } = self.context;
         let ProbePair { source, target, .. } = pair;
-        let Some(slots) = steps.get(&(Mode::Forward, Step::Import)) else { return Ok(false) };
+        let Some(slots) = steps.get(&(Mode::Forward, SlotStep::Import)) else { return Ok(false) };
         let is_epoch_known = self.epoch_wait_since.is_none() && source.sees_as_newer(target);
         // Once a slot is open, waiting here would only keep it open for longer.
         let has_begun = changes.has_opened() || !changes.is_clean();

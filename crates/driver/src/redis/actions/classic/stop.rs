@@ -11,7 +11,7 @@ use super::changes::Changes;
 use super::decide::Decision;
 use crate::Job;
 use crate::redis::probe::NodeProbe;
-use crate::redis::protocol::{Mode, Step};
+use crate::redis::protocol::{Mode, SlotStep};
 
 /// The slots that a stop leaves on the source.
 #[derive(Default)]
@@ -51,7 +51,7 @@ impl UnmovedSlots {
         for slots in decision.steps.values_mut() {
             slots.retain(|slot| !withheld.contains(*slot));
         }
-        decision.steps.entry((Mode::Forward, Step::CloseTarget)).or_default().extend(closing);
+        decision.steps.entry((Mode::Forward, SlotStep::CloseTarget)).or_default().extend(closing);
         decision.steps.retain(|_, slots| !slots.is_empty());
         decision.waiting.retain(|slot| !withheld.contains(*slot) && !claimed.contains(*slot));
     }

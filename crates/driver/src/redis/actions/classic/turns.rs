@@ -18,7 +18,7 @@ use super::observe::ProbePair;
 use crate::Reason;
 use crate::redis::keys::listing::{BYTES_MAX, Listings, find_big_key, key_size_limit, list_keys};
 use crate::redis::probe::NodeProbe;
-use crate::redis::protocol::{Mode, Step};
+use crate::redis::protocol::{Mode, SlotStep};
 use crate::redis::throttle::BatchLimits;
 use crate::redis::window::count_as_keys;
 
@@ -78,7 +78,7 @@ impl<'a> Turns<'a> {
         let Context { pool, job, .. } = self.context;
         let mut budget = PRELISTED_KEYS_MAX;
         let mut slots = Vec::new();
-        for slot in steps.get(&(Mode::Forward, Step::Import)).into_iter().flatten() {
+        for slot in steps.get(&(Mode::Forward, SlotStep::Import)).into_iter().flatten() {
             let keys = pair.source.slot_state(*slot).keys;
             // Skip the size check for a partly migrated slot. Even if the slot has an oversized key, its `Import` step
             // must run, because that step tells the target who the current owner is.

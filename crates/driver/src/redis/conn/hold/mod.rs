@@ -21,13 +21,13 @@ use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tracing::{debug, warn};
 
-use self::name::{Identity, Stage, format_name, name_command};
+use self::name::{HolderIdentity, Stage, format_name, name_command};
 use super::connection::Connection;
 use super::error::ConnectionError;
 use super::fence::{kill_clients, name_and_list};
 use super::reply::command;
 use crate::hold::{Hold, HoldRequest, HoldState, Holder, SILENCE_MAX_S};
-use crate::redis::config::Settings;
+use crate::redis::config::RedisSettings;
 use crate::redis::wait::delay;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -49,14 +49,14 @@ impl Holds {
         Self { command: Some(name_command(description)), keepers: Arc::default() }
     }
 
-    pub(crate) fn identity<'a>(&'a self, cluster: Option<&'a ClusterId>) -> Identity<'a> {
-        Identity { cluster, command: self.command.as_deref() }
+    pub(crate) fn identity<'a>(&'a self, cluster: Option<&'a ClusterId>) -> HolderIdentity<'a> {
+        HolderIdentity { cluster, command: self.command.as_deref() }
     }
 
     /// Begins to hold `cluster`, or updates the hold that exists.
     pub(super) fn request(
         &self,
-        settings: &Arc<ArcSwap<Settings>>,
+        settings: &Arc<ArcSwap<RedisSettings>>,
         cluster: &ClusterName,
         request: HoldRequest,
     ) -> Hold {
@@ -127,7 +127,7 @@ impl Holds {
 /// Takes and keeps the hold of one cluster.
 #[derive(Debug)]
 struct Keeper {
-    settings: Arc<ArcSwap<Settings>>,
+    settings: Arc<ArcSwap<RedisSettings>>,
     command: Option<String>,
     request: watch::Sender<HoldRequest>,
     state: watch::Sender<HoldState>,
@@ -302,7 +302,7 @@ impl Keeper {
         format_name(stage, &self.request.borrow(), self.command.as_deref())
     }
 
-    fn with_identity<T>(&self, read: impl FnOnce(Identity<'_>) -> T) -> T {
-        read(Identity { cluster: Some(&self.request.borrow().cluster), command: self.command.as_deref() })
+    fn with_identity<T>(&self, read: impl FnOnce(HolderIdentity<'_>) -> T) -> T {
+        read(HolderIdentity { cluster: Some(&self.request.borrow().cluster), command: self.command.as_deref() })
     }
 }

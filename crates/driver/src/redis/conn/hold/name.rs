@@ -76,12 +76,12 @@ impl<'a> Entry<'a> {
 /// Tells own connections from those of rivals. The members of a group share their hold. A command does not, because its
 /// state directory, and thus its cluster ID, can have been copied.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Identity<'a> {
+pub(crate) struct HolderIdentity<'a> {
     pub(super) cluster: Option<&'a ClusterId>,
     pub(super) command: Option<&'a str>,
 }
 
-impl Identity<'_> {
+impl HolderIdentity<'_> {
     /// Returns a living rival in a reply to `CLIENT LIST`, preferring a holder to a bidder.
     pub(super) fn find_rival(self, clients: &str) -> Option<(Stage, Holder)> {
         let rivals = clients.lines().filter_map(|line| self.parse_rival(line));
@@ -132,7 +132,7 @@ mod tests {
     fn only_a_living_hold_of_somebody_else_counts() {
         let cluster = ClusterId::new("c-own").unwrap();
         let find = |command, name, idle_s| {
-            let identity = Identity { cluster: Some(&cluster), command };
+            let identity = HolderIdentity { cluster: Some(&cluster), command };
             identity.find_holder(&list(&[(name, idle_s)])).map(|holder| holder.to_string())
         };
         let group = "another slotkeeper (a controller group, from 10.0.0.9) holds the cluster for maintenance";
@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn takeover_spares_applications_and_the_own_group() {
         let cluster = ClusterId::new("c-own").unwrap();
-        let identity = Identity { cluster: Some(&cluster), command: None };
+        let identity = HolderIdentity { cluster: Some(&cluster), command: None };
         let mut clients = vec![("app", 99), ("slotkeeper:c-own:3", 0), ("slotkeeper-hold:c-own:p-1:", 0)];
         clients.extend([("slotkeeper-hold:c-other:p-2:", 30), ("slotkeeper:c-other:9", 30)]);
         assert_eq!(identity.list_fenced(&list(&clients)), ["3", "4"]);

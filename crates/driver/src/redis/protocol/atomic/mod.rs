@@ -23,7 +23,7 @@ pub enum Dialect {
 
 /// A migration task as reported by a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Task {
+pub struct MigrationTask {
     pub id: String,
     pub slots: SlotSet,
     /// The source's node id.
@@ -90,7 +90,7 @@ pub struct Failures {
 
 impl Failures {
     /// Counts the failure of `task`, unless an earlier poll already counted the same attempt.
-    fn count(&mut self, task: &Task) {
+    fn count(&mut self, task: &MigrationTask) {
         let attempt = (task.id.clone(), task.retries);
         if self.counted.as_ref() != Some(&attempt) {
             self.add(&task.message);
@@ -132,12 +132,17 @@ impl MigrationRequest<'_> {
     ///
     /// # Errors
     /// Returns the reason if the failure limit is reached. No task of this migration is running in that case.
-    pub fn next(&self, pending: &PendingSlots, tasks: &[Task], failures: &mut Failures) -> Result<Next, String> {
+    pub fn next(
+        &self,
+        pending: &PendingSlots,
+        tasks: &[MigrationTask],
+        failures: &mut Failures,
+    ) -> Result<Next, String> {
         if pending.remaining.is_empty() && pending.unconfirmed.is_empty() {
             return Ok(Next::Done);
         }
-        let overlapping: Vec<&Task> = tasks.iter().filter(|task| overlap(&task.slots, self.slots)).collect();
-        let matching: Vec<&Task> =
+        let overlapping: Vec<&MigrationTask> = tasks.iter().filter(|task| overlap(&task.slots, self.slots)).collect();
+        let matching: Vec<&MigrationTask> =
             overlapping.iter().copied().filter(|task| task.target == self.target.as_str()).collect();
         if let Some(task) = matching.iter().find(|task| !self.dialect.has_ended(task)) {
             // Redis retries a failed import every second, forever, so the driver must cancel it. Only failures that a
@@ -185,7 +190,7 @@ impl MigrationRequest<'_> {
 impl Dialect {
     /// Returns whether the task is in a final state.
     #[must_use]
-    pub fn has_ended(self, task: &Task) -> bool {
+    pub fn has_ended(self, task: &MigrationTask) -> bool {
         let final_states: &[&str] = match self {
             Self::Valkey => &["success", "failed", "cancelled"],
             Self::Redis => &["completed", "canceled"],
@@ -193,14 +198,18 @@ impl Dialect {
         final_states.contains(&task.state.as_str())
     }
 
-    pub fn has_succeeded(self, task: &Task) -> bool {
+    pub fn has_succeeded(self, task: &MigrationTask) -> bool {
         task.state == if self == Self::Valkey { "success" } else { "completed" }
     }
 
     /// Returns the source's tasks that failed or were cancelled, each with those of `slots` for which no newer task
     /// exists. `exports` must be ordered newest first.
     #[must_use]
-    pub fn failed_hand_overs<'a>(self, exports: &'a [Task], slots: &SlotSet) -> Vec<(&'a Task, SlotSet)> {
+    pub fn failed_hand_overs<'a>(
+        self,
+        exports: &'a [MigrationTask],
+        slots: &SlotSet,
+    ) -> Vec<(&'a MigrationTask, SlotSet)> {
         let mut open = slots.clone();
         let mut failed = Vec::new();
         for task in exports {
@@ -216,14 +225,14 @@ impl Dialect {
     /// Returns whether the task prevents its server from starting another. `imports` is true for an import task. A
     /// failed import keeps the server busy because the server retries it, whereas a failed export does not.
     #[must_use]
-    pub fn keeps_busy(self, task: &Task, imports: bool) -> bool {
+    pub fn keeps_busy(self, task: &MigrationTask, imports: bool) -> bool {
         !self.has_ended(task) && (imports || task.state != "failed")
     }
 
     /// Returns whether a task may have paused writes for the hand-over, which makes cancelling unsafe. A Valkey source
     /// would accept writes for slots that it may have lost. A Redis source would stay paused for ten seconds.
     #[must_use]
-    pub fn hands_over(self, tasks: &[Task]) -> bool {
+    pub fn hands_over(self, tasks: &[MigrationTask]) -> bool {
         let states: &[&str] = match self {
             Self::Valkey => &["failover-paused", "failover-granted"],
             Self::Redis => &["streaming-buffer", "wait-stream-eof", "takeover"],
@@ -271,7 +280,7 @@ pub fn slots(text: &str) -> Result<SlotSet, String> {
 }
 
 /// Returns the state of a task and its last error.
-pub fn describe(task: &Task) -> String {
+pub fn describe(task: &MigrationTask) -> String {
     let state = task.state.escape_debug();
     if task.message.is_empty() { state.to_string() } else { format!("{state}: {}", task.message.escape_debug()) }
 }

@@ -10,9 +10,9 @@ fn set(text: &str) -> SlotSet {
     slots(text).unwrap()
 }
 
-fn task(id: &str, text: &str, state: &str, message: &str) -> Task {
+fn task(id: &str, text: &str, state: &str, message: &str) -> MigrationTask {
     let (source, target) = ("00".repeat(20), TARGET.to_owned());
-    Task {
+    MigrationTask {
         id: id.to_owned(),
         slots: set(text),
         source,
@@ -23,14 +23,19 @@ fn task(id: &str, text: &str, state: &str, message: &str) -> Task {
     }
 }
 
-fn next_step(dialect: Dialect, remaining: &str, tasks: &[Task], failures: &mut Failures) -> Result<Next, String> {
+fn next_step(
+    dialect: Dialect,
+    remaining: &str,
+    tasks: &[MigrationTask],
+    failures: &mut Failures,
+) -> Result<Next, String> {
     next_step_with(dialect, (remaining, ""), tasks, failures)
 }
 
 fn next_step_with(
     dialect: Dialect,
     (remaining, unconfirmed): (&str, &str),
-    tasks: &[Task],
+    tasks: &[MigrationTask],
     failures: &mut Failures,
 ) -> Result<Next, String> {
     let (slots, members) = (set("0-9"), [TARGET, FORMER_PRIMARY].map(|id| NodeId::new(id).unwrap()));
@@ -60,7 +65,7 @@ fn only_ownership_completes_a_migration() {
 #[test]
 fn unrelated_tasks_are_ignored() {
     let mut failures = Failures::default();
-    let elsewhere = Task { target: "00".repeat(20), ..task("t", "0-9", "snapshotting", "") };
+    let elsewhere = MigrationTask { target: "00".repeat(20), ..task("t", "0-9", "snapshotting", "") };
     let tasks = [task("t", "10-19", "failed", "x"), elsewhere];
     assert_eq!(next_step(Dialect::Valkey, "0-9", &tasks, &mut failures), Ok(Next::Start));
 }
@@ -68,7 +73,7 @@ fn unrelated_tasks_are_ignored() {
 #[test]
 fn task_to_former_primary_is_cancelled_without_failure() {
     let mut failures = Failures::default();
-    let before = |text, state| [Task { target: FORMER_PRIMARY.to_owned(), ..task("t", text, state, "") }];
+    let before = |text, state| [MigrationTask { target: FORMER_PRIMARY.to_owned(), ..task("t", text, state, "") }];
     let mut next = |text, state| next_step(Dialect::Valkey, "0-9", &before(text, state), &mut failures);
     assert_eq!(next("5-19", "snapshotting"), Ok(Next::Redirect));
     assert_eq!(next("5-19", "cancelled"), Ok(Next::Start));
@@ -152,7 +157,7 @@ fn redis_retries_are_cancelled_at_the_failure_limit() {
     let mut failures = Failures::default();
     let retried = |retries, state| {
         let message = format!("Unable to connect (state: {state}, rdb_channel_state: none)");
-        [Task { retries, ..task("t", "0-9", "failed", &message) }]
+        [MigrationTask { retries, ..task("t", "0-9", "failed", &message) }]
     };
     // The target retried ten times while the source was down.
     for retries in 10..14 {
@@ -179,7 +184,7 @@ fn busy_redis_source_is_not_a_failure() {
     let message = "Main channel - Failed to sync with source node: Error reply to CLUSTER SYNCSLOTS SYNC from the source: \
                    -ERR Another ASM task is already in progress (state: syncslots-reply, rdb_channel_state: none)";
     for retries in 0..20 {
-        let tasks = [Task { retries, ..task("t", "0-9", "failed", message) }];
+        let tasks = [MigrationTask { retries, ..task("t", "0-9", "failed", message) }];
         assert_eq!(
             next_step(Dialect::Redis, "0-9", &tasks, &mut failures),
             Ok(Next::Wait(format!("failed: {message}")))

@@ -7,7 +7,7 @@
 
 use stateright::{Model, Property};
 
-use super::{Flag, SlotPair, SlotState, Step, back, forward};
+use super::{Flag, SlotPair, SlotState, SlotStep, back, forward};
 use crate::redis::ownership::check_claim;
 
 type Id = usize;
@@ -56,8 +56,8 @@ impl Server {
 struct Coordinator {
     ending: bool,
     source: Option<(Id, SlotState<Id>)>,
-    pending: Option<(Step, Id, Id)>,
-    /// Whether the server has refused the `SETSLOT NODE` of a pending `Step::Import`.
+    pending: Option<(SlotStep, Id, Id)>,
+    /// Whether the server has refused the `SETSLOT NODE` of a pending `SlotStep::Import`.
     is_owner_refused: bool,
     done: bool,
 }
@@ -74,7 +74,7 @@ struct State {
     behind: Option<(Id, usize, u8)>,
     /// For each key, whether the coordinator has recorded that its `MIGRATE` had an unknown outcome.
     in_doubt: [bool; KEYS],
-    /// A promoted node that the other shard still knows as a replica, and therefore refuses in `Step::Import`.
+    /// A promoted node that the other shard still knows as a replica, and therefore refuses in `SlotStep::Import`.
     unannounced: Option<Id>,
     current_epoch: u8,
     /// The leaders of two successive terms. The first may still have a command in flight.
@@ -191,14 +191,19 @@ impl Move {
     }
 
     /// Returns whether the step may run. Like `authorize_claim`, rejects a change of owner that could delete keys.
-    fn is_authorized(&self, state: &State, (step, node, peer): (Step, Id, Id), mut probes: Vec<SlotState<Id>>) -> bool {
+    fn is_authorized(
+        &self,
+        state: &State,
+        (step, node, peer): (SlotStep, Id, Id),
+        mut probes: Vec<SlotState<Id>>,
+    ) -> bool {
         // Skip the check for these deliberate flaws, so that the model shows the effect of an unchecked claim.
         if matches!(self.flaw, Flaw::NoOwnershipCheck | Flaw::EarlyFinalise) {
             return true;
         }
         let claimant = match step {
-            Step::Own => node,
-            Step::Release => peer,
+            SlotStep::Own => node,
+            SlotStep::Release => peer,
             _ => return true,
         };
         let owners = probes.iter().filter(|probe| probe.owner == Some(probe.me));
@@ -223,7 +228,7 @@ impl Move {
         coordinator: &Coordinator,
         source: &SlotState<Id>,
         target: &SlotState<Id>,
-    ) -> Option<(Step, Id, Id)> {
+    ) -> Option<(SlotStep, Id, Id)> {
         let as_unopened;
         let source = if source.flag == Some(Flag::Migrating(THIRD_PRIMARY)) && !coordinator.ending {
             as_unopened = SlotState { flag: None, ..source.clone() };
@@ -244,9 +249,9 @@ impl Move {
         let step = match self.flaw {
             Flaw::DirtyAbort if is_rollback && source.flag.is_none() => {
                 if target.flag.is_some() {
-                    Step::CloseTarget
+                    SlotStep::CloseTarget
                 } else {
-                    Step::Done
+                    SlotStep::Done
                 }
             }
             _ if is_rollback => back(&pair).ok()?,
@@ -254,14 +259,16 @@ impl Move {
                 let assumed = SlotState { owner: Some(source.me), ..target.clone() };
                 forward(&SlotPair { target: &assumed, ..pair }).ok()?
             }
-            Flaw::EarlyFinalise if forward(&pair) == Ok(Step::MoveKeys) && !handed_over => Step::Own,
-            Flaw::SourceFirst if forward(&pair) == Ok(Step::Own) && source.owner == Some(source.me) => Step::Release,
+            Flaw::EarlyFinalise if forward(&pair) == Ok(SlotStep::MoveKeys) && !handed_over => SlotStep::Own,
+            Flaw::SourceFirst if forward(&pair) == Ok(SlotStep::Own) && source.owner == Some(source.me) => {
+                SlotStep::Release
+            }
             _ => forward(&pair).ok()?,
         };
         Some(match step {
-            Step::MoveKeys if is_rollback => (step, target.me, source.me),
-            Step::Import | Step::Own | Step::CloseTarget => (step, target.me, source.me),
-            Step::Migrate | Step::MoveKeys | Step::Release | Step::CloseSource | Step::Done => {
+            SlotStep::MoveKeys if is_rollback => (step, target.me, source.me),
+            SlotStep::Import | SlotStep::Own | SlotStep::CloseTarget => (step, target.me, source.me),
+            SlotStep::Migrate | SlotStep::MoveKeys | SlotStep::Release | SlotStep::CloseSource | SlotStep::Done => {
                 (step, source.me, target.me)
             }
         })
@@ -324,10 +331,10 @@ impl Model for Move {
                     // Do not combine this crash with deletes, because the protocol cannot handle that case. The crash
                     // leaves the key on both nodes. If a client deletes it on the restarted source, the target's stale
                     // copy looks like a migrated key.
-                    if *step == Step::MoveKeys && state.crashes > 0 && self.deletes == 0 {
+                    if *step == SlotStep::MoveKeys && state.crashes > 0 && self.deletes == 0 {
                         events.push(Event::SendAndDie(n));
                     }
-                    if *step == Step::MoveKeys && state.stalls > 0 {
+                    if *step == SlotStep::MoveKeys && state.stalls > 0 {
                         events.push(Event::SendAndTimeOut(n));
                     }
                 }
@@ -392,12 +399,12 @@ impl Model for Move {
                 if !self.is_authorized(&state, decided, vec![source, target]) {
                     return None;
                 }
-                if let (Step::Migrate | Step::MoveKeys, sender, receiver) = decided
+                if let (SlotStep::Migrate | SlotStep::MoveKeys, sender, receiver) = decided
                     && Self::withdraw_losing_claim(&mut state, sender, receiver)
                 {
                     return Some(state);
                 }
-                if decided.0 == Step::Done {
+                if decided.0 == SlotStep::Done {
                     state.coordinators[n].done = true;
                     let ending = state.coordinators[n].ending;
                     state.finished_early |= !is_complete(&state, ending);
@@ -482,7 +489,7 @@ impl Model for Move {
             // Such a `MIGRATE` fails and changes nothing, so the coordinator would repeat it forever.
             Property::always("no migration waits for a node that stays down", |_, state: &State| {
                 match state.coordinators[state.leader].pending {
-                    Some((Step::MoveKeys, sender, receiver)) => {
+                    Some((SlotStep::MoveKeys, sender, receiver)) => {
                         !state.stays_down(sender) && !state.stays_down(receiver)
                     }
                     _ => true,

@@ -1,7 +1,7 @@
 //! Command execution and client redirection in the model, following `cluster.c` in Redis 7.0.
 
 use super::{
-    FROM, Flag, Flaw, Id, KEYS, Move, Route, SOURCE, Server, State, Step, TARGET, TARGET_REPLICA, THIRD_PRIMARY,
+    FROM, Flag, Flaw, Id, KEYS, Move, Route, SOURCE, Server, SlotStep, State, TARGET, TARGET_REPLICA, THIRD_PRIMARY,
 };
 
 impl Move {
@@ -9,14 +9,14 @@ impl Move {
     pub(super) fn send(state: &mut State, n: usize, dies: bool) {
         let Some((step, node, peer)) = state.coordinators[n].pending.take() else { return };
         state.crashes -= u8::from(dies);
-        if step == Step::Import {
+        if step == SlotStep::Import {
             Self::import(state, n, node, peer);
         } else {
             Self::execute(state, step, node, peer, dies);
         }
     }
 
-    /// Executes `Step::Import` for coordinator `n`, which is `SETSLOT NODE` and then `SETSLOT IMPORTING`.
+    /// Executes `SlotStep::Import` for coordinator `n`, which is `SETSLOT NODE` and then `SETSLOT IMPORTING`.
     ///
     /// The server refuses both while it knows `peer` as a replica, and the news of the promotion can arrive between
     /// them. The second command follows even a refusal, as it does where the driver sends both in one pipeline.
@@ -31,7 +31,7 @@ impl Move {
         if state.unannounced == Some(peer) {
             if !is_owner_refused {
                 coordinator.is_owner_refused = true;
-                coordinator.pending = Some((Step::Import, node, peer));
+                coordinator.pending = Some((SlotStep::Import, node, peer));
             }
             return;
         }
@@ -43,13 +43,13 @@ impl Move {
     }
 
     /// Executes any other step on a server, unless the server would reject it.
-    fn execute(state: &mut State, step: Step, node: Id, peer: Id, dies: bool) {
+    fn execute(state: &mut State, step: SlotStep, node: Id, peer: Id, dies: bool) {
         if !state.servers[node].up || !state.servers[node].is_primary {
             return;
         }
         let owns = state.servers[node].owns(node);
         let holds = state.servers[node].values.iter().any(Option::is_some);
-        if matches!(step, Step::Migrate | Step::CloseSource)
+        if matches!(step, SlotStep::Migrate | SlotStep::CloseSource)
             && state.servers[node].flag == Some(Flag::Migrating(THIRD_PRIMARY))
         {
             // Before the source stops redirecting clients to the third primary, the driver discards the delayed
@@ -60,8 +60,8 @@ impl Move {
             }
         }
         match step {
-            Step::Migrate if owns => state.servers[node].flag = Some(Flag::Migrating(peer)),
-            Step::Own => {
+            SlotStep::Migrate if owns => state.servers[node].flag = Some(Flag::Migrating(peer)),
+            SlotStep::Own => {
                 if matches!(state.servers[node].flag, Some(Flag::Importing(_))) {
                     state.current_epoch += 1;
                     state.servers[node].epoch = state.current_epoch;
@@ -70,7 +70,7 @@ impl Move {
                 state.servers[node].owner = node;
                 state.servers[node].claim = state.servers[node].epoch;
             }
-            Step::Release if !(owns && holds) => {
+            SlotStep::Release if !(owns && holds) => {
                 // The driver first sends `CLUSTER BUMPEPOCH` to the new owner if its config epoch is not above the old
                 // owner's.
                 if state.servers[peer].owns(peer) && state.servers[peer].epoch <= state.servers[node].epoch {
@@ -84,9 +84,9 @@ impl Move {
                 state.servers[node].owner = peer;
                 state.servers[node].claim = state.servers[peer].epoch;
             }
-            Step::CloseSource | Step::CloseTarget => state.servers[node].flag = None,
-            Step::MoveKeys => Self::migrate(state, node, peer, dies),
-            Step::Import | Step::Migrate | Step::Release | Step::Done => {}
+            SlotStep::CloseSource | SlotStep::CloseTarget => state.servers[node].flag = None,
+            SlotStep::MoveKeys => Self::migrate(state, node, peer, dies),
+            SlotStep::Import | SlotStep::Migrate | SlotStep::Release | SlotStep::Done => {}
         }
     }
 

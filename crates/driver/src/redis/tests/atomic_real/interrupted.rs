@@ -14,7 +14,7 @@ use super::super::binaries::dialect_of;
 use super::super::fixture::{Cluster, TIMEOUT, abort, assert_unmoved, atomic_driver, driver};
 use super::{assert_keys_on, cluster, fill, requested_tasks, states, tasks};
 use crate::redis::protocol::atomic::Dialect;
-use crate::redis::{Failpoints, Settings};
+use crate::redis::{Failpoints, RedisSettings};
 use crate::{Driver as _, DriverError, Job, StopMode};
 
 /// The phase in which a migration is stalled.
@@ -93,7 +93,7 @@ async fn start_until_stalled<F: Future<Output = Result<(), DriverError>> + Send 
 
 /// Executes the job with a new driver.
 async fn execute(job: Job) -> Result<(), DriverError> {
-    driver(Settings::default()).execute(&job).await
+    driver(RedisSettings::default()).execute(&job).await
 }
 
 async fn new_leader_adopts_running_task(flavor: Flavor) {
@@ -301,7 +301,7 @@ async fn abort_abandons_action_queued_behind_another_task(flavor: Flavor) {
     let (cluster, topology) = cluster(&binary, 0);
     fill(&cluster.servers[0], 900..=903);
     StallPoint::Replicating.set(&cluster, dialect, true);
-    let driver = Arc::new(driver(Settings::default()));
+    let driver = Arc::new(driver(RedisSettings::default()));
     let (shared_driver, job) = (Arc::clone(&driver), cluster.job(&topology, 0, 3, &[(900, 903)]));
     let first =
         start_until_stalled(
@@ -377,7 +377,7 @@ async fn handover_granted_since_last_poll_is_not_cancelled(flavor: Flavor) {
             });
         })
     });
-    let settings = Settings { failpoints, ..Settings::default() };
+    let settings = RedisSettings { failpoints, ..RedisSettings::default() };
     driver(settings).execute(&abort(&job)).await.unwrap();
     assert_eq!(states(&cluster, dialect, (0, 3)), ["success"]);
     assert_keys_on(&cluster, 500..=503, 3);
@@ -389,7 +389,7 @@ async fn transfer_without_data_is_reported_as_stalled(flavor: Flavor) {
     fill(&cluster.servers[0], 500..=503);
     let job = cluster.job(&topology, 0, 3, &[(500, 503)]);
     cluster.servers[0].call(&["CONFIG", "SET", "rdb-key-save-delay", "45000000"]);
-    let driver = driver(Settings::default());
+    let driver = driver(RedisSettings::default());
     tokio::select! {
         result = driver.execute(&job) => panic!("{result:?}"),
         result = timeout(2 * crate::progress::STALLED_AFTER, job.progress.changed()) => result.unwrap(),
@@ -462,7 +462,7 @@ async fn failing_route_falls_back_to_classic_migration(flavor: Flavor) {
     let (cluster, topology) = cluster(&flavor.binary(), 1);
     fill(&cluster.servers[0], 400..=403);
     StallPoint::Replicating.set(&cluster, dialect, true);
-    let driver = driver(Settings::default());
+    let driver = driver(RedisSettings::default());
     let job = cluster.job(&topology, 0, 3, &[(400, 401)]);
     let cancel_repeatedly = async {
         loop {

@@ -12,7 +12,7 @@ use super::super::fixture::{Cluster, driver, key_in};
 use super::super::moves::fill_with_every_type;
 use super::{assert_keys_on, cluster, fill, requested_tasks};
 use crate::redis::protocol::atomic::{self, Dialect};
-use crate::redis::{Credentials, Failpoints, Secret, Settings};
+use crate::redis::{Credentials, Failpoints, RedisSettings, Secret};
 use crate::{Driver as _, Job, Lease};
 
 /// Returns the slot ranges of each successful task, newest first.
@@ -44,7 +44,7 @@ async fn atomic_migration_preserves_all_key_types(flavor: Flavor) {
     };
     let before = digest(0, &key_in(200, 300));
     let job = cluster.job(&topology, 0, 3, &[(100, 163), (200, 200)]);
-    let settings = Settings { big_key_bytes: 1 << 20, ..Settings::default() };
+    let settings = RedisSettings { big_key_bytes: 1 << 20, ..RedisSettings::default() };
     driver(settings).execute(&job).await.unwrap();
     for slot in slots() {
         let expected = if slot == 200 { 27 } else { 26 };
@@ -86,7 +86,7 @@ async fn migration_waits_for_restarting_source(flavor: Flavor) {
     let (dialect, binary) = (dialect_of(flavor), flavor.binary());
     let (mut cluster, topology) = cluster(&binary, 0);
     fill(&cluster.servers[0], 300..=303);
-    let driver = Arc::new(driver(Settings::default()));
+    let driver = Arc::new(driver(RedisSettings::default()));
     driver.execute(&cluster.job(&topology, 0, 3, &[(300, 301)])).await.unwrap();
     let (shared_driver, job) = (Arc::clone(&driver), cluster.job(&topology, 0, 3, &[(302, 303)]));
     cluster.servers[0].kill_9();
@@ -109,7 +109,7 @@ async fn new_leader_waits_for_restarting_source(flavor: Flavor) {
     fill(&cluster.servers[0], 300..=301);
     let job = cluster.job(&topology, 0, 3, &[(300, 301)]);
     cluster.servers[0].kill_9();
-    let moving = tokio::spawn(async move { driver(Settings::default()).execute(&job).await });
+    let moving = tokio::spawn(async move { driver(RedisSettings::default()).execute(&job).await });
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert!(!moving.is_finished());
     cluster.servers[0].restart();
@@ -135,7 +135,7 @@ async fn request_to_paused_server_expires(flavor: Flavor) {
         }
         Box::pin(std::future::ready(()))
     });
-    let driver = driver(Settings { failpoints, ..Settings::default() });
+    let driver = driver(RedisSettings { failpoints, ..RedisSettings::default() });
     let result = timeout(Duration::from_millis(1500), driver.execute(&job)).await;
     assert!(result.is_err(), "{result:?}");
     cluster.servers[index].signal("CONT");
@@ -152,7 +152,7 @@ async fn concurrent_jobs_share_source_and_target(flavor: Flavor) {
     let (cluster, topology) = cluster(&binary, 0);
     fill(&cluster.servers[0], 400..=415);
     fill(&cluster.servers[1], 6000..=6003);
-    let driver = driver(Settings::default());
+    let driver = driver(RedisSettings::default());
     let ranges = [(0, 3, 400), (0, 3, 404), (0, 1, 408), (0, 2, 412), (1, 3, 6000)];
     let jobs: Vec<_> =
         ranges.iter().map(|(from, to, first)| cluster.job(&topology, *from, *to, &[(*first, *first + 3)])).collect();
@@ -182,7 +182,7 @@ async fn byte_rate_limit_delays_task_starts(flavor: Flavor) {
             cmd("SET").arg(key_in(slot, number)).arg(vec![7_u8; 1000]).exec(&mut connection).unwrap();
         }
     }
-    let driver = driver(Settings::default());
+    let driver = driver(RedisSettings::default());
     let jobs: Vec<_> = [400, 402, 404]
         .iter()
         .map(|first| {
@@ -272,7 +272,7 @@ async fn fenced_leader_cannot_start_a_task(flavor: Flavor) {
     }
     fill(&cluster.servers[0], 600..=602);
     let admin = Credentials { username: Some("admin".to_owned()), password: Secret::new("canary") };
-    let settings = Settings { credentials: Some(admin), ..Settings::default() };
+    let settings = RedisSettings { credentials: Some(admin), ..RedisSettings::default() };
     let (old, new) = (driver(settings.clone()), driver(settings));
     let lease = |term| Lease::new(term, || true);
     let job = |slot| cluster.job(&topology, 0, 3, &[(slot, slot)]);

@@ -10,7 +10,7 @@ use super::super::fixture::{TIMEOUT, abort, assert_unmoved, driver};
 use super::{SOURCE, Shared, TARGET, Task, commands_until_slot_opens, job, job_slots, migrate, start, task};
 use crate::redis::actions::atomic::capability::DialectCache;
 use crate::redis::protocol::atomic::Dialect;
-use crate::redis::{ConnectionPool, Settings};
+use crate::redis::{ConnectionPool, RedisSettings};
 use crate::{Driver as _, DriverError, Job, Reason, StopMode};
 
 /// Starts fake nodes whose migration tasks succeed after a delay. The delay, `after`, starts when the driver first
@@ -32,7 +32,7 @@ async fn abort_keeps_the_slots_of_a_partial_migration() {
     let job = abort(&job(&fake));
     fake.lock().unwrap().moved.insert(0);
     fake.lock().unwrap().tasks.push(task(7, "1-3 5-9", "canceled"));
-    driver(Settings::default()).execute(&job).await.unwrap();
+    driver(RedisSettings::default()).execute(&job).await.unwrap();
     assert_unmoved(&job, "1-3,5-9");
     assert_eq!(fake.lock().unwrap().commands, [""; 0]);
 }
@@ -44,7 +44,7 @@ async fn backoff_lets_a_running_transfer_finish() {
     let job = job(&fake);
     job.stop.request(StopMode::FinishTransfer);
     fake.lock().unwrap().tasks.push(task(7, "0-3 5-9", "connecting"));
-    driver(Settings::default()).execute(&job).await.unwrap();
+    driver(RedisSettings::default()).execute(&job).await.unwrap();
     assert_eq!(job.progress.take_unmoved(job.action.id), None);
     assert_eq!(fake.lock().unwrap().commands, [""; 0]);
 }
@@ -64,7 +64,7 @@ fn setslot_commands(state: &str) -> Vec<String> {
 async fn leftover_keys_on_target_force_classic_migration() {
     let fake = start_succeeding(Dialect::Redis, Duration::ZERO);
     fake.lock().unwrap().leftover_keys = 3;
-    let (job, driver) = (after_failover(&fake), driver(Settings::default()));
+    let (job, driver) = (after_failover(&fake), driver(RedisSettings::default()));
     let next_command = async {
         while fake.lock().unwrap().commands.len() <= job_slots().len() {
             sleep(Duration::from_millis(10)).await;
@@ -82,7 +82,7 @@ async fn leftover_keys_on_target_force_classic_migration() {
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_over_target_without_keys_uses_atomic_migration() {
     let fake = start_succeeding(Dialect::Redis, Duration::ZERO);
-    driver(Settings::default()).execute(&after_failover(&fake)).await.unwrap();
+    driver(RedisSettings::default()).execute(&after_failover(&fake)).await.unwrap();
     let import = vec!["target: CLUSTER MIGRATION IMPORT 0 3 5 9".to_owned()];
     let expected = [setslot_commands(&format!("IMPORTING {SOURCE}")), setslot_commands("STABLE"), import].concat();
     assert_eq!(fake.lock().unwrap().commands, expected);
@@ -94,7 +94,7 @@ async fn keys_pending_trim_do_not_force_classic_migration() {
     let fake = start_succeeding(Dialect::Redis, Duration::ZERO);
     fake.lock().unwrap().leftover_keys = 3;
     fake.lock().unwrap().error_reply = Some("ERR There is a pending trim job for slot 0.");
-    let (job, driver) = (after_failover(&fake), driver(Settings::default()));
+    let (job, driver) = (after_failover(&fake), driver(RedisSettings::default()));
     let import = "target: CLUSTER MIGRATION IMPORT 0 3 5 9".to_owned();
     let removed = async {
         while !fake.lock().unwrap().commands.contains(&import) {
@@ -131,7 +131,7 @@ async fn export_to_former_primary_is_cancelled_and_restarted() {
     // Nothing listens on this port.
     let dead = Node { id: NodeId::new(FORMER_PRIMARY).unwrap(), port: 1, ..shard.primary.clone() };
     shard.replicas.push(std::mem::replace(&mut shard.primary, dead));
-    driver(Settings::default()).execute(&job).await.unwrap();
+    driver(RedisSettings::default()).execute(&job).await.unwrap();
     let request = format!("source: CLUSTER MIGRATESLOTS SLOTSRANGE 0 3 5 9 NODE {TARGET}");
     assert_eq!(fake.lock().unwrap().commands, ["source: CLUSTER CANCELSLOTMIGRATIONS", &request]);
 }
@@ -154,7 +154,7 @@ async fn already_migrating_reply_does_not_count_as_failure() {
 }
 
 async fn cancel_tasks(fake: &Shared) -> Result<(), String> {
-    let (job, pool) = (job(fake), Arc::new(ConnectionPool::new(Settings::default())));
+    let (job, pool) = (job(fake), Arc::new(ConnectionPool::new(RedisSettings::default())));
     let shard = |id: &str| job.topology.shards.iter().find(|shard| shard.id.as_str() == id).unwrap();
     let slots: Vec<Slot> = job_slots().into_iter().map(|slot| Slot::new(slot).unwrap()).collect();
     DialectCache::default().cancel_tasks(&pool, &job, (shard(SOURCE), shard(TARGET)), &slots).await
@@ -176,7 +176,7 @@ async fn unconfirmed_cancellation_leaves_action_incomplete() {
     let fake = start(Some(Dialect::Redis), |_, _, _| {});
     // The invalid slot range makes the source's task list unparsable.
     fake.lock().unwrap().exports.push(task(7, "none", "failed"));
-    let result = driver(Settings::default()).execute(&abort(&job(&fake))).await;
+    let result = driver(RedisSettings::default()).execute(&abort(&job(&fake))).await;
     let is_expected =
         |reason: &Reason| reason.message.starts_with("cannot stop the move: cannot determine whether 127.0.0.1:");
     assert!(matches!(&result, Err(DriverError::Incomplete(reason)) if is_expected(reason)), "{result:?}");
@@ -204,7 +204,7 @@ async fn no_import_starts_while_the_target_cannot_count_its_keys() {
     let fake = start_succeeding(Dialect::Redis, Duration::ZERO);
     fake.lock().unwrap().leftover_keys = 3;
     fake.lock().unwrap().error_reply = Some("ERR Target node is not a master");
-    driver(Settings::default()).execute(&after_failover(&fake)).await.unwrap_err();
+    driver(RedisSettings::default()).execute(&after_failover(&fake)).await.unwrap_err();
     let commands = fake.lock().unwrap().commands.clone();
     assert!(!commands.is_empty() && commands.iter().all(|line| line.contains(" SETSLOT ")), "{commands:?}");
 }

@@ -16,7 +16,7 @@ use slotkeeper_core::domain::{Action, ActionId, ActionKind, ClusterName, DriverK
 use slotkeeper_test_support::eventually_every;
 
 use super::fixture::{TIMEOUT, assert_unmoved, atomic_driver, driver, key_in, topology_from};
-use crate::redis::Settings;
+use crate::redis::RedisSettings;
 use crate::redis::protocol::atomic::Dialect;
 use crate::{Direction, Driver as _, DriverError, Job, Lease, StopMode, StopSignal};
 
@@ -267,7 +267,7 @@ async fn migrate_atomically(fake: &Shared) -> Result<(), DriverError> {
 
 /// Migrates slots 0-3 and 5-9 with a new driver.
 async fn migrate(fake: &Shared) -> Result<(), DriverError> {
-    driver(Settings::default()).execute(&job(fake)).await
+    driver(RedisSettings::default()).execute(&job(fake)).await
 }
 
 fn job(fake: &Shared) -> Job {
@@ -413,7 +413,7 @@ async fn rate_limit_wait_is_reported_and_ends_on_abort() {
             moved.extend(job_slots());
         }
     });
-    let driver = driver(Settings::default());
+    let driver = driver(RedisSettings::default());
     let mut job = job(&fake);
     job.limits.bytes_per_second = Some(10_000);
     driver.execute(&job).await.unwrap();
@@ -438,7 +438,7 @@ async fn rate_limit_wait_is_reported_and_ends_on_abort() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stall_is_reported_before_the_action_fails() {
     let fake = start(Some(Dialect::Valkey), |_, _, _| {});
-    let (job, driver) = (job(&fake), driver(Settings::default()));
+    let (job, driver) = (job(&fake), driver(RedisSettings::default()));
     let message = async {
         tokio::select! {
             result = driver.execute(&job) => panic!("{result:?}"),

@@ -10,7 +10,7 @@ use super::super::fenced::driver_with_lease_expiring_at;
 use super::super::fixture::{TIMEOUT, abort, assert_unmoved, driver};
 use super::{SOURCE, Shared, TARGET, job, migrate_atomically, start, task};
 use crate::redis::protocol::atomic::Dialect;
-use crate::redis::{ActionTimeouts, ConnectionPool, MethodSetting, Redis, Settings, hints};
+use crate::redis::{ActionTimeouts, ConnectionPool, MethodSetting, Redis, RedisSettings, hints};
 use crate::{Driver as _, DriverError, Job, Reason};
 
 const DIALECTS: [Dialect; 2] = [Dialect::Valkey, Dialect::Redis];
@@ -34,7 +34,7 @@ async fn ending_rollout_starts_no_task() {
     for dialect in DIALECTS {
         let fake = start(Some(dialect), |_, _, _| {});
         let job = abort(&job(&fake));
-        driver(Settings::default()).execute(&job).await.unwrap();
+        driver(RedisSettings::default()).execute(&job).await.unwrap();
         assert_unmoved(&job, "0-3,5-9");
         assert_eq!(fake.lock().unwrap().commands, [""; 0]);
     }
@@ -68,7 +68,7 @@ async fn wait_for_another_snapshot_is_reported() {
                 task.state = state;
             }
         });
-        let (job, driver) = (job(&fake), driver(Settings::default()));
+        let (job, driver) = (job(&fake), driver(RedisSettings::default()));
         let first = async {
             tokio::select! {
                 result = driver.execute(&job) => panic!("{result:?}"),
@@ -90,7 +90,8 @@ async fn endless_transfer_ends_the_attempt() {
     for (dialect, state) in [(Dialect::Valkey, "snapshotting"), (Dialect::Redis, "init-rdbchannel")] {
         let fake = start(Some(dialect), move |tasks, _, _| tasks.iter_mut().for_each(|task| task.state = state));
         let action_timeouts = ActionTimeouts { transfer: Duration::from_millis(300), ..ActionTimeouts::default() };
-        let settings = Settings { action_timeouts, migration_method: MethodSetting::Atomic, ..Settings::default() };
+        let settings =
+            RedisSettings { action_timeouts, migration_method: MethodSetting::Atomic, ..RedisSettings::default() };
         let driver = Redis::new(Arc::new(ConnectionPool::new(settings)));
         let result = timeout(TIMEOUT, driver.execute(&job(&fake))).await.unwrap();
         assert!(matches!(&result, Err(DriverError::Incomplete(reason)) if reason.contains(state)), "{result:?}");
@@ -106,7 +107,8 @@ async fn only_a_child_process_justifies_waiting_for_a_snapshot() {
     });
     fake.lock().unwrap().has_child = true;
     let action_timeouts = ActionTimeouts { fork: Duration::from_millis(300), ..ActionTimeouts::default() };
-    let settings = Settings { action_timeouts, migration_method: MethodSetting::Atomic, ..Settings::default() };
+    let settings =
+        RedisSettings { action_timeouts, migration_method: MethodSetting::Atomic, ..RedisSettings::default() };
     let (job, driver) = (job(&fake), Redis::new(Arc::new(ConnectionPool::new(settings))));
     let mut attempt = driver.execute(&job);
     assert!(timeout(Duration::from_secs(2), &mut attempt).await.is_err(), "the source is saving");
@@ -129,7 +131,8 @@ async fn child_of_a_failed_export_is_reported_as_a_stall() {
     fake.lock().unwrap().has_child = true;
     fake.lock().unwrap().is_migration_child = true;
     let action_timeouts = ActionTimeouts { fork: Duration::from_millis(300), ..ActionTimeouts::default() };
-    let settings = Settings { action_timeouts, migration_method: MethodSetting::Atomic, ..Settings::default() };
+    let settings =
+        RedisSettings { action_timeouts, migration_method: MethodSetting::Atomic, ..RedisSettings::default() };
     let driver = Redis::new(Arc::new(ConnectionPool::new(settings)));
     let result = timeout(TIMEOUT, driver.execute(&job(&fake))).await.unwrap();
     assert!(matches!(&result, Err(DriverError::Incomplete(reason)) if reason.contains("kill -USR1")), "{result:?}");
@@ -152,7 +155,7 @@ async fn queued_action_does_not_busy_poll_and_stops_on_abort() {
             task.state = "accumulate-buffer";
         }
     });
-    let driver = Arc::new(driver(Settings::default()));
+    let driver = Arc::new(driver(RedisSettings::default()));
     let (shared_driver, other) = (Arc::clone(&driver), job_with_ranges(&fake, &["1-3"]));
     let other = tokio::spawn(async move { shared_driver.execute(&other).await });
     while fake.lock().unwrap().commands.is_empty() {
@@ -174,7 +177,7 @@ async fn queued_action_reports_no_problem() {
             task.state = "accumulate-buffer";
         }
     });
-    let driver = Arc::new(driver(Settings::default()));
+    let driver = Arc::new(driver(RedisSettings::default()));
     let (shared_driver, other) = (Arc::clone(&driver), job_with_ranges(&fake, &["1-3"]));
     let other = tokio::spawn(async move { shared_driver.execute(&other).await });
     while fake.lock().unwrap().commands.is_empty() {
@@ -201,7 +204,7 @@ async fn inherited_task_with_unreachable_target_is_cancelled_or_reported() {
         let shards = &mut Arc::make_mut(&mut job.topology).shards;
         // Nothing listens on this port.
         shards.iter_mut().find(|shard| shard.id.as_str() == TARGET).unwrap().primary.port = 1;
-        let result = driver(Settings::default()).execute(&job).await;
+        let result = driver(RedisSettings::default()).execute(&job).await;
         let commands = fake.lock().unwrap().commands.clone();
         (result, commands)
     };
@@ -244,7 +247,7 @@ async fn hand_over_after_the_source_gave_up_is_reported() {
         let fake = start(Some(Dialect::Redis), |_, moved, _| moved.extend(super::job_slots()));
         fake.lock().unwrap().exports = vec![task(1, "0-3 5-9", state), task(2, "0-3", "completed")];
         let job = job(&fake);
-        driver(Settings::default()).execute(&job).await.unwrap();
+        driver(RedisSettings::default()).execute(&job).await.unwrap();
         assert_eq!(job.progress.pending_data_loss().map(|report| report.slots.to_string()), expected);
     }
 }
