@@ -179,7 +179,7 @@ impl Apply<'_> {
             let text = format!("note: {}", escape(&note));
             match output.format {
                 OutputFormat::Markdown => {
-                    output.text(&format!("> {}\n\n", slotkeeper_render::screen::inline(&note)))?
+                    output.text(&format!("> {}\n\n", slotkeeper_render::screen::inline(&note)))?;
                 }
                 OutputFormat::Table | OutputFormat::Wide => output.text(&wrap(&text, WIDTH - 2).join("\n  "))?,
                 OutputFormat::Json | OutputFormat::Jsonl | OutputFormat::Html => {}
