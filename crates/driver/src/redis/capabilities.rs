@@ -32,6 +32,7 @@ pub(super) struct Capabilities {
     pub disabled_commands: BTreeSet<&'static str>,
 }
 
+/// Each restart of a server adds an entry, so the cache is emptied at this size. It then fills again on demand.
 const CACHE_ENTRIES_MAX: usize = 1024;
 
 /// Caches each server's capabilities under its `run_id` from `INFO`. Later probes reuse only the available commands and

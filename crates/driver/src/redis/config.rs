@@ -1,4 +1,8 @@
 //! Driver configuration: credentials, TLS, per-server overrides and the address allowlist.
+//!
+//! The controller builds [`RedisSettings`] from its configuration file or from the flags of a command. For each
+//! connection, [`RedisSettings::access`] selects the credentials and TLS settings, and [`Networks::check`] decides
+//! whether the resolved address may be dialed.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -136,6 +140,7 @@ pub enum Origin {
 }
 
 impl Origin {
+    /// Returns the argument that fits this origin, such as the name of a setting or of a flag.
     pub(super) fn select<T>(self, for_file: T, for_flags: T) -> T {
         match self {
             Self::File => for_file,
@@ -214,6 +219,7 @@ impl RedisSettings {
         self.access_of(host, port).map_or_else(|| main.to_owned(), |access| ServerAccess::table(&access.servers))
     }
 
+    /// Returns the first override that matches a server.
     fn access_of(&self, host: &Host, port: u16) -> Option<&ServerAccess> {
         self.overrides.iter().find(|access| access.servers.iter().any(|servers| servers.contains(host, port)))
     }
@@ -274,6 +280,8 @@ impl Networks {
         Err(format!("{address} {reason}"))
     }
 
+    /// Returns whether `address` is one of the controller's own listeners. Any loopback address counts if the
+    /// controller listens on that port of a loopback address or of all addresses.
     fn is_own(&self, address: SocketAddr) -> bool {
         self.own.iter().any(|own| {
             let ip = own.ip().to_canonical();
@@ -318,6 +326,7 @@ pub struct AddressPattern {
     port: Option<u16>,
 }
 
+/// The host part of a pattern. A network matches only IP addresses, and the other two only names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Hosts {
     Network(Network),
@@ -362,6 +371,7 @@ impl FromStr for AddressPattern {
              cache-1.example.com or *.example.com"
             )
         };
+        // Split off the port. The outer `Option` tells whether there is a `[`, and the inner one whether a `]` follows.
         let (hosts, port) = match text.strip_prefix('[').map(|rest| rest.split_once(']')) {
             Some(Some((hosts, ""))) => (hosts, None),
             Some(Some((hosts, rest))) => (hosts, Some(rest.strip_prefix(':').ok_or_else(invalid)?)),

@@ -33,7 +33,8 @@ use crate::{Job, Reason};
 
 /// How long one confirmation waits for a node. The caller then probes the source and the target again.
 pub(crate) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
-/// After this time without any reply, other nodes are asked instead. The wait must fit into the life of a probe.
+/// After this time without any reply, `gather_quorum` asks further nodes. It is short because the caller acts on a
+/// probe, which becomes outdated meanwhile.
 const SILENCE_MAX: Duration = Duration::from_millis(100);
 /// A healthy replica needs about one round trip, so the first polls follow each other without a delay.
 const IMMEDIATE_POLLS: u32 = 8;
@@ -43,6 +44,7 @@ const POLL_INTERVAL: Interval =
 /// A distant controller first asks a replica this fraction of its round trip later than the primary. The replica then
 /// usually has the primary's offset, and a second round trip is saved.
 const HEAD_START_DIVISOR: u32 = 16;
+/// Tokio cannot sleep for less than this, so a shorter head start is skipped.
 const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 
 /// The nodes that could replace a primary and must therefore confirm what it receives.
@@ -56,9 +58,11 @@ pub(crate) struct Replicas<'a> {
 }
 
 impl<'a> Replicas<'a> {
-    /// Selects the replicas that `primary` lists, except those whose loss an operator has acknowledged. A replica that
-    /// the cluster marks as failed is left out if it is not in the topology, if another one remains, or if the
-    /// reviewers have accepted that this shard goes without it.
+    /// Selects the replicas that `primary` lists, except those whose loss an operator has acknowledged.
+    ///
+    /// A replica that the cluster marks as failed could return and be promoted with old data, so the move normally
+    /// waits for it. It is left out if it is not in the topology, if another replica is running, or if the plan's
+    /// reviewers have accepted that risk for the shard or for this replica.
     pub(crate) fn of(pool: &'a ConnectionPool, job: &'a Job, primary: &'a NodeProbe) -> Self {
         let entries = primary.replicas_of(&primary.id);
         let locate = |entry: &NodeEntry| match find_node(job, &entry.id) {
@@ -92,6 +96,8 @@ impl<'a> Replicas<'a> {
         let mut checkpoint = self.primary.checkpoint.clone();
         let asked_at = Instant::now();
         let (info, positions) = futures::try_join!(self.read_replication(&self.primary.node), self.read_positions())?;
+        // The replication ID differs from that of the probe, so the offsets cannot be compared. The caller probes
+        // again.
         let Some(offset) = parse_offset(&info, &checkpoint, "master_repl_offset") else {
             let reason = format!("{} has begun a new replication stream", self.primary.node);
             return Err(NodeError::Transient(reason.into()));
@@ -100,6 +106,7 @@ impl<'a> Replicas<'a> {
         let info = info.as_str();
         let mut waits = Vec::new();
         for (node, position) in self.nodes.iter().zip(positions) {
+            // The only copy must confirm even if it cannot be elected.
             let is_required = self.needs_copy && self.nodes.len() == 1;
             let wait = self.wait_for_offset(node, (position, asked_at), &checkpoint, is_required);
             waits.push(async move { self.explain(node, wait.await, info).await });
@@ -132,6 +139,8 @@ impl<'a> Replicas<'a> {
 
     /// Polls `node` until it has `checkpoint`, for at most [`CONFIRM_TIMEOUT`]. Unless `is_required`, does not wait for
     /// a node that cannot be elected.
+    ///
+    /// The pair is the replica's first reply, and the time from which the wait counts.
     async fn wait_for_offset(
         &self,
         node: &Node,
@@ -165,6 +174,8 @@ impl<'a> Replicas<'a> {
         }
     }
 
+    /// Returns whether the replica would stand for election if its primary failed now. It would not if its settings
+    /// forbid that, or if its link has been down for too long.
     async fn is_electable(&self, node: &Node) -> Result<bool, ConnectionError> {
         let conn = self.pool.shared(&self.job.cluster, node).await?;
         let queries = ELECTION_SETTINGS.map(|name| command(&["CONFIG", "GET", name]));
@@ -212,8 +223,10 @@ impl<'a> Replicas<'a> {
         let voters =
             self.primary.slot_owners().filter(|entry| !entry.myself && !is_loss_acknowledged(self.job, &entry.id));
         let mut voters: Vec<_> = voters.collect();
-        // The primary itself is the remaining part of the majority.
+        // With the primary, there are `voters.len() + 1` voters. Its own view counts, so this many others complete a
+        // majority.
         let missing = voters.len().div_ceil(2);
+        // Ask healthy nodes first.
         voters.sort_by_key(|entry| !entry.is_healthy());
         let mut queries = Vec::new();
         for node in voters.into_iter().filter_map(|entry| find_node(self.job, &entry.id)) {
@@ -234,7 +247,10 @@ impl<'a> Replicas<'a> {
         unknown.map_or(Ok(()), |slot| Err(Lag::Behind(format!("it has not learned the owner of slot {slot}"))))
     }
 
-    /// Describes why `replica` has not confirmed. `info` is the primary's `INFO replication`.
+    /// Passes a confirmation on, and turns a lag into an error. `info` is the primary's `INFO replication`.
+    ///
+    /// A replica in a full sync is not at fault, so its error reports the progress of the sync. A replica that still
+    /// waits for the snapshot shows only a link that is down, and the primary's `info` reveals the sync.
     async fn explain(
         &self,
         replica: &Node,
@@ -250,6 +266,7 @@ impl<'a> Replicas<'a> {
         Err(NodeError::Transient(reason.or_remedy(Remedy::AwaitSync)))
     }
 
+    /// Returns the error for a lagging replica. Its remedy offers a fix, or else a way to go on without the replica.
     fn lag_error(&self, replica: &Node, what: &str, lag: &Lag) -> NodeError {
         let primary = &self.primary.node;
         let fix = match lag {
@@ -319,6 +336,7 @@ fn check_position(info: &str, checkpoint: &Checkpoint) -> Result<(), Lag> {
 /// A replica's reply to `INFO replication`.
 type Position = Result<String, ConnectionError>;
 
+/// How the wait for one replica has ended without an error.
 #[derive(PartialEq, Eq)]
 enum Confirmation {
     Given,
@@ -329,6 +347,7 @@ enum Confirmation {
 /// Why a node has not confirmed.
 #[derive(Debug, thiserror::Error)]
 enum Lag {
+    /// The node has replied, but lacks the offset or the slots. The text says how.
     #[error("{0}")]
     Behind(String),
     #[error("its replication link is down")]

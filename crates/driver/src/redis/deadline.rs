@@ -7,6 +7,9 @@
 //!
 //! Each command therefore runs in a Lua script that returns `TRYAGAIN` if it starts too late. No deadline applies if
 //! the server rejects scripts or does not report its clock, or to `SETSLOT` on Valkey.
+//!
+//! A deadline is a time on the server's own clock. It is derived from a *probe*, a recent reading of that server which
+//! includes its clock, so the controller's clock need not agree.
 
 use std::time::Duration;
 
@@ -135,6 +138,8 @@ pub(crate) async fn pipeline_asking(
     send(conn, deadline_ms, commands, true).await
 }
 
+/// Sends each command in its own deadline script, and returns one reply per command. If the server refuses any script,
+/// all commands are sent again without a deadline, so they must be safe to repeat.
 async fn send(
     conn: &Connection,
     deadline_ms: u64,
@@ -154,6 +159,7 @@ async fn send(
     pipeline(conn, commands, asking).await
 }
 
+/// Sends `commands`, each after `ASKING` if `asking` is set. The replies to `ASKING` are dropped.
 async fn pipeline(conn: &Connection, commands: Vec<Cmd>, asking: bool) -> Result<Vec<Reply>, ConnectionError> {
     if !asking {
         return conn.pipeline(commands, conn.timeout()).await;
@@ -162,6 +168,7 @@ async fn pipeline(conn: &Connection, commands: Vec<Cmd>, asking: bool) -> Result
     Ok(conn.pipeline(prefixed, conn.timeout()).await?.into_iter().skip(1).step_by(2).collect())
 }
 
+/// Builds the `EVAL` that passes the deadline and the words of `inner` to `script`.
 fn wrap(script: &str, inner: &Cmd, deadline_ms: u64) -> Cmd {
     let mut eval = command(&["EVAL", script, "0"]);
     eval.arg(deadline_ms);

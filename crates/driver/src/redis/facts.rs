@@ -53,7 +53,7 @@ pub(super) const REQUIRED_COMMANDS: [&str; 24] = [
 /// Redis 8 lists this data type as a module. No operator loads it, and the checks of the data format cover it.
 const BUILT_IN_MODULE: &str = "vectorset";
 
-/// Returns the command name, including its subcommand.
+/// Returns the name, with its subcommand, of an entry of `REQUIRED_COMMANDS`.
 pub(super) fn command_of(words: &str) -> String {
     let has_subcommand = ["CLUSTER", "MEMORY", "CLIENT"].iter().any(|name| words.starts_with(name));
     let length = if has_subcommand { 2 } else { 1 };
@@ -78,6 +78,7 @@ pub(super) fn of(fields: &Info<'_>, settings: &BTreeMap<&'static str, String>) -
         server: server.to_owned(),
         version: version.unwrap_or_default().to_owned(),
         cluster: fields.get("cluster_enabled").map(|value| value == "1"),
+        // An empty server has the section but no line in it. Without the section, the count is unknown.
         keys: (keys > 0 || fields.text.contains("# Keyspace")).then_some(keys),
         ops_per_second: number("instantaneous_ops_per_sec").unwrap_or(0),
         subscriptions: number("pubsub_channels").unwrap_or(0).saturating_add(number("pubsub_patterns").unwrap_or(0)),
@@ -108,6 +109,7 @@ fn parse_role(fields: &Info<'_>) -> ReplicationRole {
         Some("slave") => ReplicationRole::Replica(ReplicaFacts {
             is_linked: fields.get("master_link_status") == Some("up"),
             upstream: fields.upstream(),
+            // The lag needs the primary's offset, which this reply does not have.
             lag_bytes: None,
             link_lost_ms: fields.get("master_link_down_since_seconds").and_then(|_| link_lost_ms(fields.text)),
         }),

@@ -23,25 +23,32 @@ use super::probe::{NodeError, NodeProbe, probe_primary};
 use crate::memory::{Memory, UNMEASURED_GROWTH};
 use crate::{Job, Reason};
 
-/// Batches may use one part in this many of the free memory before it is read again, even if their keys grow a lot.
+/// The allowance is the free memory divided by this. Keys can take more memory on the target than on the source, by up
+/// to the factor `UNMEASURED_GROWTH`. Even then, one allowance fills only a third of the free memory.
 const ALLOWANCE_DIVISOR: u64 = 3 * UNMEASURED_GROWTH.percent as u64 / 100;
-/// A batch of this size fits into the margin, even if its keys grow a lot.
+/// The size limit of a batch never falls below this. Even if its keys grow a lot, such a batch fits into the *margin*,
+/// the memory that must stay free on every target.
 const SMALL_BATCH_BYTES: u64 = 16 << 10;
+/// An allowance expires after this time, because clients also write to the target.
 const ALLOWANCE_LIFETIME: Duration = Duration::from_millis(200);
 
 /// The memory that the batches of all actions may use on one target.
 #[derive(Debug, Default)]
 pub(crate) struct Headroom {
     allowance: Mutex<Allowance>,
-    /// The allowance at the last reading of the target's memory.
+    /// The allowance at the last reading of the target's memory, which limits the size of a batch. It is 0 before the
+    /// first reading, and `u64::MAX` if no limit applies.
     share_bytes: AtomicU64,
 }
 
+/// What is left of the last reading.
 #[derive(Debug, Default)]
 pub(super) struct Allowance {
+    /// How many bytes of keys may still be sent without a new reading.
     bytes: u64,
     /// The actions that spread a full cache, and need no allowance.
     exempt_actions: Vec<ActionId>,
+    /// `None` before the first reading, which compares as expired.
     expires_at: Option<Instant>,
 }
 
@@ -78,10 +85,12 @@ impl Headroom {
             allowance.bytes = allowance.bytes.saturating_sub(bytes);
             return Ok(None);
         }
+        // The allowance has expired or is used up. The lock stays held, so that only one batch reads the memory.
         let Some(memory) = read_memory(pool, job, &target.node).await? else {
             self.share_bytes.store(u64::MAX, Ordering::Relaxed);
             return Ok(None);
         };
+        // An empty payload needs only the margin.
         let margin_bytes = memory.facts.needed_bytes(Payload::default());
         let share_bytes = memory.facts.free_bytes().saturating_sub(margin_bytes) / ALLOWANCE_DIVISOR;
         self.share_bytes.store(share_bytes, Ordering::Relaxed);
@@ -94,6 +103,8 @@ impl Headroom {
             self.share_bytes.store(u64::MAX, Ordering::Relaxed);
             return Ok(None);
         }
+        // The batch exceeds a whole allowance, so memory is short. Apply the exact rule to this batch, with the growth
+        // that was measured. The returned guard keeps others from counting on the same free memory.
         let payload = Payload {
             bytes: job.memory.growth.unwrap_or(Growth::NONE).apply(bytes),
             largest_key_bytes: key_bytes.iter().copied().max().unwrap_or(0),
@@ -105,23 +116,28 @@ impl Headroom {
     }
 }
 
+/// Returns whether the target can evict keys, and the operator has not accepted that with the acknowledgement `memory`.
 pub(super) fn needs_check(job: &Job, target: &NodeProbe) -> bool {
     target.may_evict() && !job.has_ack(&FindingCode::Memory.into())
 }
 
-/// Returns whether `slot` belongs to a full cache, and loses no memory by the action.
+/// Returns whether the recorded owner of `slot` is a full cache, and the slot gets no less memory on `target`. Clients
+/// fill every server of such a cache, so the move does not cause its evictions. Returns `false` if the owner cannot be
+/// read.
 pub(super) async fn is_exempt(pool: &ConnectionPool, job: &Job, slot: Slot, target: &Memory) -> bool {
     let owner = job.topology.table.owner(slot);
     let Some(shard) = job.topology.shards.iter().find(|shard| Some(&shard.id) == owner) else { return false };
     let Ok(primary) = probe_primary(pool, job.into(), shard, &shard.primary.id, &[]).await else { return false };
     let Ok(Some(owner)) = read_memory(pool, job, &primary.node).await else { return false };
     match job.memory.slot_counts.filter(|_| owner.run_id != target.run_id) {
+        // A move to another server: compare the `maxmemory` per slot before and after the plan.
         Some(counts) => owner.facts.is_relieved_by(&target.facts, counts),
-        // The slot ends where it began.
+        // A repair or a return to the owner: the slot ends where it began.
         None => owner.facts.is_full_cache(),
     }
 }
 
+/// Returns why `target` cannot take `payload` without evictions, or `None` if it can.
 pub(super) fn find_shortage(target: &Memory, payload: Payload) -> Option<Reason> {
     if target.facts.has_room_for(payload) {
         return None;

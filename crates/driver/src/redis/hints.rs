@@ -6,6 +6,8 @@
 //!
 //! An action *stalls* while it makes no progress. [`report_wait`] shows the reason after a few seconds, and
 //! [`stall_timeout`] says when the attempt fails.
+//!
+//! A rollout is *ending* while it is aborted or rolled back. It then cannot be resumed, so its hints differ.
 
 use slotkeeper_core::domain::{Condition, Continuation, Node, NodeId, Remedy, Slot, ranges_of};
 use tokio::time::{Duration, Instant};
@@ -32,6 +34,7 @@ pub(crate) fn big_key() -> Remedy {
     Remedy::ShrinkKey.or(Remedy::AcceptBigKey)
 }
 
+/// Returns the remedy for a failed call. There is none if another leader or slotkeeper has taken over.
 pub(crate) fn for_connection_error(error: &ConnectionError) -> Option<Remedy> {
     match error {
         ConnectionError::Unreachable { .. } | ConnectionError::Lost { .. } => Some(unreachable_node()),
@@ -47,6 +50,7 @@ pub(crate) fn for_connection_error(error: &ConnectionError) -> Option<Remedy> {
 /// Returns the remedy for a server's error reply. `tables` names the configuration tables that define the controller's
 /// ACL user, if they are known.
 pub(crate) fn for_error_reply(reply: &ErrorReply, tables: Vec<String>) -> Option<Remedy> {
+    // `MIGRATE` quotes the target's error inside its own, so search the text and not only the code.
     let mentions = |word: &str| reply.text().contains(word);
     if reply.is_denied() || mentions("NOAUTH") || mentions("WRONGPASS") || mentions("NOPERM") {
         Some(Remedy::GrantPermissions(tables))
@@ -77,6 +81,7 @@ pub(crate) fn for_obstacle(obstacle: &Obstacle<NodeId>) -> Remedy {
     }
 }
 
+/// Returns the remedy for a slot that another tool, such as `redis-cli`, has opened.
 fn for_other_tool() -> Remedy {
     Remedy::AwaitOtherTool.or(Remedy::AbortAndRepair)
 }
@@ -86,7 +91,8 @@ pub(crate) fn for_conflict(owner: &Node, other: &Node) -> Remedy {
     Remedy::ChooseValues { owner: Box::new(owner.clone()), other: Box::new(other.clone()) }
 }
 
-/// Adds the way back to the reason why a half-moved slot cannot move forward.
+/// Adds the choice of returning the moved keys to the reason why a half-moved slot cannot move forward. If the reason
+/// already offers an acknowledgement, that offer stays beside the new one.
 pub(crate) fn offer_return(reason: &Reason) -> Reason {
     if reason.offers_ack() {
         Reason::new(&reason.message, merge_remedies([reason.remedy.clone(), Some(Remedy::ReturnKeys)]))
@@ -133,6 +139,7 @@ pub(crate) fn stall_timeout(pool: &ConnectionPool, job: &Job) -> Duration {
 pub(crate) fn report_wait(job: &Job, since: Instant, reason: impl FnOnce() -> Reason) {
     if since.elapsed() >= REPORT_AFTER {
         let continuation = if is_ending(job) { Continuation::RolloutEnds } else { Continuation::ActionContinues };
+        // A full sync that advances counts as progress of the action that waits for it.
         let progressed_at =
             job.progress.last_sync_wait(job.action.id).map_or(since, |sync| sync.progressed_at.max(since));
         job.progress.set_waiting_since(
@@ -167,8 +174,8 @@ pub(crate) fn add_continuation(job: &Job, error: DriverError) -> DriverError {
     }
 }
 
-/// Returns whether the rollout is aborting or rolling back. Unlike [`Job::is_ending`], this can also be true for
-/// rollback jobs.
+/// Returns whether the rollout is aborting or rolling back. [`Job::is_ending`] is true only for a forward job that this
+/// interrupts. This function is also true for the jobs that undo actions.
 fn is_ending(job: &Job) -> bool {
     job.ending || job.progress.is_ending()
 }

@@ -30,13 +30,16 @@ pub(super) fn parse_data_bytes(info: &Info<'_>) -> Option<u64> {
     Some(overheads.fold(info.number("used_memory")?, u64::saturating_sub))
 }
 
+/// Returns the number of keys with a TTL in all databases, from lines such as `db0:keys=5,expires=2,avg_ttl=0`.
 pub(super) fn count_expiring_keys(info: &Info<'_>) -> u64 {
     let counters = info.numbered("db").flat_map(|counters| counters.split(','));
     counters.filter_map(|counter| counter.strip_prefix("expires=")?.parse().ok()).fold(0, u64::saturating_add)
 }
 
+/// Returns `None` if the server does not report `used_memory` or `maxmemory`. Other missing figures count as zero.
 pub(super) fn parse_memory_facts(info: &Info<'_>) -> Option<MemoryFacts> {
     let number = |name| info.number(name).unwrap_or(0);
+    // Arriving keys also fill the replication backlog, which can grow until it has its configured size.
     let backlog_max_bytes = if number("repl_backlog_active") > 0 { number("repl_backlog_size") } else { 0 };
     Some(MemoryFacts {
         used_bytes: info.number("used_memory")?,

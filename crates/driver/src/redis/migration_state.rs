@@ -1,8 +1,11 @@
 //! The state that concurrent key-by-key migrations and repairs share, such as locks and learned batch sizes.
 //!
 //! The Redis driver has one [`MigrationState`], which exists only in the leader's memory and is cleared when its Raft
-//! term ends. Most of it is kept per target node, because several actions can move slots to one target. A node *claims*
-//! slots when it makes itself their owner, and a *veto* tells other primaries of a claim in advance.
+//! term ends. Most of it is kept per target node, because several actions can move slots to one target.
+//!
+//! A node *claims* slots when it makes itself their owner, and then broadcasts all of its slots. Just before, the
+//! driver places a *veto*: it names the target as the owner of one of these slots on other primaries. They then refuse
+//! to elect a replica of the source that has missed the claim and would win the slots back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -30,13 +33,17 @@ pub(crate) struct MigrationState {
     exports: Mutex<BTreeMap<(ClusterName, ShardId), Weak<Export>>>,
 }
 
-/// Lets one action at a time claim slots on a node, because the broadcast of one claim would void the veto of another.
+/// Lets one action at a time claim slots on a node. The broadcast of one action's claim lacks the slot of another
+/// action's veto, and would cancel that veto. The value is the wait that the node's claims are in, if any.
 pub(crate) type ClaimLock = tokio::sync::Mutex<Option<EpochWait>>;
 
-/// The wait of a target's claims for other nodes to learn its config epoch.
+/// The wait of a target's claims for other nodes to learn its config epoch. A veto works only once they know that this
+/// epoch exceeds the source's.
 #[derive(Debug)]
 pub(crate) struct EpochWait {
+    /// When the wait began.
     pub(crate) since: Instant,
+    /// When the driver last tried to spread the epoch.
     pub(crate) announced_at: Instant,
 }
 
@@ -54,12 +61,15 @@ impl MigrationState {
         export
     }
 
+    /// Returns whether any action still holds a result of [`Self::begin_export`] for `shard`.
     pub(crate) fn is_exporting(&self, job: &Job, shard: &ShardId) -> bool {
         let key = (job.cluster.clone(), shard.clone());
         self.exports.lock().get(&key).is_some_and(|export| export.strong_count() > 0)
     }
 
     /// Forgets the state of the term that has ended.
+    ///
+    /// `exports` needs no clearing, because each entry lapses when its actions are dropped.
     pub(crate) fn clear(&self) {
         self.in_doubt.slots.lock().clear();
         self.batch_sizes.0.lock().clear();

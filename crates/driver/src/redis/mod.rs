@@ -12,6 +12,10 @@
 //! [`protocol`] is the pure state machine for migrating one slot. `keys` sends `MIGRATE`, `confirm` waits for replicas,
 //! and `conn` manages connections. `ARCHITECTURE.md` lists the layers, and `docs/internals/redis-protocol.md` explains
 //! the safety rules.
+//!
+//! An error tells the executor how to go on. After `DriverError::Incomplete`, the action stays in flight and is called
+//! again, so its state is kept. Any other result ends the attempt. A *stop* asks a move to end early, for example for a
+//! pause. The move then succeeds, and reports the slots that it has left on the source.
 
 mod actions;
 mod capabilities;
@@ -99,8 +103,11 @@ pub struct Redis {
     pool: Arc<ConnectionPool>,
     servers: Servers,
     migrations: MigrationState,
+    /// Selects the atomic migration protocol (*dialect*) that two servers share, if any.
     dialects: DialectCache,
+    /// The shards that take part in an atomic transfer.
     busy: Arc<BusyShards>,
+    /// The nodes on which the driver has turned off `cluster-allow-replica-migration`, and must turn it on again.
     suspensions: Suspensions,
     /// The state of each cluster's most recent plan.
     plans: Mutex<BTreeMap<ClusterName, PlanState>>,
@@ -111,6 +118,7 @@ pub struct Redis {
 struct PlanState {
     plan: PlanId,
     limiter: Arc<ByteRateLimiter>,
+    /// The pairs of shards between which atomic migration has failed.
     failed_routes: Arc<FailedRoutes>,
     /// The state of incomplete actions, keyed by action and whether it is a rollback.
     retries: BTreeMap<(ActionId, bool), RetryState>,
@@ -148,6 +156,10 @@ impl Redis {
     }
 
     /// Executes the action, and watches the sources of its half-moved slots until its next attempt begins.
+    ///
+    /// A half-moved slot has keys on both nodes, and clients find the moved ones only through the source's `ASK`
+    /// redirects. A promoted replica of the source does not redirect. The watch notices such a promotion and sets
+    /// `MIGRATING` again.
     async fn execute_watched(&self, job: &Job) -> Result<(), DriverError> {
         let loss_check = self.loss_check(job);
         let result = tokio::select! {
@@ -164,6 +176,7 @@ impl Redis {
         result
     }
 
+    /// Runs the action, or undoes it if the job is a rollback.
     async fn execute_action(&self, job: &Job) -> Result<(), DriverError> {
         let find_shard = |id: &ShardId| probe::shard(&job.topology, id);
         let is_rollback = job.direction == Direction::Back;
@@ -208,10 +221,12 @@ impl Redis {
             ActionKind::Promote { shard: id, from, to } => {
                 let (from, to) = if is_rollback { (to, from) } else { (from, to) };
                 let shard = find_shard(id)?;
+                // The reviewers have accepted that `to` is no replica, and takes over with whichever keys it has.
                 if !is_rollback && job.accepts(&Risk::DetachedReplica(to.clone())) {
                     return self.inherit_slots(job, shard, from, to).await;
                 }
                 promotion::promote(&self.pool, job, shard, from, to).await?;
+                // The new primary briefly seems to have no replicas. Keep those of other shards from migrating to it.
                 Box::pin(self.suspensions.hold_spares(&self.pool, job, shard, to)).await;
                 Ok(())
             }
@@ -230,6 +245,7 @@ impl Redis {
         match repair {
             NodeRepair::Meet => membership::meet(&self.servers, job, node).await,
             NodeRepair::Forget => Ok(self.servers.forget_ghost(&guard, &job.topology, node).await?),
+            // The node holds keys in slots that it does not own.
             NodeRepair::CollectKeys | NodeRepair::DiscardKeys => {
                 let collection = KeyCollection {
                     pool: &self.pool,
@@ -245,6 +261,7 @@ impl Redis {
             NodeRepair::Reattach => {
                 let (shard, replica) = find_member(job, node)?;
                 roles::set_replica_of(&self.pool, job, node, shard).await?;
+                // No repair may change the owner of a slot until the primary knows that the replica follows it.
                 let claims = self.migrations.repair_locks.get(&job.cluster);
                 let exclusive = claims.lock().await;
                 self.servers.confirm_reattachment(&guard, &job.topology, replica, &shard.primary).await?;
@@ -264,6 +281,7 @@ impl Redis {
     ) -> Result<(), DriverError> {
         /// A server takes this many slots within the deadline of one pipeline.
         const CLAIMS_MAX: usize = 512;
+        // An assignment works between shards, so present each of the two nodes as a shard of its own.
         let isolate = |node: &Node| TopologyShard { primary: node.clone(), replicas: Vec::new(), ..shard.clone() };
         let lost = isolate(find_member(job, from)?.1);
         let heir = isolate(find_member(job, to)?.1);
@@ -282,7 +300,9 @@ impl Redis {
         slots: &[Slot],
     ) -> Result<(), DriverError> {
         let loss_check = self.loss_check(job);
+        // A shard that loses its last slot would become a replica of the target, unless that is turned off first.
         self.suspensions.prepare_move(&self.pool, job, from, slots).await;
+        // The timer starts after the first hand-over, and limits for how long the hand-over is repeated.
         let mut repetition = None;
         let unmoved = loop {
             let unmoved = self.hand_over(job, (from, to), slots, &loss_check).await?;
@@ -322,12 +342,15 @@ impl Redis {
         if result.is_err() && Box::pin(self.recover(job, from, to, slots)).await? {
             result = Box::pin(self.migrate(job, (from, to), slots, loss_check)).await;
         }
+        // A move that has failed leaves its slots on the source. Check that they have lost no keys.
         if matches!(result, Err(DriverError::Failed(_))) {
             check_returned(&self.pool, job, (from, to), slots, loss_check).await;
         }
         result
     }
 
+    /// Waits until the ownership of `slots` would survive a failover of `owner`, and checks for lost keys. `former` is
+    /// the shard that gave them up, if any.
     async fn complete(
         &self,
         job: &Job,
@@ -350,6 +373,8 @@ impl Redis {
         let Some(recovery) = Recovery::find(&self.pool, job, from, to, slots).await else { return Ok(false) };
         let node = &recovery.from.primary;
         info!(cluster = %job.cluster, action = %job.action.id, %node, "recovering slots from a former primary");
+        // The former primary was the target when the action began. If it has restarted or been promoted since, only
+        // `appendfsync always` (`has_reloaded`) shows that it still has the keys.
         if let Some(before) = job.checkpoint.as_ref().filter(|before| before.node == node.id)
             && !recovery.former.checkpoint.continues(before)
             && !recovery.former.checkpoint.has_reloaded(before)
@@ -361,7 +386,8 @@ impl Redis {
         // slots on the former primary.
         let stop = StopSignal::default();
         let mut job = Job { direction: Direction::Back, ending: false, stop, checkpoint: None, ..job.clone() };
-        // The job can be older than the failover. The target's keys in these slots then are not stray keys.
+        // The job can be older than the failover, so record it here. Otherwise the keys that the new primary has
+        // replicated in these slots would be taken for stray keys, which keep a slot from being opened.
         job.failed_over.insert(recovery.from.id.clone());
         let job = &job;
         let incomplete = |reason: &Reason| {
@@ -416,6 +442,7 @@ impl Redis {
             Ok(AtomicOutcome::Stopped { unmoved }) => Ok(unmoved),
             Ok(AtomicOutcome::Classic) => {
                 let result = self.move_by_key(job, shards, slots, loss_check).await;
+                // An earlier attempt may have used atomic migration, and its hand-over has not been checked yet.
                 if job.resumed && !matches!(result, Err(DriverError::Incomplete(_))) {
                     self.dialects.check_earlier_hand_over(&self.pool, job, shards, slots).await;
                 }
@@ -445,6 +472,7 @@ impl Redis {
         }
     }
 
+    /// Returns the action's evidence about lost keys, which lasts across its attempts.
     fn loss_check(&self, job: &Job) -> Arc<LossCheck> {
         self.with_plan(job, |state| Arc::clone(state.loss_checks.entry(loss_check_key(job)).or_default()))
     }
@@ -470,6 +498,7 @@ impl Redis {
         }
     }
 
+    /// Runs classic migration. Keeps its state for the next attempt if this one is incomplete.
     async fn move_by_key(
         &self,
         job: &Job,

@@ -35,6 +35,9 @@ pub(crate) enum UnsafeClaim<N> {
 
 /// Checks that `claimant` can take a slot without deleting keys. `states` holds the state of the slot on every probed
 /// node. An owner that was not probed fails the check, unless `is_exempt` returns `true` for it.
+///
+/// Each state is the view of one node, `me`: whom it sees as the owner, its own flag and its own key count. `N` is a
+/// node ID, or a stand-in for one in the model tests.
 pub(crate) fn check_claim<N: Clone + Eq>(
     claimant: &N,
     states: &[SlotState<N>],
@@ -42,6 +45,8 @@ pub(crate) fn check_claim<N: Clone + Eq>(
 ) -> Result<(), UnsafeClaim<N>> {
     for state in states {
         let Some(owner) = state.owner.as_ref().filter(|owner| *owner != claimant) else { continue };
+        // An owner that was probed is judged only by its own state. It must be empty, and `MIGRATING` to the claimant,
+        // which makes it redirect new keys instead of storing them.
         if *owner == state.me {
             if state.keys > 0 || state.flag != Some(Flag::Migrating(claimant.clone())) {
                 return Err(UnsafeClaim::NotMigrated(owner.clone()));
@@ -90,8 +95,8 @@ pub(crate) async fn authorize_claim(
     Ok(())
 }
 
-/// Makes `loser` import `slots` from `winner` instead of claiming them. `DELSLOTS` keeps the keys, and an importing
-/// node ignores the gossip that would make it delete them.
+/// Resolves a slot with two owners: makes `loser` import `slots` from `winner` instead of claiming them. `DELSLOTS`
+/// keeps the keys, and an importing node ignores the gossip that would make it delete them.
 pub(crate) async fn withdraw_claim(
     pool: &ConnectionPool,
     job: &Job,
@@ -99,7 +104,8 @@ pub(crate) async fn withdraw_claim(
     winner: &NodeProbe,
     slots: &[Slot],
 ) -> Result<(), NodeError> {
-    // A node that is off the cluster bus still knows a promoted `winner` as a replica, and cannot name it in `SETSLOT`.
+    // A node that is cut off from the cluster bus still knows a promoted `winner` as a replica, and `SETSLOT` accepts
+    // only primaries. Name the former primary of `winner` then, unless that is `loser` itself.
     let owner = match loser.entry(&winner.id).and_then(NodeEntry::followed_primary) {
         Some(former) if *former != loser.id => former,
         _ => &winner.id,
@@ -157,7 +163,8 @@ fn is_superseded(probes: &[&NodeProbe], node: &NodeId, slot: Slot) -> bool {
     probes.iter().any(|probe| probe.owns(slot) && Some(probe.config_epoch()) > epoch)
 }
 
-/// Returns whether the operator has declared `node` lost with `--lost`.
+/// Returns whether the operator declared `node` lost with `--lost` when requesting the plan. That includes all nodes of
+/// the shard whose slots this action assigns to another.
 fn is_declared_lost(job: &Job, node: &NodeId) -> bool {
     let replaced = match &job.action.kind {
         ActionKind::AssignSlots { from, .. } => from.as_ref(),
@@ -169,6 +176,7 @@ fn is_declared_lost(job: &Job, node: &NodeId) -> bool {
     })
 }
 
+/// Returns whether the operator has given up `node`, either in the plan or by an acknowledgement during the rollout.
 pub(crate) fn is_loss_acknowledged(job: &Job, node: &NodeId) -> bool {
     is_declared_lost(job, node) || job.has_ack(&Ack::LostNode(node.clone()))
 }

@@ -6,6 +6,9 @@
 //!
 //! The recorded topology can lag behind a failover, so actions get their probes from [`probe_primary`], which finds the
 //! node that is the shard's primary now.
+//!
+//! A *config epoch* is the number by which Redis decides between two claims for a slot: the higher one wins. A promoted
+//! replica gets a new one. *Recorded* slots are those that the controller's topology assigns to a shard.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -73,6 +76,7 @@ impl NodeError {
 impl From<ConnectionError> for NodeError {
     fn from(error: ConnectionError) -> Self {
         let reason = Reason::new(error.to_string(), hints::for_connection_error(&error));
+        // The next leader repeats the action, so stepping down needs no operator.
         if error.is_transient() || error == ConnectionError::SteppedDown {
             Self::Transient(reason)
         } else {
@@ -243,10 +247,11 @@ impl NodeProbe {
 
     /// Returns whether the server has never been promoted from replica to primary since its process started.
     pub(crate) fn was_never_promoted(&self) -> bool {
+        // `history` ends with `second_repl_offset`, which is -1 until a promotion.
         self.history.ends_with(" -1")
     }
 
-    /// Describes how this node came to be the primary after `earlier`, which it does not continue.
+    /// Describes the failover or restart that has happened since `earlier`, a checkpoint of the shard's primary.
     pub(crate) fn describe_change(&self, topology: &Topology, earlier: &Checkpoint) -> String {
         if self.id != earlier.node {
             format!("{} failed over to {}", find_address(topology, &earlier.node), self.node)
@@ -268,8 +273,11 @@ impl NodeProbe {
         member_ids(shard).iter().all(is_replica)
     }
 
-    /// Returns a primary of `shard` that has a higher config epoch than this node according to `witness`. A replica
-    /// that was reset can have such an epoch too, but it has no slots, and `witness` leaves this node all of its own.
+    /// Returns the node that has replaced this one according to `witness`, the `CLUSTER NODES` output of any node. That
+    /// is another primary of `shard` with a higher config epoch.
+    ///
+    /// A replica that was reset also appears as a primary, and can have such an epoch. It has no slots, however, and
+    /// `witness` still attributes to this node all the slots that it claims. Such a node is no successor.
     fn successor<'v>(&self, witness: &'v Reading, shard: &TopologyShard) -> Option<&'v NodeEntry> {
         let keeps_slots = || {
             let entries = witness.entry(&self.id).zip(self.own_entry());
@@ -324,6 +332,8 @@ impl NodeProbe {
     /// (`clusterBumpConfigEpochWithoutConsensus` in Redis 7.0).
     #[must_use]
     pub fn would_win_against(&self, other: &Self) -> bool {
+        // This node must know the current epoch of `other`, or it could raise its own too little. With equal epochs, it
+        // might not raise its own at all.
         self.epoch_of(&other.id) >= other.config_epoch() && self.config_epoch() != other.config_epoch()
     }
 
@@ -332,6 +342,8 @@ impl NodeProbe {
         self.epoch_of(&other.id) > self.config_epoch()
     }
 
+    /// Returns whether this node has waited too long for a `PONG` from `node`. `ping_sent_ms` is 0 if no ping is
+    /// pending.
     fn is_ping_overdue(&self, node: &NodeEntry) -> bool {
         self.clock_ms.is_some_and(|now| node.ping_sent_ms > 0 && node.ping_sent_ms + PING_OVERDUE_MS < now)
     }
@@ -496,6 +508,8 @@ async fn probe_member(
             let expected = node.id.clone();
             return Err(ConnectionError::OtherNode { address, expected, found: probe.id }.into());
         }
+        // If the server has restarted, look for the keys that were last moved to it, and note in the checkpoint whether
+        // it has kept them.
         if probe.is_primary {
             pool.last_keys.examine(&conn, &mut probe.checkpoint).await?;
         }
@@ -517,6 +531,7 @@ fn explain_missing_primary(
     results: Vec<(&Node, Result<NodeProbe, NodeError>)>,
 ) -> NodeError {
     let mut messages = Vec::new();
+    // The outer `Option` tells whether a remedy has been chosen. The inner one is `None` if that error has no remedy.
     let mut remedy = None;
     let mut is_permanent = true;
     for (node, result) in results {

@@ -26,6 +26,9 @@ pub(super) fn can_be_elected(info: &str, settings: &BTreeMap<&str, String>) -> b
         return false;
     }
     let number = |value: Option<&String>| value?.parse::<i64>().ok();
+    // A replica does not stand if its link has been down for longer than the node timeout times the validity factor,
+    // plus one node timeout and one ping period. The result is `None` if the link is up, a value is unknown, or the
+    // factor is 0, which turns the rule off.
     let is_outdated = || {
         let down_s: i64 = field(info, "master_link_down_since_seconds")?.parse().ok()?;
         let factor = number(factor).filter(|factor| *factor > 0)?;
@@ -49,7 +52,8 @@ impl SyncWait {
         Self { seen_at: Instant::now(), progressed_at: Instant::now(), position: [None; 3], full_syncs_before: None }
     }
 
-    /// Records the position. Returns the number of further syncs if the primary keeps starting them over.
+    /// Records how far the sync has come, and when it last advanced. If the primary keeps starting syncs over, returns
+    /// how many it has started during this wait.
     fn update(&mut self, replica: &Info<'_>, primary: &Info<'_>) -> Option<u64> {
         self.seen_at = Instant::now();
         let full_syncs = primary.number("sync_full");
@@ -57,12 +61,15 @@ impl SyncWait {
         let further = full_syncs.zip(self.full_syncs_before).map(|(now, before)| now.saturating_sub(before));
         // Each replica may need one full sync. More than that means that syncs start over.
         let repeats = further.filter(|count| *count > primary.number("connected_slaves").unwrap_or(0).max(1));
+        // The phases are snapshot, transfer and loading. The last one comes first here, so that the arrays compare in
+        // the order of progress.
         let position = [
             replica.number("loading_loaded_bytes"),
             replica.number("master_sync_read_bytes"),
             primary.number("current_save_keys_processed"),
         ];
-        // A repeated sync makes progress only when it gets further than those before it.
+        // A lower position means that a new sync has begun. That counts as progress, unless syncs keep starting over. A
+        // repeated sync makes progress only when it gets further than those before it.
         if position > self.position || position < self.position && repeats.is_none() {
             self.position = position;
             self.progressed_at = self.seen_at;
@@ -97,6 +104,7 @@ pub(super) async fn measure_sync(
 ) -> (Reason, Instant) {
     let (replica_info, primary_info) = futures::join!(read_info(pool, job, replica), read_info(pool, job, primary));
     let replica_info = Info::parse(&replica_info);
+    // Continue the action's previous wait if it was polled recently. An older one was about another sync.
     let ongoing = job.progress.last_sync_wait(job.action.id).filter(|wait| wait.seen_at.elapsed() < STALLED_AFTER);
     let mut wait = ongoing.unwrap_or_else(SyncWait::start);
     let repeats = wait.update(&replica_info, &Info::parse(&primary_info));

@@ -4,8 +4,11 @@
 //! costs 130 µs of CPU per slot in a four-node cluster. Broadcasting once per batch reduces it to 10 to 30 µs. See
 //! `clusterCommand` and `clusterUpdateSlotsConfigWith` in Redis 6.2 to 8.
 //!
-//! Just before a claim, a *veto* tells other primaries that the target owns the last slot (see `actions::veto`). A
-//! broadcast that lacks this slot would cancel it, so only the last command of a claim may broadcast.
+//! Just before a claim, a *veto* tells other primaries that the target owns the last slot (see `actions::veto`). They
+//! then refuse to elect a replica of the source that has missed the claim and would win the slots back. A broadcast
+//! that lacks this slot would cancel the veto, so only the last command of a claim may broadcast.
+//!
+//! Both scripts take the server's node ID, a deadline on its clock and the slots as `ARGV`.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -24,7 +27,7 @@ use crate::Lease;
 
 /// How long to wait for the source to learn the new owner through gossip. It redirects clients in the meantime.
 const GOSSIP_TIMEOUT: Duration = Duration::from_millis(100);
-/// How late a claim may start. It is short because a veto is in place meanwhile.
+/// How late a claim may start. It is short because the veto keeps the source's shard from failing over meanwhile.
 pub(crate) const CLAIM_DELAY_MAX: Duration = Duration::from_millis(150);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -42,9 +45,10 @@ end
 return redis.call('CLUSTER', 'SETSLOT', ARGV[#ARGV], 'NODE', ARGV[1])"
 );
 
-/// Like [`SCRIPT`], but without a broadcast, which would void the veto for the slots that follow. Valkey allows no
-/// `SETSLOT` in a script, because it waits for the replicas. `ADDSLOTS` ends the import too, but would work on a
-/// replica.
+/// Like [`SCRIPT`], but without a broadcast, which would cancel the veto before its slot is claimed.
+///
+/// It uses `DELSLOTS` and `ADDSLOTS`, which end the import too, because Valkey allows no `SETSLOT` in a script. Unlike
+/// `SETSLOT`, these commands also work on a replica, so the script first checks that the node is still a primary.
 const QUIET_SCRIPT: &str = concat!(
     deadline_check!("2"),
     "\
@@ -93,9 +97,11 @@ pub(crate) async fn claim_slots(
     // Compute one deadline for all chunks, because a single probe showed that taking these slots is safe, and it
     // becomes outdated.
     let deadline_ms = deadline::deadline_after_ms(server, CLAIM_DELAY_MAX);
+    // A script runs up to two commands per slot.
     let chunk_size = pipeline_size(max_block_time, 2 * SETSLOT_COST);
     // Valkey needs a plain `SETSLOT` for the broadcast, so its last chunk is a single slot.
     let last_chunk_size = if server.is_valkey() { 1 } else { chunk_size };
+    // Each chunk is paired with its script. A single last slot needs none, and gets a plain `SETSLOT NODE`.
     let (quiet, last) = slots.split_at(slots.len().saturating_sub(last_chunk_size));
     let mut chunks: Vec<_> = quiet.chunks(chunk_size).map(|chunk| (Some(QUIET_SCRIPT), chunk)).collect();
     chunks.push((if last.len() > 1 { Some(SCRIPT) } else { None }, last));
@@ -165,7 +171,8 @@ static PROBE_KEYS: LazyLock<Vec<[u8; 2]>> = LazyLock::new(|| {
     names
 });
 
-/// Claims all slots with one Lua script. Returns `None` if they must be claimed individually instead.
+/// Claims all slots with one Lua script. Returns `None` if they must be claimed individually instead, which is after
+/// any error except `TRYAGAIN`. That error is returned, because the claim is too late or the node is a replica.
 async fn claim_in_script(
     conn: &Connection,
     server: &NodeProbe,
@@ -183,6 +190,7 @@ async fn claim_in_script(
     }
 }
 
+/// Claims each slot with its own `SETSLOT NODE`, and returns one reply per slot.
 async fn claim_each(
     conn: &Connection,
     server: &NodeProbe,

@@ -46,6 +46,7 @@ pub(super) async fn list_tasks(
     let mut listing = TaskList { tasks: Vec::new(), others: Vec::new(), busy: false };
     for entry in entries {
         let (operation, task) = parse_task(dialect, entry, &conn)?;
+        // On Redis, the tasks that the server drives are its imports, which is what `keeps_busy` asks for.
         listing.busy |= dialect == Dialect::Redis && dialect.keeps_busy(&task, operation == driven_operation);
         if operation == driven_operation { &mut listing.tasks } else { &mut listing.others }.push(task);
     }
@@ -71,7 +72,8 @@ pub(crate) async fn list_running_tasks(
     let info = conn.request(&command(&["INFO", "server"]), time_limit).await?;
     let info = info.map_err(|reply| conn.reply_error(reply))?;
     let info = text(&info).ok_or_else(|| conn.unexpected("INFO"))?;
-    // Older servers can deny the query to a restricted user although they do not know it.
+    // Atomic migration came with Valkey 9 and Redis 8.4. Do not ask older servers: they can deny the query to a
+    // restricted user although they do not know it. A server of unknown version is asked like Redis.
     let dialect = match Info::parse(info).release().map(|release| (release.is_valkey, release.number)) {
         Some((true, (9.., ..))) => Dialect::Valkey,
         Some((true, _) | (false, (0..=7, ..) | (8, 0..=3, _))) => return Ok(Vec::new()),

@@ -40,7 +40,7 @@ impl BatchLimits {
         Self { pace, block_time: pool.settings().max_block_time * pace.block_percent() / 100 }
     }
 
-    /// Converts a number of keys at the normal pace to this pace.
+    /// Converts a number of keys at the normal pace to this pace. A faster pace multiplies it.
     pub(crate) fn widen(self, keys: usize) -> usize {
         keys * usize::try_from(self.pace.width()).unwrap_or(1)
     }
@@ -97,13 +97,16 @@ impl BatchSizer {
     /// Returns the most weight for a pipeline of this many `MIGRATE` commands. The result can be less than the weight
     /// of any key; one key is sent regardless.
     pub(crate) fn weight_max(&self, commands: u32) -> u64 {
+        // Nothing has been measured yet, so use the assumed cost.
         let Some(fastest) = self.samples.iter().min_by_key(|sample| sample.blocked) else {
             return pipeline_size(self.max_block_time, INITIAL_WEIGHT_COST * commands) as u64;
         };
+        // Once a single key has been measured, the fastest batch shows the fixed cost, and the limit can be twice that.
         let limit = if self.samples.iter().any(|sample| sample.keys == 1) {
             self.max_block_time.max(2 * fastest.blocked)
         } else if fastest.blocked > self.max_block_time / 2 {
-            // The time of a single key could raise the limit, so measure it.
+            // Even the fastest batch took more than half of the limit, so the fixed cost may be high enough to raise
+            // the limit. A weight of 0 makes the next batch a single key, which measures that.
             return 0;
         } else {
             self.max_block_time
@@ -112,6 +115,8 @@ impl BatchSizer {
         // of the clearly heavier batches, or else at that of the fastest one.
         let Some(spare) = limit.checked_sub(fastest.blocked * commands) else { return 0 };
         let heaviest = self.samples.iter().map(|sample| sample.weight).fold(1, u64::max);
+        // A batch is clearly heavier if it has at least half the weight of the heaviest, and 1.5 times that of the
+        // fastest. Between batches of similar weight, the difference in time would be mostly noise.
         let heavy = self.samples.iter().filter(|sample| 2 * sample.weight >= heaviest.max(3 * fastest.weight));
         let extrapolate = |sample: &BatchSample| {
             scale(sample.weight - fastest.weight, spare, sample.blocked.saturating_sub(fastest.blocked))
@@ -130,6 +135,7 @@ fn scale(weight: u64, available: Duration, cost: Duration) -> u64 {
 /// Limits the bytes per second of all jobs of a plan.
 #[derive(Debug)]
 pub struct ByteRateLimiter {
+    /// The time at which all bytes that are reserved so far will have been sent at the permitted rate.
     free_at: Mutex<Instant>,
 }
 

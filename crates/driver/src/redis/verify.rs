@@ -15,6 +15,9 @@ use crate::drift::{ExpectedChanges, drift};
 use crate::nodes::Survey;
 
 /// Fails with the first finding that keeps a rollout from succeeding.
+///
+/// `drift` lists the differences between the servers and the topology. None is expected any more at this point. The
+/// error is transient, because gossip may still remove the difference.
 pub(crate) fn verify(topology: &Topology, survey: &Survey) -> Result<(), NodeError> {
     let mut found = drift(topology, survey, &ExpectedChanges::default()).into_iter();
     let Some(finding) = found.find(|finding| finding.blocks(Operation::Completion(topology))) else { return Ok(()) };
@@ -45,7 +48,8 @@ pub(crate) async fn slots_closed(pool: &ConnectionPool, topology: &Topology, slo
         let numbers: Vec<Slot> = open.iter().map(|open| open.slot).collect();
         let ranges: Vec<String> = ranges_of(numbers).iter().take(4).map(ToString::to_string).collect();
         let reason = format!("{} has slots {} of the plan open ({})", probe.node, ranges.join(","), first.flag);
-        // A repair cannot close the slots on a server with several databases.
+        // The usual advice is a repair, but that cannot close the slots on a server with several databases. Such a
+        // server gets its own remedy.
         let conn = pool.shared_at(None, &probe.node.host, probe.node.port).await?;
         let remedy = probe.check_single_database(&conn).await.err().and_then(|error| error.reason().remedy.clone());
         return Err(NodeError::Transient(Reason::new(reason, remedy)));

@@ -16,12 +16,14 @@ use tokio::time::{Instant, timeout};
 use super::confirm::{CONFIRM_TIMEOUT, Replicas};
 use super::probe::NodeError;
 
-/// Returns how much of the window a batch takes, from 0 to [`Pace::window_keys`].
+/// Returns how much of the window a batch takes, from 0 to [`Pace::window_keys`]. A batch that is larger than the
+/// window takes all of it, so that it can still be sent alone.
 pub(crate) fn window_share(pace: Pace, keys: u64, bytes: u64) -> u64 {
     count_as_keys(keys, bytes).min(pace.window_keys())
 }
 
-/// Returns `keys`, or the number of keys that take as much of a window as `bytes` do, whichever is larger.
+/// Returns `keys`, or the number of keys that take as much of a window as `bytes` do, whichever is larger. A window
+/// limits both keys and bytes, and this expresses both in one unit.
 pub(crate) fn count_as_keys(keys: u64, bytes: u64) -> u64 {
     keys.max(bytes.saturating_mul(Pace::Normal.window_keys()).div_ceil(Pace::Normal.window_bytes()))
 }
@@ -42,7 +44,8 @@ pub(crate) struct Window {
     queue: Mutex<()>,
 }
 
-/// `reserved`, `answered`, `asked` and `confirmed` are running sums of shares, in descending order.
+/// `reserved`, `answered`, `asked` and `confirmed` are running sums of shares, in descending order. They never shrink,
+/// and `reserved - confirmed` is the part of the window that is in use.
 #[derive(Debug, Default)]
 struct State {
     reserved: u64,
@@ -56,7 +59,8 @@ struct State {
 }
 
 impl State {
-    /// Returns the latest confirmation if it applies to `primary` and leaves room for `share`.
+    /// Returns the latest confirmation if it leaves room for `share`. A confirmation does not count if `primary` has
+    /// restarted or been promoted since.
     fn find_room(&self, primary: &Checkpoint, pace: Pace, share: u64) -> Option<Arc<Confirmed>> {
         let has_room = self.reserved - self.confirmed + share <= pace.window_keys();
         let latest = self.latest.as_ref()?;
@@ -108,6 +112,8 @@ impl Window {
         let mut changes = self.state.subscribe();
         let find_room = |state: &State| state.find_room(replicas.primary_checkpoint(), pace, share);
         loop {
+            // Wait until there is room, or until nobody else is going to make any. After the timeout, confirm in any
+            // case, so that a lagging replica leads to an error instead of an endless wait.
             let can_act = changes.wait_for(|state| find_room(state).is_some() || state.needs_confirmation());
             drop(timeout(CONFIRM_TIMEOUT, can_act).await);
             let room = find_room(&self.state.borrow());
@@ -142,6 +148,7 @@ impl Window {
         let began_at = Instant::now();
         let checkpoint = replicas.confirm_writes().await?;
         self.state.send_modify(|state| {
+            // Confirmations can overlap, and an older one may end last.
             if covered >= state.confirmed {
                 state.confirmed = covered;
                 state.latest = Some(Arc::new(Confirmed { checkpoint: checkpoint.clone(), began_at }));

@@ -3,6 +3,12 @@
 //! This wraps the `redis` crate. It checks the resolved address against the allowlist, limits reply sizes, and returns
 //! a separate result for each pipelined command. It never retries. A timeout closes the connection, because the server
 //! may still execute the command.
+//!
+//! A connection belongs to the Raft leader term in which it was opened, and all calls fail when that term ends. Any
+//! failure except an error reply *breaks* the connection for good, and the pool then opens a new one.
+//!
+//! A server that is full, or that differs in its use of TLS, just closes the connection. After such a failure, this
+//! file opens a short extra connection to find the cause for the error message.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -33,21 +39,25 @@ pub struct Connection {
     address: String,
     /// The TOML table that configures access to this server, such as `[redis]`. Error messages name it.
     table: String,
+    /// Whether the settings come from a file or from flags. Error messages name the setting in that place.
     origin: Origin,
     inner: MultiplexedConnection,
     /// The task that reads replies. It is aborted on drop.
     reader: AbortHandle,
+    /// Counts the received bytes against the reply size limit.
     budget: Arc<Budget>,
     socket_addr: SocketAddr,
     tls: bool,
     timeout: Duration,
-    /// The shortest observed round trip.
+    /// The shortest observed round trip, or `u64::MAX` before the first reply.
     min_rtt_ns: AtomicU64,
     term_ended: watch::Receiver<bool>,
     broken: AtomicBool,
+    /// Whether the server has replied, to `AUTH` or to a call. If so, it speaks the protocol and has admitted us.
     has_replied: AtomicBool,
     /// If a timeout closed the connection, the length of that timeout in milliseconds.
     timed_out_ms: OnceLock<u128>,
+    /// The number of calls that have not received their reply. A call that is cancelled or fails stays counted.
     waiting: AtomicUsize,
     /// The node ID that the server has confirmed on this connection.
     node_id: OnceLock<NodeId>,
@@ -84,6 +94,7 @@ impl Connection {
         }
     }
 
+    /// Opens the TCP connection and runs the TLS handshake and `AUTH`, all within `connect_timeout`.
     async fn connect(
         settings: &RedisSettings,
         credentials: Option<&Credentials>,
@@ -123,6 +134,8 @@ impl Connection {
         };
         let on_timeout = |_| Err(unreachable(describe_timeout(time_limit.as_millis())));
         let handshake = timeout_at(deadline, handshake).await.unwrap_or_else(on_timeout);
+        // A server that refuses all new clients, for example at `maxclients`, looks like a lost connection or a wrong
+        // password. Ask it for the real reason, unless the handshake has used up the time.
         if handshake.is_err()
             && Instant::now() < deadline
             && let Some(reply) = read_refusal(socket_addr).await
@@ -133,6 +146,7 @@ impl Connection {
             Ok(handshake) => handshake,
             Err(ConnectionError::Unreachable { reason, .. }) => {
                 let mismatch = detect_tls_mismatch(socket_addr, tls.is_some(), settings.origin, &table).await;
+                // Prefer the most specific cause: an oversized reply, then a TLS mismatch, then the plain error.
                 let message = budget.error().or(mismatch.map(|detail| format!("{reason}; {detail}"))).unwrap_or(reason);
                 return Err(ConnectionError::Unreachable { address, reason: message });
             }
@@ -176,6 +190,7 @@ impl Connection {
         Ok(())
     }
 
+    /// Returns the IP address to which the host name was resolved.
     pub(crate) const fn ip(&self) -> std::net::IpAddr {
         self.socket_addr.ip()
     }
@@ -291,6 +306,8 @@ impl Connection {
         ConnectionError::Lost { address: self.address.clone(), reason: format!("malformed reply: expected {expected}") }
     }
 
+    /// Runs `call` until it ends, `time_limit` passes or the term ends. Any failure breaks the connection, also for
+    /// concurrent calls. An error reply counts as a success here.
     async fn await_reply<T>(
         &self,
         time_limit: Duration,
@@ -337,6 +354,8 @@ impl Connection {
         Err(error)
     }
 
+    /// Returns the error for a connection that ended during a call. Without credentials, the handshake sends nothing,
+    /// so a server that refuses new clients is noticed only here, at the first call.
     async fn explain_disconnect(&self, error: &RedisError) -> ConnectionError {
         let address = self.address.clone();
         if !self.has_replied.load(Ordering::Relaxed)
@@ -348,6 +367,7 @@ impl Connection {
         ConnectionError::Lost { address, reason: self.describe_disconnect(error).await }
     }
 
+    /// Returns the most specific known cause of a lost connection.
     async fn describe_disconnect(&self, error: &RedisError) -> String {
         if let Some(error) = self.budget.error() {
             return error;
@@ -402,6 +422,7 @@ fn nanoseconds(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
+/// Separates an error reply from a value.
 fn reply(value: Value) -> Reply {
     match value {
         Value::ServerError(error) => Err(ErrorReply::from(&error)),
@@ -409,10 +430,12 @@ fn reply(value: Value) -> Reply {
     }
 }
 
+/// Escapes control characters, because the message can quote an untrusted server.
 fn escape_error(error: &RedisError) -> String {
     error.to_string().escape_debug().to_string()
 }
 
+/// Returns what the `redis` crate sends when it connects: only `AUTH`, if there are credentials.
 fn session(credentials: Option<&Credentials>) -> RedisConnectionInfo {
     // Servers before 7.2 do not support `CLIENT SETINFO`.
     let mut session = RedisConnectionInfo::default().set_skip_set_lib_name();

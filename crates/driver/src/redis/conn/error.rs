@@ -1,4 +1,8 @@
 //! Connection errors and error replies.
+//!
+//! An [`ErrorReply`] is an answer: the server has refused or failed one command, and the connection remains usable. A
+//! [`ConnectionError`] is the failure of a whole call. Its variant says whether the command may have run. Both can be
+//! *transient*, in which case actions retry instead of asking an operator.
 
 use std::fmt;
 
@@ -38,7 +42,8 @@ impl ErrorReply {
             || self.text.contains("while the cluster is down")
     }
 
-    /// Returns the condition of a server that sends this reply.
+    /// Returns what this reply says about the server as a whole, such as that it is loading or out of memory. Status
+    /// reports and hints use this. It is `Unknown` for a reply that concerns only the command.
     #[must_use]
     pub fn condition(&self) -> Condition {
         match self.code.as_str() {
@@ -75,6 +80,7 @@ impl ErrorReply {
     /// caller should then send the plain command.
     #[must_use]
     pub fn is_script_rejection(&self) -> bool {
+        // The ACL user may not run `EVAL`, or the server has renamed it.
         let no_scripts =
             self.text.to_lowercase().contains("eval") && (self.is_denied() || self.text.contains("unknown command"));
         // The script can also fail after it starts: the ACL user may lack a permission that only the script needs.
@@ -94,6 +100,7 @@ impl From<&redis::ServerError> for ErrorReply {
 /// Escapes control characters, because the text comes from a server and is untrusted.
 impl fmt::Display for ErrorReply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // `escape_debug` would also escape apostrophes, which are common in Redis errors.
         self.text.split('\'').map(|part| part.escape_debug().to_string()).collect::<Vec<_>>().join("'").fmt(f)
     }
 }
@@ -167,7 +174,7 @@ pub enum ConnectionError {
         /// The other leader's term.
         term: u64,
     },
-    /// This process has lost the hold of the cluster. No command was sent.
+    /// This process has lost the *hold*, the right of one slotkeeper to change the cluster. No command was sent.
     #[error("{address} does not confirm that this slotkeeper holds the cluster")]
     NotHeld {
         /// The server's `host:port`.

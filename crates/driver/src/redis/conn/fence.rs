@@ -3,6 +3,10 @@
 //! A leader names each connection after its term, and checks its lease only after that. A command can therefore be sent
 //! only on a connection that was named before the next leader was elected. The next leader closes those connections
 //! before it uses a server, which also discards the commands that the server has not read yet.
+//!
+//! The *term* is the Raft term of a leader. Its *lease* is the period in which it can be sure that no other leader has
+//! been elected. The name is `slotkeeper:CLUSTER_ID:TERM`, and others see it in `CLIENT LIST`. The pool calls
+//! [`Fence::apply`] on each new connection. Other controller groups are kept away by `hold`.
 
 use std::time::Duration;
 
@@ -34,6 +38,7 @@ impl Fence {
         Self { prefix: format!("{NAME_PREFIX}{cluster}:"), lease: lease.clone() }
     }
 
+    /// Returns the name of this leader's connections.
     pub(crate) fn name(&self) -> String {
         format!("{}{}", self.prefix, self.lease.term())
     }
@@ -56,6 +61,7 @@ impl Fence {
             }
         }
         kill_clients(conn, &kills).await?;
+        // This check must follow the naming. If the lease is still valid, any later leader will find the name.
         if self.lease.holds() { Ok(clients) } else { Err(ConnectionError::SteppedDown) }
     }
 

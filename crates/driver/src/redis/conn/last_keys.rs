@@ -1,9 +1,16 @@
 //! Looks for evidence that a restarted target has kept the keys that were moved to it.
 //!
-//! An append-only file holds a prefix of a server's writes. If the keys that arrived last are there, so
-//! are all earlier ones, whatever `appendfsync` says. Key names are user data, so they stay in the leader's memory.
+//! `MIGRATE` deletes keys on the source, so a target that restarts without them has lost them. An append-only file
+//! holds a prefix of a server's writes. If the keys that arrived last are there, so are all earlier ones, whatever
+//! `appendfsync` says. A snapshot proves nothing: it can date from when the server last owned the slots, and have the
+//! same names.
 //!
-//! A snapshot proves nothing: it can date from when the server last owned the slots, and have the same names.
+//! Classic (key-by-key) migration calls [`LastKeys::record`] after each batch, and each probe of a shard's primary
+//! calls [`LastKeys::examine`]. Key names are user data, so they stay in the leader's memory.
+//!
+//! A [`Checkpoint`] is a position in a server's writes. It also has the `run_id`, which changes with each restart. Its
+//! `fork` says how much of an earlier replication stream the server has. Redis reports a fork after a promotion or the
+//! loading of a snapshot. This file adds one if it finds the keys, and the loss checks then report nothing.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -14,39 +21,60 @@ use super::connection::Connection;
 use super::error::{ConnectionError, Reply};
 use super::reply::{command, number};
 
-/// Concurrent batches can arrive in another order than their replies, so the record covers the ends of several.
+/// How many keys from the end of each batch are recorded. The batches of concurrent actions can arrive in another order
+/// than their replies, so the record covers the ends of several batches instead of one whole batch.
 const KEYS_PER_BATCH: usize = 2;
+/// The number of keys that are kept per node.
 const KEYS_MAX: usize = 32;
-/// A primary serves no keys for 2 s after it has loaded its data. The lookup is given up after this time.
+/// For how long a refused lookup is repeated, counted from the first probe of the new process. This must be well above
+/// the 2 s for which a primary answers `CLUSTERDOWN` after it has loaded its data.
 const LOOKUP_PERIOD_MS: u64 = 8_000;
 
+/// The action that sent a key, and the key's name.
 type SentKey = (ActionId, Vec<u8>);
 
 /// The keys that classic migration has sent last to each node.
 #[derive(Debug, Default)]
 pub(crate) struct LastKeys(Mutex<BTreeMap<NodeId, Record>>);
 
+/// What is known about one node.
 #[derive(Debug, Default)]
 struct Record {
-    /// The process that received `names`.
+    /// The process that received `names`. `None` if other keys may have arrived after them, so that they prove nothing.
     receiver: Option<Checkpoint>,
     /// The newest first.
     names: VecDeque<SentKey>,
+    /// The process that was probed last. It has its own field so that its verdict outlasts changes to the other two.
     restart: Option<Restart>,
 }
 
+/// A server process, and whether it has the keys that an earlier process received.
 #[derive(Debug)]
 struct Restart {
     run_id: String,
+    /// The uptime at the first probe of this process.
     first_uptime_ms: u64,
     verdict: Verdict,
 }
 
 #[derive(Debug)]
 enum Verdict {
+    /// No lookup has been answered, or none is needed so far.
     Open,
+    /// The keys were found. Every checkpoint of this process gets this fork.
     Kept(Fork),
+    /// The keys were not found, or a lookup does not apply. The loss checks use only what the server reports.
     Unproven,
+}
+
+/// The keys to look for on a restarted server.
+struct Lookup {
+    /// The earlier process, which received the keys.
+    receiver: Checkpoint,
+    /// The newest first.
+    keys: Vec<SentKey>,
+    /// Whether `LOOKUP_PERIOD_MS` has passed. A key whose lookup is refused then counts as missing.
+    is_last_attempt: bool,
 }
 
 impl LastKeys {
@@ -54,9 +82,12 @@ impl LastKeys {
     pub(crate) fn record(&self, receiver: &Checkpoint, action: ActionId, names: &[&[u8]]) {
         let mut records = self.0.lock();
         let record = records.entry(receiver.node.clone()).or_default();
-        if !record.receiver.replace(receiver.clone()).is_some_and(|earlier| receiver.continues(&earlier)) {
+        // The older names stay only if the server has neither restarted nor been promoted since it received them.
+        let is_same_history = record.receiver.as_ref().is_some_and(|earlier| receiver.continues(earlier));
+        if !is_same_history {
             record.names.clear();
         }
+        record.receiver = Some(receiver.clone());
         for name in names.iter().rev().take(KEYS_PER_BATCH).rev() {
             record.names.push_front((action, name.to_vec()));
         }
@@ -64,7 +95,11 @@ impl LastKeys {
         drop(records);
     }
 
-    /// Forgets the keys of `node`, or of all nodes, because others may arrive after them unseen.
+    /// Stops using the keys of `node`, or of all nodes if it is `None`. Call this when keys may arrive without
+    /// [`Self::record`], as in an atomic migration or under another leader. The recorded keys are then not the last.
+    ///
+    /// Clearing `receiver` is enough: no lookup happens without it, and the next `record` drops the names. A verdict
+    /// that has been reached stays valid.
     pub(crate) fn forget(&self, node: Option<&NodeId>) {
         for (_, record) in self.0.lock().iter_mut().filter(|(id, _)| node.is_none_or(|node| node == *id)) {
             record.receiver = None;
@@ -76,19 +111,23 @@ impl LastKeys {
     /// # Errors
     /// Fails if the server cannot answer yet.
     pub(crate) async fn examine(&self, conn: &Connection, current: &mut Checkpoint) -> Result<(), ConnectionError> {
-        let Some((receiver, names, is_late)) = self.find_open_restart(current) else { return Ok(()) };
-        let (actions, names): (Vec<_>, Vec<_>) = names.into_iter().unzip();
+        let Some(Lookup { receiver, keys, is_last_attempt }) = self.prepare_lookup(current) else { return Ok(()) };
+        let (actions, names): (Vec<_>, Vec<_>) = keys.into_iter().unzip();
         let replies = look_up(conn, &names).await?;
+        // A server that has just started can answer `LOADING` or `CLUSTERDOWN`. The probe then fails, and the next one
+        // repeats the lookup.
         let refusal = replies.iter().find_map(|reply| reply.as_ref().err().filter(|error| error.is_transient()));
-        if let Some(refusal) = refusal.filter(|_| !is_late) {
+        if !is_last_attempt && let Some(refusal) = refusal {
             return Err(conn.reply_error(refusal.clone()));
         }
         let found = replies.iter().map(|reply| reply.as_ref().ok().and_then(number).is_some());
         let has_all = has_kept_all(&actions.into_iter().zip(found).collect::<Vec<_>>());
+        // The lock was released during the lookup, so the record can be about a later process by now.
         if let Some(restart) = self.0.lock().get_mut(&current.node).and_then(|record| record.restart.as_mut())
             && restart.run_id == current.run_id
         {
-            // A concurrent lookup can have decided, and all probes of one process must agree.
+            // A concurrent lookup can have decided, and all probes of one process must agree. `Fork::after` stands for
+            // all writes of `receiver`.
             if matches!(restart.verdict, Verdict::Open) {
                 restart.verdict = if has_all { Verdict::Kept(Fork::after(&receiver)) } else { Verdict::Unproven };
             }
@@ -97,34 +136,52 @@ impl LastKeys {
         Ok(())
     }
 
-    /// Applies a known verdict to `current`. Otherwise returns what to look up, and whether this is the last attempt.
-    fn find_open_restart(&self, current: &mut Checkpoint) -> Option<(Checkpoint, Vec<SentKey>, bool)> {
+    /// Returns what to look up if the server has restarted since it received keys, and has no verdict yet. Otherwise
+    /// applies the verdict, if any, to `current` and returns `None`.
+    fn prepare_lookup(&self, current: &mut Checkpoint) -> Option<Lookup> {
         let mut records = self.0.lock();
         let record = records.get_mut(&current.node)?;
+        // Each process gets its own verdict.
         record.restart.take_if(|restart| restart.run_id != current.run_id);
-        let receiver = record.receiver.clone().filter(|receiver| receiver.run_id != current.run_id);
         let new =
             || Restart { run_id: current.run_id.clone(), first_uptime_ms: current.uptime_ms, verdict: Verdict::Open };
         let restart = record.restart.get_or_insert_with(new);
-        let is_in_doubt = |receiver: &Checkpoint| {
-            receiver.durability >= Durability::System
-                && current.has_restarted_from_log(receiver)
-                && !current.has_reloaded(receiver)
-        };
-        // The server's own evidence takes precedence.
-        if current.fork.is_some() || !receiver.as_ref().is_none_or(is_in_doubt) {
+
+        // This is `None` if the keys were forgotten, or if the process that received them is still running.
+        let former_process = record.receiver.clone().filter(|receiver| receiver.run_id != current.run_id);
+        // A fork that the server itself reports takes precedence over a lookup.
+        if current.fork.is_some() {
             restart.verdict = Verdict::Unproven;
         }
-        restart.apply(current);
-        let receiver = receiver.filter(|_| matches!(restart.verdict, Verdict::Open))?;
-        let is_late = current.uptime_ms >= restart.first_uptime_ms.saturating_add(LOOKUP_PERIOD_MS);
-        let names = record.names.iter().cloned().collect();
+        if let Some(receiver) = &former_process
+            && !is_lookup_useful(current, receiver)
+        {
+            restart.verdict = Verdict::Unproven;
+        }
+        if !matches!(restart.verdict, Verdict::Open) {
+            restart.apply(current);
+            return None;
+        }
+
+        let receiver = former_process?;
+        let is_last_attempt = current.uptime_ms >= restart.first_uptime_ms.saturating_add(LOOKUP_PERIOD_MS);
+        let keys = record.names.iter().cloned().collect();
         drop(records);
-        Some((receiver, names, is_late))
+        Some(Lookup { receiver, keys, is_last_attempt })
     }
 }
 
+/// Returns whether a lookup can prove anything new about the restart between `receiver` and `current`.
+fn is_lookup_useful(current: &Checkpoint, receiver: &Checkpoint) -> bool {
+    // Both processes need an append-only file. `System` is the weakest level that has one (`appendfsync no`).
+    let has_append_only_file = receiver.durability >= Durability::System && current.has_restarted_from_log(receiver);
+    // With `appendfsync always`, the file is known to have every acknowledged write.
+    let is_already_proven = current.has_reloaded(receiver);
+    has_append_only_file && !is_already_proven
+}
+
 impl Restart {
+    /// Sets the fork of `current` if the keys were found.
     fn apply(&self, current: &mut Checkpoint) {
         if let Verdict::Kept(fork) = &self.verdict {
             current.fork = Some(fork.clone());
@@ -132,15 +189,30 @@ impl Restart {
     }
 }
 
-/// Judges which keys were found, the newest first. A key that is missing before a later one of its action was deleted.
-/// If many are missing, a client may rather have written the later one again.
+/// Returns whether the lookup shows that the server has all keys. `found` has one entry per key, the newest first.
+///
+/// The newest key of each action must be there. An older key that is missing was then deleted by a client or has
+/// expired, because the file cannot have the later write without the earlier one.
+///
+/// That reasoning can fail: the server loses the end of its file, and a client then creates the newest key again. The
+/// keys before it would mostly be missing in that case, so fewer than a quarter of all keys may be. An empty list
+/// proves nothing.
 fn has_kept_all(found: &[(ActionId, bool)]) -> bool {
-    let mut actions = BTreeSet::new();
-    let has_each_last = found.iter().filter(|(action, _)| actions.insert(action)).all(|(_, is_found)| *is_found);
-    has_each_last && 4 * found.iter().filter(|(_, is_found)| !is_found).count() < found.len()
+    let mut seen_actions = BTreeSet::new();
+    for (action, is_found) in found {
+        let is_newest_of_action = seen_actions.insert(action);
+        if is_newest_of_action && !is_found {
+            return false;
+        }
+    }
+    let missing = found.iter().filter(|(_, is_found)| !is_found).count();
+    4 * missing < found.len()
 }
 
 /// Returns one reply per key: a number if the server has it, also in a slot that it imports.
+///
+/// The query is `MEMORY USAGE`, because migration needs that permission anyway, and the controller's ACL user need not
+/// have `EXISTS`. The size is not used, so `SAMPLES 1` keeps the query cheap.
 pub(crate) async fn look_up(
     conn: &Connection,
     names: &[impl AsRef<[u8]> + Sync],
@@ -151,6 +223,7 @@ pub(crate) async fn look_up(
         usage.arg(name.as_ref()).arg("SAMPLES").arg(1);
         queries.extend([command(&["ASKING"]), usage]);
     }
+    // Drop the replies to `ASKING`.
     Ok(conn.pipeline(queries, conn.timeout()).await?.into_iter().skip(1).step_by(2).collect())
 }
 

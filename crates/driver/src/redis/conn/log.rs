@@ -2,6 +2,9 @@
 //!
 //! A command is logged unless it is known to change nothing. Its arguments are left out unless they are known to hold
 //! no key, value or secret. A new command is therefore safe without a change to this module.
+//!
+//! A *notable* change, such as a failover, is logged at the level `info`. The commands that are sent for each slot or
+//! key are logged at `debug`. A Lua script is logged as the commands that it runs.
 
 use std::borrow::Cow;
 
@@ -15,8 +18,9 @@ const TARGET: &str = "slotkeeper_driver::commands";
 /// The changes that one request makes.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
+    /// The text of each command that changes something, without its hidden arguments.
     commands: Vec<String>,
-    /// Whether one of them is not among the commands that are sent for each slot or key.
+    /// Whether any of them is notable, which raises the level of the whole request to `info`.
     is_notable: bool,
 }
 
@@ -57,16 +61,21 @@ impl Changes {
         }
     }
 
+    /// Adds the command with these words, unless it is read-only. The first arm that matches decides how many leading
+    /// words are safe to show, and whether the command is notable.
     fn add(&mut self, words: &[&[u8]]) {
         let (shown, is_notable) = match words {
+            // The third word is the number of keys, which is 0 in the driver's scripts.
             [b"EVAL", script, _, arguments @ ..] => {
                 return self.add_script(&String::from_utf8_lossy(script), arguments);
             }
             _ if is_read_only(words) => return,
             [b"CLUSTER", b"SETSLOT" | b"BUMPEPOCH" | b"ADDSLOTS" | b"DELSLOTS", ..] => (words.len(), false),
             [b"CLUSTER" | b"CLIENT" | b"SHUTDOWN", ..] | [b"CONFIG", b"SET", _, b"yes" | b"no"] => (words.len(), true),
+            // Any other value of a setting could be a password.
             [b"CONFIG", ..] => (3, true),
             [b"FUNCTION", ..] => (2, true),
+            // The host and the port are followed by the password and the keys.
             [b"MIGRATE", ..] => (3, false),
             [b"SCRIPT", ..] => (2, false),
             // A cache gets these for each value that moves.
@@ -79,12 +88,16 @@ impl Changes {
         self.is_notable |= is_notable;
     }
 
-    /// Adds the command that a script gets in its arguments, or else those that its text names.
+    /// Adds the commands that a script runs. This reads the driver's own scripts by their conventions, and is no Lua
+    /// parser.
     fn add_script(&mut self, script: &str, arguments: &[&[u8]]) {
+        // A wrapper script runs the command that follows its own parameters in `ARGV`. Those parameters are numbers,
+        // node IDs and empty padding, so the command begins at the first word with a capital letter.
         if script.contains("call(unpack(ARGV") {
             let start = arguments.iter().position(|word| word.first().is_some_and(u8::is_ascii_uppercase));
             return self.add(start.map_or(&[b"EVAL"], |start| &arguments[start..]));
         }
+        // Any other script names its commands in single quotes, as in `redis.call('CLUSTER', 'SETSLOT', ARGV[1])`.
         let before = self.commands.len();
         let mut names_keys = false;
         for call in script.split("call(").skip(1) {
@@ -93,6 +106,7 @@ impl Changes {
             names_keys |= !matches!(literals[..], [b"CLUSTER" | b"INFO" | b"TIME", ..]);
             self.add(if literals.is_empty() { &[b"EVAL"] } else { &literals });
         }
+        // The arguments are safe to show if the script runs only commands that take no keys.
         if self.commands.len() > before && !names_keys {
             self.commands.push(format!("ARGV {}", String::from_utf8_lossy(&arguments.join(&b' '))));
         }

@@ -1,4 +1,7 @@
 //! Tracks for how long servers have been unreachable.
+//!
+//! Each probe of a node reports its result here. An action that waits for a node asks when the outage began, so that
+//! ten actions do not wait for ten timeouts in a row. The record lives only in the leader's memory.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +12,7 @@ use tokio::time::Instant;
 
 use super::tcp::format_address;
 
-/// An outage is forgotten if the server has not been probed for this long.
+/// An outage is forgotten if the server has not been probed for this long. It may have been up in the meantime.
 const OUTAGE_TTL: Duration = Duration::from_secs(10);
 
 /// For each unreachable address, the times of the first and the latest failed probe.
@@ -27,6 +30,7 @@ impl Outages {
         outage.map_or_else(Instant::now, |(since, _)| *since)
     }
 
+    /// Ends the node's outage after a successful probe. A failed probe extends the outage or begins a new one.
     pub(crate) fn record_probe(&self, node: &Node, is_reachable: bool) {
         let mut outages = self.0.lock();
         let now = Instant::now();

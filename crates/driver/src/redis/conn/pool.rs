@@ -1,4 +1,18 @@
-//! A connection pool that is emptied when the leader's term ends.
+//! The driver's connections to the servers. The pool is emptied when the Raft leader's term ends.
+//!
+//! A *shared* connection serves many callers at once, and there is one per server and cluster. An *exclusive*
+//! connection serves one caller, so that a slow command such as `MIGRATE` does not queue the replies of others behind
+//! it.
+//!
+//! Before a leader changes a cluster, it calls `fence`. From then on, each new connection for that cluster passes two
+//! checks before it is used:
+//!
+//! - The *fence* names the connection after the leader's term and closes the connections of earlier terms, so that no
+//!   delayed command of a former leader runs.
+//! - The *hold* is the right of one controller group or command to change the cluster. The connection is refused if
+//!   another slotkeeper has taken it over.
+//!
+//! Connections without a cluster name skip both checks, and are meant for queries.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -23,7 +37,7 @@ use crate::hold::{Hold, HoldRequest};
 use crate::redis::capabilities::CapabilityCache;
 use crate::redis::config::RedisSettings;
 
-/// The cluster and the server's `host:port`.
+/// The cluster, or `None` for an unfenced connection, and the server's `host:port`.
 type Key = (Option<ClusterName>, String);
 
 /// Connections, by cluster and address.
@@ -40,8 +54,10 @@ pub struct ConnectionPool {
 /// The connections of the current Raft leader term. They are dropped when the leader steps down.
 #[derive(Debug)]
 struct Term {
+    /// Becomes true when the term ends, which fails every call on its connections.
     ended: watch::Sender<bool>,
     shared: BTreeMap<Key, Arc<Connection>>,
+    /// Exclusive connections that nobody is using.
     idle: BTreeMap<Key, Vec<Connection>>,
     /// The current node addresses of each cluster that has had a rollout.
     addresses: BTreeMap<ClusterName, BTreeMap<NodeId, Address>>,
@@ -78,7 +94,8 @@ impl ConnectionPool {
         }
     }
 
-    /// Creates the pool of a command, which keeps each hold until it exits. Others see `description` as the holder.
+    /// Creates the pool of a CLI command such as `apply`, which keeps each hold until it exits. Other slotkeepers see
+    /// `description` as the holder.
     #[must_use]
     pub fn for_command(settings: RedisSettings, description: &str) -> Self {
         Self { holds: Holds::for_command(description), ..Self::new(settings) }
@@ -100,6 +117,7 @@ impl ConnectionPool {
     pub fn set_settings(&self, settings: RedisSettings) {
         let new = Arc::new(settings);
         let old = self.settings.swap(Arc::clone(&new));
+        // A connection stays if its credentials and TLS settings are unchanged, and its address is still allowed.
         let is_current = |conn: &Connection| {
             conn.address().parse().is_ok_and(|Address { host, port }| {
                 old.access(&host, port) == new.access(&host, port)
@@ -121,13 +139,14 @@ impl ConnectionPool {
         self.locked(|term| term.addresses.insert(cluster.clone(), addresses));
     }
 
-    /// Returns `node` with its current address.
+    /// Returns `node` with the address from [`Self::set_addresses`], which can be newer than that in a job's topology.
     pub(crate) fn locate(&self, cluster: &ClusterName, node: &Node) -> Node {
         let address = self.locked(|term| term.addresses.get(cluster)?.get(&node.id).cloned());
         let Address { host, port } = address.unwrap_or_else(|| node.into());
         Node { host, port, ..node.clone() }
     }
 
+    /// Fails if `conn` leads to another server than `node`. Checks nothing before [`Self::set_addresses`].
     async fn check_node_id(
         &self,
         cluster: &ClusterName,
@@ -205,13 +224,15 @@ impl ConnectionPool {
         Ok(PooledConnection { conn: Some(conn), key, pool: Arc::clone(self) })
     }
 
-    /// Opens a new connection outside the pool.
+    /// Opens a new, fenced connection outside the pool.
     pub(crate) async fn connect(&self, cluster: &ClusterName, node: &Node) -> Result<Connection, ConnectionError> {
         let node = self.locate(cluster, node);
         self.dial(Some(cluster), &node.host, node.port).await
     }
 
     /// Fences former leaders on all nodes that are reachable now. Any other node is fenced before it is used.
+    ///
+    /// `lease` tells the leader's term, and whether it can still be sure that no other leader has been elected.
     ///
     /// # Errors
     /// Fails if the lease has expired or a later leader is connected to a node.
@@ -224,11 +245,15 @@ impl ConnectionPool {
         let fence = Fence::new(&topology.cluster_id, lease);
         self.locked(|term| {
             let name = fence.name();
-            if term.fences.insert(cluster.clone(), fence).is_none_or(|previous| previous.name() != name) {
+            let previous = term.fences.insert(cluster.clone(), fence);
+            let is_new = previous.is_none_or(|previous| previous.name() != name);
+            // The pooled connections have not passed this fence, so they must be opened again.
+            if is_new {
                 term.shared.retain(|(owner, _), _| owner.as_ref() != Some(cluster));
                 term.idle.retain(|(owner, _), _| owner.as_ref() != Some(cluster));
             }
         });
+        // Opening a connection applies the fence. A placeholder stands for an unknown address, and cannot be dialed.
         let mut connections = Vec::new();
         for node in topology.nodes().filter(|node| !Address::from(*node).is_placeholder()) {
             connections.push(self.shared_at(Some(cluster), &node.host, node.port));
@@ -257,9 +282,11 @@ impl ConnectionPool {
         let previous = self.locked(|term| std::mem::replace(term, Term::new()));
         previous.ended.send_replace(true);
         self.outages.clear();
+        // Another leader may move keys before this member leads again.
         self.last_keys.forget(None);
     }
 
+    /// Opens a connection. If `cluster` has a fence, applies it and then checks the hold.
     async fn dial(&self, cluster: Option<&ClusterName>, host: &Host, port: u16) -> Result<Connection, ConnectionError> {
         let fence = cluster.and_then(|cluster| self.locked(|term| term.fences.get(cluster).cloned()));
         let conn = self.dial_unfenced(host, port).await?;
@@ -278,6 +305,7 @@ impl ConnectionPool {
 /// An exclusive connection. On drop, it returns to the pool unless it is broken or a reply is outstanding.
 #[derive(Debug)]
 pub struct PooledConnection {
+    /// `None` only during `drop`.
     conn: Option<Connection>,
     key: Key,
     pool: Arc<ConnectionPool>,

@@ -1,4 +1,7 @@
 //! Helpers for building commands and parsing untrusted replies.
+//!
+//! Each parser returns `None` or an empty result for a reply of another type, and never panics. The caller decides
+//! whether that is an error.
 
 use std::collections::BTreeMap;
 

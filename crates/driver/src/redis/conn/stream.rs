@@ -1,4 +1,10 @@
 //! A TCP or TLS stream that limits reply sizes, so that a faulty server cannot exhaust the controller's memory.
+//!
+//! The `redis` crate parses a reply of any size, so the limit is enforced below it: [`Stream`] charges each read to a
+//! [`Budget`], which the connection renews after each complete reply.
+//!
+//! This file also has two diagnoses for a connection that has failed without a clear error. Each opens a plain TCP
+//! connection of its own: [`read_refusal`] and [`detect_tls_mismatch`].
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,10 +26,11 @@ use super::error::ErrorReply;
 use super::tls::{config, explain};
 use crate::redis::config::{Origin, RedisTls};
 
-/// The timeout for detecting whether a server uses TLS.
+/// The timeout of the extra connection that a diagnosis opens.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
 /// How long a server may take to refuse a connection, in addition to the round trip.
 const REFUSAL_WAIT: Duration = Duration::from_millis(100);
+/// How much of a refusal is read. Its beginning is enough to recognize it.
 const REFUSAL_MAX_BYTES: usize = 200;
 /// The bytes that each RESP line counts against the reply size limit, in addition to its length. They account for the
 /// parser's memory: even `*1\r\n` allocates space for four values.
@@ -66,6 +73,7 @@ impl Budget {
         self.exceeded.load(Ordering::Acquire).then(text)
     }
 
+    /// Charges received bytes, plus `LINE_BYTES` for each CRLF. Fails if that exceeds the limit.
     fn consume(&self, bytes: &[u8]) -> io::Result<()> {
         let follows_cr = self.ends_with_cr.swap(bytes.ends_with(b"\r"), Ordering::Relaxed);
         let split_line = u64::from(follows_cr && bytes.starts_with(b"\n"));
@@ -83,6 +91,7 @@ impl Budget {
 pub(crate) struct Stream {
     transport: Transport,
     budget: Arc<Budget>,
+    /// Whether the settings come from a file or from flags. TLS errors name the setting in that place.
     origin: Origin,
 }
 
@@ -116,7 +125,8 @@ pub(super) async fn read_refusal(address: SocketAddr) -> Option<ErrorReply> {
     let started = Instant::now();
     let mut tcp = timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await.ok()?.ok()?;
     let mut bytes = [0; REFUSAL_MAX_BYTES];
-    // A server that accepts the connection sends nothing.
+    // A server that accepts the connection sends nothing, so the timeout means that there is no refusal. The time that
+    // connecting took serves as the round trip.
     let length = timeout(started.elapsed() + REFUSAL_WAIT, tcp.read(&mut bytes)).await.ok()?.ok()?;
     let reply = ErrorReply::parse(String::from_utf8_lossy(&bytes[..length]).lines().next()?)?;
     (reply.condition() == Condition::RefusingConnections).then_some(reply)
@@ -125,7 +135,7 @@ pub(super) async fn read_refusal(address: SocketAddr) -> Option<ErrorReply> {
 /// Returns a message if the server's use of TLS differs from `tls`. `table` names the configuration table to change.
 pub(crate) async fn detect_tls_mismatch(address: SocketAddr, tls: bool, origin: Origin, table: &str) -> Option<String> {
     // Test for the protocol that is not configured. A server without TLS replies to a plaintext `PING`, and a TLS
-    // server replies to a malformed handshake with an alert.
+    // server replies to a malformed handshake with an alert. The bytes are a TLS record with an empty `ClientHello`.
     let request: &[u8] = if tls { b"PING\r\n" } else { &[0x16, 3, 1, 0, 4, 1, 0, 0, 0] };
     let first = async {
         let mut tcp = TcpStream::connect(address).await.ok()?;
@@ -139,6 +149,7 @@ pub(crate) async fn detect_tls_mismatch(address: SocketAddr, tls: bool, origin: 
             let fix = origin.select(format!("remove tls from {table}"), "omit --tls".to_owned());
             Some(format!("the server does not use TLS: {fix}, or enable TLS on the server"))
         }
+        // These are the types of the TLS records for an alert and a handshake.
         (false, 0x15 | 0x16) => {
             let fix = origin.select(format!("set tls in {table}"), "pass --tls".to_owned());
             Some(format!("the server requires TLS: {fix}"))

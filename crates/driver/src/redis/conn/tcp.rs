@@ -1,4 +1,8 @@
 //! Opens TCP connections to the allowed addresses of a host.
+//!
+//! API clients supply the addresses of nodes, so each resolved IP address is checked against the configured
+//! [`Networks`]. The connection then goes to that IP address, and a second DNS answer cannot bypass the check. A host
+//! with several addresses is tried in the manner of RFC 8305 (Happy Eyeballs).
 
 use std::io;
 use std::net::SocketAddr;
@@ -41,7 +45,8 @@ pub(crate) async fn connect(
 /// Fails if the name does not resolve, or if `networks` allows none of its addresses.
 pub(crate) async fn resolve(networks: &Networks, host: &Host, port: u16) -> Result<Vec<SocketAddr>, ConnectionError> {
     let address = format_address(host, port);
-    // A resolver would take its time over a placeholder, or complete it with a search domain.
+    // A node whose address another node has taken over gets a made-up host name. Do not look that name up: a resolver
+    // would be slow to fail, or would complete it with a search domain.
     if (Address { host: host.clone(), port }).is_former() {
         return Err(ConnectionError::Unreachable { address, reason: "the node has no address".to_owned() });
     }
@@ -55,12 +60,15 @@ pub(crate) async fn resolve(networks: &Networks, host: &Host, port: u16) -> Resu
             Err(reason) => rejection = Some(reason),
         }
     }
+    // A forbidden address is an error only if no allowed one remains.
     if let Some(reason) = rejection.filter(|_| allowed.is_empty()) {
         return Err(ConnectionError::Address { address, reason });
     }
     Ok(allowed)
 }
 
+/// Returns the first connection that succeeds, or else the last error. The next attempt starts when one fails or after
+/// `ATTEMPT_DELAY`, and the earlier ones keep running.
 async fn connect_to_any(addresses: Vec<SocketAddr>) -> io::Result<(TcpStream, SocketAddr)> {
     let mut untried = addresses.into_iter();
     let mut attempts = FuturesUnordered::new();

@@ -1,4 +1,10 @@
 //! Builds the TLS configuration of a connection.
+//!
+//! [`RedisTls`] says which server certificates to trust, and has the optional client certificate. Two kinds of trust
+//! need a verifier of their own: one ignores the server's name, as `redis-cli --cacert` does, and one verifies nothing.
+//!
+//! `origin` tells whether the user has given the settings in the configuration file or as flags. `origin.select(a, b)`
+//! returns `a` for the file and `b` for flags, so that an error names the right setting.
 
 use std::io;
 use std::sync::Arc;
@@ -26,6 +32,7 @@ impl RedisTls {
     }
 }
 
+/// Builds the client configuration. The error names the invalid setting.
 pub(crate) fn config(tls: &RedisTls, origin: Origin) -> Result<ClientConfig, String> {
     let builder = ClientConfig::builder();
     let algorithms = builder.crypto_provider().signature_verification_algorithms;
@@ -79,6 +86,7 @@ fn describe(error: &Error, origin: Origin) -> String {
     }
 }
 
+/// Parses the trusted certificates. Fails if `pem` has none.
 fn parse_roots(pem: &[u8], origin: Origin) -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(pem) {

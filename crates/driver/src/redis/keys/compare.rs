@@ -1,4 +1,11 @@
 //! Compares the copies of a key on two servers.
+//!
+//! A key can exist on both the source and the target after an interrupted `MIGRATE` or a failover. If the copies are
+//! equal, the caller may delete either. A key therefore counts as equal only with evidence, and as different otherwise.
+//!
+//! Equal values can have different `DUMP` output, so three tests are tried: the dumps, `DEBUG DIGEST-VALUE` where the
+//! server allows it, and the entries of a set or a hash. The TTLs must match too. Each query follows `ASKING`, because
+//! one of the servers only imports the slot.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,6 +23,7 @@ use crate::redis::probe::NodeError;
 #[derive(Debug)]
 struct KeyDump {
     dump: Vec<u8>,
+    /// A hash of the value that does not depend on its encoding. `None` if the server refuses `DEBUG`.
     digest: Option<String>,
     /// The remaining TTL in milliseconds, or a negative value if the key does not expire. Comparing absolute times with
     /// `PEXPIRETIME` would need Redis 7.0 and synchronized clocks.
@@ -26,6 +34,8 @@ struct KeyDump {
 }
 
 impl KeyDump {
+    /// Returns whether neither key expires, or both do at about the same time. The TTLs were read at different moments,
+    /// so they may differ by the time between the readings, plus `SLACK`.
     fn has_same_ttl(&self, other: &Self) -> bool {
         const SLACK: Duration = Duration::from_secs(2);
         let elapsed = self.received_at.max(other.received_at) - self.requested_at.min(other.requested_at);
@@ -42,6 +52,7 @@ impl KeyDump {
 
 /// The maximum number of keys that one pipeline dumps.
 const KEYS_MAX: usize = 100;
+/// The queries for each key, in the order that `parse_dump` expects.
 const QUERIES: [&[&str]; 3] = [&["DUMP"], &["PTTL"], &["DEBUG", "DIGEST-VALUE"]];
 
 /// The names of the keys that exist on both servers.
@@ -61,6 +72,8 @@ pub(crate) async fn find_duplicates(
 ) -> Result<Duplicates, NodeError> {
     let mut found = Duplicates::default();
     while let Some(first) = keys.first() {
+        // Take as many keys as fit into one pipeline, but at least one. A key above `max_bytes` is thus alone in its
+        // chunk.
         let mut total_bytes = 0;
         let fitting = keys.iter().take(KEYS_MAX).take_while(|key| {
             total_bytes += key.bytes;
@@ -68,6 +81,7 @@ pub(crate) async fn find_duplicates(
         });
         let chunk;
         (chunk, keys) = keys.split_at(fitting.count().max(1));
+        // Dumping such a key would block the servers. Only test whether the target has it.
         if first.bytes > max_bytes {
             let replies = query(target, chunk, &[&["PTTL"]]).await?;
             let exists = parse_ttl_ms(target, replies.into_iter().next())?.is_some();
@@ -78,6 +92,7 @@ pub(crate) async fn find_duplicates(
         let copies = dump_keys(source, chunk).await?.into_iter().zip(dump_keys(target, chunk).await?);
         for (key, copies) in chunk.iter().zip(copies) {
             let (Some(one), Some(other)) = copies else { continue };
+            // `one` is the source's copy, and `other` the target's.
             let mut is_equal = one.has_same_value(&other);
             if !is_equal && let Some(entries) = read_entries(source, key, &one).await {
                 is_equal = read_entries(target, key, &other).await == Some(entries);
@@ -117,6 +132,7 @@ async fn dump_keys(conn: &Connection, keys: &[Key]) -> Result<Vec<Option<KeyDump
 /// Parses the reply to `PTTL`. Returns `None` if the key is not on this server.
 fn parse_ttl_ms(conn: &Connection, reply: Option<Reply>) -> Result<Option<i64>, NodeError> {
     match reply {
+        // -1 means that the key does not expire, and -2 that it does not exist.
         Some(Ok(Value::Int(ttl_ms))) => Ok((ttl_ms >= -1).then_some(ttl_ms)),
         Some(Err(error_reply)) if matches!(error_reply.code(), "ASK" | "MOVED") => Ok(None),
         Some(Err(error_reply)) => Err(conn.reply_error(error_reply).into()),
@@ -127,7 +143,9 @@ fn parse_ttl_ms(conn: &Connection, reply: Option<Reply>) -> Result<Option<i64>, 
 /// Returns the sorted members of a set or the sorted fields of a hash, which servers dump in random order. Returns
 /// `None` for another type, or if the server does not tell.
 async fn read_entries(conn: &Connection, key: &Key, copy: &KeyDump) -> Option<BTreeSet<Vec<Vec<u8>>>> {
-    // A dump begins with the type's number in `rdb.h`. Hashes whose fields expire have other numbers.
+    // A dump begins with the type's number in `rdb.h`, and each type has three encodings. Hashes whose fields expire
+    // have other numbers, and are left out because `HGETALL` does not show those times. `width` is the number of reply
+    // elements per entry.
     let (name, width) = match copy.dump.first()? {
         2 | 11 | 20 => ("SMEMBERS", 1),
         4 | 13 | 16 => ("HGETALL", 2),
@@ -138,6 +156,7 @@ async fn read_entries(conn: &Connection, key: &Key, copy: &KeyDump) -> Option<BT
     entries.map(|entry| entry.iter().map(|part| bytes(part).map(<[u8]>::to_vec)).collect()).collect()
 }
 
+/// Parses the replies to `QUERIES` for one key. Returns `None` if the key is not on this server.
 fn parse_dump(
     conn: &Connection,
     [dump, ttl, digest]: [Option<Reply>; 3],

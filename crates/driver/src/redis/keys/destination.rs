@@ -1,4 +1,11 @@
 //! The address and the credentials with which a source sends keys to a target.
+//!
+//! `MIGRATE` makes the source connect to the target itself. The address at which the controller reaches the target may
+//! not work for that: it can be a published port or a tunnel, and the servers can use TLS among themselves while the
+//! controller does not, or the reverse.
+//!
+//! The destination is therefore the address that the target's peers use (see `peer_address`). It is the controller's
+//! own address for the target if the two are the same, or if the password must not go to the peers' address.
 
 use std::net::IpAddr;
 
@@ -31,6 +38,7 @@ impl Destination {
         target: (&Node, &Connection),
     ) -> Result<Self, NodeError> {
         let (credentials, tls) = settings.access(&target.0.host, target.0.port);
+        // `link` is the target's line in the source's `CLUSTER NODES`, if their cluster bus link works.
         let link = source.0.entry(&target.0.id).filter(|entry| entry.is_reachable());
         let linked_ip = link.and_then(|entry| entry.host.as_ref()?.as_str().parse().ok());
         let ip = peer_address::find_ip(&settings.networks, (target.1, target.0.port), linked_ip).await?;
@@ -38,10 +46,12 @@ impl Destination {
         let needs_tls = source.0.has_tls_bus.unwrap_or(tls.is_some());
         let port =
             if needs_tls == tls.is_some() { target.0.port } else { find_port(source.0, target, needs_tls).await? };
+        // The peers use another address than the controller, so the port can differ too.
         if ip != target.1.ip().to_canonical() {
             let host = ip.to_string();
             let port = find_translated_port(target, needs_tls).await?;
-            // The password goes only to an address for which it is configured.
+            // The password goes only to an address for which it is configured. The target itself may have named this
+            // address, and the settings can have other credentials for it.
             let is_configured = Host::new(&host).is_ok_and(|host| settings.access(&host, port).0 == credentials);
             if credentials.is_none() || is_configured {
                 return Ok(Self { host, port, credentials: credentials.cloned() });
@@ -58,6 +68,7 @@ impl Destination {
         keys: impl Iterator<Item = &'k [u8]>,
     ) -> Cmd {
         let mut migrate = command(&["MIGRATE", &self.host]);
+        // The single key is empty, because `KEYS` follows.
         migrate.arg(self.port).arg("").arg(0).arg(timeout_ms).arg(option);
         if let Some(credentials) = &self.credentials {
             match &credentials.username {
@@ -73,17 +84,20 @@ impl Destination {
     }
 }
 
-/// Returns the IP address at which the controller reaches the target. The source may be unable to resolve the target's
-/// name, or resolve it to an address that `allow_networks` forbids.
+/// Returns the host at which the controller reaches the target, normally as an IP address. The source may be unable to
+/// resolve the target's name, or resolve it to an address that `allow_networks` forbids.
 fn find_host(
     settings: &RedisSettings,
     (source, source_conn): (&NodeProbe, &Connection),
     (target, target_conn): (&Node, &Connection),
 ) -> Result<String, NodeError> {
     let ip = target_conn.ip().to_canonical();
+    // A loopback address works only if the source is on the controller's host too.
     if !ip.is_loopback() || source_conn.ip().to_canonical().is_loopback() {
         return Ok(ip.to_string());
     }
+    // Pass on the registered host. If it is a name, the source may resolve it to a usable address. That address cannot
+    // be checked here, so a name is passed on only if `allow_networks` sets no limit.
     if target.host.as_str().parse::<IpAddr>().is_ok() || settings.networks.allowed.is_empty() {
         return Ok(target.host.as_str().to_owned());
     }

@@ -10,6 +10,10 @@
 //! to the source, so they never see a stale copy. The slot is then *in doubt*. The driver marks it as `MIGRATING` to
 //! the target again after discarding the target's pending restore commands and deleting the stale copies.
 //!
+//! [`MigrateGuard`] wraps the command and records a failure. After a rejection, the caller runs [`resume`] at once.
+//! After an `IOERR`, a later attempt finds the slot with [`find_redirected`] and cleans up with [`resolve_in_doubt`].
+//! The records are only in the leader's memory, so a new leader finds such slots but can only warn of their copies.
+//!
 //! See `docs/internals/redis-protocol.md` and `migrateCommand` in Redis 7.0.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,6 +36,10 @@ use crate::redis::setslot::{SetSlot, set_slot};
 
 /// The guard script. `ARGV` holds the slot, the ID of the third primary, the index of the first key, the index of the
 /// command and the deadline, followed by optional padding and the `MIGRATE` command.
+///
+/// If `MIGRATE` fails with an I/O error or a rejected `AUTH` or `SELECT`, the script appends two fields to the error.
+/// `held=1` means that it has redirected the slot. `left=` has one digit per key, which is 1 if the source still has
+/// it.
 const SCRIPT: &str = concat!(
     deadline_check!("5"),
     "\
@@ -79,10 +87,13 @@ pub(crate) enum GuardOutcome {
 pub(crate) struct MigrateGuard<'a> {
     records: &'a InDoubtSlots,
     cluster: &'a ClusterName,
+    /// The source.
     node: &'a NodeId,
+    /// The third primary. `None` turns the guard off.
     redirect: Option<&'a NodeId>,
+    /// The script does nothing if it starts after this time, in Unix milliseconds on the source's clock.
     deadline_ms: u64,
-    /// The source's current [`NodeProbe::history`].
+    /// The source's current [`NodeProbe::history`], a token that changes when it restarts or is promoted.
     history: &'a str,
     trusted: &'a BTreeMap<Slot, Option<String>>,
 }
@@ -126,6 +137,7 @@ impl<'a> MigrateGuard<'a> {
             .collect();
         let has_password = words.iter().any(|word| [&b"AUTH"[..], b"AUTH2"].contains(word));
         let padding = if has_password { SLOWLOG_ARGS - PREFIX_ARGS } else { 0 };
+        // Lua counts `ARGV` from 1, and the script's five parameters come first.
         let command_start = 6 + padding;
         let mut eval = command(&["EVAL", SCRIPT, "0"]);
         eval.arg(slot.get())
@@ -154,6 +166,8 @@ impl<'a> MigrateGuard<'a> {
             return GuardOutcome::Unguarded;
         }
         let Some(remaining) = parse_remaining(error_reply.text()) else { return GuardOutcome::Other };
+        // The target's copies are known to be stale only if the source has kept its history since the target had no
+        // keys in the slot. Otherwise they may be the newer ones, so no key is recorded and the record is incomplete.
         let is_newer = self.trusted.get(&slot).is_some_and(|history| history.as_deref() == Some(self.history));
         let remaining = keys.zip(remaining.bytes()).filter(|(_, exists)| is_newer && *exists == b'1');
         let remaining = remaining.map(|(key, _)| key.to_vec());
@@ -166,6 +180,7 @@ impl<'a> MigrateGuard<'a> {
         };
         let mut slots = self.records.slots.lock();
         let record = slots.entry((self.cluster.clone(), slot)).or_insert_with(new);
+        // A record with another source or third primary stems from an earlier failure, and is outdated.
         if record.node != *self.node || record.redirect != *redirect {
             *record = new();
         }
@@ -195,6 +210,8 @@ fn parse_remaining(message: &str) -> Option<&str> {
 /// Such a slot is `MIGRATING` to a third node that neither has the slot open nor holds keys in it. If another tool were
 /// migrating the slot, that node would have a flag or keys. If the third node is unreachable, the slot counts as in
 /// doubt if `other` is importing it.
+///
+/// `owner` and `other` are the two primaries of the move, and `shards` has the node IDs of their two shards.
 pub(crate) async fn find_redirected(
     pool: &ConnectionPool,
     records: &InDoubtSlots,
@@ -204,6 +221,7 @@ pub(crate) async fn find_redirected(
     shards: [&[NodeId]; 2],
     slots: &[Slot],
 ) -> BTreeSet<Slot> {
+    // Group the slots that `owner` redirects to a node outside both shards by that node.
     let mut open: BTreeMap<&NodeId, Vec<Slot>> = BTreeMap::new();
     for slot in slots {
         if let Some(Flag::Migrating(to)) = owner.flag(*slot)
@@ -214,6 +232,7 @@ pub(crate) async fn find_redirected(
     }
     let mut redirected = BTreeSet::new();
     for (to, slots) in open {
+        // A slot with a matching record needs no further evidence. For the others, ask the third node.
         let is_known = |record: InDoubtSlot| record.node == owner.id && record.redirect == *to;
         let known = |slot: &Slot| records.get(job, *slot).is_some_and(is_known);
         let (recorded, others): (Vec<Slot>, Vec<Slot>) = slots.into_iter().partition(known);
@@ -240,6 +259,8 @@ pub(crate) async fn find_redirected(
 /// Deletes the stale copies that a failed `MIGRATE` left on the target. Affects only those `slots` that the source now
 /// redirects to a third node. Must run before clients are sent to the target again, and before a rollback moves keys
 /// back.
+///
+/// The caller sets `MIGRATING` to the target again afterwards.
 pub(crate) async fn resolve_in_doubt(
     pool: &ConnectionPool,
     records: &InDoubtSlots,
@@ -287,6 +308,8 @@ pub(crate) async fn resume(
 /// Discards the target's unread `RESTORE-ASKING` commands and deletes its stale copies. Missing permissions cause only
 /// a warning: an error would leave the slots redirected to the third node, so clients could not reach the migrated
 /// keys.
+///
+/// `redirected` has each slot with the node to which the source redirects it. The slots' records are removed.
 async fn clear(
     pool: &ConnectionPool,
     records: &InDoubtSlots,
@@ -308,6 +331,8 @@ async fn clear(
         (*slot, records.get(job, *slot).filter(is_current))
     };
     let remaining: Vec<(Slot, Option<InDoubtSlot>)> = redirected.iter().map(remaining).collect();
+    // Discard pending commands before deleting, or a late one could restore a deleted copy. Without a record, it is
+    // unknown whether any are pending.
     if remaining.iter().any(|(_, record)| record.as_ref().is_none_or(|record| record.may_arrive)) {
         match discard_pending_restores(pool, job, source, target).await {
             Err(NodeError::Permanent(reason)) => job.warn(&format!(

@@ -1,4 +1,12 @@
 //! Lists the keys of slots with their sizes and splits them into batches.
+//!
+//! Classic migration works in *rounds*: it lists the first keys of each slot with `CLUSTER GETKEYSINSLOT`, measures
+//! them with `MEMORY USAGE`, and moves them. It repeats that until a listing is complete. The sizes keep each `MIGRATE`
+//! short, and reveal a big key before it blocks the servers.
+//!
+//! The listing itself also blocks the server, so its commands are split into pipelines that take about `max_block_time`
+//! each. The constants for key counts apply to the normal *pace*, the speed that the user has chosen for the plan.
+//! `BatchLimits::widen` scales them to the job's pace.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::time::Duration;
@@ -18,14 +26,16 @@ use crate::{Direction, Job, Reason};
 const KEYS_PER_ROUND: usize = 2_000;
 /// The lower and upper bounds of the count that `list_keys` passes to `CLUSTER GETKEYSINSLOT`.
 const KEYS_PER_SLOT: (usize, usize) = (10, 500);
-/// The estimated server time for one `CLUSTER GETKEYSINSLOT`.
+/// The estimated server time for one `CLUSTER GETKEYSINSLOT`, without the time per key.
 const LIST_COST: Duration = Duration::from_micros(5);
 const LIST_COST_PER_KEY: Duration = Duration::from_nanos(300);
+/// The estimated server time for one `MEMORY USAGE`.
 const MEASURE_COST: Duration = Duration::from_micros(5);
 /// The assumed size of a key that cannot be measured.
 const UNKNOWN_BYTES: u64 = 512;
-/// The maximum number of keys in one `MIGRATE` at the normal pace, and of bytes at any pace.
+/// The maximum number of keys in one `MIGRATE` at the normal pace.
 pub(crate) const KEYS_MAX: usize = 100;
+/// The maximum number of bytes in one `MIGRATE` at any pace. A larger key is sent alone.
 pub(crate) const BYTES_MAX: u64 = 1 << 20;
 
 /// A key and its estimated size.
@@ -62,8 +72,10 @@ fn count_per_slot(slots: &[Slot]) -> usize {
     (KEYS_PER_ROUND / slots.len().max(1)).clamp(KEYS_PER_SLOT.0, KEYS_PER_SLOT.1)
 }
 
-/// Like [`list_keys`], for the keys that follow those of `moving`. The server always lists from the start of a slot, so
-/// it repeats those that have not left yet.
+/// Like [`list_keys`], for the keys that follow those of `moving`, which are being migrated at the same time.
+///
+/// The server always lists from the start of a slot, so it repeats the keys of `moving` that have not left yet. This
+/// function asks for that many more, and removes them from the result.
 pub(crate) async fn list_next_keys(
     conn: &Connection,
     moving: &[KeyBatch],
@@ -78,6 +90,7 @@ pub(crate) async fn list_next_keys(
     let known: HashSet<&[u8]> = moving.iter().flat_map(KeyBatch::names).collect();
     for listing in listings.values_mut() {
         listing.keys.retain(|key| !known.contains(key.name.as_slice()));
+        // A listing that is cut off in the next line is no longer complete.
         listing.complete &= listing.keys.len() <= wanted;
         listing.keys.truncate(wanted);
     }
@@ -98,6 +111,7 @@ pub(crate) async fn list_first_keys(
     Ok(listings)
 }
 
+/// Lists at most `per_slot` keys of each slot. Their sizes are `UNKNOWN_BYTES` until `measure` has run.
 async fn list_names(
     conn: &Connection,
     slots: &[Slot],
@@ -136,6 +150,7 @@ async fn list_names(
     Ok(listings)
 }
 
+/// Sets the size of each listed key. If any is large, also sets `max_safe_bytes`, which costs another query.
 async fn measure(
     conn: &Connection,
     listings: &mut Listings,
@@ -154,6 +169,7 @@ async fn measure(
             commands.push(usage);
         }
         let replies = conn.pipeline(commands, conn.timeout()).await?;
+        // With `ASKING`, only every second reply is a size.
         let step = if asking { 2 } else { 1 };
         for (key, reply) in chunk.iter_mut().zip(replies.into_iter().skip(step - 1).step_by(step)) {
             // Keep the default size if the key was deleted or the command is denied.
@@ -175,6 +191,8 @@ async fn measure(
 
 /// Returns the size limit for migrated keys. There is none if the operator acknowledged `big-key`, or during a
 /// rollback, which must not leave a slot split between two nodes.
+///
+/// `is_rollback` is for a forward job that is returning its own keys. A job with `Direction::Back` undoes an action.
 pub(crate) fn key_size_limit(pool: &ConnectionPool, job: &Job, is_rollback: bool) -> Option<u64> {
     let is_unlimited = is_rollback || job.direction == Direction::Back || job.has_ack(&FindingCode::BigKey.into());
     (!is_unlimited).then(|| pool.settings().big_key_bytes)
@@ -225,6 +243,7 @@ impl KeyBatch {
         if self.tries > 0 {
             return (self.keys.len(), total);
         }
+        // Find the number of batches that the keys need, and divide the weight evenly among them.
         let share = total.div_ceil(total.div_ceil((weight_max * 5 / 4).max(1)).max(1));
         let mut count = 0;
         let mut batch_weight = 0;
@@ -249,6 +268,7 @@ impl KeyBatch {
     }
 }
 
+/// Reads `cluster-node-timeout`, the silence after which other nodes consider this one failed.
 pub(crate) async fn node_timeout_ms(conn: &Connection) -> Result<Option<u64>, NodeError> {
     Ok(config_value(conn, "cluster-node-timeout").await?.and_then(|text| text.parse().ok()))
 }

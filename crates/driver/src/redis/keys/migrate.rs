@@ -1,5 +1,17 @@
 //! Moves the keys of `MIGRATING` or `IMPORTING` slots with `MIGRATE`, and resolves conflicts if a key exists on both
-//! nodes.
+//! nodes. The caller opens the slots before, and hands them over afterwards.
+//!
+//! [`KeyMigrator::run`] works in rounds: it lists some keys of each slot and sends them, until no slot has keys left. A
+//! *batch* is the keys of one `MIGRATE`, and a *group* is the batches of one pipeline. Each group waits for:
+//!
+//! - The plan's limit of bytes per second.
+//! - *Headroom*: free memory on the target, so that it evicts no keys.
+//! - Room in the target's *window*, which limits the keys that its replicas have not confirmed. A failover of the
+//!   target would lose those. A batch's *share* is the room that it takes.
+//! - The leader's *lease*. `lease.held()` returns only while no other leader can have been elected, so it comes last.
+//!
+//! `MIGRATE` runs inside the *guard*, a Lua script. If the outcome is unknown, the guard keeps clients away from the
+//! copies that the target may have (see `in_doubt`).
 //!
 //! The handling of error replies follows `migrateCommand` in Redis 7.0.
 
@@ -40,6 +52,7 @@ pub(super) const MIGRATE_TIMEOUT_MS: u64 = 500;
 const NODE_TIMEOUT_MS: u64 = 15_000;
 /// How many times a batch with an unknown outcome is resent before both nodes are probed again.
 const MAX_RETRIES: u32 = 4;
+/// The delay before a batch is resent, multiplied by the number of its attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The reply of `PTTL` for a key that does not exist.
 const PTTL_MISSING: i64 = -2;
@@ -56,6 +69,7 @@ pub(crate) enum SlotOutcome {
 }
 
 impl SlotOutcome {
+    /// Converts the outcome for a caller that handles a single slot.
     pub(crate) fn into_result(self, slot: Slot) -> Result<(), NodeError> {
         match self {
             Self::Emptied => Ok(()),
@@ -70,6 +84,7 @@ pub(crate) struct KeyMigrator<'a> {
     pub(crate) pool: &'a Arc<ConnectionPool>,
     pub(crate) migrations: &'a MigrationState,
     pub(crate) window: &'a Window,
+    /// Remembers the unconfirmed keys, so that they can be looked up after a failover of the target.
     pub(crate) transit: &'a Transit,
     pub(crate) job: &'a Job,
     pub(crate) source: &'a NodeProbe,
@@ -77,7 +92,7 @@ pub(crate) struct KeyMigrator<'a> {
     pub(crate) limiter: &'a ByteRateLimiter,
     /// Used to decide whether the source's copy of a duplicate key is newer. For each slot, holds the source's
     /// `NodeProbe::history` from a probe in which the target had no keys in the slot, or `None` if the source has since
-    /// left the `MIGRATING` state.
+    /// left the `MIGRATING` state. The history is a token that changes when the server restarts or is promoted.
     pub(crate) trusted: &'a BTreeMap<Slot, Option<String>>,
     /// Whether the keys are moving back to the owner of the slots. If so, `source` is a node that only imports the
     /// slots.
@@ -91,6 +106,8 @@ pub(crate) struct KeyMigrator<'a> {
 
 impl KeyMigrator<'_> {
     /// Moves all keys of `slots`, starting with any that are already in `listings`.
+    ///
+    /// Returns an outcome for each slot. `sizer` learns from each group how large the next may be.
     pub(crate) async fn run(
         &self,
         slots: &[Slot],
@@ -99,7 +116,8 @@ impl KeyMigrator<'_> {
     ) -> Result<BTreeMap<Slot, SlotOutcome>, NodeError> {
         let replicas = self.replicas();
         let answered = Notify::new();
-        // Each batch is confirmed while the next one moves.
+        // Each batch is confirmed while the next one moves: `answered` fires after each group, and `slide` then waits
+        // for the replicas and frees that room in the window.
         let answers = stream::repeat(()).then(|()| answered.notified());
         let confirmations = answers.for_each_concurrent(None, |()| self.window.slide(&replicas));
         tokio::select! {
@@ -109,6 +127,7 @@ impl KeyMigrator<'_> {
         }
     }
 
+    /// Lists and sends keys in rounds, until every slot has an outcome.
     async fn move_all(
         &self,
         slots: &[Slot],
@@ -157,6 +176,7 @@ impl KeyMigrator<'_> {
                     outcomes.insert(slot, SlotOutcome::Blocked(reason));
                     continue;
                 }
+                // These are the slot's last keys. If sending them fails, `send` replaces the outcome.
                 if listing.complete {
                     outcomes.insert(slot, SlotOutcome::Emptied);
                 }
@@ -167,8 +187,9 @@ impl KeyMigrator<'_> {
             if batches.is_empty() {
                 return Ok(outcomes);
             }
+            // While this round moves, list the next keys of the slots that have more.
             let unfinished = batches.iter().filter(|batch| !outcomes.contains_key(&batch.slot));
-            // A large key can block the source for longer than a listing may take.
+            // A large key can block the source for longer than a listing may take, so nothing is listed ahead then.
             let has_large_key = batches.iter().flat_map(|batch| &batch.keys).any(|key| key.bytes > BYTES_MAX);
             let unfinished: Vec<KeyBatch> = unfinished.filter(|_| !has_large_key).cloned().collect();
             let sending = self.send(conn, &target, batches, &mut outcomes, sizer, answered);
@@ -178,14 +199,18 @@ impl KeyMigrator<'_> {
         }
     }
 
-    /// Lists the keys that follow `moving`. After a failure, the caller lists again and reports the error.
+    /// Lists the keys that follow `moving`, on another connection than the one that sends them. Returns `None` if
+    /// `moving` is empty or the listing fails. The next round then lists the keys itself, and reports any error.
     async fn list_ahead(&self, moving: &[KeyBatch]) -> Option<Listings> {
-        moving.first()?;
+        if moving.is_empty() {
+            return None;
+        }
         let conn = self.pool.shared(&self.job.cluster, &self.source.node).await.ok()?;
         list_next_keys(&conn, moving, BatchLimits::of(self.pool, self.job), self.returns_keys).await.ok()
     }
 
-    /// Sends all batches to `target` and handles error replies.
+    /// Sends all batches to `target` and handles error replies. A slot that fails gets its entry in `outcomes`, and its
+    /// remaining keys are skipped.
     async fn send(
         &self,
         conn: &Connection,
@@ -195,6 +220,7 @@ impl KeyMigrator<'_> {
         sizer: &mut BatchSizer,
         answered: &Notify,
     ) -> Result<(), NodeError> {
+        // Only a large key gets a timeout that is long enough for the node timeout to matter.
         let largest = batches.iter().flat_map(|batch| &batch.keys).map(|key| key.bytes).max();
         let node_timeout_ms = match largest {
             Some(bytes) if bytes > BYTES_MAX => node_timeout_ms(conn).await?.unwrap_or(NODE_TIMEOUT_MS),
@@ -211,11 +237,20 @@ impl KeyMigrator<'_> {
             }
             let replies = self.send_group(conn, target, &group, node_timeout_ms, sizer).await?;
             answered.notify_one();
+            // `unresponsive` is the reason if the target did not answer. `rejected` has the slots that the guard
+            // redirected because the target refused the login. `unguarded` has those with an unknown outcome that no
+            // guard covered.
             let mut unresponsive = None;
             let mut rejected = BTreeSet::new();
             let mut unguarded = SlotSet::new();
             for (mut batch, reply) in group.into_iter().zip(replies) {
-                let Err(error_reply) = reply.map(|reply| self.record_progress(&batch, &reply)) else { continue };
+                let error_reply = match reply {
+                    Ok(value) => {
+                        self.record_progress(&batch, &value);
+                        continue;
+                    }
+                    Err(error_reply) => error_reply,
+                };
                 match self.guard().record_error(batch.slot, batch.names(), &error_reply) {
                     GuardOutcome::InDoubt => {
                         let reason = self.describe_error(&batch, &error_reply);
@@ -226,6 +261,7 @@ impl KeyMigrator<'_> {
                     GuardOutcome::Rejected => {
                         rejected.insert(batch.slot);
                     }
+                    // The server refused the script, so nothing was sent. The next attempt goes without the guard.
                     GuardOutcome::Unguarded => {
                         batches.push_back(batch);
                         continue;
@@ -284,11 +320,15 @@ impl KeyMigrator<'_> {
         let commands = group.iter().map(|batch| self.migrate(target, batch, node_timeout_ms, false)).collect();
         let started = Instant::now();
         let rtt = conn.rtt();
+        // The timeout of `MIGRATE` applies to each of its network steps, so the whole command can take several times as
+        // long.
         let replies = self.transfer(conn, group, commands, conn.timeout() + Duration::from_millis(4 * wait_ms)).await;
         drop((memory, reservation, exclusive));
         let replies = replies.inspect_err(|_| {
             in_doubt::warn_of_stale_copies(self.job, self.target, &group.iter().map(|batch| batch.slot).collect());
         })?;
+        // Only a group that has moved its keys says how long that takes. `NOKEY` means that all keys of a batch were
+        // gone.
         if replies.iter().all(|reply| reply.as_ref().is_ok_and(|value| text(value) != Some("NOKEY"))) {
             let commands = u32::try_from(group.len()).expect("a MIGRATE pipeline has far fewer than 2^32 commands");
             sizer.record(BatchSample {
@@ -329,6 +369,7 @@ impl KeyMigrator<'_> {
         let sent_at = Instant::now();
         let mut ttls = conn.pipeline(pipeline, time_limit).await?;
         let replies = ttls.split_off(query_count);
+        // With `ASKING`, only every second reply is a TTL.
         let step = if self.returns_keys { 2 } else { 1 };
         let ttls = ttls.iter().skip(step - 1).step_by(step).map(parse_ttl);
         let expiring = names.into_iter().zip(ttls).filter_map(|(name, ttl)| Some((name, sent_at.checked_add(ttl?)?)));
@@ -336,11 +377,13 @@ impl KeyMigrator<'_> {
         Ok(replies)
     }
 
+    /// Returns the replicas that could replace the target, and must therefore confirm its keys.
     fn replicas(&self) -> Replicas<'_> {
         Replicas::of(self.pool, self.job, self.target)
     }
 
-    /// Waits until the target's window has room for `batches`. A target without replicas needs no window.
+    /// Waits until the target's window has room for `batches`, and records their keys in `transit`. A target without
+    /// replicas needs no window. The caller drops the reservation when the replies have arrived.
     async fn reserve(&self, batches: &[KeyBatch]) -> Result<Option<Reservation<'_>>, NodeError> {
         let replicas = self.replicas();
         let pace = self.job.limits.pace;
@@ -361,11 +404,14 @@ impl KeyMigrator<'_> {
         Some(self.migrations.repair_batch_lock(&self.job.cluster).lock_owned().await)
     }
 
+    /// Records a successful `MIGRATE`, unless none of its keys existed any more.
     fn record_progress(&self, batch: &KeyBatch, reply: &Value) {
         if text(reply) != Some("NOKEY") {
             self.sent.fetch_add(1, Ordering::Relaxed);
             self.transit.record_reply(self.job, self.target, batch);
-            // A key that returns was on that server moments ago, so its presence would prove nothing.
+            // After a restart of the target, the keys that it received last show whether it has kept all others. That
+            // does not hold in a rollback or an abort: a returning key was on that server moments ago, so an outdated
+            // file could have it too.
             if self.job.direction == Direction::Back || self.job.is_ending() {
                 self.pool.last_keys.forget(Some(&self.target.id));
             } else {
@@ -401,6 +447,7 @@ impl KeyMigrator<'_> {
         Reason::new(reason, hints::for_error_reply(error_reply, tables))
     }
 
+    /// Builds the `MIGRATE` for `batch`, inside the guard if that is available.
     fn migrate(&self, target: &Destination, batch: &KeyBatch, node_timeout_ms: u64, replace: bool) -> Cmd {
         let timeout_ms = migrate_timeout_ms(batch.bytes(), node_timeout_ms);
         let migrate = target.migrate(timeout_ms, replace.then_some("REPLACE"), batch.names());
@@ -419,10 +466,15 @@ fn parse_ttl(reply: &Reply) -> Option<Duration> {
     }
 }
 
+/// What an error reply to `MIGRATE` means for its batch.
 enum MigrateErrorKind {
+    /// The target already has one of the keys.
     Conflict,
+    /// The connection to the target failed, and the target may or may not have stored the keys.
     Unknown,
+    /// The error may pass after both nodes have been probed again.
     Retry,
+    /// One of the servers rejects the credentials or the command.
     Denied,
 }
 
@@ -443,6 +495,9 @@ fn classify(error_reply: &ErrorReply) -> MigrateErrorKind {
 
 /// Takes the keys for the next `MIGRATE` pipeline from the front of `batches`: either some keys of one slot, or the
 /// keys of several small slots that together take at most `share_max` of the window.
+///
+/// The group also stays within `bytes_max`, and within the *weight* (estimated blocking time) that `sizer` allows for
+/// its number of commands. Its first batch is taken regardless, so that the migration always advances.
 fn next_group(
     batches: &mut VecDeque<KeyBatch>,
     outcomes: &BTreeMap<Slot, SlotOutcome>,
@@ -490,18 +545,26 @@ fn defer_all(batches: &mut VecDeque<KeyBatch>, outcomes: &mut BTreeMap<Slot, Slo
     }
 }
 
+/// Returns the I/O timeout for a batch. A large key gets more time, but at most half of the node timeout, so that the
+/// blocked source is not marked as failed.
 fn migrate_timeout_ms(bytes: u64, node_timeout_ms: u64) -> u64 {
     (MIGRATE_TIMEOUT_MS + bytes.saturating_sub(BYTES_MAX) / MIGRATE_BYTES_PER_MS).min(node_timeout_ms / 2).max(1)
 }
 
+/// Returns whether the server writes each change to disk before it replies.
 async fn syncs_every_write(conn: &Connection) -> Result<bool, NodeError> {
     Ok(config_value(conn, "appendonly").await?.as_deref() == Some("yes")
         && config_value(conn, "appendfsync").await?.as_deref() == Some("always"))
 }
 
 impl KeyMigrator<'_> {
-    /// Handles a `BUSYKEY` error, which means that a key of `batch` exists on both nodes. Keeps one copy if both are
-    /// equal, the source's is known to be newer or the operator has chosen, and returns `None`. Otherwise blocks the slot.
+    /// Handles a `BUSYKEY` error, which means that a key of `batch` exists on both nodes.
+    ///
+    /// One copy is kept if both are equal, if the source's is known to be newer, or if the operator has chosen a node
+    /// whose values to discard. To keep the target's copy, the source's is deleted. To keep the source's, the batch is
+    /// sent again with `REPLACE`. Without such a decision, the slot is blocked and both copies stay.
+    ///
+    /// Returns `None` if the conflict is resolved, and otherwise the slot's outcome.
     async fn reconcile(
         &self,
         conn: &Connection,
@@ -515,6 +578,7 @@ impl KeyMigrator<'_> {
             // One copy has vanished since the `BUSYKEY`, and it may have been the newer one.
             self.commit_conflict(batch.slot, &different).await?;
         }
+        // By default, the target's copy stays only if clients are already served from it.
         let mut keeps_target = self.returns_keys || self.target_owns(batch.slot);
         if let Some(key) = different.first()
             && let Err(reason) = self.source_is_newer(batch.slot).await?
@@ -522,6 +586,7 @@ impl KeyMigrator<'_> {
             let (source, target) = (&self.source.node, &self.target.node);
             let (owner, other) = if keeps_target { (target, source) } else { (source, target) };
             let is_discarded = |node: &&Node| self.job.has_ack(&Ack::DiscardValues(node.id.clone()));
+            // If the operator has named both nodes, the owner's values stay.
             let Some(loser) = [other, owner].into_iter().find(is_discarded) else {
                 self.commit_conflict(batch.slot, &different).await?;
                 let reason = format!(
@@ -587,6 +652,7 @@ impl KeyMigrator<'_> {
         loser: &Node,
     ) -> Result<(), NodeError> {
         let max_bytes = self.pool.settings().big_key_bytes;
+        // The values of a key above the limit were not read. They may be equal, so that loss is only possible.
         let was_compared = batch.keys.iter().any(|key| key.bytes <= max_bytes && names.contains(&key.name));
         let loss = if was_compared { Loss::Shown } else { Loss::Possible };
         let message = format!("keys had two values, and those on {loser} were deleted as acknowledged");
@@ -645,6 +711,7 @@ impl KeyMigrator<'_> {
         if self.target_owns(slot) {
             return Ok(Err(format!("{} also owns the slot", self.target.node)));
         }
+        // The two alternatives are those of the last paragraph above.
         if trusted.is_some_and(|history| history.as_ref() == Some(&current.history))
             || self.is_original_primary(&current) && syncs_every_write(&conn).await?
         {

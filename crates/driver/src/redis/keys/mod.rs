@@ -1,4 +1,9 @@
-//! Key-level operations of classic migration and repair.
+//! Key-level operations of classic (key-by-key) migration and repair.
+//!
+//! `listing` finds the keys of slots, `destination` finds the target's address, and `migrate` sends the keys there.
+//! Three modules handle failures: `in_doubt` a `MIGRATE` with an unknown outcome, `compare` a key that exists on both
+//! nodes, and `transit` a restart or failover of the target. `rehearsal` tests the path between two servers before a
+//! rollout.
 
 mod compare;
 mod destination;

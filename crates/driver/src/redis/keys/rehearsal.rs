@@ -24,6 +24,7 @@ const CONCURRENT_SOURCES: usize = 64;
 /// The number of slots, and of keys in each, among which a source looks for a small key.
 const CANDIDATE_SLOTS: usize = 16;
 const CANDIDATE_KEYS: usize = 4;
+/// Only a key up to this size is sent, because `MIGRATE` blocks the source.
 const KEY_MAX_BYTES: u64 = 64 << 10;
 /// A busy server can miss the timeout of one attempt, and a client can delete its key.
 const ATTEMPTS: usize = 3;
@@ -32,6 +33,8 @@ const TARGET_ERROR: &str = "Target instance replied with error: ";
 
 /// Rehearses `routes` with keys of the slots that `sample` found to be in use. Returns one message per source that
 /// cannot reach a target. A source without a small key is not rehearsed.
+///
+/// A route is a pair of a source shard and a target shard. `sample` has the key counts of slots.
 pub(crate) async fn rehearse(
     pool: &ConnectionPool,
     topology: &Topology,
@@ -54,7 +57,8 @@ pub(crate) async fn rehearse(
     results.into_iter().filter_map(|result| Some(result.err()?.reason().to_string())).collect()
 }
 
-/// Stops at the first failure, because each attempt to reach a silent target blocks the source.
+/// Tests the path from `source` to each of `targets`, with keys of `slots`. Stops at the first failure, because each
+/// attempt to reach a silent target blocks the source.
 async fn rehearse_source(
     pool: &ConnectionPool,
     source: &Node,
@@ -68,7 +72,9 @@ async fn rehearse_source(
     for target in targets {
         let target_conn = pool.dial_unfenced(&target.host, target.port).await?;
         let destination = Destination::find(&settings, (&probe, &conn), (target, &target_conn)).await?;
-        // Only the join finds the address of a server that is named by a loopback address.
+        // Skip a new server that is registered under a loopback address, if the source is on another host and no better
+        // address was found. The address that its peers will use becomes known only when it joins, so a failure now
+        // would mean nothing.
         let is_local = target_conn.ip().to_canonical().is_loopback() && !conn.ip().to_canonical().is_loopback();
         if is_local && destination.host == target.host.as_str() && !probe.knows(&target.id) {
             continue;
@@ -106,6 +112,8 @@ async fn find_small_keys(
 }
 
 /// Sends one of `keys`, and returns the error if that shows that the path to the target does not work.
+///
+/// Returns `None` if the path works, and also if no key was suitable for a test.
 async fn copy_key(
     source_conn: &Connection,
     (target, target_conn): (&Node, &Connection),
@@ -114,23 +122,28 @@ async fn copy_key(
 ) -> Result<Option<ErrorReply>, NodeError> {
     let mut failure = None;
     for attempt in 0..ATTEMPTS {
-        // A target that would store the key is not asked. Its copy could outlive a deletion on the source.
+        // Use only a key whose slot the target neither owns nor has open. Otherwise it could store the key, and that
+        // copy would outlive a deletion on the source.
         let receiver = NodeProbe::fetch(target_conn, target, &[]).await?;
         let redirected = keys.iter().filter(|(slot, _)| !receiver.owns(*slot) && receiver.flag(*slot).is_none());
         let Some((_, key)) = redirected.cycle().nth(attempt) else { break };
         let copy = destination.migrate(MIGRATE_TIMEOUT_MS, Some("COPY"), std::iter::once(key.as_slice()));
         match source_conn.request(&copy, source_conn.timeout()).await? {
             Err(error) if is_path_failure(&error) => failure = Some(error),
+            // This is normally the expected `MOVED`.
             Err(_) => return Ok(None),
-            // The key no longer exists.
+            // The reply is `NOKEY`: the key no longer exists. The next attempt takes the next key.
             Ok(_) => {}
         }
     }
     Ok(failure)
 }
 
-/// Returns whether the source could not reach the target or log in. Whether both servers have the commands of classic
-/// migration and accept writes is a part of selecting the method.
+/// Returns whether the source could not reach the target or log in.
+///
+/// An error of the source itself counts only if it is `IOERR`. An error of the target counts unless it shows that the
+/// command has arrived. A missing command is not reported here, because the selection of the migration method checks
+/// that.
 fn is_path_failure(error: &ErrorReply) -> bool {
     let Some((_, reply)) = error.text().split_once(TARGET_ERROR) else { return error.code() == "IOERR" };
     !["MOVED", "CLUSTERDOWN", "ERR unknown command"].iter().any(|start| reply.starts_with(start))

@@ -1,7 +1,19 @@
-//! Follows the keys of an action in flight through restarts and failovers of the shard that receives them.
+//! Follows the keys of an action in flight through restarts and failovers of the shard that receives them, and reports
+//! those that may be lost.
 //!
-//! Everything that the action has moved precedes a checkpoint, except for the keys in the window, whose names are
-//! known. If a new primary has the checkpoint and those keys, nothing was lost.
+//! `MIGRATE` deletes keys on the source before the target's replicas have them. A *checkpoint* is a position in a
+//! primary's replication stream, and a *confirmation* shows that the replicas have reached one. The keys that were sent
+//! since are *unconfirmed*. A *window* limits their number, so their names can be kept. Everything else that the action
+//! has moved precedes the checkpoint. If a new primary has the checkpoint and those keys, nothing was lost.
+//!
+//! An action makes these calls:
+//!
+//! 1. [`Transit::follow`] with each probe (a fresh reading) of the receiving primary. After a failover, the unconfirmed
+//!    keys become *doubtful*.
+//! 2. For each group of batches, [`Transit::record`] before it is sent, and [`Transit::record_answer`] and
+//!    [`Transit::record_reply`] afterwards.
+//! 3. [`Transit::confirm`] when the replicas have everything.
+//! 4. [`Transit::find_doubtful`] to look for the doubtful keys, and [`Transit::finish`] at its end.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -18,6 +30,7 @@ use crate::redis::probe::{NodeError, NodeProbe, members};
 use crate::redis::window::Confirmed;
 use crate::{Job, Loss};
 
+/// A key that was passed to `MIGRATE`, whatever the outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct SentKey {
     slot: Slot,
@@ -32,6 +45,7 @@ struct SentKey {
 #[derive(Debug, Default)]
 pub(crate) struct Transit(Mutex<BTreeMap<ShardId, Sent>>);
 
+/// What one action has sent to one shard.
 #[derive(Debug)]
 struct Sent {
     /// The slots in which the shard may have received keys.
@@ -41,8 +55,9 @@ struct Sent {
     /// A position after all of those keys, except `unconfirmed`.
     checkpoint: Checkpoint,
     unconfirmed: Vec<SentKey>,
-    /// The keys that were unconfirmed at a failover and have not been looked up yet, with a description of it.
+    /// The keys that were unconfirmed at a failover and have not been looked up yet.
     doubtful: Vec<SentKey>,
+    /// Describes that failover, for the report.
     failover: String,
 }
 
@@ -58,6 +73,7 @@ impl Sent {
         }
     }
 
+    /// Records that every key sent so far precedes `checkpoint`.
     fn advance(&mut self, checkpoint: &Checkpoint) {
         self.checkpoint.clone_from(checkpoint);
         self.unconfirmed.clear();
@@ -70,8 +86,12 @@ impl Transit {
         self.0.lock().is_empty()
     }
 
-    /// Begins at the position of `primary` if it has taken over without a loss since a former leader began the action.
-    /// Must precede the first [`Self::follow`], which cannot know what that leader has sent.
+    /// Avoids a false report when this leader resumes an action whose target has failed over without a loss. Must
+    /// precede the first [`Self::follow`].
+    ///
+    /// `follow` starts from `job.checkpoint`, the target's position when the action began. It cannot know what a former
+    /// leader has sent since, so it would report any failover. If the former primary is still running and shows that
+    /// `primary` has all of its writes, tracking starts at the position of `primary` instead.
     pub(crate) async fn skip_lossless_failover(&self, pool: &ConnectionPool, job: &Job, primary: &NodeProbe) {
         let Some(earlier) = job.checkpoint.as_ref().filter(|_| job.resumed && self.is_new()) else { return };
         let former = job.topology.nodes().find(|node| node.id == earlier.node && node.id != primary.id);
@@ -89,11 +109,16 @@ impl Transit {
     /// under a former leader.
     pub(crate) fn follow(&self, job: &Job, primary: &NodeProbe, received: impl IntoIterator<Item = Slot>) {
         let current = &primary.checkpoint;
+        // A resumed action starts at the position that was committed when it began.
         let inherited = job.checkpoint.as_ref().filter(|_| job.resumed && self.is_new());
         self.update(job, primary, inherited.unwrap_or(current), |sent| {
+            // Only slots that are new to this record matter below.
             let received: SlotSet = received.into_iter().filter(|slot| !sent.slots.contains(*slot)).collect();
             received.iter().for_each(|slot| _ = sent.slots.insert(slot));
+            // The primary has neither restarted nor been promoted.
             if current.continues(&sent.checkpoint) {
+                // Only the current position is known to cover newly received slots. If nothing was sent, any position
+                // will do. Otherwise keep the older one, which a new primary is more likely to have.
                 if !received.is_empty() || sent.slots.is_empty() {
                     sent.advance(current);
                 }
@@ -101,15 +126,20 @@ impl Transit {
             }
             let event = primary.describe_change(&job.topology, &sent.checkpoint);
             let lost = if current.has_reloaded(&sent.checkpoint) {
-                // The server's settings do not say whether its files were still there.
+                // The server has restarted with `appendfsync always`, so its files had every key. Its settings do not
+                // say whether those files were still there, so count the keys. `present` is `None` if a slot was not
+                // probed.
                 let present: Option<u64> = sent.slots.iter().map(|slot| primary.key_count(slot)).sum();
                 let has_lost_files = present.is_some_and(|present| is_mostly_lost(present, sent.arrived));
                 if has_lost_files { sent.slots.clone() } else { SlotSet::new() }
             } else if current.contains(&sent.checkpoint) {
+                // The new primary has every write up to the checkpoint. The unconfirmed keys can be looked up later,
+                // but the names of the keys in newly received slots are unknown.
                 sent.doubtful.append(&mut sent.unconfirmed);
                 sent.failover.clone_from(&event);
                 received
             } else {
+                // Nothing shows that the primary has even the confirmed keys.
                 sent.slots.clone()
             };
             if !lost.is_empty() {
@@ -129,6 +159,7 @@ impl Transit {
                 sent.slots.insert(batch.slot);
             }
             match confirmed {
+                // A newer confirmation from the same primary covers the keys that were answered before it began.
                 Some(Confirmed { checkpoint, began_at })
                     if checkpoint.continues(&sent.checkpoint) && checkpoint.offset > sent.checkpoint.offset =>
                 {
@@ -137,7 +168,8 @@ impl Transit {
                 }
                 Some(_) => {}
                 None => {
-                    // No offset is known to cover these keys. `last_keys` can vouch for those of acknowledged batches.
+                    // Without replicas, no offset is known to cover these keys, so use one that no server reaches.
+                    // After a restart, `conn::last_keys` can still prove that the acknowledged batches were kept.
                     sent.checkpoint.offset = u64::MAX;
                     sent.unconfirmed.clear();
                 }
@@ -154,14 +186,16 @@ impl Transit {
         });
     }
 
-    /// Records that the batches which were just sent to `primary` are answered, and when their keys expire. An earlier
-    /// attempt to send the same key keeps its own record, because that attempt may have moved the key.
+    /// Records that the pipeline which was just sent to `primary` is answered, with or without errors. `keys` has the
+    /// expiry times of those keys that have one.
     pub(crate) fn record_answer(&self, job: &Job, primary: &NodeProbe, keys: &[(&[u8], Instant)]) {
         let now = tokio::time::Instant::now();
         self.update(job, primary, &primary.checkpoint, |sent| {
             for key in &mut sent.unconfirmed {
                 key.answered_at.get_or_insert(now);
             }
+            // A key that was sent twice has two entries. Only the newest gets the time: if the earlier attempt moved
+            // the key, the source now reports it as gone, although it has not expired.
             let mut deadlines: BTreeMap<&[u8], Instant> = keys.iter().copied().collect();
             for key in sent.unconfirmed.iter_mut().rev() {
                 key.expires = deadlines.remove(key.name.as_slice()).or(key.expires);
@@ -186,6 +220,8 @@ impl Transit {
     /// Looks for the keys that were unconfirmed at a failover on `nodes`, and reports those that none of them has,
     /// unless they have expired.
     ///
+    /// `nodes` are the primaries that can have the keys. The source still has a key whose `MIGRATE` failed.
+    ///
     /// # Errors
     /// Fails if a node cannot be queried. The keys then stay doubtful.
     pub(crate) async fn find_doubtful(
@@ -194,6 +230,7 @@ impl Transit {
         job: &Job,
         nodes: &[&NodeProbe],
     ) -> Result<(), NodeError> {
+        // `keys` shrinks to those that no node has. `unknown` collects the slots for which a node gave no answer.
         let mut keys: Vec<SentKey> = self.0.lock().values().flat_map(|sent| sent.doubtful.clone()).collect();
         let mut unknown = SlotSet::new();
         for node in nodes {
@@ -205,7 +242,8 @@ impl Transit {
             let mut replies = look_up(&conn, &names).await?.into_iter();
             keys.retain(|key| {
                 let reply: Option<Reply> = replies.next();
-                // A node answers only for a slot that it owns or imports, and only while the cluster is up.
+                // A node answers only for a slot that it owns or imports, and only while the cluster is up. `ASK` is an
+                // answer: the owner of a `MIGRATING` slot does not have the key.
                 if reply.as_ref().is_some_and(|reply| reply.as_ref().is_err_and(|error| error.code() != "ASK")) {
                     unknown.insert(key.slot);
                 }
@@ -213,6 +251,7 @@ impl Transit {
             });
         }
         for sent in self.0.lock().values_mut() {
+            // Drop the keys that were found, and report the missing ones. Those in unknown slots stay doubtful.
             sent.doubtful.retain(|key| keys.contains(key));
             let missing: Vec<_> = sent.doubtful.extract_if(.., |key| !unknown.contains(key.slot)).collect();
             report_missing(job, &sent.failover, &missing, "were not found; they are lost unless clients deleted them");
@@ -227,6 +266,8 @@ impl Transit {
         }
     }
 
+    /// Applies `change` to the record of the shard of `primary`. A new record begins at `start`. Does nothing if the
+    /// job's topology does not have that node.
     fn update(&self, job: &Job, primary: &NodeProbe, start: &Checkpoint, change: impl FnOnce(&mut Sent)) {
         let shard = job.topology.shards.iter().find(|shard| members(shard).any(|node| node.id == primary.id));
         if let Some(shard) = shard {
@@ -241,6 +282,7 @@ pub(crate) const fn is_mostly_lost(present: u64, expected: u64) -> bool {
     present < expected.div_ceil(2)
 }
 
+/// Reports a possible loss of those `keys` that have not expired. `state` is the end of the message.
 fn report_missing(job: &Job, failover: &str, keys: &[SentKey], state: &str) {
     let now = Instant::now();
     let keys: Vec<&SentKey> = keys.iter().filter(|key| key.expires.is_none_or(|expires| expires > now)).collect();

@@ -1,9 +1,20 @@
-//! Holds a cluster with one named connection to each of its servers, and writes no key.
+//! Takes and keeps the *hold*: the right of one slotkeeper to change a cluster. See decision 0012.
 //!
-//! A bidder names its connections first and lists the clients afterwards, so of two bidders at least one sees the
-//! other. The winner renames its connections and closes those of all other slotkeepers. The hold lasts while at least
-//! one connection has been open without a break. A new connection for commands is used only after one of them has
-//! replied, so a former holder is fenced without reliance on a clock.
+//! Two slotkeepers that move slots at once delete each other's keys. Each is a controller group or a CLI command such
+//! as `apply`, and they share nothing but the servers. The hold therefore consists of one named connection to each
+//! server, called a *link*, which any *rival* sees in `CLIENT LIST`. No key is written.
+//!
+//! 1. A *bidder* names its connections first and lists the clients afterwards, so of two bidders at least one sees the
+//!    other. A bidder that sees a rival withdraws and tries again after a random delay.
+//! 2. The winner renames its connections to mark the hold. It then *fences* all other slotkeepers, which means that it
+//!    closes their connections.
+//! 3. The holder sends a heartbeat on each link. Rivals ignore a holder that is silent for `SILENCE_MAX_S`.
+//!
+//! The hold lasts while at least one link has been open without a break. A new connection for commands is used only
+//! after a link has replied. A holder that was only stalled thus finds its links closed and stops, without reliance on
+//! a clock.
+//!
+//! [`Holds`] is the pool's interface, and runs one `Keeper` task per cluster. `name` has the format of the names.
 
 pub(crate) mod name;
 
@@ -49,11 +60,14 @@ impl Holds {
         Self { command: Some(name_command(description)), keepers: Arc::default() }
     }
 
+    /// Returns what tells this process's connections from those of rivals.
     pub(crate) fn identity<'a>(&'a self, cluster: Option<&'a ClusterId>) -> HolderIdentity<'a> {
         HolderIdentity { cluster, command: self.command.as_deref() }
     }
 
     /// Begins to hold `cluster`, or updates the hold that exists.
+    ///
+    /// The result reports the state of the hold. A group releases the hold when all results have been dropped.
     pub(super) fn request(
         &self,
         settings: &Arc<ArcSwap<RedisSettings>>,
@@ -62,6 +76,7 @@ impl Holds {
     ) -> Hold {
         let mut keepers = self.keepers.lock();
         if let Some(keeper) = keepers.get(cluster) {
+            // Store the new request, and wake the keeper only if it differs.
             keeper.request.send_if_modified(|known| std::mem::replace(known, request) != *known);
             return Hold::new(keeper.state.subscribe());
         }
@@ -78,6 +93,7 @@ impl Holds {
         let keepers = Arc::clone(&self.keepers);
         let cluster = cluster.clone();
         tokio::spawn(async move {
+            // This ends when the last `Hold` has been dropped. Dropping the keeper then closes its links.
             let released = async {
                 loop {
                     keeper.state.closed().await;
@@ -129,7 +145,9 @@ impl Holds {
 struct Keeper {
     settings: Arc<ArcSwap<RedisSettings>>,
     command: Option<String>,
+    /// The servers and the plan, as last requested.
     request: watch::Sender<HoldRequest>,
+    /// Each `Hold` is a receiver of this channel.
     state: watch::Sender<HoldState>,
     /// The connections that carry the hold. Empty while this process does not have it.
     links: Mutex<BTreeMap<NodeId, Arc<Connection>>>,
@@ -137,14 +155,19 @@ struct Keeper {
     term_ended: watch::Sender<bool>,
 }
 
+/// The result of one attempt to take the hold.
 enum Bid {
     Won,
+    /// A rival was seen, which was bidding or holding according to the stage.
     Met(Stage, Holder),
+    /// No server could be named and fenced.
     Unanswered,
 }
 
 impl Keeper {
+    /// Bids until it wins, keeps the hold until it is lost, and starts over. Never returns.
     async fn run(&self) {
+        // After a failed bid or a lost hold, a rival may have changed the cluster.
         let mut was_interrupted = false;
         let mut collisions = 0;
         loop {
@@ -157,6 +180,7 @@ impl Keeper {
                     warn!(cluster = %self.request.borrow().cluster, "lost the hold of the cluster");
                     Some(HoldState::Pending)
                 }
+                // Two bids have collided. The next attempt usually settles that, so the state stays as it is.
                 Bid::Met(Stage::Bid, _) if collisions < COLLISIONS_MAX => {
                     collisions += 1;
                     None
@@ -172,6 +196,8 @@ impl Keeper {
         }
     }
 
+    /// Stores `state`, and wakes the receivers if it is news. A rival that differs only in its IP address or its idle
+    /// time is no news.
     fn publish(&self, state: HoldState) {
         self.state.send_if_modified(|known| match (std::mem::replace(known, state), &*known) {
             (HoldState::Refused(old), HoldState::Refused(new)) => old.command != new.command || old.plan != new.plan,
@@ -179,6 +205,8 @@ impl Keeper {
         });
     }
 
+    /// Tries once to take the hold on all servers that reply. After a failure, the connections are dropped, which
+    /// withdraws the bid.
     async fn bid(&self) -> Bid {
         let nodes = self.request.borrow().nodes.clone();
         // Connect first, so that a dead server does not prolong the time in which two bids can collide.
@@ -187,10 +215,12 @@ impl Keeper {
             nodes.into_iter().zip(conns).filter_map(|(node, conn)| Some((node.id, conn?))).collect();
         let mut lists = Vec::new();
         for stage in [Stage::Bid, Stage::Hold] {
+            // Each round names the connections and lists the clients. Servers that do not reply drop out.
             let replies = join_all(links.iter().map(|(_, conn)| self.announce(stage, conn))).await;
             (links, lists) = links.into_iter().zip(replies).filter_map(|(link, list)| Some((link, list?))).unzip();
             let rivals = lists.iter().filter_map(|list| self.with_identity(|identity| identity.find_rival(list)));
-            // A later bidder sees this one and withdraws.
+            // The first round yields to any rival, and the second only to a holder. A bidder that appears only in the
+            // second round has come later, so it sees this one and withdraws.
             if let Some((theirs, holder)) = rivals.filter(|(theirs, _)| *theirs >= stage).max_by_key(|rival| rival.0) {
                 return Bid::Met(theirs, holder);
             }
@@ -206,6 +236,8 @@ impl Keeper {
         let mut requests = self.request.subscribe();
         let mut ticks = interval(HEARTBEAT_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // A *visit* is one heartbeat or one attempt to connect. `visited` has the nodes whose visit is running, so that
+        // a slow server gets no second one and does not delay the others.
         let mut visits = FuturesUnordered::<BoxFuture<'_, _>>::new();
         let mut visited = BTreeSet::new();
         loop {
@@ -223,8 +255,11 @@ impl Keeper {
             let nodes = requests.borrow_and_update().nodes.clone();
             let ids: BTreeSet<&NodeId> = nodes.iter().map(|node| &node.id).collect();
             self.links.lock().retain(|id, _| ids.contains(id));
-            for node in nodes.into_iter().filter(|node| visited.insert(node.id.clone())) {
-                visits.push(Box::pin(async move { (node.id.clone(), self.visit(&node).await) }));
+            for node in nodes {
+                let is_due = visited.insert(node.id.clone());
+                if is_due {
+                    visits.push(Box::pin(async move { (node.id.clone(), self.visit(&node).await) }));
+                }
             }
         }
     }
@@ -239,25 +274,31 @@ impl Keeper {
             self.links.lock().remove(&node.id);
         }
         let conn = self.connect(node).await?;
-        // Without the first test, a fenced holder would disturb its successor. Without the second, it could return.
-        self.is_unbroken(conn.address()).await.then_some(())?;
+        // A rival may have taken over unnoticed. It would take a connection with the name of a hold for a new holder,
+        // and give up. If no link replies, `keep` ends once the visits have removed them all.
+        if !self.is_unbroken(conn.address()).await {
+            return None;
+        }
         let clients = self.announce(Stage::Hold, &conn).await?;
         let rival = self.with_identity(|identity| identity.find_holder(&clients));
+        // Check again, because a rival can have taken over since the first check. The new link would then revive a hold
+        // that has been broken.
         if rival.is_none() && self.is_unbroken(conn.address()).await && self.fence(&conn, &clients).await {
             self.links.lock().insert(node.id.clone(), conn);
         }
         rival
     }
 
-    /// Returns whether a connection of the hold still replies, which shows that nobody has taken over. Tries the one to
-    /// `address` first.
+    /// Returns whether any link still replies. That shows that nobody has taken over, because a new holder closes the
+    /// links. Tries the link to `address` first, and all others if that one fails or is slow.
     async fn is_unbroken(&self, address: &str) -> bool {
         let (near, far): (Vec<_>, Vec<_>) =
             self.links.lock().values().cloned().partition(|link| link.address() == address);
         let mut heartbeats = FuturesUnordered::new();
         for links in [&near, &far] {
             heartbeats.extend(links.iter().map(|link| self.send_heartbeat(link)));
-            // After a partition, the old connection to that server can take long to recover.
+            // Do not wait for the first link indefinitely: after a partition, an old connection can take long to
+            // recover. Its heartbeat keeps running beside the others.
             while let Ok(Some(has_replied)) = timeout(self.settings.load().connect_timeout, heartbeats.next()).await {
                 if has_replied {
                     return true;
@@ -267,7 +308,8 @@ impl Keeper {
         false
     }
 
-    /// Checks the node ID, because a server of another cluster can have taken over the address.
+    /// Opens a connection for the hold, or returns `None`. Checks the node ID, because a server of another cluster can
+    /// have taken over the address.
     async fn connect(&self, node: &Node) -> Option<Arc<Connection>> {
         let settings = self.settings.load_full();
         let connecting = async {
@@ -285,7 +327,7 @@ impl Keeper {
         name_and_list(conn, &self.name(stage), conn.timeout()).await.ok()
     }
 
-    /// Returns whether the connections of other slotkeepers among `clients` are closed.
+    /// Closes the connections of other slotkeepers among `clients`, and returns whether that has worked.
     async fn fence(&self, conn: &Connection, clients: &str) -> bool {
         let ids = self.with_identity(|identity| identity.list_fenced(clients));
         let result = kill_clients(conn, &ids).await;
@@ -293,6 +335,8 @@ impl Keeper {
     }
 
     /// Returns whether the server has replied. An error reply, such as `BUSY`, also resets the idle time.
+    ///
+    /// The heartbeat sets the name again, which also publishes a change of the plan.
     async fn send_heartbeat(&self, link: &Connection) -> bool {
         let rename = command(&["CLIENT", "SETNAME", &self.name(Stage::Hold)]);
         link.request(&rename, Duration::from_secs(SILENCE_MAX_S)).await.is_ok()

@@ -1,5 +1,10 @@
 //! The connection names with which a slotkeeper bids for a cluster and holds it: `STAGE:CLUSTER:PLAN:COMMAND`.
 //!
+//! Only one slotkeeper, the *holder*, may change a Redis cluster. It keeps a named connection to each server, and the
+//! others, its *rivals*, find that name in `CLIENT LIST`. `CLUSTER` is the cluster ID in the slotkeeper's own state, so
+//! two slotkeepers usually have different IDs for the same servers. `PLAN` is empty during maintenance. `COMMAND`
+//! identifies a CLI process such as `apply`, and is empty for a controller group.
+//!
 //! Different releases must recognize each other, so the format may only gain fields at its end.
 
 use slotkeeper_core::domain::{ClusterId, PlanId};
@@ -11,9 +16,12 @@ use crate::redis::conn::reply::client_field;
 /// Precedes the random part of a command's name, which tells apart containers with the same host name and process ID.
 const NONCE_SEPARATOR: char = '#';
 
+/// How far a slotkeeper has come. The order matters: a hold outranks a bid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Stage {
+    /// It asks for the hold, and withdraws if it sees a rival.
     Bid,
+    /// It saw no rival during its bid.
     Hold,
 }
 
@@ -44,6 +52,7 @@ pub(crate) struct Entry<'a> {
     plan: &'a str,
     command: Option<&'a str>,
     address: &'a str,
+    /// The seconds since the connection's last command, which is normally a heartbeat.
     idle_s: u64,
 }
 
@@ -62,6 +71,7 @@ impl<'a> Entry<'a> {
         })
     }
 
+    /// Describes the entry for messages. The text comes from a server, so control characters are escaped.
     fn to_holder(&self) -> Holder {
         let description = self.command.and_then(|command| command.split(NONCE_SEPARATOR).next());
         Holder {
@@ -73,8 +83,10 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// Tells own connections from those of rivals. The members of a group share their hold. A command does not, because its
-/// state directory, and thus its cluster ID, can have been copied.
+/// Tells own connections from those of rivals.
+///
+/// The members of a group share their hold, and recognize each other by the cluster ID. A command shares it with
+/// nobody. Its state directory, and thus its cluster ID, can have been copied, so only its unique name counts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HolderIdentity<'a> {
     pub(super) cluster: Option<&'a ClusterId>,
@@ -82,7 +94,8 @@ pub(crate) struct HolderIdentity<'a> {
 }
 
 impl HolderIdentity<'_> {
-    /// Returns a living rival in a reply to `CLIENT LIST`, preferring a holder to a bidder.
+    /// Returns a living rival in a reply to `CLIENT LIST`: one that has not been silent for more than `SILENCE_MAX_S`.
+    /// Prefers a holder to a bidder, and then the one that was active last.
     pub(super) fn find_rival(self, clients: &str) -> Option<(Stage, Holder)> {
         let rivals = clients.lines().filter_map(|line| self.parse_rival(line));
         let living = rivals.filter(|entry| entry.idle_s <= SILENCE_MAX_S);
@@ -99,6 +112,9 @@ impl HolderIdentity<'_> {
     /// slotkeeper could send a change.
     pub(super) fn list_fenced(self, clients: &str) -> Vec<&str> {
         let parse_hold = |line| self.parse_rival(line).filter(|entry| entry.stage == Stage::Hold);
+        // A *twin* is a rival with our own cluster ID. The connections on which a leader sends changes are named
+        // `slotkeeper:CLUSTER:TERM`, so those of a twin look like ours. If there is a twin, all of them are closed.
+        // Otherwise only those with another cluster ID are.
         let has_twin = clients.lines().filter_map(parse_hold).any(|entry| self.has_cluster(entry.cluster));
         let fenced = clients.lines().filter(|line| {
             let cluster = client_field(line, "name").and_then(parse_cluster_id);
@@ -107,6 +123,7 @@ impl HolderIdentity<'_> {
         fenced.filter_map(|line| client_field(line, "id")).collect()
     }
 
+    /// Parses a line of `CLIENT LIST`, if it is the bid or the hold of another slotkeeper, living or not.
     fn parse_rival(self, line: &str) -> Option<Entry<'_>> {
         let entry = Entry::parse(line)?;
         let is_own = entry.command == self.command && (self.command.is_some() || self.has_cluster(entry.cluster));
