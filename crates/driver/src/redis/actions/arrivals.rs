@@ -7,6 +7,10 @@
 //!
 //! - slots that the shard no longer serves;
 //! - keys that a restart or a failover has lost, or may have lost.
+//!
+//! A checkpoint *proves* an arrival if its replication position shows that the server has all writes up to that
+//! arrival. Keys are counted only where there is no such proof, because clients change the counts too. A loss is
+//! `Shown` if it is certain, and `Possible` otherwise.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,7 +45,9 @@ pub(crate) async fn check_shards(pool: &ConnectionPool, query: &ShardQuery<'_>) 
                     report.checkpoints.push((shard.id.clone(), checkpoint));
                 }
                 let unserved: Vec<Slot> = finished.filter(|slot| !primary.owns(*slot)).collect();
-                // A later holder may have moved the slots with their keys. The executor reports that change.
+                // The *hold* lets only one slotkeeper process at a time change a cluster. If this one has lost it,
+                // another may have moved the slots with their keys. That is no loss, and the executor reports the
+                // change.
                 let address = primary.node.to_string();
                 if !unserved.is_empty() && !pool.holds.is_lost(&query.topology.cluster_id, &address).await {
                     report_taken(query, shard, &primary, &unserved);
@@ -51,6 +57,7 @@ pub(crate) async fn check_shards(pool: &ConnectionPool, query: &ShardQuery<'_>) 
             }
             Err(error) => (finished.collect(), error.reason().clone()),
         };
+        // The keys of these slots cannot be checked, so no further move may begin.
         for slot in unserved {
             report.unchecked.insert(slot);
         }
@@ -67,9 +74,9 @@ async fn check_shard(
 ) -> Result<NodeProbe, NodeError> {
     let mut primary = probe_primary(pool, query.topology.into(), shard, &shard.primary.id, &[]).await?;
     let Some(finished) = query.finished.get(&shard.id) else { return Ok(primary) };
-    // A server deletes its keys in a slot that another node takes. The slot has no owner if that node gives it up
-    // again, as a returning primary does that has won it through redis#12564. Replication would prove nothing about
-    // such keys.
+    // Case 1: a moved slot has no owner. A returning primary can win a slot through the bug redis#12564, which makes
+    // this server delete its keys, and then give the slot up again. The replication position does not show that, so
+    // count the keys. Redis 8.4 reports none in a slot that it does not own, so its count says nothing.
     let orphaned: SlotSet = finished.iter().filter(|slot| primary.owner(*slot).is_none()).collect();
     if !orphaned.is_empty() && !primary.hides_unowned_keys() {
         let arrivals: Vec<_> = query.evidence.arrivals_at(&shard.id).collect();
@@ -82,22 +89,29 @@ async fn check_shard(
     }
 
     let owned: SlotSet = finished.iter().filter(|slot| primary.owns(*slot)).collect();
-    // After a restart, the primary has read these keys from disk. Count them, in case its files were missing.
+    // Case 2: the primary has restarted and has read these keys from disk. Count them, in case its files were missing.
+    // Deletes and expiry can explain fewer keys, so `is_mostly_lost` requires that more than half are gone.
     let reloaded = query.evidence.reloaded_arrivals(&shard.id, &primary.checkpoint);
     if let Some(count) = KeyCount::read(pool, query, &primary, &owned, &reloaded).await?
         && is_mostly_lost(count.present, count.expected)
     {
         count.report(query);
     }
-    // For these arrivals, the replication history does not prove that the primary still has their writes.
+    // Case 3: after a restart or a failover, the replication position does not prove these arrivals.
     let unproven = query.evidence.unproven_arrivals(&shard.id, &primary.checkpoint);
     let Some(count) = KeyCount::read(pool, query, &primary, &owned, &unproven).await? else { return Ok(primary) };
-    // After a restart from the AOF, unchanged counts in every slot are accepted as proof, because a loss would hardly
-    // leave them so. The fork records that in the next committed checkpoint, since clients will change the counts.
+    // Report that, with one exception. After a restart from the AOF, unchanged counts in every slot are accepted as
+    // proof, because a loss would hardly leave them so. Clients will change the counts, so the proof must be saved. A
+    // *fork* states how much of an earlier replication stream a server has, and `Fork::after` says that it has all of
+    // it. The executor commits the checkpoint with that fork.
     let last = unproven.iter().map(|(_, arrival)| &arrival.checkpoint).max_by_key(|checkpoint| checkpoint.uptime_ms);
-    match last.filter(|last| count.is_unchanged && primary.checkpoint.has_restarted_from_log(last)) {
-        Some(last) => _ = primary.checkpoint.fork.get_or_insert_with(|| Fork::after(last)),
-        None => count.report(query),
+    if let Some(last) = last
+        && count.is_unchanged
+        && primary.checkpoint.has_restarted_from_log(last)
+    {
+        primary.checkpoint.fork.get_or_insert_with(|| Fork::after(last));
+    } else {
+        count.report(query);
     }
     Ok(primary)
 }
@@ -178,6 +192,7 @@ impl KeyCount {
         }))
     }
 
+    /// Reports the loss. It is certain only if the server is entirely empty, because clients can delete and add keys.
     fn report(&self, query: &ShardQuery<'_>) {
         let Self { event, expected, present, .. } = self;
         let (loss, caveat) = if present < expected && self.is_empty {
@@ -193,6 +208,7 @@ impl KeyCount {
     }
 }
 
+/// Explains why `primary` does not serve `slots`, judging by the first of them. Returns `None` if there are none.
 fn describe_unserved(query: &ShardQuery<'_>, primary: &NodeProbe, slots: &[Slot]) -> Option<Reason> {
     let prefix = format!("{} does not serve the moved {}", primary.node, hints::format_slots(slots));
     let Some(owner) = primary.owner(*slots.first()?) else {

@@ -7,6 +7,10 @@
 //! Both migration methods therefore call [`record`], which commits the slots, their key counts and a *checkpoint* of
 //! the target's process and replication position to the Raft log. They call [`check`] with each later reading (*probe*)
 //! of the two nodes.
+//!
+//! Two comparisons of checkpoints decide what a probe proves. `a.continues(b)` means that the same process has been the
+//! primary since `b`, without a restart or a promotion. `a.contains(b)` means that the server provably has every write
+//! up to `b`, which can also be true for a promoted replica.
 
 use std::collections::BTreeMap;
 
@@ -23,6 +27,7 @@ pub(crate) async fn record(job: &Job, to: &TopologyShard, target: &NodeProbe, sl
     // After a restart or a failover of the target, the record must be renewed with the slots that it still owns.
     let is_current = earlier.as_ref().is_none_or(|claim| target.checkpoint.continues(&claim.checkpoint));
     let mut keys: BTreeMap<Slot, u64> = earlier.into_iter().flat_map(|claim| claim.keys).collect();
+    // There is nothing new to commit. This also applies if `slots` is empty.
     if slots.iter().all(|slot| is_current && keys.contains_key(slot)) {
         return Ok(());
     }
@@ -67,6 +72,7 @@ pub(crate) async fn check(
     let mut suspects = Vec::new();
     for (slot, keys) in claim.keys {
         let Some(owner) = witness.owner(slot) else { continue };
+        // The slot is still in the target's shard, so nothing has made it delete the keys.
         if target_shard.contains(&owner.id) || target.owns(slot) {
             continue;
         }
@@ -76,6 +82,7 @@ pub(crate) async fn check(
             !is_importing
         } else {
             // Only missing keys can show the loss, so the slot must have had some, and the target must count them.
+            // Redis 8.4 counts keys only in slots that it owns or imports.
             keys > 0 && (is_importing || !target.hides_unowned_keys())
         };
         if may_be_lost {
@@ -86,6 +93,7 @@ pub(crate) async fn check(
         return Ok(());
     }
 
+    // The probes need not have counted these slots, so count them now. A node that loses a slot deletes all its keys.
     let slots: Vec<Slot> = suspects.iter().map(|(slot, _)| *slot).collect();
     let conn = pool.shared(&job.cluster, &target.node).await?;
     let on_target = NodeProbe::fetch(&conn, &target.node, &slots).await?;
@@ -93,7 +101,7 @@ pub(crate) async fn check(
     emptied.retain(|(slot, _)| on_target.slot_state(*slot).keys == 0);
     let Some(winner) = emptied.first().and_then(|(slot, _)| witness.owner(*slot)) else { return Ok(()) };
 
-    // The loss is certain only if the source has won the slots, and does not have their keys either.
+    // The loss is certain (`Shown`) only if the source has won the slots, and has less than half of their keys.
     let conn = pool.shared(&job.cluster, &source.node).await?;
     let on_source = NodeProbe::fetch(&conn, &source.node, &slots).await?;
     let present = emptied.iter().map(|(slot, _)| on_source.slot_state(*slot).keys).sum();
@@ -105,6 +113,7 @@ pub(crate) async fn check(
         keys => (Loss::Possible, format!("their {keys} keys are deleted unless another tool migrated them")),
     };
     let winner = find_address(&job.topology, &winner.id);
+    // Redis 6 does not replicate this deletion, so the operator can still recover the keys from a replica.
     let has_leftovers = target_shard.len() > 1 && target.deletes_slots_only_locally();
     let leftovers = if has_leftovers { "; its replicas keep these keys until their next full sync" } else { "" };
     let message =

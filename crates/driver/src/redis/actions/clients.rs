@@ -104,6 +104,7 @@ pub(super) async fn report_stranded(pool: &ConnectionPool, job: &Job, node: &Nod
     Some(conn)
 }
 
+/// Returns whether the server knows no other node and owns no slots, as after `CLUSTER RESET`.
 async fn is_reset(conn: &Connection, node: &Node) -> Result<bool, ConnectionError> {
     let nodes = conn.call(&command(&["CLUSTER", "NODES"])).await?;
     let reading = bytes(&nodes).and_then(|nodes| Reading::parse(nodes, &node.host).ok());
@@ -117,7 +118,8 @@ pub(super) async fn imitate_outage(job: &Job, stranded: Option<Connection>) {
     // Blocked and monitoring clients count as normal ones.
     let close = ["normal", "pubsub"].map(|kind| command(&["CLIENT", "KILL", "TYPE", kind]));
     let pause = [command(&["CLIENT", "PAUSE", &OUTAGE_DURATION.as_millis().to_string()])];
-    // The last commands are the first that the pause delays, so they run before any new connection gets a reply.
+    // Close the connections, pause the server, and close them again. The second `CLIENT KILL` is the first command that
+    // the pause delays. It therefore closes the connections that were opened meanwhile before any gets a reply.
     let commands = [&close[..], &pause, &close].concat();
     job.lease.held().await;
     // The warning already says what to do if this fails.
@@ -143,7 +145,11 @@ pub(super) async fn shut_down(pool: &ConnectionPool, job: &Job, node: &Node) {
     imitate_outage(job, report_stranded(pool, job, node).await).await;
 }
 
-/// Returns `false` if the server must keep running. The checks share the connection of `SHUTDOWN`, and so its process.
+/// Sends `SHUTDOWN`, or returns `false` if the server must keep running.
+///
+/// Another server may have taken the address. The removal has left a mark in the process that it reset, and only a
+/// process with that mark that is still unused is stopped. The checks share the connection of `SHUTDOWN`, so they apply
+/// to the same process.
 async fn try_shut_down(pool: &ConnectionPool, job: &Job, node: &Node) -> Result<bool, ConnectionError> {
     let conn = pool.connect(&job.cluster, node).await?;
     if !marks::has_removal(&conn, &node.id).await? || !is_reset(&conn, node).await? {
@@ -169,6 +175,7 @@ async fn list_application_hosts(conn: &Connection) -> Result<Vec<String>, Connec
 fn is_application(line: &str) -> bool {
     let field = |name| client_field(line, name).unwrap_or_default();
     let is_replication_link = field("flags").contains(['M', 'S']);
+    // A slotkeeper process names its connections after the cluster, or after the hold that it keeps on the cluster.
     let is_controller =
         parse_cluster_id(field("name")).is_some() || Entry::parse(line).is_some() || field("cmd") == "client|list";
     let last_command = field("cmd").split('|').next().unwrap_or_default();

@@ -68,6 +68,7 @@ impl Completion<'_> {
         loop {
             self.job.lease.held().await;
             let is_last = timer.has_lasted(hints::stall_timeout(self.pool, self.job));
+            // `is_ending` means that the rollout is being aborted or rolled back.
             match self.attempt(started, is_last && self.job.is_ending()).await {
                 Ok(verdict) => return Ok(verdict),
                 Err(NodeError::Transient(reason)) if !is_last => hints::report_wait(self.job, started, || reason),
@@ -77,11 +78,16 @@ impl Completion<'_> {
         }
     }
 
+    /// Makes the four checks once, and records the arrival if they pass. A transient error means that the caller should
+    /// try again.
+    ///
     /// If `must_end`, a missing confirmation causes only a warning. The slots have moved, and an abort cannot wait for
     /// a replica forever.
     async fn attempt(&self, started: Instant, must_end: bool) -> Result<CompletionResult, NodeError> {
         let Self { pool, job, owner, slots, loss_check, .. } = *self;
         let primary = probe_primary(pool, job.into(), owner, &owner.primary.id, slots).await?;
+        // `transit` tracks the keys that were sent but not yet replicated. `follow` notices a restart or a failover
+        // since they were sent, and `find_doubtful` then looks them up by name and reports the missing ones.
         loss_check.transit.follow(job, &primary, []);
         if let Some(slot) = slots.iter().find(|slot| !primary.owns(**slot)) {
             return Ok(CompletionResult::NotOwned(
@@ -91,6 +97,7 @@ impl Completion<'_> {
         loss_check.transit.find_doubtful(pool, job, &[&primary]).await?;
         let (stragglers, mut confirmation) =
             futures::join!(self.inform_former(&primary, started), self.confirm(&primary));
+        // A straggler that is a primary with an equal or higher config epoch can win the slots back through gossip.
         if let Some(successor) = stragglers.iter().find(|straggler| straggler.outranks_target) {
             return Ok(CompletionResult::NotOwned(
                 format!("{} was promoted during the hand-over", successor.node).into(),
@@ -111,6 +118,7 @@ impl Completion<'_> {
             }
             Err(error) => return Err(error),
         };
+        // Compare the key counts with those from before the action, and report any loss.
         loss_check.compare(pool, job, &primary).await?;
         // Empty slots are left out of the evidence, unless they may have keys that the counts miss.
         let may_hide_keys = self.has_other_databases(&primary).await?;
@@ -120,8 +128,8 @@ impl Completion<'_> {
         Ok(CompletionResult::Confirmed)
     }
 
-    /// Returns the nodes of the former shard that have not learned of the claim. Once that is overdue, makes sure that
-    /// they do not inherit the slots.
+    /// Returns the nodes of the former shard that have not learned of the claim. Once that is overdue, makes the
+    /// replicas among them forget the slots, so that they would not claim them after a promotion.
     async fn inform_former(&self, primary: &NodeProbe, started: Instant) -> Vec<Straggler<'_>> {
         let Some(former) = self.former else { return Vec::new() };
         let is_overdue = started.elapsed() >= GOSSIP_DELAY_MAX;
@@ -134,6 +142,8 @@ impl Completion<'_> {
         stragglers
     }
 
+    /// Waits until the replicas have all writes of `primary`, and checks that they and most primaries know it as the
+    /// owner. Returns the replication position that the replicas have reached.
     async fn confirm(&self, primary: &NodeProbe) -> Result<Checkpoint, NodeError> {
         let replicas = Replicas::of(self.pool, self.job, primary);
         let checkpoint =

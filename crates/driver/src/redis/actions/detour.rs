@@ -36,6 +36,7 @@ pub(super) async fn check(
     owner: &NodeProbe,
     receiver: &NodeProbe,
 ) -> Result<(), NodeError> {
+    // The rollout is being aborted or rolled back.
     if job.is_ending() {
         return Err(NodeError::Permanent(format!("the rollout ended while slot {slot} was half-moved").into()));
     }
@@ -45,10 +46,13 @@ pub(super) async fn check(
     {
         return Err(NodeError::Permanent(reason.context(format_args!("slot {slot}"))));
     }
+    // No memory is needed, or the operator has accepted the risk of a shortage.
     if staying.keys.is_empty() || job.has_ack(&FindingCode::Memory.into()) {
         return Ok(());
     }
     let slots = [slot].into_iter().collect();
+    // A receiver that evicts keys at its `maxmemory` gets the same check as before an atomic migration. For any other,
+    // compare a pessimistic estimate of the slot's size with the free memory. An unknown size does not fit.
     if receiver.may_evict() {
         let shortage =
             TransferSizer::default().check(pool, job, (&owner.node, receiver), &slots, &OnceLock::new()).await?;

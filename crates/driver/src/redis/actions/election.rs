@@ -18,11 +18,13 @@ use crate::redis::probe::NodeError;
 const NODE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// `CLIENT LIST` reports ages as differences of whole seconds, which can be too large by this much.
 const AGE_ERROR: Duration = Duration::from_secs(1);
+/// The first major version of Valkey in which a manual failover has neither limit.
 const UNLIMITED_SINCE_VALKEY: u32 = 9;
 
 /// What a replica reports about its elections.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Candidate {
+    /// Whether the two limits apply to this server's version.
     has_limits: bool,
     node_timeout: Duration,
     /// Whether the server has asked for votes since it started.
@@ -62,13 +64,15 @@ pub(super) async fn read_candidate(conn: &Connection) -> Result<Candidate, NodeE
     let replies = conn.pipeline(queries.into_iter().map(command).collect(), conn.timeout()).await?;
     let reply = |index: usize| replies.get(index)?.as_ref().ok();
     let valkey = reply(0).and_then(|info| ServerVersion::parse("valkey", field(text(info)?, "valkey_version")?));
+    // `auth-req` is the message with which a replica asks for votes.
     let requests = reply(1).and_then(text).map(|info| field(info, "cluster_stats_messages_auth-req_sent"));
     let age = reply(2).and_then(|link| text(link)?.split(' ').find_map(|word| word.strip_prefix("age="))?.parse().ok());
     let timeout_ms = reply(3).and_then(|setting| text(list(setting)?.get(1)?)?.parse().ok());
     Ok(Candidate {
         has_limits: valkey.is_none_or(|version| version.number.0 < UNLIMITED_SINCE_VALKEY),
         node_timeout: Duration::from_millis(timeout_ms.unwrap_or(ASSUMED_NODE_TIMEOUT_MS)),
-        // The server omits a counter that is zero.
+        // The server omits a counter that is zero, which gives `Some(None)`. If the query has failed, assume that the
+        // server has stood for election.
         has_stood: requests != Some(None),
         link_age: age.map(|seconds| Duration::from_secs(seconds).saturating_sub(AGE_ERROR)),
     })
@@ -82,6 +86,8 @@ impl Candidate {
         }
         let node_timeout = self.node_timeout.max(NODE_TIMEOUT_MIN);
         // The server does not tell when it last stood for election, so use a lower bound on the time since then.
+        // A node that has won an election was a primary afterwards. That election is therefore older than its
+        // replication link, and than the time for which it was seen as a replica.
         let won_ago = self.link_age.unwrap_or_default().max(history.waited);
         let stood_ago = history.requested_ago.map_or(won_ago, |requested_ago| requested_ago.min(won_ago));
         if self.has_stood && stood_ago <= node_timeout.saturating_mul(4) {

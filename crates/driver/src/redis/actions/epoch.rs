@@ -37,6 +37,10 @@ pub(super) async fn raise(pool: &ConnectionPool, job: &Job, server: &NodeProbe) 
 
 /// Raises the epoch of `target` if `unready` calls for that, and spreads it. If applications use pub/sub,
 /// gossip gets [`GOSSIP_WAIT`] to do that first.
+///
+/// `unready` is the reason why the veto is not possible yet. `Unready::Election` means that an election has used a
+/// higher epoch than the target's. `wait` records when the target began to wait, and its last announcement. The caller
+/// repeats this call until the veto is possible, so most calls do nothing.
 pub(super) async fn announce(
     pool: &ConnectionPool,
     job: &Job,

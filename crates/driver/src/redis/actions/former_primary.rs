@@ -51,6 +51,7 @@ impl Recovery {
         to: &TopologyShard,
         slots: &[Slot],
     ) -> Option<Self> {
+        // Without replicas, there has been no failover.
         if from.replicas.is_empty() && to.replicas.is_empty() {
             return None;
         }
@@ -66,6 +67,8 @@ impl Recovery {
             return None;
         }
         let probes: Vec<&NodeProbe> = source.iter().chain([&target]).collect();
+        // These are the nodes that the two primaries name as an owner of `slots`, other than themselves. One that
+        // belongs to either shard is a former primary, and that shard's present primary is its successor.
         for owner in probe_reported_owners(pool, job, &probes, slots).await {
             let includes_owner = |shard: &TopologyShard| members(shard).any(|node| node.id == owner.id);
             let (shard, successor) = match &source {
@@ -136,6 +139,7 @@ pub(super) async fn forget_leaving_slots(
     successor: &NodeProbe,
     slots: &[Slot],
 ) {
+    // Another node of the shard that `successor` still lists as a running primary.
     let is_replaced = |node: &&Node| {
         successor.entry(&node.id).is_some_and(|entry| !entry.myself && entry.is_primary())
             && successor.sees_as_running(&node.id)
@@ -146,7 +150,8 @@ pub(super) async fn forget_leaving_slots(
             let former = NodeProbe::fetch(&conn, node, &[]).await?;
             let (leaving, staying): (Vec<Slot>, Vec<Slot>) =
                 former.owned().filter(|slot| successor.owns(*slot)).partition(|slot| slots.contains(slot));
-            // A node steps down only when it loses a slot, so it must keep one.
+            // A node steps down only when it loses a slot to a higher epoch. It must therefore keep one that the
+            // successor can take, and have the lower epoch.
             if leaving.is_empty() || staying.is_empty() || former.config_epoch() >= successor.config_epoch() {
                 return Ok(());
             }
@@ -159,6 +164,8 @@ pub(super) async fn forget_leaving_slots(
 
 /// Closes the slots that are open on `replica` but not on `primary`, if they are `selected`. A replica accepts
 /// `SETSLOT` only through replication, once it is synchronized.
+///
+/// The command is therefore sent to `primary`, and repeated until it has reached the replica.
 pub(crate) async fn close_on_replica(
     pool: &ConnectionPool,
     job: &Job,

@@ -11,6 +11,9 @@
 //! The servers count deletions per node, not per slot, so the second test gives only a lower bound on the lost keys. It
 //! applies while both servers keep running, or if all keys are gone. Restarts and failovers are judged by checkpoints
 //! instead: see `transit` and `arrivals`.
+//!
+//! A report says `Loss::Shown` if the loss is certain, and `Loss::Possible` if it cannot be excluded. A *checkpoint* is
+//! a server's process ID and replication position, and a *probe* is a fresh reading of one node.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -51,6 +54,7 @@ pub(crate) struct LossCheck {
 /// Key counts and server statistics from before an action.
 #[derive(Debug)]
 struct Baseline {
+    /// The number of keys in each slot.
     keys: BTreeMap<Slot, u64>,
     nodes: Vec<(Node, Counters)>,
     /// Whether an earlier attempt, for example by a former leader, may have moved keys before the baseline was read.
@@ -63,6 +67,7 @@ struct Counters {
     run_id: String,
     /// Keys removed by expiry or eviction.
     removed: u64,
+    /// The counter `unexpected_error_replies`.
     rejected_writes: u64,
     /// The number of calls of each command, from `INFO commandstats`.
     calls: BTreeMap<String, u64>,
@@ -139,6 +144,8 @@ impl LossCheck {
         } else if total > 0 {
             baseline.report_unexplained(pool, job, owner, missing).await;
         } else if baseline.is_late && counters.rejected_writes > 0 && !owner.is_valkey() {
+            // The baseline was read after an earlier attempt, so it may already include that attempt's rejected writes
+            // and lack its lost keys. Any rejection since the server's start is then suspect.
             let message = format!(
                 "{} has rejected {} imported writes (unexpected_error_replies), and the key counts from before this \
                  action are unknown because it was interrupted",
@@ -179,7 +186,7 @@ impl Baseline {
             return;
         }
         // The removals cannot be counted. If a restart or a failover is the reason, checkpoints show any loss, so
-        // report only the two cases that they could miss.
+        // report only the two cases that they could miss: all keys are gone, or a server has reset its statistics.
         if total > 1 && total == self.count_keys_of(owner) {
             let message = format!("{} holds none of the {total} keys that the slots had before the action", owner.node);
             job.report_data_loss(Loss::Possible, &shrunk, &message);
@@ -207,6 +214,7 @@ impl Baseline {
     /// Returns an upper bound on the keys that expiry, eviction and clients have removed on the involved nodes since
     /// the action began, or `None` if the statistics of `owner` or another node do not cover that entire time.
     async fn allowance(&self, pool: &ConnectionPool, cluster: &ClusterName, owner: &NodeId) -> Option<Allowance> {
+        // An owner that is not in the baseline was promoted during the action.
         self.counters(owner)?;
         let mut pending = Vec::new();
         for (node, earlier) in &self.nodes {
@@ -268,6 +276,7 @@ impl Counters {
         let mut commands = 0_u64;
         for ((name, calls), reply) in self.calls.into_iter().zip(replies) {
             if has_write_flag(&reply.ok()?)? {
+                // `FLUSHALL` and `FLUSHDB` can empty every slot.
                 commands = if name.contains("flush") { u64::MAX } else { commands.saturating_add(calls) };
             }
         }

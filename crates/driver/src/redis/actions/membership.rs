@@ -54,10 +54,14 @@ pub(in crate::redis) async fn join(
         }
     };
     let reason = error.reason().clone();
+    // The join has failed. The result depends on what the members of the cluster know about the new server.
     match servers.find_standing(&job.topology, node).await {
+        // No member knows it, so nothing has changed.
         Standing::Unknown => Err(error),
         // The primary failed after the first sync, and the new replica has replaced it.
         Standing::OwnsSlots if replica_of.is_some() => Ok(()),
+        // The rollout is being aborted or rolled back, so undo the join. That involves the present nodes and the new
+        // one, but no other node that the plan adds.
         Standing::Known if job.is_ending() => {
             let members = Topology::clone(&job.planned)
                 .without(|id| id != node && job.topology.nodes().all(|member| member.id != *id));
@@ -70,6 +74,7 @@ pub(in crate::redis) async fn join(
     }
 }
 
+/// Makes one attempt to join `node`, as a primary or as a replica of the shard `replica_of`.
 async fn try_join(
     pool: &ConnectionPool,
     servers: &Servers,
@@ -90,8 +95,10 @@ async fn try_join(
     // The shard may have failed over since the topology was read.
     let primary = probe_primary(pool, job.into(), shard, &shard.primary.id, &[]).await?;
     servers.join(&guard(job), &job.topology, &job.planned, node, Some(&primary.id)).await?;
+    // Wait for the first sync. `set_replica_of` looks the node up in the topology, so give it one that has the node.
     let joined = Job { topology: Arc::clone(&job.planned), ..job.clone() };
     roles::set_replica_of(pool, &joined, node, shard).await?;
+    // A new primary with `min-replicas-to-write` refuses the cluster's Redis functions until it has replicas.
     if job.topology.table.count_of(&shard.id) == 0 {
         servers.copy_deferred_functions(&guard(job), &job.planned, shard).await?;
     }
@@ -105,6 +112,8 @@ pub(in crate::redis) async fn meet(servers: &Servers, job: &Job, node: &NodeId) 
     let mut timer = PollTimer::start(MEET_INTERVAL);
     let mut last_attempt = None::<Instant>;
     loop {
+        // `reintroduce` sends `CLUSTER MEET` wherever one side does not know the other, and returns whether none was
+        // needed. The repair is done when none has been needed for `MEET_SETTLE_TIME`, or from the start.
         if !servers.reintroduce(&guard, &job.topology, node).await? {
             last_attempt = Some(Instant::now());
             let reason =
@@ -128,6 +137,7 @@ pub(in crate::redis) async fn undo_join(servers: &Servers, job: &Job, node: &Nod
         .map_err(|error| DriverError::Failed(Reason::new(error.to_string(), Remedy::AbortKeepingServer)))
 }
 
+/// Takes the node `id` out of the cluster again. `topology` has that node and those that must forget it.
 async fn leave(servers: &Servers, job: &Job, topology: Topology, id: &NodeId) -> Result<(), NodesError> {
     let topology = mark_lost_nodes(servers, job, topology).await;
     let node = topology.nodes().find(|node| node.id == *id);
@@ -150,6 +160,7 @@ pub(in crate::redis) async fn remove(
     if let Some(server) = find_running(&topology, node) {
         clients::wait_for_departure(pool, job, server, redirecting_since).await?;
     }
+    // Redis may have moved a replica to another shard, because it counted the leaving node as a second one.
     recall_replicas(pool, job, node).await?;
     match Box::pin(reset_and_forget(pool, servers, job, &topology, node)).await {
         Ok(warnings) => {
@@ -232,6 +243,7 @@ async fn mark_lost_nodes(servers: &Servers, job: &Job, mut topology: Topology) -
     topology
 }
 
+/// Returns the leader lease of `job` in the form that `Servers` checks before it sends commands.
 pub(in crate::redis) fn guard(job: &Job) -> LeaseGuard {
     LeaseGuard { cluster: job.cluster.clone(), lease: job.lease.clone() }
 }

@@ -8,6 +8,9 @@
 //!
 //! `CLUSTER FAILOVER` pauses the shard's writes until the replica has won its election, or for five seconds if it does
 //! not. The command is therefore sent only when nothing is known to stand in the way.
+//!
+//! A node is *lost* if an operator has declared that it will not return. `job.accepts` tells whether the plan's
+//! reviewers have acknowledged a risk. `DriverError::Failed` ends the action, whereas `Incomplete` keeps it in flight.
 
 use std::time::Duration;
 
@@ -66,10 +69,12 @@ pub(crate) async fn promote(
             Ok(Step::Done) => return Ok(()),
             Ok(Step::Requested) => continue,
             Ok(Step::Migrated) => {
+                // Bring the replica back into its shard, and then begin again.
                 set_replica_of(pool, job, &to.id, shard).await?;
                 promotion.timer.reset_elapsed();
                 continue;
             }
+            // An abort or a rollback does not wait for a cooldown. No request is pending, so the action can fail.
             Ok(Step::Cooldown(reason)) if job.is_ending() => return Err(DriverError::Failed(reason)),
             Ok(Step::Cooldown(reason)) => {
                 promotion.wait_for_cooldown(reason).await;
@@ -78,6 +83,7 @@ pub(crate) async fn promote(
             Ok(Step::Wait(reason)) | Err(NodeError::Transient(reason)) => reason,
             Err(NodeError::Permanent(reason)) => return Err(DriverError::Failed(reason)),
         };
+        // Do not give up while a request is pending, because the replica may still be promoted.
         if promotion.is_stalled() && !promotion.is_requested() {
             let reason = reason.context(format_args!("{to} did not become the primary of shard {}", shard.id));
             return Err(if job.ending { DriverError::Failed(reason) } else { DriverError::Incomplete(reason) });
@@ -132,6 +138,7 @@ enum Step {
 }
 
 impl Promotion<'_> {
+    /// Returns whether the last `CLUSTER FAILOVER` may still take effect.
     fn is_requested(&self) -> bool {
         self.requested_at.is_some_and(|at| at.elapsed() <= REQUEST_LIFETIME)
     }
@@ -157,6 +164,7 @@ impl Promotion<'_> {
         if replica.is_primary {
             return self.confirm(&replica).await;
         }
+        // The node may have been a primary at an earlier poll and was demoted again, so the others must be asked anew.
         self.informed.clear();
         if self.is_requested() {
             return Ok(Step::Wait("waiting for CLUSTER FAILOVER to complete".into()));
@@ -178,6 +186,7 @@ impl Promotion<'_> {
         if let Some(step) = obstacle {
             return Ok(step);
         }
+        // Each request pauses the shard's writes, so send no further one. The caller now ends the attempt.
         if self.requested_at.is_some() && self.is_stalled() {
             return Ok(Step::Wait("CLUSTER FAILOVER did not complete; the node's log says why".into()));
         }
@@ -217,6 +226,7 @@ impl Promotion<'_> {
         let has_no_slots =
             shard.primary.state == NodeState::Lost && !replica.entries().any(|node| owns_for(shard, node));
         if !has_no_slots && !job.accepts(&Risk::Takeover(to.id.clone())) {
+            // The usual case: the replica needs votes, which it gets only if the primary is marked as failed.
             return is_marked_failed(pool, job, shard).await.then_some(Mode::Force);
         }
         let others = other_primaries(pool, job, shard).await;
@@ -279,11 +289,13 @@ impl Promotion<'_> {
             return Ok(Some(format!("the node is not a replica of {}", shard.primary).into()));
         }
         let state = replication(pool, job, to).await?;
+        // If the replication link broke before the primary failed, the replica lacks the writes of the time in between.
         if let Some(missed_s) = missed_s(replica, &shard.primary.id, state.link_lost_ms)
             && !job.accepts(&Risk::StaleReplica(to.id.clone()))
         {
             return Err(NodeError::Permanent(stale_replica_reason(&shard.primary, to, missed_s)));
         }
+        // No other replica may have more data. One that does not reply is skipped only if it is known to be down.
         for other in members(shard).filter(|other| other.id != to.id) {
             let is_gone =
                 other.id == shard.primary.id || other.state == NodeState::Lost || suspects(replica, &other.id);
@@ -361,6 +373,7 @@ impl Promotion<'_> {
                 return Ok(Step::Wait(reason));
             }
         }
+        // Redis 6.2.0 to 6.2.7 keep writes paused after the demotion (redis#10985).
         if demoted.stays_paused_after_switchover() {
             job.lease.held().await;
             if let Err(error) = conn.call(&command(&["CLIENT", "UNPAUSE"])).await {
@@ -390,8 +403,8 @@ impl Promotion<'_> {
     }
 }
 
-/// Returns whether `replica` may have stray keys that it deletes when it is promoted. A plan cannot promote such a
-/// replica without the `discard-keys` acknowledgement.
+/// Returns whether `replica` may have *stray keys*, keys in slots that its shard does not own, which its version
+/// deletes when it is promoted. A plan cannot promote such a replica without the `discard-keys` acknowledgement.
 fn may_delete_keys_on_promotion(job: &Job, replica: &NodeProbe) -> bool {
     replica.facts.release().is_some_and(ServerVersion::deletes_stray_keys_on_promotion)
         && job.has_ack(&FindingCode::DiscardKeys.into())
@@ -427,6 +440,7 @@ fn are_linked(one: &NodeProbe, other: &NodeProbe) -> bool {
 /// Returns why `replica` would lose an election. See `clusterSendFailoverAuthIfNeeded` in Redis 7.0. `others` has the
 /// reachable primaries of the other shards.
 fn find_missing_votes(replica: &NodeProbe, primary: &NodeProbe, others: &[NodeProbe]) -> Option<String> {
+    // The replica asks for votes with the slots and the epoch that it knows for its primary. Voters refuse stale ones.
     let claim =
         |observer: &'_ NodeProbe| observer.entry(&primary.id).map(|entry| (entry.config_epoch, entry.ranges.clone()));
     if claim(replica) != claim(primary) {

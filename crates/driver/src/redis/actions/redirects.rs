@@ -32,10 +32,13 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The slots of one action that a replica would have to redirect if it were promoted.
 #[derive(Debug, Default)]
 pub(crate) struct Redirects {
+    /// The watched replicas.
     by_replica: Mutex<BTreeMap<NodeId, Redirect>>,
+    /// Signals that a promoted replica has been handled.
     restored: Notify,
 }
 
+/// The slots that one replica must set to `MIGRATING` after its promotion, and the node to which they move.
 #[derive(Clone, Debug)]
 struct Redirect {
     target: Node,
@@ -93,6 +96,8 @@ impl Redirects {
         }
     }
 
+    /// Checks `replica` once, if this controller is still the leader, and waits for the poll interval. Returns the
+    /// replica's ID, so that `watch` can start its next poll.
     async fn poll<'n>(&self, pool: &ConnectionPool, job: &Job, replica: &'n Node) -> &'n NodeId {
         if job.lease.holds() && self.reopen_if_promoted(pool, job, replica).await.is_err() {
             delay(RETRY_DELAY).await;
@@ -111,6 +116,7 @@ impl Redirects {
         let Some(Redirect { target, slots }) = self.by_replica.lock().get(&replica.id).cloned() else {
             return Ok(());
         };
+        // Skip the slots that the new primary does not own, or that already have a flag.
         let closed: Vec<Slot> = slots.into_iter().filter(|slot| source.slot_state(*slot).is_stable_owner()).collect();
         let commands = closed.iter().map(|slot| set_slot(*slot, SetSlot::Migrating(&target.id))).collect();
         // The action may end before the reply arrives, so the warning comes first.

@@ -44,6 +44,7 @@ pub(super) async fn recall_replicas(pool: &ConnectionPool, job: &Job, leaving: &
     for shard in job.topology.shards.iter().filter(|shard| job.topology.table.count_of(&shard.id) > 0) {
         let staying = || shard.replicas.iter().filter(|node| node.state == NodeState::Active && node.id != *leaving);
         let migrations = join_all(staying().map(|replica| has_migrated(pool, job, shard, replica))).await;
+        // The shard still has a replica of its own.
         if migrations.contains(&false) {
             continue;
         }
@@ -81,6 +82,7 @@ fn would_migrate(reading: &Reading, shard: &TopologyShard, primary: &NodeId) -> 
             replicas.entry(of).or_default().push(&entry.id);
         }
     }
+    // `replicas` now lists the working replicas of each primary. Only a shard with several can spare one.
     let is_orphaned = !replicas.contains_key(primary);
     replicas.retain(|of, ids| ids.len() > 1 && members(shard).all(|node| node.id != **of));
     let most = replicas.values().map(Vec::len).max();
@@ -97,8 +99,8 @@ fn would_migrate(reading: &Reading, shard: &TopologyShard, primary: &NodeId) -> 
 pub(in crate::redis) struct Suspensions(Mutex<BTreeMap<ClusterId, Vec<Node>>>);
 
 impl Suspensions {
-    /// Turns replica migration off in `source` if `slots` and the other moves in flight take all its slots. A refusal
-    /// costs only a full sync, so it does not fail the move.
+    /// Turns replica migration off in `source` if `slots` and the other moves in flight take all its slots. If a server
+    /// refuses the setting, that costs only a full sync, so it does not fail the move.
     pub async fn prepare_move(&self, pool: &ConnectionPool, job: &Job, source: &TopologyShard, slots: &[Slot]) {
         let table = &job.topology.table;
         let in_flight = job.topology.moving.iter().flat_map(|moving| moving.range.slots());
@@ -129,6 +131,9 @@ impl Suspensions {
 
     /// Waits until `spare` has heard from a replica of `primary`, and recalls it if it has migrated all the same.
     /// Returns whether it had to wait.
+    ///
+    /// `primary` was just promoted in `shard`, and `home` is the shard to which `spare` belongs. If this had to wait,
+    /// it has turned replica migration off on `spare`, and the caller must turn it on again.
     async fn hold_spare(
         &self,
         pool: &ConnectionPool,
@@ -153,8 +158,12 @@ impl Suspensions {
                 // The primary does need a replica.
                 break;
             }
-            if !has_waited && self.suspend(pool, job, spare).await.is_ok_and(|was_off| was_off) {
-                break;
+            if !has_waited {
+                // Turn the setting off for the wait. If it was off already, the spare cannot migrate anyway.
+                let was_off = self.suspend(pool, job, spare).await.is_ok_and(|was_off| was_off);
+                if was_off {
+                    break;
+                }
             }
             has_waited = true;
             if timer.has_lasted(hints::REPORT_AFTER) {
@@ -176,7 +185,8 @@ impl Suspensions {
         }
     }
 
-    /// Returns whether the setting was already off.
+    /// Turns replica migration off on `node`, and returns whether it was already off. Returns `false` and does nothing
+    /// if the server does not report the setting.
     async fn suspend(&self, pool: &ConnectionPool, job: &Job, node: &Node) -> Result<bool, NodeError> {
         let conn = pool.shared(&job.cluster, node).await?;
         let value = config_value(&conn, SETTING).await?;

@@ -40,14 +40,18 @@ pub(super) fn owns_for(shard: &TopologyShard, node: &NodeEntry) -> bool {
 pub(super) struct Replication {
     pub is_replica: bool,
     pub link_up: bool,
+    /// Whether a full sync is running.
     in_progress: bool,
+    /// The address from which the node tries to replicate.
     upstream: Option<Address>,
     pub offset: u64,
+    /// If the replication link is down: since when, in Unix milliseconds, or 0 if that is unknown or it was never up.
     pub link_lost_ms: Option<u64>,
     /// The current replication id, followed by the one from before a promotion.
     ids: Vec<String>,
 }
 
+/// Reads the replication state of `node`.
 pub(super) async fn replication(pool: &ConnectionPool, job: &Job, node: &Node) -> Result<Replication, NodeError> {
     let conn = pool.shared(&job.cluster, node).await?;
     let value = conn.call(&command(&["INFO"])).await?;
@@ -105,6 +109,8 @@ pub(crate) async fn set_replica_of(
         };
         if timer.elapsed() > pool.settings().action_timeouts.stall {
             let reason = reason.context(format_args!("{node} did not become a replica of shard {}", shard.id));
+            // Give up for good only if the rollout is being aborted or rolled back. `is_ending()` is false for a job
+            // that itself undoes an action, which the field `ending` covers.
             let is_ending = job.ending || job.is_ending();
             return Err(if is_ending {
                 abandon(pool, job, node, shard, reason).await
@@ -117,6 +123,9 @@ pub(crate) async fn set_replica_of(
 }
 
 /// Makes a replica of `shard` whose link is down use the address that it has learned for its primary.
+///
+/// The primary can have a new address that the replica knows from gossip, while its replication link still dials the
+/// old one. Repeating `CLUSTER REPLICATE` corrects that.
 async fn redial_primary(pool: &ConnectionPool, job: &Job, node: &Node, shard: &TopologyShard) -> Result<(), NodeError> {
     let conn = pool.shared(&job.cluster, node).await?;
     let current = NodeProbe::fetch(&conn, node, &[]).await?;
@@ -141,10 +150,13 @@ async fn abandon(
     reason: Reason,
 ) -> DriverError {
     let original = job.topology.shards.iter().find(|shard| members(shard).any(|member| member.id == node.id));
-    match original.filter(|original| original.id != destination.id && original.primary.id != node.id) {
-        Some(original) if !revert_replica(pool, job, node, original).await => DriverError::Incomplete(reason),
-        _ => DriverError::Failed(reason),
-    }
+    // Only a node that the topology lists as a replica of another shard has a place to return to.
+    let Some(original) = original.filter(|original| original.id != destination.id && original.primary.id != node.id)
+    else {
+        return DriverError::Failed(reason);
+    };
+    let may_end = revert_replica(pool, job, node, original).await;
+    if may_end { DriverError::Failed(reason) } else { DriverError::Incomplete(reason) }
 }
 
 /// Makes the node replicate its original shard and returns whether the action may end. It may also end if the node has
@@ -159,6 +171,7 @@ async fn revert_replica(pool: &ConnectionPool, job: &Job, node: &Node, original:
         job.lease.held().await;
         let result = advance_replication(pool, job, node, original).await;
         let current = probe_node().await;
+        // A permanent error means that the node cannot be made a replica, for example because it was promoted.
         if matches!(result, Err(NodeError::Permanent(_)))
             || current.as_ref().is_ok_and(|current| replicates(current, original))
         {
@@ -171,6 +184,7 @@ async fn revert_replica(pool: &ConnectionPool, job: &Job, node: &Node, original:
     }
 }
 
+/// How far a node is from being a replica of a shard.
 enum SyncState {
     InSync,
     /// The node waits for or receives a full copy of this primary.
@@ -260,9 +274,11 @@ async fn last_copy_risk(
 ) -> Result<Option<Reason>, NodeError> {
     let Some(shard) = job.topology.shards.iter().find(|shard| replicates(replica, shard)) else { return Ok(None) };
     let is_lost = members(shard).all(|node| node.state == NodeState::Lost);
+    // There is nothing to protect if an operator has given up the whole shard, or if it owns no slots.
     if is_lost || !new.entries().any(|node| owns_for(shard, node)) {
         return Ok(None);
     }
+    // The shard's primary works if it replies, and `new` reports it neither as failed nor as replaced.
     let first = replica.followed_primary().unwrap_or(&shard.primary.id);
     let reason = match probe_primary(pool, job.into(), shard, first, &[]).await {
         Ok(current) => current.disputed_by(new, shard).map(Reason::from),

@@ -67,8 +67,10 @@ pub(crate) struct KeyCollection<'a> {
     pub(crate) pool: &'a Arc<ConnectionPool>,
     pub(crate) migrations: &'a MigrationState,
     pub(crate) job: &'a Job,
+    /// The holder.
     pub(crate) node: &'a Node,
     pub(crate) limiter: &'a ByteRateLimiter,
+    /// Tracks the keys that were sent but not yet replicated, so that their loss in a failover is reported.
     pub(crate) transit: &'a Transit,
     /// The number of batches migrated or deleted so far.
     pub(crate) sent: AtomicU64,
@@ -82,6 +84,7 @@ impl KeyCollection<'_> {
         result.and(closed.map_err(Into::into))
     }
 
+    /// Goes through the slots of all other shards, `OPEN_SLOTS_MAX` at a time.
     async fn clear_all(&self) -> Result<(), DriverError> {
         let topology = &self.job.topology;
         let shards: Vec<_> = topology.shards.iter().filter(|shard| shard.primary.id != self.node.id).collect();
@@ -103,6 +106,8 @@ impl KeyCollection<'_> {
         Ok(())
     }
 
+    /// Repeats `advance` until the holder has no keys in `slots`. Fails if the rollout is aborted or rolled back
+    /// meanwhile.
     async fn clear(&self, shard: &TopologyShard, slots: &[Slot]) -> Result<(), DriverError> {
         let mut timer = PollTimer::start(POLL_INTERVAL);
         while !self.job.is_ending() {
@@ -110,6 +115,7 @@ impl KeyCollection<'_> {
             match self.advance(shard, slots).await {
                 Ok(()) => return Ok(()),
                 Err(NodeError::Permanent(reason)) => return Err(DriverError::Pause(reason)),
+                // Keys have moved, so the error only says that more may remain. Continue without a pause.
                 Err(_) if self.sent.load(Ordering::Relaxed) > sent => timer.reset_elapsed(),
                 Err(NodeError::Transient(reason)) if timer.has_lasted(hints::stall_timeout(self.pool, self.job)) => {
                     return Err(DriverError::Incomplete(reason));
@@ -133,6 +139,7 @@ impl KeyCollection<'_> {
         self.close(&holder).await?;
         let conn = pool.shared(&job.cluster, node).await?;
         let suspects: Vec<Slot> = slots.iter().copied().filter(|slot| may_have_stray_keys(&holder, *slot)).collect();
+        // A holder that has become a replica has replaced its data with that of its primary.
         if suspects.is_empty() || !holder.is_primary || !has_keys(&conn).await? {
             return Ok(());
         }
@@ -148,6 +155,7 @@ impl KeyCollection<'_> {
         }
         let discarded = list_discarded_slots(job, &node.id);
         let (unwanted, wanted): (Vec<Slot>, Vec<Slot>) = occupied.iter().partition(|slot| discarded.contains(**slot));
+        // One call either moves or deletes. The wanted keys move once no unwanted ones are left.
         if unwanted.is_empty() {
             self.migrate(&holder, &owner, &wanted).await?;
         } else {
@@ -171,6 +179,7 @@ impl KeyCollection<'_> {
         send_all(self.pool, self.job, holder, imports).await
     }
 
+    /// Moves the keys of `slots` from the holder, `source`, to their owner, and waits until its replicas have them.
     async fn migrate(&self, source: &NodeProbe, target: &NodeProbe, slots: &[Slot]) -> Result<(), NodeError> {
         let Self { pool, job, transit, limiter, .. } = *self;
         transit.follow(job, target, []);
@@ -183,6 +192,7 @@ impl KeyCollection<'_> {
             source,
             target,
             limiter,
+            // If the owner has the same key, the stray copy is never assumed to be the newer one.
             trusted: &BTreeMap::new(),
             returns_keys: true,
             max_key_bytes: None,

@@ -7,6 +7,8 @@
 //!
 //! The same keys can take more memory on the target, for example with another encoding. If that *growth* is unknown and
 //! the room is not ample, a few slots move ahead as a *trial*, from which it is measured.
+//!
+//! The room is *ample* if the slots would fit even if their keys grew much more than expected.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -53,8 +55,10 @@ impl TransferSizer {
         if let Some(growth) = self.finish_trial(pool, &target.node, slots).await? {
             trial_growth.get_or_init(|| growth);
         }
+        // Use the larger of the growth that the executor knows and that of the trial. `None` means that it is unknown.
         let growth = job.memory.growth.max(trial_growth.get().copied());
         let Some(first) = slots.iter().next() else { return Ok(None) };
+        // The target never evicts, or the operator has accepted evictions.
         if !needs_check(job, target) {
             return Ok(None);
         }
@@ -62,6 +66,8 @@ impl TransferSizer {
             futures::try_join!(read_memory(pool, job, source), read_memory(pool, job, &target.node))?;
         let Some((origin, memory)) = origin.zip(memory) else { return Ok(None) };
         let is_ample = |size: MoveSize| memory.facts.has_room_for(size.cautious_payload(growth));
+        // No sample is needed if all the source's data would fit. A move is also exempt if its source is a full cache
+        // that evicts anyway, and the slots lose no memory by it.
         if is_ample(MoveSize::all_of(&origin.facts)) || is_exempt(pool, job, first, &memory).await {
             return Ok(None);
         }
@@ -80,6 +86,7 @@ impl TransferSizer {
             self.measurement = Some(Measurement::new(sample(pool, source, slots, effort).await?, effort));
         };
         let shortage = find_shortage(&memory, measurement.size_of(slots, &origin.facts).payload(growth));
+        // The slots fit, but not amply, and nobody knows how much they grow. Move only a part of them first.
         if shortage.is_none() && growth.is_none() {
             self.trial = Some(choose_trial(measurement, slots, &origin, &memory));
         }
@@ -120,6 +127,7 @@ fn choose_trial(measurement: &Measurement, slots: &SlotSet, source: &Memory, tar
     trial
 }
 
+/// Measures a sample of the keys that `node` has in `slots`.
 pub(super) async fn sample(
     pool: &ConnectionPool,
     node: &Node,

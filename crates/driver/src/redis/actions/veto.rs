@@ -57,7 +57,9 @@ pub(crate) const fn count_needed(voters: usize, harmless: usize) -> usize {
 struct Voter<'a> {
     node: &'a Node,
     reading: Reading,
+    /// The highest epoch that it has seen, including those of elections.
     current_epoch: u64,
+    /// How many votes it has granted since it started.
     votes_cast: u64,
     /// Whether a veto ends by itself if the claim does not follow.
     lets_veto_expire: bool,
@@ -69,6 +71,7 @@ pub(crate) enum Unready {
     Epoch(Reason),
     /// The target must raise its epoch above that of an election.
     Election(Reason),
+    /// A node cannot be read, or reports a failover of the source. A new epoch would not help.
     Node(NodeError),
 }
 
@@ -101,6 +104,8 @@ impl<'a> Veto<'a> {
         slot: Slot,
     ) -> Result<Self, Unready> {
         let mut veto = Self { pool, job, source, target, slot, voters: Vec::new() };
+        // A replica can win back only a slot that its primary still owns. Otherwise the veto has no voters, and all its
+        // methods do nothing.
         if !source.owns(slot) || source.replicas_of(&source.id).next().is_none() {
             return Ok(veto);
         }
@@ -112,7 +117,10 @@ impl<'a> Veto<'a> {
         ready.map_err(Unready::Node)?;
         let known_epoch = own?.reading.epoch_of(&target.id);
         veto.voters = voters?;
-        // A voter that knows a newer epoch would pass the veto on to the source, which would let go of the slot.
+        // The source must know the target's epoch as well as every voter does. A voter answers the source's next ping
+        // with an `UPDATE` that names the target as the owner. The source ignores that if it knows the epoch already.
+        // If not, it would give up the slot before the target has claimed it, and clients would be redirected in a
+        // loop.
         if veto.voters.iter().any(|voter| voter.reading.epoch_of(&target.id) > known_epoch) {
             return Err(veto.describe_old_epoch(&source.node));
         }
@@ -136,11 +144,13 @@ impl<'a> Veto<'a> {
         self.place(true).await
     }
 
-    /// Runs `claiming`, the claim of `slots`, and places the veto on the other primaries at the same time. If the
-    /// controller died in between, those would refuse the source's replicas for good.
+    /// Runs `claiming`, the claim of `slots`, and at the same time places the veto on the voters on which it does not
+    /// expire. They cannot get it earlier: if the controller died before the claim, they would refuse the source's
+    /// replicas for good.
     ///
-    /// Only the target ends a veto by itself. If it dies, the voters take the slot for unserved and go down. The veto
-    /// is therefore lifted as soon as the claim has missed its deadline, without waiting for the reply.
+    /// A veto expires only through a message of the target. If the target dies, the voters regard the slot as unserved
+    /// and report the cluster as down. The veto is therefore lifted as soon as the claim has missed its deadline,
+    /// without waiting for the reply.
     pub(crate) async fn accompany<T>(&self, slots: &[Slot], claiming: impl Future<Output = T>) -> T {
         let answered = Notify::new();
         let claiming = claiming.inspect(|_| answered.notify_one());
@@ -156,14 +166,17 @@ impl<'a> Veto<'a> {
         futures::join!(guarding, claiming).1
     }
 
-    /// Takes the veto back, unless the target has claimed a slot or that cannot be told.
+    /// Takes the veto back, by naming the source as the owner again.
+    ///
+    /// `claimed` has the slots for which a claim was sent, if any. The veto stays if the target has taken one of them,
+    /// or if that cannot be told, because it then protects the keys.
     pub(crate) async fn lift(&self, claimed: &[Slot]) {
         if self.voters.is_empty() {
             return;
         }
         if !claimed.is_empty() {
-            let reading = self.read_outcome().await;
-            if reading.is_none_or(|reading| claimed.iter().any(|slot| reading.sees_as_owner(&self.target.id, *slot))) {
+            let Some(reading) = self.read_outcome().await else { return };
+            if claimed.iter().any(|slot| reading.sees_as_owner(&self.target.id, *slot)) {
                 return;
             }
         }
@@ -268,6 +281,8 @@ impl<'a> Veto<'a> {
 }
 
 /// Takes back the vetoes that any earlier attempt has left for those of `slots` that stay with `source`.
+///
+/// A veto shows as a primary that names a node of the target shard `to` as the owner. Errors are ignored.
 pub(crate) async fn lift_all(pool: &ConnectionPool, job: &Job, source: &NodeProbe, to: &TopologyShard, slots: &[Slot]) {
     let targets = &member_ids(to);
     let voters = source.slot_owners().filter(|entry| !entry.myself);

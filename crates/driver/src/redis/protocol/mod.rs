@@ -80,6 +80,7 @@ impl<N: PartialEq> SlotPair<'_, N> {
         }
         let is_owned_by =
             |state: &SlotState<N>, shard: &[N]| state.owner.as_ref().is_some_and(|owner| shard.contains(owner));
+        // The usual case: the hand-over has not happened.
         if !is_owned_by(source, self.to) || !is_owned_by(target, self.from) {
             return Mode::ReturnKeys;
         }
@@ -206,6 +207,7 @@ pub fn forward<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<SlotStep, Obstac
         }
         // Both nodes think that they own the slot. The source may have accepted writes, so move its keys to the target
         // before it gives up the slot.
+        // A `MIGRATING` flag that names another node is replaced.
         return Ok(match (&source.flag, source.keys) {
             (Some(Flag::Migrating(to)), 0) if *to == target.me => SlotStep::Release,
             (Some(Flag::Migrating(to)), _) if *to == target.me => SlotStep::MoveKeys,
@@ -213,6 +215,7 @@ pub fn forward<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<SlotStep, Obstac
             (Some(Flag::Importing(_)), _) => SlotStep::CloseSource,
         });
     }
+    // The target does not own the slot. It may still name any node of the two shards, because its view can lag.
     if let Some(owner) = &target.owner
         && !pair.from.contains(owner)
         && !pair.to.contains(owner)
@@ -256,6 +259,7 @@ pub fn back<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<SlotStep, Obstacle<
         (Some(Flag::Migrating(to)), _) if !pair.to.contains(to) => {
             Err(open_elsewhere(source, &Flag::Migrating(to.clone())))
         }
+        // The source is closed first, because it rejects returning keys with `ASK` while the slot is `MIGRATING`.
         (Some(_), _) => Ok(SlotStep::CloseSource),
         // The target must send its keys back. It does not own the slot, so it can run `MIGRATE` only after the slot is
         // set to `IMPORTING`.
@@ -339,6 +343,7 @@ fn before_hand_over<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<SlotStep, O
         Some(flag) if is_stale_flag(pair, flag) => return Ok(SlotStep::CloseTarget),
         Some(flag) => return Err(open_elsewhere(target, flag)),
     }
+    // The target imports the slot from the source, so the source may now send clients there.
     match &source.flag {
         Some(Flag::Migrating(to)) if *to == target.me => {}
         None | Some(Flag::Migrating(_)) => return Ok(SlotStep::Migrate),

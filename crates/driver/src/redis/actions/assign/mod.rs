@@ -58,8 +58,11 @@ pub(crate) struct SlotAssignment<'a> {
     /// The number of key batches migrated and slots claimed so far. Each increase restarts the stall timeout.
     pub(crate) sent: AtomicU64,
     pub(crate) loss_check: Arc<LossCheck>,
+    /// Keeps Redis from turning the nodes of a shard into replicas when it loses its last slot.
     pub(in crate::redis) suspensions: &'a Suspensions,
-    /// Whether a half-moved slot returns without a detour, because that has failed and `hidden-keys` is acknowledged.
+    /// Whether the keys of a half-moved slot return straight to its owner, which hides them from clients for a moment.
+    /// The repair first tries a *detour*, which finishes the interrupted move instead. This is set once the detour has
+    /// failed and the operator has acknowledged `hidden-keys`.
     pub(crate) returns_directly: AtomicBool,
 }
 
@@ -97,6 +100,7 @@ impl SlotAssignment<'_> {
                 let reason =
                     format!("{lost} was declared lost but is running again and holds the only copy of its keys");
                 let reason = Reason::new(reason, Remedy::Undrain(node));
+                // This succeeds only if the target has already claimed all slots. The action then runs to its end.
                 self.resolve_failure(kind, DriverError::Abort(reason)).await?;
             }
             let result = match kind {
@@ -104,8 +108,9 @@ impl SlotAssignment<'_> {
                 AssignmentKind::Repair(slot) => self.repair_once(slot).await,
             };
             // Progress resets the timeout.
-            let now = self.sent.load(Ordering::Relaxed);
-            if std::mem::replace(&mut sent, now) != now {
+            let sent_now = self.sent.load(Ordering::Relaxed);
+            if sent_now != sent {
+                sent = sent_now;
                 timer.reset_elapsed();
             }
             match result {
@@ -184,6 +189,7 @@ impl SlotAssignment<'_> {
         // Open a new connection, because a pooled one is dead if the node has restarted.
         let conn = match self.pool.connect(&self.job.cluster, node).await {
             Ok(conn) => conn,
+            // A server that is loading or denies access may be that node, and so counts as running.
             Err(ConnectionError::Server { reply, .. }) => return reply.is_transient(),
             Err(error) => return matches!(error, ConnectionError::Denied { .. }),
         };
@@ -235,6 +241,7 @@ impl SlotAssignment<'_> {
         self.execute(server, slots.iter().map(|slot| set_slot(*slot, SetSlot::Node(owner))).collect()).await
     }
 
+    /// Returns the nodes that the topology marks as lost, and those of the lost shard.
     fn list_lost_nodes(&self) -> Vec<NodeId> {
         let marked = self.job.topology.nodes().filter(|node| node.state == NodeState::Lost);
         marked.chain(self.lost.into_iter().flat_map(members)).map(|node| node.id.clone()).collect()

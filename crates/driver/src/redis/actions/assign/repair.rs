@@ -10,6 +10,10 @@
 //!
 //! A *half-moved* slot, whose owner still redirects clients to a node with some of its keys, takes a *detour*: that
 //! node becomes the target, so that no key is ever unreadable. An ordinary move returns the slot later.
+//!
+//! A step that has changed something returns a transient error, which is no failure: it makes the caller read the slot
+//! again. `resolve_in_doubt` deletes the stale copies of keys that a timed-out `MIGRATE` has left on its receiver.
+//! `loss_check.redirects` lists the slots that a watcher sets to `MIGRATING` again if their owner fails over.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -47,6 +51,8 @@ impl SlotAssignment<'_> {
 
         self.record_key_counts(&survey).await?;
         let next_step = survey.next_step();
+        // Redis 8.4 hides the keys of a slot that it neither owns nor imports. Every step but a withdrawal relies on
+        // the counts.
         if !matches!(next_step, RepairStep::Withdraw(..)) {
             self.check_no_uncounted_keys(&survey).await?;
         }
@@ -121,6 +127,7 @@ impl SlotAssignment<'_> {
         let slot = survey.slot;
         let target = &survey.target;
         for probe in survey.all().filter(|probe| probe.slot_state(slot).flag.is_some()) {
+            // `all` yields the target last, so it still sends clients to this node.
             if target.migrates(slot) && probe.imports_slot(slot) {
                 self.close_empty_import(slot, probe, target).await?;
             } else {
@@ -230,11 +237,13 @@ impl SlotAssignment<'_> {
         let RepairStep::Claim(claimant, owner) = survey.next_step() else {
             return Err(NodeError::Transient(format!("slot {slot} has changed since the last probe").into()));
         };
+        // First resolve any slot that one of the two nodes lists as its own although a newer claim has taken it.
         for server in owner.into_iter().chain([claimant]) {
             if let Some((lost, newer)) = survey.find_superseded_claim(server) {
                 return self.withdraw(lost, server, newer).await;
             }
         }
+        // The claim is safe only if the claimant has not been replaced unknowingly, and no node would delete keys.
         self.check_not_partitioned(claimant)?;
         let probes: Vec<&NodeProbe> = survey.all().collect();
         authorize_claim(self.pool, self.job, claimant, &probes, &[slot]).await?;
@@ -314,6 +323,8 @@ impl SlotAssignment<'_> {
 
     /// Sets the flags that let keys move from `from` to `to`, regardless of which node owns the slot.
     async fn open(&self, slot: Slot, from: &NodeProbe, to: &NodeProbe) -> Result<(), NodeError> {
+        // `to` is prepared first, so that it accepts keys and clients before `from` sends any. If it does not own the
+        // slot, it must import it. If it does, it must have no flag, because `MIGRATING` would reject the keys.
         let reported_owner = from.slot_state(slot).owner;
         let owns = reported_owner.as_ref() == Some(&from.id);
         // A node accepts migrated keys (`RESTORE-ASKING`) only for a slot that it owns or is importing.
@@ -345,6 +356,7 @@ impl SlotAssignment<'_> {
             let states = [SetSlot::Node(&to.id), SetSlot::Importing(&to.id)];
             return self.execute(from, states.map(|state| set_slot(slot, state)).into()).await;
         }
+        // A node can run `MIGRATE` for a slot that it does not own only while it imports that slot.
         let state = if owns {
             self.loss_check.redirects.add(from, &from.id, &to.node, &[slot]);
             SetSlot::Migrating(&to.id)

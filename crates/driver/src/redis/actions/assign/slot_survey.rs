@@ -44,6 +44,7 @@ pub(super) enum RepairStep<'a> {
 }
 
 impl SlotSurvey {
+    /// Returns the probes of all primaries, with the target last.
     pub fn all(&self) -> impl Iterator<Item = &NodeProbe> {
         self.others.iter().chain([&self.target])
     }
@@ -67,6 +68,7 @@ impl SlotSurvey {
         (is_only_owner && receiver.slot_state(slot).keys > 0).then_some(index)
     }
 
+    /// Selects the next step. Conflicting owners come first, then keys on other nodes, and then the ownership itself.
     pub fn next_step(&self) -> RepairStep<'_> {
         let slot = self.slot;
         let target = &self.target;
@@ -114,6 +116,8 @@ impl SlotAssignment<'_> {
         let target =
             others.swap_remove(index.ok_or_else(|| NodeError::Transient("cannot probe the slot's owner".into()))?);
         let mut survey = SlotSurvey { slot, is_detour: false, target, others };
+        // For a half-moved slot, make the receiver the target. That detour is not taken if it has already failed, or if
+        // the plan deletes the receiver's keys.
         if !self.returns_directly.load(Ordering::Relaxed)
             && let Some(index) = survey.find_receiver().filter(|index| !self.discards(&survey.others[*index], slot))
         {
@@ -138,6 +142,7 @@ impl SlotAssignment<'_> {
                 format!("node {owner} owns slot {slot} but is not the primary of its shard: its keys would be lost");
             return Err(NodeError::Transient(Reason::new(reason, Remedy::AbortAndCheck)));
         }
+        // No node that takes part may be a primary that a failover has replaced without its knowledge.
         for server in survey.all() {
             let state = server.slot_state(slot);
             if server.id == target.id || state.keys > 0 || state.owner.as_ref() == Some(&server.id) {
@@ -208,6 +213,7 @@ impl SlotAssignment<'_> {
                 *votes.entry(owner).or_default() += 1;
             }
         }
+        // `probes` does not include the target, so half of all primaries are enough.
         votes.into_iter().find(|(_, count)| count * 2 > probes.len()).map(|(owner, _)| owner)
     }
 

@@ -63,6 +63,7 @@ impl SlotAssignment<'_> {
                 Some(owner) if *owner == state.me => claims.push(vec![set_slot(*slot, SetSlot::Stable)]),
                 // Valkey waits for its replicas in each `SETSLOT`, so take such slots in bulk.
                 Some(owner) if lost.contains(owner) && state.flag.is_none() && state.keys == 0 => released.push(*slot),
+                // A slot with keys or a flag is imported from its lost owner and then claimed, which keeps the keys.
                 Some(owner) if lost.contains(owner) => claims.push(claim_commands(*slot, owner, &state.me)),
                 Some(owner) => {
                     let reason = format!("{} reports that {owner} owns slot {slot}", target.node);
@@ -100,6 +101,7 @@ impl SlotAssignment<'_> {
             commands.push(command(&["CLUSTER", "BUMPEPOCH"]));
             commands.extend(announced);
         }
+        // Fail if any other node would delete keys when it hears of these claims.
         authorize_claim(self.pool, self.job, target, &Vec::from_iter(&others), slots).await?;
         self.execute(target, commands).await?;
         self.sent.fetch_add(1, Ordering::Relaxed);
@@ -113,6 +115,7 @@ impl SlotAssignment<'_> {
         target: &NodeProbe,
         others: &[NodeProbe],
     ) -> Result<(), NodeError> {
+        // Skip the nodes whose stray keys a later action of the plan moves or deletes.
         let is_cleared_later = |other: &&NodeProbe| {
             self.job.accepts(&Risk::CollectedKeys(other.id.clone()))
                 || !list_discarded_slots(self.job, &other.id).is_empty()
@@ -122,6 +125,8 @@ impl SlotAssignment<'_> {
             let slot = slots.iter().find(|slot| other.slot_state(**slot).keys > 0)?;
             Some((other, *slot))
         });
+        // Redis 8.4 reports no keys in a slot that it neither owns nor imports, so it must import the slots to count
+        // them.
         if found.is_none() {
             found = self.find_uncounted_keys(others, slots, target).await?;
         }

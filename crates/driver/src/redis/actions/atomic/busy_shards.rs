@@ -27,7 +27,7 @@ pub(super) struct ShardPermit {
 }
 
 impl BusyShards {
-    /// Reserves both shards, unless one of them is reserved already.
+    /// Reserves both shards, unless one of them is reserved already. To reserve a single shard, name it twice.
     pub(super) fn try_acquire(self: &Arc<Self>, pair: [(ClusterName, ShardId); 2]) -> Option<ShardPermit> {
         let mut shards = self.shards.lock();
         if pair.iter().any(|shard| shards.contains(shard)) {

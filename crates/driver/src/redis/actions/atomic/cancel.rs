@@ -56,6 +56,7 @@ pub(super) async fn cancel_all_exports(
     eval.arg(deadline_ms(source));
     job.lease.held().await;
     let reply = conn.request(&eval, conn.timeout()).await?;
+    // The server does not let this user run the script. Only the caller's own check for a hand-over then applies.
     if reply.as_ref().is_err_and(ErrorReply::is_script_rejection) {
         return conn.request(&command(&["CLUSTER", "CANCELSLOTMIGRATIONS"]), conn.timeout()).await;
     }
@@ -81,11 +82,13 @@ pub(super) async fn cancel_failed_exports(
 ) -> Result<(), NodeError> {
     let mut timer = PollTimer::start(Interval::Fixed(POLL_INTERVAL.0));
     loop {
+        // `tasks` lists the tasks that a server drives: imports on Redis, and exports on Valkey. `others` has the rest.
         let mut exports = tasks::list_tasks(Dialect::Redis, pool, job, source).await?.others;
         exports.retain(|task| is_active(Dialect::Redis, task, slots));
         for task in exports.iter().filter(|task| task.state == "failed") {
             cancel_task(pool, job, source, &task.id).await?;
         }
+        // An export that is not marked as failed yet will be once the source notices that the import was cancelled.
         if exports.iter().all(|task| task.state == "failed") || timer.has_lasted(EXPORT_FAILURE_TIMEOUT) {
             return Ok(());
         }
@@ -125,6 +128,7 @@ pub(super) async fn cancel_import(
 ) -> Result<(), String> {
     let unknown = |error: NodeError| unknown_status(node, &error.reason().message);
     let listing = tasks::list_tasks(dialect, pool, job, node).await.map_err(unknown)?;
+    // A Redis target drives its imports, whereas a Valkey target lists them among the tasks of other servers.
     let imports = if dialect == Dialect::Redis { listing.tasks } else { listing.others };
     for task in imports.iter().filter(|task| is_active(dialect, task, slots)) {
         if dialect == Dialect::Valkey {

@@ -20,6 +20,7 @@ use crate::redis::protocol::atomic::Dialect;
 use crate::redis::tasks::POLL_INTERVAL;
 use crate::redis::wait::{Interval, PollTimer};
 
+/// The number of entries at which the cache is emptied. Each restart of a server adds one.
 const CACHE_CAPACITY: usize = 4096;
 
 /// Caches which atomic migration protocol a server supports, if any.
@@ -83,6 +84,7 @@ impl DialectCache {
             return Ok(None);
         }
         let is_open = |probe: &NodeProbe| probe.open_slots().any(|open| slots.binary_search(&open.slot).is_ok());
+        // A classic migration of these slots has begun, and only classic migration can finish it.
         if [&probes.0, &probes.1].into_iter().flatten().any(is_open) {
             if let Ok(source) = &probes.0
                 && self.query(pool, job, source).await? == Some(Dialect::Redis)
@@ -97,6 +99,7 @@ impl DialectCache {
             self.query_or_cached(pool, job, from, probes.0),
             self.query_or_cached(pool, job, to, probes.1)
         );
+        // One server without atomic migration decides the matter, even if the other cannot be asked.
         if [&dialects.0, &dialects.1].into_iter().any(|dialect| *dialect == Ok(None)) {
             return Ok(None);
         }

@@ -25,7 +25,9 @@ pub(crate) type FailedRoutes = Mutex<BTreeSet<Route>>;
 /// The child process of a Valkey source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Child {
+    /// The source has no child process.
     Absent,
+    /// The child saves, rewrites the AOF or sends a snapshot.
     Working,
     /// A slot migration process that no task uses.
     Orphaned,
@@ -84,6 +86,8 @@ impl AtomicMigration<'_> {
             return false;
         }
         state.child = self.read_child(observed).await;
+        // A working child justifies the wait, and one that could not be read might. The limit counts from the last such
+        // poll, or else from the start of the wait.
         if state.child.is_none_or(|child| child == Child::Working) {
             state.fork_blocked_at = Some(Instant::now());
         }
@@ -110,6 +114,9 @@ impl AtomicMigration<'_> {
     }
 
     /// Ends an attempt whose tasks have failed for `reason`. None of them may be running on the node that holds them.
+    ///
+    /// The action continues by classic migration if that is possible. Otherwise it fails, or stays in flight if some of
+    /// its slots have already moved.
     pub(super) async fn give_up(
         &self,
         observed: &Observation,
@@ -136,6 +143,9 @@ impl AtomicMigration<'_> {
     }
 
     /// Hands the action to classic migration once the target has discarded the keys of the failed import.
+    ///
+    /// Until then, it asks for another poll. `Interrupt::Finished` is no failure: it ends the polling loop with a
+    /// result.
     pub(super) async fn fall_back(
         &self,
         observed: &Observation,

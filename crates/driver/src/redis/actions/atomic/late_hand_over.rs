@@ -24,7 +24,9 @@ pub(super) async fn report(
     slots: &SlotSet,
 ) -> Result<(), NodeError> {
     let list = tasks::list_tasks(dialect, pool, job, source).await?;
+    // `tasks` has the tasks that a server drives: exports on Valkey, and imports on Redis. `others` has the rest.
     let exports = if dialect == Dialect::Valkey { list.tasks } else { list.others };
+    // The target owns all these slots, so the source's newest task for each should have succeeded.
     for (task, slots) in dialect.failed_hand_overs(&exports, slots) {
         let message = format!(
             "{target} took the slots after {source} had given up its task ({}); writes to the source in between are lost",
@@ -83,6 +85,7 @@ impl DialectCache {
         (from, to): (&TopologyShard, &TopologyShard),
         slots: &[Slot],
     ) {
+        // Only the target's task list shows an atomic hand-over. If it cannot be reached, the check is skipped.
         let Ok(target) = probe_primary(pool, job.into(), to, &to.primary.id, &[]).await else { return };
         let node = target.node.clone();
         if let Ok(Some(dialect)) = self.query_or_cached(pool, job, to, Ok(target)).await {

@@ -11,6 +11,10 @@
 //! The *hand-over* is the end of a task, in which the source pauses writes and the target becomes the owner. If atomic
 //! migration is impossible or keeps failing, the attempt ends with [`AtomicOutcome::Classic`], and the caller moves the
 //! slots key by key (see `fallback`). A *dialect* is one of the two protocols, that of Valkey or that of Redis.
+//!
+//! A *stop* is the executor's request to end the move early, for example for a pause or an abort. No new task starts
+//! then, and the remaining slots stay on the source. The methods end the polling loop by returning an `Interrupt` as
+//! their error, even after a success.
 
 pub(crate) mod busy_shards;
 mod cancel;
@@ -54,7 +58,7 @@ use crate::redis::wait::{Interval, PollTimer};
 use crate::redis::{method, nodes};
 use crate::{DriverError, Job, Reason, StopMode, Transfer};
 
-/// The minimum poll interval while other transfers wait for this one to end, if a poll takes less than half of it.
+/// The shortest poll interval of an action that has reserved its shards, for which other actions may be waiting.
 const QUICK_POLL_INTERVAL: Duration = Duration::from_millis(4);
 /// How often the target's replicas are checked while a task runs.
 const LAG_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -80,8 +84,11 @@ pub(crate) struct AtomicMigration<'a> {
     pub(crate) to: &'a TopologyShard,
     pub(crate) dialect: Dialect,
     pub(crate) limiter: Arc<ByteRateLimiter>,
+    /// The shards that concurrent actions have reserved for their tasks.
     pub(crate) busy: &'a Arc<BusyShards>,
+    /// The pairs of shards that have switched to classic migration.
     pub(crate) failed_routes: Arc<FailedRoutes>,
+    /// What is known about the action's keys, to detect their loss.
     pub(crate) loss_check: &'a LossCheck,
     /// When this attempt first started a task.
     pub(crate) started_at: OnceLock<Instant>,
@@ -91,7 +98,9 @@ pub(crate) struct AtomicMigration<'a> {
 struct Observation {
     source: NodeProbe,
     target: NodeProbe,
+    /// The slots that no node (`remaining`) or only one (`unconfirmed`) attributes to the target.
     pending: PendingSlots,
+    /// The tasks on the node that drives them, newest first. That is the source on Valkey, and the target on Redis.
     tasks: Vec<MigrationTask>,
     /// Whether the target cannot accept another task now.
     busy: bool,
@@ -114,6 +123,7 @@ struct PollState {
     rejection: String,
     /// The number of pending slots at the last poll.
     remaining: usize,
+    /// When a slot last moved or data was last sent. Reports of a wait count from this time.
     last_progress: Instant,
     /// Whether the target is known to hold no keys that an import would delete.
     target_is_empty: bool,
@@ -145,12 +155,14 @@ struct PollState {
     task_holder: Node,
     /// Why the target could not take a transfer at the last check: its replicas lag, or it is out of memory.
     lag: Option<Reason>,
+    /// Since when `lag` has been set without interruption.
     lags_since: Option<Instant>,
     lag_checked_at: Instant,
     /// The bytes that the target has received from other servers, and when that number last changed.
     received: Option<(u64, Instant)>,
+    /// Checks that the slots fit into the target's memory.
     sizer: TransferSizer,
-    /// When the target last announced a claim that the source has missed.
+    /// Since when the source has missed that the target owns slots, or when `repeat_claim` last acted on that.
     announced_at: Option<Instant>,
 }
 
@@ -164,8 +176,11 @@ enum NextPoll {
 
 /// An event that interrupts polling.
 enum Interrupt {
+    /// The attempt has reached a result.
     Finished(AtomicOutcome),
+    /// The attempt has failed.
     Driver(DriverError),
+    /// A node could not be queried. Polling continues if the error is transient, until the stall timeout.
     Node(NodeError),
 }
 
@@ -191,6 +206,7 @@ impl AtomicMigration<'_> {
             self.schedule_cancellation(&mut state);
             let polled_at = Instant::now();
             let observed = self.observe(&slots, &mut state).await;
+            // Pause for at least twice the duration of a poll, so that quick polling does not keep slow servers busy.
             let quick_interval = (2 * polled_at.elapsed()).clamp(QUICK_POLL_INTERVAL, POLL_INTERVAL.0);
             let result = match observed {
                 Ok(Some(observed)) => {
@@ -309,15 +325,18 @@ impl AtomicMigration<'_> {
             slots,
             target: &observed.target.id,
             members: &member_ids(self.to),
+            // A move that must stop does not retry a failed task.
             failures_max: if must_stop { 1 } else { FAILURES_MAX },
         };
         let next = match request.next(&observed.pending, &observed.tasks, &mut state.failures) {
             Ok(next) => next,
-            // No task is running, so `try_start` can end the move.
+            // An error means that the tasks have failed too often, and that none is running. In a stop, `try_start`
+            // then starts nothing and ends the move.
             Err(_) if must_stop => Next::Start,
             Err(reason) if is_about_open_slots(&reason) => return Err(Interrupt::Finished(AtomicOutcome::Classic)),
             Err(reason) => {
                 let mut reason = state.failure.take().unwrap_or(reason);
+                // The source reports only that the target has closed the connection. Ask the target for the cause.
                 if self.dialect == Dialect::Valkey
                     && reason.contains("Connection lost")
                     && let Some(status) = tasks::target_error(self.pool, self.job, &observed.target.node, slots).await
@@ -339,14 +358,17 @@ impl AtomicMigration<'_> {
                 self.reach("after-task").await;
                 return Err(Interrupt::Finished(AtomicOutcome::Migrated));
             }
+            // Only one of the two nodes names the target as the owner so far.
             Next::Settle => {
                 if since.elapsed() >= self.pool.settings().action_timeouts.stall {
                     return Err(self.incomplete(slots, HAND_OVER_PENDING));
                 }
             }
             Next::Wait(status) => return self.watch_task(observed, slots, &status, since, state).await,
+            // A task still exports to a former primary of the target shard, and blocks a new one.
             Next::Redirect => self.cancel(observed).await?,
             Next::Start => return self.try_start(observed, slots, state).await,
+            // A Redis target would retry its failing import forever. `try_start` reports the failure once it has ended.
             Next::Cancel(id, reason) => {
                 cancel_task(self.pool, self.job, &observed.target.node, &id).await?;
                 if is_about_open_slots(&reason) {
@@ -369,11 +391,14 @@ impl AtomicMigration<'_> {
         state: &mut PollState,
     ) -> Result<NextPoll, Interrupt> {
         self.reach("in-task").await;
+        // A task that an earlier leader has started counts against the plan's byte rate too.
         self.charge_inherited_task(observed, state).await;
         // Cancelling a task during its hand-over could lose writes.
         let may_cancel = !self.dialect.hands_over(&observed.tasks);
         if may_cancel {
             let is_overdue = state.cancel_at.is_some_and(|at| Instant::now() >= at);
+            // If the target's replicas lag, a failover after the hand-over would lose the slots' keys. `try_start`
+            // starts a new task once they have caught up.
             if is_overdue || state.lag.is_some() {
                 self.cancel(observed).await?;
                 return Ok(NextPoll::Later);
@@ -386,6 +411,8 @@ impl AtomicMigration<'_> {
         }
         if self.has_stalled(observed, status, since, state).await {
             let reason = fallback::describe_stall(status, state.child);
+            // Cancel a stalled task only once, and only if classic migration can take over, which `switch_to_classic`
+            // records. Otherwise the task keeps running, and the next attempt adopts it.
             if !may_cancel || state.has_cancelled_stall || !self.switch_to_classic(observed, &reason).await? {
                 return Err(self.incomplete(slots, &reason));
             }
@@ -405,6 +432,7 @@ impl AtomicMigration<'_> {
         Ok(method::select_for_action(self.pool, &self.job.cluster, &source.node, &target.node, setting).await?)
     }
 
+    /// Returns whether the task has kept `status` for too long, or waits for a snapshot that its source never begins.
     async fn has_stalled(&self, observed: &Observation, status: &str, since: Instant, state: &mut PollState) -> bool {
         since.elapsed() >= self.time_limit(status) || self.never_forks(observed, status, since, state).await
     }
@@ -421,9 +449,8 @@ impl AtomicMigration<'_> {
 
     /// Waits for a task that this attempt cannot cancel, within the limit of a transfer. `state.rejection` says why.
     fn wait_for_other_task(&self, slots: &SlotSet, state: &mut PollState) -> Result<NextPoll, Interrupt> {
-        if state.obstructed_since.get_or_insert_with(Instant::now).elapsed()
-            < self.pool.settings().action_timeouts.transfer
-        {
+        let waited = state.obstructed_since.get_or_insert_with(Instant::now).elapsed();
+        if waited < self.pool.settings().action_timeouts.transfer {
             return Ok(NextPoll::Later);
         }
         Err(self.incomplete(slots, &state.rejection))
@@ -438,13 +465,18 @@ impl AtomicMigration<'_> {
         state.lags_since = state.lag.as_ref().map(|_| state.lags_since.unwrap_or(state.lag_checked_at));
     }
 
-    /// Makes a source that has missed the hand-over ask the target on a new link. After an outage of the bus, TCP can
-    /// delay the claim on the old link until the source has stopped pausing writes.
+    /// Renews the cluster bus link from the source to the target once a second, while the source has missed that the
+    /// target owns slots. After an outage of the bus, TCP can delay that news on the old link. The source would
+    /// meanwhile stop pausing writes, and lose those that it then accepts.
     async fn repeat_claim(&self, observed: &Observation, state: &mut PollState) {
         const INTERVAL: Duration = Duration::from_secs(1);
-        if !observed.pending.unconfirmed.iter().any(|slot| observed.target.owns(slot)) {
+        let has_source_missed_claim = observed.pending.unconfirmed.iter().any(|slot| observed.target.owns(slot));
+        if !has_source_missed_claim {
             state.announced_at = None;
-        } else if state.announced_at.get_or_insert_with(Instant::now).elapsed() >= INTERVAL {
+            return;
+        }
+        let waited = state.announced_at.get_or_insert_with(Instant::now).elapsed();
+        if waited >= INTERVAL {
             let servers = nodes::Servers::new(Arc::clone(self.pool));
             let guard = super::membership::guard(self.job);
             servers.renew_link(&guard, &self.job.topology, &observed.source.id, &observed.target.id).await;
@@ -452,6 +484,7 @@ impl AtomicMigration<'_> {
         }
     }
 
+    /// Reports a possible loss of writes if the target took `slots` after the source had given up its task.
     async fn check_hand_over(&self, observed: &Observation, slots: &SlotSet) -> Result<(), NodeError> {
         let nodes = (&observed.source.node, &observed.target.node);
         late_hand_over::report(self.dialect, self.pool, self.job, nodes, slots).await
@@ -464,11 +497,17 @@ impl AtomicMigration<'_> {
             Dialect::Redis => "total_net_repl_input_bytes",
         };
         let bytes = field(&read_info(self.pool, self.job, target).await, counter)?.parse().ok()?;
-        last.filter(|(before, _)| *before == bytes).or_else(|| Some((bytes, Instant::now())))
+        match last {
+            Some((before, _)) if before == bytes => last,
+            _ => Some((bytes, Instant::now())),
+        }
     }
 
     /// Tells the executor why the action is waiting, or clears that reason if the migration has made progress.
     async fn report_wait(&self, next: &Next, observed: &Observation, slots: &SlotSet, state: &mut PollState) {
+        // The first of these cases applies: a long transfer receives no bytes, the move makes progress, the target
+        // cannot take a transfer, the source is busy saving, or the step itself explains the wait. `hints::report_wait`
+        // stays silent for the first few seconds.
         let sends = matches!(next, Next::Wait(status) if self.dialect.sends(status));
         let is_long = sends && state.last.as_ref().is_some_and(|(_, since)| since.elapsed() >= REPORT_AFTER);
         state.received =
@@ -512,6 +551,7 @@ impl AtomicMigration<'_> {
             probe_primary(pool, self.job.into(), self.to, &state.last_primaries.1, &[])
         );
         let (source, target) = match (source, target) {
+            // The source shard has no primary, because its nodes have become replicas after losing their last slot.
             (Err(_), Ok(target)) if has_absorbed(&target, self.from, slots.iter()) => {
                 self.loss_check.transit.follow(self.job, &target, slots.iter());
                 late_hand_over::report_for_shard(self.dialect, pool, self.job, (self.from, &target.node), slots).await;
@@ -519,18 +559,23 @@ impl AtomicMigration<'_> {
             }
             (source, target) => (source?, target?),
         };
+        // A primary that is cut off does not know that it was replaced, so ask each node about the other.
         for (probe, other, shard) in [(&source, &target, self.from), (&target, &source, self.to)] {
             if let Some(reason) = probe.disputed_by(other, shard) {
                 return Err(NodeError::Transient(reason.into()));
             }
         }
-        // Record the evidence for the detection of lost keys, and check it against these probes.
+        // The first poll stores the key counts against which the end of the action checks for lost keys.
         let nodes = [&source.node, &target.node];
         let numbers: Vec<Slot> = slots.iter().collect();
         self.loss_check.record(pool, self.job, &nodes, &numbers).await?;
         let claimed: Vec<Slot> = slots.iter().filter(|slot| target.owns(*slot)).collect();
+        // `follow` reports slots whose keys a restart or a failover of the target may have lost. The call before it
+        // excuses a failover that has provably lost nothing.
         self.loss_check.transit.skip_lossless_failover(pool, self.job, &target).await;
         self.loss_check.transit.follow(self.job, &target, claimed.iter().copied());
+        // Report slots that the target had taken and has lost again. Then commit the slots that it has now to the Raft
+        // log. The check comes first, because the new record can drop the lost slots.
         claims::check(pool, self.job, &source, &target).await?;
         claims::record(self.job, self.to, &target, &claimed).await?;
         state.last_primaries = (source.id.clone(), target.id.clone());
@@ -664,6 +709,8 @@ impl DialectCache {
                 .await
                 .map_err(|error| unknown_status(&node, &error.reason().message))?,
         };
+        // A Valkey task can be cancelled only on its source. If that is unreachable, `cancel_import` only checks that
+        // the target has no such task. A Redis task is cancelled on the target, and its remains on the source.
         match (dialect, source) {
             (None, _) => Ok(()),
             (Some(Dialect::Valkey), Ok(source)) => cancel_export(pool, job, &source, slots).await,

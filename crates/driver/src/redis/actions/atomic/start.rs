@@ -10,6 +10,9 @@
 //! 5. Send the start command.
 //!
 //! After a long wait, the observation is outdated. The function then returns, and begins again after the next poll.
+//!
+//! A *stop* is the executor's request to end the move early. `Err(Interrupt::Finished(..))` is no failure: it ends the
+//! polling loop with a result. `NextPoll` says whether the loop polls again at once or after its interval.
 
 use slotkeeper_core::domain::{MigrationMethod, Remedy, Slot, SlotSet};
 use tokio::time::{Instant, timeout};
@@ -48,8 +51,10 @@ impl AtomicMigration<'_> {
                 return Ok(NextPoll::Later);
             }
         } else if let Some(reason) = state.failure.take() {
+            // The previous poll has cancelled a task that kept failing, and that task has ended now.
             return self.give_up(observed, slots, state, reason).await;
         }
+        // This or another action has given up on atomic migration between the two shards.
         if self.has_switched_to_classic() {
             return self.fall_back(observed, slots, state).await;
         }
@@ -91,11 +96,14 @@ impl AtomicMigration<'_> {
         // Wait longer after each failure.
         let attempts = state.failures.count.max(state.rejections);
         delay(self.pool.settings().action_timeouts.retry_delay * u32::try_from(attempts).unwrap_or(u32::MAX)).await;
-        // This also confirms the previous transfer to the target, whose reservation has ended.
+        // This sets `state.lag` if the target lacks memory or its replicas are behind. It also waits until the replicas
+        // have the previous transfer, so that a failover of the target cannot lose two.
         self.check_target(observed, state).await?;
         if let Some(lag) = &state.lag {
             state.permit = None;
-            if state.lags_since.is_none_or(|since| since.elapsed() < hints::stall_timeout(self.pool, self.job)) {
+            let has_stalled =
+                state.lags_since.is_some_and(|since| since.elapsed() >= hints::stall_timeout(self.pool, self.job));
+            if !has_stalled {
                 return Ok(NextPoll::Later);
             }
             let reason = self.with_context(slots, lag);
@@ -122,9 +130,12 @@ impl AtomicMigration<'_> {
         state: &mut PollState,
     ) -> Result<NextPoll, Interrupt> {
         self.reach("before-ask").await;
+        // After a restart of the target, the keys that it last received by `MIGRATE` vouch for all earlier ones. They
+        // cannot vouch for this later transfer, so forget them.
         self.pool.last_keys.forget(Some(&observed.target.id));
         let sent = Instant::now();
         let remaining = &observed.pending.remaining;
+        // If the target's memory is tight, only some of the slots move first, to show how much their keys grow there.
         let transfer = state.sizer.next_slots(remaining);
         let later_slots = remaining.len() - transfer.len();
         match self.start(observed, transfer).await? {
@@ -137,6 +148,7 @@ impl AtomicMigration<'_> {
                 state.rejection = String::new();
                 state.start_at = None;
                 state.obstructed_since = None;
+                // If the next poll does not list the task, that counts as a failure.
                 state.failures.requested = true;
             }
             Err(rejection) if is_about_open_slots(&rejection) => {
@@ -209,6 +221,7 @@ impl AtomicMigration<'_> {
     /// so it would put more slots on a server that rejects writes or evicts keys.
     async fn check_target(&self, observed: &Observation, state: &mut PollState) -> Result<(), NodeError> {
         let target = &observed.target.node;
+        // Empty slots need no memory.
         if self.loss_check.key_counts().any(|(_, keys)| keys > 0) {
             let conn = self.pool.shared(&self.job.cluster, target).await?;
             let info = conn.call(&command(&["INFO"])).await?;
@@ -285,6 +298,7 @@ impl AtomicMigration<'_> {
         if self.dialect == Dialect::Valkey && Replicas::of(self.pool, self.job, &observed.target).is_empty() {
             return true;
         }
+        // Register for the signal before trying, so that a release in between is not missed.
         let freed = self.busy.freed.notified();
         // Valkey could run several imports at once, but a failover of the target would then lose several transfers.
         let first = if self.dialect == Dialect::Valkey { self.to } else { self.from };

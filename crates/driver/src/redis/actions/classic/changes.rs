@@ -16,6 +16,7 @@ use crate::Job;
 pub(super) struct Changes {
     /// Whether this attempt may have set a slot to `IMPORTING` or `MIGRATING`.
     opened: bool,
+    /// Whether this attempt has had a usable probe of both nodes.
     probed_both: bool,
     /// Slots that are not known to be clean.
     unclean: BTreeSet<Slot>,
@@ -32,6 +33,9 @@ impl Changes {
     }
 
     /// Returns whether no earlier attempt and no failover can have left keys of the action on the target.
+    ///
+    /// This turns false as soon as this attempt opens a slot. `job.resumed` means that the action may have run before,
+    /// and `job.failed_over` lists its shards that have failed over.
     pub(super) fn is_first_attempt(&self, job: &Job) -> bool {
         !job.resumed && job.failed_over.is_empty() && !self.opened
     }

@@ -85,6 +85,7 @@ impl ClaimChecks<'_> {
     fn require_no_opposite_moves(&self, slots: Vec<Slot>, rejections: &mut Rejections) -> Vec<Slot> {
         let Self { source, target, .. } = *self;
         let Context { migrations, job, from, .. } = self.context;
+        // Finds a slot of another action that the node imports, or that it migrates if `is_importing` is false.
         let find_opposite = |probe: &NodeProbe, is_importing: bool| {
             let is_other = |open: &&Open| {
                 matches!(open.flag, Flag::Importing(_)) == is_importing && !job.action.kind.affects_slot(open.slot)
@@ -93,6 +94,8 @@ impl ClaimChecks<'_> {
             let reason = format!("{} has slot {slot} open in the opposite direction", probe.node);
             Some(Reason::new(reason, hints::for_open_slot(job, slot)))
         };
+        // In a reverse migration, `from` is the shard of `target`. An action that moves slots away from it counts even
+        // while it has none open.
         let is_exporting = migrations.is_exporting(job, &from.id);
         let export = is_exporting.then(|| format!("another action is moving slots away from {}", target.node).into());
         let Some(reason) = find_opposite(source, true).or_else(|| find_opposite(target, false)).or(export) else {
@@ -113,6 +116,8 @@ impl ClaimChecks<'_> {
         let imports = source.open_slots().find(|open| matches!(open.flag, Flag::Importing(_)));
         let limits = &context.job.limits;
         let concurrency = limits.moves_per_source.saturating_add(limits.moves_per_target);
+        // The rollbacks of other actions may take slots from the same node. This bounds their number by the plan's
+        // limits: the most actions that can involve one node, times the most slots of an action.
         let others = if mode == Mode::Reverse { concurrency.saturating_mul(limits.slots_per_move) as usize } else { 0 };
         if let Some(open) = imports
             && owned_count <= slots.len() + others

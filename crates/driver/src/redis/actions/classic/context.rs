@@ -30,6 +30,9 @@ pub(super) struct Context<'a> {
 
 impl Context<'_> {
     /// Waits until the replicas of `primary` have everything that it has received.
+    ///
+    /// The keys that this action has sent to `primary` then no longer count as at risk in a failover, and the *window*,
+    /// which limits the unreplicated keys of all actions on that node, has room again.
     pub(super) async fn confirm_keys(&self, primary: &NodeProbe) -> Result<(), NodeError> {
         let replicas = Replicas::of(self.pool, self.job, primary);
         if !replicas.is_empty() {
@@ -40,6 +43,9 @@ impl Context<'_> {
     }
 
     /// Removes the stale copies that a `MIGRATE` with an unknown outcome may have left in `slots` on the target.
+    ///
+    /// It recognizes such a slot by a `MIGRATING` flag that names a third node. Call it before the source's flag is set
+    /// or cleared.
     pub(super) async fn resolve_in_doubt(
         &self,
         source: &NodeProbe,

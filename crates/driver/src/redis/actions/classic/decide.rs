@@ -49,6 +49,7 @@ pub(super) fn decide(
     remaining.retain(|slot| {
         let mut source = pair.source.slot_state(*slot);
         let mut target = pair.target.slot_state(*slot);
+        // `me` is the probed node, so this means that the target lists itself as the owner.
         let handed_over = target.owner.as_ref() == Some(&target.me);
         if pair.redirected.contains(slot) && (handed_over || destination == Destination::Target) {
             // After a `MIGRATE` with an unknown outcome, the driver marked this slot as migrating to a third node
@@ -69,6 +70,7 @@ pub(super) fn decide(
             Mode::ReturnKeys => match protocol::back(&states) {
                 // Neither node owns the slot. Only clear its `MIGRATING` and `IMPORTING` flags, so that the rollout
                 // can end. A repair plan can fix the ownership later.
+                // A slot is *foreign* once this state has lasted too long to be explained by delayed gossip.
                 Err(Obstacle::OwnedElsewhere { .. } | Obstacle::Unowned { .. }) if problems.is_foreign(*slot) => {
                     protocol::abandon(&states)
                 }

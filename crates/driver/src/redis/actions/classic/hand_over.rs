@@ -61,12 +61,14 @@ impl<'a> HandOver<'a> {
         (self.early_lock, self.rejections)
     }
 
-    /// Makes the target claim `own`, and the source release those slots and `release`. Returns how many were claimed.
+    /// Makes the target claim `own`, and the source release those slots and `release`, which the target has claimed
+    /// earlier. Returns how many slots were claimed now.
     pub(super) async fn run(&mut self, own: &[Slot], release: Vec<Slot>) -> Result<usize, NodeError> {
         let Self { source, target, .. } = *self;
         let Context { pool, job, .. } = self.context;
         authorize_claim(pool, job, target, &[source], &[own, &release].concat()).await?;
         let owned = self.claim(own).await?;
+        // The target broadcasts a new claim itself, so the other primaries need to be told only of the slots below.
         let mut unannounced = Vec::new();
         if !release.is_empty() && target.config_epoch() <= source.config_epoch() {
             // The target has claimed the slots, but its config epoch is not higher than the source's. Raise the
@@ -90,9 +92,14 @@ impl<'a> HandOver<'a> {
     async fn claim(&mut self, slots: &[Slot]) -> Result<Vec<Slot>, NodeError> {
         let Self { source, target, .. } = *self;
         let Context { pool, migrations, job, from, .. } = self.context;
+        // A veto on one slot is enough. It uses the last, because a replica that knows of that claim knows of all.
         let Some(&last) = slots.last() else { return Ok(Vec::new()) };
         let failpoints = &pool.settings().failpoints;
+        // If the source has just replaced a primary that does not know it yet, that node must forget these slots. It
+        // could otherwise become a replica of the target instead of the source.
         former_primary::forget_leaving_slots(pool, job, from, source, slots).await;
+        // This guard is the claim lock. Its value records how long the target's claims have waited for the other nodes
+        // to learn its config epoch.
         let Some(mut epoch_wait) = self.lock_claims(target).await else {
             return Ok(self.rejections.postpone(slots, &"waiting for the hand-overs of other actions".into()));
         };
@@ -109,23 +116,28 @@ impl<'a> HandOver<'a> {
         };
         *epoch_wait = None;
         failpoints.reach("before-veto").await;
+        // A failpoint is a place at which tests can pause the driver. `place_early` covers the primaries that drop a
+        // veto by themselves if no claim follows. The others get it from `accompany`, together with the claim.
         let mut placed = veto.place_early().await;
         if placed.is_ok() {
             failpoints.reach("before-own").await;
             job.lease.held().await;
             placed = require_recent(target);
+            // The probe has become too old. Make the next one under the lock, so that no wait follows it.
             if placed.is_err() {
                 self.early_lock.request(migrations.claim_lock(&target.id));
             }
         }
         if let Err(error) = placed {
+            // No claim was sent, so the veto is lifted without asking the target.
             veto.lift(&[]).await;
             return Ok(self.rejections.postpone(slots, error.reason()));
         }
         let claiming = send_setslot(self.context, target, slots, SetSlot::Node(&target.id));
         let results = veto.accompany(slots, claiming).await;
+        let has_claimed_any = results.as_ref().is_ok_and(|errors| errors.iter().any(Option::is_none));
         // No claim is known to have succeeded, so the veto must not stay.
-        if !results.as_ref().is_ok_and(|errors| errors.iter().any(Option::is_none)) {
+        if !has_claimed_any {
             veto.lift(slots).await;
         }
         drop(epoch_wait);

@@ -40,6 +40,7 @@ impl<'a> Importer<'a> {
         Self { context, waits_for_replica: false, epoch_wait_since: None }
     }
 
+    /// Returns whether the slots could not be opened because a replica of the target lags or is down.
     pub(super) const fn waits_for_replica(&self) -> bool {
         self.waits_for_replica
     }
@@ -55,16 +56,21 @@ impl<'a> Importer<'a> {
         let Context { pool, migrations, job, .. } = self.context;
         let ProbePair { source, target, .. } = pair;
         let Some(slots) = steps.get(&(Mode::Forward, SlotStep::Import)) else { return Ok(false) };
+        // The source's view is a cheap sign that the epoch has spread. Once a wait has begun, it is not enough, and
+        // `Veto::prepare` below asks the other primaries too.
         let is_epoch_known = self.epoch_wait_since.is_none() && source.sees_as_newer(target);
         // Once a slot is open, waiting here would only keep it open for longer.
         let has_begun = changes.has_opened() || !changes.is_clean();
+        // A target that is cut off from most primaries cannot spread its epoch. The claim checks report that later.
         if is_epoch_known || has_begun || target.partition_reason().is_some() {
             return Ok(false);
         }
         let waited = self.epoch_wait_since.get_or_insert_with(Instant::now).elapsed();
+        // Stop waiting well before the action would count as stalled. The hand-over makes the same check again.
         if waited >= hints::stall_timeout(pool, job) / 2 {
             return Ok(false);
         }
+        // `prepare` only reads the nodes. An error of a node is not about the epoch, so it is no reason to wait.
         let unready = match Veto::prepare(pool, job, (source, target), slots[0]).await {
             Ok(_) | Err(Unready::Node(_)) => return Ok(false),
             Err(unready) => unready,
@@ -120,12 +126,15 @@ impl<'a> Importer<'a> {
         if may_hide_keys && self.reject_hidden_keys(&new, target, changes, problems).await? {
             imported.retain(|slot| !new.contains(slot));
         }
+        // After a failover of the target, look up the keys that its replicas had not confirmed, and report those that
+        // neither node has.
         loss_check.transit.find_doubtful(pool, job, &[target, source]).await?;
         Ok(imported)
     }
 
-    /// Like `find_stray_keys`, for a target that counts keys only in slots that it imports. `slots` were just
-    /// set to `IMPORTING`. If there are keys, closes the slots again and blocks them.
+    /// Looks for *stray keys*, which the target held before the action and which the move would show to clients again.
+    /// This is for a target that counts keys only in slots that it imports, so `slots` were just set to `IMPORTING`. If
+    /// there are keys, closes the slots again, marks them as needing an operator, and returns `true`.
     async fn reject_hidden_keys(
         &self,
         slots: &[Slot],

@@ -20,6 +20,17 @@
 //! | In a rollback, close them on the source, so that their keys can return | `rollback` |
 //!
 //! The steps record what they have changed in `changes`, and why a slot does not move in `problems`.
+//!
+//! The branches in this file depend on these terms:
+//!
+//! - A *probe* is a fresh reading of one node.
+//! - A *turn* is the few slots that are `MIGRATING` together. The others are *waiting*: the source serves them as
+//!   usual.
+//! - A slot is *half-moved* if it has keys on both nodes, and *blocked* if it cannot move without an operator.
+//! - A *stop* is the executor's request to finish the turns that have begun and leave the waiting slots on the source.
+//! - The rollout is *ending* if it is being aborted or rolled back. Only then are slots returned to the source.
+//! - `DriverError::Failed` ends the action and promises that the slots are where they were. `DriverError::Incomplete`
+//!   keeps it in flight for another attempt.
 
 mod advance;
 mod changes;
@@ -92,6 +103,7 @@ pub(crate) struct RetryState {
     rollback_reason: Option<String>,
     /// The slots that the rollback leaves on the target, because they had moved before the stop.
     kept: SlotSet,
+    /// What earlier probes have shown about the keys on the target.
     copies: KeyCopies,
 }
 
@@ -104,10 +116,12 @@ pub(crate) struct ClassicMigration<'a> {
     kept: &'a mut SlotSet,
     /// The slots that this attempt has seen in their final state on the target.
     finished: SlotSet,
+    /// Probes both nodes, and remembers what the probes have shown.
     observer: Observer<'a>,
     importer: Importer<'a>,
     turns: Turns<'a>,
     key_mover: KeyMover<'a>,
+    /// The lock for claims on the target, if it had to be taken before the probe.
     early_lock: EarlyLock,
     changes: Changes,
     problems: Problems,
@@ -147,8 +161,10 @@ impl<'a> ClassicMigration<'a> {
         suspensions: &Suspensions,
     ) -> Result<SlotSet, DriverError> {
         let result = self.move_or_return(slots, suspensions).await;
-        // If a node has come back during the rollback, its half-moved slots may be able to move forward now.
-        if result.is_err() && self.must_move_forward() && self.rollback_reason.take().is_some() {
+        // A rollback can begin while a node is down, when no probe can show a half-moved slot. If the node comes back
+        // and shows one, the rollback may not continue. Forget it, and try the forward direction again.
+        if result.is_err() && self.must_move_forward() && self.rollback_reason.is_some() {
+            *self.rollback_reason = None;
             return self.move_or_return(slots, suspensions).await;
         }
         result
@@ -160,13 +176,18 @@ impl<'a> ClassicMigration<'a> {
         self.changes.assume_unclean(slots);
         // Never restart a migration whose rollback has begun. Each rollback briefly hides keys from clients.
         if self.rollback_reason.is_none() {
+            // While this guard lives, the rollbacks of other actions do not make the source claim slots. A claim raises
+            // its config epoch, with which it could win back the slots that this action moves away.
             let _export = migrations.begin_export(job, &from.id);
             let stall = match self.drive(slots, Destination::Target).await {
                 Ok(unmoved) => return Ok(unmoved),
                 Err(stall) => stall,
             };
+            // `is_ending()` sees an abort that has arrived during this attempt, but is false for a job that itself
+            // undoes an action. The field `ending` covers such a job.
             let is_ending = job.ending || job.is_ending();
-            // An action that waits for a replica stays in flight, so that it continues when the replica is back.
+            // Nothing has changed, so the action can simply fail. But one that only waits for a replica of the target
+            // stays in flight, so that it continues when the replica is back.
             if stall.clean && (is_ending || !self.importer.waits_for_replica()) {
                 return Err(self.fail_cleanly(stall.reason));
             }
@@ -174,29 +195,35 @@ impl<'a> ClassicMigration<'a> {
                 return Err(DriverError::Incomplete(stall.reason));
             }
             if self.must_move_forward() {
+                // Tell the operator that an acknowledgement would allow the rollback.
                 return Err(DriverError::Incomplete(hints::offer_return(&stall.reason)));
             }
             debug!(cluster = %job.cluster, action = %job.action.id, reason = %stall.reason, "rolling back");
+            // The blocked slots and the keys that were listed in advance apply only to the forward direction.
             self.problems.retry_all();
             self.turns.forget_listings();
             *self.rollback_reason = Some(stall.reason.message);
+            // An action that is stopped may end with a part of its slots moved, so those need not return.
             if job.stop.is_requested() {
                 *self.kept = std::mem::take(&mut self.finished);
             }
         }
         let returning: Vec<Slot> = slots.iter().copied().filter(|slot| !self.kept.contains(*slot)).collect();
-        // A new shard must stay one when it returns the only slots that it has.
+        // If the target is about to lose its last slot, keep Redis from turning its nodes into replicas of the source.
         suspensions.prepare_move(pool, job, to, &returning).await;
         let result = self.drive(&returning, Destination::Source).await;
         let reason = self.rollback_reason.as_deref().unwrap_or_default();
         match result {
             // The move turned out to be complete, and the source has become a replica, so there is no way back.
             Ok(_) if self.observer.has_arrived() => Ok(SlotSet::new()),
+            // Some slots have moved for good, so the action succeeds, and reports the others as left on the source.
             Ok(_) if !self.kept.is_empty() => {
                 job.warn(&format!("the move stopped early: {reason}"));
                 check_returned(pool, job, (from, to), &returning, loss_check).await;
                 Ok(returning.into_iter().collect())
             }
+            // All slots are back, so the action fails. The caller then runs `check_returned`. A *foreign* slot, which
+            // neither node owns, was only closed, so the operator should check the cluster.
             Ok(_) => {
                 let remedy = self.problems.has_foreign().then_some(Remedy::Check);
                 Err(DriverError::Failed(Reason::new(reason, remedy)))
@@ -241,15 +268,20 @@ impl<'a> ClassicMigration<'a> {
         let mut unmoved = UnmovedSlots::default();
         loop {
             remaining.retain(|slot| !self.problems.is_blocked(*slot));
-            // This also ends the loop when no slot remains.
-            if remaining.iter().all(|slot| self.is_doomed() && self.turns.is_waiting(*slot)) {
+            // With a blocked slot, the move cannot succeed. It then finishes only the turns that have begun.
+            let all_wait = remaining.iter().all(|slot| self.turns.is_waiting(*slot));
+            if remaining.is_empty() || (self.is_doomed() && all_wait) {
                 break;
             }
+            // Continue only while this controller is the Raft leader.
             job.lease.held().await;
+            // If the last claim waited for its lock until the probe was too old, take that lock before this probe.
             let mut early_guard = self.early_lock.lock_if_requested().await;
             let mut last_error = None;
             match self.observer.probe(&remaining, destination, &mut self.changes, &mut self.problems).await {
+                // No step is left: the emptied node has become a replica, or all slots have just been blocked.
                 Ok(None) => break,
+                // The probe has shown that the rollback would hide keys. `run` then tries the forward direction.
                 Ok(Some(_)) if destination == Destination::Source && self.must_move_forward() => {
                     return Err(Stall { reason: "a slot is half-moved".into(), clean: false });
                 }
@@ -265,6 +297,7 @@ impl<'a> ClassicMigration<'a> {
                         return Err(Stall { reason, clean: self.changes.is_clean() });
                     }
                     let sent = self.key_mover.batches_sent();
+                    // Steps count as progress if they differ from the last ones and do not go round in a cycle.
                     let has_progress = history.record(&steps, sent);
                     if has_progress {
                         timer = PollTimer::start(BACKOFF);
@@ -273,9 +306,11 @@ impl<'a> ClassicMigration<'a> {
                     self.early_lock.hold(early_guard.take());
                     let advanced = Box::pin(self.advance(&pair, &steps)).await;
                     self.early_lock.release();
+                    let has_new_steps = has_progress && !steps.is_empty();
+                    let has_moved_keys = self.key_mover.batches_sent() != sent;
                     match advanced {
                         // The migration made progress, so restart the stall timer and probe again without a delay.
-                        Ok(()) if has_progress && !steps.is_empty() || self.key_mover.batches_sent() != sent => {
+                        Ok(()) if has_new_steps || has_moved_keys => {
                             timer.reset_elapsed();
                             continue;
                         }
@@ -288,15 +323,19 @@ impl<'a> ClassicMigration<'a> {
             drop(early_guard);
             // This iteration has made no progress. Give up, or report the wait and pause before the next one.
             let is_permanent = matches!(last_error, Some(NodeError::Permanent(_)));
+            // An abort shortens the timeout of the forward direction to a few seconds. A rollback gets the full time.
             let stall_timeout = match destination {
                 Destination::Target => hints::stall_timeout(pool, job),
                 Destination::Source => pool.settings().action_timeouts.stall,
             };
-            if timer.has_lasted(stall_timeout) || is_permanent && timer.has_lasted(OBSTACLE_TIMEOUT) {
+            // An error that needs an operator ends the attempt sooner, after the time that gossip gets to settle.
+            if timer.has_lasted(stall_timeout) || (is_permanent && timer.has_lasted(OBSTACLE_TIMEOUT)) {
                 return Err(self.stall(&remaining, last_error.as_ref()));
             }
             hints::report_wait(job, timer.started_at(), || self.stall(&remaining, last_error.as_ref()).reason);
+            // Block the slots that have been in an unexpected state for that long.
             self.problems.expire_obstacles(destination);
+            // A failover of the source ends the pause, because the move can continue with the new primary.
             tokio::select! {
                 () = timer.pause() => {}
                 () = loss_check.redirects.wait_for_failover() => timer = PollTimer::start(BACKOFF),
@@ -333,6 +372,7 @@ impl<'a> ClassicMigration<'a> {
         self.context.job.stop.is_requested() && self.rollback_reason.is_none()
     }
 
+    /// Returns whether more of the waiting slots may become `MIGRATING`.
     fn may_begin_turn(&self) -> bool {
         !self.must_stop() && !self.is_doomed()
     }
@@ -342,6 +382,7 @@ impl<'a> ClassicMigration<'a> {
         self.problems.has_blocked() && self.rollback_reason.is_none()
     }
 
+    /// Describes why the blocked slots and `remaining` do not move.
     fn stall(&self, remaining: &[Slot], last_error: Option<&NodeError>) -> Stall {
         let reason = self.problems.describe(remaining, last_error, |slot| self.turns.is_waiting(slot));
         Stall { reason, clean: self.changes.is_clean() }

@@ -22,6 +22,7 @@ use crate::redis::throttle::{BatchLimits, ByteRateLimiter};
 pub(super) struct KeyMover<'a> {
     context: Context<'a>,
     limiter: Arc<ByteRateLimiter>,
+    /// The number of batches migrated so far.
     sent: AtomicU64,
 }
 
@@ -51,6 +52,8 @@ impl<'a> KeyMover<'a> {
         failpoints.reach("before-drain").await;
         let route = [source.id.clone(), target.id.clone()];
         let mut sizer = migrations.batch_sizes.get(&route, BatchLimits::of(pool, job).block_time);
+        // The window limits how many keys the target may have that its replicas lack. `transit` remembers their names,
+        // so that they can be looked up after a failover.
         let window = migrations.window(&target.id);
         let migrator = KeyMigrator {
             pool,
@@ -63,6 +66,7 @@ impl<'a> KeyMover<'a> {
             limiter: &self.limiter,
             trusted,
             returns_keys: mode == Mode::ReturnKeys,
+            // A rollback has no size limit, because it must not leave a slot split between two nodes.
             max_key_bytes: key_size_limit(pool, job, mode != Mode::Forward),
             sent: &self.sent,
         };

@@ -7,6 +7,10 @@
 //! 2. reports keys that were lost or hidden since the last probe, for example in a failover;
 //! 3. remembers what later steps cannot see any more: which slots are unchanged, which are *half-moved* (have keys on
 //!    both nodes), and which node has the newer copy if a key exists on both.
+//!
+//! A slot is *clean* if it is in its original state: it has no flag, and all its keys are on the source. `Changes`
+//! tracks that, because only an action with clean slots may fail without a rollback. A *stable owner* owns a slot and
+//! has no flag for it. A slot is *untouched* on a node that has neither the ownership, nor a flag, nor keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -108,6 +112,7 @@ impl<'a> Observer<'a> {
         let (source, target) = match (source, target) {
             (Ok(source), Ok(target)) => (source, target),
             (source, target) => {
+                // Without both nodes, no slot counts as half-moved, so that an abort can begin its rollback.
                 self.half_moved.clear();
                 let replies = [source.as_ref().ok(), target.as_ref().ok()];
                 let is_finished = self.handle_missing_primary(slots, destination, replies, changes);
@@ -128,12 +133,16 @@ impl<'a> Observer<'a> {
             });
             return Err(source.separation_error(&target, job.ending));
         }
+        // A primary that is cut off does not know that it was replaced, so ask each node about the other.
         for (probe, other, shard) in [(&source, &target, from), (&target, &source, to)] {
             if let Some(reason) = probe.disputed_by(other, shard) {
                 return Err(NodeError::Transient(reason.into()));
             }
         }
+        // The first call stores the key counts against which the end of the action checks for lost keys.
         loss_check.record(pool, job, &[&source.node, &target.node], slots).await?;
+        // Stray keys are on the target although this action has sent none. Opening their slot could bring back keys
+        // that clients have deleted, so the action fails before it changes anything.
         if changes.is_first_attempt(job)
             && let Some(reason) = find_stray_keys(slots, &source, &target)
         {
@@ -142,6 +151,7 @@ impl<'a> Observer<'a> {
             return Ok(None);
         }
         changes.mark_probed_both();
+        // Report slots that the target had taken according to the Raft log, and has lost again.
         claims::check(pool, job, &source, &target).await?;
         self.follow_keys(slots, destination, &source, &target).await;
         match destination {
@@ -149,6 +159,7 @@ impl<'a> Observer<'a> {
                 self.warn_of_hidden_keys(slots, &source, &target);
                 self.report_keys_left_behind(slots, &source, &target).await?;
             }
+            // The rollback takes these slots from the target on purpose, which `claims::check` must not report.
             Destination::Source => claims::withdraw(job, slots).await?,
         }
         self.last_primaries = (source.id.clone(), target.id.clone());
@@ -191,6 +202,8 @@ impl<'a> Observer<'a> {
             let has_none = |state: &SlotState<NodeId>| {
                 state.keys == 0 && (state.flag.is_some() || self.context.job.failed_over.is_empty())
             };
+            // While the other node has no keys, any copy that it gets later comes from the owner. The owner's `history`
+            // changes when it restarts or is promoted, after which its own copy may be the older one.
             for (owner, own_state, other) in [(source, &on_source, &on_target), (target, &on_target, &on_source)] {
                 if owns(own_state) && !owns(other) && has_none(other) {
                     self.copies.trusted.insert(*slot, Some(owner.history.clone()));
@@ -264,6 +277,8 @@ impl<'a> Observer<'a> {
         let transit = &loss_check.transit;
         // An earlier leader may have sent keys of the slots that are already open, and this one does not know them.
         let is_inherited = job.resumed && transit.is_new();
+        // This must precede the first `follow`, which would otherwise report a failover that has lost nothing. `follow`
+        // compares a probe with the replication position up to which keys were sent to that node.
         transit.skip_lossless_failover(pool, job, target).await;
         let inherited =
             slots.iter().copied().filter(|slot| is_inherited && !source.slot_state(*slot).is_stable_owner());
@@ -307,6 +322,8 @@ impl<'a> Observer<'a> {
     }
 
     /// Records which of `slots` either node redirects to the other, and which are half-moved.
+    ///
+    /// A watcher uses this record to set `MIGRATING` again on a replica that is promoted.
     fn record_redirects(&mut self, slots: &[Slot], source: &NodeProbe, target: &NodeProbe) {
         let redirects = &self.context.loss_check.redirects;
         redirects.remove(slots);

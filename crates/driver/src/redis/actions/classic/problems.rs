@@ -38,7 +38,8 @@ impl Rejections {
         Vec::new()
     }
 
-    /// Returns the slots whose `SETSLOT` has succeeded, and records the `errors` of the others.
+    /// Returns the slots whose `SETSLOT` has succeeded, and records the errors of the others. `errors` has one entry
+    /// for each slot, which is `None` for a success.
     pub(super) fn record(&mut self, slots: &[Slot], errors: Vec<Option<String>>) -> Vec<Slot> {
         let mut accepted = Vec::with_capacity(slots.len());
         for (slot, error) in slots.iter().zip(errors) {
@@ -87,6 +88,7 @@ impl Problems {
         !self.blocked.is_empty()
     }
 
+    /// Returns whether `slot` has stayed unassigned or owned by a third node for [`OBSTACLE_TIMEOUT`].
     pub(super) fn is_foreign(&self, slot: Slot) -> bool {
         self.foreign.contains(&slot)
     }
@@ -121,10 +123,13 @@ impl Problems {
             if entry.since.elapsed() < OBSTACLE_TIMEOUT {
                 return true;
             }
-            let is_new = entry.foreign && self.foreign.insert(*slot);
+            let is_newly_foreign = entry.foreign && !self.foreign.contains(slot);
+            if is_newly_foreign {
+                self.foreign.insert(*slot);
+            }
             // Block the slot, unless a rollback has just found that neither the source nor the target owns it. The
             // next iteration then clears `MIGRATING` and `IMPORTING`, so that the rollback can finish.
-            if !is_new || destination == Destination::Target {
+            if !is_newly_foreign || destination == Destination::Target {
                 self.blocked.insert(*slot, std::mem::take(&mut entry.reason));
             }
             false
@@ -139,7 +144,8 @@ impl Problems {
         is_waiting: impl Fn(Slot) -> bool,
     ) -> Reason {
         let no_progress = Reason::from("no progress");
-        // A slot that only waits for its turn is not the cause.
+        // Slots move a few at a time, and one that only waits for its turn is not the cause. Leave it out if another
+        // slot explains the stall. A `last_error` is the failure of a whole iteration, and so applies to all slots.
         let has_cause = remaining.iter().any(|slot| !is_waiting(*slot)) && last_error.is_none();
         let mut pending = Vec::new();
         for slot in remaining {

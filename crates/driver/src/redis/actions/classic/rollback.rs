@@ -2,8 +2,11 @@
 //!
 //! A *half-moved* slot has keys on both nodes. To undo its move, the driver *closes* it on the source, which clears the
 //! `MIGRATING` flag, and migrates the keys back from the target. [`close_for_return`] does the first part, and
-//! [`check_returned`] checks the result when the action has ended. A *veto* is the notice of a slot's new owner that
-//! other primaries get just before the target takes it, and must not outlast a rollback.
+//! [`check_returned`] checks the result when the action has ended. A *probe* is a fresh reading of one node.
+//!
+//! A *veto* keeps a replica of the source from being elected if it has missed that the target took a slot. To place
+//! it, the driver tells other primaries in advance that the target owns the slot. If the slot stays on the source after
+//! all, the veto must be *lifted* by naming the source again. Otherwise it could block a failover of the source.
 
 use slotkeeper_cluster_nodes::Flag;
 use slotkeeper_core::domain::{Slot, TopologyShard};
@@ -29,6 +32,9 @@ const HIDDEN_KEYS_MAX: u64 = 200;
 /// The source accepts returned keys only after the flag is cleared, but clients then cannot reach the keys that are
 /// still on the target. To limit that outage, the other slots wait. `is_idle` means that no other keys are being
 /// returned.
+///
+/// A slot that must wait, or whose `SETSLOT` the source refuses, gets a reason in `rejections`. The migration loop
+/// tries it again after the next probe.
 pub(super) async fn close_for_return(
     context: Context<'_>,
     (source, target): (&NodeProbe, &NodeProbe),
@@ -41,22 +47,33 @@ pub(super) async fn close_for_return(
     for slot in slots {
         let keys = target.slot_state(slot).keys;
         // An empty slot hides nothing. The first slot with keys is taken whatever its size.
-        if keys == 0 || is_idle && (hidden == 0 || hidden + keys <= HIDDEN_KEYS_MAX) {
+        let fits = hidden == 0 || hidden + keys <= HIDDEN_KEYS_MAX;
+        if keys == 0 || (is_idle && fits) {
             hidden += keys;
             selected.push(slot);
         } else {
             rejections.insert(slot, "waiting for other slots to roll back".into());
         }
     }
-    // Hide keys only if they can move back without waiting for a replica.
+    // The four steps below must all precede the `SETSLOT STABLE`.
+    //
+    // 1. Wait until the source's replicas have caught up. Only a limited number of keys may move to a node whose
+    //    replicas lag, so the return would otherwise stall while its keys are hidden.
     if hidden > 0 {
         context.confirm_keys(source).await?;
     }
+    // 2. A `MIGRATE` that timed out may have left stale copies of keys on the target. Delete them, or they would return
+    //    with the other keys. Such a slot is recognized by its flag on the source, which is about to be cleared.
     context.resolve_in_doubt(source, target, &selected).await?;
+    // 3. A watcher sets `MIGRATING` again on a replica of the source that is promoted. End that watch for these slots,
+    //    because the new primary would then reject the returning keys.
     context.loss_check.redirects.remove(&selected);
-    let filled = selected.iter().copied().filter(|slot| target.slot_state(*slot).keys > 0).collect();
-    redirects::warn_of_return(context.job, &target.node, &filled);
+    // 4. Warn the operator of the hidden keys now, because the command can take effect and still return an error.
+    let half_moved = selected.iter().copied().filter(|slot| target.slot_state(*slot).keys > 0).collect();
+    redirects::warn_of_return(context.job, &target.node, &half_moved);
     let closed = set_slots(context, rejections, source, selected, SetSlot::Stable, SetSlotStep::CloseSource).await?;
+    // The target can run `MIGRATE` only for a slot that it imports. After the next probe, the loop sets a missing flag
+    // or closes an empty slot.
     let can_return = |slot: &Slot| {
         let on_source = source.slot_state(*slot);
         let on_target = target.slot_state(*slot);
@@ -68,6 +85,9 @@ pub(super) async fn close_for_return(
 
 /// Checks `slots` for lost keys after they are back on the source, and lifts their vetoes. This cannot fail, because an
 /// abort must be able to finish even if the source is unreachable.
+///
+/// `from` and `to` are the source and target shards of the planned move. `loss_check` has the key counts from before
+/// it, and reports missing keys to the rollout.
 pub(in crate::redis) async fn check_returned(
     pool: &ConnectionPool,
     job: &Job,
@@ -75,10 +95,14 @@ pub(in crate::redis) async fn check_returned(
     slots: &[Slot],
     loss_check: &LossCheck,
 ) {
+    // Without the source, there are no keys to count, and it is unknown which slots it owns. Neither step is repeated
+    // later. A veto rarely remains, because a failed hand-over lifts its own, and since Redis 7.0.13 the target's next
+    // ping ends it too.
     let Ok(source) = probe_primary(pool, job.into(), from, &from.primary.id, slots).await else { return };
     if let Err(error) = loss_check.compare(pool, job, &source).await {
         job.warn(&format!("{}: cannot check the keys: {}", hints::format_slots(slots), error.reason().message));
     }
+    // A source without replicas has no election to prevent, so it never got a veto.
     if !from.replicas.is_empty() {
         veto::lift_all(pool, job, &source, to, slots).await;
     }

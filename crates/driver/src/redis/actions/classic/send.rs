@@ -44,6 +44,7 @@ impl SetSlotStep {
     }
 }
 
+/// Fails if `probe` is too old for its node to take ownership of slots.
 pub(super) fn require_recent(probe: &NodeProbe) -> Result<(), NodeError> {
     if probe.probed_at.elapsed() > MAX_PROBE_AGE {
         return Err(NodeError::Transient("the node's state was read too long ago to assign slots safely".into()));
@@ -102,8 +103,10 @@ pub(super) async fn send_setslot(
         require_recent(server)?;
         replies = setslot::claim_slots(&conn, server, slots, max_block_time).await?;
     } else {
-        // Normally, wait for the node to learn the new owner through gossip. Skip the wait if it is importing for
-        // another action, because its next config epoch bump could reclaim these slots.
+        // `SETSLOT NODE` here makes the server give up the slots. Normally, first wait until it has learned the new
+        // owner through gossip, because some versions otherwise delete the keys when a slot next moves (redis#12564).
+        // Skip the wait if it is importing for another action, because its next config epoch bump could reclaim these
+        // slots.
         let is_in_action = |open: &Open| job.action.kind.affects_slot(open.slot);
         let is_importing = server.imports() && !server.open_slots().all(is_in_action);
         if !is_importing && let (SetSlot::Node(owner), Some(last)) = (state, slots.last()) {
@@ -120,6 +123,7 @@ pub(super) async fn send_setslot(
     for reply in replies {
         match reply {
             Ok(_) => errors.push(None),
+            // A missing permission affects every slot, and no retry helps.
             Err(error_reply) if error_reply.is_denied() => return Err(conn.reply_error(error_reply).into()),
             Err(error_reply) => errors.push(Some(format!("SETSLOT failed on {}: {error_reply}", server.node))),
         }

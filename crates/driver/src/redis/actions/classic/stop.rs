@@ -24,7 +24,11 @@ pub(super) struct UnmovedSlots {
 
 impl UnmovedSlots {
     /// Changes `decision` so that the waiting slots are closed on the target instead of opened on the source.
+    ///
+    /// A slot takes two calls. The first adds the step that closes it, and one after the next probe finds it without a
+    /// flag and adds it to `closed`. A waiting slot has no keys on the target, as far as the probe shows.
     pub(super) fn withhold(&mut self, job: &Job, target: &NodeProbe, changes: &Changes, decision: &mut Decision) {
+        // Before the target takes a slot, the driver commits that claim to the Raft log. These are the slots in it.
         let claimed = job.progress.claim(job.action.id).map(|claim| claim.keys).unwrap_or_default();
         let claimed: SlotSet = claimed.into_iter().map(|(slot, _)| slot).collect();
         // Redis 8.4 counts keys only in slots that it owns or imports. After a failover, it may have received keys that
@@ -48,6 +52,7 @@ impl UnmovedSlots {
             }
         }
 
+        // A slot that met neither condition keeps its `Import` step, so that the next probe can count its keys.
         for slots in decision.steps.values_mut() {
             slots.retain(|slot| !withheld.contains(*slot));
         }

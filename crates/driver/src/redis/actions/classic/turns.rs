@@ -6,6 +6,9 @@
 //! The slots that are still *waiting* are `IMPORTING` on the target, but the source serves them as usual. To save round
 //! trips, the keys of the next turn are listed while the present one moves or is handed over, which is when the target
 //! becomes the owner. `advance` calls these methods with a *probe*, a fresh reading, of the source.
+//!
+//! The *width* of a turn is a factor on its size limits. It grows with the plan's pace and with the size of the
+//! cluster. A *listing* has the names and sizes of a slot's first keys.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -138,12 +141,14 @@ impl<'a> Turns<'a> {
         moving: &[Slot],
         mode: Mode,
     ) -> impl Future<Output = Option<Listings>> + use<'a, 'p> {
+        // If the turns cannot overlap, the listing is made later, during the hand-over.
         let is_due =
             self.has_handed_over && mode == Mode::Forward && !moving.is_empty() && self.are_small(source, moving);
         self.list_next_turn(source, self.waiting.iter().copied().collect(), is_due)
     }
 
-    /// Lists the first keys of the next turn if one `is_due`. After a failure, they are listed when they move.
+    /// Lists the first keys of the next turn, which is chosen from the waiting ones among `slots`. The result is `None`
+    /// unless `is_due`, and after an error. The keys are then listed when they move.
     pub(super) fn list_next_turn<'p>(
         &self,
         source: &'p NodeProbe,
@@ -155,7 +160,9 @@ impl<'a> Turns<'a> {
         let mut slots = self.choose_turn(source, &slots).to_vec();
         slots.retain(|slot| source.slot_state(*slot).keys > 0);
         async move {
-            slots.first()?;
+            if slots.is_empty() {
+                return None;
+            }
             let conn = pool.exclusive(&job.cluster, &source.node).await.ok()?;
             list_keys(&conn, &slots, BatchLimits::of(pool, job), false).await.ok()
         }
@@ -169,6 +176,7 @@ impl<'a> Turns<'a> {
         })
     }
 
+    /// Returns the first of `waiting` that fit into one turn. A slot with large values counts as more keys than it has.
     fn choose_turn<'s>(&self, source: &NodeProbe, waiting: &'s [Slot]) -> &'s [Slot] {
         choose(waiting, self.context.job.limits.pace.turn_width(source.node_count()), |slot| {
             let listed = self.listings.get(&slot).into_iter().flat_map(|listing| &listing.keys);

@@ -156,6 +156,7 @@ impl MigrationRequest<'_> {
             }
             return Ok(Next::Wait(describe(task)));
         }
+        // No task is running, but one node has seen a hand-over. Wait for the other before starting anything.
         if !pending.unconfirmed.is_empty() {
             return Ok(Next::Settle);
         }
@@ -198,6 +199,7 @@ impl Dialect {
         final_states.contains(&task.state.as_str())
     }
 
+    /// Returns whether the task has moved its slots.
     pub fn has_succeeded(self, task: &MigrationTask) -> bool {
         task.state == if self == Self::Valkey { "success" } else { "completed" }
     }
@@ -210,10 +212,12 @@ impl Dialect {
         exports: &'a [MigrationTask],
         slots: &SlotSet,
     ) -> Vec<(&'a MigrationTask, SlotSet)> {
+        // `open` has the slots that no newer task has covered. Each task takes its slots out of it.
         let mut open = slots.clone();
         let mut failed = Vec::new();
         for task in exports {
             let covered: SlotSet = task.slots.iter().filter(|slot| open.remove(*slot)).collect();
+            // On Redis, `failed` is not a final state, because the server retries the task.
             let has_failed = task.state == "failed" || self.has_ended(task) && !self.has_succeeded(task);
             if has_failed && !covered.is_empty() {
                 failed.push((task, covered));

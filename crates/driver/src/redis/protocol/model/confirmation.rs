@@ -1,16 +1,25 @@
 //! A model of the window and of confirmed ownership, with a replica that lags by any number of writes and gossip
 //! messages. The target can fail over at any time, and the leader can change at any time.
+//!
+//! `MIGRATE` deletes a key on the source at once, so a failover of the target loses the keys that its replica lacks.
+//! The *window* limits their number. To free it, the leader *confirms* the keys: it reads the target's replication
+//! offset, and waits until the replica has reached it. The action ends only when the replica also knows the new owner.
+//!
+//! This is test code for the model checker `stateright`, which tries every order of the events.
 
 use slotkeeper_core::domain::{Checkpoint, Durability, Fork};
 use stateright::{Checker as _, Model, Property};
 
+/// The number of keys to move. It exceeds the window, so that the window fills more than once.
 const KEYS: usize = 5;
+/// The most keys that may be unconfirmed.
 const WINDOW: usize = 2;
 
 /// A deliberate protocol bug that the model must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Flaw {
     None,
+    /// The leader moves keys without waiting for confirmations.
     NoWindow,
     /// A new leader assumes that the window is empty.
     ForgottenWindow,
@@ -27,6 +36,7 @@ enum Write {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct State {
+    /// The target's writes. An offset is a length of this list.
     stream: Vec<Write>,
     /// How much of `stream` the replica has.
     replicated: usize,
@@ -36,6 +46,7 @@ struct State {
     used: usize,
     /// The offset that the leader has read from the target, while it waits for the replica.
     awaited: Option<usize>,
+    /// The offset that the replica was last seen to have.
     confirmed: usize,
     /// The offset that was committed with the finished action.
     arrival: Option<usize>,
@@ -45,13 +56,18 @@ struct State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Event {
     Migrate,
+    /// The leader begins a confirmation.
     ReadOffset,
+    /// The leader sees that the replica has the offset, which ends the confirmation.
     ReadReplica,
+    /// The target makes itself the owner.
     Claim,
     Finish,
+    /// A new leader takes over.
     Depose,
     ClientWrite,
     Replicate,
+    /// The replica learns that the target owns the slot.
     Gossip,
     FailOver,
 }
@@ -66,6 +82,8 @@ impl State {
     }
 
     /// Returns whether the promoted replica can be shown to have the target's writes up to `offset`.
+    ///
+    /// This uses the real `Checkpoint::contains`. The replica's `Fork` says how much of the target's stream it had.
     fn proves(&self, offset: usize) -> bool {
         let checkpoint = |name: &str, fork| Checkpoint {
             node: name.parse().unwrap(),
@@ -87,6 +105,7 @@ impl Model for Flaw {
     type Action = Event;
 
     fn init_states(&self) -> Vec<State> {
+        // A leader cannot know what its predecessor has sent, so it begins with a full window.
         vec![State { used: WINDOW, ..State::default() }]
     }
 
@@ -102,6 +121,7 @@ impl Model for Flaw {
             (E::Claim, is_idle && moved == KEYS && state.used == 0),
             (E::Finish, is_idle && state.target_owns && state.used == 0 && knows_owner),
             (E::Depose, true),
+            // Two client writes keep the number of states finite.
             (E::ClientWrite, state.stream.len() - moved < 2),
             (E::Replicate, state.replicated < state.stream.len()),
             (E::Gossip, state.target_owns),

@@ -1,5 +1,13 @@
 //! A model of one hand-over while a replica of the source stands for election. Any message can be late or lost, and the
 //! source and the controller can die between any two steps. The servers follow `cluster.c` of Redis 7.0.
+//!
+//! In the *hand-over*, the target makes itself the owner of a slot, which is its *claim*. A replica that has missed the
+//! claim and is elected wins the slot back, and the target deletes the keys. The *veto* prevents that: before the
+//! claim, the controller tells enough primaries (*voters*) that the target owns the slot. If they know that the target
+//! has the higher config epoch, they refuse that replica their vote. See `actions::veto`.
+//!
+//! This is test code for the model checker `stateright`, which tries every order of the events. A step returns `None`
+//! if it cannot happen in a state, so `condition.then_some(())?` is a precondition.
 
 use stateright::{Checker as _, Model, Property};
 
@@ -9,15 +17,21 @@ use crate::redis::actions::veto::count_needed;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Flaw {
     NoVeto,
+    /// The veto is placed on one voter less than needed.
     OneVoterFewer,
+    /// The controller does not check that the voters know the target's epoch.
     IgnoresVotersEpoch,
+    /// The controller does not check that the source knows the target's epoch.
     IgnoresSourcesEpoch,
+    /// The controller accepts a voter that has already voted.
     IgnoresEarlierElection,
+    /// The controller does not notice a vote between its reading and the veto.
     IgnoresNewVotes,
     /// The veto is placed early on servers that keep it for good.
     LastingVeto,
 }
 
+/// One configuration of the model.
 #[derive(Clone, Copy, Debug)]
 struct HandOver {
     /// The number of primaries besides the source and the target.
@@ -32,7 +46,9 @@ struct HandOver {
 struct Voter {
     /// Whether it knows that the target's epoch is above the source's.
     knows_epoch: bool,
+    /// Whether it regards the target as the owner, because of the veto or of the claim.
     names_target: bool,
+    /// Whether it has voted for the replica.
     has_voted: bool,
 }
 
@@ -70,6 +86,7 @@ struct State {
     are_keys_deleted: bool,
 }
 
+/// What can happen next. A `usize` is an index into `State::voters`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Event {
     ControllerSteps,
@@ -89,15 +106,18 @@ impl HandOver {
         self.flaw == Some(flaw)
     }
 
+    /// Returns the number of primaries that have a vote.
     fn size(self) -> usize {
         1 + self.others + usize::from(self.target_votes)
     }
 
+    /// Returns how many voters get the veto. They follow the source in `State::voters`.
     fn count_vetoes(self) -> usize {
         let needed = count_needed(self.size(), usize::from(self.target_votes));
         if self.has(Flaw::NoVeto) { 0 } else { needed - usize::from(self.has(Flaw::OneVoterFewer)) }
     }
 
+    /// Takes the controller's next step: it reads the voters, places the veto on each, and then sends the claim.
     fn step(self, state: &mut State) -> Option<()> {
         match state.controller {
             Controller::Reading => {
@@ -126,6 +146,8 @@ impl HandOver {
         Some(())
     }
 
+    /// Delivers a message of the target to a voter. Before the claim, the message does not list the slot, which ends a
+    /// veto.
     fn ping(self, state: &mut State, index: usize) {
         let voter = &mut state.voters[index];
         voter.knows_epoch = true;
@@ -156,6 +178,7 @@ impl Model for HandOver {
     fn actions(&self, state: &State, events: &mut Vec<Event>) {
         events.extend([Event::ControllerSteps, Event::ControllerDies, Event::SourceDies]);
         events.extend([Event::TargetPingsReplica, Event::TargetVotes, Event::ReplicaWins]);
+        // A dead source, which has index 0, takes no part.
         for index in usize::from(state.is_source_dead)..=self.others {
             events.extend([Event::TargetPings(index), Event::Updates(index), Event::Votes(index)]);
         }

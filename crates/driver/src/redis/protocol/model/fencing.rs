@@ -1,8 +1,16 @@
 //! A model of fencing on one server. The former leader can stall between any two of its steps, and reconnects whenever
 //! its connection is closed.
+//!
+//! *Fencing* keeps the command of a former Raft leader from running after its successor has begun. Each leader names
+//! its connection, and only then checks its lease and sends the command. The successor lists the server's clients and
+//! kills the named connections of earlier leaders, which discards their unread commands. A connection that it misses
+//! was named after the lease had expired, so its lease check fails.
+//!
+//! This is test code for the model checker `stateright`, which lets the three actors take steps in every order.
 
 use stateright::{Checker as _, Model, Property};
 
+/// A step of the former leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Step {
     Connect,
@@ -11,13 +19,16 @@ enum Step {
     Send,
 }
 
-/// The steps of each leader. The protocol is the order of the former leader's steps.
+/// One variant of the protocol.
 #[derive(Clone, Copy, Debug)]
 struct Fencing {
+    /// The order in which the former leader repeats its steps.
     order: [Step; 4],
+    /// Whether the successor kills a named connection.
     kills: bool,
 }
 
+/// The former leader's connection to the server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 enum Link {
     #[default]
@@ -34,6 +45,7 @@ enum Successor {
     Elected,
     /// The successor has read `CLIENT LIST`, which showed a named connection or not.
     Listed(bool),
+    /// The successor has finished fencing, and sends its own commands.
     Acting,
 }
 
@@ -56,11 +68,13 @@ enum Actor {
 }
 
 impl Fencing {
+    /// Takes the former leader's next step. Returns `None` if its lease check fails, which stops it for good.
     fn advance_former_leader(self, state: &mut State) -> Option<()> {
         match self.order[state.next] {
             Step::Connect if state.link == Link::Closed => state.link = Link::Unnamed,
             Step::Connect => {}
             Step::Name | Step::Send if state.link == Link::Closed => {
+                // The successor has killed the connection, so begin again.
                 state.next = 0;
                 return Some(());
             }

@@ -4,12 +4,18 @@
 //! Servers follow `cluster.c` in Redis 7.0 and use `appendfsync always`. A replica has every acknowledged write but no
 //! slot flags. It may still have the last key that its primary migrated. `confirmation` checks the rules that bound
 //! what a real replica lacks, and `fencing` those that discard a former leader's command.
+//!
+//! This is test code for the model checker `stateright`. `actions` lists the events that can happen in a state,
+//! `next_state` applies one or returns `None` if it has no effect, and `properties` must hold in every reachable state
+//! (`always`) or in at least one (`sometimes`). The coordinators select their steps with the driver's real `forward`,
+//! `back` and `check_claim`. `servers` has the servers' behavior, and `tests` runs the checks.
 
 use stateright::{Model, Property};
 
 use super::{Flag, SlotPair, SlotState, SlotStep, back, forward};
 use crate::redis::ownership::check_claim;
 
+/// An index into `State::servers`. A primary has an even index, and its replica the next one.
 type Id = usize;
 /// Two keys are enough to model a partly migrated slot: one has moved and the other has not.
 const KEYS: usize = 2;
@@ -23,6 +29,7 @@ const THIRD_PRIMARY: Id = 4;
 const FROM: [Id; 2] = [SOURCE, SOURCE_REPLICA];
 const TO: [Id; 2] = [TARGET, TARGET_REPLICA];
 
+/// One server's data and its view of the slot.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Server {
     up: bool,
@@ -54,8 +61,11 @@ impl Server {
 /// A leader, with its last probe and the command that it is about to send.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Coordinator {
+    /// Whether this leader rolls the migration back.
     ending: bool,
+    /// The source and its state, between the probe of the source and that of the target.
     source: Option<(Id, SlotState<Id>)>,
+    /// The step that was chosen, the server that will execute it, and that server's peer.
     pending: Option<(SlotStep, Id, Id)>,
     /// Whether the server has refused the `SETSLOT NODE` of a pending `SlotStep::Import`.
     is_owner_refused: bool,
@@ -79,16 +89,20 @@ struct State {
     current_epoch: u8,
     /// The leaders of two successive terms. The first may still have a command in flight.
     coordinators: [Coordinator; 2],
+    /// The index of the present leader in `coordinators`.
     leader: usize,
+    /// How many more events of each kind may happen. These budgets keep the number of states finite.
     writes: u8,
     crashes: u8,
     failovers: u8,
     deletes: u8,
+    /// The remaining `MIGRATE` timeouts.
     stalls: u8,
     /// Whether a coordinator reported completion before the slot reached its final state.
     finished_early: bool,
 }
 
+/// What can happen next. A `usize` is the index of a coordinator, or of a key in `Write` and `Delete`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Event {
     /// The coordinator probes the source. In `ProbeTarget`, it then probes the target and chooses the next step.
@@ -108,6 +122,7 @@ enum Event {
         ending: bool,
     },
     Write(usize),
+    /// The first server tells the second that it owns the slot.
     Gossip(Id, Id),
     /// The other shard learns that a replica has become a primary.
     AnnouncePromotion,
@@ -130,9 +145,13 @@ enum Event {
 enum Flaw {
     #[default]
     None,
+    /// The target claims the slot while the source still has keys.
     EarlyFinalise,
+    /// The source releases the slot before the target has claimed it.
     SourceFirst,
+    /// A rollback closes the slot without returning the moved keys.
     DirtyAbort,
+    /// The command of a former leader can still arrive.
     NoFence,
     /// The source keeps redirecting clients to the target after a timeout.
     NoGuard,
@@ -144,6 +163,7 @@ enum Flaw {
     AssumedOwner,
 }
 
+/// One configuration of the model: its flaw, and how many events of each kind it allows.
 #[derive(Clone, Debug, Default)]
 struct Move {
     flaw: Flaw,
@@ -152,6 +172,7 @@ struct Move {
     failovers: u8,
     deletes: u8,
     stalls: u8,
+    /// Whether the second leader may roll back.
     aborts: bool,
     /// Whether the first event is `Event::FailOverAtHandOver`.
     interrupted_hand_over: bool,
@@ -178,6 +199,9 @@ impl Move {
     }
 
     /// Returns the former primary of the target if it still owns the slot, under the conditions of `Recovery::find`.
+    ///
+    /// Both nodes of the target shard are then primaries, another primary names the former one as the owner, and no
+    /// claim with a higher epoch has replaced its own.
     fn former_primary(&self, state: &State) -> Option<Id> {
         let server = &state.servers[TARGET];
         let is_split =
@@ -206,6 +230,8 @@ impl Move {
             SlotStep::Release => peer,
             _ => return true,
         };
+        // Like the driver, also probe each node that is named as the owner, unless a higher epoch has replaced its
+        // claim.
         let owners = probes.iter().filter(|probe| probe.owner == Some(probe.me));
         let newest = owners.map(|probe| state.servers[probe.me].epoch).max();
         let is_superseded = |id: &Id| newest > Some(state.servers[*id].epoch);
@@ -229,6 +255,7 @@ impl Move {
         source: &SlotState<Id>,
         target: &SlotState<Id>,
     ) -> Option<(SlotStep, Id, Id)> {
+        // After a `MIGRATE` timeout, the source points the slot at the third primary. The driver then opens it again.
         let as_unopened;
         let source = if source.flag == Some(Flag::Migrating(THIRD_PRIMARY)) && !coordinator.ending {
             as_unopened = SlotState { flag: None, ..source.clone() };
@@ -236,6 +263,8 @@ impl Move {
         } else {
             source
         };
+        // There are three directions: the recovery from a former primary of the target shard, the reverse migration
+        // that undoes a hand-over, and the planned one.
         let (source, target, from, to): (_, _, &[Id], &[Id]) = if source.me == TARGET {
             (source, target, &[TARGET, SOURCE], &[TARGET_REPLICA])
         } else if coordinator.ending && target.owner == Some(target.me) {
@@ -245,6 +274,7 @@ impl Move {
         };
         let handed_over = target.owner == Some(target.me);
         let pair = SlotPair { source, target, from, to };
+        // A rollback in the planned direction returns only the keys, because the source still owns the slot.
         let is_rollback = coordinator.ending && from == FROM;
         let step = match self.flaw {
             Flaw::DirtyAbort if is_rollback && source.flag.is_none() => {
@@ -275,11 +305,13 @@ impl Move {
     }
 }
 
+/// What becomes of a client's command after all redirects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Route {
     Served(Id),
     /// The client is caught in a redirect loop or rejected.
     Unserved,
+    /// A server on the way is down, so the client must retry.
     Down,
 }
 
@@ -374,6 +406,7 @@ impl Model for Move {
             }
             if !server.up && server.is_primary {
                 events.push(Event::Restart(id));
+                // Only the two original primaries have a replica.
                 if state.failovers > 0 && id % 2 == 0 {
                     events.push(Event::FailOver { id, behind: false });
                     if state.behind.is_some_and(|(node, ..)| node == id) {
@@ -384,9 +417,9 @@ impl Model for Move {
         }
     }
 
-    fn next_state(&self, last: &State, events: Event) -> Option<State> {
+    fn next_state(&self, last: &State, event: Event) -> Option<State> {
         let mut state = last.clone();
-        match events {
+        match event {
             Event::ProbeSource(n) => {
                 let source = self.former_primary(&state).or(Self::primary(&state, FROM))?;
                 state.coordinators[n].source = Some((source, Self::slot_state(&state, source)));

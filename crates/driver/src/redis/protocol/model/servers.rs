@@ -1,4 +1,8 @@
 //! Command execution and client redirection in the model, following `cluster.c` in Redis 7.0.
+//!
+//! The model migrates one slot with two keys. Servers are indices into `State::servers`, where a replica follows its
+//! primary. A *coordinator* is a Raft leader that runs the migration. Its commands run on `node`, and `peer` is the
+//! other primary of the move. A server's `claim` is the config epoch of the owner that it knows.
 
 use super::{
     FROM, Flag, Flaw, Id, KEYS, Move, Route, SOURCE, Server, SlotStep, State, TARGET, TARGET_REPLICA, THIRD_PRIMARY,
@@ -29,6 +33,8 @@ impl Move {
             return;
         }
         if state.unannounced == Some(peer) {
+            // The first command is refused, and the second remains to be delivered. If that is refused too, the step
+            // ends.
             if !is_owner_refused {
                 coordinator.is_owner_refused = true;
                 coordinator.pending = Some((SlotStep::Import, node, peer));
@@ -62,6 +68,7 @@ impl Move {
         match step {
             SlotStep::Migrate if owns => state.servers[node].flag = Some(Flag::Migrating(peer)),
             SlotStep::Own => {
+                // `SETSLOT NODE` raises the server's config epoch only if it ends an import.
                 if matches!(state.servers[node].flag, Some(Flag::Importing(_))) {
                     state.current_epoch += 1;
                     state.servers[node].epoch = state.current_epoch;
@@ -70,6 +77,7 @@ impl Move {
                 state.servers[node].owner = node;
                 state.servers[node].claim = state.servers[node].epoch;
             }
+            // A server refuses to give up a slot in which it has keys.
             SlotStep::Release if !(owns && holds) => {
                 // The driver first sends `CLUSTER BUMPEPOCH` to the new owner if its config epoch is not above the old
                 // owner's.
@@ -86,6 +94,7 @@ impl Move {
             }
             SlotStep::CloseSource | SlotStep::CloseTarget => state.servers[node].flag = None,
             SlotStep::MoveKeys => Self::migrate(state, node, peer, dies),
+            // The server has refused the command, or there is none.
             SlotStep::Import | SlotStep::Migrate | SlotStep::Release | SlotStep::Done => {}
         }
     }
@@ -99,6 +108,7 @@ impl Move {
             && !(state.servers[peer].values[key].is_none()
                 && matches!(state.servers[peer].flag, Some(Flag::Migrating(_))));
         let Some(value) = state.servers[node].values[key].filter(|_| open && receives) else { return };
+        // A promoted replica may have an old copy of a key that had already moved.
         let authoritative =
             matches!(state.servers[node].flag, Some(Flag::Migrating(_))) && !state.servers[node].was_promoted;
         match state.servers[peer].values[key] {
@@ -111,6 +121,7 @@ impl Move {
         } else {
             state.servers[node].values[key] = None;
             if state.failovers > 0 {
+                // The sender's replica may not have seen this deletion yet. That matters only if a failover can follow.
                 state.behind = Some((node, key, value));
             }
         }
@@ -131,6 +142,7 @@ impl Move {
     /// Follows redirects to the server that handles a command for `key`.
     pub(super) fn route(state: &State, key: usize) -> Route {
         let Some(mut node) = Self::primary(state, FROM) else { return Route::Down };
+        // A client that has not been served after visiting all four servers is in a loop.
         for _ in 0..4 {
             let server = &state.servers[node];
             if !server.up {
@@ -180,6 +192,7 @@ impl Move {
         state.unannounced = Some(id + 1);
         state.current_epoch += 1;
         let epoch = state.current_epoch;
+        // The replica, `id + 1`, takes the slot with its new epoch only if its primary owned it.
         let (owner, claim) = if owner == id { (id + 1, epoch) } else { (owner, state.servers[owner].epoch) };
         state.servers[id].is_primary = false;
         let was_promoted = self.flaw != Flaw::TrustedReplica;
@@ -187,6 +200,8 @@ impl Move {
             Server { up: true, is_primary: true, owner, claim, epoch, flag: None, values, was_promoted };
     }
 
+    /// Lets the target take the slot and all its keys in an atomic import, and then fail. Its replica is promoted
+    /// without either. If `source_notified`, the source has heard of the claim and has deleted its keys.
     pub(super) fn fail_over_at_hand_over(state: &mut State, source_notified: bool) {
         let epoch = state.current_epoch + 1;
         state.servers[TARGET] =
@@ -216,6 +231,8 @@ impl Move {
         is_losing
     }
 
+    /// Delivers a message in which `from` claims the slot. `to` accepts it only if the epoch is higher than the one it
+    /// knows.
     pub(super) fn gossip(state: &mut State, from: Id, to: Id) {
         if state.unannounced == Some(from) {
             state.unannounced = None;
