@@ -23,6 +23,9 @@ use super::{ImportedCluster, Located, NodeEntry, ParseError, TEXT_MAX_BYTES, Vie
 
 /// Builds a cluster from the `CLUSTER NODES` output in `text`. When importing a live cluster, `running` holds the
 /// parsed output of the other reachable nodes. It is `None` when importing a file.
+///
+/// `located` has the running nodes that were found at an address which the seed does not list. `default_host` is the
+/// host for a `myself` line that has none.
 pub(super) fn adopt(
     text: &[u8],
     default_host: Option<&Host>,
@@ -39,11 +42,14 @@ pub(super) fn adopt(
         }
         let seed = view(text, default_host)?;
         let views = [&[&seed], others].concat();
+        // The merge also clears open slots and the `orphaned` marks, so the checks for those below can fail only for a
+        // file.
         let notes;
         (notes, is_contested) = super::merge::merge(&mut lines, &views);
         corrections.extend(notes);
     }
 
+    // `orphaned` marks a healthy replica whose primary field is `-`.
     if let Some((number, _)) = lines.values().find(|(_, line)| line.orphaned) {
         return Err(malformed(*number, "the replica has no primary ID"));
     }
@@ -186,7 +192,7 @@ fn parse_lines(text: &[u8], default_host: Option<&Host>) -> Result<Lines, ParseE
     // Skip a UTF-8 byte order mark.
     let text = text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text);
     let mut lines = Lines::new();
-    let mut myself = None;
+    let mut myself: Option<usize> = None;
     for (number, bytes) in (1..).zip(text.split(|&b| b == b'\n')) {
         let bytes = bytes.strip_suffix(b"\r").unwrap_or(bytes);
         if bytes.contains(&0) {
@@ -196,10 +202,11 @@ fn parse_lines(text: &[u8], default_host: Option<&Host>) -> Result<Lines, ParseE
             continue;
         }
         let line = line::parse(bytes, default_host).map_err(|reason| malformed(number, reason))?;
-        if line.myself
-            && let Some(first) = myself.replace(number)
-        {
-            return Err(malformed(number, format!("duplicate myself flag; line {first} is the first")));
+        if line.myself {
+            if let Some(first) = myself {
+                return Err(malformed(number, format!("duplicate myself flag; line {first} is the first")));
+            }
+            myself = Some(number);
         }
         let id = line.id.clone();
         if let Some((first, _)) = lines.insert(id.clone(), (number, line)) {
@@ -316,6 +323,9 @@ fn healthy_addresses(lines: &Lines) -> BTreeSet<(&Host, u16)> {
 }
 
 /// Selects the nodes to import, with a note for each skipped or unhealthy node.
+///
+/// `is_live` is set for a running cluster. Its failed replicas stay active, because drift detection will report them. A
+/// file allows no such check, so they are imported as *lost*, which keeps plans from promoting them.
 fn members(lines: &Lines, is_live: bool) -> Result<(BTreeMap<&NodeId, Member<'_>>, Vec<String>), ParseError> {
     let mut members = BTreeMap::new();
     let mut notes = Vec::new();
@@ -430,6 +440,7 @@ fn check_addresses(members: &BTreeMap<&NodeId, Member<'_>>) -> Result<(), ParseE
     Ok(())
 }
 
+/// Makes a shard of each primary and its replicas, named after the primary's ID.
 fn shards(members: &BTreeMap<&NodeId, Member<'_>>) -> Vec<Shard> {
     let mut shards: BTreeMap<&NodeId, Shard> = BTreeMap::new();
     for (&id, member) in members {
@@ -455,6 +466,7 @@ fn shard_id(primary: &NodeId) -> ShardId {
     ShardId::new(primary.as_str()).expect("node IDs and shard IDs have the same syntax")
 }
 
+/// Assigns the slots of each shard's primary to that shard.
 fn table(shards: &[Shard], members: &BTreeMap<&NodeId, Member<'_>>) -> Result<SlotTable, String> {
     let mut table =
         SlotTable::with_shards(shards.iter().map(|shard| shard.id.clone()).collect()).map_err(|e| e.to_string())?;

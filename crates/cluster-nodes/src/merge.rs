@@ -37,6 +37,8 @@ type Reporters<'a> = BTreeMap<&'a NodeId, &'a NodeEntry>;
 pub(super) fn merge(lines: &mut Lines, views: &[&View]) -> (Vec<String>, bool) {
     let reporters: Reporters<'_> = views.iter().filter_map(|view| view.myself()).map(|me| (&me.id, me)).collect();
     let (mut owned, rivals) = resolve_owners(views, &reporters);
+    // A node without slots may still hold keys if it has lost an ambiguous claim, or if a reporter replicates it or has
+    // a slot open with it.
     let may_hold_keys = |id: &NodeId| rivals.contains(id) || views.iter().any(|view| view.depends_on(id));
     // The seed may have forgotten a node. Add it if it runs, owns slots or may hold keys.
     // It has no line number in the seed's output.
@@ -114,6 +116,7 @@ fn resolve_owners<'a>(
     views: &[&'a View],
     reporters: &Reporters<'a>,
 ) -> (BTreeMap<&'a NodeId, Vec<Slot>>, BTreeSet<&'a NodeId>) {
+    // The set is ordered by evidence, and then by config epoch.
     let mut claims: BTreeSet<(Evidence, u64, &NodeId, SlotRange)> = BTreeSet::new();
     for entry in views.iter().flat_map(|view| &view.nodes).filter(|entry| !entry.ranges.is_empty()) {
         let evidence = match reporters.get(&entry.id) {
@@ -130,6 +133,7 @@ fn resolve_owners<'a>(
     // The strongest claims come first, so the first claim to a slot wins.
     for (evidence, epoch, node, range) in claims.into_iter().rev() {
         for slot in range.slots() {
+            // This records `node` as the owner if the slot has none yet.
             let (best, best_epoch, owner) = *owners[slot.index()].get_or_insert((evidence, epoch, node));
             // Ownership is ambiguous if `node` has the same evidence as the chosen owner. It is also ambiguous if
             // `node` is unreachable and has a higher config epoch, because Redis gives the slot back to that node when
@@ -173,6 +177,7 @@ fn keep_dead_primaries(
     reporters: &Reporters<'_>,
 ) -> Vec<String> {
     let running = lines.iter().filter(|(id, _)| reporters.contains_key(id));
+    // The addresses in use. Each dead primary that is kept adds its own, so that no two nodes share one.
     let mut addresses: BTreeSet<_> = running.map(|(_, (_, line))| (line.host.clone(), line.port)).collect();
     let mut notes = Vec::new();
     for (id, (_, line)) in lines.iter_mut().filter(|(id, _)| !reporters.contains_key(id)) {

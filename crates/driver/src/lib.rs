@@ -7,6 +7,10 @@
 //! the driver for Redis Cluster. [`Manual`] and [`TableOnly`] send no commands. The other modules serve the controller:
 //! [`nodes`] queries servers, [`drift`] compares them with the recorded topology, [`health`] probes caches and workers,
 //! and [`cache`] moves a cache's values.
+//!
+//! A *plan* is a reviewed list of actions, and a *rollout* is its execution. The *topology* has a cluster's recorded
+//! shards, nodes and slot table. A *checkpoint* is a position in a primary's replication stream. By comparing it with
+//! the primary's present position, a driver detects that a restart or a failover has lost writes.
 
 pub mod cache;
 pub mod drift;
@@ -142,7 +146,7 @@ impl Job {
 pub struct ShardQuery<'a> {
     /// The current topology.
     pub topology: &'a Topology,
-    /// The rollout's committed evidence.
+    /// The checkpoints and key counts that the rollout has committed.
     pub evidence: &'a Evidence,
     /// The slots that each shard has received in finished actions.
     pub finished: BTreeMap<ShardId, SlotSet>,

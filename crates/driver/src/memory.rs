@@ -34,11 +34,11 @@ pub struct Memory {
 /// What the executor knows about the memory of a move.
 #[derive(Clone, Debug, Default)]
 pub struct MoveMemory {
-    /// The sizes of its source and its target.
+    /// The slot counts of its source and its target.
     pub slot_counts: Option<SlotCounts>,
     /// The measured growth of keys on its target.
     pub growth: Option<Growth>,
-    /// The measurement by which the move was admitted.
+    /// The measurement with which the executor has found that the target has room for the move.
     pub measurement: Option<Measurement>,
 }
 
@@ -77,16 +77,20 @@ impl Measurement {
     /// Returns the size of `slots`, which are some or all of the measured slots of `source`.
     #[must_use]
     pub fn size_of(&self, slots: &SlotSet, source: &MemoryFacts) -> MoveSize {
+        // If the size of a slot is unknown, assume that the slots have all data of the source.
         let expected_bytes = self.sample.bytes_in(slots.iter()).unwrap_or(source.data_bytes);
+        // A sample can miss a few very large keys. In the worst case, all of them are in these slots.
         let hidden_bytes = self.sample.worst_bytes_in(slots).unwrap_or(0).saturating_sub(expected_bytes);
         let mut largest_key_bytes = self.sample.largest.first().map_or(0, |key| key.bytes);
+        // A quick sample sees so few keys that the hidden data could be a single key.
         if self.effort == Effort::Quick {
             largest_key_bytes = largest_key_bytes.max(hidden_bytes);
         }
         MoveSize { expected_bytes, hidden_bytes, largest_key_bytes }
     }
 
-    /// Compares `slots` with their sample on the target. Returns `None` if either server has measured no key.
+    /// Returns the size of `slots` on the target, where `arrived` was sampled, as a percentage of their size on the
+    /// source. It is at least 100%. Returns `None` if either server has measured no key.
     #[must_use]
     pub fn find_growth(&self, slots: &SlotSet, arrived: &Sample) -> Option<Growth> {
         let keys_before = u128::from(self.sample.keys_in(slots.iter())?);
@@ -109,6 +113,7 @@ pub struct MoveSize {
     pub expected_bytes: u64,
     /// The data of the source that no measured key explains, and that the slots can hold in addition.
     hidden_bytes: u64,
+    /// The largest key to expect. The target needs room for extra copies of a key while it arrives.
     largest_key_bytes: u64,
 }
 
@@ -133,8 +138,10 @@ impl MoveSize {
     }
 
     /// Returns the payload if the keys grow much more than measured. A target with room for it has *ample* memory.
+    /// Only then are moves merged or run concurrently.
     #[must_use]
     pub fn cautious_payload(self, growth: Option<Growth>) -> Payload {
+        // The hidden data is a worst case already, so it gets no safety factor.
         let hidden_bytes = growth.unwrap_or(UNMEASURED_GROWTH).apply(self.hidden_bytes);
         let bytes = cautious_growth(growth).apply(self.expected_bytes).saturating_add(hidden_bytes);
         Payload { bytes, largest_key_bytes: self.largest_key_bytes }

@@ -10,6 +10,10 @@
 //!   [`ClaimLog`], because a later leader needs them to detect a loss.
 //!
 //! In the other direction, the executor passes on the operator's acknowledgements, and that the rollout is ending.
+//!
+//! For example, a target may take a slot and then fail over before its replica has the keys. The committed claim says
+//! how many keys the slot had, so any leader can compare that with what the new primary holds. A *conflict* is a milder
+//! report: a node holds values that clients cannot read, and the action waits for the operator's decision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,33 +41,44 @@ pub struct ProgressReporter(Arc<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
+    /// Why each waiting action waits.
     waiting: Mutex<BTreeMap<ActionId, Wait>>,
     /// The last full sync that each action had to wait for.
     sync_waits: Mutex<BTreeMap<ActionId, SyncWait>>,
     reports: Mutex<Reports>,
+    /// This and the next two maps hold the results of an action until the executor takes them.
     transfers: Mutex<BTreeMap<ActionId, Transfer>>,
     arrivals: Mutex<BTreeMap<ActionId, Arrival>>,
     unmoved: Mutex<BTreeMap<ActionId, SlotSet>>,
+    /// The claims of the running actions, as committed, minus the slots for which a loss has been reported.
     claims: Mutex<BTreeMap<ActionId, Arrival>>,
+    /// `None` in a default reporter, which keeps its claims only in memory.
     claim_log: Option<Box<dyn ClaimLog>>,
+    /// The risks that an operator has accepted so far.
     acks: Mutex<BTreeSet<Ack>>,
+    /// Wakes the executor.
     changed: Notify,
+    /// Whether the rollout is aborting or rolling back.
     ending: AtomicBool,
+    /// The data moved by all rollouts of the cluster.
     migrated: Arc<MigrationCounters>,
+    /// The data moved by this rollout.
     total: Mutex<Migrated>,
 }
 
 #[derive(Debug)]
 struct Wait {
     reason: Reason,
-    /// `None` if the wait ends by itself.
+    /// When the servers last made progress. `None` if the wait ends by itself, and thus never counts as stalled.
     progressed_at: Option<Instant>,
 }
 
 /// An action's wait for the full sync of a replica. The Redis driver updates it with each poll.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SyncWait {
+    /// When the driver last polled the sync.
     pub seen_at: Instant,
+    /// When the sync last advanced.
     pub progressed_at: Instant,
     /// How far loading, transfer and snapshot have come. The last phase is first, so that a later position is greater.
     pub position: [Option<u64>; 3],
@@ -185,6 +200,7 @@ impl ProgressReporter {
     }
 
     /// Records what the receiving shard holds after `action`. The executor commits it with the action's outcome.
+    /// The arrival replaces the action's claim.
     pub fn record_arrival(&self, action: ActionId, arrival: Arrival) {
         self.0.claims.lock().remove(&action);
         self.0.arrivals.lock().insert(action, arrival);
@@ -224,6 +240,7 @@ impl ProgressReporter {
             Some(wait) => waiting.insert(action, wait),
             None => waiting.remove(&action),
         };
+        // Wake the executor only if the wait begins or ends, and not for each new reason.
         if previous.is_some() != waiting.contains_key(&action) {
             self.0.changed.notify_one();
         }
@@ -244,6 +261,7 @@ impl ProgressReporter {
     pub fn wait_cause(&self) -> Option<Cause> {
         let waiting = self.0.waiting.lock();
         let measure_stall = |wait: &Wait| Some(wait.progressed_at?.elapsed()).filter(|idle| *idle >= STALLED_AFTER);
+        // `false` sorts first, so a stalled wait wins.
         let (action, wait) = waiting.iter().min_by_key(|(_, wait)| measure_stall(wait).is_none())?;
         let cause = wait.reason.to_cause(CauseCode::ActionWaiting).for_action(*action);
         let Some(idle) = measure_stall(wait) else { return Some(cause) };

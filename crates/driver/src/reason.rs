@@ -50,7 +50,8 @@ impl Reason {
         Self::new(self.message, self.remedy.unwrap_or(remedy))
     }
 
-    /// Adds `continuation` to the fix, if the remedy has one. A decision already says how the rollout continues.
+    /// Adds to the fix how the rollout continues after it, for example by itself or on a command. A decision is left as
+    /// it is, because it already says that.
     pub(super) fn followed_by(self, continuation: Continuation) -> Self {
         let (fix, decision) = split(self.remedy);
         Self::new(self.message, combine(fix.map(|fix| fix.then(continuation)), decision))
@@ -91,7 +92,7 @@ impl fmt::Display for Reason {
     }
 }
 
-/// Combines the remedies for several problems into all of their fixes, or else all of their decisions.
+/// Combines the remedies for several problems into one choice: either apply all fixes, or make all decisions.
 pub(super) fn merge_remedies(remedies: impl IntoIterator<Item = Option<Remedy>>) -> Option<Remedy> {
     let (fixes, decisions) = remedies.into_iter().map(split).unzip();
     combine(join_distinct(fixes), join_distinct(decisions))
@@ -109,11 +110,13 @@ fn split(remedy: Option<Remedy>) -> (Option<Remedy>, Option<Remedy>) {
 /// Reverses [`split`].
 fn combine(fix: Option<Remedy>, decision: Option<Remedy>) -> Option<Remedy> {
     match (fix, decision) {
+        // `Remedy::or` builds a `Remedy::Or`. In the next arm, `Option::or` takes whichever part exists.
         (Some(fix), Some(decision)) => Some(fix.or(decision)),
         (fix, decision) => fix.or(decision),
     }
 }
 
+/// Returns one remedy that requires all of `remedies`, without repetitions.
 fn join_distinct(remedies: Vec<Option<Remedy>>) -> Option<Remedy> {
     let mut distinct = Vec::new();
     for remedy in remedies.into_iter().flatten() {

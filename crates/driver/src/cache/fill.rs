@@ -17,11 +17,13 @@ use super::job::{CacheAccess, Protocol, Selection, StoredKey, ValueJob, describe
 use super::memcached::Memcached;
 use super::server::{CacheServer as _, Item, Storage, ValueError, Version};
 
-/// A job must begin later than this after its predecessor, or it would mistake provisional values for copies.
+/// The TTL of a value that is not confirmed yet. A job must begin more than this long after the previous one for the
+/// same replica. It would otherwise skip that job's provisional values as already copied, and they would then expire.
 const PROVISIONAL_TTL: Duration = Duration::from_secs(10);
 /// A further scan finds the keys that an earlier one has missed. Under constant writes, each scan finds a few.
 const SCANS_MAX: usize = 3;
-/// A replica of the same size as a full primary evicts just before it has all values.
+/// A fill ends as soon as the replica evicts values. It still counts as done if it has handled this share of the keys,
+/// because a replica of the same size as a full primary evicts just before it has all values.
 const FULL_PERCENT_MIN: u64 = 90;
 
 /// Copies the values that `replica` lacks from `primary`. Returns a description of the few that it had to leave out.
@@ -44,6 +46,7 @@ pub async fn fill_replica(
     let mut skipped = 0;
     for _ in 0..SCANS_MAX {
         let routes = job.latest_routes();
+        // A key that is too long for memcached is stored as a hash. Its slot is unknown, so it is only counted.
         let select = |stored: &[u8]| match parse_stored_key(stored) {
             Some(StoredKey::Hashed(_)) => Selection::Hashed,
             Some(StoredKey::Readable(_)) if locate(&routes, stored, primary, replica).is_some() => Selection::Take,
@@ -71,7 +74,8 @@ pub async fn fill_replica(
     Ok((skipped > 0).then(|| describe_skipped(skipped)))
 }
 
-/// Returns the replica's stored key for a current stored key of the primary. The two have different numbers.
+/// Translates a stored key of the primary into that of the replica, which has another ownership number. Returns `None`
+/// if the key is from an earlier ownership, or if the topology no longer has these two nodes in its shard.
 fn locate(routes: &Routes, stored: &[u8], primary: &Address, replica: &Address) -> Option<Vec<u8>> {
     let StoredKey::Readable(key) = parse_stored_key(stored)? else { return None };
     let mut copies = routes.locate(key, ServerKind::Memcached, None)?.copies.into_iter();
@@ -82,6 +86,7 @@ fn locate(routes: &Routes, stored: &[u8], primary: &Address, replica: &Address) 
     copies.find(|copy| copy.address == *replica).map(|copy| copy.key)
 }
 
+/// One fill, with its connections to the primary (`source`) and to the replica (`target`).
 struct Filler<'a> {
     job: &'a ValueJob,
     primary: &'a Address,
@@ -100,7 +105,7 @@ struct MissingValue<'a> {
 }
 
 impl Filler<'_> {
-    /// Returns how many of the values it has copied.
+    /// Copies those of the primary's stored `keys` that the replica lacks. Returns how many it has confirmed.
     async fn copy_batch(&mut self, keys: &[Vec<u8>]) -> Result<usize, ValueError> {
         let routes = self.job.latest_routes();
         let mut pairs = Vec::new();
@@ -109,6 +114,8 @@ impl Filler<'_> {
         }
         let values = self.read_missing(&pairs).await?;
 
+        // The order matters: store provisionally first, and only then read the primary again. A version is memcached's
+        // CAS number, which changes with each write.
         let items: Vec<(&[u8], &Item)> = values.iter().map(|value| (value.target_key, &value.item)).collect();
         let results = self.target.add_briefly(&items, PROVISIONAL_TTL).await?;
         let source_keys: Vec<&[u8]> = values.iter().map(|value| value.source_key).collect();
@@ -123,6 +130,7 @@ impl Filler<'_> {
                 }
                 Storage::Stored(version) => outdated.push((value.target_key, version)),
                 Storage::Rejected(reason) => self.rejection = Some(reason),
+                // A client has written the key to the replica meanwhile, and its value is newer.
                 Storage::Superseded => {}
             }
         }

@@ -97,12 +97,15 @@ pub(super) struct Listing {
 
 /// What a job does with a stored key.
 pub(super) enum Selection {
+    /// The job handles the key.
     Take,
-    /// The key is a hash, so its slot is unknown.
+    /// The key may belong to the job, but is stored as a hash, so its slot is unknown. It counts as skipped.
     Hashed,
+    /// The key does not concern the job.
     Ignore,
 }
 
+/// Receives the keys of a scan, and writes those that `select` takes to a file.
 struct Collector<'a, Select> {
     select: Select,
     writer: KeyWriter,
@@ -150,7 +153,8 @@ impl ValueJob {
         Ok(Listing { keys: collector.writer.finish().await?, skipped: collector.skipped })
     }
 
-    /// Returns the next keys once the job may send their values.
+    /// Returns the next keys once the byte limit allows their values and the leader lease is valid. Returns `None`
+    /// after the last key, and [`ValueError::Stopped`] if the job is asked to stop.
     pub(super) async fn next_batch(&self, keys: &mut KeyReader) -> Result<Option<Batch>, ValueError> {
         let share = self.bytes_per_second.map_or(u64::MAX, |limit| limit.div_ceil(BATCHES_PER_SECOND_MIN));
         let Some(batch) = keys.read_batch(BATCH_KEYS_MAX, share.min(BATCH_BYTES_MAX)).await? else { return Ok(None) };

@@ -5,6 +5,10 @@
 //! value only if its key does not exist. Keys are listed with `lru_crawler metadump`, which is called a *dump*.
 //!
 //! No error quotes a reply. An API user could otherwise register any service as a node, and read its responses.
+//!
+//! The replies are `HD` (done), `VA` (a value follows), `EN` (miss), `NS` (not stored), `EX` (the version differs) and
+//! `NF` (not found). Further flags are `v` (value), `f` and `F` (client flags), `t` and `T` (TTL), and `u` (do not
+//! count the read as a use).
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -37,6 +41,7 @@ const CRAWLER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest silence within a dump.
 const DUMP_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// A connection to one memcached server.
 pub(super) struct Memcached {
     address: Address,
     stream: BufReader<TcpStream>,
@@ -58,6 +63,7 @@ pub(crate) async fn read_run_id(settings: &RedisSettings, address: &Address) -> 
 }
 
 impl Memcached {
+    /// Connects without checking the server's release.
     async fn open(settings: &RedisSettings, address: &Address) -> Result<Self, ValueError> {
         let connected = tcp::connect(&settings.networks, &address.host, address.port).await;
         let (stream, _) = connected.map_err(|error| ValueError::Unavailable(error.to_string()))?;
@@ -180,6 +186,8 @@ impl Memcached {
         self.store(&request, items.len()).await
     }
 
+    /// Appends an `ms` command to `request`. `condition` is `ME` to require a missing key, or `C` with a required
+    /// version.
     fn format_store(&self, request: &mut Vec<u8>, key: &[u8], item: &Item, ttl: Option<Duration>, condition: &str) {
         let (unix_time, read_at) = self.clock;
         let expiry = format_expiry(ttl, unix_time + read_at.elapsed().as_secs());
@@ -190,6 +198,7 @@ impl Memcached {
         request.extend_from_slice(b"\r\n");
     }
 
+    /// Sends a `request` of `count` `ms` commands, and returns the result of each.
     async fn store(&mut self, request: &[u8], count: usize) -> Result<Vec<Storage>, ValueError> {
         self.send(request).await?;
         let mut results = Vec::new();
@@ -251,6 +260,7 @@ impl CacheServer for Memcached {
 
     async fn scan(&mut self, sink: &mut impl KeySink) -> Result<(), ValueError> {
         self.begin_dump(sink).await?;
+        // The crawler has no items to walk.
         if self.line.starts_with(b"NOTSTARTED") {
             return Ok(());
         }

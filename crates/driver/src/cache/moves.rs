@@ -12,6 +12,9 @@
 //!
 //! A *stored key* is the application's key with an *ownership number* in front, which rises with each new owner. A
 //! [`Placement`] lists the servers and stored keys of one value: `sources` before the move, and `copies` after it.
+//! In both lists, index 0 is the primary. Further `copies` are memcached replicas, to which the job must write itself.
+//! On memcached, a [`Version`] identifies one write of a key, so that a delete spares a value that a client has written
+//! since.
 //!
 //! A scan can miss a key, and a client can hold a key's lock. The job therefore scans until it finds nothing to move.
 
@@ -30,6 +33,7 @@ use super::server::{CacheServer, Item, LOCK_TTL, LOCK_USABLE, Storage, ValueErro
 
 /// Two or three scans are usual. More find keys only if a client still writes to the previous owner.
 const SCANS_MAX: usize = 6;
+/// Servers report their uptime in whole seconds.
 const UPTIME_RESOLUTION: Duration = Duration::from_secs(1);
 
 /// Slots whose previous owner may still have values.
@@ -50,6 +54,7 @@ pub async fn move_values(job: &ValueJob, access: &CacheAccess, source: &Address,
     };
     let routes = job.latest_routes();
     let mut remainders = Vec::new();
+    // The slots of a failed target get that target's error. Any other error applies to all remaining slots.
     let mut others = slots.clone();
     for (shard, error) in mover.failed_targets {
         let owned: SlotSet = slots.iter().filter(|slot| routes.topology().table.owner(*slot) == Some(&shard)).collect();
@@ -75,6 +80,7 @@ pub async fn has_restarted(access: &CacheAccess, address: &Address, period: Dura
     Ok(uptime + UPTIME_RESOLUTION < period)
 }
 
+/// One move from the previous owner `source`.
 struct Mover<'a> {
     job: &'a ValueJob,
     access: &'a CacheAccess,
@@ -87,9 +93,11 @@ struct Mover<'a> {
 /// What became of the keys of one scan.
 #[derive(Debug, Default)]
 struct Tally {
+    /// The values that the source no longer has.
     moved: u64,
     /// The keys whose lock another client had.
     locked: u64,
+    /// The values that are too large, or whose key is a hash.
     skipped: u64,
     /// Why a target did not accept a value.
     rejection: Option<String>,
@@ -97,7 +105,9 @@ struct Tally {
 
 /// The server that made a batch fail.
 enum Fault {
+    /// The previous owner, which ends the whole job.
     Source(ValueError),
+    /// A node of a new owner, which ends the job only for that shard.
     Target(ValueError),
 }
 
@@ -121,10 +131,12 @@ struct LockedValue<'a> {
     item: Item,
     /// The versions under which the job has stored the value, in the order of the placement's copies.
     stored: Vec<Option<Version>>,
+    /// Whether the owner could not store the value, which must then stay on the source.
     is_rejected: bool,
 }
 
 impl Mover<'_> {
+    /// Moves the values of every database. A skipped or rejected value fails the job only after all others have moved.
     async fn move_all<Server: CacheServer>(&mut self) -> Result<(), ValueError> {
         let settings = &self.access.settings;
         let databases = Server::connect(settings, self.source, 0).await?.list_databases().await?;
@@ -156,6 +168,7 @@ impl Mover<'_> {
         Err(ValueError::Refused(format!("a client with an outdated topology still writes to {}", self.source)))
     }
 
+    /// Scans the source once, and moves the values that it finds.
     async fn scan_and_move(&mut self, servers: &mut Servers<'_, impl CacheServer>) -> Result<Tally, ValueError> {
         let routes = self.job.latest_routes();
         let numbers = self.list_numbers(&routes);
@@ -177,7 +190,7 @@ impl Mover<'_> {
                 }
             }
         }
-        // Another scan would find no key to take.
+        // All targets have failed, and `move_values` reports their errors. An empty tally prevents another scan.
         if !self.has_target(&routes) {
             return Ok(Tally::default());
         }
@@ -194,6 +207,9 @@ impl Mover<'_> {
     }
 
     /// Returns the ownership numbers under which the source stores the values of the job's slots.
+    ///
+    /// A hashed key does not show its slot, so only its number tells whether it may belong to the job. Only memcached
+    /// has hashed keys, and its number is the greater of the slot's and the node's.
     fn list_numbers(&self, routes: &Routes) -> BTreeSet<u64> {
         let keys = &routes.topology().keys;
         let mut numbers = BTreeSet::new();
@@ -220,6 +236,7 @@ impl Mover<'_> {
         is_current.then_some((owner, placement))
     }
 
+    /// Groups stored keys by their new owner in the latest topology. Drops those that no longer need to move.
     fn group_by_target(&self, keys: &[Vec<u8>]) -> BTreeMap<ShardId, Vec<Placement>> {
         let routes = self.job.latest_routes();
         let mut groups: BTreeMap<ShardId, Vec<Placement>> = BTreeMap::new();
@@ -233,6 +250,8 @@ impl Mover<'_> {
 }
 
 impl<Server: CacheServer> Servers<'_, Server> {
+    /// Returns the connection to a target, and opens it on first use. A connection that has failed is removed from
+    /// `targets`.
     async fn target(&mut self, address: &Address) -> Result<&mut Target<Server>, ValueError> {
         match self.targets.entry(address.clone()) {
             Entry::Occupied(known) => Ok(known.into_mut()),
@@ -263,8 +282,9 @@ impl<Server: CacheServer> Servers<'_, Server> {
         }
 
         let result = self.move_locked(job, &held, locked_at, tally).await;
-        // An expired lock may belong to a client by now. And if the connection has failed, the owner can still run the
-        // job's last commands, so the locks must stay until they expire.
+        // Release the locks even after an error, except in two cases. An expired lock may belong to a client by now.
+        // And if the connection has failed, the owner can still run the job's last commands, so the locks must stay
+        // until they expire.
         if let Some(target) = self.targets.get_mut(owner)
             && locked_at.elapsed() < LOCK_TTL
         {
@@ -273,6 +293,7 @@ impl<Server: CacheServer> Servers<'_, Server> {
         result?;
 
         let target = self.target(owner).await.map_err(Fault::Target)?;
+        // Stop once the owner evicts, because each further value would only displace another.
         if target.server.count_evictions().await.map_err(Fault::Target)? > target.evictions {
             return Err(Fault::Target(ValueError::Evicting(owner.clone())));
         }
@@ -340,6 +361,8 @@ impl<Server: CacheServer> Servers<'_, Server> {
         let items: Vec<(&[u8], &Item)> =
             due.iter().map(|value| (value.placement.copies[copy].key.as_slice(), &value.item)).collect();
         let target = self.target(&address).await?;
+        // The write must arrive before the locks expire. A client could otherwise delete the key first, and the write
+        // would bring the old value back.
         if locked_at.elapsed() >= LOCK_USABLE {
             return Err(ValueError::Unavailable(format!("the move to {address} took too long for its locks")));
         }

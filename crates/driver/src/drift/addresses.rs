@@ -41,6 +41,7 @@ pub fn relocate(topology: &Topology, survey: &Survey) -> Option<Topology> {
         .filter(|(id, _)| trusted.contains_key(id))
         .map(|(_, reading)| reading)
         .partition(|reading| reading.has_primary_role());
+    // The primaries decide by majority. The replicas do so only if no primary has replied.
     let voters = if primaries.is_empty() { replicas } else { primaries };
 
     let mut moves: BTreeMap<NodeId, Address> = BTreeMap::new();
@@ -119,6 +120,7 @@ fn majority_address(voters: &[&Reading], node: &NodeId) -> Option<Address> {
 /// vacated, so that no two nodes share an address.
 #[must_use]
 pub fn address_updates(topology: &Topology, survey: &Survey) -> Vec<Node> {
+    // `members` returns the nodes that have replied with their own ID and still know the cluster.
     let verified: BTreeMap<_, _> = members(topology, survey).into_iter().collect();
     let taken: BTreeSet<&Address> = verified.keys().map(|id| &survey.nodes[*id].address).collect();
     let previous = topology.nodes().filter(|node| verified.contains_key(&node.id)).map(Address::from);
@@ -128,9 +130,12 @@ pub fn address_updates(topology: &Topology, survey: &Survey) -> Vec<Node> {
             Some(report) => {
                 let address = survey.nodes[&node.id].address.clone();
                 let preferred = report.facts.endpoints.as_ref().and_then(|endpoints| endpoints.preferred.as_ref());
+                // The announced address is the one for clients. Keep the recorded one if the server's settings could
+                // not be read, and record none if it equals the address that the controller uses.
                 let announced = preferred.or(node.announced.as_ref()).filter(|other| **other != address).cloned();
                 (address, announced)
             }
+            // This is node B of the description above.
             None if taken.contains(&Address::from(node)) => (vacated.next()?, node.announced.clone()),
             None => return None,
         };
@@ -148,6 +153,7 @@ pub fn misaddressed<'a>(topology: &Topology, survey: &'a Survey) -> BTreeMap<&'a
     for node in topology.nodes().filter(|node| node.state == NodeState::Lost) {
         members.remove(&node.id);
     }
+    // Whether a peer's `entry` has a wrong address for its node. `None` if that node has not told its own address.
     let is_stale = |entry: &NodeEntry| {
         let report = members.get(&entry.id)?;
         let endpoints = report.facts.endpoints.as_ref()?;
@@ -173,6 +179,9 @@ pub fn misaddressed<'a>(topology: &Topology, survey: &'a Survey) -> BTreeMap<&'a
 }
 
 /// Returns a disconnected replica that has keys, or cannot be asked, although its primary is empty and owns slots.
+///
+/// A primary that restarts without persistence is empty. If its replica then reconnects, the full sync deletes the
+/// shard's last copy. The caller therefore refuses to help the nodes reconnect while there is such a replica.
 #[must_use]
 pub fn find_last_copy<'a>(topology: &'a Topology, survey: &Survey) -> Option<&'a Node> {
     let read_facts = |node: &Node| survey.report(&node.id).map(|report| &report.facts);
@@ -180,7 +189,9 @@ pub fn find_last_copy<'a>(topology: &'a Topology, survey: &Survey) -> Option<&'a
     owners.find_map(|shard| {
         let primary = read_facts(&shard.primary).filter(|facts| facts.is_empty())?;
         shard.replicas.iter().filter(|node| node.state != NodeState::Lost).find(|node| {
-            read_facts(node).is_none_or(|replica| replica.outage().is_some() || replica.is_ahead_of(primary))
+            // A replica that does not reply, or does not run commands, may have keys.
+            let Some(replica) = read_facts(node) else { return true };
+            replica.outage().is_some() || replica.is_ahead_of(primary)
         })
     })
 }

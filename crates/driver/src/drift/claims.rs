@@ -22,6 +22,7 @@ impl<'a> Claims<'a> {
         let boundaries = |(node, range): (&'a NodeId, SlotRange)| {
             [(range.first().index(), true, node), (range.last().index() + 1, false, node)]
         };
+        // An edge is the slot number, whether a claim begins there, and the node. A claim ends one past its last slot.
         let mut edges: Vec<(usize, bool, &NodeId)> = claims.into_iter().flat_map(boundaries).collect();
         edges.sort_by_key(|(position, begins, _)| (*position, *begins));
         let mut runs = Vec::new();
@@ -29,6 +30,7 @@ impl<'a> Claims<'a> {
         let mut claimants = BTreeSet::new();
         for group in edges.chunk_by(|one, other| one.0 == other.0) {
             let position = group[0].0;
+            // The claimants are about to change, so close the run that ends before this position.
             if position > first {
                 runs.push((run(first, position), claimants.iter().copied().collect()));
                 first = position;
@@ -47,6 +49,7 @@ impl<'a> Claims<'a> {
         Self { runs }
     }
 
+    /// Returns ascending ranges that cover all slots, each with the nodes that claim it.
     pub fn runs(&self) -> impl Iterator<Item = (SlotRange, &[&'a NodeId])> {
         self.runs.iter().map(|(range, claimants)| (*range, claimants.as_slice()))
     }

@@ -4,6 +4,9 @@
 //! of each of those nodes, and a *reading* is one node's parsed `CLUSTER NODES` output with facts from `INFO`. A node
 //! *claims* a slot if it lists itself as the owner, or, if it did not reply, if most primaries list it so. A node is
 //! *lost* if an operator has declared that it will not return.
+//!
+//! Two lookups look alike. `survey.report(id)` is the reply of whichever server is at the node's address.
+//! [`SurveyIndex::reading`] has that reply only if the server reports the expected ID and still knows this cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -40,6 +43,7 @@ impl<'a> SurveyIndex<'a> {
         // `members` returns nothing if no node knows a majority of the recorded shards. The topology is then outdated,
         // so fall back to every node that replied with its expected ID.
         let mut reports = members(topology, survey);
+        // This must precede the fallback, which would also admit servers that own the slots of another cluster.
         let alone = reports.iter().filter(|(_, report)| report.owns_slots_alone()).map(|(id, _)| *id).collect();
         if reports.is_empty() {
             reports = survey.reports().filter(|(id, report)| has_expected_id(id, report)).collect();
@@ -58,6 +62,7 @@ impl<'a> SurveyIndex<'a> {
         Self { topology, survey, members, readings, primaries, claims, alone }
     }
 
+    /// Returns the recorded shard of a node, or `None` if the node is not in the topology.
     pub fn shard_of(&self, node: &NodeId) -> Option<&'a ShardId> {
         self.members.get(node).map(|(shard, ..)| *shard)
     }
@@ -66,7 +71,8 @@ impl<'a> SurveyIndex<'a> {
         self.members.get(node).is_some_and(|(.., lost)| *lost)
     }
 
-    /// Whether a node has left the cluster, or its address now belongs to a server that knows no other node.
+    /// Whether the server at a node's address replies, but is outside the cluster. It either still has the node's ID,
+    /// or knows no other node, as after a hard reset. Another ID with peers may only mean that addresses have changed.
     pub fn has_departed(&self, node: &NodeId) -> bool {
         let Some(report) = self.survey.report(node) else { return false };
         self.reading(node).is_none() && (has_expected_id(node, report) || report.node_count() == 1)
@@ -83,10 +89,12 @@ impl<'a> SurveyIndex<'a> {
         self.reading(node).is_none() && report.is_some_and(|report| report.has_no_peers() && !report.owns_slots_alone())
     }
 
-    /// Returns the new ID of the server at the address of a needed node, if it can take that node's place.
+    /// Returns the new ID of the server at the address of `node`, if a repair can let it take that node's place. A
+    /// server gets a new ID when it loses its `nodes.conf`.
     pub fn find_new_identity(&self, node: &NodeId) -> Option<&'a NodeId> {
         let reading = self.survey.report(node)?;
         let id = reading.own_id()?;
+        // A recorded ID is no new identity. `can_return` rules out a server that belongs to another cluster.
         if self.shard_of(id).is_some() || !can_return(self.topology, reading) {
             return None;
         }
@@ -102,6 +110,8 @@ impl<'a> SurveyIndex<'a> {
             let Some(node) = shard.nodes().find(|node| node.id == *id) else { continue };
             return match node.state {
                 NodeState::Active => true,
+                // A draining node is about to be removed. A replica is still needed if its whole shard is draining,
+                // because it protects the shard's keys until they have moved.
                 NodeState::Draining => {
                     let is_replica = shard.primary.id != *id && shard.primary.state == NodeState::Draining;
                     is_replica && shard.state == ShardState::Draining && self.topology.table.count_of(&shard.id) > 0
@@ -168,6 +178,7 @@ impl<'a> SurveyIndex<'a> {
                 continue;
             }
             let shards: Vec<&ShardId> = claimants.iter().filter_map(|node| replicas.get(node).copied()).collect();
+            // `shards` has the shards of the claimants that are recorded replicas, and is usually empty.
             let is_foreign = |slot: &Slot| shards.iter().any(|shard| self.topology.table.owner(*slot) != Some(*shard));
             for slot in run.slots().filter(|slot| !shards.is_empty() && is_foreign(slot)) {
                 slots.insert(slot);
@@ -284,7 +295,8 @@ impl<'a> SurveyIndex<'a> {
         Some(ObservedFailover { shard: shard.id.clone(), from: shard.primary.id.clone(), to: to.clone() })
     }
 
-    /// Whether `node` has become the primary of `shard`, and has left no slot to the shard's recorded nodes.
+    /// Whether `node`, which is recorded in another shard, has become the primary of `shard`: it claims slots of that
+    /// shard, none of the shard's recorded nodes claims any slot, and most primaries confirm the change.
     pub fn has_taken_over(&self, node: &NodeId, shard: &TopologyShard) -> bool {
         let has_slots = |entry: &NodeEntry| count_recorded_slots(entry, self.topology, &shard.id) > 0;
         self.reading(node).and_then(Reading::own_entry).is_some_and(has_slots)
@@ -304,6 +316,9 @@ impl<'a> SurveyIndex<'a> {
 
     /// Whether `node` is a recorded replica of `shard` that owns slots while the recorded primary owns others. That
     /// happens if a replica is promoted before it has learned of its primary's newest slots.
+    ///
+    /// The caller has established that `node` claims slots. After a confirmed failover, the promoted replica counts as
+    /// the primary. A node whose role a rollout is changing is never reported.
     pub fn is_second_primary(&self, shard: &ShardId, node: &NodeId, expected_changes: &ExpectedChanges) -> bool {
         self.topology.shards.iter().find(|known| known.id == *shard).is_some_and(|shard| {
             let primary = self.failover(shard).map_or_else(|| shard.primary.id.clone(), |failover| failover.to);
@@ -331,6 +346,7 @@ impl<'a> SurveyIndex<'a> {
         old.is_some_and(|old| old.follows(new)) || recorded_slots(current) > old.map_or(0, recorded_slots)
     }
 
+    /// Returns the reply of a node that has its expected ID and still belongs to the cluster.
     pub fn reading(&self, node: &NodeId) -> Option<&'a Reading> {
         find_reading(&self.readings, node)
     }
@@ -363,6 +379,7 @@ fn claims<'a>(
     let own = readings.iter().filter_map(|(id, reading)| Some((*id, reading.own_entry()?)));
     let mut claims: Vec<(&NodeId, SlotRange)> =
         own.flat_map(|(id, me)| me.ranges.iter().map(move |range| (id, *range))).collect();
+    // For each owner that did not reply: how many primaries list it for each slot.
     let mut tallies: BTreeMap<&NodeId, Vec<usize>> = BTreeMap::new();
     for line in primaries.iter().flat_map(|(_, reading)| reading.entries()) {
         if !line.has_slots() || find_reading(readings, &line.id).is_some() {

@@ -31,6 +31,7 @@ pub fn find_lost_moves(topology: &Topology, survey: &Survey) -> LostMoves {
     let is_lost = |node: &NodeId| index.shard_of(node).is_some_and(|shard| lost.contains(shard));
     let has_lost_owner = |slot: Slot| topology.table.owner(slot).is_some_and(|shard| lost.contains(shard));
     let mut moves = LostMoves::default();
+    // First, the slots that a node of another shard than the recorded one claims. Their move had reached its hand-over.
     for slot in Slot::all() {
         for node in index.claims.of(slot) {
             if index.shard_of(node) == topology.table.owner(slot) {
@@ -43,6 +44,7 @@ pub fn find_lost_moves(topology: &Topology, survey: &Survey) -> LostMoves {
             }
         }
     }
+    // Second, the slots that are still open on a running primary.
     for open in index.primaries().flat_map(|(_, reading)| reading.open_slots()) {
         let (Flag::Migrating(other) | Flag::Importing(other)) = &open.flag;
         // After an interrupted `MIGRATE`, the driver makes the source name a third node instead of its target (see
@@ -55,7 +57,8 @@ pub fn find_lost_moves(topology: &Topology, survey: &Survey) -> LostMoves {
             moves.entering.insert(open.slot);
         }
     }
-    // A repair cannot read the keys of these slots, so it must leave them alone.
+    // The keys of these slots are on a node that is not a recorded primary. A repair cannot read them there, so it must
+    // leave the slots alone.
     for slot in index.unrepairable_slots().iter() {
         moves.leaving.remove(slot);
     }

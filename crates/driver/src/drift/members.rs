@@ -37,6 +37,9 @@ pub(crate) fn members<'a>(topology: &Topology, survey: &'a Survey) -> Vec<(&'a N
 
 /// Returns whether a repair can bring an unrecorded server into the cluster without harm to another cluster: it has
 /// no peers and is no cluster by itself, or it has no slots and knows most slot owners of this cluster.
+///
+/// A server without peers that owns all slots is a complete cluster of its own, unless this cluster has only one shard
+/// and the server can thus be its primary.
 #[must_use]
 pub fn can_return(topology: &Topology, reading: &Reading) -> bool {
     let claimed = reading.slot_count();
@@ -47,8 +50,12 @@ pub fn can_return(topology: &Topology, reading: &Reading) -> bool {
     claimed == 0 && 2 * shards.iter().filter(|shard| reading.knows(&shard.primary.id)).count() > shards.len()
 }
 
-/// Returns whether a node can meet the others without a change of owners: it knows no node outside the topology, and
-/// it claims slots of its shard for which no node lists another owner.
+/// Returns whether a recorded primary that knows too few peers still belongs to the cluster, as after a restore from a
+/// backup. Meeting the others must not merge clusters or change an owner, so all of this must hold:
+///
+/// - It claims slots, and only slots that are recorded for its shard.
+/// - It knows no node outside the topology.
+/// - No node lists another owner for any of those slots.
 fn is_restored(topology: &Topology, survey: &Survey, id: &NodeId, reading: &Reading) -> bool {
     let Some(shard) = topology.shards.iter().find(|shard| shard.primary.id == *id) else { return false };
     let claimed: SlotSet = reading.owned().collect();

@@ -40,6 +40,7 @@ pub fn replica_migrations(
     // The nodes of a shard that is being drained must stay together, because its plan removes them.
     for home in topology.shards.iter().filter(|shard| is_active(&shard.primary)) {
         for replica in home.replicas.iter().filter(|replica| is_active(replica)) {
+            // Skip a replica that a rollout is moving on purpose, or that a repair can safely move back.
             if expected_changes.roles.contains(&replica.id) || can_reattach(&index, home, &replica.id) {
                 continue;
             }
@@ -53,7 +54,8 @@ pub fn replica_migrations(
     if let Some(swap) = find_swap(&migrations) {
         return swap;
     }
-    // Any other replica stands in for one that is down. A repair moves it back when that one has returned.
+    // Without a swap, record only the replicas that were promoted. Any other one stands in for a replica that is down,
+    // and a repair moves it back when that one has returned.
     migrations.retain(|migration| index.role(&migration.node) == Some(&LineRole::Master));
     migrations
 }
@@ -66,6 +68,7 @@ fn is_active(node: &Node) -> bool {
 fn find_actual_shard<'a>(index: &SurveyIndex<'a>, home: &TopologyShard, node: &NodeId) -> Option<&'a TopologyShard> {
     let mut others = index.topology.shards.iter().filter(|shard| shard.id != home.id);
     match index.role(node)? {
+        // `claims.has` says that the primary owns slots.
         LineRole::ReplicaOf(primary) => others.find(|shard| shard.primary.id == *primary && index.claims.has(primary)),
         LineRole::Master => others.find(|shard| index.has_taken_over(node, shard)),
         _ => None,

@@ -14,6 +14,10 @@
 //!
 //! A reachable node is trusted about which slots it owns. For an unreachable node, the slots are those that a majority
 //! of the primaries list for it.
+//!
+//! The checks share a `SurveyIndex` of the inputs. Its `reading(node)` exists only if the node has replied with its
+//! expected ID and still knows the cluster, whereas `survey.report(node)` is the reply of any server at its address. A
+//! node *claims* the slots that it owns by the rule above, and its *connected peers* have a healthy bus link to it.
 
 mod addresses;
 mod claims;
@@ -125,12 +129,14 @@ pub fn drift(topology: &Topology, survey: &Survey, expected_changes: &ExpectedCh
     found.extend(cluster_down(&index, &found));
     found.retain(|drift| !expected_changes.explains_membership(drift));
     found.extend(stray_keys::find(&index));
+    // Each check has chosen its remedy alone. Replace those that cannot succeed before another one has.
     remedies::order(&index, expected_changes, &mut found);
     // Sort by kind, but put an unreachable or replaced primary first in two cases: its slots are unavailable, or its
     // shard has no slots. The second case is urgent because Redis does not fail over such a primary, and no repair plan
     // can start without it.
     let empty_shards = topology.shards.iter().filter(|shard| topology.table.count_of(&shard.id) == 0);
     let empty_primaries: BTreeSet<&NodeId> = empty_shards.map(|shard| &shard.primary.id).collect();
+    // `false` sorts first. The `slots` of an absent node are those that clients cannot use.
     let can_wait = |drift: &Drift| {
         !is_node_absent(drift.code())
             || drift.slots.is_empty() && drift.node.as_ref().is_none_or(|node| !empty_primaries.contains(node))
@@ -158,6 +164,7 @@ pub fn repairs(topology: &Topology, survey: &Survey, expected_changes: &Expected
     let found = drift(topology, survey, expected_changes);
     let index = SurveyIndex::new(topology, survey);
     let unrepairable = index.unrepairable_slots();
+    // The shards that can receive slots: one of their nodes replies, and they do not replicate another shard.
     let mut eligible: BTreeSet<&ShardId> = BTreeSet::new();
     // The shards whose primary is lost, and no longer owns a slot on the other nodes.
     let mut forgotten: BTreeSet<&ShardId> = BTreeSet::new();
@@ -174,6 +181,7 @@ pub fn repairs(topology: &Topology, survey: &Survey, expected_changes: &Expected
     let mut destinations = BTreeMap::new();
     for drift in &found {
         let is_disagreement = drift.code() == FindingCode::Disagreement;
+        // Keep the findings about slots: a wrong or missing owner, an open slot, or a primary that lists a wrong owner.
         if !drift.code().affects_ownership() && !is_disagreement {
             continue;
         }
@@ -207,15 +215,18 @@ fn has_met_owners(
     slot: Slot,
 ) -> bool {
     index.claims.of(slot).iter().all(|owner| {
+        // Peers have a wrong address for the owner, which explains why this node lists no owner at all.
         let is_cut_off = misaddressed.contains_key(*owner) && reading.owner(slot).is_none();
         reading.knows(owner) && !is_cut_off
     })
 }
 
+/// Whether the finding says that a node does not reply, or that its address or ID does not lead to that member alone.
 const fn is_node_absent(kind: FindingCode) -> bool {
     matches!(kind, FindingCode::Unreachable | FindingCode::OtherNode)
 }
 
+/// Returns drift with the default remedy for its finding, and without a node, a shard or slots.
 fn new_drift(finding: Finding) -> Drift {
     let remedy = remedies::choose_default(finding.code());
     Drift { finding, node: None, shard: None, slots: SlotSet::new(), remedy }
@@ -253,10 +264,12 @@ fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
             continue;
         }
         let remedy = choose_for_absent(index, id);
+        // The server replies from outside the cluster, and is not the primary of any recorded slot. No client suffers.
         if index.has_departed(id) && !index.owns(id) {
             found.push(Drift { remedy, ..node_drift(index, id, Finding::Departed { node: name, absence }) });
             continue;
         }
+        // Members were skipped above, so a server that still has the ID has forgotten the cluster.
         let is_reset = index.survey.report(id).is_some_and(|report| has_expected_id(id, report));
         let is_denied = matches!(node.report, Err(NodesError::Denied(_) | NodesError::Closed(_)));
         // A node that only the controller cannot use still serves its clients, so its slots stay available.
@@ -277,16 +290,22 @@ fn choose_for_absent(index: &SurveyIndex<'_>, id: &NodeId) -> Remedy {
     {
         return Remedy::Repair;
     }
+    // A peer reaches the node at another address than the recorded one.
     if let Some(to) = peers.first().and_then(|peer| index.moved(id, peer)) {
         return Remedy::FollowMove { from: node.address.clone(), to };
     }
     match &node.report {
         // The peers notice the new ID with their next ping.
         Ok(report) if report.has_no_peers() && !peers.is_empty() && index.is_needed(id) => Remedy::Wait(Until::Gossip),
+        // The server has left the cluster, and no slot depends on it.
         Ok(_) if index.has_departed(id) && !index.owns(id) => remove(index, id),
+        // The node is a recorded slot owner, but has joined another cluster.
         Ok(report) if has_expected_id(id, report) => Remedy::StopDeparted,
+        // Another server has the address, so the node may be running elsewhere.
         Ok(_) => remedies::give_up(&node.address, true),
+        // The server is there but unusable, for example because it is loading or rejects the password.
         Err(error) if error.condition() != Condition::Unreachable => Remedy::Treat(error.condition()),
+        // The peers reach the node, so only the controller is cut off from it.
         Err(_) if !peers.is_empty() => Remedy::ReachNode,
         // Without a peer's word, nothing tells a dead node from one that the controller is cut off from.
         Err(_) if index.readings.is_empty() => Remedy::ReachCluster,
@@ -340,6 +359,7 @@ pub fn unhealthy_nodes(
             }
             let Some(report) = survey.report(&node.id) else { continue };
             let Some(diagnosis) = &report.facts.diagnosis else { continue };
+            // A broken replication link needs no item of its own if its cause is already reported or intended.
             let is_explained = match diagnosis.condition {
                 Condition::Synchronizing => true,
                 Condition::ReplicationDown => {
@@ -431,17 +451,23 @@ fn roles(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Dri
         let nodes = std::iter::once(&shard.primary).chain(&shard.replicas);
         for node in nodes.filter(|node| !expected_changes.roles.contains(&node.id)) {
             let Some(role) = index.role(&node.id) else { continue };
+            // Whether the node should be the primary. After a confirmed failover, that is the promoted replica.
             let is_primary = failover.as_ref().map_or(node.id == shard.primary.id, |failover| failover.to == node.id);
             let may_follow_others = may_follow_another_shard(index.topology, shard, node);
+            // Whether the node is a recorded replica that does not replicate properly, and that a repair can fix.
             let can_reattach = || repairs::can_reattach(index, shard, &node.id);
             let wrong_role = match role {
+                // Redis makes the nodes of an emptied shard follow another primary. That matters only if that primary
+                // is down, because the node may then have the last copy of its keys.
                 LineRole::ReplicaOf(primary) if may_follow_others && !index.is_unreachable_owner(primary) => continue,
                 LineRole::ReplicaOf(primary) if index.shard_of(primary) != Some(&shard.id) => {
                     WrongRole::FollowsOtherShard(index.name(primary))
                 }
                 LineRole::ReplicaOf(_) if is_primary && failover.is_none() => WrongRole::Demoted,
                 LineRole::Master if !is_primary => WrongRole::Promoted,
+                // The node's primary still lists it as a primary, and Valkey then ignores its messages.
                 LineRole::ReplicaOf(_) if is_taken_for_primary(index.survey, &node.id) => WrongRole::TakenForPrimary,
+                // The node follows the right primary, so the only fault left is that it dials an old address.
                 LineRole::ReplicaOf(other) if *other == shard.primary.id && can_reattach() => {
                     WrongRole::FollowsOldAddress(index.name(other))
                 }
@@ -455,6 +481,8 @@ fn roles(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Dri
             let shard_id = Some(shard.id.clone());
             let is_drained =
                 index.topology.table.count_of(&shard.id) == 0 || node.state != NodeState::Active && !is_primary;
+            // The first that applies: reattach the node; keep its copy of a dead owner's keys by importing it; remove
+            // it if nothing needs it; let a repair merge a shard that has two primaries; or accept its role.
             let remedy = match role {
                 _ if repairs::can_reattach(index, shard, &node.id) => Remedy::Repair,
                 LineRole::ReplicaOf(other) if index.is_unreachable_owner(other) => remedies::import(index),
@@ -492,6 +520,7 @@ fn membership(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Ve
                     let (_, peers) = unknown.entry(&entry.id).or_insert((entry, Vec::new()));
                     peers.push(observer);
                 }
+                // A restored node that has met nobody yet is reported once, as a stale address.
                 (None, Some(node)) if index.is_alone(node) || index.is_alone(observer) => {}
                 (None, Some(node)) if !index.is_lost(node) && !index.has_departed(node) => {
                     missing.entry(node).or_default().push(observer);
@@ -532,6 +561,7 @@ fn unknown_node_drift(
         Finding::UnknownNode { id: node.clone(), address, peers, was_removed, is_dead_owner }
     };
     let is_connected = !entry.is_in_handshake() && !index.connected_peers(node).is_empty();
+    // A ghost is dead, owns no slots, and has no replica that needs it.
     let remedy = if repairs::is_ghost(index, node) {
         Remedy::Forget
     } else if index.members.keys().any(|member| index.find_new_identity(member) == Some(node)) {
@@ -591,6 +621,7 @@ fn cluster_down(index: &SurveyIndex<'_>, found: &[Drift]) -> Option<Drift> {
     Some(if slots.is_empty() { drift } else { Drift { slots, remedy: Remedy::Cover, ..drift } })
 }
 
+/// Whether `drift` can be the cause of `CLUSTERDOWN`: a slot has no single reachable owner, or nodes have lost contact.
 fn explains_cluster_down(topology: &Topology, drift: &Drift) -> bool {
     match drift.code() {
         FindingCode::Uncovered | FindingCode::TwoOwners | FindingCode::StaleAddress => true,

@@ -3,6 +3,9 @@
 //! A slot is *open* while a node has it marked as `MIGRATING` or `IMPORTING`. An interrupted `redis-cli --cluster
 //! reshard`, for example, leaves one behind. `drift` calls both functions for each survey of the nodes, and each result
 //! is one difference from the recorded state, with a remedy for the operator.
+//!
+//! `expected_changes` has what a rollout opens on purpose: the `busy` slots that it is moving, and the `collected`
+//! nodes, which import slots while a repair takes their stray keys.
 
 use std::collections::BTreeMap;
 
@@ -23,6 +26,7 @@ pub(super) fn on_primaries(index: &SurveyIndex<'_>, expected_changes: &ExpectedC
     if found.is_empty() {
         return Vec::new();
     }
+    // A repair closes the slots, unless their keys are on a node that it cannot read. The remedy is then an import.
     let unrepairable = index.unrepairable_slots();
     let to_drift = |((node, flag), slots): ((&NodeId, &Flag), SlotSet)| {
         let finding = match flag {

@@ -21,6 +21,7 @@ const NO_OWNER: u32 = 0;
 /// Finds slots whose owner on the nodes differs from the slot table. Slots with the same claiming nodes and the same
 /// recorded owner are reported as one item.
 pub(super) fn claims(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Drift> {
+    // The key is the nodes that claim the slots, and the shard that has them in the slot table.
     let mut groups: BTreeMap<(&[&NodeId], Option<&ShardId>), SlotSet> = BTreeMap::new();
     for (run, claimants) in index.claims.runs() {
         for (owner, part) in index.topology.table.runs_in(run) {
@@ -36,6 +37,8 @@ pub(super) fn claims(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges
     let mut found = Vec::new();
     for ((claimants, owner), slots) in groups.into_iter().filter(|(_, slots)| !slots.is_empty()) {
         let Some(finding) = compare_claims(index, expected_changes, claimants, owner, &slots) else { continue };
+        // A repair needs a primary to give the slots to. There is none if the recorded shard replicates a node of
+        // another shard, or if the slots have no recorded shard and no claimant has replied.
         let is_out_of_reach = match owner {
             Some(owner) => index.foreign_replication(owner).is_some(),
             None => claimants.iter().all(|node| index.role(node).is_none()),
@@ -88,6 +91,7 @@ fn compare_claims(
             owner: name_owner(),
         });
     };
+    // The shard is right, but the claimant is a promoted replica while the shard's primary still owns other slots.
     if others.is_empty() && index.is_second_primary(shard, first, expected_changes) {
         let owner = index.name_shard(shard);
         return Some(Finding::SecondPrimary { slots: slots.ranges(), claimants: index.names(claimants), owner });
@@ -123,6 +127,8 @@ pub(super) fn disagreement(index: &SurveyIndex<'_>, expected_changes: &ExpectedC
     for slot in expected_changes.busy.keys() {
         owners[slot.index()] = NO_OWNER;
     }
+    // A node is *alone* if it owns slots but has met no peer, as after a restore. That is reported as one finding of
+    // its own, so skip both its slots and its view.
     for (run, _) in index.claims.runs().filter(|(_, claimants)| claimants.iter().any(|node| index.is_alone(node))) {
         owners[run.first().index()..=run.last().index()].fill(NO_OWNER);
     }

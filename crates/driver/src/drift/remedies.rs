@@ -4,9 +4,13 @@
 //!
 //! - *Repair*: run a plan that makes the servers match the recorded topology.
 //! - *Import*: record the servers' present layout as the topology.
-//! - *Give up*: declare that the nodes that are down will not return.
+//! - *Give up*: start the nodes that are down, or declare that they will not return, which marks them as *lost*.
+//! - *Replace*: start the replicas that are down, or add new servers in their place.
 //!
 //! Each check in `drift` picks a remedy for its own finding, and [`order`] then corrects them all together.
+//!
+//! The *topology* is what slotkeeper has recorded. The `index` combines it with a *survey*, which has the reply of each
+//! node. Nothing here changes a server: a remedy is only advice.
 
 use slotkeeper_core::domain::{Address, Condition, Drift, FindingCode, NodeId, NodeState, Remedy, SlotSet, Until};
 
@@ -24,54 +28,73 @@ pub(super) const fn choose_default(kind: FindingCode) -> Remedy {
     }
 }
 
-/// Returns an import from the primary that knows the most nodes.
+/// Returns an import from the best seed: a node that claims slots if there is one, and among those the one that knows
+/// the most nodes. If no member has replied, there is no seed, and the operator can only wait.
 pub(super) fn import(index: &SurveyIndex<'_>) -> Remedy {
     let seed = index.readings.iter().max_by_key(|(id, reading)| (index.claims.has(id), reading.node_count()));
-    seed.map_or(Remedy::Wait(Until::Gossip), |(id, _)| Remedy::Import(index.members[id].1.clone()))
+    let Some((id, _)) = seed else { return Remedy::Wait(Until::Gossip) };
+    let (_, address, _) = &index.members[id];
+    Remedy::Import(address.clone())
 }
 
-/// Returns a repair, unless it could not read the keys of one of `slots`.
+/// Returns a repair, or an import if one of `slots` is `unrepairable`. The keys of such a slot are on a node that is
+/// not a recorded primary, so a repair would not find them.
 pub(super) fn choose_for_slots(index: &SurveyIndex<'_>, unrepairable: &SlotSet, slots: &SlotSet) -> Remedy {
     if slots.iter().any(|slot| unrepairable.contains(slot)) { import(index) } else { Remedy::Repair }
 }
 
 /// Returns the remedy for a node that is down. [`order`] adds the other such nodes.
+///
+/// `may_have_moved` says that the node may be running at a new address, of which the advice then warns.
 pub(super) fn give_up(address: &Address, may_have_moved: bool) -> Remedy {
     Remedy::GiveUp { nodes: vec![address.clone()], may_have_moved, may_have_successor: false }
 }
 
-/// Replaces each remedy that cannot succeed yet with the one that must come first. The topology must show where the
-/// data is before a node is given up, and no repair runs while a primary is down.
+/// Replaces each remedy that cannot succeed yet with the one that must come first. There are three rules:
+///
+/// 1. If the topology is wrong about where data is, an import comes before every repair and before giving up a node.
+///    Those would otherwise act on the wrong owners.
+/// 2. No repair runs while a primary is down, so the advice for that primary replaces the repair.
+/// 3. The advice for a node that is down names all such nodes, because no plan can remove one without the others.
+///
+/// Other remedies, such as waiting for gossip, stay as they are.
 pub(super) fn order(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges, found: &mut [Drift]) {
     let down = list_down_nodes(expected_changes, found);
     let lacks_primary = index.topology.shards.iter().any(|shard| down.contains(&&shard.primary.id));
     let are_replicas = down.iter().all(|node| is_needed_replica(index, node));
     let required_import = find_required_import(found, lacks_primary);
+    // If peers have an outdated address for one running node, the nodes that seem down may have moved too.
     let have_others_moved = found.iter().any(|drift| drift.code() == FindingCode::StaleAddress);
 
     let mut addresses: Vec<Address> = down.iter().map(|node| index.survey.nodes[*node].address.clone()).collect();
     addresses.sort();
+    // A server that loses its `nodes.conf` returns with a new ID, and may still hold the keys of a node that seems
+    // down. There are two signs of that: such a node is recorded without a real address (a *placeholder*), or the peers
+    // flag an unrecorded ID as `noaddr`, because another ID has replied at its address.
     let has_replaced_node = addresses.iter().any(Address::is_placeholder)
         || find_replaced_nodes(index.survey).iter().any(|node| index.shard_of(node).is_none());
-    // A node that another has replaced is marked as lost already, and no command can name it by its address.
+    // A *former* address is the placeholder of a node whose real address has gone to its replacement. That node is
+    // marked as lost already, and no command can name it by its address.
     addresses.retain(|address| !address.is_former());
 
     for Drift { remedy, .. } in found {
+        // Rule 1. `is_repair` covers every remedy that a repair plan carries out, including those for stray keys.
         let changes_servers = remedy.is_repair() || matches!(remedy, Remedy::GiveUp { .. });
         if changes_servers && let Some(import) = &required_import {
             remedy.clone_from(import);
             continue;
         }
+        // Only a `GiveUp`, and a repair under rule 2, get past this `match`.
         let may_have_moved = match remedy {
             Remedy::GiveUp { may_have_moved, .. } => *may_have_moved || have_others_moved,
             _ if remedy.is_repair() && lacks_primary => have_others_moved,
             _ => continue,
         };
-        // Each such remedy names all nodes that are down, so that the operator can give them up in one plan.
+        // Rule 3.
         let nodes = addresses.clone();
         let are_certainly_dead = !may_have_moved && !has_replaced_node;
         *remedy = if are_certainly_dead && are_replicas && !nodes.is_empty() {
-            // To only remove a dead replica would end the finding, and leave its shard with one copy less.
+            // Only replicas are down. Giving them up would end the finding, but leave their shards with fewer copies.
             Remedy::Replace(nodes)
         } else {
             Remedy::GiveUp { nodes, may_have_moved, may_have_successor: has_replaced_node }
@@ -93,6 +116,10 @@ fn list_down_nodes<'a>(expected_changes: &ExpectedChanges, found: &'a [Drift]) -
 }
 
 /// Returns the first import that is advised because the topology is wrong about where data is.
+///
+/// That is so if a slot has the wrong owner or is open (`affects_ownership`), or if a node has keys in slots that it
+/// does not own. A replica that follows another shard counts only while a primary is down. Other imports, such as that
+/// for an unknown node without slots, need not come first.
 fn find_required_import(found: &[Drift], lacks_primary: bool) -> Option<Remedy> {
     for drift in found {
         let misplaces_data = drift.code().affects_ownership()

@@ -7,6 +7,10 @@
 //! - *Meet*: peers have a wrong address for a running node, and get a `CLUSTER MEET`.
 //! - *Reattach*: a recorded replica does not follow the primary of its shard, and is made to.
 //! - *Forget*: the servers list a *ghost*, which is a dead node outside the topology, and get a `CLUSTER FORGET`.
+//!
+//! In the `index` of a survey, `role(node)` and `reading(node)` are `None` unless the node has replied as a member of
+//! this cluster, and `claims.has(node)` says that it owns slots. A node is *isolated* if it has kept its ID but has no
+//! peers and no slots, as after a soft reset.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,6 +30,7 @@ pub fn node_repairs(topology: &Topology, survey: &Survey) -> BTreeSet<(NodeRepai
         let detached = shard.replicas.iter().filter(|node| can_reattach(&index, shard, &node.id));
         repairs.extend(detached.map(|node| (NodeRepair::Reattach, node.id.clone())));
     }
+    // Reattaching also clears the `MIGRATING` and `IMPORTING` flags that only a replica still has.
     let open = super::open::on_replicas(&index, &super::ExpectedChanges::default());
     repairs.extend(open.into_iter().filter_map(|drift| Some((NodeRepair::Reattach, drift.node?))));
     let entries = index.readings.iter().flat_map(|(_, reading)| reading.entries());
@@ -68,6 +73,7 @@ pub fn find_replaced_nodes(survey: &Survey) -> BTreeSet<NodeId> {
 /// slots, and has no replica that must stay with it.
 pub(super) fn is_ghost(index: &SurveyIndex<'_>, node: &NodeId) -> bool {
     let entries = || index.readings.iter().filter_map(|(_, reading)| reading.entry(node));
+    // A replica of the node that no repair can reattach may have the last copy of its keys.
     let must_stay = |id: &NodeId| {
         matches!(index.role(id), Some(LineRole::ReplicaOf(primary)) if primary == node)
             && !index.topology.shards.iter().any(|shard| can_reattach(index, shard, id))
@@ -114,13 +120,18 @@ fn is_detached_and_free(index: &SurveyIndex<'_>, shard: &TopologyShard, node: &N
     let primary = &shard.primary.id;
     let followed = match index.role(node) {
         Some(LineRole::ReplicaOf(followed)) => followed,
+        // The node runs as a primary. It is free unless it owns slots, whose keys a reattachment would erase.
         Some(_) => return !index.claims.has(node),
+        // The node has not replied as a member. A repair can take it back only after a soft reset.
         None => return index.list_isolated().any(|id| id == node),
     };
+    // The node follows the right primary, but two faults of the servers can still break the replication.
     if followed == primary {
         return is_taken_for_primary(index.survey, node) || dials_old_address(index.survey, node, primary);
     }
     let follows_owner = index.claims.has(followed);
+    // The node follows another recorded replica of its shard. If that one owns slots, it has been promoted, and the
+    // node is right to follow it.
     if index.shard_of(followed) == Some(&shard.id) {
         return !follows_owner;
     }

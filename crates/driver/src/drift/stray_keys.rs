@@ -9,6 +9,9 @@
 //! 3. [`find`] reports the nodes that have such keys as drift.
 //!
 //! Clients may have deleted or changed such a key at its owner, so only an operator can decide whether it is wanted.
+//!
+//! A node *claims* a slot if it lists itself as the owner, or, if it did not reply, if most primaries list it so. A
+//! node is *lost* if an operator has declared that it will not return.
 
 use std::collections::BTreeMap;
 
@@ -29,6 +32,7 @@ pub(crate) fn list_foreign_slots(topology: &Topology, survey: &Survey) -> BTreeM
     let open: SlotSet = index.primaries().flat_map(|(_, reading)| reading.open_slots()).map(|open| open.slot).collect();
     let bulk_assigned = list_bulk_assigned_slots(&index);
     let mut slots = BTreeMap::new();
+    // An isolated node has lost its peers and slots in a soft reset, and runs as a primary too.
     for node in index.primaries().map(|(node, _)| node).chain(index.list_isolated()) {
         slots.insert(node.clone(), list_foreign_to_primary(&index, node, &open, &bulk_assigned));
     }
@@ -48,6 +52,7 @@ pub(crate) fn list_foreign_slots(topology: &Topology, survey: &Survey) -> BTreeM
             }
         }
     }
+    // An empty server needs no count.
     slots.retain(|node, _| survey.report(node).is_some_and(|report| report.facts.may_hold_keys()));
     slots
 }
@@ -95,6 +100,8 @@ fn list_foreign_to_primary(index: &SurveyIndex<'_>, node: &NodeId, open: &SlotSe
     foreign
 }
 
+/// Returns whether a key that `node` has in `slot` would be a stray key. It is not if clients can read it there, or if
+/// the ordinary repair of the slot would bring it to its owner. Such a repair reads only from recorded primaries.
 fn is_foreign(
     index: &SurveyIndex<'_>,
     node: &NodeId,
@@ -102,6 +109,7 @@ fn is_foreign(
     slot: Slot,
     bulk_assigned: &SlotSet,
 ) -> bool {
+    // The slot is recorded for this node, so a repair would return it here even if another node claims it now.
     if is_recorded_primary && index.topology.table.owner(slot) == index.shard_of(node) {
         return false;
     }
@@ -117,6 +125,7 @@ fn is_foreign(
         // No node serves the slot. Its repair collects the keys from all primaries, unless it is assigned in bulk.
         return bulk_assigned.contains(slot);
     }
+    // Another node serves the slot. Keys here are legitimate only as the moved part of an unfinished move.
     !claimants.iter().all(|owner| is_receiver(index, owner, node, slot))
 }
 
@@ -133,6 +142,7 @@ fn is_receiver(index: &SurveyIndex<'_>, owner: &NodeId, node: &NodeId, slot: Slo
     let imports = |id: &NodeId| index.reading(id).is_some_and(|reading| reading.imports_slot(slot));
     let Some(reading) = index.reading(owner) else { return imports(node) };
     match reading.flag(slot) {
+        // The flags of both sides match, so only the named node is the receiver.
         Some(Flag::Migrating(named)) if imports(named) => named == node,
         // After an interrupted `MIGRATE`, the owner names a third node. After a failover, the receiver has no flag.
         Some(Flag::Migrating(_)) => imports(node) || !index.primaries().any(|(other, _)| imports(other)),
@@ -141,6 +151,9 @@ fn is_receiver(index: &SurveyIndex<'_>, owner: &NodeId, node: &NodeId, slot: Slo
 }
 
 /// Returns whether `importer` imports `slot` from a primary that `owner` has replaced in a failover.
+///
+/// The promoted owner has no `MIGRATING` flag, so it does not redirect clients to the keys that have already moved. The
+/// former source shows as failed without slots, or as a replica of the owner.
 pub(crate) fn has_lost_redirect(owner: &Reading, importer: &Reading, slot: Slot) -> bool {
     let Some(Flag::Importing(source)) = importer.flag(slot) else { return false };
     let Some((source, me)) = owner.entry(source).zip(owner.own_entry()) else { return false };
@@ -154,8 +167,11 @@ pub(super) fn find(index: &SurveyIndex<'_>) -> Vec<Drift> {
     let found = holders.map(|(node, report)| {
         let finding = Finding::StrayKeys { node: index.name(node), keys: report.facts.stray_keys.found() };
         let shard = index.shard_of(node).cloned();
+        // Whether a foreign slot of the node is still recorded for its own shard, because another node has taken it.
         let is_taken = |slot| index.topology.table.owner(slot) == shard.as_ref();
-        // A repair would return such slots to the shard, and their keys would stay on the replica alone.
+        // Before Redis 7.2, a primary that loses a slot deletes its keys without telling its replicas. A repair would
+        // return the slot to that primary, and the keys would stay on the replica alone. An import accepts the new
+        // owner instead.
         let remedy = if report.facts.is_replica_with_stray_keys() && report.facts.foreign_slots.iter().any(is_taken) {
             remedies::import(index)
         } else if index.primaries().any(|(_, reading)| reading.has_open_slots()) {

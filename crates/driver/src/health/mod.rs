@@ -103,6 +103,7 @@ struct ReplicationSource {
 }
 
 impl ReplicationSource {
+    /// Fails unless this source is `primary`.
     async fn check_is(&self, policy: &HealthPolicy, primary: &Node) -> Result<(), ProbeError> {
         if contains_server(policy, &[primary], &self.host, self.port).await? {
             return Ok(());
@@ -136,6 +137,7 @@ impl Prober {
         let probe = async {
             match policy.probe {
                 ProbeKind::Off => Err(ProbeError::Inconclusive("health checks are off".to_owned())),
+                // `Auto` accepts both memcached and Redis, and sends no credentials.
                 ProbeKind::Auto => self.identify(node).await.map(drop),
                 ProbeKind::Tcp => self.connect(node).await.map(drop),
                 ProbeKind::Redis => self.call_redis(node, &redis::cmd("PING")).await.map(drop),
@@ -244,7 +246,9 @@ impl Prober {
     ) -> Result<bool, ProbeError> {
         let Some(source) = self.replication_source(policy, node).await? else { return Ok(false) };
         let mut command = redis::cmd("REPLICAOF");
-        match (contains_server(policy, leaving, &source.host, source.port).await?, node.id == primary.id) {
+        let follows_leaving_node = contains_server(policy, leaving, &source.host, source.port).await?;
+        let is_new_primary = node.id == primary.id;
+        match (follows_leaving_node, is_new_primary) {
             (true, true) => command.arg("NO").arg("ONE"),
             (true, false) => command.arg(primary.host.as_str()).arg(primary.port),
             (false, true) => {
@@ -277,7 +281,9 @@ impl Prober {
         Ok(stream)
     }
 
-    /// Deletes the unused keys without credentials. Memcached rejects this Redis command with a fixed line.
+    /// Tells memcached from Redis with one request and without credentials. The request is a Redis `DEL` of the unused
+    /// keys. Memcached does not know that command and replies `ERROR`. A writable Redis replies that it has deleted 0
+    /// keys.
     async fn identify(&self, node: &Node) -> Result<CacheServer, ProbeError> {
         let request = format!("DEL {}\r\n", UNUSED_KEYS.join(" "));
         // A server that expects TLS either closes the connection or resets it.
@@ -321,6 +327,8 @@ impl Prober {
         Ok(connection.call(command).await?)
     }
 
+    /// Connects with the controller's credentials. The connection closes when the sender of `term_ended` is dropped, so
+    /// the caller must keep that sender.
     async fn dial_redis(&self, node: &Node, term_ended: watch::Receiver<bool>) -> Result<Connection, ConnectionError> {
         let settings = self.0.load_full();
         let (credentials, _) = settings.access(&node.host, node.port);

@@ -109,6 +109,7 @@ pub(super) async fn check_repair(
     routes: &BTreeSet<Route>,
 ) -> Vec<String> {
     let servers = probe_primaries(pool, topology, shards).await;
+    // A repair counts and migrates keys only in database 0, so one unfit primary rules out the whole repair.
     for server in servers.values() {
         let server = match server {
             Ok(server) => &server.capabilities,
@@ -125,6 +126,8 @@ pub(super) async fn check_repair(
     let error = |(from, to): &Route| {
         let (holder, owner) = (capabilities(from)?, capabilities(to)?);
         let reason = select::check_repair(holder, owner).err()?;
+        // `holder` has keys that must return to `owner`. If they could only move in the other direction, the operator
+        // has a second option: a new import makes the holder their owner.
         if !select::is_one_way(owner, holder) {
             return Some(reason);
         }

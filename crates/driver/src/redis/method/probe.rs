@@ -46,17 +46,21 @@ pub(super) async fn capabilities(conn: &Connection, cache: &CapabilityCache) -> 
         modules: modules(info),
         ..Capabilities::default()
     };
+    // The remaining facts are expensive to read. They change only with a restart, which changes the run ID, or with the
+    // modules.
     let run_id = field(info, "run_id").ok_or_else(|| conn.unexpected("run_id"))?;
     if let Some(cached) = cache.get(run_id).filter(|cached| cached.modules == server.modules) {
         let Capabilities { rdb_version, import_commands, disabled_commands, .. } = cached;
         return Ok(Capabilities { rdb_version, import_commands, disabled_commands, ..server });
     }
+    // `FUNCTION DUMP` shows the RDB version without a key. If it is unavailable, the release implies the version.
     let dump = query(conn, &["FUNCTION", "DUMP"]).await?.ok();
     server.rdb_version = dump.as_ref().and_then(parse_rdb_version).or_else(|| server.version?.rdb_version());
     server.disabled_commands = disabled_commands(conn).await?;
     if server.dialect.is_some() {
         server.import_commands = import_commands(conn).await?.map(Arc::new);
     }
+    // Cache only a complete result, so that a permission which is granted later takes effect.
     if server.rdb_version.is_some() && server.import_commands.is_some() {
         cache.insert(run_id, server.clone());
     }
@@ -88,6 +92,8 @@ async fn look_up(conn: &Connection, names: &[&str]) -> Result<Option<Vec<bool>>,
     Ok(entries.map(|entries| entries.iter().zip(names).map(resolves).collect()))
 }
 
+/// Lists the commands that an atomic migration may replay on a target, each with whether this server has it under its
+/// standard name. Returns `None` if `COMMAND` is unavailable. Subcommands, whose names contain `|`, are left out.
 async fn import_commands(conn: &Connection) -> Result<Option<BTreeMap<String, bool>>, ConnectionError> {
     // `COMMAND LIST` shows a renamed command under its original name, so also check each name with `COMMAND INFO`.
     let reply = query(conn, &["COMMAND", "LIST", "FILTERBY", "ACLCAT", "write"]).await?.ok();
@@ -98,6 +104,7 @@ async fn import_commands(conn: &Connection) -> Result<Option<BTreeMap<String, bo
     Ok(available.map(|available| names.iter().map(|name| name.to_lowercase()).zip(available).collect()))
 }
 
+/// Returns the commands of classic migration that the server lacks under their standard names.
 async fn disabled_commands(conn: &Connection) -> Result<BTreeSet<&'static str>, ConnectionError> {
     let names = [&CLASSIC_SOURCE_COMMANDS[..], &CLASSIC_TARGET_COMMANDS[..]].concat();
     let available = if let Some(available) = look_up(conn, &names).await? {
@@ -141,10 +148,11 @@ pub(crate) async fn count_databases(conn: &Connection) -> Result<Option<u32>, Co
     Ok(Some(invalid))
 }
 
-/// Tests whether the server accepts writes. `MIGRATE` without keys passes the same checks as any write and then does
-/// nothing. It blocks while writes are paused, so `conn` must not be shared.
+/// Tests whether the server accepts writes, and sets `server.write_error` if not. `MIGRATE` without keys passes the
+/// same checks as any write and then does nothing. It blocks while writes are paused, so `conn` must not be shared.
 ///
-/// `replicas` are those that the server will have when slots move. A lack of replicas that they end is no error.
+/// `replicas` are those that the server will have when slots move. A new primary with `min-replicas-to-write` rejects
+/// writes until they have joined. That is no error if the plan adds enough of them.
 pub(super) async fn probe_writes(
     conn: &Connection,
     server: &mut Capabilities,
@@ -160,7 +168,8 @@ pub(super) async fn probe_writes(
         // script instead: without the `no-writes` flag, the server treats it as a write.
         reply = query(conn, &["EVAL", "#!lua flags=allow-oom\nreturn 0", "0"]).await?;
     }
-    // The server tests its disk before it counts its replicas.
+    // The server tests its disk (`MISCONF`) before it counts its replicas (`NOREPLICAS`). After any error but the
+    // first, missing replicas may thus be the only obstacle.
     let may_lack_replicas =
         server.requires_replicas == Some(true) && reply.as_ref().is_err_and(|error| error.code() != "MISCONF");
     if may_lack_replicas && will_have_enough_replicas(conn, replicas).await? {
@@ -168,6 +177,8 @@ pub(super) async fn probe_writes(
     }
     server.write_error = match reply {
         Err(error) if rejects_writes(error.code()) => Some(error.to_string()),
+        // Neither probe could run, and `min-replicas-to-write` may be in effect, so assume the worst. `READONLY` only
+        // shows that the server is a replica at present.
         Err(error) if server.requires_replicas != Some(false) && error.code() != "READONLY" => {
             Some(format!("assumed, because the EVAL probe failed with {}", error.code()))
         }
@@ -204,6 +215,7 @@ pub(super) async fn find_login_error(
     if credentials.is_some() && configured != settings.access(&replica.host, replica.port).0 {
         return None;
     }
+    // A connection closes once this sender is dropped.
     let (_keep_open, closed) = watch::channel(false);
     let endpoint = (&primary.host, primary.port);
     let accepted = match Connection::dial(settings, credentials.as_ref(), endpoint, closed.clone()).await {
@@ -216,6 +228,7 @@ pub(super) async fn find_login_error(
             "{primary} rejects the replication credentials of {replica}: check primaryauth (masterauth on Redis)"
         ));
     }
+    // The login works. Now ask the primary whether that user may also run `PSYNC`.
     let user = credentials.as_ref().and_then(|credentials| credentials.username.as_deref()).unwrap_or("default");
     let admin = Connection::dial(settings, configured, endpoint, closed).await.ok()?;
     let info = admin.call(&command(&["INFO", "server"])).await.ok()?;
@@ -227,6 +240,7 @@ pub(super) async fn find_login_error(
     Some(format!("{primary} denies a command to the replication user: {denial:?}"))
 }
 
+/// Returns the user and password with which the server would log in to its primary, if it has a password for that.
 async fn replication_credentials(conn: &Connection) -> Result<Option<Credentials>, ConnectionError> {
     let Some(password) = optional_setting(conn, "masterauth").await? else { return Ok(None) };
     Ok(Some(Credentials { username: optional_setting(conn, "masteruser").await?, password: Secret::new(&password) }))

@@ -34,6 +34,9 @@ enum Unmet {
 }
 
 /// Selects the method for moving slots from `source` to `target`, or explains why none works.
+///
+/// The choice has `verified: false` if a prerequisite is in doubt. The method is then still safe to try, but the
+/// rollout may become blocked.
 pub(super) fn select(
     setting: MethodSetting,
     source: &Capabilities,
@@ -56,6 +59,8 @@ pub(super) fn select(
             let reason = "both servers support it".to_owned();
             Ok(MethodChoice { method: Atomic, reason, verified: true })
         }
+        // A missing module does not rule out classic migration. `MIGRATE` deletes a key only after the target has
+        // accepted it, and the slots may have no keys of that module.
         (Err(Unmet::Failed(reason) | Unmet::Unknown(reason)), Ok(())) => Ok(match check_modules(source, target) {
             Ok(()) => MethodChoice { method: Classic, reason, verified: true },
             Err(reason) => MethodChoice { method: Classic, reason, verified: false },
@@ -101,6 +106,7 @@ pub(super) fn check_membership(candidate: &Capabilities, members: &[Capabilities
 pub(super) fn check_data(source: &Capabilities, target: &Capabilities) -> Result<(), String> {
     let readable = match (source.rdb_version.zip(target.rdb_version), source.version.zip(target.version)) {
         (Some((from, to)), _) => to.can_read(from),
+        // The RDB version is unknown, but a product can read the data of its own earlier releases.
         (None, Some((from, to))) if from.is_valkey == to.is_valkey && from.number <= to.number => true,
         _ => {
             return Err(format!(
@@ -127,6 +133,8 @@ pub(super) fn check_data(source: &Capabilities, target: &Capabilities) -> Result
     Ok(())
 }
 
+/// Checks the prerequisites of atomic migration. Those for Redis are stricter: if its target rejects a command of the
+/// import, Redis still completes the migration and loses the keys. Valkey fails it, and the keys stay on the source.
 fn check_atomic(source: &Capabilities, target: &Capabilities) -> Result<(), Unmet> {
     let dialect = match (source.dialect, target.dialect) {
         (Some(on_source), Some(on_target)) if on_source == on_target => on_target,
@@ -157,6 +165,7 @@ fn check_import_commands(source: &Capabilities, target: &Capabilities) -> Result
     let sent = commands(source)?;
     let accepted = commands(target)?;
     for (name, available) in sent.iter() {
+        // The pair says whether the source and the target have the command. Select the server to name in the error.
         let server = match (available, accepted.get(name)) {
             (true, Some(true)) => continue,
             (false, Some(true)) => source,
@@ -168,6 +177,8 @@ fn check_import_commands(source: &Capabilities, target: &Capabilities) -> Result
     Ok(())
 }
 
+/// Checks that the target has each module of the source in at least the same version. A missing module compares as
+/// `None`, which is less than any version.
 fn check_modules(source: &Capabilities, target: &Capabilities) -> Result<(), String> {
     match source.modules.iter().find(|(name, version)| target.modules.get(*name) < Some(*version)) {
         Some((name, _)) => Err(format!(

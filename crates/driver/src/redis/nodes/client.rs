@@ -72,6 +72,7 @@ impl<'a> NodeClient<'a> {
         Ok(link)
     }
 
+    /// Returns the value of a reply to the command `args`. Any error reply becomes [`NodesError::Refused`].
     pub fn check_reply(&self, reply: Result<Reply, ConnectionError>, args: &[&str]) -> Result<Value, NodesError> {
         reply.map_err(|error| to_nodes_error(&error))?.map_err(|refusal| {
             NodesError::Refused(format!("{} rejected {}: {refusal}", self.address, command_name(args)))
@@ -106,8 +107,11 @@ impl<'a> NodeClient<'a> {
         // permission for that command only if there is something to copy.
         let info = next().ok();
         let info = info.as_ref().and_then(text);
-        let has_libraries =
-            info.is_none_or(|info| field(info, "number_of_libraries").is_some_and(|count| count != "0"));
+        let has_libraries = match info {
+            Some(info) => field(info, "number_of_libraries").is_some_and(|count| count != "0"),
+            // Without `INFO`, only the dump can tell.
+            None => true,
+        };
         if !has_libraries {
             return Ok(None);
         }
@@ -173,7 +177,8 @@ impl<'a> NodeClient<'a> {
         }
     }
 
-    /// Sends a command that changes the server, on a connection that is fenced against former leaders.
+    /// Sends a command that changes the server, on a *fenced* connection: one that the next leader closes before it
+    /// uses the server. The lease must be confirmed after connecting, or that leader could miss the connection.
     async fn send(&self, guard: &LeaseGuard, command: &Cmd, failpoint: &'static str) -> Result<Reply, NodesError> {
         let mut may_retry = true;
         loop {
@@ -184,7 +189,7 @@ impl<'a> NodeClient<'a> {
             match link.request(command, REPLY_TIMEOUT).await {
                 // Retry once on a new connection, because the server may have restarted since this one was last used.
                 // The commands sent here are idempotent.
-                Err(ConnectionError::Lost { .. }) if std::mem::take(&mut may_retry) => {}
+                Err(ConnectionError::Lost { .. }) if may_retry => may_retry = false,
                 reply => return reply.map_err(|error| to_nodes_error(&error)),
             }
         }
@@ -215,13 +220,17 @@ impl<'a> NodeClient<'a> {
         self.cluster_reply(reply, &["CLUSTER", "NODES"])
     }
 
+    /// Returns the parsed `CLUSTER NODES` output, without facts.
     pub async fn read(&self) -> Result<Reading, NodesError> {
         let text = self.raw_nodes().await?;
         self.parse_view(&text)
     }
 
-    /// Returns whether the server knows `node`, as a replica of `primary` if that is set. Unlike that to
-    /// `CLUSTER NODES`, the usual reply does not grow with the cluster.
+    /// Returns whether the server knows `node`, as a replica of `primary` if that is set.
+    ///
+    /// This asks `CLUSTER SLAVES`, whose reply does not grow with the cluster as that of `CLUSTER NODES` does. Without
+    /// a `primary`, it asks for the replicas of `node` itself, only to see whether the server rejects the ID as
+    /// unknown.
     pub async fn knows(&self, node: &NodeId, primary: Option<&NodeId>) -> Result<bool, NodesError> {
         let query = command(&["CLUSTER", "SLAVES", primary.unwrap_or(node).as_str()]);
         match self.pipeline(vec![query]).await?.remove(0) {
@@ -230,6 +239,7 @@ impl<'a> NodeClient<'a> {
                 Ok(primary.is_none() || lines.any(|line| line.starts_with(node.as_str())))
             }
             Err(refusal) if refusal.text().contains("Unknown node") => Ok(false),
+            // The command is denied, or the server lists the ID as a replica. The full output can still answer.
             Err(_) => {
                 let reading = self.read().await?;
                 Ok(reading.entry(node).is_some_and(|entry| primary.is_none_or(|primary| entry.follows(primary))))
@@ -243,7 +253,8 @@ impl<'a> NodeClient<'a> {
         Ok(replies.into_iter().next().and_then(serves))
     }
 
-    /// Reads the server's state.
+    /// Reads as much of the server's state as `depth` asks for. `Status` omits `CLUSTER NODES` and the addresses, and
+    /// `Views` omits most settings and the permissions. Stray keys are not counted here, but by `stray_keys`.
     pub async fn report(&self, depth: Depth) -> Result<Reading, NodesError> {
         let (text, mut facts) = match depth {
             Depth::Status => return Ok(Reading::default().with_facts(self.read_own_facts().await?)),
@@ -293,6 +304,7 @@ impl<'a> NodeClient<'a> {
         Ok((output, facts))
     }
 
+    /// Derives the server's facts and health from `INFO`, the given `settings` and the reply to `CLUSTER INFO`.
     async fn read_facts(
         &self,
         info: &str,
@@ -339,10 +351,12 @@ impl<'a> NodeClient<'a> {
             return Ok(0);
         }
         let reply = self.pipeline(vec![command(&["CONFIG", "GET", "min-slaves-to-write"])]).await?.pop();
+        // The setting is in effect, so it is at least 1 even if `CONFIG GET` is denied.
         Ok(reply.and_then(|reply| setting(&reply.ok()?)?.parse().ok()).unwrap_or(1))
     }
 
-    /// Returns why the server would not accept a new connection. A pooled connection outlasts a changed password.
+    /// Opens a new connection, and returns why the server rejects it, if it does. Queries on a pooled connection do not
+    /// show that: they still work after the password has changed or `maxclients` is reached.
     pub async fn find_connection_refusal(&self) -> Option<Diagnosis> {
         const ARGS: [&str; 2] = ["CLUSTER", "MYID"];
         let attempt = async {
@@ -381,6 +395,7 @@ impl<'a> NodeClient<'a> {
         commands.push(command(&["ACL", "USERS"]));
         commands.push(command(&["ACL", "WHOAMI"]));
         commands.push(command(&["CONFIG", "GET", "masterauth"]));
+        // The calls of `next` below must follow the order of the commands above.
         let mut replies = self.pipeline(commands).await?.into_iter();
         let mut next = || replies.next().expect("one reply per command");
         let nodes = self.cluster_reply(next(), &["CLUSTER", "NODES"])?;
@@ -428,6 +443,7 @@ impl<'a> NodeClient<'a> {
         let user = self.pipeline(vec![command(&["ACL", "WHOAMI"])]).await.ok()?.remove(0).ok()?;
         let dry_run = command(&[&["ACL", "DRYRUN", text(&user)?], words].concat());
         let reply = self.pipeline(vec![dry_run]).await.ok()?.remove(0).ok()?;
+        // `ACL DRYRUN` replies with `OK`, or with a sentence that explains the denial.
         Some(bytes(&reply).is_none_or(|result| result == b"OK"))
     }
 
@@ -442,7 +458,8 @@ impl<'a> NodeClient<'a> {
             dry_run
         });
         let replies = self.pipeline(commands.collect()).await?;
-        // Every call fails if the server has no ACL DRYRUN.
+        // The permissions are hidden if the server has no `ACL DRYRUN`, in which case every call fails, or denies it. A
+        // single other error only means that this server lacks that command.
         let is_hidden = replies.iter().all(Result::is_err)
             || replies.iter().any(|reply| reply.as_ref().is_err_and(ErrorReply::is_denied));
         let denied = facts::REQUIRED_COMMANDS.iter().zip(replies).filter(|(_, reply)| match reply {
@@ -519,6 +536,8 @@ fn classify(reply: &ErrorReply) -> fn(String) -> NodesError {
     }
 }
 
+/// Converts a connection error. `SteppedDown`, which means that this controller is no longer the leader, counts as
+/// transient.
 pub(super) fn to_nodes_error(error: &ConnectionError) -> NodesError {
     match error {
         ConnectionError::Timeout { .. } => NodesError::Unresponsive(error.to_string()),

@@ -48,6 +48,7 @@ fn too_many_clients(info: &Info<'_>) -> Option<Diagnosis> {
     (open >= limit).then(|| Condition::RefusingConnections.because(detail()))
 }
 
+/// Diagnoses a replica whose link is not up. A primary has no `master_link_status`.
 fn replication(info: &Info<'_>) -> Option<Diagnosis> {
     if info.get("master_link_status")? == "up" {
         return None;
@@ -70,6 +71,7 @@ fn out_of_memory(info: &Info<'_>) -> Option<Diagnosis> {
     let limit = info.number("maxmemory").filter(|limit| *limit > 0 && info.get("role") == Some("master"))?;
     let used = info.number("used_memory")?.saturating_sub(info.number("mem_not_counted_for_evict").unwrap_or(0));
     let policy = info.get("maxmemory_policy")?;
+    // A server that can evict keys still accepts writes at its limit. A `volatile` policy evicts only keys with a TTL.
     let has_expiring_keys = || info.numbered("db").any(|database| !database.contains(",expires=0"));
     let can_evict = policy.starts_with("allkeys") || policy.starts_with("volatile") && has_expiring_keys();
     let detail = || {
@@ -95,6 +97,8 @@ pub(super) fn complete(topology: &Topology, survey: &mut Survey) {
 /// Adds the lag or the problem of each replica of `shard`, if its primary is healthy enough to compare them with.
 fn compare_replicas(shard: &TopologyShard, survey: &mut Survey) {
     let Some(primary) = survey.report(&shard.primary.id).map(|report| &report.facts) else { return };
+    // An outage means that the server does not run commands, for example because it is loading. Its offset is then no
+    // reference, and neither is that of a primary that has been demoted.
     if primary.is_replica() || primary.outage().is_some() {
         return;
     }
@@ -102,7 +106,8 @@ fn compare_replicas(shard: &TopologyShard, survey: &mut Survey) {
     let stream = primary.replication_id.clone();
     let is_unlinked = |id: &NodeId| survey.report(id).is_some_and(|report| report.facts.is_unlinked_replica());
     let unlinked = shard.replicas.iter().filter(|replica| is_unlinked(&replica.id)).count();
-    // Until the primary has begun its snapshot, only the primary knows that a replica is waiting for one.
+    // Until the primary has begun its snapshot, a replica that waits for one only reports its link as down. The primary
+    // counts such replicas. If it counts as many as are unlinked, all of them are taken to be waiting.
     let are_waiting = primary.syncing_replicas >= unlinked;
     for replica in &shard.replicas {
         let Some(Ok(report)) = survey.nodes.get_mut(&replica.id).map(|node| &mut node.report) else { continue };
@@ -110,12 +115,14 @@ fn compare_replicas(shard: &TopologyShard, survey: &mut Survey) {
         let is_down = facts.diagnosis.as_ref().is_some_and(|known| known.condition == Condition::ReplicationDown);
         let is_available = facts.outage().is_none();
         match &mut facts.role {
+            // Offsets are comparable only under the same replication ID.
             ReplicationRole::Replica(link) if link.is_linked && facts.replication_id == stream => {
                 link.lag_bytes = offset.zip(facts.offset).map(|(written, applied)| written.saturating_sub(applied));
             }
             ReplicationRole::Replica(link) if link.is_linked => {
                 add_diagnosis(facts, Condition::ReplicationDown.because("it replicates another primary"));
             }
+            // This bypasses `add_diagnosis`, because it must replace the diagnosis with a less urgent one.
             ReplicationRole::Replica(_) if is_down && are_waiting => facts.diagnosis = Some(synchronizing("")),
             ReplicationRole::Primary | ReplicationRole::Unknown if is_available => {
                 add_diagnosis(facts, Condition::ReplicationDown.because("it runs as a primary"));
@@ -125,6 +132,7 @@ fn compare_replicas(shard: &TopologyShard, survey: &mut Survey) {
     }
 }
 
+/// Diagnoses a server that does not report the recorded `id`, or that shares it with a second server.
 fn identity(id: &NodeId, facts: &NodeFacts) -> Option<Diagnosis> {
     let detail = match (&facts.id, &facts.duplicate) {
         (Some(found), _) if found != id => format!("it reports node ID `{found}`, expected `{id}`"),

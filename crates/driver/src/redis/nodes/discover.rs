@@ -9,6 +9,9 @@
 //! 4. Merge the outputs into shards and a slot table, and add notes for the operator.
 //!
 //! The file also has the queries that identify a single server.
+//!
+//! A *reading* is one server's parsed `CLUSTER NODES` output, with facts from `INFO`. A server *knows* the nodes that
+//! this output lists. It has *no peers* if it lists only itself, as after `CLUSTER RESET` or the loss of `nodes.conf`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,6 +33,7 @@ use crate::redis::method;
 use crate::redis::tasks::list_running_tasks;
 use crate::redis::wait::{Interval, PollTimer};
 
+/// The most rounds that a discovery takes while the replies contradict each other.
 const ATTEMPTS_MAX: u32 = 8;
 const RETRY_DELAY: Interval = Interval::Fixed(Duration::from_millis(30));
 
@@ -37,6 +41,7 @@ const RETRY_DELAY: Interval = Interval::Fixed(Duration::from_millis(30));
 struct Round {
     /// The cluster, or why the replies do not describe one.
     discovery: Result<Discovery, String>,
+    /// The addresses of the primaries that have replied.
     primaries: Vec<Address>,
     /// Whether every node replied.
     is_complete: bool,
@@ -44,6 +49,7 @@ struct Round {
 
 /// A server that has replied.
 struct NodeStatus {
+    /// The address at which it has replied.
     at: Address,
     reading: Reading,
 }
@@ -66,13 +72,17 @@ pub(super) async fn discover(
     let round = loop {
         let round = read_cluster(servers, seed, other_seeds).await?;
         match round.discovery {
+            // `is_contested` means that the replies give some slot two owners.
             Ok(discovery) if !discovery.imported.is_contested => return Ok(discovery),
-            // The nodes reply at different times, so a slot that is changing hands can seem to have two owners.
+            // The nodes reply at different times, so a slot that is changing hands can seem to have two owners. Another
+            // round may resolve that. It is tried only if every node has replied.
             _ if round.is_complete && attempts < ATTEMPTS_MAX => attempts += 1,
             _ => break round,
         }
         timer.pause().await;
     };
+    // The replies still disagree. If another tool is migrating slots, that is the likely cause, and any result would
+    // soon be outdated. Otherwise a contested cluster is accepted, and drift detection reports its slots later.
     let discovery = match other_migrations::find(servers, None, &round.primaries).await.running.first() {
         Some(evidence) => Err(format!("{evidence}; wait until that migration ends, or stop it")),
         None => round.discovery,
@@ -80,12 +90,18 @@ pub(super) async fn discover(
     discovery.map_err(|reason| NodesError::Refused(format!("cannot adopt from {seed}: {reason}")))
 }
 
-/// Queries the nodes in `readings` that are not among those `asked`, and adds them to that set.
+/// Queries each node that one of `readings` lists, unless it is in `asked`, and adds it to `asked`. Returns the nodes
+/// that reply with the listed ID.
 async fn query_peers(servers: &Servers, readings: &[&Reading], asked: &mut BTreeSet<NodeId>) -> Vec<NodeStatus> {
     let mut queries = Vec::new();
     for node in readings.iter().flat_map(|reading| reading.entries()) {
         let Some(host) = &node.host else { continue };
-        if !node.is_in_handshake() && node.port > 0 && asked.insert(node.id.clone()) {
+        // A node in a handshake has a temporary ID, and port 0 stands for an unknown port.
+        if node.is_in_handshake() || node.port == 0 {
+            continue;
+        }
+        let is_new = asked.insert(node.id.clone());
+        if is_new {
             queries.push(query(servers, &node.id, Address { host: host.clone(), port: node.port }));
         }
     }
@@ -95,6 +111,7 @@ async fn query_peers(servers: &Servers, readings: &[&Reading], asked: &mut BTree
 
 /// Queries every node once, and merges the replies.
 async fn read_cluster(servers: &Servers, seed: &Address, other_seeds: &[Address]) -> Result<Round, NodesError> {
+    // Step 1: query the seed and its peers.
     let (text, facts) = servers.client(seed).status().await?;
     let reading = parse_own_view(servers, seed, &text, facts)?;
     let me = reading.own_entry().expect("`parse_own_view` checked the entry");
@@ -104,15 +121,22 @@ async fn read_cluster(servers: &Servers, seed: &Address, other_seeds: &[Address]
     // The peers that know the seed can name nodes that the seed has forgotten.
     let witnesses: Vec<&Reading> =
         replies.iter().map(|node| &node.reading).filter(|reading| reading.knows(&me.id)).collect();
+    // A seed that has no slots and that no peer knows is still joining, or was removed. Its peers are then not taken
+    // for its cluster.
     let is_seed_outside = witnesses.is_empty() && !me.has_slots();
     let forgotten = query_peers(servers, &witnesses, &mut asked).await;
     replies.extend(forgotten);
+    // `asked` includes the seed, and `replies` does not.
     let is_complete = replies.len() + 1 == asked.len();
 
+    // Step 2: keep the members in `statuses`. `displaced` collects the servers that seem to have lost an earlier role.
+    // The caller can make such a server a replica again, instead of taking it for a spare.
     let (mut statuses, separated): (Vec<_>, Vec<_>) =
         replies.into_iter().partition(|node| !is_seed_outside && shares_cluster(&node.reading, &reading));
     let mut displaced = check_separated(seed, &separated)?;
 
+    // Step 3: find missing nodes. `located` gives the merge their true addresses. The seed can be one of them, but it
+    // joins `statuses` only below.
     let mut located = Vec::new();
     for (text, node) in locate(servers, &reading, &statuses, other_seeds).await? {
         located.push(Located { address: node.at.clone(), text });
@@ -126,10 +150,12 @@ async fn read_cluster(servers: &Servers, seed: &Address, other_seeds: &[Address]
         statuses.push(node);
     }
 
+    // Step 4: merge the outputs.
     let others: Vec<_> = statuses.iter().map(|node| node.reading.raw_view()).collect();
     let adopted = cluster_nodes::adopt_running(&text, Some(&seed.host), &others, &located);
     statuses.insert(0, NodeStatus { at: seed.clone(), reading });
     let running = statuses.iter().filter_map(NodeStatus::id).chain(&displaced).cloned().collect();
+    // A server that has keys, but neither owns nor imports a slot, also shows signs of an earlier role.
     for node in &statuses {
         let Some(entry) = node.reading.own_entry() else { continue };
         if node.reading.facts.may_hold_keys() && !entry.has_slots() && entry.open.is_empty() {
@@ -160,8 +186,11 @@ fn shares_cluster(node: &Reading, seed: &Reading) -> bool {
     node.entries().any(|peer| !peer.myself && seed.knows(&peer.id))
 }
 
-/// Checks the servers that are listed in the cluster of `seed`, but do not know it. Returns those that know no node at
-/// all. Fails if any other owns slots, because it is then unclear which of two clusters is meant.
+/// Checks the servers that were listed as peers, but do not share a cluster with `seed`. Returns the IDs of those that
+/// have no peers at all. The others belong to another cluster and are ignored.
+///
+/// # Errors
+/// Fails if one of those others owns slots, because it is then unclear which of the two clusters the user means.
 fn check_separated(seed: &Address, separated: &[NodeStatus]) -> Result<BTreeSet<NodeId>, NodesError> {
     let mut isolated = BTreeSet::new();
     for NodeStatus { at, reading } in separated {
@@ -179,17 +208,24 @@ fn check_separated(seed: &Address, separated: &[NodeStatus]) -> Result<BTreeSet<
 
 /// Finds the half-moved slots whose keys cannot return, because their target has a newer data format. Returns each
 /// target with such slots.
+///
+/// A repair normally returns the keys of a half-moved slot to its source. That is impossible if, for example, a move
+/// from an older to a newer Redis was interrupted, so [`record_move`] lets the repair finish the move instead.
 async fn find_one_way_moves<'a>(servers: &Servers, primaries: &'a [NodeStatus]) -> Vec<(&'a NodeStatus, SlotSet)> {
     let has_open_slots = |node: &&NodeStatus| node.reading.has_open_slots();
     let involved: Vec<&NodeStatus> = primaries.iter().filter(has_open_slots).collect();
     let mut moves = Vec::new();
     for source in &involved {
         let open = source.reading.open_slots();
-        // After an interrupted `MIGRATE`, the source names a third node, so only the target's flag shows the route.
+        // Ignore the node that the source's `MIGRATING` flag names. After an interrupted `MIGRATE`, the driver points
+        // that flag at a third node on purpose, so only the target's `IMPORTING` flag shows the route.
         let migrating: Vec<Slot> =
             open.filter(|open| matches!(open.flag, Flag::Migrating(_))).map(|open| open.slot).collect();
         for target in &involved {
-            let is_imported = |slot: &Slot| matches!(target.reading.flag(*slot), Some(Flag::Importing(from)) if source.id() == Some(from));
+            let is_imported = |slot: &Slot| match target.reading.flag(*slot) {
+                Some(Flag::Importing(from)) => source.id() == Some(from),
+                _ => false,
+            };
             let slots: SlotSet = migrating.iter().copied().filter(is_imported).collect();
             if !slots.is_empty() && method::is_one_way(&servers.links, &source.at, &target.at).await {
                 moves.push((*target, slots));
@@ -218,6 +254,8 @@ async fn find_forgotten_replicas(servers: &Servers, reached: &[&Reading]) -> Vec
     let mut found: Vec<(Vec<u8>, NodeStatus)> = Vec::new();
     for reading in reached {
         let Some(primary) = reading.own_id() else { continue };
+        // `downstream` has the addresses of the replicas that `INFO replication` shows as connected. They need a query
+        // only if there are more of them than `CLUSTER NODES` lists.
         let known = reading.replicas_of(primary).filter(|node| node.is_healthy());
         if reading.facts.downstream.len() <= known.count() {
             continue;
@@ -258,6 +296,7 @@ async fn locate(
             missing.insert(&peer.id);
         }
     }
+    // A seed that has no reachable peer is never taken for the whole cluster, because all nodes may have moved.
     let is_covered = list_assigned(reading).len() == SLOT_COUNT;
     let is_whole = missing.is_empty() && is_covered && !reached.is_empty();
     if is_whole || addresses.is_empty() {
@@ -275,6 +314,7 @@ async fn locate(
     let replies: Vec<_> = stream::iter(queries).buffered(CONCURRENCY).collect().await;
     let mut located: Vec<(Vec<u8>, NodeStatus)> = Vec::new();
     for (text, node) in replies.into_iter().flatten() {
+        // Two of the addresses can lead to the same server.
         let Some(id) = node.id() else { continue };
         if located.iter().any(|(_, other)| other.id() == Some(id)) {
             continue;
@@ -283,9 +323,12 @@ async fn locate(
         let is_wanted = missing.contains(id) || is_forgotten_owner;
         let was_reset = node.reading.has_no_peers() && !node.reading.has_slots();
         let is_restored = is_forgotten_owner && node.reading.owns_slots_alone();
+        // The ID alone does not prove membership, because a node keeps it in another cluster. The server must also know
+        // the seed, or be in no cluster at all.
         if is_wanted && (was_reset || node.reading.knows(&me.id)) {
             located.push((text, node));
         } else if is_restored && !is_covered && !may_have_new_id(reading, &node.reading) {
+            // A restored server knows nobody, so the only evidence is that it fills a gap in the slot table.
             check_disjoint(&node, reading)?;
             for (_, other) in &located {
                 check_disjoint(&node, &other.reading)?;
@@ -296,7 +339,9 @@ async fn locate(
     Ok(located)
 }
 
-/// Returns whether a server without peers may be a node that `reading` lists without an address. A repair takes it in.
+/// Returns whether `server`, which has no peers, may be a member that has lost its `nodes.conf` and thus its ID. The
+/// seed's `reading` then flags the old ID as `noaddr`, and still has an owner for slots that `server` claims. Discovery
+/// leaves such a server out instead of failing on the shared slots, because a repair can take it in later.
 fn may_have_new_id(reading: &Reading, server: &Reading) -> bool {
     reading.entries().any(|node| node.health == FlagHealth::Addressless)
         && list_assigned(server).iter().any(|slot| reading.owner(slot).is_some())
@@ -314,6 +359,7 @@ fn check_disjoint(restored: &NodeStatus, reading: &Reading) -> Result<(), NodesE
     )))
 }
 
+/// Returns the slots for which `reading` lists any owner.
 fn list_assigned(reading: &Reading) -> SlotSet {
     reading.entries().flat_map(NodeEntry::slots).collect()
 }
@@ -405,6 +451,7 @@ async fn query(servers: &Servers, id: &NodeId, at: Address) -> Option<NodeStatus
     (node.id() == Some(id)).then_some(node)
 }
 
+/// Returns the raw `CLUSTER NODES` output and the status of the server at `at`, or `None` if the query fails.
 async fn read_status(servers: &Servers, at: Address) -> Option<(Vec<u8>, NodeStatus)> {
     let server = servers.client(&at);
     let (text, facts) = server.status().await.ok()?;

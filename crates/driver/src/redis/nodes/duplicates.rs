@@ -31,6 +31,8 @@ pub(super) async fn find(
     let suspects = other_addresses(topology, survey).into_iter().filter(|(id, _)| !known.contains_key(id));
     let suspects: Vec<(NodeId, Address)> = suspects.take(SUSPECTS_MAX).collect();
     let checks = known.into_iter().chain(suspects).map(|(id, address)| async move {
+        // Each `?` below ends the check of this address without a result: one of the two servers did not reply, or the
+        // recorded address has another node.
         let original = &survey.report(&id).filter(|report| report.facts.id.as_ref() == Some(&id))?.facts;
         let server = servers.client(&address).with_timeout(QUERY_TIMEOUT);
         let other = timeout(QUERY_TIMEOUT, server.report(Depth::Status)).await.ok()?.ok()?.facts;
@@ -53,6 +55,7 @@ fn other_addresses(topology: &Topology, survey: &Survey) -> BTreeMap<NodeId, Add
         let report = survey.report(&entry.id)?;
         let me = report.own_entry()?;
         let host = entry.host.as_ref()?;
+        // `me` is the node's own line in `CLUSTER NODES`, and `hosts` has its announced and its cluster bus addresses.
         let is_own_host = me.host.as_ref() == Some(host) || report.facts.endpoints.as_ref()?.hosts.contains(host);
         (!is_own_host || entry.port != me.port)
             .then(|| (entry.id.clone(), Address { host: host.clone(), port: entry.port }))

@@ -41,6 +41,8 @@ pub(super) fn parse(
     let announces_port = ["port", "tls-port", "client-port", "client-tls-port"]
         .iter()
         .any(|name| setting(&format!("cluster-announce-{name}")).is_some_and(|value| value != "0"));
+    // The address for clients takes the first host that is set: the name, the IP address for clients, that for the bus,
+    // or the one that the controller uses. It stays unknown if the settings could not be read.
     let preferred = (!settings.is_empty()).then(|| Address {
         host: name.as_ref().or(client_host.as_ref()).or(bus_host.as_ref()).unwrap_or(&address.host).clone(),
         port: if announces_port { port } else { address.port },
@@ -74,9 +76,11 @@ impl Servers {
         let mut timer = PollTimer::start(MEET_INTERVAL);
         loop {
             let survey = self.survey_cluster(topology, Depth::Views).await;
+            // `misaddressed` maps each node to the peers that have a broken link and an outdated address for it.
             match misaddressed(topology, &survey).get(node) {
                 Some(peers) => self.send_meet(guard, &survey, node, peers).await?,
                 None if survey.report(node).is_some_and(|report| has_expected_id(node, report)) => return Ok(()),
+                // The node itself has not replied, so nothing is known about its address yet.
                 None => {}
             }
             if timer.has_lasted(MEET_TIMEOUT) {
@@ -89,8 +93,12 @@ impl Servers {
         }
     }
 
-    /// Makes `node` replace its stalled bus link to `peer`, whose reply on the new link has its slots. Errors are
-    /// ignored, because the old link recovers too.
+    /// Makes `node` replace its cluster bus link to `peer`. A migration calls this if `node` does not learn of the
+    /// slots that `peer` has taken, although it lists the link as connected. The reply of `peer` on the new link has
+    /// its slots.
+    ///
+    /// This only saves time, because the old link recovers too. It therefore ignores errors, and does nothing unless
+    /// both nodes reply as members of the cluster.
     pub(in crate::redis) async fn renew_link(
         &self,
         guard: &LeaseGuard,
@@ -111,6 +119,8 @@ impl Servers {
 
     /// Asks peers to `CLUSTER MEET` a node at its current address. A peer that already knows the node updates its
     /// address after the handshake.
+    ///
+    /// Skips the nodes that did not reply in `survey`. Callers that need the result take another survey and try again.
     pub(super) async fn send_meet(
         &self,
         guard: &LeaseGuard,

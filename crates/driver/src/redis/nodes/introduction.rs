@@ -9,6 +9,9 @@
 //! A *survey* reads `CLUSTER NODES` from every node, so its cost grows with the square of the cluster's size. The polls
 //! therefore ask only about the new server, and only the members that have not heard of it. One survey confirms the
 //! result.
+//!
+//! A *member* is a recorded node that replies with its ID and still knows the cluster. A node is *lost* if an operator
+//! has declared that it will not return.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,12 +33,15 @@ use crate::redis::wait::{Interval, PollTimer};
 pub(super) const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) const POLL_INTERVAL: Interval =
     Interval::Growing { divisor: 8, min: Duration::from_millis(100), max: Duration::from_secs(1) };
+/// The least time between two `CLUSTER MEET` commands for the same member.
 const MEET_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// A member that is pending for this long may have failed, or changed its role or its slots.
+/// How often the members that hold up the join are read again. They may have failed, or changed their role or slots.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(6);
 
+/// The join of one server.
 pub(super) struct Introduction<'a> {
     pub servers: &'a Servers,
+    /// Confirms before each command that this controller is still the leader.
     pub guard: &'a LeaseGuard,
     /// The cluster without the candidate.
     pub topology: &'a Topology,
@@ -59,7 +65,8 @@ impl Introduction<'_> {
             }
         }
         self.meet_members(survey).await?;
-        // This finds the servers that have joined meanwhile, and the handshakes that remain.
+        // Survey again and repeat, because the first round worked from an old survey. The new one also shows the
+        // handshakes that remain.
         *survey = servers.survey_cluster(planned, Depth::Views).await;
         self.meet_members(survey).await?;
         self.wait_for_handshakes(survey).await?;
@@ -69,6 +76,7 @@ impl Introduction<'_> {
         }
     }
 
+    /// Returns the members other than the candidate.
     fn list_peers<'s>(&self, survey: &'s Survey) -> Vec<(&'s NodeId, &'s Reading)> {
         let mut peers = members(self.topology, survey);
         peers.retain(|(id, _)| **id != self.candidate.id);
@@ -87,6 +95,8 @@ impl Introduction<'_> {
     async fn meet_members(&self, survey: &mut Survey) -> Result<(), NodesError> {
         let Self { servers, guard, topology, candidate, .. } = *self;
         let is_primary = |id: &NodeId| live_shards(topology).any(|shard| shard.primary.id == *id);
+        // `unaware` has the members that do not list the server yet. `pending` below adds those whose role and slots
+        // the server has not learned.
         let mut unaware = Vec::new();
         for (id, report) in self.list_peers(survey) {
             if !report.knows(&candidate.id) {
@@ -125,6 +135,8 @@ impl Introduction<'_> {
             let mut due = if is_trial { vec![first.clone()] } else { pending.clone() };
             due.retain(|id| met_at.get(id).is_none_or(|at| at.elapsed() >= MEET_RETRY_INTERVAL));
             if !due.is_empty() {
+                // Apart from the trial, a failed `MEET` is repeated later. A lost lease must still end the join at
+                // once.
                 let result = servers.meet(guard, self.arrange(survey, &reading, &due).await?).await;
                 guard.confirm().await?;
                 if is_trial {
@@ -157,6 +169,8 @@ impl Introduction<'_> {
         // A server lists itself with the IP address at which a peer has reached it, and the ports that it announces.
         let me = reading.own_entry();
         let mut linked = None;
+        // The controller may reach the server through loopback, as with a published port. If a peer has met the server,
+        // the address in its own line is a better hint for `find_ip`, which chooses the address for peers.
         if link.ip().to_canonical().is_loopback() && reading.node_count() > 1 {
             linked = me.and_then(|me| me.host.as_ref()?.as_str().parse().ok());
         }
@@ -212,8 +226,10 @@ impl Introduction<'_> {
         let mut announced_at = None::<Instant>;
         loop {
             let reading = server.read().await?;
+            // Each round either sends `CLUSTER REPLICATE` (in the `else` branch), or spreads the news of the new role.
             if reading.follows(primary) {
                 let answers = servers.ask_about((survey, &unaware), &candidate.id, Some(primary)).await;
+                // A member that does not reply is dropped too, so that it cannot hold up the join.
                 unaware.retain(|id| answers.get(id) == Some(&false));
                 if unaware.is_empty() {
                     return server.status_after_handshakes().await.map(drop);
@@ -224,6 +240,8 @@ impl Introduction<'_> {
                     announced_at = Some(Instant::now());
                 }
             } else {
+                // The server replicates another node. `CLUSTER REPLICATE` would erase its keys, which may be the last
+                // copy of that node's data.
                 if !reading.has_primary_role() {
                     let latest = servers.survey_cluster(topology, Depth::Views).await;
                     check_last_copy(&latest, &candidate.address, &reading)?;
@@ -254,6 +272,9 @@ fn has_learned(reading: &Reading, peer: &Reading) -> bool {
 }
 
 /// Returns whether `reading` shows a handshake in which `node` takes part.
+///
+/// A handshake has a temporary ID, so it is matched by address. In the reading of `node` itself, every handshake
+/// counts.
 pub(super) fn is_meeting(reading: &Reading, node: &NodeId) -> bool {
     let Some(known) = reading.entry(node) else { return false };
     let mut handshakes = reading.entries().filter(|entry| entry.is_in_handshake());

@@ -62,6 +62,9 @@ pub(super) async fn inspect(
 }
 
 /// Refuses a server that has the ID of a member and is not that member's process.
+///
+/// A server that was made from a member's disk image has its node ID, but another run ID. If the member does not reply
+/// at its recorded address, nothing shows a duplicate, and the server may be the member at a new address.
 pub(super) async fn check_duplicate(
     servers: &Servers,
     topology: &Topology,
@@ -194,6 +197,7 @@ pub(super) async fn check(
 ) -> Result<Candidate, NodesError> {
     let address = address_of(planned, id)?;
     let reading = servers.client(&address).status_after_handshakes().await?;
+    // The server may already know the members and the other new servers, because an earlier attempt introduced it.
     let known: BTreeSet<&NodeId> = nodes_of(topology).map(|(id, _)| id).collect();
     let newcomers = nodes_of(planned).map(|(id, _)| id.clone()).collect();
     let (found, _) = check_candidate(&address, &reading, &known, &newcomers)?;
@@ -202,6 +206,7 @@ pub(super) async fn check(
             "{address} cannot join: it reports node ID {found}, but was added as {id}; remove it and add it again"
         )));
     }
+    // `shard` is `None` if the server joins as a primary.
     let shard = planned.shards.iter().find(|shard| shard.replicas.iter().any(|replica| replica.id == *id));
     if let (None, Some(primary)) = (shard, reading.followed_primary()) {
         return Err(NodesError::Refused(format!(
@@ -220,6 +225,7 @@ pub(super) async fn check(
         peers.extend(live_shards(planned).next().map(|shard| Address::from(&shard.primary)));
     }
     let primary = shard.map(|shard| Address::from(&shard.primary));
+    // The outer error is a failed connection, and the inner one an incompatibility.
     let compatible = method::check_join(&servers.links, &address, &peers, primary.as_ref()).await;
     let compatible = compatible.map_err(|error| to_nodes_error(&error))?;
     compatible.map_err(|reason| NodesError::Refused(format!("{address} cannot join: {reason}")))?;
@@ -227,10 +233,15 @@ pub(super) async fn check(
 }
 
 /// What the members of a cluster know about a node that is not in its topology.
+///
+/// After a failed join, this tells the action how far the join has come. The variants are in ascending order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::redis) enum Standing {
+    /// No member lists the node.
     Unknown,
+    /// A member lists it without slots.
     Known,
+    /// A member lists it with slots, for example because the new replica has replaced its primary.
     OwnsSlots,
 }
 
@@ -270,6 +281,9 @@ impl Servers {
 
     /// Introduces a server to the cluster, and makes it a replica if `replica_of` is set. It also meets those nodes of
     /// `planned` that are joining at the same time.
+    ///
+    /// Unlike [`Self::join`], this does not check that the server is empty. Repairs use it for servers that keep their
+    /// keys.
     pub(in crate::redis) async fn admit(
         &self,
         guard: &LeaseGuard,
@@ -309,6 +323,7 @@ impl Servers {
         let address = Address::from(&shard.primary);
         let mut timer = PollTimer::start(POLL_INTERVAL);
         let mut facts = self.client(&address).report(Depth::Status).await?.facts;
+        // Without `min-replicas-to-write`, the primary got the functions when it joined.
         if facts.min_replicas == 0 {
             return Ok(());
         }
@@ -318,7 +333,8 @@ impl Servers {
         if (linked.count() as u64) < facts.min_replicas {
             return Ok(());
         }
-        // The primary counts a replica only after its first acknowledgement, up to a second later.
+        // The primary counts a replica only after its first acknowledgement, up to a second later. Until then, its
+        // diagnosis says that it refuses writes. After the timeout, the copy itself reports the error.
         while facts.diagnosis.is_some() && !timer.has_lasted(JOIN_TIMEOUT) {
             timer.pause().await;
             facts = self.client(&address).report(Depth::Status).await?.facts;
@@ -328,13 +344,14 @@ impl Servers {
 }
 
 /// Waits for `cluster_state:ok` on a new node, because a new primary replies `CLUSTERDOWN` for a few seconds. Succeeds
-/// if the rest of the cluster is also down.
+/// if the rest of the cluster is also down, which the join cannot change. `recent` is the survey of the introduction.
 async fn wait_until_serving(
     servers: &Servers,
     topology: &Topology,
     recent: &Survey,
     address: &Address,
 ) -> Result<(), NodesError> {
+    // The cluster counts as down if no recorded member replies, or if one reports `cluster_state:fail`.
     let is_down = |survey: &Survey| {
         let others = members(topology, survey);
         let mut others = others.iter().filter(|(id, _)| topology.nodes().any(|node| node.id == **id)).peekable();

@@ -36,7 +36,9 @@ for at = 1, #ARGV, 2 do
   for slot = tonumber(ARGV[at]), tonumber(ARGV[at + 1]) do keys = keys + redis.call('CLUSTER', 'COUNTKEYSINSLOT', slot) end
 end
 return {keys, read('keyspace', 'db0:keys=(%d+)'), read('persistence', 'last_save:(%d+)')}";
+/// This keeps one script to about a millisecond.
 const SLOTS_PER_SCRIPT: usize = 384;
+/// How often [`subtract_at_once`] sends its pipeline before it gives up.
 const SNAPSHOT_ATTEMPTS_MAX: usize = 5;
 /// Parts of the names of the commands that can leave a key in a foreign slot.
 const DISPLACING_COMMANDS: [&str; 5] = ["asking", "setslot", "delslots", "flushslots", "debug"];
@@ -73,6 +75,8 @@ struct Step {
 
 impl Servers {
     /// Returns the number of keys in the `foreign` slots, or `None` if the server does not tell.
+    ///
+    /// Only [`Depth::ChangedKeys`], which the leader's polls use, accepts an earlier count.
     pub(super) async fn count_keys(&self, node: &NodeSurvey, foreign: &SlotSet, depth: Depth) -> Option<u64> {
         let facts = &node.report.as_ref().ok()?.facts;
         let queries = vec![command(&["CLUSTER", "INFO"]), command(&["INFO", "commandstats"])];
@@ -92,13 +96,15 @@ impl Servers {
         // Only Redis 8.4 and later have this field. They report no keys for a slot that they do not own.
         let running_trims = field(cluster_info.unwrap_or_default(), "cluster_slot_migration_active_trim_running");
         let own: Vec<Slot> = Slot::all().filter(|slot| !foreign.contains(*slot)).collect();
+        // A server that has not replied in time gets no further queries.
         let keys = match subtract_in_steps(&link, &own).await {
             Some(keys) => keys,
             None if link.has_timed_out() => return None,
             None if running_trims.is_some() => subtract_at_once(&link, &own).await?,
             None => self.add_up(&link, &node.address, foreign).await?,
         };
-        // An atomic migration keeps keys in foreign slots: on its target before the hand-over, and on its source after.
+        // An atomic migration keeps keys in foreign slots: on its target before the hand-over, and on its source until
+        // it has deleted (*trimmed*) them. Those are no stray keys, so report none, and do not remember this count.
         let is_trimming = running_trims.is_some_and(|count| count != "0");
         if keys > 0 && (is_trimming || !list_running_tasks(&link, QUERY_TIMEOUT).await.ok()?.is_empty()) {
             return Some(0);
@@ -123,6 +129,7 @@ impl Servers {
         let mut keys = 0_u64;
         for chunk in slots.chunks(SLOTS_PER_SCRIPT) {
             let Some(step) = run_script(link, chunk).await else {
+                // The script was rejected, so count with plain commands. A total that omits slots would be too low.
                 let stats = slot_stats(&self.client(address), &slots).await.ok()?;
                 return (stats.len() == slots.len()).then(|| stats.values().map(|slot| slot.keys).sum());
             };
@@ -172,7 +179,8 @@ async fn subtract_in_steps(link: &Connection, own: &[Slot]) -> Option<u64> {
 /// without interruption, which the totals at both of its ends confirm.
 async fn subtract_at_once(link: &Connection, own: &[Slot]) -> Option<u64> {
     let parse_total = |reply: &Reply| Some(databases(text(reply.as_ref().ok()?)?).get(&0).copied().unwrap_or(0));
-    // The statistics omit the slots that the server is importing.
+    // The statistics omit the slots that the server is importing. The first attempt finds out which those are, and the
+    // next one counts them with `COUNTKEYSINSLOT` in the same pipeline.
     let mut omitted: Vec<Slot> = Vec::new();
     for _ in 0..SNAPSHOT_ATTEMPTS_MAX {
         let total = command(&["INFO", "keyspace"]);
@@ -187,7 +195,8 @@ async fn subtract_at_once(link: &Connection, own: &[Slot]) -> Option<u64> {
             keys.insert(slot.get(), number(count.as_ref().ok()?)?);
         }
         omitted.extend(own.iter().filter(|slot| !keys.contains_key(&slot.get())));
-        if omitted.len() == counts.len() && parse_total(before) == parse_total(after) {
+        let has_all_slots = omitted.len() == counts.len();
+        if has_all_slots && parse_total(before) == parse_total(after) {
             return own.iter().try_fold(parse_total(before)?, |rest, slot| rest.checked_sub(keys[&slot.get()]));
         }
     }

@@ -8,6 +8,10 @@
 //!
 //! The *topology* has the recorded nodes, and a *survey* has the reply (*report*) of each. A node is *lost* if an
 //! operator has declared that it will not return.
+//!
+//! A *member* is a recorded node that replies with its ID and still knows the cluster. `has_expected_id(id, report)`
+//! says that the report comes from node `id`, and not from another server at its address or from the node after its
+//! reset. The `guard` confirms before each command that this controller is still the leader.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -42,6 +46,7 @@ pub(in crate::redis) struct Removal<'a> {
     guard: &'a LeaseGuard,
     topology: &'a Topology,
     id: &'a NodeId,
+    /// The survey from before the reset.
     survey: Survey,
     warnings: Vec<String>,
 }
@@ -52,12 +57,15 @@ impl Removal<'_> {
         forget_everywhere(self.servers, self.guard, self.topology, &self.survey, self.id).await
     }
 
-    /// Removes the server again until it is in the cluster under no ID. Returns warnings for the operator.
+    /// Checks that the reset server has stayed out of the cluster, and removes it again if not. Call this after
+    /// [`Self::forget`]. Returns warnings for the operator.
     ///
-    /// A handshake accepts whichever server has the address, and the ban of `CLUSTER FORGET` covers only the old ID.
-    /// Valkey 9 starts handshakes by itself when only one of two nodes knows the other.
+    /// A peer may begin a handshake with the node's address just as the node is reset. Valkey 9 does so by itself when
+    /// only one of two nodes knows the other. The handshake then adds the server under its new ID, which the ban of
+    /// `CLUSTER FORGET` does not cover.
     pub(in crate::redis) async fn confirm(self) -> Result<Vec<String>, NodesError> {
         let Self { servers, guard, topology, id, .. } = self;
+        // A node that did not reply with its ID was not reset by this removal.
         let Some(before) = self.survey.report(id).filter(|report| has_expected_id(id, report)) else {
             return Ok(self.warnings);
         };
@@ -75,6 +83,7 @@ impl Removal<'_> {
             if entries.is_empty() && !knows_member && !is_meeting {
                 break;
             }
+            // A server that has gained slots or a primary is in use again, and another reset could lose data.
             let is_unused = server.has_primary_role() && !server.has_slots();
             if !is_unused || timer.has_lasted(FORGET_TIMEOUT) {
                 return Err(NodesError::Refused(format!("{address} has met the cluster again since its reset")));
@@ -92,7 +101,8 @@ impl Removal<'_> {
         Ok(self.warnings)
     }
 
-    /// Returns what the members in `survey` list at the addresses that the node had.
+    /// Returns what the members in `survey` list at the addresses that the node had. Leaves out other recorded nodes,
+    /// which may have taken over such an address.
     fn list_entries_at_address<'s>(&self, survey: &'s Survey) -> Vec<&'s NodeEntry> {
         let former = self.survey.reports().filter_map(|(_, report)| report.entry(self.id));
         let addresses: BTreeSet<_> = former.filter_map(|entry| Some((entry.host.as_ref()?, entry.port))).collect();
@@ -165,6 +175,8 @@ async fn wait_until_removable(servers: &Servers, topology: &Topology, id: &NodeI
     loop {
         let mut survey = servers.survey_cluster(topology, Depth::Views).await;
         check_still_lost(topology, &survey, id)?;
+        // There are two deadlines. `GOSSIP_TIMEOUT` applies in general. The longer `OWNER_TIMEOUT` applies only while
+        // the check fails and some node is *lagging*, which means that it may not have heard the latest news.
         let is_late = timer.has_lasted(GOSSIP_TIMEOUT);
         let mut lagging = list_lagging(&survey, id);
         let result = check(topology, &survey, id);
@@ -173,6 +185,7 @@ async fn wait_until_removable(servers: &Servers, topology: &Topology, id: &NodeI
             Ok(()) => !lagging.is_empty() && !is_late,
             // Gossip may still resolve the objection, especially while a node is known to lag.
             Err(NodesError::Refused(_)) => !is_late || !lagging.is_empty() && !timer.has_lasted(OWNER_TIMEOUT),
+            // Another node is unreachable, which gossip cannot resolve.
             Err(_) => false,
         };
         if !keeps_waiting {
@@ -191,12 +204,14 @@ async fn wait_until_removable(servers: &Servers, topology: &Topology, id: &NodeI
 /// Fails if the node is marked as lost but has returned. The reviewers have not agreed to erase a working copy.
 fn check_still_lost(topology: &Topology, survey: &Survey, id: &NodeId) -> Result<(), NodesError> {
     match topology.nodes().find(|node| node.id == *id) {
+        // `runs` also counts a node that does not reply to the controller, but to which a peer has a link.
         Some(node) if node.state == NodeState::Lost && runs(topology, survey)(id) => {
             let reason = format!(
                 "{node} is marked as lost but is running, so it was not removed; to keep it, abort the rollout, and \
                  undrain the node if it is still listed as lost; to remove it, stop it and continue the rollout"
             );
-            // Until the node timeout has passed, each attempt of a peer to reconnect looks like a link for a moment.
+            // A peer's link alone is weak evidence, so that error is transient. Until the node timeout has passed, each
+            // attempt of a peer to reconnect to a dead node looks like a link for a moment.
             let has_replied = survey.report(id).is_some();
             Err(if has_replied { NodesError::Refused(reason) } else { NodesError::Unavailable(reason) })
         }
@@ -217,6 +232,10 @@ pub(super) fn list_lagging(survey: &Survey, id: &NodeId) -> Vec<NodeId> {
 
 /// Returns `survey` as it will be once every node has heard of the latest changes of roles, other than that of
 /// `except`.
+///
+/// Each report gets the role that a node states for itself. A peer that has yet to hear of a promotion then does not
+/// make a check fail. The exception is the node that leaves: what its peers believe about it decides whether they can
+/// forget it.
 pub(super) fn anticipate_gossip(survey: &Survey, except: Option<&NodeId>) -> Survey {
     let mut settled = survey.clone();
     let reports = settled.nodes.values_mut().filter_map(|node| node.report.as_mut().ok());
@@ -268,6 +287,8 @@ impl Servers {
         id: &NodeId,
     ) -> Result<(), NodesError> {
         let survey = self.survey_cluster(topology, Depth::Views).await;
+        // If no node knows the ID, an earlier attempt has finished. Otherwise the repair must still be advisable, as it
+        // was when it was planned. A node is in use if another replicates it or has a slot open with it.
         let is_known = survey.reports().any(|(node, report)| has_expected_id(node, report) && report.knows(id));
         let is_in_use = survey.reports().any(|(_, report)| report.depends_on(id));
         if is_in_use || is_known && !node_repairs(topology, &survey).contains(&(NodeRepair::Forget, id.clone())) {
@@ -358,6 +379,7 @@ pub(super) fn check_after(
     if in_cluster && let Some(report) = survey.report(id) {
         check_last_copy(survey, address, report)?;
     }
+    // The view of every node counts, because each of them must be able to forget the node.
     for (reporter, report) in survey.reports() {
         // Ignore another server at a node's address, and the node's own view if it has joined another cluster.
         if !has_expected_id(reporter, report) || reporter == id && !in_cluster {
@@ -405,6 +427,7 @@ fn find_slot_open_with(report: &Reading, id: &NodeId) -> Option<Slot> {
     }
     for open in report.open_slots() {
         let (Flag::Importing(other) | Flag::Migrating(other)) = &open.flag;
+        // In the node's own report, every open slot involves it.
         if has_expected_id(id, report) || other == id {
             return Some(open.slot);
         }

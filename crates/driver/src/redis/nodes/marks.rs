@@ -10,6 +10,10 @@
 //! The script cache is the only store that needs no key and outlasts a connection. A single script cannot be deleted,
 //! so each mark is a counter: scripts 1 to N exist, and N selects the state. To change the state, a writer loads more
 //! scripts.
+//!
+//! The counter starts at 0, which means no mark, and only rises. A resize mark takes it modulo 5 (see [`STATES`]), the
+//! mark for replica migration is set while it is odd, and a removal mark is 1. A *holder* is a server that stores a
+//! mark.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,15 +30,18 @@ use crate::redis::conn::error::ConnectionError;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, list, number};
 
-/// The states of a resize mark. Its counter selects one, modulo their number.
+/// The states of a resize mark. Its counter selects one, modulo their number. Counters on running servers depend on
+/// this order. A [`Resize`] says whether the shard gains or releases slots, and how many.
 const STATES: [Option<Resize>; 5] =
     [None, Some(Resize::Growing), Some(Resize::Shrinking), Some(Resize::Inheriting), Some(Resize::Replacing)];
 /// The number of other primaries that hold a shard's mark, because a restart empties the script cache.
 const OTHER_HOLDERS: usize = 2;
+/// How many scripts one `SCRIPT EXISTS` asks for.
 const SCRIPTS_PER_QUERY: usize = 12;
 /// Ends the queries to a server that claims to have every script.
 const COUNTER_MAX: usize = 12_000;
 const CONCURRENT_SHARDS: usize = 16;
+/// The topics of two marks, which appear in their scripts. That of the third is the name of the setting.
 const RESIZE: &str = "scope";
 const REMOVAL: &str = "removal";
 
@@ -117,6 +124,7 @@ async fn read_shard(
     Ok(STATES[counter % STATES.len()].map(|resize| (shard.id.clone(), resize)))
 }
 
+/// Raises the resize counter of `node` on all `holders` to the next value that selects `state`.
 async fn write_node(
     servers: &Servers,
     holders: BTreeSet<Address>,
@@ -127,6 +135,8 @@ async fn write_node(
     while STATES[counter % STATES.len()] != state {
         counter += 1;
     }
+    // There is no mark and none is wanted. Any other counter is written even if it is unchanged, which restores it on
+    // holders that have restarted.
     if counter == 0 {
         return Ok(());
     }
@@ -145,6 +155,7 @@ fn list_holders(topology: &Topology, shard: &TopologyShard) -> BTreeSet<Address>
 /// Returns the highest counter among the holders. Fails if none of them replies.
 async fn read_counter(servers: &Servers, holders: &BTreeSet<Address>, node: &NodeId) -> Result<usize, NodesError> {
     let results = join_all(holders.iter().map(|holder| count_scripts(&servers.links, holder, (RESIZE, node)))).await;
+    // An error has the key `None`, which is less than any counter.
     results.into_iter().max_by_key(|result| result.as_ref().ok().copied()).expect("a shard has a node")
 }
 
@@ -167,6 +178,7 @@ async fn count_scripts(pool: &ConnectionPool, holder: &Address, mark: Mark<'_>) 
     }
 }
 
+/// Raises the counter of `mark` on one server to `counter`. Loading a script again has no effect.
 async fn load_scripts(
     pool: &ConnectionPool,
     holder: &Address,

@@ -30,11 +30,14 @@ impl BusAddress {
         Some(Self { ip: endpoints.bus_ip, port: report.own_entry()?.port, bus_port: endpoints.bus_port })
     }
 
-    /// Like [`Self::of`], but keeps the IP address of the link that the node with `reading` has to the server.
+    /// Returns the address at which the node with `reading` should call the server with `report`. If that node has a
+    /// working link to the server, this keeps the link's IP address, which is known to be reachable from there.
+    /// Otherwise it is the same as [`Self::of`].
     pub fn seen_by(reading: &Reading, report: &Reading) -> Option<Self> {
         let own = Self::of(report)?;
         let link = reading.entry(report.own_id()?).filter(|link| link.connected);
-        // Valkey can list an address that is meant for clients.
+        // Valkey can list an address that is meant for clients and not for the bus. If the listed host is one that the
+        // server announces, use its bus address instead.
         let announced = &report.facts.endpoints.as_ref()?.hosts;
         let host = link.and_then(|link| link.host.as_ref()).filter(|host| !announced.contains(host));
         Some(Self { ip: host.and_then(|host| host.as_str().parse().ok()).unwrap_or(own.ip), ..own })
@@ -53,6 +56,7 @@ pub(super) enum Pair<'a> {
 }
 
 impl Pair<'_> {
+    /// Whether both nodes list each other as healthy and connected, so that a `MEET` would replace a working link.
     fn has_link_in_use(self) -> bool {
         let Self::Members(one, other) = self else { return false };
         let reaches = |from: &Reading, to: &Reading| {

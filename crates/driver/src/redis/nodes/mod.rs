@@ -87,6 +87,7 @@ const UNREACHABLE_CONCURRENCY: usize = 4 * CONCURRENCY;
 pub struct Servers {
     links: Arc<ConnectionPool>,
     previous: Mutex<BTreeMap<ClusterId, PreviousSurvey>>,
+    /// Recent counts of stray keys, which are keys in slots that their server does not own.
     counts: key_count::KnownCounts,
 }
 
@@ -97,6 +98,7 @@ struct PreviousSurvey {
     unreachable: BTreeMap<NodeId, Instant>,
     /// The nodes that replied on an open connection, but refused a new one.
     refusing: BTreeSet<NodeId>,
+    /// The nodes whose ID a second server also has, with the address of that server.
     duplicates: BTreeMap<NodeId, Address>,
     /// When a new connection to every node was last tried.
     connected_at: Option<Instant>,
@@ -117,6 +119,7 @@ impl Servers {
     pub(super) async fn survey_cluster(&self, topology: &Topology, depth: Depth) -> Survey {
         let previous = self.previous.lock().get(&topology.cluster_id).cloned();
         let previous = previous.unwrap_or_default();
+        // The leader's frequent polls use `Status` and `Views`, and must stay cheap. Checks use the other depths.
         let tries_new_connection = match depth {
             Depth::Status => false,
             Depth::Views => previous.connected_at.is_some_and(|at| at.elapsed() >= CONNECT_INTERVAL),
@@ -129,6 +132,8 @@ impl Servers {
         let mut suspects = Vec::new();
         let mut others = Vec::new();
         for (id, address) in nodes_of(topology) {
+            // The grace period of a slow node starts with the first survey that it missed, so that a node which hangs
+            // does not delay every survey.
             let retry = matches!(depth, Depth::Full).then(|| PollTimer::start_at(unreachable_since(id), RETRY_DELAY));
             let tries_new_connection = tries_new_connection || previous.refusing.contains(id);
             let queue = if previous.unreachable.contains_key(id) { &mut suspects } else { &mut others };
@@ -144,7 +149,10 @@ impl Servers {
                 report.facts.duplicate = Some(address.clone());
             }
         }
+        // Add what only a comparison of the nodes shows, such as replication lag.
         condition::complete(topology, &mut survey);
+        // These nodes have replied, but would not serve a new connection. The next survey tries one at any depth,
+        // because the pooled connection alone would make them look healthy again.
         let refusing = survey.reports().filter(|(_, report)| report.facts.outage().is_some());
         let next = PreviousSurvey {
             unreachable: survey.unreachable().into_iter().map(|id| (id.clone(), unreachable_since(id))).collect(),
@@ -152,6 +160,7 @@ impl Servers {
             duplicates,
             connected_at: match previous.connected_at {
                 Some(at) if !tries_new_connection => Some(at),
+                // The first survey also starts the interval, even if it has tried no new connection.
                 _ => Some(Instant::now()),
             },
         };
@@ -195,6 +204,7 @@ impl Servers {
             Ok(report) => return report,
             Err(_) => time_limit,
         };
+        // The query has timed out. A plain TCP connection tells a server that hangs from one that is gone.
         let error = diagnose_timeout(&self.links.settings(), (&address.host, address.port), time_limit).await;
         let unreachable = || NodesError::Unavailable(format!("no connection within {} ms", time_limit.as_millis()));
         Err(error.unwrap_or_else(unreachable))
@@ -386,6 +396,7 @@ impl NodeAdmin for Servers {
         actions: &'a [ActionKind],
     ) -> BoxFuture<'a, Vec<NodesError>> {
         Box::pin(async move {
+            // Judge the nodes as if all had heard of the latest role changes. The removal itself waits for that.
             let settled = leave::anticipate_gossip(survey, None);
             let mut joins = Vec::new();
             let mut removed = Vec::new();

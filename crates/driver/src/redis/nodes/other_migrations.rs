@@ -59,6 +59,8 @@ pub(super) async fn find(servers: &Servers, cluster: Option<&ClusterId>, primari
 
 /// Returns another slotkeeper that the server at `address` keeps listing as the holder. This only gives an early
 /// answer: a holder that it misses is found when the hold is taken.
+///
+/// A holder counts only if it is still listed after [`PATIENCE`], because it may just be letting go.
 pub(super) async fn find_holder(servers: &Servers, cluster: Option<&ClusterId>, address: &Address) -> Option<Holder> {
     let mut timer = PollTimer::start(POLL_INTERVAL);
     loop {
@@ -83,6 +85,7 @@ fn describe_unknown(address: &Address, reason: &dyn Display) -> String {
     format!("cannot tell whether {address} is migrating slots: {reason}")
 }
 
+/// Looks for all kinds of evidence on one server. A holder takes precedence over the others.
 async fn find_on(servers: &Servers, cluster: Option<&ClusterId>, address: &Address) -> Evidence {
     let (holder, migration) =
         futures::join!(find_holder(servers, cluster, address), find_migration(servers, cluster, address));
@@ -99,6 +102,11 @@ pub(super) async fn find_task(servers: &Servers, address: &Address) -> Evidence 
         .map(|task| format!("{address} runs an atomic migration of slots {} (task {})", task.slots, task.id)))
 }
 
+/// Looks for an atomic migration, and then for a client that keeps sending migration commands.
+///
+/// `CLIENT LIST` shows only the last command of a client, so a tool that has just finished looks like one that is
+/// running. A client therefore counts only if it sends another command during the observation. The observation ends
+/// early once no such client has been active within [`IDLE_MAX_S`].
 async fn find_migration(servers: &Servers, cluster: Option<&ClusterId>, address: &Address) -> Evidence {
     if let Some(task) = find_task(servers, address).await? {
         return Ok(Some(task));
@@ -117,7 +125,8 @@ async fn find_migration(servers: &Servers, cluster: Option<&ClusterId>, address:
     Ok(None)
 }
 
-/// Parses a line of `CLIENT LIST`.
+/// Parses a line of `CLIENT LIST`. Returns `None` unless the client's last command was a recent migration command, and
+/// the client is not a leader of `cluster`.
 fn parse_migrator(line: &str, cluster: Option<&ClusterId>) -> Option<Migrator> {
     let idle_s = client_field(line, "idle")?.parse().ok().filter(|idle_s| *idle_s <= IDLE_MAX_S)?;
     let owner = client_field(line, "name").and_then(parse_cluster_id);

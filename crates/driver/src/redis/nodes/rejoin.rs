@@ -16,8 +16,10 @@ use crate::nodes::{Candidate, Depth, LeaseGuard, NodesError};
 use crate::reading::Reading;
 use crate::redis::wait::{Interval, PollTimer};
 
+/// The time between two polls while a primary has not heard of its replica.
 const GOSSIP_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(300));
-/// After this time, the diagnosis reports a primary that has not heard of its replica.
+/// After this time, the wait ends without an error. Drift detection then reports that the primary has the wrong role
+/// for its replica.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(60);
 /// A dispute about slots that lasts this long needs a repair, which this wait would hold up.
 const DISPUTE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,7 +36,8 @@ impl Servers {
         let address = address_of(planned, node)?;
         let reading = self.client(&address).read().await?;
         let has_begun = topology.nodes().any(|member| reading.knows(&member.id));
-        // An earlier attempt may already have dropped the server's slots and introduced it.
+        // `can_return` holds if taking the server in cannot harm another cluster. It may no longer hold if an earlier
+        // attempt has already dropped the server's slots and introduced it to some members, so accept that state too.
         let may_join =
             |me: &&NodeEntry| me.id == *node && (has_begun && !me.has_slots() || can_return(topology, &reading));
         let Some(me) = reading.own_entry().filter(may_join) else {
@@ -47,8 +50,8 @@ impl Servers {
         self.admit(guard, topology, planned, &Candidate { id: node.clone(), address, notes: Vec::new() }, None).await
     }
 
-    /// Sends `CLUSTER MEET` once to each peer that has forgotten `node` or that `node` has forgotten. Returns whether
-    /// there was none.
+    /// Sends `CLUSTER MEET` once to each peer that has forgotten `node` or that `node` has forgotten. Returns `true` if
+    /// `node` has replied and there was no such peer. The caller repeats the call until then.
     pub(in crate::redis) async fn reintroduce(
         &self,
         guard: &LeaseGuard,
@@ -58,9 +61,11 @@ impl Servers {
         let survey = self.survey_cluster(topology, Depth::Views).await;
         let Some(report) = survey.report(node) else { return Ok(false) };
         let members = members(topology, &survey);
+        // First come the members that do not list the node, or all members if the node was reset.
         let mut peers = find_unmet(topology, &survey).remove(node).unwrap_or_default();
         if !peers.is_empty() && report.has_no_peers() && report.own_entry().is_some_and(|me| !me.has_slots()) {
-            // A reset has dropped the claims that the peers still list.
+            // `CLUSTER RESET SOFT` has made the node drop its slots, but its peers still list it as their owner. Give
+            // it those recorded slots back before it meets them, except any that a member lists for another node.
             let shard = topology.shards.iter().find(|shard| shard.primary.id == *node);
             let ranges = shard.map(|shard| topology.table.ranges_of(&shard.id)).unwrap_or_default();
             let is_listed =
@@ -68,6 +73,7 @@ impl Servers {
             let slots = ranges.iter().flat_map(|range| range.slots()).filter(is_listed).collect();
             self.change_slots(guard, &survey.nodes[node].address, "ADDSLOTS", slots).await?;
         }
+        // Once every member knows the node, continue with the members that the node does not know.
         if peers.is_empty() && members.iter().any(|(id, _)| *id == node) {
             peers.extend(members.iter().map(|(id, _)| *id).filter(|id| !report.knows(id)));
         }
@@ -75,7 +81,11 @@ impl Servers {
         Ok(peers.is_empty())
     }
 
-    /// Waits until `primary` knows that `replica` follows it. No other action may change a slot's owner meanwhile.
+    /// Waits until `primary` knows that `replica` follows it. The caller must keep other actions from changing a slot's
+    /// owner meanwhile, because this may raise the primary's config epoch.
+    ///
+    /// The replica is already attached, so this also returns `Ok` if a node does not reply or a timeout passes. Drift
+    /// detection reports what remains.
     pub(in crate::redis) async fn confirm_reattachment(
         &self,
         guard: &LeaseGuard,
@@ -87,14 +97,17 @@ impl Servers {
         let mut survey = self.survey_cluster(topology, Depth::Views).await;
         while !timer.has_lasted(GOSSIP_TIMEOUT) {
             let (Some(upstream), Some(_)) = (survey.report(&primary.id), survey.report(&replica.id)) else { break };
-            if upstream.entry(&replica.id).is_none_or(|seen| seen.follows(&primary.id)) {
+            // A primary that does not list the replica at all has no wrong role for it.
+            let Some(seen) = upstream.entry(&replica.id) else { break };
+            if seen.follows(&primary.id) {
                 break;
             }
             let mut pending = vec![primary.id.clone(), replica.id.clone()];
             if upstream.is_valkey() && is_taken_for_primary(&survey, &replica.id) {
-                // Valkey ignores the replica's messages while it lists the replica with a higher config epoch than its
-                // own, so the primary must raise its epoch. That would also win any slot that the primary wrongly
-                // claims, so all members must first agree on its slots.
+                // The replica was a primary before, and its primary still lists it as one, with a higher config epoch
+                // than its own. Valkey then discards the replica's messages as stale, and would never learn the new
+                // role. `CLUSTER BUMPEPOCH` ends that. The higher epoch would also win any slot that the primary
+                // wrongly claims, so all members must first agree on its slots.
                 let list_slots = |reading: &Reading| reading.entry(&primary.id).map(|entry| entry.ranges.clone());
                 let mut disputing = members(topology, &survey);
                 disputing.retain(|(_, peer)| list_slots(peer) != list_slots(upstream));
@@ -111,6 +124,7 @@ impl Servers {
         Ok(())
     }
 
+    /// Sends `CLUSTER ADDSLOTS` or `CLUSTER DELSLOTS`, as `verb` says.
     async fn change_slots(
         &self,
         guard: &LeaseGuard,

@@ -9,6 +9,11 @@
 //! 4. If they differ, or the caller's [`Effort`] is thorough, measure entire slots until a limit is reached.
 //!
 //! Each pipeline is sized to block the server for about a millisecond.
+//!
+//! The effort decides about step 4. `Quick` skips it, and reports a worst case for what the sample has missed.
+//! `Estimate` takes it only if the sizes differ, and `Thorough` always. A [`Tally`] has the measured and unmeasured
+//! keys of one slot. *Unexplained* data is memory of the server that the measured keys do not account for, and *stray
+//! keys* are keys in slots that the server does not own.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,28 +42,32 @@ use crate::redis::memory::{count_expiring_keys, parse_data_bytes};
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Commands per pipeline.
 const PIPELINE_SIZE: usize = 512;
-/// The maximum numbers of keys and slots in the first sample of a server.
+/// The maximum number of keys in the first sample of a server.
 const KEYS_MAX: u64 = 2_000;
+/// The maximum number of slots from which those keys come.
 const SLOTS_MAX: u64 = 512;
 /// The maximum number of keys in a first sample that is quick, or that a thorough measurement replaces.
 const FEW_KEYS_MAX: u64 = SLOTS_MAX;
 /// The number of collection elements that `MEMORY USAGE` inspects.
 const MEMORY_SAMPLES: &str = "128";
-/// A smaller key has no more elements than that, or is a single allocation.
+/// `MEMORY USAGE` is exact up to this size: such a key has at most [`MEMORY_SAMPLES`] elements, or is one allocation.
 const EXACT_BYTES_MAX: u64 = 2 << 10;
 /// The estimated bytes that one pipeline inspects, which takes a server about a millisecond.
 const INSPECTED_BYTES_MAX: u64 = 256 << 10;
-/// The bytes that a key is taken to have in its [`MEMORY_SAMPLES`] elements, at most.
+/// A key counts with at most this size towards [`INSPECTED_BYTES_MAX`], because the server inspects only
+/// [`MEMORY_SAMPLES`] of its elements.
 const SAMPLED_BYTES_MAX: u64 = 4 << 10;
 /// The most keys that one pipeline lists, which also takes about a millisecond.
 const LISTED_KEYS_MAX: u64 = 4_000;
-/// The number of largest keys to report, and the maximum length of their names in bytes.
+/// The number of largest keys to report.
 const LARGEST_MAX: usize = 16;
+/// The maximum length of a reported key name, in bytes.
 const NAME_MAX: usize = 64;
 
 impl Effort {
-    /// Returns the most keys of a slot and the most elements of a key that are measured. A server always reads both
-    /// from their start in one command, so only the check that prevents evictions may block it for some milliseconds.
+    /// Returns the count for `CLUSTER GETKEYSINSLOT` and the `SAMPLES` for `MEMORY USAGE` in step 4. Neither command
+    /// can resume where it stopped, so higher limits block the server for longer. Only the thorough check, which
+    /// prevents evictions, may block it for some milliseconds.
     const fn command_limits(self) -> (u64, &'static str) {
         match self {
             Self::Quick | Self::Estimate => (LISTED_KEYS_MAX, "6000"),
@@ -124,7 +133,8 @@ pub(in crate::redis) async fn sample_server(
     Ok(Box::pin(sample_node(pool, address, &slots, None, effort)).await?.0)
 }
 
-/// Samples `slots` on a server that owns `owned_slots` slots. Also returns its stray keys if it owns no others.
+/// Samples `slots` on one server. `owned_slots` is the number of slots that it owns, if known. Also returns a lower
+/// bound on its stray keys, which is 0 unless `slots` are all of its slots.
 async fn sample_node(
     pool: &ConnectionPool,
     address: &Address,
@@ -153,6 +163,8 @@ async fn sample_node(
     sampler.tallies.append(&mut sampler.reported);
     let sizes = estimate(&sampler.tallies, sampler.totals);
     let mut sample = Sample { slot_bytes: sizes.slot_bytes, ..sampler.sample };
+    // Report unexplained data only if one of the slots could hold it. An estimate also ignores an amount within the
+    // tolerance, but a thorough measurement must not.
     if !sizes.unexplained.shares.is_empty() && (is_thorough || !sizes.is_consistent) {
         sample.unexplained.insert(address.clone(), sizes.unexplained);
     }
@@ -164,10 +176,13 @@ struct Sampler<'a> {
     server: &'a NodeClient<'a>,
     /// A connection to each database that has keys.
     connections: Vec<Arc<Connection>>,
+    /// The measurements of each requested slot.
     tallies: BTreeMap<u16, Tally>,
     /// The slots whose size the server reports.
     reported: BTreeMap<u16, Tally>,
+    /// The server's memory and key counts from `INFO`.
     totals: Totals,
+    /// The result so far, without the slot sizes.
     sample: Sample,
     stray_keys: u64,
 }
@@ -193,6 +208,7 @@ impl<'a> Sampler<'a> {
         }
         let counted_keys = sample.keys.values().sum();
         let databases = databases(&info);
+        // If all of the server's slots were counted, any further key in its total is a stray key.
         let is_complete = owned_slots == Some(stats.len() as u64);
         let stray_keys = if is_complete { count_stray_keys(&info, counted_keys, &read_info(server).await?) } else { 0 };
         let fields = Info::parse(&info);
@@ -217,6 +233,7 @@ impl<'a> Sampler<'a> {
     async fn measure_first_keys(&mut self, mut databases: BTreeMap<u32, u64>, keys_max: u64) -> Result<(), NodesError> {
         let non_empty: Vec<u16> =
             self.sample.keys.iter().filter(|(_, keys)| **keys > 0).map(|(slot, _)| *slot).collect();
+        // `INFO` omits empty databases. Keys may have arrived since, so still sample database 0.
         if databases.is_empty() {
             databases.insert(0, 1);
         }
@@ -256,6 +273,8 @@ impl<'a> Sampler<'a> {
             }
             for (slot, mut tally) in tallies {
                 let earlier = self.tallies.entry(slot).or_default();
+                // The new tally replaces the earlier one. If the listing was cut off at the limit, the slot's other
+                // keys stay unmeasured. Otherwise the listing was complete, and is newer than the earlier count.
                 if tally.keys() >= keys_per_slot || earlier.keys() > keys_per_slot {
                     tally.unmeasured_keys = earlier.keys().saturating_sub(tally.measured_keys);
                 }
@@ -286,8 +305,8 @@ impl<'a> Sampler<'a> {
         groups
     }
 
-    /// Adds the first `keys_per_slot` keys of each of `slots` to `tallies`. Inspects large keys again if a number of
-    /// `elements` is given.
+    /// Measures the first `keys_per_slot` keys of each of `slots`, adds them to `tallies`, and updates the largest
+    /// keys. If `elements` is given, large keys are measured a second time with that many of their elements.
     async fn measure(
         &mut self,
         conn: &Connection,
@@ -319,6 +338,7 @@ impl<'a> Sampler<'a> {
             if let Some(elements) = elements {
                 inspect_large_keys(self.server, conn, keys, elements, &mut replies).await?;
             }
+            // `largest` is sorted and full if this entry exists, so only a larger key can enter it.
             let threshold_bytes = largest.get(LARGEST_MAX - 1).map_or(0, |key| key.bytes);
             for ((slot, name), reply) in keys.iter().zip(replies) {
                 let tally = tallies.entry(*slot).or_default();
@@ -345,7 +365,8 @@ fn query_size(name: &[u8], elements: &str) -> redis::Cmd {
     usage
 }
 
-/// Replaces the `sizes` of those `keys` that may be collections with a few large elements, which the server has missed.
+/// Measures each key above [`EXACT_BYTES_MAX`] again with `elements` elements, and replaces its entry in `sizes`. The
+/// first measurement extrapolates from [`MEMORY_SAMPLES`] elements, and can miss a few large ones in a collection.
 async fn inspect_large_keys(
     server: &NodeClient<'_>,
     conn: &Connection,
@@ -360,7 +381,8 @@ async fn inspect_large_keys(
             batch.push(index);
             batch_bytes = batch_bytes.saturating_add(bytes);
         }
-        if batch_bytes >= INSPECTED_BYTES_MAX || batch_bytes > 0 && index + 1 == sizes.len() {
+        let is_last = index + 1 == sizes.len();
+        if batch_bytes >= INSPECTED_BYTES_MAX || is_last && batch_bytes > 0 {
             let queries = batch.iter().map(|index| query_size(&keys[*index].1, elements)).collect();
             let replies = server.pipeline_on(conn, queries).await?;
             for (index, reply) in std::mem::take(&mut batch).into_iter().zip(replies) {
@@ -387,6 +409,7 @@ fn count_stray_keys(before: &str, owned: u64, after: &str) -> u64 {
         value(after)?.checked_sub(value(before)?)
     };
     let counters = ["rdb_changes_since_last_save", "expired_keys", "evicted_keys"];
+    // If a counter is missing, or a save has reset it, the only safe lower bound is 0.
     let Some(removed) = counters.into_iter().map(increase).sum::<Option<u64>>() else { return 0 };
     let total = |info| databases(info).values().sum::<u64>();
     total(before).min(total(after)).saturating_sub(owned).saturating_sub(removed)

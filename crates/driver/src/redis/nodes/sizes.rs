@@ -5,6 +5,11 @@
 //! both. An estimate above it is scaled down. A gap below it is attributed first to the overhead of hash tables. The
 //! rest is *unexplained*: it is spread over the slots, and also returned separately, because all of it could be in one
 //! slot.
+//!
+//! The file has two entry points. [`estimate`] returns the most likely size of each slot. [`bound_hidden_data`] is for
+//! a quick sample of a few hundred keys, and returns how much data such a sample may have missed.
+//!
+//! The *requested* slots are those that the caller wants to move. `tallies` has one entry for each, by slot number.
 
 use std::collections::BTreeMap;
 
@@ -23,11 +28,14 @@ const SAMPLING_ERROR_DIVISOR: u64 = 32;
 /// A sample explains a server's data if they differ by at most one part in this many.
 const TOLERANCE_DIVISOR: u64 = 10;
 
-/// What is known of the keys of one slot.
+/// What is known about the keys of one requested slot.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Tally {
+    /// The keys for which `MEMORY USAGE` has returned a size.
     pub measured_keys: u64,
+    /// The sum of those sizes.
     pub measured_bytes: u64,
+    /// The slot's other keys, which were only counted.
     pub unmeasured_keys: u64,
 }
 
@@ -37,27 +45,40 @@ impl Tally {
     }
 }
 
-/// What a server reports beyond the requested slots.
+/// Figures for the whole server, including the slots that were not requested.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Totals {
+    /// The memory of all keys, values and hash tables according to `INFO`, or `None` if it is not reported.
     pub data_bytes: Option<u64>,
     /// The keys outside the requested slots.
     pub other_keys: u64,
+    /// The keys with a TTL. Each has an entry in a second hash table.
     pub expiring_keys: u64,
+    /// The number of slots that the server owns, or 16,384 if that is unknown.
     pub owned_slots: u64,
 }
 
+/// The result of [`estimate`].
 #[derive(Debug)]
 pub(super) struct Sizes {
+    /// The estimated size of each requested slot. A slot whose size is unknown has no entry.
     pub slot_bytes: BTreeMap<u16, u64>,
+    /// The server's data that neither keys nor hash tables account for. Its `shares` say how much of it `slot_bytes`
+    /// already includes for each slot.
     pub unexplained: Unexplained,
-    /// Whether the measured keys explain the server's data within the tolerance.
+    /// Whether the sample explains the server's data within the tolerance. If not, the caller measures more keys.
     pub is_consistent: bool,
 }
 
-/// Estimates the size of each slot. Keys that were not measured count with the mean of their slot, or else with that of
-/// the server. They also absorb the difference to the server's data.
+/// Estimates the size of each requested slot as the sum of four parts: its measured keys, a guess for its unmeasured
+/// keys, its share of the hash tables, and its share of the unexplained data.
+///
+/// For example, suppose that the sample predicts 10 MB. If the server reports only 6 MB, the guesses are reduced. If it
+/// reports 50 MB, the sample has probably missed large keys, and what the hash tables cannot account for is
+/// unexplained.
 pub(super) fn estimate(tallies: &BTreeMap<u16, Tally>, totals: Totals) -> Sizes {
+    // Step 1: predict the server's data from the sample alone. An unmeasured key is guessed to have the mean size of
+    // its slot's measured keys, or of all measured keys if its slot has none.
     let sum = |value: &dyn Fn(&Tally) -> u64| tallies.values().map(value).fold(0, u64::saturating_add);
     let measured_keys = sum(&|tally| tally.measured_keys);
     let measured_bytes = sum(&|tally| tally.measured_bytes);
@@ -68,29 +89,37 @@ pub(super) fn estimate(tallies: &BTreeMap<u16, Tally>, totals: Totals) -> Sizes 
     let guessed_bytes = sum(&guess);
     let other_bytes = scale(totals.other_keys, measured_bytes, measured_keys);
     let expected_bytes = measured_bytes.saturating_add(guessed_bytes).saturating_add(other_bytes);
+    // Without a figure from the server, the prediction stands, and steps 2 and 3 change nothing.
     let data_bytes = totals.data_bytes.unwrap_or(expected_bytes);
 
-    // The other slots may hold only small keys, so they take nothing from the limit of the requested ones.
+    // Step 2: correct a prediction that is too high. The requested slots cannot hold more than the whole server. The
+    // guesses are cut first, and the measured sizes only if they exceed the limit by themselves. `other_bytes` is not
+    // subtracted from the limit, because it is only a guess: the other slots may hold nothing but small keys.
     let limit_bytes = data_bytes.saturating_add(NOISE_BYTES);
     let kept_measured_bytes = measured_bytes.min(limit_bytes);
     let kept_guessed_bytes = guessed_bytes.min(limit_bytes - kept_measured_bytes);
 
+    // Step 3: correct a prediction that is too low. Hash tables take as much of the gap as they plausibly can, and the
+    // rest is unexplained.
     let all_keys = sum(&Tally::keys).saturating_add(totals.other_keys);
     let unmeasured_keys = all_keys - measured_keys;
     let missing_bytes = data_bytes.saturating_sub(NOISE_BYTES).saturating_sub(expected_bytes);
     let table_bytes = missing_bytes.min(bound_table_bytes(all_keys, totals));
     let mut unexplained = Unexplained { bytes: missing_bytes - table_bytes, shares: BTreeMap::new() };
 
-    // Without any evidence, the size of a slot that has keys stays unknown.
+    // Step 4: add up the parts of each slot. If no key was measured and `INFO` shows no data either, nothing tells the
+    // size of a slot that has keys. Such a slot is left out, so that its size is unknown instead of 0.
     let mut slot_bytes = BTreeMap::new();
     let has_evidence = measured_keys > 0 || missing_bytes > 0;
     for (slot, tally) in tallies.iter().filter(|(_, tally)| has_evidence || tally.keys() == 0) {
-        // If all keys were measured, `MEMORY USAGE` has underestimated some of them.
+        // The unexplained data is most likely in keys that were not measured, so each of those gets an equal share. If
+        // all keys were measured, `MEMORY USAGE` has underestimated some of them, and the shares follow the sizes.
         let (weight, total_weight) = match unmeasured_keys {
             0 => (tally.measured_bytes, measured_bytes),
             keys => (tally.unmeasured_keys, keys),
         };
         let share = scale(unexplained.bytes, weight, total_weight);
+        // An entry says that the slot could hold all of the unexplained data, even if its share rounds to 0.
         if weight > 0 && unexplained.bytes > 0 {
             unexplained.shares.insert(*slot, share);
         }
@@ -102,12 +131,17 @@ pub(super) fn estimate(tallies: &BTreeMap<u16, Tally>, totals: Totals) -> Sizes 
         ];
         slot_bytes.insert(*slot, parts.into_iter().fold(0, u64::saturating_add));
     }
-    let difference_bytes = unexplained.bytes.max(expected_bytes.saturating_sub(limit_bytes));
+    // The prediction was either too low, which leaves unexplained data, or too high, which exceeds the limit.
+    let excess_bytes = expected_bytes.saturating_sub(limit_bytes);
+    let difference_bytes = unexplained.bytes.max(excess_bytes);
     Sizes { slot_bytes, unexplained, is_consistent: difference_bytes <= data_bytes / TOLERANCE_DIVISOR }
 }
 
 /// Returns the data that can be in large keys which a sample has missed: all that the server has beyond what its keys
 /// would take if they were like the ordinary keys of the sample. `largest` are the sample's largest keys, descending.
+///
+/// The result is a worst case for the memory check of a move. Every requested slot with keys could hold that data, so
+/// each is listed in `shares`. The shares are 0, because the slot sizes are not meant to include this worst case.
 pub(super) fn bound_hidden_data(tallies: &BTreeMap<u16, Tally>, totals: Totals, largest: &[LargeKey]) -> Unexplained {
     let mut shares = BTreeMap::new();
     let mut all_keys = totals.other_keys;
@@ -119,13 +153,17 @@ pub(super) fn bound_hidden_data(tallies: &BTreeMap<u16, Tally>, totals: Totals, 
         measured_keys += tally.measured_keys;
         ordinary_bytes = ordinary_bytes.saturating_add(tally.measured_bytes);
     }
-    // One large key in the sample would otherwise explain many others, which can all be in the same slot.
+    // Count each of the largest keys only with the size of the smallest among them. Suppose that the sample has hit one
+    // key of 1 MB among 100 small ones. The mean would then explain a hundred more such keys as evenly spread data,
+    // although they could all be in the slot that is about to move.
     let ordinary_key_bytes = largest.last().map_or(0, |key| key.bytes);
     for key in largest {
         ordinary_bytes = ordinary_bytes.saturating_sub(key.bytes - ordinary_key_bytes);
     }
+    // Assume the smallest hash tables, which leaves the most data unexplained.
     let table_bytes = all_keys.saturating_add(totals.expiring_keys).saturating_mul(TABLE_BYTES_PER_ENTRY_MIN);
     let explained_bytes = scale(all_keys, ordinary_bytes, measured_keys).saturating_add(table_bytes);
+    // If the server does not report its data, any amount can be hidden.
     let data_bytes = totals.data_bytes.unwrap_or(u64::MAX);
     // A sample that explains too much is as unreliable as one that explains too little.
     let bytes = data_bytes.abs_diff(explained_bytes).saturating_add(data_bytes / SAMPLING_ERROR_DIVISOR);
@@ -142,6 +180,7 @@ fn bound_table_bytes(keys: u64, totals: Totals) -> u64 {
     parts.into_iter().fold(0, u64::saturating_add)
 }
 
+/// Returns `value * numerator / denominator` without overflow. A denominator of 0 counts as 1.
 fn scale(value: u64, numerator: u64, denominator: u64) -> u64 {
     u64::try_from(u128::from(value) * u128::from(numerator) / u128::from(denominator.max(1))).unwrap_or(u64::MAX)
 }

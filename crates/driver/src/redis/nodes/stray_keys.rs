@@ -30,6 +30,8 @@ fn list_slots_lost_on_promotion(survey: &Survey) -> BTreeMap<NodeId, SlotSet> {
     let list = |report: &Reading| {
         let primary = report.followed_primary()?;
         let on_primary = survey.report(primary).map(|primary| primary.facts.stray_keys);
+        // A linked replica mirrors its primary, so it needs no count of its own if that has no stray keys. `Skipped`
+        // means that the primary cannot have any, or that its slots changed during the count.
         let has_clean_primary = matches!(on_primary, Some(StrayCount::Skipped | StrayCount::Counted(0)));
         if !report.facts.release()?.deletes_stray_keys_on_promotion()
             || !report.facts.may_hold_keys()
@@ -45,7 +47,7 @@ fn list_slots_lost_on_promotion(survey: &Survey) -> BTreeMap<NodeId, SlotSet> {
 }
 
 impl Servers {
-    /// Returns a full survey with the stray keys of each node.
+    /// Returns a full survey with the stray keys of each node. `depth` says whether a recent count may be reused.
     pub(super) async fn survey_keys(&self, topology: &Topology, depth: Depth) -> Survey {
         let mut survey = self.survey_cluster(topology, Depth::Full).await;
         let mut slots = list_foreign_slots(topology, &survey);
@@ -55,6 +57,7 @@ impl Servers {
             let latest = self.survey_cluster(topology, Depth::Views).await;
             let later = list_foreign_slots(topology, &latest);
             self.skip_mirroring_replicas(topology, (&survey, &latest), &mut slots, &counts, depth).await;
+            // If a node's foreign slots have changed, slots are moving, and its count would prove nothing.
             slots.retain(|node, foreign| later.get(node) == Some(foreign));
             counts = self.count_all(&latest, &slots, depth).await;
         }
@@ -71,9 +74,11 @@ impl Servers {
         survey
     }
 
-    /// Removes from `slots` the replicas whose count would prove nothing. A replica has the stray keys of its primary,
-    /// and those whose deletion it has yet to receive. Its keys are its own only if the primary has none in those
-    /// slots, and the replica has reached in the `latest` survey the offset that the primary had in the `first`.
+    /// Removes from `slots` the replicas whose count would prove nothing. `counts` are those of the `first` survey.
+    ///
+    /// A replica has copies of its primary's stray keys, which are reported for the primary. It also has keys that the
+    /// primary has deleted, until that deletion arrives. A replica therefore stays only if its primary has no keys in
+    /// those slots, and if it has reached in the `latest` survey the offset that the primary had in the `first`.
     async fn skip_mirroring_replicas(
         &self,
         topology: &Topology,
@@ -91,6 +96,7 @@ impl Servers {
                     continue;
                 }
                 let on_primary = match slots.get(primary) {
+                    // `slots` omits a primary that holds no keys.
                     None => Some(0),
                     Some(same) if same == foreign => counts[primary],
                     Some(_) => self.count_keys(&first.nodes[primary], foreign, depth).await,
@@ -103,6 +109,7 @@ impl Servers {
         }
     }
 
+    /// Counts the keys that each node has in its `slots`. A count is `None` if the server does not tell.
     async fn count_all(
         &self,
         survey: &Survey,

@@ -17,6 +17,7 @@ impl Servers {
     /// Describes the open slots, vetoes, atomic migrations and changed settings, one per line. Changes nothing.
     pub async fn list_temporary_changes(&self, topology: &Topology) -> Vec<String> {
         let survey = self.survey_cluster(topology, Depth::Views).await;
+        // With no expected changes, drift detection reports the rollout's own open slots and vetoes too.
         let mut found = drift(topology, &survey, &ExpectedChanges::default());
         found.retain(|finding| matches!(finding.code(), FindingCode::OpenSlot | FindingCode::Disagreement));
         let mut changes: Vec<String> = found.into_iter().map(|finding| finding.to_string()).collect();
@@ -28,6 +29,7 @@ impl Servers {
         }
         let addresses: Vec<Address> = reached.into_iter().map(Address::from).collect();
         let tasks = join_all(addresses.iter().map(|address| other_migrations::find_task(self, address))).await;
+        // A failed query is listed too, because a migration may be running there.
         changes.extend(tasks.into_iter().filter_map(|task| task.unwrap_or_else(Some)));
         changes.extend(list_changed_settings(self, topology, &survey).await);
         changes
@@ -36,6 +38,7 @@ impl Servers {
 
 /// Describes each node on which slotkeeper, and not an operator, has turned replica migration off.
 pub(super) async fn list_changed_settings(servers: &Servers, topology: &Topology, survey: &Survey) -> Vec<String> {
+    // The setting does not show who has changed it. Only the mark that slotkeeper leaves on the server does.
     let may_be_off =
         |node: &&Node| survey.report(&node.id).is_some_and(|report| report.facts.replica_migration != Some(true));
     let candidates = topology.nodes().filter(may_be_off).collect();
