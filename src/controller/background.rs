@@ -35,6 +35,7 @@ const EXPIRED_LISTED: Duration = Duration::from_secs(7 * 24 * 3600);
 const EXPIRED_LISTED_MAX: usize = 256;
 /// How long nothing is deleted after the group time has jumped, so that an operator can correct wrong clocks.
 const JUMP_HOLD: Duration = Duration::from_secs(3600);
+/// The most tokens that one round of the expiry removes. Each takes a Raft command.
 const TOKEN_BATCH_SIZE: usize = 8;
 
 /// The initial configuration of a new group.
@@ -196,6 +197,8 @@ async fn expiry_loop(controller: &Controller) {
             continue;
         }
         let now = controller.now();
+        // `steady` says how long the group time has advanced without a jump. It is `None` while that time is unknown,
+        // or while the state machine's time is far ahead of it and has yet to be set back.
         let steady = controller.read(|state| controller.inner.clock.steady(state.now));
         let Some(steady) = steady else { continue };
         if steady.after_jump && steady.duration < JUMP_HOLD {

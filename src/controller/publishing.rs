@@ -54,7 +54,9 @@ pub(super) async fn publish_loop(controller: &Controller) {
         }
         for cluster in clusters {
             let is_newer = publisher.version(&cluster.name).is_none_or(|published| published < cluster.version());
-            if is_newer && busy.insert(cluster.name.clone()) {
+            // A busy cluster is looked at again when its rest has ended, and then gets its latest version.
+            if is_newer && !busy.contains(&cluster.name) {
+                busy.insert(cluster.name.clone());
                 publications.push(publish_and_rest(controller, cluster));
             }
         }
@@ -136,6 +138,8 @@ fn has_failover(old: &Topology, new: &Topology) -> bool {
         let was_lost = before.primary.state == NodeState::Lost;
         let is_other_server =
             primary.id != before.primary.id || Address::from(primary) != Address::from(&before.primary);
+        // A *lost* primary has been given up as dead. Its slots can reach their new owners over several versions, and
+        // each of them ends an outage.
         let are_slots_reassigned = is_lost && new_counts[index] < slots_before;
         if is_other_server || is_lost != was_lost || are_slots_reassigned || has_lost_copy(before, old, new) {
             return true;
@@ -144,7 +148,8 @@ fn has_failover(old: &Topology, new: &Topology) -> bool {
     false
 }
 
-/// Returns whether `new` tells cache clients to stop writing to a node of `shard`. Their writes fail until they do.
+/// Returns whether `new` tells cache clients to stop writing to a node of `shard`. They write each value to all nodes
+/// in `keys.nodes`, so their writes fail as long as a dead node is listed there.
 fn has_lost_copy(shard: &TopologyShard, old: &Topology, new: &Topology) -> bool {
     shard.nodes().any(|node| old.keys.nodes.contains_key(&node.id) && !new.keys.nodes.contains_key(&node.id))
 }

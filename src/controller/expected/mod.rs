@@ -14,7 +14,8 @@ use slotkeeper_driver::drift::ExpectedChanges;
 
 use super::Cluster;
 
-/// Returns whether a rollout runs without an obstacle. It then changes the views all the time, and checks them itself.
+/// Returns whether a rollout runs, and the leader has recorded no obstacle (`cause`) for it. It then changes the nodes'
+/// views of the cluster all the time, and checks them itself.
 pub(super) fn is_progressing(cluster: &Cluster) -> bool {
     let rollout = cluster.active_plan().and_then(|record| record.rollout.as_ref());
     rollout.is_some_and(|rollout| {
@@ -36,7 +37,9 @@ pub(super) fn is_planned_outage(cluster: &Cluster, drift: &Drift) -> bool {
 /// few seconds so that its clients leave.
 pub(super) fn is_leaving(cluster: &Cluster, node: &NodeId) -> bool {
     let rollout = cluster.active_plan().and_then(|record| record.rollout.as_ref());
-    if rollout.is_none_or(|rollout| rollout.state == RolloutState::Blocked) {
+    // A blocked rollout may be waiting for this very node, so its outage must be reported.
+    let is_at_work = rollout.is_some_and(|rollout| rollout.state != RolloutState::Blocked);
+    if !is_at_work {
         return false;
     }
     actions_in_flight(cluster)

@@ -17,6 +17,10 @@
 //!
 //! Steps 3 and 4 apply only to Redis Cluster. The failover of a cache or a worker cannot wait for a grace period, so
 //! the `health` module proposes it. See `docs/decisions/0027-healing.md`.
+//!
+//! A plan is *open* until it starts, and its *rollout* then executes it. A rollout is *blocked* if it cannot go on by
+//! itself. A *restraint* is a reason for the leader to leave the servers alone: it reaches too few primaries, another
+//! tool has moved slots, or a repair would act on a node in maintenance.
 
 pub(super) mod checkup;
 mod tracker;
@@ -43,6 +47,7 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// The wait after the first attempt at a remedy. It doubles with each further one.
 const BACKOFF_MIN: Duration = Duration::from_secs(15);
 const BACKOFF_MAX: Duration = Duration::from_secs(30 * 60);
+/// The text of a finding becomes the reason of its plan, and is cut to this length.
 const REASON_CHARS_MAX: usize = 240;
 
 /// Watches over one cluster. Runs on the leader for one Raft term.
@@ -201,7 +206,9 @@ impl Healer {
         // A follow-up plan finishes what an earlier rollout of the same request has left. That can be something that
         // the leader's polls do not show, such as keys on the wrong node, so it stays even if no problem is recorded.
         let is_follow_up = own.earlier.iter().any(|id| cluster.plans.get(id).is_some_and(|old| old.rollout.is_some()));
-        // The servers may have changed for good. A new plan is then quicker than the usual retries of a start.
+        // `start_delay` is set while the servers fail the plan's checks and the leader keeps trying to start it, and
+        // `start_failure` once it has given up. The servers may have changed for good, and a new plan is then quicker
+        // than more retries.
         let cannot_start = self.has_been_stuck(own.start_delay.is_some()) || own.start_failure.is_some();
         let reason = if cluster.policy.healing == HealingMode::Report {
             "the cluster only reports its problems now"
@@ -262,7 +269,8 @@ fn create_caller(reason: Option<&str>) -> Caller {
     Caller { reason: reason.map(str::to_owned), ..Caller::system("healing") }
 }
 
-/// Returns the leader's plan whose request has not ended. The leader has one at a time.
+/// Returns the leader's plan whose request has not ended. The leader has one at a time. After its rollout, a request
+/// still awaits its *verdict*: the check whether it is fulfilled.
 fn find_own_plan(cluster: &Cluster) -> Option<&Arc<PlanRecord>> {
     let mut own = cluster.plans.values().filter(|record| record.plan.author.is_system());
     own.find(|record| !record.state.is_final() || record.awaits_verdict())

@@ -35,6 +35,8 @@ impl HealthChecker {
             self.submit(&Caller::system("failover"), Op::ReturnReplicas { cluster: self.cluster.clone() }).await?;
         }
         let cluster = self.controller.cluster(&self.cluster)?;
+        // `proposed` has the nodes whose failover this leader has proposed in their present outage. Forget those that
+        // have recovered, so that their next outage gets a new proposal.
         self.proposed.retain(|node| cluster.health_status(node) == HealthStatus::Unhealthy);
         let mut failed = self.tracker.failed_nodes(&cluster);
         // A person's refusal holds for the whole outage, also after a change of the leader or of the setting `healing`.
@@ -81,7 +83,8 @@ impl HealthChecker {
     /// Builds the operation that marks each failed primary as lost. Its replicas that are not healthy are marked too,
     /// so that the plan does not promote them.
     fn plan_ejection(&self, caller: &Caller, cluster: &Cluster, failed: &BTreeSet<NodeId>) -> Result<Op, ControlError> {
-        // An ejection interrupts a running rollout, so it is planned for the cluster as that rollout leaves it then.
+        // An ejection interrupts a running rollout, which is the execution of another plan. `base` is the cluster as it
+        // will be once that rollout has stopped.
         let base = cluster.at_interruption();
         let mut nodes = Vec::new();
         for shard in base.shards.values().map(|shard| &shard.value) {
@@ -94,6 +97,7 @@ impl HealthChecker {
             }
         }
         let changes: Vec<_> = nodes.iter().map(|node| Change::DrainNode { node: node.clone(), lost: true }).collect();
+        // `DrainOnly` hands out the slots of the lost shards, and moves no others.
         let plan = self.plan(caller, &base.with_changes(&changes)?, &changes, Some(Goal::DrainOnly))?;
         let plan = if nodes.is_empty() { None } else { plan };
         Ok(Op::Eject { cluster: self.cluster.clone(), plan, nodes })
@@ -140,7 +144,8 @@ impl HealthChecker {
         let flushed = may_flush && self.flush(cluster, &nodes).await;
         if flushed {
             // Flushed nodes have no stale values, so plan again without the `stale-cache` warning. The planner warns
-            // about the returning nodes that it finds in `undo`, so clear `undo` in this copy of the cluster.
+            // about each node that was lost before the changes, which it reads from the *undo log*: the record of the
+            // values that the changes have replaced. So clear that log in this copy of the cluster.
             after.undo = UndoLog::default();
             plan = self.plan(&caller, &after, &changes, None)?.unwrap_or(plan);
         }

@@ -11,6 +11,10 @@
 //!
 //! An ejected node is marked as *lost*: clients no longer use it, and a replica or the other shards take its slots. See
 //! decisions 0020 and 0025 in `docs/decisions/`.
+//!
+//! A probe *fails* if the server does not reply, and only that counts towards a failover. It is *inconclusive* if the
+//! server runs but is set up wrongly. `manages_replication` means that the cache consists of Redis servers, and that
+//! the leader may change whom they replicate from.
 
 mod failover;
 mod tracker;
@@ -182,6 +186,7 @@ impl HealthChecker {
     /// empties a server, and can be too quick for a probe to fail. `nodes` have just passed their probes.
     async fn notice_restarts(&self, mut nodes: Vec<Node>) -> Result<(), ControlError> {
         let cluster = self.controller.cluster(&self.cluster)?;
+        // The leader copies a shard's values to a restarted replica only in a memcached fleet. Others need no run IDs.
         if !cluster.fills_replicas() {
             return Ok(());
         }
@@ -221,12 +226,16 @@ impl HealthChecker {
         let departed = list_departed_servers(&cluster);
         for shard in shards {
             let (mut leaving, remaining) = split_leaving_nodes(&cluster, shard, &edits);
+            // `leaving` has the servers that may have been the primary before. Only a node that replicates from one of
+            // them is redirected.
             for (former_shard, node) in &departed {
                 if **former_shard == shard.id {
                     leaving.push(node);
                 }
             }
             let primary = &cluster.nodes[&shard.primary].value;
+            // There is nothing to complete unless a node is leaving. And the replicas must not be sent to a primary
+            // that the running rollout is still adding, or that is down.
             let is_primary_new = !remaining.contains(&primary);
             let is_primary_serving = primary.state != NodeState::Lost && self.tracker.failures(primary) == 0;
             if leaving.is_empty() || is_primary_new || !is_primary_serving {

@@ -26,6 +26,7 @@ pub(super) fn evacuate(
     cluster: &Cluster,
     nodes: &BTreeSet<NodeId>,
 ) -> Result<Vec<(ShardId, Option<NodeId>)>, Rejection> {
+    // The leader can fill only memcached servers, and only if clients put ownership numbers into their keys.
     if !cluster.fills_replicas() {
         let reason = "a maintenance in a cache needs memcached with the probe `auto` or `memcached`, and no plain keys";
         return Err(Rejection::MaintenanceRefused { shard: None, reason: reason.to_owned() });
@@ -60,6 +61,7 @@ fn choose_successor(cluster: &Cluster, shard: &Shard, nodes: &BTreeSet<NodeId>) 
     if let Some(filling) = staying.replicas.iter().find(|id| cluster.find_fill(id).is_some()) {
         return Err(wait_for(cluster, filling, "is being filled"));
     }
+    // No replica is ready or about to be. The first one serves as the example in the message.
     let Some(replica) = staying.replicas.first() else { return Err(refuse(cluster, shard, "it has no other replica")) };
     let problem = if cluster.is_reserved(replica) {
         "is in maintenance"

@@ -16,6 +16,15 @@
 //! A *roll* restarts every node, each in its own maintenance, under one approval. A *run ID* identifies one process of
 //! a server, so a new one shows a restart. The *hold* is the lock that keeps other slotkeepers from changing the
 //! cluster.
+//!
+//! A plan is `Proposed` until it has its approvals, and then `Approved`. Its *rollout* executes it, so `record.rollout`
+//! is `Some` once the plan has started. Only one rollout acts on a cluster at a time. If another rollout has yet to
+//! change a shard of the nodes, it *yields* to the maintenance: it stops at its next safe point, and continues
+//! afterwards.
+//!
+//! Two kinds of cluster have a maintenance. The nodes of a Redis cluster are queried for each request. For a *cache*
+//! (`caches_values`), which here is a fleet of memcached servers, the submodule `cache` decides from the recorded
+//! results of the leader's health probes.
 
 mod cache;
 
@@ -95,6 +104,7 @@ pub async fn begin_maintenance(
     let request = MaintenanceCall::new(controller, caller, cluster, target, roll);
     for _ in 0..STEPS_MAX {
         match request.step_to_begin(duration_ms).await {
+            // Each step reads the cluster afresh, so a step that another request has made outdated is simply repeated.
             Ok(Some(grant)) => return Ok(grant),
             Ok(None) => {}
             Err(error) if is_concurrent_change(&error) => {}
@@ -122,12 +132,15 @@ pub async fn end_maintenance(
     // A roll begins its next maintenance right after this one, and no other slotkeeper should get in between.
     let _hold = prolong_hold(controller, &current);
 
+    // Each principal has its own maintenance of a target, so this one may belong to another principal. A node that a
+    // rejoin has replaced is `removed`, but a caller may still repeat its request with that node's ID.
     let on_target = current.maintenance.iter().find(|maintenance| maintenance.key.target == *target);
     let is_removed = matches!(target, MaintenanceTarget::Node(id) if current.removed.contains(id));
     if on_target.is_none() && !is_removed {
         // This fails if the target has no nodes. A mistyped target must not look like a maintenance that has ended.
         current.select_maintenance_nodes(&request.key)?;
     }
+    // If the caller has no maintenance of its own, an operator takes over the other one.
     if current.maintenance_of(&request.key).is_none() {
         match on_target {
             Some(other) if caller.actor.role.may(Permission::Operate) => request.key = other.key.clone(),
@@ -178,12 +191,14 @@ impl<'a> MaintenanceCall<'a> {
         let cluster = self.read_cluster().await?;
         let is_cache = cluster.driver.capabilities().caches_values;
         if !is_cache {
+            // Fails unless the driver can query the nodes, which only that of Redis Cluster can.
             self.controller.nodes().require_inspector(&cluster)?;
         }
         let nodes = cluster.select_maintenance_nodes(&self.key)?;
 
-        // Continue with the plan of an earlier step. A plan that restores the former primaries leads the other way, so
-        // it is followed only if it has already started.
+        // Continue with the plan of an earlier step. There is one exception: the caller has asked to end this
+        // maintenance, and now begins it again. The plan of that end would return the primaries to the nodes, so it is
+        // dropped if it has not started. If it has, it must finish before the primaries can move away again.
         let is_restoring = cluster.maintenance_of(&self.key).is_some_and(is_restoring);
         if let Some(record) = self.find_usable_plan(&cluster)
             && (!is_restoring || record.rollout.is_some())
@@ -192,9 +207,11 @@ impl<'a> MaintenanceCall<'a> {
             return Ok(None);
         }
 
-        // Find the switchovers that take the primaries off the nodes. If none is needed, the commit is the grant.
+        // Take the hold before the nodes are read, so that no other slotkeeper changes them after the check.
         let hold = take_hold(self.controller, &cluster, None).await;
         let _hold = hold.map_err(|holder| refuse(Refusal { shard: None, reason: holder.to_string() }))?;
+        // `evacuate` refuses if the nodes cannot be stopped safely. Otherwise, it returns the switchovers that take the
+        // primaries off them, and promotes no node that is reserved.
         let (switchover, observations) = if is_cache {
             (Switchover::Shards(cache::evacuate(&cluster, &nodes)?), None)
         } else {
@@ -203,6 +220,9 @@ impl<'a> MaintenanceCall<'a> {
             let roles = Roles { topology: &cluster.topology(), facts: Some(&observations.facts), reserved: &reserved };
             (Switchover::of(&roles.evacuate(&nodes).map_err(refuse)?), Some(observations))
         };
+        // `at_interruption` is the cluster as it will be once a running rollout has yielded. If no switchover is
+        // needed, the commit is the grant. Otherwise, the next step runs the plan, and the one after it checks the
+        // nodes again.
         let plan = self.plan(&cluster.at_interruption(), switch_over(switchover), "begin", observations.as_ref())?;
         let is_granted = plan.is_none();
         self.submit(MaintenanceStep::Begin { base: cluster.version(), duration_ms, plan }).await?;
@@ -212,12 +232,13 @@ impl<'a> MaintenanceCall<'a> {
 
         let cluster = self.read_cluster().await?;
         if cluster.must_yield() {
-            // A rollout must first stop for this maintenance. The nodes were checked while it moved slots, so the next
+            // A rollout has yet to yield to this maintenance. The nodes were checked while it moved slots, so the next
             // step checks them again.
             self.wait_for_rollout(Cluster::must_yield).await?;
             return Ok(None);
         }
         let run_ids = list_run_ids(&cluster, &nodes, observations.as_ref());
+        // A concurrent request may have ended the maintenance since the commit. The next step then begins it again.
         let maintenance = cluster.maintenance_of(&self.key).cloned();
         let granted = maintenance.filter(|maintenance| maintenance.state == MaintenanceState::Granted);
         Ok(granted.map(|maintenance| StopPermit { cluster, maintenance, run_ids }))
@@ -234,7 +255,10 @@ impl<'a> MaintenanceCall<'a> {
             return self.submit(MaintenanceStep::End { plan: None, forced: true }).await;
         }
 
-        // Continue with the plan of an earlier step, unless it has only switchovers that this request does not want.
+        // The maintenance can have one of three plans from an earlier step: the switchovers of its begin, a rejoin, or
+        // the switchovers that restore the former primaries. A plan that has started must finish, and a rejoin is
+        // always needed. Switchovers that have not started are followed only if they are the restore that this request
+        // asks for.
         if let Some(record) = self.find_usable_plan(cluster) {
             let is_wanted_restore = options.restore && is_restoring(maintenance);
             let has_started = record.rollout.is_some();
@@ -265,6 +289,7 @@ impl<'a> MaintenanceCall<'a> {
         } else {
             let observations = self.controller.nodes().observe_nodes(cluster, Depth::Full).await?;
             if is_granted {
+                // A server with a new node ID could never pass the check below, so it rejoins first.
                 if let Some(step) = Box::pin(self.plan_rejoin(cluster, &nodes, &observations)).await? {
                     return self.submit(step).await;
                 }
@@ -274,6 +299,9 @@ impl<'a> MaintenanceCall<'a> {
             Some(observations)
         };
 
+        // Give the former primaries their roles back, if the caller asks for that. A shard without slots cannot hold an
+        // election, so it is skipped. Without switchovers there is no plan, and the commit ends the maintenance at
+        // once.
         let mut switchovers = Vec::new();
         if options.restore {
             for node in maintenance.former_primaries.difference(&still_reserved) {
@@ -287,18 +315,25 @@ impl<'a> MaintenanceCall<'a> {
         self.submit(MaintenanceStep::End { plan, forced: false }).await
     }
 
-    /// Returns the step that takes back those of `nodes` that have lost their IDs. It is an ordinary join, which
-    /// refuses a server that has keys of its own.
+    /// Returns the step that takes back those of `nodes` that have lost their IDs, or `None` if there is none to take
+    /// now.
+    ///
+    /// A Redis server that restarts without its `nodes.conf` has a new node ID, and knows no peers. The plan joins it
+    /// as a new replica at the old address, and then removes the old node. It is an ordinary join, which refuses a
+    /// server that has keys of its own.
     async fn plan_rejoin(
         &self,
         cluster: &Cluster,
         nodes: &BTreeSet<NodeId>,
         observations: &Observations,
     ) -> Result<Option<MaintenanceStep>, ControlError> {
+        // `remove` has the old nodes, and `changes` add the new ones in their places.
         let (remove, changes) = if is_ready_to_rejoin(nodes, observations) {
             self.controller.nodes().find_reset_replicas(cluster, nodes).await?
         } else {
-            // An earlier rejoin that was aborted after its join has left the old node, which must still be removed.
+            // An earlier rejoin may have been aborted between its join and its removal. The server then has the ID that
+            // is on record, but the old node is still there, under a placeholder for its address. `find_replaced_at`
+            // finds that node, which must still be removed.
             let joined = nodes.iter().filter(|id| cluster.has_joined(id));
             let replaced = joined.filter_map(|id| cluster.find_replaced_at(&Address::from(&cluster.nodes[id].value)));
             (replaced.filter(|id| nodes.contains(id)).cloned().collect(), Vec::new())
@@ -316,7 +351,8 @@ impl<'a> MaintenanceCall<'a> {
         Ok(plan.map(|plan| MaintenanceStep::Rejoin { changes, plan }))
     }
 
-    /// Returns the maintenance's plan if it is running or can still start.
+    /// Returns the maintenance's plan if it is running or can still start. A plan cannot start once it has expired, or
+    /// is *stale* because the cluster has changed since it was made. The caller then makes a new one.
     fn find_usable_plan<'c>(&self, cluster: &'c Cluster) -> Option<&'c Arc<PlanRecord>> {
         let record = cluster.maintenance_plan(&self.key)?;
         let is_fresh = || self.controller.now() < record.plan.expires_at && cluster.stale_reasons(record).is_empty();
@@ -352,7 +388,8 @@ impl<'a> MaintenanceCall<'a> {
             return Err(refuse(Refusal { shard: None, reason }));
         }
         if let Some(roll) = self.roll {
-            // A roll upgrades the former primary next, so it will not need a full copy in the newer format.
+            // This check warns that the former primary runs an older version, and could not load a full copy from the
+            // promoted replica. A roll upgrades the former primary next, so the warning does not apply.
             plan.checks.retain(|check| check.name != FindingCode::DataFormat);
             // The approval of this plan also covers the later switchovers of the roll, and the reviewers must see that.
             if plan.approvals_required > 0 {
@@ -367,9 +404,13 @@ impl<'a> MaintenanceCall<'a> {
     /// Fails with [`Rejection::MaintenancePending`] until the rollback has ended.
     async fn undo_obsolete_rejoin(&self, cluster: &Cluster, record: &PlanRecord) -> Result<(), ControlError> {
         let Some(rollout) = &record.rollout else { return Ok(()) };
-        if rollout.restored || !matches!(rollout.state, RolloutState::Blocked | RolloutState::RollingBack) {
+        // `Blocked` means that the rollout cannot go on by itself. `RollingBack` may be the work of an earlier call. A
+        // rollout that was `restored` from a backup is left to an operator.
+        let is_blocked_or_undone = matches!(rollout.state, RolloutState::Blocked | RolloutState::RollingBack);
+        if rollout.restored || !is_blocked_or_undone {
             return Ok(());
         }
+        // Only a rejoin adds nodes, so this function does nothing for a plan of switchovers.
         let joining: Vec<_> = record.derivation.changes.iter().flat_map(Change::new_nodes).collect();
         for node in joining {
             if self.controller.nodes().find_other_id(cluster, node).await.is_none() {
@@ -423,10 +464,13 @@ impl<'a> MaintenanceCall<'a> {
                 self.submit(MaintenanceStep::Start).await?;
             }
             PlanState::Approved => {
+                // The servers can have changed during the review, so repeat the plan's checks. That also takes the
+                // hold, which must last until the start is committed.
                 let preflight = self.controller.nodes().repeat_preflight(cluster, record).await;
                 let _hold = preflight.map_err(|failure| failure.error)?;
                 self.submit(MaintenanceStep::Start).await?;
             }
+            // The plan has already started.
             _ => Box::pin(self.undo_obsolete_rejoin(cluster, record)).await?,
         }
         self.wait_for_success(id).await
@@ -469,8 +513,10 @@ fn list_run_ids(cluster: &Cluster, nodes: &BTreeSet<NodeId>, observations: Optio
     run_ids
 }
 
-/// Returns whether all of `nodes` reply, and at least one reports another node ID than its recorded one. One plan must
-/// take back all servers of a host, because no node can be removed while another is down.
+/// Returns whether all of `nodes` reply, and at least one reports another node ID than its recorded one.
+///
+/// The servers of a host come back one after another. A rejoin of the first one could not finish, because every running
+/// node must forget the old node, and the others are still down. So one plan takes them all back.
 fn is_ready_to_rejoin(nodes: &BTreeSet<NodeId>, observations: &Observations) -> bool {
     let mut has_new_id = false;
     for recorded in nodes {
@@ -523,7 +569,8 @@ fn is_old_process(facts: &NodeFacts, run_ids: &[String], age_s: u64) -> bool {
     if facts.run_id.as_ref().is_some_and(|run_id| run_ids.contains(run_id)) {
         return true;
     }
-    // If a run ID could not be read then, only an uptime within the age of the maintenance shows a restart.
+    // A server that did not reply at the grant has an empty entry in `run_ids`, and the entries do not say which server
+    // that was. Every server must then show its restart by an uptime within the age of the maintenance.
     let has_unread = run_ids.iter().any(String::is_empty);
     has_unread && facts.uptime_s.is_none_or(|uptime_s| uptime_s > age_s)
 }

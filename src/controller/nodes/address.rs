@@ -39,6 +39,8 @@ pub(super) async fn follow_addresses(
     let compared = off_thread(move || (drift::relocate(&recorded, &survey), survey));
     // `off_thread` fails only if its task is cancelled at shutdown, so the error can be ignored.
     let Ok((relocated, mut survey)) = compared.await else { return Ok(()) };
+    // `relocated` is the topology with the addresses at which the peers now see the missing nodes. Only a node that
+    // replies there with its own ID gets an update.
     if let Some(relocated) = relocated {
         survey = nodes.survey(&relocated, Depth::Views).await;
     }
@@ -48,6 +50,7 @@ pub(super) async fn follow_addresses(
     }
     let observed = |node: &Node| ObservedAddress {
         node: node.id.clone(),
+        // The command is rejected if the node has changed since the survey, so it cannot overwrite an operator's edit.
         revision: cluster.nodes[&node.id].revision,
         address: node.into(),
         announced: node.announced.clone(),
@@ -171,9 +174,11 @@ async fn is_same_server(nodes: &dyn NodeAdmin, before: &Cluster, after: &Cluster
         |cluster: &Cluster| if cluster.has_rollout() { cluster.topology() } else { cluster.planned_topology() };
     let before = topology(before);
     let after = topology(after);
+    // Query the nodes twice: with the old address of `node`, and with its new one.
     let (old, new) = join(nodes.survey(&before, Depth::Full), nodes.survey(&after, Depth::Full)).await;
     let Some(report) = new.report(&node.id) else { return false };
     let run_id = &report.facts.run_id;
+    // A run ID is random, and identifies one process of a server.
     let is_same_process = run_id.is_some() && old.report(&node.id).is_some_and(|old| old.facts.run_id == *run_id);
     // Only a peer that owns slots may confirm the new address. A peer without slots could be an impostor, because an
     // operator can add it or change its address without a review.

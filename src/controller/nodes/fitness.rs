@@ -83,6 +83,8 @@ async fn check_server(
         return prober.probe(policy, node).await.map(|()| None);
     }
     let Some(server) = prober.probe_cache(policy, node).await? else { return Ok(None) };
+    // `manages_replication` means that the cache consists of Redis servers, and that the leader may send them
+    // `REPLICAOF`. Memcached has no replication, so all of its servers must be writable.
     match (role, server.access) {
         // Redis copies the values to a replica itself, so a new one must already replicate from its primary.
         (ServerRole::NewReplicaOf(primary), _) if cluster.manages_replication() => {

@@ -64,6 +64,8 @@ pub async fn keep_holds(controller: &Controller) {
         } else if leaderless_since.is_none() {
             leaderless_since = Some(Instant::now());
         }
+        // A member that has not caught up since its start (`recovered`), or has long had no leader, may see rollouts
+        // that have ended. It holds nothing, or it could block other slotkeepers for good.
         let is_state_current = standing.recovered && leaderless_since.is_none_or(|at| at.elapsed() < LEADERLESS_MAX);
 
         // Request the new holds before the old ones are dropped, so that a cluster that stays busy is never released.
@@ -108,6 +110,8 @@ pub(in crate::controller) fn prolong_hold(controller: &Controller, cluster: &Clu
     Lingering(hold_if_busy(controller, cluster))
 }
 
+/// Asks the driver for the hold, without waiting for the servers' answer. Returns `None` if the driver has no hold. The
+/// hold lasts until the result is dropped.
 fn request_hold(controller: &Controller, cluster: &Cluster, plan: Option<&PlanId>) -> Option<Hold> {
     let inspector = controller.nodes().inspector(cluster.driver)?;
     let nodes = cluster.nodes.values().map(|node| node.value.clone()).filter(|node| node.state != NodeState::Lost);

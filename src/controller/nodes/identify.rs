@@ -169,6 +169,7 @@ fn identify_by_address(cluster: &Cluster, patch: &Patch) -> Result<BTreeMap<Addr
     for addition in &patch.add {
         taken.extend(addition.shard.as_ref().map(ShardId::as_str));
         let Some(name) = &addition.name else { continue };
+        // The address of a node cannot get another name, and a new server cannot get the name of a node.
         match cluster.find_at(&addition.address) {
             Some(id) if id != name => {
                 return Err(Rejection::Exists { what: "address".to_owned(), id: addition.address.to_string() });
@@ -204,6 +205,9 @@ struct Identifier<'a> {
 
 impl Identifier<'_> {
     /// Fails if node `id` announces `address` to clients, and that address now leads to another server.
+    ///
+    /// A node can announce a host name besides its recorded IP address. If its pod is replaced, that name leads to the
+    /// new server, while the lookup still finds the old node. A server that does not reply passes this check.
     async fn check_announced(&self, address: &Address, id: &NodeId) -> Result<(), ControlError> {
         let node = self.cluster.nodes.get(id).map(|node| &node.value);
         let Some(node) = node.filter(|node| node.announced.as_ref() == Some(address)) else { return Ok(()) };
@@ -280,8 +284,11 @@ impl Identifier<'_> {
         Some(id)
     }
 
-    /// Asks a silent server again, because a run that was killed may have just removed and paused it. A closed port
-    /// fails each attempt at once.
+    /// Asks a silent server again.
+    ///
+    /// The removal of a node pauses its server for a few seconds, so that its clients leave. An `apply` command may
+    /// have been killed right after that, and be repeated at once. If the port is closed instead, each attempt fails
+    /// without delay.
     async fn identify_after_pause(&self, address: &Address) -> Result<NodeId, ControlError> {
         for _ in 0..PAUSED_SERVER_RETRIES {
             match self.identify(address).await {

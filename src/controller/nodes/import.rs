@@ -171,6 +171,7 @@ fn attach_empty_primaries(discovery: &mut Discovery, before: &Cluster, options: 
         if home.is_none() && options.infer_replicas {
             home = find_shard_in_need(shards, table, discovery.displaced.contains(id));
         }
+        // The node becomes a replica in `home`, and the empty shard that it formed goes away.
         if let Some(home) = home {
             shards[home].replicas.push(id.clone());
             table.remove_shard(&shards.remove(index).id).expect("the shard has no slots");
@@ -325,12 +326,17 @@ fn check_same_cluster(
 /// Keeps each replica that is in maintenance in its shard, if the import omits it or shows it as an empty shard.
 ///
 /// A former primary that stops directly after a switchover has not announced its new role to every peer.
+///
+/// The other nodes then still list it as a failed primary without slots, and the import would drop it or make it a
+/// shard of its own.
 fn keep_reserved_replicas(before: &Cluster, nodes: &mut Vec<Node>, shards: &mut Vec<Shard>, table: &mut SlotTable) {
     for id in before.reserved_nodes() {
         let Some(home) = find_former_shard(before, shards, &id) else { continue };
         let node = &before.nodes[&id].value;
         let is_replaced = nodes.iter().any(|other| other.id != id && Address::from(other) == Address::from(node));
         let current = find_shard_of(shards, &id);
+        // Trust the import if another node has the address now, or if it shows the node with slots or in a shard with
+        // others.
         let is_in_use = current.is_some_and(|current| !is_lone_node(&shards[current], table));
         if is_replaced || is_in_use {
             continue;

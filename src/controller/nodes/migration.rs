@@ -66,6 +66,7 @@ pub(in crate::controller) async fn rollback_error(
     let is_running = rollout.state == RolloutState::Running;
     let mut routes = BTreeSet::new();
     for action in &record.plan.body.actions {
+        // An action without a state has not begun. `is_revertible` means that it has left moved slots behind.
         let may_have_moved = match rollout.state_of(action.id) {
             Some(state) => state.is_in_flight() || rollout.is_revertible(action.id),
             None => is_running,
@@ -194,7 +195,9 @@ pub(super) async fn find_replica_reads(
     let replicas = cluster.shards.values().flat_map(|shard| &shard.value.replicas);
     let replicas: Vec<&NodeId> =
         replicas.filter(|id| available_node(facts, id).is_some()).take(CLIENT_LISTS_MAX).collect();
-    // In a cluster without replicas, a client that would read from one looks like any other.
+    // Readers are recognized by their connections to replicas. A cluster without replicas has none to look at, so a
+    // client that would read from one looks like any other. That matters if the driver may not turn the migration of
+    // replicas off, because the emptied primaries then become the first replicas.
     let may_be_hidden = replicas.is_empty() && is_denied;
     let asked: BTreeSet<&NodeId> = found.sources.iter().chain(&found.emptied).chain(replicas).collect();
     let mut queries = Vec::new();
@@ -203,6 +206,7 @@ pub(super) async fn find_replica_reads(
         queries.push(async move { nodes.has_readers(&address).await });
     }
     let answers: Vec<Option<bool>> = stream::iter(queries).buffer_unordered(CLIENT_LISTS_MAX).collect().await;
+    // `None` means unknown: a server could not be asked, or its readers could not be recognized.
     found.has_readers = if answers.contains(&Some(true)) {
         Some(true)
     } else if may_be_hidden || answers.contains(&None) {

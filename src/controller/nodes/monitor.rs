@@ -31,6 +31,7 @@ use crate::raft::off_thread;
 /// While nothing changes, the leader reads the nodes' views once in `nodes / NODES_PER_SKIPPED_POLL` polls, because
 /// their total size grows quadratically.
 const NODES_PER_SKIPPED_POLL: usize = 8;
+/// Even in a large and quiet cluster, at least every this many polls is a survey.
 const POLLS_PER_SURVEY_MAX: usize = 15;
 /// Drift counts as lasting once this many consecutive surveys have found it.
 const SURVEYS_TO_CONFIRM: u64 = 2;
@@ -122,7 +123,8 @@ impl Observed {
         let tracker = observed.entry(cluster.name.clone()).or_default();
         tracker.polls_since_survey += 1;
         let polls_per_survey = (cluster.nodes.len() / NODES_PER_SKIPPED_POLL).min(POLLS_PER_SURVEY_MAX);
-        // A new topology version calls for a survey, unless a rollout is making new versions all the time.
+        // A new topology version calls for a survey. The exception is a rollout (the execution of a plan) that runs
+        // without an obstacle: it makes new versions all the time, and checks the views itself.
         let is_settled = tracker.settled.is_some_and(|version| version == cluster.version() || is_progressing(cluster));
         is_settled && tracker.polls_since_survey < polls_per_survey
     }
@@ -193,6 +195,8 @@ impl<'a> Observer<'a> {
         let expected_changes = expected_changes_between(&before, &after);
         let current = Arc::clone(&after);
         let compared = off_thread(move || {
+            // `drift` has the differences from the topology, and `unhealthy` the nodes that match it but are not well.
+            // Neither includes a node that is in maintenance or is being removed.
             let mut drift = drift::drift(&topology, &survey, &expected_changes);
             let mut unhealthy = drift::unhealthy_nodes(&topology, &survey, &expected_changes, &drift);
             drift.retain(|drift| !is_planned_outage(&current, drift));
@@ -208,6 +212,7 @@ impl<'a> Observer<'a> {
 
         self.record_failovers(term, cluster, failovers).await?;
         self.record_migrations(term, cluster, migrations).await?;
+        // A stale address means that some peers still look for a node at an address that it has left.
         if drift.iter().any(|drift| drift.code() == FindingCode::StaleAddress)
             && let Err(error) =
                 address::reconnect_during_rollout(self.controller, term, &inspector, &after, &survey).await
@@ -263,11 +268,13 @@ impl<'a> Observer<'a> {
         Ok(())
     }
 
+    /// Commits `op`, unless `term` has ended.
     async fn submit(self, term: u64, op: Op) -> Result<(), ControlError> {
         let op = Op::InTerm { term, what: Box::new(op) };
         self.controller.submit_in(term, &Caller::system("observer"), op).await.map(drop)
     }
 
+    /// Stores each node's status from a poll or a survey, and returns the most significant change since the last one.
     fn record_statuses(self, cluster: &ClusterName, topology: &Topology, poll: &Survey) -> PollChange {
         let now = self.controller.now();
         let Ok(current) = self.controller.cluster(cluster) else { return PollChange::Nothing };

@@ -11,6 +11,10 @@
 //!   a *placeholder* address under `.invalid` until it is removed.
 //!
 //! See "Replaced nodes" in `docs/decisions/0027-healing.md`.
+//!
+//! A node is *silent* if it has not replied to the *survey*, in which this module queries all nodes. A *drain* empties
+//! a shard and removes it, and to *undrain* a node is to make it active again. *Stray keys* are keys on a node that
+//! does not own their slot.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -116,6 +120,7 @@ impl NodeQueries<'_> {
         for (address, named_shard) in &repair.servers {
             authorize_connection(self.controller, caller, inspector.nodes(), &cluster.name, address).await?;
             let id = inspector.nodes().identify(&topology, address).await?;
+            // The server may be a known node that has only moved. It then needs a new address, and no join.
             if is_missing_at_recorded_address(&survey, &id) {
                 recovery.changes.push(set_address(&id, address.clone(), false));
             }
@@ -141,6 +146,7 @@ impl NodeQueries<'_> {
 
         // A silent node cannot forget another one, so no node can be removed until it replies or is given up.
         let can_remove = !has_silent_node(&topology, &survey);
+        // An earlier repair may have left a replaced node behind for that reason. `is_former` finds its placeholder.
         let has_overdue_removal = can_remove && topology.nodes().any(|node| Address::from(node).is_former());
         let has_changes = !recovery.changes.is_empty() || !requested_losses.is_empty();
         if !has_changes && !has_overdue_removal && !needs_new_owners(&topology, &survey) {
@@ -208,7 +214,8 @@ fn needs_new_owners(topology: &Topology, survey: &Survey) -> bool {
     if table.unassigned_count() <= COVERED_MAX {
         return false;
     }
-    // If a node has slots that are unassigned in the table, a repair must record those before it assigns the others.
+    // A server may own slots that are unassigned in the table. A repair of the servers must record those first, or the
+    // plan would give them to a shard that does not have their keys. The rest is left to a later plan.
     let repairs = drift::repairs(topology, survey, &ExpectedChanges::default());
     repairs.keys().all(|slot| table.owner(*slot).is_some())
 }
@@ -279,7 +286,8 @@ fn replace(cluster: &Cluster, old: &NodeId, new: NodeId) -> Result<Vec<Change>, 
     // No client can be sent to a placeholder, so it counts as verified.
     changes.push(set_address(old, Address::from(node).to_former().ok_or_else(too_long)?, true));
     let shard = &cluster.shard_of(old).expect("every node is in a shard").value;
-    // An active node would cancel the drain of its shard.
+    // A shard is active as soon as one of its nodes is, so an active replacement would cancel a drain that an operator
+    // has asked for. If the shard only drains because its primary is lost, the server should revive it.
     let is_draining = shard.state == ShardState::Draining && !cluster.is_lost(&shard.primary);
     let state = if is_draining { NodeState::Draining } else { NodeState::Active };
     changes.extend(add_replica(cluster, shard, Node { id: new, state, ..node.clone() }));

@@ -7,6 +7,9 @@
 //! first part of a topology's version, and clients accept only a higher version. A slot's *ownership number* is part of
 //! each cache key, so a new number hides all old values. A cache with *plain keys* has no such numbers, and can
 //! therefore serve old values again (`can_revive_values`). See `docs/decisions/0004-versions.md`.
+//!
+//! A *worker* is a program that processes the slots which it owns. Its driver has the capability `fences_owners`: a
+//! database uses the ownership numbers to refuse the writes of former owners. A *lost* node has been given up as dead.
 
 use std::collections::BTreeMap;
 

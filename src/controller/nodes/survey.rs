@@ -13,8 +13,17 @@
 //!
 //! Nothing here commits a command. The leader's periodic polls are in `monitor`.
 //!
-//! A *lost* node is one that has been given up as dead. *Stray keys* are keys on a node that does not own their slot.
-//! The *hold* is the lock with which one slotkeeper keeps others from changing the cluster.
+//! The depths that this module uses are, from the cheapest:
+//!
+//! - `Views`: each node's status and its `CLUSTER NODES`.
+//! - `Full`: all facts, except for the *stray keys*, which are keys on a node that does not own their slot.
+//! - `ChangedKeys`: like `Keys`, but reuses the last count of a server on which it cannot have changed.
+//! - `Keys`: also counts the stray keys, which costs each server thousands of commands.
+//!
+//! A *lost* node is one that has been given up as dead. An *unjoined* node is on record, but no plan has added its
+//! server to the cluster yet: it is in `planned_topology`, and not in `topology`. A *rollout* executes a plan, and the
+//! differences that it causes on purpose are [`ExpectedChanges`], which do not count as drift. The *hold* is the lock
+//! with which one slotkeeper keeps others from changing the cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -110,6 +119,8 @@ impl NodeQueries<'_> {
             sleep(RECONNECT_DELAY).await;
             survey = inspector.nodes().survey(&before.topology(), depth).await;
         }
+        // A rollout may have changed the topology during the survey. Each reply can show any state between `before` and
+        // `after`, so none of those counts as drift.
         let after = self.controller.cluster(cluster)?;
         let topology = after.topology();
         let expected_changes = expected_changes_between(&before, &after);
@@ -117,6 +128,7 @@ impl NodeQueries<'_> {
         let conditions = survey.nodes.iter().map(|(id, node)| (id.clone(), node.condition())).collect();
         let version = after.version();
 
+        // Find out whether another slotkeeper has the hold. It shows on the servers as named connections.
         let holder = match choose_node_to_ask(&survey) {
             Some(node) => inspector.nodes().find_holder(Some(&after.id), &node.address).await,
             None => None,
@@ -130,6 +142,8 @@ impl NodeQueries<'_> {
             let mut drift = drift::drift(&topology, &survey, &expected_changes);
             drift.extend(drift::unhealthy_nodes(&topology, &survey, &expected_changes, &drift));
             drift.retain(|drift| !is_planned_outage(&after, drift));
+            // The warnings are about risks that last, such as a shard whose nodes share a host. Only the checks of a
+            // plan ask whether a lost node is in fact running, so the answer here is always no.
             let facts = Facts { nodes: collect_node_facts(&after, &survey.nodes, |_| false), ..Facts::default() };
             let mut warnings = planner::standing_warnings(&topology, &facts, &after.reserved_nodes());
             warnings.extend(holder.map(|holder| Finding::HeldByOther(holder.to_string()).into()));
@@ -148,6 +162,7 @@ impl NodeQueries<'_> {
         record: &PlanRecord,
     ) -> Result<Lingering, StartFailure> {
         let inspector = self.require_inspector(cluster)?;
+        // The checks need the cluster as the start will make it, with the nodes that the plan adds and drains.
         let cluster = &cluster.with_plan(record).map_err(ControlError::from)?;
         // The same checks have passed at the proposal, so the servers may well return to that state.
         let refuse = |failed| {
@@ -162,6 +177,7 @@ impl NodeQueries<'_> {
         add_returning(cluster, record.plan.list_returning_servers(), &mut observations.facts);
         migration::probe_plan(inspector.nodes(), cluster, body, &survey, &mut observations.facts).await;
         let shards: Vec<_> = cluster.shards.values().map(|shard| shard.value.clone()).collect();
+        // The start is refused if a check fails, or has found a risk that the approvers have not acknowledged.
         let mut failed = planner::obstacles(body, &shards, &observations.facts);
         failed.extend(planner::unacknowledged(body, &shards, &observations.facts, &record.plan.checks, &record.acks));
         // A rehearsal sends a real key from each source to its targets, so it runs only if nothing else is wrong.
@@ -187,7 +203,8 @@ impl NodeQueries<'_> {
         Ok(observations)
     }
 
-    /// Refuses `changes` that need no plan if they mark a running node as lost. A plan has a check for this.
+    /// Refuses `changes` that mark a running node as lost. Call this for changes that apply without a plan. A plan has
+    /// its own check for such nodes.
     pub(in crate::controller) async fn refuse_running_lost_nodes(
         self,
         cluster: &Cluster,
@@ -237,7 +254,9 @@ impl NodeQueries<'_> {
         task: &Task,
     ) -> Option<Observations> {
         let inspector = self.inspector(before.driver)?;
-        // A plan can be for the cluster as the running rollout will leave it, but the servers show the present one.
+        // Both clusters have the task's changes. `planned` is the one that the plan will find at its start: if it waits
+        // for a running rollout (`follows_rollout`), that rollout has ended by then. The servers still show the present
+        // state, so they are compared with `after`.
         let planned = before.basis(task.follows_rollout).with_changes(&task.difference.changes).ok()?;
         let after = before.with_changes(&task.difference.changes).ok()?;
         let random = || self.controller.random().bits();
@@ -247,17 +266,21 @@ impl NodeQueries<'_> {
 
         // Survey the nodes, and sample the slots that the trial plan moves.
         let first_trial = try_plan(None);
+        // Any plan that gives up a primary also repairs the slots which that primary was sending or receiving.
         let repairs = task.strategy.repairs() || has_lost_primary(&after);
         let scope = Scope::of(first_trial.as_ref().map(|plan| &plan.body), repairs);
-        // The slots that a rollout is moving normally do not count as drift. But a rollout leaves the slots of a stuck
-        // move to the repair, which must therefore see them.
+        // The slots that a rollout is moving normally do not count as drift. But if its move is stuck, for example
+        // because the target has died, the rollout leaves the open slots to a repair. The repair must then see them, so
+        // the nodes are observed as if there were no rollout.
         let repairs_stuck_move = repairs && is_stuck(before, &after);
         let rollout = if repairs_stuck_move { None } else { RunningRollout::of(self.controller, before) };
         let (mut observations, survey) = collect_observations(&inspector, &after, scope, rollout).await;
         if matches!(task.strategy, Strategy::Rebalance(Goal::BalanceLoad { metric: LoadMetric::Bytes, .. })) {
-            // A rebalance by memory also depends on the slots that stay. So note, for the servers that the first sample
-            // has left out, how much of their memory the measured keys do not explain.
+            // A server can report more memory than its sampled keys explain, and a check warns of that. The first
+            // sample has covered only the slots that move, but a rebalance by memory also depends on those that stay.
+            // So sample all slots, and add the servers that have no entry yet.
             for (address, mut memory) in slot_stats::sample_all(inspector.nodes(), &after, false).await.unexplained {
+                // `shares` assigns the memory to slots of this second sample, whose sizes are not kept.
                 memory.shares.clear();
                 observations.facts.sample.unexplained.entry(address).or_insert(memory);
             }
@@ -277,7 +300,8 @@ impl NodeQueries<'_> {
     }
 }
 
-/// Returns a node that has replied, preferably one that knows peers and is thus a member of the cluster.
+/// Returns the node to ask who has the hold: one that has replied, and preferably knows peers. A server without peers
+/// may have been reset, and is no member of the cluster then.
 fn choose_node_to_ask(survey: &Survey) -> Option<&NodeSurvey> {
     let replied = survey.nodes.values().filter(|node| node.report.is_ok());
     replied.max_by_key(|node| node.report.as_ref().is_ok_and(|report| report.node_count() > 1))
@@ -292,6 +316,7 @@ struct RunningRollout<'a> {
 }
 
 impl<'a> RunningRollout<'a> {
+    /// Returns `None` if `before` has no unfinished rollout.
     fn of(controller: &'a Controller, before: &'a Cluster) -> Option<Self> {
         before.has_rollout().then_some(Self { controller, before })
     }
@@ -306,6 +331,8 @@ impl<'a> RunningRollout<'a> {
     fn add_changes(self, expected: &mut ExpectedChanges) {
         let Ok(now) = self.controller.cluster(&self.before.name) else { return };
         let changes = expected_changes_between(self.before, &now);
+        // These are the slots in flight, and the nodes whose role changes, that join or leave, or whose stray keys are
+        // being collected. The other fields do not depend on the actions, and `expected` has them already.
         expected.busy.extend(changes.busy);
         expected.roles.extend(changes.roles);
         expected.membership.extend(changes.membership);
@@ -313,8 +340,12 @@ impl<'a> RunningRollout<'a> {
     }
 }
 
-/// Returns whether the active rollout of `before` waits for something other than a lower load, or is about to, because
-/// a move in flight involves a primary that is lost in `after`.
+/// Returns whether the active rollout of `before` cannot finish its moves by itself. `after` has the changes of the new
+/// plan.
+///
+/// That is so if the leader has recorded a *cause* for which the rollout waits, such as a node that is down.
+/// `BackingOff` does not count, because it ends when the load on the servers falls. It is also so if the new plan gives
+/// up a shard that a running move needs.
 fn is_stuck(before: &Cluster, after: &Cluster) -> bool {
     let cause = before.active_plan().and_then(|record| record.rollout.as_ref()?.cause.as_ref());
     if cause.is_some_and(|cause| cause.code != CauseCode::BackingOff) {
@@ -324,7 +355,7 @@ fn is_stuck(before: &Cluster, after: &Cluster) -> bool {
     before.moving.iter().any(|moving| lost.contains(&moving.from) || lost.contains(&moving.to))
 }
 
-/// What to observe on the nodes.
+/// What to observe on the nodes for one plan or maintenance.
 struct Scope {
     /// The slots whose keys are sampled.
     slots: SlotSet,
@@ -377,11 +408,14 @@ async fn collect_observations(
 
     let cluster = cluster.clone();
     let survey = Arc::new(survey);
+    // The comparison runs on another thread and must own its inputs, so the caller gets a second reference.
     let replies = Arc::clone(&survey);
     let observations = compare_off_thread(move || {
         let nodes = collect_node_facts(&cluster, survey.nodes.iter().chain(&unjoined), drift::runs(&topology, &survey));
         let mut facts = Facts { nodes, drift, sample, big_key_bytes, other_migrations, ..Facts::default() };
         if has_lost_primary(&cluster) {
+            // A primary may have died during a move. Find the slots that it was sending or receiving, because a running
+            // node may have some of their keys.
             let moves = drift::find_lost_moves(&topology, &survey);
             facts.leaving_lost_shards = moves.leaving;
             facts.entering_lost_shards = moves.entering;
@@ -402,8 +436,11 @@ async fn collect_observations(
     (observations.await, replies)
 }
 
-/// Records which servers join with their keys, as they do when a repair takes them back under a new node ID. They join
-/// without slots, so all keys of a primary are stray keys.
+/// Notes in `facts` that `servers` are *returning*, unless they have joined already.
+///
+/// A server that has lost its `nodes.conf` comes back with its keys and a new node ID, and a repair joins it as a new
+/// node. It owns no slots then. If it runs as a primary, all of its keys are therefore stray, in whichever slot they
+/// are.
 fn add_returning<'a>(cluster: &Cluster, servers: impl IntoIterator<Item = &'a NodeId>, facts: &mut Facts) {
     for id in servers.into_iter().filter(|id| cluster.unjoined.contains_key(*id)) {
         facts.returning.insert(id.clone());
@@ -419,7 +456,7 @@ async fn survey_unjoined(inspector: &NodeInspector, cluster: &Cluster) -> BTreeM
     if cluster.unjoined.is_empty() {
         return BTreeMap::new();
     }
-    // The condition of a replica depends on its primary.
+    // The condition of a replica depends on its primary, so query the primaries too, and drop their replies below.
     let primaries = cluster.unjoined.keys().filter_map(|node| cluster.shard_of(node)).map(|shard| &shard.value.primary);
     let queried = cluster.unjoined.keys().chain(primaries).cloned().collect();
     let mut nodes = inspector.nodes().survey_some(&cluster.planned_topology(), &queried).await.nodes;
@@ -482,6 +519,8 @@ fn statistics(sample: &Sample, with_ops: bool, now: Instant) -> Option<Statistic
     };
     let mut statistics = Statistics::new(metrics, Some(now)).ok()?;
     for (number, keys) in &sample.keys {
+        // The values are in the order of `metrics`. The last one, the CPU time, stands for the operations, and is cut
+        // off without `with_ops`.
         let values = [*keys, *sample.slot_bytes.get(number)?, sample.slot_busy_us.get(number).copied().unwrap_or(0)];
         statistics.add(Slot::at(usize::from(*number)), &values[..metrics.len()]).ok()?;
     }
@@ -497,8 +536,11 @@ fn collect_node_facts<'a>(
     replies.into_iter().map(|(id, node)| (id.clone(), node_facts(cluster, id, node, &runs))).collect()
 }
 
+/// Adds to the reply of node `id` what only the controller's records show. A node that has not replied gets only the
+/// reason.
 fn node_facts(cluster: &Cluster, id: &NodeId, node: &NodeSurvey, runs: impl Fn(&NodeId) -> bool) -> NodeFacts {
     let lost = cluster.nodes.get(id).is_some_and(|node| node.value.state == NodeState::Lost);
+    // `alive` is set only for a node that is wrongly marked as lost, which a check then refuses.
     let alive = lost && runs(id);
     let address = node.address.to_string();
     let reading = match &node.report {

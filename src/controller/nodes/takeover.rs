@@ -19,6 +19,7 @@ use crate::controller::{Caller, Cluster, Controller};
 /// The time between two comparisons. A follower takes over after two, because the leader's counts can be outdated.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
+/// Takes over the leadership once two comparisons in a row have found the same advantage over the same leader.
 pub(in crate::controller) async fn takeover_loop(controller: &Controller) {
     let mut previous = None;
     loop {
@@ -64,7 +65,8 @@ async fn find_advantage(controller: &Controller) -> Option<(MemberId, ClusterNam
     None
 }
 
-/// Returns whether the rollout waits for a recorded `cause`, and not because an operator has paused it.
+/// Returns whether the leader has recorded an obstacle (`cause`) for which the rollout waits, such as a node that is
+/// down. A rollout that an operator has paused would not go on under another leader either.
 fn is_stalled(cluster: &Cluster) -> bool {
     let rollout = cluster.active_plan().and_then(|record| record.rollout.as_ref());
     rollout.is_some_and(|rollout| rollout.cause.is_some() && rollout.state != RolloutState::Paused)

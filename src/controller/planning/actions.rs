@@ -6,6 +6,10 @@
 //!
 //! The result is a [`PlanBody`], whose actions are grouped into *waves*. The waves run in order, and the actions of one
 //! wave can run concurrently. *Drift* is a difference between the recorded topology and what the servers report.
+//!
+//! A *lost* node has been given up as dead, and a *draining* one is on its way out but still runs. *Stray keys* are
+//! keys on a node that does not own their slot. `observations` has what the servers have just reported, and is `None`
+//! if they were not queried. Its `repairs` are the slots that have drift, each with the shard that should own it.
 
 use std::collections::BTreeMap;
 
@@ -67,11 +71,13 @@ fn plan_slot_moves(
 ) -> Result<PlanBody, ControlError> {
     let facts = observations.map(|observations| &observations.facts);
     let NodeActions { replica_moves, primaries, removals, .. } = task.difference.node_actions.clone();
+    // Replace each primary that is draining or lost. Then add the `primaries` that the planner has chosen for a plain
+    // list of servers, in order to spread them over the hosts.
     let mut promotions = choose_promotions(cluster, facts, &replica_moves);
     promote_placed(&mut promotions, cluster, facts, &primaries);
-    // A repair promotes the replicas that have keys of slots which their shard does not own. It leaves that to a later
-    // plan while a primary is being replaced or a slot has drift: a switchover needs a cluster that can vote, and would
-    // lose the open slots of the old primary.
+    // Only a primary can give up stray keys, so a repair promotes the replicas that have some. It leaves that to a
+    // later plan while a primary is being replaced or a slot has drift: a switchover needs a cluster that can vote, and
+    // would lose the open slots of the old primary.
     if let Some(facts) = facts
         && task.strategy.repairs()
         && promotions.is_empty()
@@ -106,6 +112,7 @@ fn plan_slot_moves(
         body = recovery::add_node_repairs(body, cluster, &task.strategy, &observations.nodes, &observations.facts);
     }
     let mut removals = order_removals(cluster, &body, &removals, &task.strategy)?;
+    // Only a Redis server that has joined needs an action to leave. `draft` lists the other nodes in the plan's intent.
     removals.retain(|node| cluster.needs_plan_to_remove(node));
     Ok(planner::with_removals(body, removals))
 }
@@ -181,6 +188,8 @@ fn plan_repair(
         let reason = format!("cannot repair cluster {name}: the {driver} driver does not query nodes");
         return Err(Rejection::conflict(reason).into());
     };
+    // A clean-up only closes what an interrupted rollout has left open. A full repair also assigns the slots that have
+    // no owner.
     let mut slots = if *strategy == Strategy::CleanUp {
         BTreeMap::new()
     } else {
@@ -215,6 +224,7 @@ fn cover_unclaimed_slots(cluster: &Cluster, facts: &Facts) -> BTreeMap<Slot, Sha
         return owners;
     }
     for slot in unassigned.iter() {
+        // Other drift of the slot, such as a node that claims it, shows who should own it. The caller adds that repair.
         let has_own_drift =
             facts.drift.iter().any(|drift| drift.code() != FindingCode::ClusterDown && drift.slots.contains(slot));
         if !has_own_drift && let Some(owner) = find_nearest_owner(cluster, slot) {

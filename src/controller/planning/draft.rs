@@ -12,6 +12,10 @@
 //!
 //! A plan can be drafted while a rollout is unfinished (`cluster.has_rollout()`). Such a plan interrupts that rollout
 //! for urgent work, such as replacing a dead node, and must leave the rollout's own work alone.
+//!
+//! A *lost* node has been given up as dead. In a *cache*, whose driver lacks the capability `moves_data`, a slot
+//! changes its owner without a migration of keys. A plan is *urgent* if it restores service or redundancy, or changes a
+//! primary.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -77,8 +81,10 @@ pub fn draft(
     let facts = observations.map(|observations| &observations.facts);
     let scope = find_scope(cluster, &input, task)?;
 
-    // Unless the user has set limits, a plan that only assigns unserved slots may use the largest actions. Only the
-    // finished actions show whether it is such a plan, but the planner needs the size first, so begin with a guess.
+    // `slots_per_move` keeps an action small, so that a rollout can be paced. A plan that only assigns slots which
+    // nobody serves should end that outage at once, so it gets the largest actions, unless the user has set limits.
+    // Only the finished actions show whether it is such a plan, but the planner needs the size first. So begin with a
+    // guess, and check it below.
     let has_default_limits = task.limits.is_none();
     let uses_large_actions = has_default_limits && may_be_unpaced(cluster, &task.strategy, &lost);
     if uses_large_actions {
@@ -90,6 +96,7 @@ pub fn draft(
     let node_actions = &task.difference.node_actions;
     let mut remove = order_removals(cluster, &body, &node_actions.removals, &task.strategy)?;
     remove.retain(|node| !cluster.needs_plan_to_remove(node));
+    // A server is stopped by the action that removes it, so without such an action the option has no effect.
     let shutdown = node_actions.shutdown && body.removed_nodes().next().is_some();
     if body.actions.is_empty() {
         let reason = describe_no_plan(cluster, &task.strategy, body, scope.keeps_slots, facts);
@@ -207,7 +214,8 @@ fn list_shards(cluster: &Cluster, strategy: &Strategy, lost: &BTreeSet<ShardId>)
             }
         }
     }
-    // A dead primary stays in service if a person has declined its ejection. A failover must not give it more slots.
+    // Only the automatic failover of a cache has this goal. If a person has rejected the failover of a dead primary
+    // (its *ejection*), that primary stays in service. The failover of another one must not give it more slots.
     if *strategy == Strategy::Rebalance(Goal::DrainOnly) {
         for shard in &mut shards {
             if cluster.is_ejection_declined(&shard.primary) {

@@ -19,7 +19,11 @@ pub fn owner_history(cluster: &Cluster, as_of: Option<&PlanRecord>) -> OwnerHist
     for record in cluster.plans.values().filter(|record| record.state.is_final()) {
         let Some(rollout) = &record.rollout else { continue };
         let ended = (rollout.ended_at, record.sequence);
-        if as_of.is_none_or(|reference| ended < (Some(reference.plan.created_at), reference.sequence)) {
+        let is_early_enough = match as_of {
+            Some(reference) => ended < (Some(reference.plan.created_at), reference.sequence),
+            None => true,
+        };
+        if is_early_enough {
             finished.push((ended, &record.plan, rollout));
         }
     }
@@ -28,6 +32,7 @@ pub fn owner_history(cluster: &Cluster, as_of: Option<&PlanRecord>) -> OwnerHist
     let mut history = OwnerHistory::default();
     for (_, plan, rollout) in finished {
         for action in plan.body.actions.iter().rev() {
+            // An abort can stop a move halfway. The completed part has only the slots that have really moved.
             let Some(completed) = rollout.completed_part(action) else { continue };
             let (Some(from), Some(to)) = (completed.kind.source(), completed.kind.target()) else { continue };
             match &completed.kind {

@@ -3,6 +3,9 @@
 //! Reviewers read the intent, and later plans use it to tell what an aborted or reverted plan was doing. `draft` calls
 //! [`describe_intent`] with the *task* of the plan, which is what remains to be done for a user's request, and with a
 //! copy of the cluster that already has the task's changes.
+//!
+//! A *draining* shard gives up all its slots, and a *lost* node has been given up as dead. An *unjoined* node is on
+//! record, but its server is not in the cluster yet. `Cluster::list_edits` lists what the task's changes have altered.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -80,6 +83,8 @@ fn list_added_shards(cluster: &Cluster, task: &Task) -> Vec<(ShardId, Weight)> {
         if slots > 0 || shard.state != ShardState::Active || shard.weight.get() == 0 {
             continue;
         }
+        // A plan fills every empty shard that has a weight, even one that an earlier request has added. A plan that
+        // moves named slots does not, so there only a new shard counts.
         let gets_first_share = task.strategy.named_move().is_none() && !refilled.contains(&shard.id);
         if new_nodes.contains(&shard.primary) || gets_first_share {
             added.push((shard.id.clone(), shard.weight));

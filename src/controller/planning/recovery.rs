@@ -116,6 +116,7 @@ pub fn add_node_repairs(
             // The topology may have changed since the nodes were queried. Only a node that is not in it may be
             // forgotten, and only one that is in it can be repaired.
             NodeRepair::Forget if cluster.nodes.contains_key(&node) => false,
+            // A clean-up finishes an interrupted removal, which has reset the server before all peers forgot its node.
             NodeRepair::Forget => is_full_repair || (*strategy == Strategy::CleanUp && found.replaced.contains(&node)),
             _ if !cluster.nodes.contains_key(&node) => false,
             NodeRepair::Meet => true,
@@ -124,6 +125,7 @@ pub fn add_node_repairs(
             NodeRepair::CollectKeys | NodeRepair::DiscardKeys => {
                 is_full_repair || repaired_slots.iter().any(|slot| facts.nodes[&node].foreign_slots.contains(slot))
             }
+            // A node that is or becomes the primary of its shard must not be made a replica.
             NodeRepair::Reattach => is_full_repair && !cluster.is_primary(&node) && !promoted.contains(&node),
         };
         if is_needed {
@@ -136,6 +138,9 @@ pub fn add_node_repairs(
 }
 
 /// Appends a repair for each damaged slot. `repairs` has the slots that have drift, each with its intended owner.
+///
+/// The repair of a slot closes its `MIGRATING` and `IMPORTING` marks, and moves all of its keys to one owner. A
+/// *returning* server is one that joins again with its keys, under a new node ID.
 pub fn add_slot_repairs(
     body: PlanBody,
     cluster: &Cluster,
@@ -144,6 +149,7 @@ pub fn add_slot_repairs(
 ) -> PlanBody {
     let mut owners: BTreeMap<Slot, &ShardId> = BTreeMap::new();
     for (slot, owner) in repairs {
+        // Skip a repair whose owner the slot table does not confirm.
         if cluster.table.owner(*slot) == Some(owner) {
             owners.insert(*slot, owner);
         }
@@ -173,6 +179,7 @@ pub fn add_slot_repairs(
 fn is_unserved(slot: Slot, facts: &Facts) -> bool {
     facts.drift.iter().filter(|drift| drift.slots.contains(slot)).any(|drift| match drift.code() {
         FindingCode::Uncovered => true,
+        // Another node than the recorded owner claims the slot. Nobody serves it if that node is a lost one.
         FindingCode::ForeignClaim => facts.entering_lost_shards.contains(slot),
         _ => false,
     })

@@ -10,6 +10,10 @@
 //! Only completed work is undone. An action is also skipped if it is *obsolete*, which means that an urgent plan
 //! interrupted the rollout and made it impossible to run or undo that action. A revert that could not return every slot
 //! is refused with the reason.
+//!
+//! A *rollout* is the execution of a plan, and its record has the progress of each action. A node is *active*,
+//! *draining* (on its way out, but still running) or *lost* (given up as dead). `rank` returns that state as a
+//! [`Rank`], which rises from `Lost` over `Draining` to `Active`. To *undrain* a node or a shard is to make it active.
 
 use std::collections::BTreeSet;
 
@@ -22,6 +26,15 @@ use slotkeeper_planner::{self as planner, Input, PlanError};
 use super::roles::{Rank, rank};
 use crate::controller::{Change, Cluster, ControlError, DesiredNodes, Edit, PlanRecord};
 
+/// A promotion that the reverted plan has made, and that is still in effect.
+struct Promotion<'a> {
+    shard: &'a ShardId,
+    /// The primary before the promotion.
+    former: &'a NodeId,
+    /// The promoted node, which is still the primary.
+    current: &'a NodeId,
+}
+
 /// Returns the actions that undo what plan `id` has completed.
 pub fn plan_revert(
     cluster: &Cluster,
@@ -33,10 +46,13 @@ pub fn plan_revert(
     let original = list_completed_actions(record);
     let impossible =
         |reason: String| Rejection::conflict(format!("plan {} cannot be reverted: {reason}", record.plan.id));
+    // First the slots. The planner reverses each move whose slots are still with its target, and are not pinned there.
+    // The target of a reversed move is the shard that the slots came from.
     let body = planner::revert(input, &original, limits).map_err(|error| match error {
         PlanError::CannotRevert { .. } => ControlError::from(impossible(error.to_string())),
         other => other.into(),
     })?;
+    // `undrains` has ended only the drains of the reverted plan. A shard that is still draining must get no slots.
     for origin in body.actions.iter().filter_map(|action| action.kind.target()) {
         if input.shards.iter().any(|shard| shard.id == *origin && shard.state == ShardState::Draining) {
             let reason = format!("slots would return to shard {origin}, which is draining: undrain it first");
@@ -47,20 +63,27 @@ pub fn plan_revert(
         return Err(impossible(format!("{reason}, or request a move of the slots that should return")).into());
     }
 
+    // Then the roles. `role_conflict` tries the promotions and replica moves in order, and describes the first one that
+    // is impossible. Their waves go before the moves of the slots.
     let roles = revert_roles(cluster, record);
     if let Some(reason) = cluster.role_conflict(roles.iter().flatten()) {
         return Err(impossible(format!("{reason}: undrain another of its nodes first")).into());
     }
     let body = planner::with_leading_waves(body, roles);
     if let Some(reason) = describe_missing_primary(cluster, record) {
+        // A revert is refused as a whole. If it has other actions, the user can still ask for those directly.
         let advice = if body.actions.is_empty() { "" } else { "; request the other changes without a revert" };
         return Err(impossible(reason + advice).into());
     }
+    // The planner's independent verifier checks the result. A failure is a bug, and no fault of the request.
     planner::check_revert(input, &original, limits, &body).map_err(ControlError::PlanDefect)?;
     Ok(body)
 }
 
-/// Returns the body of a plan with only what its rollout has completed. Another plan may have moved the other slots.
+/// Returns the body of a plan with only what its rollout has completed.
+///
+/// An abort can stop a move halfway, and `completed_part` then has only the slots that have moved. If the other slots
+/// are with the target by now, a later plan has moved them, and the revert must leave them there.
 fn list_completed_actions(record: &PlanRecord) -> PlanBody {
     let mut completed = record.plan.body.clone();
     completed.actions.clear();
@@ -75,7 +98,8 @@ fn list_completed_actions(record: &PlanRecord) -> PlanBody {
     completed
 }
 
-/// Describes a slot that `original` has moved, and that is not back on its source after `revert`.
+/// Describes a slot that `original` has moved, and that is not back on its source after `revert`. The planner skips
+/// such a slot without an error.
 fn describe_unreturned_slot(cluster: &Cluster, original: &PlanBody, revert: &PlanBody) -> Option<String> {
     let returning = revert.moved_slots();
     for action in &original.actions {
@@ -106,7 +130,7 @@ fn revert_roles(cluster: &Cluster, record: &PlanRecord) -> Vec<Vec<ActionKind>> 
     let mut failbacks = Vec::new();
     let mut restored_shards = BTreeSet::new();
     let mut demoted = BTreeSet::new();
-    for (shard, former, current) in list_reversible_promotions(cluster, record) {
+    for Promotion { shard, former, current } in list_reversible_promotions(cluster, record) {
         if is_active(former) {
             failbacks.push(ActionKind::Promote { shard: shard.clone(), from: current.clone(), to: former.clone() });
             restored_shards.insert(shard);
@@ -121,10 +145,13 @@ fn revert_roles(cluster: &Cluster, record: &PlanRecord) -> Vec<Vec<ActionKind>> 
         if rollout.state_of(action.id) != Some(ActionState::Done) || rollout.is_obsolete(action.id) {
             continue;
         }
+        // The action names only the new shard. The rollout has recorded the former one as `came_from`.
         let Some(origin) = rollout.actions.get(&action.id).and_then(|progress| progress.came_from.as_ref()) else {
             continue;
         };
         let Some(current) = cluster.shard_of(node).map(|shard| &shard.value) else { continue };
+        // The plan may have moved the node and then promoted it. It can leave only if a failback above demotes it. It
+        // must also still be in the shard to which the plan has moved it.
         let will_be_replica = current.primary != *node || demoted.contains(node);
         let can_leave = current.id == *shard && will_be_replica && is_active(node);
         let can_return = cluster.shards.get(origin).is_some_and(|origin| origin.value.state == ShardState::Active);
@@ -133,6 +160,7 @@ fn revert_roles(cluster: &Cluster, record: &PlanRecord) -> Vec<Vec<ActionKind>> 
         }
     }
 
+    // The planner orders the moves into waves. It must see the primaries as they are after the failbacks.
     let shards: Vec<&Shard> = cluster.shards.values().map(|shard| &shard.value).collect();
     let has_active_primary = |shard: &Shard| is_active(&shard.primary) || restored_shards.contains(&shard.id);
     let mut waves = vec![failbacks];
@@ -140,33 +168,31 @@ fn revert_roles(cluster: &Cluster, record: &PlanRecord) -> Vec<Vec<ActionKind>> 
     waves
 }
 
-/// Returns a plan's completed promotions whose node is still the primary, as (shard, former primary, current primary).
-fn list_promotions<'a>(cluster: &Cluster, record: &'a PlanRecord) -> Vec<(&'a ShardId, &'a NodeId, &'a NodeId)> {
+/// Returns the completed promotions of a plan whose node is still the primary. After a later failover or switchover,
+/// there is nothing to undo.
+fn list_promotions<'a>(cluster: &Cluster, record: &'a PlanRecord) -> Vec<Promotion<'a>> {
     let mut promotions = Vec::new();
     let Some(rollout) = &record.rollout else { return promotions };
     for action in rollout.in_state(&[ActionState::Done]).filter_map(|id| record.plan.body.action(id)) {
         if let ActionKind::Promote { shard, from, to } = &action.kind
             && cluster.shards.get(shard).is_some_and(|current| current.value.primary == *to)
         {
-            promotions.push((shard, from, to));
+            promotions.push(Promotion { shard, former: from, current: to });
         }
     }
     promotions
 }
 
 /// Like [`list_promotions`], but only those whose former primary is still a replica in the same shard.
-fn list_reversible_promotions<'a>(
-    cluster: &Cluster,
-    record: &'a PlanRecord,
-) -> Vec<(&'a ShardId, &'a NodeId, &'a NodeId)> {
+fn list_reversible_promotions<'a>(cluster: &Cluster, record: &'a PlanRecord) -> Vec<Promotion<'a>> {
     let mut promotions = list_promotions(cluster, record);
-    promotions.retain(|&(shard, former, _)| cluster.shards[shard].value.replicas.contains(former));
+    promotions.retain(|promotion| cluster.shards[promotion.shard].value.replicas.contains(promotion.former));
     promotions
 }
 
 /// If the plan demoted a primary that is now lost or removed, returns a message saying why a revert cannot restore it.
 fn describe_missing_primary(cluster: &Cluster, record: &PlanRecord) -> Option<String> {
-    for (shard, from, _) in list_promotions(cluster, record) {
+    for Promotion { shard, former: from, .. } in list_promotions(cluster, record) {
         let reason = match cluster.nodes.get(from).map(|node| node.value.state) {
             None => "was removed",
             Some(NodeState::Lost) => "is lost: undrain it after it recovers",
@@ -189,7 +215,7 @@ pub fn undrains(cluster: &Cluster, reverted: &PlanId) -> Result<Vec<Change>, Rej
             changes.push(Change::UndrainShard { shard: shard.id.clone() });
         }
     }
-    for (_, former, _) in list_reversible_promotions(cluster, record) {
+    for Promotion { former, .. } in list_reversible_promotions(cluster, record) {
         // If a later request has drained the former primary, the revert must not take that back.
         if rank(cluster, former) == Rank::Draining && was_drained_by(record, former) {
             changes.push(Change::UndrainNode { node: former.clone() });
@@ -199,8 +225,11 @@ pub fn undrains(cluster: &Cluster, reverted: &PlanId) -> Result<Vec<Change>, Rej
 }
 
 /// Returns whether the plan of `record` has replaced the primary `former` because that node was drained.
+///
+/// Most plans promote a replica for no other reason. There are two exceptions. A *switchover* is a request for the
+/// promotion itself. And if a request lists the servers without grouping them, the planner chooses the primaries. Such
+/// a plan has drained the node only if its `edits`, which list what it has changed, set the node's state.
 fn was_drained_by(record: &PlanRecord, former: &NodeId) -> bool {
-    // Only a switchover and a plain list of servers, whose roles the planner chooses, have other reasons to do so.
     let layout = record.request.patch().and_then(|patch| patch.layout.as_ref());
     let is_plain_list = layout.is_some_and(|layout| matches!(layout.members, DesiredNodes::Pool { .. }));
     if !is_plain_list && !record.plan.intent.switchover {

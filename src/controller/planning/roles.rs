@@ -68,7 +68,8 @@ pub fn order_removals(
         let slots = body.shards.iter().find(|change| change.id == shard.id).map_or(0, |change| change.after);
 
         // A repair moves only the slots of lost shards, so a half-drained shard keeps its slots and needs its nodes.
-        // The exception is a replica whose address now belongs to another server, which has taken its place.
+        // The exception is a replica whose address now belongs to another server, which has taken its place. Such a
+        // node is on record under a placeholder address (`is_former`).
         let is_half_drained = slots > 0 && shard.state == ShardState::Draining;
         let is_replaced = Address::from(&cluster.nodes[node].value).is_former() && primary != node;
         if strategy.repairs() && is_half_drained && !is_replaced {
@@ -120,6 +121,8 @@ pub fn will_join(cluster: &Cluster, node: &NodeId) -> bool {
     }
     let shard = &cluster.shard_of(node).expect("every node is in a shard").value;
     let leads_active_shard = shard.primary == *node && shard.state == ShardState::Active;
+    // A repair replaces a reset server of a draining shard with a node that is draining too. That node must still join,
+    // so that the shard's remaining slots keep all their copies.
     let continues_drain = shard.state == ShardState::Draining && cluster.continues_drain(&cluster.nodes[node].value);
     rank(cluster, node) == Rank::Active || leads_active_shard || continues_drain
 }
@@ -177,6 +180,7 @@ fn rate_candidate(cluster: &Cluster, facts: Option<&Facts>, shard: &Shard, repli
     // A linked replica will receive the remaining writes, unless the primary is lost. A link to a lost primary seems up
     // only if the replica was cut off before the failure, so it must not count in the replica's favor.
     let catches_up = is_linked && rank(cluster, &shard.primary) > Rank::Lost;
+    // `has_all_values` is the counterpart for memcached, which has no replication: the leader has filled the replica.
     let is_ready = (catches_up && !has_disk_error(facts, replica)) || cluster.has_all_values(replica);
     // The offset of a server that is empty or does not run as a replica says nothing about the shard's data, so these
     // two facts count before the offset. Each is `None`, the lowest value, if nothing is known about the server.

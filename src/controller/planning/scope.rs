@@ -1,8 +1,14 @@
 //! Finds the *scope* of a plan: which shards may gain or lose slots. `draft` passes it to the planner.
 //!
 //! A cluster can be uneven on purpose. Unless a request has a *goal* for all shards, such as a rebalance, its plan
-//! therefore moves only the slots that the request needs. Draining shards always release their slots. For each other
-//! shard that the request adds or changes, the scope has a [`Resize`], such as growing or shrinking. See decision 0007.
+//! therefore moves only the slots that the request needs. A *draining* shard is on its way out, and always *releases*
+//! its slots. For each other shard that the request adds or changes, the scope has a [`Resize`]. That refers to the
+//! shard's *share*, which is the number of slots that its weight entitles it to (see decision 0007):
+//!
+//! - `Growing`: the shard reaches its share. Other shards give up slots if too few are released.
+//! - `Inheriting`: the shard gets released slots up to its share, and no others.
+//! - `Replacing`: the shard gets the released slots, whatever its share is.
+//! - `Shrinking`: the shard releases the slots above its share.
 //!
 //! The resizes come from two sources:
 //!
@@ -10,6 +16,16 @@
 //!   what they have replaced.
 //! - Earlier work that the request continues. A half-filled shard looks like one that is small on purpose, so only the
 //!   record of an earlier plan, or a mark that it has left on the servers, shows that the shard should still grow.
+//!
+//! Earlier work can be unfinished for three reasons:
+//!
+//! - An operator has *aborted* the rollout, which is the execution of a plan. The slots that have moved stay where they
+//!   are. A new shard that has slots stays in the cluster, and a half-drained shard becomes active again.
+//! - An *urgent* plan, such as the replacement of a dead node, has interrupted the rollout.
+//! - An `apply` command was killed. It runs a controller of its own, so the next run may have no record of its plan.
+//!
+//! A plan is *open* until it starts. To *refresh* an open or aborted plan is to plan its request again. The `intent` of
+//! a plan keeps its scope and the shards that it drains.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +39,7 @@ use crate::state::{Edit, ShardSettings};
 /// The limit on the moves of a plan.
 #[derive(Default)]
 pub struct MoveScope {
-    /// The goal for all shards, if there is one.
+    /// The goal for all shards, if there is one. This module also uses `Goal::Budget`, to limit the number of moves.
     pub goal: Option<Goal>,
     /// The resized shards, or `None` if the request has a goal for all shards.
     pub shards: Option<Resizes>,
@@ -36,7 +52,8 @@ pub struct MoveScope {
 /// Returns the scope of `task`, whose changes must already be applied to `cluster`.
 pub fn find_scope(cluster: &Cluster, input: &Input<'_>, task: &Task) -> Result<MoveScope, PlanError> {
     if cluster.has_rollout() {
-        // The plan interrupts a rollout, whose moves it must leave alone. It only gives owners to unserved slots.
+        // The plan interrupts a rollout, whose moves it must leave alone. It only gives new owners to the slots of lost
+        // shards, which nobody serves.
         let unserved = count_lost_slots(cluster, input);
         let goal = Some(Goal::Budget { max_moves: unserved });
         return Ok(MoveScope { goal, shards: Some(Resizes::new()), keeps_slots: unserved == 0, note: None });
@@ -44,7 +61,7 @@ pub fn find_scope(cluster: &Cluster, input: &Input<'_>, task: &Task) -> Result<M
     match task.strategy {
         Strategy::Rebalance(goal) => Ok(MoveScope { goal: Some(goal), ..MoveScope::default() }),
         Strategy::Recovery { .. } => {
-            // This budget covers the slots of the lost shards and no others.
+            // A recovery is a repair that gives up dead nodes. This budget covers their slots and no others.
             let max_moves = count_lost_slots(cluster, input);
             Ok(MoveScope { goal: Some(Goal::Budget { max_moves }), ..MoveScope::default() })
         }
@@ -61,15 +78,18 @@ fn count_lost_slots(cluster: &Cluster, input: &Input<'_>) -> u32 {
 
 /// Returns the scope of a request without a goal: its own resizes, and the unfinished ones that it continues.
 fn find_resized_shards(cluster: &Cluster, input: &Input<'_>, task: &Task) -> Result<MoveScope, PlanError> {
+    // The planner finds the request's own resizes by comparing the shards with what they were before.
     let former = list_former_shards(cluster, &task.difference.changes);
     let mut resizes = planner::find_resizes(input, &former);
 
-    // An interrupted `apply` command may have left no record of its plan, but it has marked its resizes on the servers.
+    // An interrupted `apply` command has marked its resizes on the servers, and the caller has read those marks. Keep
+    // the marks of the shards that have not reached their size.
     let mut marked = task.difference.resumed.clone();
     if !marked.is_empty() {
         marked = planner::find_unfinished(input, marked)?;
     }
     let is_active = |id: &ShardId| cluster.shards[id].value.state == ShardState::Active;
+    // If a mark adds a resize, the plan moves slots that the request alone does not explain, so tell the reviewers.
     let is_resumed = marked.keys().any(|id| is_active(id) && !resizes.contains_key(id));
     let note = is_resumed.then(|| "the plan continues the moves of an interrupted run".to_owned());
 
@@ -82,16 +102,20 @@ fn find_resized_shards(cluster: &Cluster, input: &Input<'_>, task: &Task) -> Res
 
     // The planner would fill any empty shard and empty any draining one. A request that only concerns other nodes, such
     // as one for a new replica, must not start those moves.
-    if former.is_empty() && continued.is_empty() && leaves_unfinished_shards_alone(cluster, input, task) {
+    let resizes_nothing = former.is_empty() && continued.is_empty();
+    if resizes_nothing && leaves_unfinished_shards_alone(cluster, input, task) {
         let goal = Some(Goal::Budget { max_moves: 0 });
         return Ok(MoveScope { goal, shards: Some(Resizes::new()), keeps_slots: true, note });
     }
 
-    // The planner derives the kind of resize from the weights, but once a request is half done, they no longer show
-    // what it has asked for. The new shards that are still empty therefore get the kind of those that are partly
-    // filled.
+    // Only the resizes of partly filled, active shards are taken over. `find_resizes` treats an empty shard as new
+    // anyway, and a draining shard releases its slots without a resize.
     let is_empty = |id: &ShardId| cluster.table.count_of(id) == 0;
     continued.retain(|id, _| is_active(id) && !is_empty(id));
+    // The planner derives the kind of resize from the weights, but once a request is half done, they no longer show
+    // what it has asked for. Suppose that two new shards replace two old ones, and the rollout stops when one new shard
+    // has slots and the other has none. The planner now sees one new shard for two drained ones. The shards that are
+    // still empty therefore get the kind of those that are partly filled.
     if let Some(&earlier) = continued.values().find(|resize| **resize != Resize::Shrinking) {
         for (id, resize) in &mut resizes {
             if is_empty(id) {
@@ -103,16 +127,22 @@ fn find_resized_shards(cluster: &Cluster, input: &Input<'_>, task: &Task) -> Res
     Ok(MoveScope { goal: None, shards: Some(resizes), keeps_slots: false, note })
 }
 
-/// Returns the resizes of the plan that the task plans again, or that the request repeats after an abort. An abort
-/// makes the addition of a partly filled shard permanent, so only that plan remembers it.
+/// Returns the resizes of the plan that the task refreshes, or that the request repeats after an abort. `requested` has
+/// the resizes that follow from the request's own changes.
+///
+/// After an abort, a partly filled shard is an ordinary member. A request that adds it again changes nothing, so only
+/// the aborted plan shows that the shard was to grow.
 fn find_predecessor_resizes(cluster: &Cluster, task: &Task, requested: &Resizes) -> Resizes {
     let mut resizes = Resizes::new();
     let refreshed = find_refreshed_plan(cluster, task);
+    // The abort has ended the drains of its plan. If they are in effect again, the request is taken to repeat it.
     let repeated = find_last_abort(cluster).filter(|plan| are_drains_in_effect(cluster, plan));
     let Some(plan) = refreshed.or(repeated) else { return resizes };
+    // A plan with a goal for all shards has no resizes.
     let Some(scope) = &plan.intent.scope else { return resizes };
     for planned in &plan.body.shards {
         let Some(resize) = scope.get(&planned.id) else { continue };
+        // A resize was chosen for the weight that the shard had then, and does not apply to another one.
         let has_same_weight = cluster.shards.get(&planned.id).is_some_and(|now| now.value.weight == planned.weight);
         // A refresh continues all resizes. A new request continues only those of the shards that it resizes itself.
         let is_requested = refreshed.is_some() || requested.contains_key(&planned.id);
@@ -125,7 +155,10 @@ fn find_predecessor_resizes(cluster: &Cluster, task: &Task, requested: &Resizes)
 
 /// Returns the aborted or open plan whose request `task` plans again.
 fn find_refreshed_plan<'a>(cluster: &'a Cluster, task: &Task) -> Option<&'a Plan> {
+    // `find_predecessor` does not return an aborted plan. A superseded plan that is not open must be one, because only
+    // open and aborted plans can be planned again.
     let aborted = task.superseded().and_then(|id| cluster.plans.get(id)).filter(|record| !record.is_open());
+    // The filter leaves out a finished plan, of which the task is a follow-up.
     let open = cluster.find_predecessor(task.previous.as_ref()).filter(|record| record.is_open());
     aborted.or(open).map(|record| &*record.plan)
 }
@@ -164,8 +197,11 @@ fn find_stopped_growth(cluster: &Cluster) -> Resizes {
     stopped
 }
 
-/// Returns whether the plan has moved fewer slots than its request needs, because it has interrupted another rollout
-/// or was interrupted itself.
+/// Returns whether a successful plan has moved fewer slots than its request needs.
+///
+/// `FollowUp::Remainder` says that the plan has done only a part of its request. That part lacks moves in two cases. An
+/// urgent plan that interrupts a rollout postpones its own moves. And a rollout that was interrupted skips its
+/// *obsolete* actions, whose nodes or slots the urgent plan has changed.
 fn is_cut_short(record: &PlanRecord) -> bool {
     let has_obsolete_actions = record.rollout.as_ref().is_some_and(|rollout| !rollout.obsolete.is_empty());
     record.follow_up() == Some(FollowUp::Remainder) && (record.is_urgent || has_obsolete_actions)
@@ -177,10 +213,12 @@ fn list_growing_shards(cluster: &Cluster, plan: &Plan) -> Resizes {
     let mut growing = Resizes::new();
     for planned in &plan.body.shards {
         let Some(shard) = cluster.shards.get(&planned.id) else { continue };
+        // Skip a shard that has another weight by now, or whose slot count the plan was not to raise.
         if shard.value.weight != planned.weight || planned.after <= planned.before {
             continue;
         }
         let resize = match plan.intent.scope.as_ref().and_then(|scope| scope.get(&planned.id)) {
+            // The same shards release their slots as then, so the resize still fits.
             Some(resize) if repeats_drains => *resize,
             // The shard was to take over the slots of drained shards, which now keep them. It needs slots from all.
             Some(_) => Resize::Growing,
@@ -207,6 +245,7 @@ fn leaves_unfinished_shards_alone(cluster: &Cluster, input: &Input<'_>, task: &T
     if task.difference.named.is_empty() || cluster.table.unassigned_count() > 0 {
         return false;
     }
+    // The request is also about the nodes that it adds, drains or undrains without naming them.
     let mut named = task.difference.named.clone();
     for edit in cluster.list_edits() {
         if let Edit::AddNode { node, .. } | Edit::SetState { node, .. } = edit {
@@ -231,8 +270,11 @@ fn leaves_unfinished_shards_alone(cluster: &Cluster, input: &Input<'_>, task: &T
 
 /// Returns the shards that the request adds, undrains or gives other settings, as they were before. An added shard
 /// counts as formerly draining.
+///
+/// `planner::find_resizes` treats a shard that was draining as new. A shard is active if one of its nodes is.
 fn list_former_shards(cluster: &Cluster, changes: &[Change]) -> Vec<Shard> {
     let mut former = BTreeMap::new();
+    // The nodes whose state the request changes, by the state that they had. A new node counts as inactive.
     let mut formerly_inactive = BTreeSet::new();
     let mut formerly_active = BTreeSet::new();
     for edit in cluster.list_edits() {
@@ -250,6 +292,7 @@ fn list_former_shards(cluster: &Cluster, changes: &[Change]) -> Vec<Shard> {
             Edit::SetZone { .. } | Edit::SetAddress { .. } | Edit::RemoveNode { .. } => {}
         }
     }
+    // A node that is in neither set had the state that it has now.
     let was_active = |node: &NodeId| {
         !formerly_inactive.contains(node)
             && (formerly_active.contains(node) || cluster.nodes[node].value.state == NodeState::Active)
@@ -264,8 +307,10 @@ fn list_former_shards(cluster: &Cluster, changes: &[Change]) -> Vec<Shard> {
     former.into_values().collect()
 }
 
-/// Returns the shards that `changes` undrain after the last rollout was aborted while draining them. The abort has
-/// already made them active, so `Cluster::list_edits` does not show them.
+/// Returns the shards that `changes` undrain after the last rollout was aborted while draining them.
+///
+/// The user wants such a shard to get its slots back. The abort has already made it active, so the undrain changes no
+/// state, and `Cluster::list_edits` does not show it.
 fn find_half_drained(cluster: &Cluster, changes: &[Change]) -> Vec<ShardId> {
     let Some(aborted) = find_last_abort(cluster) else { return Vec::new() };
     let undrained = changes.iter().filter_map(|change| match change {

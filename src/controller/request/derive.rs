@@ -6,6 +6,13 @@
 //! for planning it.
 //!
 //! `derive_expectation` then says what must be true after the plan's rollout, so that the leader can verify it.
+//!
+//! `submission.previous` says from which plan the new one follows:
+//!
+//! - `Refreshed`: an open or aborted plan of the same request. A plan is *open* until it starts.
+//! - `Amended`: an open plan that its author replaces with another request.
+//! - `Finished`: a plan of the same request that has succeeded, and *awaits its verdict*: the leader has not decided
+//!   yet whether the request is fulfilled.
 
 use slotkeeper_core::domain::{Goal, Rejection, ShardId, ShardRef, SlotMove};
 
@@ -63,6 +70,10 @@ impl Attempt<'_> {
     }
 
     /// Returns what the request was expected to achieve, if its next plan repairs what its rollout has left.
+    ///
+    /// Suppose that a rollout has added a replica, and the leader then finds that it follows the wrong primary.
+    /// Planning the request again would change nothing, because the replica is on record. So the next plan is a repair,
+    /// and the original expectation must hold after it.
     fn find_expectation_to_restore(self, cluster: &Cluster) -> Option<&Expectation> {
         let (Previous::Finished(id) | Previous::Refreshed(id)) = self.submission.previous.as_ref()? else {
             return None;
@@ -128,6 +139,8 @@ impl Attempt<'_> {
             expectation.nodes.extend(difference.listed.iter().cloned());
             return Some(expectation);
         }
+        // The leader can verify a result only by querying or probing the servers. Without either, it still needs an
+        // expectation if a follow-up is due, because that is where the follow-up is recorded.
         let can_observe = cluster.driver.capabilities().observes_nodes || cluster.policy.health.is_enabled();
         if !can_observe && difference.follow_up.is_none() {
             return None;
@@ -158,6 +171,7 @@ impl Attempt<'_> {
         };
         self.controller.requests().verify_addresses(self.caller, &cluster.name, &mut difference.changes).await?;
         set_departure(cluster, &mut difference, repair.departure)?;
+        // A repair can bring further faults to light, so the request is planned again if any remain.
         difference.follow_up = Some(FollowUp::Repair);
         Ok((strategy, difference))
     }

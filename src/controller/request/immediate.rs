@@ -8,6 +8,10 @@
 //!   is fulfilled, and closes the earlier plan that it replaces.
 //!
 //! Much of the code makes sure that this shortcut cannot be used to avoid a review.
+//!
+//! A *rollout* executes a plan. A task with `follows_rollout` was derived for the cluster as the unfinished rollouts
+//! will leave it. A plan is *open* until it starts, and a *refresh* plans its request again. A *follow-up*
+//! (`Previous::Finished`) does what an earlier rollout of the same request has left.
 
 use std::sync::Arc;
 
@@ -90,6 +94,7 @@ impl Attempt<'_> {
             if (is_follow_up || only_balances) && task.difference.changes.is_empty() {
                 return Ok(drafted);
             }
+            // This is the refusal. It does not apply if the rollouts have ended in the meantime.
             drafted.cluster.ensure_no_rollout()?;
         }
         // A revert undrains nodes only so that they can take slots or roles back. With nothing to take back, they stay
@@ -166,8 +171,11 @@ impl Attempt<'_> {
     }
 }
 
-/// Refuses changes that would need moves, if only the request's goal or a pinned slot has prevented those. Such changes
-/// would shape later plans without any review. `after` is the cluster with the changes.
+/// Refuses changes that would need moves, if only the request's goal or a pinned slot has prevented those. `after` is
+/// the cluster with the changes.
+///
+/// For example, a user could drain a shard with a budget of zero moves. That needs no action and thus no review, but
+/// the next plan of another user would then empty the shard.
 fn check_no_move_is_due(after: &Cluster, task: &Task, no_plan_reason: &str) -> Result<(), Rejection> {
     let limits_moves = match task.strategy {
         Strategy::Rebalance(goal) => goal != Goal::EXACT_BALANCE,

@@ -9,6 +9,10 @@
 //! - `forget_half_joined` takes the servers whose join was cut short out of the topology, so that they join again.
 //!
 //! A controller group needs none of this, because its Raft log has the progress. See decision 0017.
+//!
+//! *Drift* is a difference between what the servers report and the topology. A slot is *open* while it is marked as
+//! `MIGRATING` or `IMPORTING`. A *patch* is the part of a request that lists the servers to add or to *drain* (empty
+//! and remove). A *follow-up* is a further plan for the same request, which is made once the first one has run.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -49,7 +53,8 @@ impl Attempt<'_> {
         // obstacle, as the drain of a dead node does.
         let preview = Self { commit: Commit::Nothing, ..self };
         let mut result = Box::pin(preview.propose(cluster, task.clone())).await?;
-        if result.plan.as_ref().is_none_or(|record| !record.plan.list_failures().is_empty()) {
+        let can_run = result.plan.as_ref().is_some_and(|record| record.plan.list_failures().is_empty());
+        if !can_run {
             return Ok(None);
         }
         if self.commit != Commit::Nothing {

@@ -9,6 +9,10 @@
 //!    return it. Its reviewers then need not start over.
 //! 5. Commit the request and the plan as one Raft command. If another request has changed the cluster first, go back to
 //!    step 3.
+//!
+//! A *rollout* executes a plan. A new plan either interrupts an unfinished rollout or waits for it (`follows_rollout`),
+//! and `Cluster::basis` returns the cluster that it will then find. An open plan is *stale* if the cluster has changed
+//! since it was made, and its *refresh* is a new plan for the same request.
 
 use std::sync::Arc;
 
@@ -157,7 +161,8 @@ impl Attempt<'_> {
             if *open.request != self.submission.request || !open.plan.author.is(&self.caller.actor.principal) {
                 return false;
             }
-            // If the task refreshes, amends or follows up a plan, the open plan must do the same.
+            // If the task refreshes, amends or follows up a plan, the open plan must do the same. The plan of a
+            // maintenance is never reused, because that maintenance starts it.
             let has_same_origin = task.previous.is_none() || task.previous == open.derivation.previous;
             let belongs_to_maintenance =
                 cluster.maintenance.iter().any(|maintenance| maintenance.plan.as_ref() == Some(&open.plan.id));
@@ -173,6 +178,7 @@ impl Attempt<'_> {
         new: &PlanRecord,
         observations: Option<&Observations>,
     ) -> bool {
+        // The old plan must not have expired, and its reviewers must have seen every risk that exists now.
         if self.controller.now() >= old.plan.expires_at || new.plan.has_risks_beyond(&old.plan) {
             return false;
         }

@@ -11,6 +11,10 @@
 //!   verdict or proposes a follow-up plan.
 //!
 //! The loop derives the due steps from the replicated state each time, so a new leader continues them.
+//!
+//! A plan is *queued* if it is approved and waits for the leader to start it. An *urgent* plan, such as one that
+//! replaces a dead node, has its turn as soon as the acting rollout has stopped for it. That rollout is then
+//! *interrupted*. Any other plan has its turn only when all rollouts have ended.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -42,6 +46,7 @@ enum Step {
     Conclude,
 }
 
+/// Spawns a task for each step that is due while this member is the leader. Never returns.
 pub(in crate::controller) async fn queue_loop(controller: &Controller) {
     let mut leading = controller.leading();
     let mut applied = controller.applied();
@@ -53,7 +58,8 @@ pub(in crate::controller) async fn queue_loop(controller: &Controller) {
         for cluster in clusters {
             for (step, record) in list_due_steps(&cluster) {
                 let key = (cluster.name.clone(), record.plan.id.clone(), step);
-                if under_way.insert(key.clone()) {
+                let is_new = under_way.insert(key.clone());
+                if is_new {
                     let (controller, record) = (controller.clone(), Arc::clone(record));
                     tasks.spawn(async move {
                         take_step(&controller, &key.0, step, &record).await;
@@ -89,10 +95,13 @@ fn list_due_steps(cluster: &Cluster) -> Vec<(Step, &Arc<PlanRecord>)> {
     if !steps.is_empty() {
         return steps;
     }
+    // Go through the open plans in the order in which they would start. Only those that start on approval or that the
+    // leader has proposed are *kept fresh*. The others are left to their authors.
     for open in cluster.list_waiting_plans().into_iter().filter(|open| open.is_kept_fresh()) {
         let has_turn = cluster.ensure_turn(open).is_ok();
-        // A plan under review is refreshed at once, because its reviewers need a current one. An approved plan is
-        // refreshed only at its turn, when no rollout is changing the cluster.
+        // A plan under review is refreshed at once, because its reviewers need a current one. The exception is an
+        // ordinary plan while a rollout is interrupted. That plan, like an approved one, is refreshed only at its turn,
+        // when no rollout is changing the cluster.
         let awaits_review = open.state == PlanState::Proposed && (open.is_urgent || cluster.interrupted.is_empty());
         if !has_turn && !awaits_review {
             continue;
@@ -102,6 +111,8 @@ fn list_due_steps(cluster: &Cluster) -> Vec<(Step, &Arc<PlanRecord>)> {
                 steps.push((Step::Start, open));
             }
         } else if !cluster.awaits_former_primary(open) {
+            // A plan that is stale because a maintenance has replaced a primary is not refreshed. The end of that
+            // maintenance can restore the primary, which makes the plan current again.
             steps.push((Step::Refresh, open));
         }
         // The plans behind this one would be stale as soon as it starts.
@@ -131,6 +142,8 @@ async fn take_step(controller: &Controller, name: &ClusterName, step: Step, reco
         }
         let has_turn = cluster.ensure_turn(record).is_ok();
         let reason = failure.error.to_string();
+        // `may_pass` means that the obstacle is on the servers and can go away. `is_transient` means that it is in the
+        // controller, such as a missing leader, and such a failure is retried without a time limit.
         if failure.may_pass && started.elapsed() < RETRY_TIMEOUT {
             // Record once why the start is delayed, so that users can see what the plan waits for.
             let current = &cluster.plans[plan];
@@ -158,6 +171,7 @@ async fn take_step(controller: &Controller, name: &ClusterName, step: Step, reco
     }
 }
 
+/// Makes one attempt at `step`. `start_by` is the user who has asked for the plan to start on approval.
 async fn try_step(
     controller: &Controller,
     name: &ClusterName,
@@ -176,6 +190,7 @@ async fn try_step(
     }
 }
 
+/// Replaces the stale plan of `record` with a new one, provided that the new one passes its checks.
 async fn refresh(
     controller: &Controller,
     caller: &Caller,

@@ -25,6 +25,8 @@ pub(super) fn find_amended(
     id: &PlanId,
     request: &Request,
 ) -> Result<Option<PlanId>, Rejection> {
+    // The author may name a plan that a refresh has replaced, so go to its newest refresh. If that has been superseded
+    // too, it was by another request: the `amendment`.
     let id = cluster.follow_refreshes(id);
     let amendment = cluster.plans.get(id).and_then(|old| cluster.find_latest(old.superseded_by.as_ref()?));
     if amendment.is_some_and(|amendment| amendment.rollout.is_some() || *amendment.request == *request) {
@@ -56,6 +58,7 @@ pub(super) fn find_replaced_list<'c>(
     replaced
 }
 
+/// Returns whether `request` has a list of the cluster's servers, as from a cluster file.
 fn lists_cluster(request: &Request) -> bool {
     request.patch().is_some_and(|patch| patch.layout.is_some())
 }
@@ -65,7 +68,8 @@ fn lists_cluster(request: &Request) -> bool {
 pub(super) fn check_nothing_returns(cluster: &Cluster, finished: &PlanId, changes: &[Change]) -> Result<(), Rejection> {
     let Some(record) = cluster.plans.get(finished) else { return Ok(()) };
     // An urgent plan that gives up a node makes the rollout's actions on that node obsolete.
-    if record.rollout.as_ref().is_none_or(|rollout| rollout.obsolete.is_empty()) {
+    let has_obsolete_actions = record.rollout.as_ref().is_some_and(|rollout| !rollout.obsolete.is_empty());
+    if !has_obsolete_actions {
         return Ok(());
     }
     for known in record.plan.nodes.values().flatten() {
@@ -99,6 +103,7 @@ pub(super) fn holds_during_rollout(cluster: &Cluster, task: &Task) -> bool {
     if cluster.list_rollouts().any(|running| !difference.named.is_disjoint(&list_changing_nodes(cluster, running))) {
         return false;
     }
+    // The request holds if its changes would leave all nodes and shards as they are.
     cluster.with_changes(&difference.changes).is_ok_and(|changed| changed.has_same_members(cluster))
 }
 

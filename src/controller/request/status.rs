@@ -126,12 +126,14 @@ impl Cluster {
             let missing = usize::from(record.plan.approvals_required).saturating_sub(record.approvals.len());
             return Some(WaitKind::Review.with(plural(missing.max(1), "approval")));
         }
+        // The plan is approved, but neither the leader nor a maintenance has been asked to start it.
         if !self.is_ready(record) {
             return Some(WaitKind::Operator.with("an operator to start it"));
         }
         // An urgent plan waits only for the rollout that is acting now. Others also wait for the interrupted ones.
         let running = if record.is_urgent { self.active_plan() } else { self.first_rollout() };
         if let Some(running) = running {
+            // `must_yield` means that the running rollout stops at its next safe point, instead of running to its end.
             let event = if record.is_urgent && self.must_yield() { "stop" } else { "end" };
             return Some(wait_for_plan(running, &format!("the rollout of plan {} to {event}", running.plan.id)));
         }
@@ -154,6 +156,7 @@ impl Cluster {
         if rollout.restored || matches!(rollout.state, RolloutState::Pausing | RolloutState::Paused) {
             return Some(WaitKind::Operator.with("an operator to resume it"));
         }
+        // An urgent plan and a maintenance go before a rollout, which stops until they have ended.
         match self.find_precedence(record) {
             Some(Precedence::Plan(urgent)) => {
                 return Some(wait_for_plan(urgent, &format!("the urgent plan {}", urgent.plan.id)));
@@ -161,6 +164,7 @@ impl Cluster {
             Some(Precedence::Maintenance(maintenance)) => return Some(self.wait_for_maintenance(maintenance)),
             None => {}
         }
+        // The *cause* is the obstacle that the leader has recorded for the rollout. Its code says who must act.
         if let Some(cause) = rollout.effective_cause() {
             // Movers are the programs that execute the actions for a user's own service.
             let has_movers = self.driver.capabilities().external_movers;
@@ -185,6 +189,7 @@ impl Cluster {
         if rollout.state != RolloutState::Running || !has_pending {
             return None;
         }
+        // `opens_at` returns `None` while a window is open, and the rollout then waits for nothing.
         let minutes = opens_at(record.windows(), now)?.since_ms(now).div_ceil(60_000);
         Some(WaitKind::Window.with(format!("its time window, which opens in {}h {:02}m", minutes / 60, minutes % 60)))
     }

@@ -19,6 +19,8 @@ impl Attempt<'_> {
             return Ok(task);
         }
         let planned = cluster.with_changes(&task.difference.changes)?;
+        // The request asks for moves if it is a rebalance, a revert or names slots, or if it adds, drains or resizes a
+        // shard. An *assignment* is no move: it gives an owner to slots that nobody serves.
         let asks_for_moves = task.strategy != Strategy::Resize || planned.changes_shares();
         // A plan that interrupts a rollout migrates no slots, so a trial draft shows what else the request needs.
         match self.draft(&planned, &task, None).map(|draft| draft.plan) {

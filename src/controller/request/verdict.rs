@@ -11,6 +11,9 @@
 //! 3. Otherwise, commit the verdict once there are no shortfalls, or they have had the time to end by themselves.
 //!
 //! A request that needs no plan is judged with a single observation. See decision 0006.
+//!
+//! Each item of drift has a *remedy*, which says what ends it: a repair plan, some more time (`Wait`), or the work of a
+//! person. `record.follow_up()` says whether the finished plan has announced a further one.
 
 use std::time::Duration;
 
@@ -125,6 +128,7 @@ impl Requests<'_> {
         record: &PlanRecord,
     ) -> Result<ChangeResult, ControlError> {
         let cluster = self.controller.cluster(name)?;
+        // `earlier` has all previous plans of the request. Those without a rollout were refreshed before they started.
         let rollouts = record.earlier.iter().filter_map(|id| cluster.plans.get(id)?.rollout.as_ref()).count();
         if rollouts >= FOLLOW_UPS_MAX {
             return Err(Rejection::conflict(format!("the request has already had {FOLLOW_UPS_MAX} follow-ups")).into());
@@ -161,11 +165,14 @@ impl Requests<'_> {
         shortfalls.extend(self.find_replaced_nodes(&cluster, &expectation, &drift).await);
         let mut can_repair = false;
         for item in &drift {
-            let is_harmful = match scope {
-                Scope::Remedy if is_repair => item.remedy.is_repair() || matches!(item.remedy, Remedy::Wait(_)),
-                _ if is_repair => true,
-                Scope::Request | Scope::Remedy => breaks_goal(&cluster, &expectation, item, &drift),
-                Scope::Servers => false,
+            let is_harmful = if is_repair && scope == Scope::Remedy {
+                // The leader's own repair answers only for the drift that a repair or some more time can end.
+                item.remedy.is_repair() || matches!(item.remedy, Remedy::Wait(_))
+            } else if is_repair {
+                // A user who asks for a repair expects that no drift remains.
+                true
+            } else {
+                scope != Scope::Servers && breaks_goal(&cluster, &expectation, item, &drift)
             };
             if is_harmful {
                 shortfalls.push(ShortfallCode::Drift.with(item.to_string()));

@@ -10,8 +10,16 @@
 //!
 //! Each member measures the speed in memory, because the replicated state does not record the length of a pause.
 //!
-//! A cache moves slots differently: they change their owner at once, and an *overlap* follows, in which clients can
-//! still fetch values from the previous owner.
+//! A plan consists of *actions*, such as a join or the move of some slots. An action is *in flight* while it is being
+//! executed or undone. A rollout is *ending* (`is_ending`) after an operator has asked for an abort, or for a
+//! *rollback*, which moves the slots back.
+//!
+//! The *driver* of a plan says what kind of servers it is for. This module tells two kinds apart:
+//!
+//! - With `moves_data`, as in Redis Cluster, an action copies the keys, and the slots change their owner at its end.
+//! - Without it, as in a *cache* (a fleet of independent memcached or Redis servers), the slots change their owner as
+//!   soon as the action begins. The action then stays in flight for the *overlap*: a time in which clients can still
+//!   fetch values from the previous owner. `find_overlap_end` returns `Some` only for such a driver.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,8 +34,9 @@ use tokio::time::sleep;
 
 use crate::controller::{Controller, PlanRecord, Rollouts};
 
-/// *Work* is counted in bytes. Moving a key, or handing a slot over, takes about as long as this many bytes.
+/// *Work* is counted in bytes. Moving one key takes about as long as moving this many bytes.
 const KEY_WORK: u128 = 4 << 10;
+/// The work of handing one slot over, apart from its keys.
 const SLOT_WORK: u128 = 16 * KEY_WORK;
 /// Minimum time between two looks at the rollouts.
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(100);
@@ -54,6 +63,7 @@ struct MeterKey {
     plan: PlanId,
     /// Whether the rollout is being aborted or rolled back.
     is_ending: bool,
+    /// The rate limit that an operator has set during the rollout.
     slots_per_second: Option<u32>,
 }
 
@@ -71,7 +81,9 @@ impl MeterKey {
 /// How far a rollout has come.
 #[derive(Clone, Copy, Debug)]
 struct Position {
+    /// The slots that are with the owner that they should have. In a rollback, that is their original owner.
     slots_done: u32,
+    /// The slots that have yet to change their owner.
     slots_left: u32,
     /// The keys and bytes that have moved so far.
     moved: Migrated,
@@ -82,6 +94,7 @@ struct Position {
 }
 
 impl Position {
+    /// Computes the position from the recorded progress of each action of the plan.
     fn read(record: &PlanRecord, rollout: &Rollout, now: Instant) -> Self {
         let plan = &record.plan;
         let mut total = 0;
@@ -89,6 +102,8 @@ impl Position {
         let mut in_flight = 0;
         for action in &plan.body.actions {
             total += count_slots(action);
+            // A move can stop halfway, for example for a pause. Its *completed part* is the slots that have moved and
+            // are not being moved back. Its *active part* is the slots that it is working on.
             if let Some(part) = rollout.completed_part(action) {
                 done += count_slots(&part);
             }
@@ -96,13 +111,17 @@ impl Position {
                 in_flight += count_slots(&rollout.active_part(action));
             }
         }
-        // A cache move in flight has changed its owner, and only waits for its overlap to end.
+        // In a cache, the slots in flight already have their new owner, so they do not count as left. The time of their
+        // overlap is estimated separately.
         let in_overlap = if record.find_overlap_end().is_some() { in_flight } else { 0 };
         let (slots_left, moved, expected) = if rollout.is_ending() {
-            // The key count adds up both directions, so only the slots show how far a rollback has come.
+            // A rollback must return every slot that has moved or is moving. The key count adds up both directions, so
+            // only the slots show how far the rollback has come.
             (done + in_flight, Migrated::default(), Migrated::default())
         } else {
             let summary = &plan.body.summary;
+            // If the driver does not count what it moves, the expected keys would never be seen to arrive. The slots
+            // are then the only work.
             let expected = if plan.driver.capabilities().counts_bytes {
                 Migrated { keys: summary.keys_est.unwrap_or(0), bytes: summary.bytes_est.unwrap_or(0) }
             } else {
@@ -111,14 +130,7 @@ impl Position {
             (total - done, rollout.total_migrated(), expected)
         };
         let slots_left = slots_left - in_overlap;
-        let is_moving = match &rollout.cause {
-            _ if !is_advancing(rollout) => false,
-            // The gap between two actions is part of the moves, unless the rollout waits for its time window.
-            None if rollout.in_flight().next().is_none() => opens_at(record.windows(), now).is_none(),
-            // The rollout is held up. Backing off to spare busy servers is not left out, so it lowers the speed.
-            Some(cause) if cause.code != CauseCode::BackingOff && !rollout.is_ending() => false,
-            _ => in_flight > 0,
-        };
+        let is_moving = is_moving_slots(record, rollout, in_flight, now);
         Self { slots_done: total - slots_left, slots_left, moved, expected, is_moving }
     }
 
@@ -126,6 +138,7 @@ impl Position {
         count_work(self.slots_done, self.moved)
     }
 
+    /// Returns the work of the remaining slots, with the keys and bytes that they are expected to have.
     fn work_left(&self) -> u128 {
         let slots_left = u64::from(self.slots_left);
         // If more has moved than the plan expected, the remaining slots probably have the same surplus.
@@ -139,6 +152,7 @@ impl Position {
     }
 }
 
+/// Returns how many slots `action` moves, assigns or repairs. That is 0 for an action on a node, such as a join.
 fn count_slots(action: &Action) -> u32 {
     u32::try_from(action.kind.touched()).expect("a slot count fits in u32: it is at most 16384")
 }
@@ -147,8 +161,33 @@ fn count_work(slots: u32, data: Migrated) -> u128 {
     u128::from(slots) * SLOT_WORK + u128::from(data.keys) * KEY_WORK + u128::from(data.bytes)
 }
 
+/// Returns whether the rollout may begin actions, forwards or in a rollback. One that was `restored` from a backup does
+/// nothing until an operator resumes it, whatever its state is.
 fn is_advancing(rollout: &Rollout) -> bool {
     !rollout.restored && matches!(rollout.state, RolloutState::Running | RolloutState::RollingBack)
+}
+
+/// Returns whether the time that passes now counts towards the measured speed.
+fn is_moving_slots(record: &PlanRecord, rollout: &Rollout, slots_in_flight: u32, now: Instant) -> bool {
+    if !is_advancing(rollout) {
+        return false;
+    }
+    // A *cause* is what the leader has reported as delaying the rollout, such as a node that is down.
+    if let Some(cause) = &rollout.cause {
+        // Such a wait says nothing about the speed, so it is left out. There are two exceptions, in which the time
+        // counts as long as slots are in flight. Backing off to spare busy servers is part of the speed that they
+        // allow. And a cause does not block a rollback, which stays in the state `RollingBack`.
+        let may_move_despite_cause = cause.code == CauseCode::BackingOff || rollout.is_ending();
+        return may_move_despite_cause && slots_in_flight > 0;
+    }
+    let is_between_actions = rollout.in_flight().next().is_none();
+    if is_between_actions {
+        // Each move has such a gap, so it counts. The wait for the next time window does not.
+        let is_window_closed = opens_at(record.windows(), now).is_some();
+        return !is_window_closed;
+    }
+    // The actions in flight may be joins or others that move no slots. Those have their own estimate.
+    slots_in_flight > 0
 }
 
 /// Measures the speed of one rollout. Its durations leave out the time in which the rollout does not move slots.
@@ -172,13 +211,15 @@ impl Meter {
 
     /// Counts the time since the last call, and takes a new sample if `position` shows progress.
     fn observe(&mut self, position: Position, now: Instant) {
-        // A cache rollback first finishes the moves in flight, which gives it more to undo.
+        // The slots left can rise: the rollback of a cache first finishes the moves in flight, and must then undo those
+        // too. The earlier samples no longer fit, so the measurement starts again.
         if position.slots_left > self.sample.slots_left {
             *self = Self::new(position);
         }
         self.since_sample_ms += self.moving_at.map_or(0, |at| now.since_ms(at));
         self.moving_at = position.is_moving.then_some(now);
         let work = position.work_done().saturating_sub(self.sample.work_done());
+        // Without a new sample, the time keeps adding up in `since_sample_ms`, and is counted with the next one.
         let awaits_key_count = position.moved == self.sample.moved && self.since_sample_ms < KEY_COUNT_DELAY_MS;
         if work == 0 || awaits_key_count {
             return;
@@ -203,10 +244,12 @@ impl Meter {
         let (ms, work) = if self.measured_ms >= required_ms {
             (self.measured_ms, self.measured_work)
         } else {
+            // The total is at least the remaining work, so that this estimate never exceeds the plan's.
             (planned_ms?, count_work(slots_done + slots_left, expected).max(work_left))
         };
         let at_sample_ms = u64::try_from(work_left.saturating_mul(ms.into()).checked_div(work)?).ok()?;
-        // Count down between two samples, but not to zero if the next one is late.
+        // Count down between two samples. If the next one is late, stop at a quarter, because zero would say that the
+        // rollout is done.
         Some(at_sample_ms.saturating_sub(self.since_sample_ms).max(at_sample_ms / 4))
     }
 }
@@ -218,7 +261,8 @@ impl Rollouts<'_> {
     pub fn estimate_remaining_seconds(self, record: &PlanRecord) -> Option<(u64, u64)> {
         let plan = &record.plan;
         let rollout = record.rollout.as_ref().filter(|rollout| is_advancing(rollout))?;
-        // Nothing tells how many values a cache has yet to move.
+        // After the move of a cache's slots, the leader copies their values to the new owner, and the rollout lasts
+        // until it is done. Only the slots are on record, not how many values they have, so there is no estimate.
         if !rollout.unmoved_values.is_empty() {
             return None;
         }
@@ -226,13 +270,20 @@ impl Rollouts<'_> {
         let position = Position::read(record, rollout, now);
         // First, the actions that move no slots. The planner needs to know how long each has run, or `None` if it takes
         // no more time.
-        let elapsed_ms = |id| match rollout.actions.get(&id) {
-            _ if rollout.is_ending() => None,
-            Some(action) if action.state == ActionState::Done => None,
-            Some(action) if action.state == ActionState::Begun => Some(now.since_ms(action.since)),
-            _ => Some(0),
+        let elapsed_ms = |id| {
+            // The estimate for a rollback covers only its slots.
+            if rollout.is_ending() {
+                return None;
+            }
+            match rollout.actions.get(&id) {
+                Some(action) if action.state == ActionState::Done => None,
+                Some(action) if action.state == ActionState::Begun => Some(now.since_ms(action.since)),
+                // The action has yet to begin, or must begin again.
+                _ => Some(0),
+            }
         };
         let (low_ms, high_ms) = planner::estimate_steps_ms(&plan.body, plan.driver, elapsed_ms).unwrap_or_default();
+        // Then the slots. If none is left, the rollout can still wait for the last overlap, or for the actions above.
         let slots_ms = if position.slots_left > 0 {
             self.estimate_moves_ms(record, rollout, position, now)?
         } else if let Some(overlap_end) = record.find_overlap_end() {
@@ -243,7 +294,8 @@ impl Rollouts<'_> {
             // Nothing that has an estimate is left.
             return None;
         };
-        // A rollback ignores the windows, and so do the actions that have begun.
+        // Finally, add the time in which the windows are closed. Only an action that has yet to begin waits for a
+        // window, and a rollback ignores them.
         let has_pending = plan.body.actions.iter().any(|action| rollout.is_pending(action.id));
         let windows = if has_pending && !rollout.is_ending() { record.windows() } else { &[] };
         let seconds = |steps_ms| stretch_over_windows(windows, now, slots_ms.saturating_add(steps_ms)).div_ceil(1000);
@@ -284,6 +336,8 @@ pub(in crate::controller) async fn measure_loop(controller: &Controller) {
                 let Some(rollout) = &record.rollout else { continue };
                 let now = controller.now();
                 let mut position = Position::read(record, rollout, now);
+                // A rollout that is *interrupted* waits for an urgent plan, such as the replacement of a dead node. Its
+                // own state does not show that.
                 position.is_moving &= !cluster.is_interrupted(&record.plan.id);
                 let key = MeterKey::new(record, rollout);
                 let known = controller.rollouts().meters.0.lock().get(&key).copied();

@@ -63,6 +63,7 @@ impl Rollouts<'_> {
         self.try_start(caller, cluster, id).await.map_err(|failure| failure.error)
     }
 
+    /// Like [`Self::start`], but the error also says whether a later attempt can succeed.
     pub(super) async fn try_start(
         self,
         caller: &Caller,
@@ -135,7 +136,9 @@ impl Rollouts<'_> {
             PlanState::Proposed if !record.plan.list_failures().is_empty() => {
                 Err(Rejection::ChecksFailed { plan: id.to_string(), failed: record.plan.list_failures() }.into())
             }
+            // The plan has already started, so the request is a repetition.
             _ if record.rollout.is_some() => return Ok(Arc::clone(record)),
+            // The plan waits for its approval or for the queued plans. If it was closed, the state machine refuses.
             _ => schedule().await,
         };
         let current = Arc::clone(self.controller.cluster(name)?.plans.get(id).unwrap_or(record));
@@ -166,6 +169,7 @@ impl Rollouts<'_> {
     pub fn lease(self, term: u64) -> Lease {
         let controller = self.controller.clone();
         let leading = self.controller.leading();
+        // On a leader, `stale_ms` is 0 only while a quorum confirms it.
         Lease::new(term, move || *leading.borrow() == Some(term) && controller.standing().stale_ms == Some(0))
     }
 

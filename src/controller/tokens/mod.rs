@@ -105,12 +105,15 @@ impl Tokens<'_> {
     pub fn authenticate(self, bearer: &Bearer) -> Option<AuthenticatedCaller> {
         self.controller.read(|state| {
             let token = state.tokens.get(&bearer.id);
+            // Compare before the check for an unknown token, and without an early exit at the first byte that differs.
+            // The time of the reply then does not show how much of the hash was right.
             let known_sha256 = token.map_or("", |token| &token.secret_sha256);
             let is_secret_right = bool::from(bearer.secret_sha256.as_bytes().ct_eq(known_sha256.as_bytes()));
             let token = token?;
             if !is_secret_right {
                 return None;
             }
+            // This time equals `Controller::now`, which would read the state a second time inside this read.
             if token.expires_at.is_some_and(|end| state.now.max(self.controller.inner.clock.now()) >= end) {
                 return None;
             }

@@ -13,6 +13,13 @@
 //!
 //! The result does not depend on which node of a shard is its primary, so a failover makes no difference. The exception
 //! is a plain list of servers, for which the planner also chooses the primaries (see `pool`).
+//!
+//! A node is *active*, *draining* (to be emptied and removed) or *lost* (given up as dead). To *undrain* a node is to
+//! make it active again. If `patch.lost` is set, the nodes that the patch drains are dead, and are marked as lost.
+//!
+//! A *change* edits the controller's records when the plan starts. The *actions* of the plan then work on the servers.
+//! A node that a change has added is therefore only a record until an action *joins* its server to the cluster. The
+//! driver capability `changes_membership` means Redis Cluster, where a server also needs an action to leave.
 
 mod pool;
 
@@ -45,11 +52,13 @@ pub(in crate::controller) fn compare(
         Some(DesiredNodes::Pool { nodes, replicas }) => comparison.group_pool(nodes, usize::from(*replicas) + 1)?,
         None => comparison.group_new_primaries(&mut result)?,
     };
-    // A listed shard continues to grow if an abort has stopped that. A request for a replica must move no slots, so the
-    // listed shards are recorded before the new replicas add their groups.
+    // Note the shards that the request asks for. If an operator has aborted a rollout while one of them was being
+    // filled, the new plan fills it further. A request that only adds a replica must not start such moves, so this
+    // comes before `group_new_replicas` adds the groups for its shards.
     result.listed_shards = groups.iter().filter_map(|group| Some(group.existing?.id.clone())).collect();
     comparison.group_new_replicas(&mut groups, &mut result)?;
 
+    // The existing shards that stay, because a group describes them.
     let kept: BTreeSet<&ShardId> = groups.iter().filter_map(|group| Some(&group.existing?.id)).collect();
     // For a plain list, the first node of a group is its intended primary. Note it before nodes are taken out below.
     let primaries: Vec<Address> = groups.iter().filter_map(|group| group.shard.nodes.first().cloned()).collect();
@@ -61,6 +70,7 @@ pub(in crate::controller) fn compare(
             group.shard.nodes.retain(|address| !rejoining.contains(address));
             incomplete.extend(group.existing);
             result.rejoining.extend(rejoining);
+            // Have the request planned again after this plan's rollout. That second plan adds the nodes.
             result.follow_up = Some(FollowUp::Remainder);
         }
     }
@@ -77,16 +87,21 @@ pub(in crate::controller) fn compare(
     }
     comparison.drain_nodes(&incomplete, &mut result)?;
     comparison.configure_shards(&mut result);
+    // `named` has the nodes that the request is about. The plan does not resume the unfinished work of other shards.
     result.named.extend(result.listed.iter().cloned());
     result.resumable = list_resumable(cluster, &kept, &result);
     Ok(result)
 }
 
-/// Returns the shards that an interrupted `apply` command may have been resizing for the same request: the listed and
-/// the drained ones. Returns none if such a command cannot have begun to move slots.
+/// Returns the shards on whose servers the controller should look for the marks of an interrupted `apply` command.
+///
+/// That command runs a controller of its own, and may leave no record when it is killed. It therefore marks the shards
+/// that it resizes on their servers, so that a repetition can finish the moves. For the same request, those can only be
+/// the `kept` shards and the drained ones. Returns none if an earlier run cannot have begun to move slots.
 fn list_resumable(cluster: &Cluster, kept: &BTreeSet<&ShardId>, difference: &Difference) -> Vec<ShardId> {
-    // Every server joins before the first slot moves, so a replica that has yet to join shows that no slot has moved. A
-    // primary that has yet to join shows nothing, because each attempt joins an empty primary again.
+    // Every server joins before the first slot moves. If a replica has yet to join, an earlier run has therefore moved
+    // nothing. A new primary does not show that: the controller treats every empty primary as one that has yet to join,
+    // even if the earlier run was already filling other shards.
     let mut changes = difference.changes.iter();
     let adds_replica = changes.any(|change| matches!(change, Change::AddNode { place: Place::ReplicaOf { .. }, .. }));
     if kept.is_empty() || adds_replica {
@@ -103,7 +118,9 @@ fn list_resumable(cluster: &Cluster, kept: &BTreeSet<&ShardId>, difference: &Dif
 
 /// A desired shard, and the existing shard that it describes.
 struct Group<'a> {
+    /// The addresses of its servers, and its weight if the request sets one.
     shard: RequestedShard,
+    /// `None` if the plan creates the shard.
     existing: Option<&'a Shard>,
 }
 
@@ -120,6 +137,7 @@ struct Comparison<'a> {
 }
 
 impl<'a> Comparison<'a> {
+    /// Builds the indexes. Fails if the patch lists a server twice, even under two addresses, or adds a lost node.
     fn new(cluster: &'a Cluster, patch: &'a Patch, ids: &'a BTreeMap<Address, NodeId>) -> Result<Self, Rejection> {
         let mut listed = BTreeMap::new();
         for address in patch.list_servers() {
@@ -145,7 +163,8 @@ impl<'a> Comparison<'a> {
     fn check_not_lost(&self, address: &Address) -> Result<(), Rejection> {
         let id = &self.ids[address];
         let is_lost = self.cluster.nodes.get(id).is_some_and(|node| node.value.state == NodeState::Lost);
-        if !is_lost || self.is_restarted_worker(id) || self.patch.undrain.contains(id) {
+        let may_return = self.is_restarted_worker(id) || self.patch.undrain.contains(id);
+        if !is_lost || may_return {
             return Ok(());
         }
         Err(Rejection::conflict(format!(
@@ -185,6 +204,7 @@ impl<'a> Comparison<'a> {
     /// Fails with `obstacle` unless nodes may rejoin. That needs `prune`, so that a mistake in a list cannot drain a
     /// shard.
     fn check_rejoin_is_allowed(&self, obstacle: &str) -> Result<(), Rejection> {
+        // Only Redis Cluster lets nodes rejoin. With another driver, the user must send two requests.
         let remedy = if !self.cluster.driver.capabilities().changes_membership {
             "drain and remove the nodes that change their shard first"
         } else if self.patch.prunes() {
@@ -195,8 +215,11 @@ impl<'a> Comparison<'a> {
         Err(Rejection::conflict(format!("{obstacle}: {remedy}")))
     }
 
-    /// Finds the existing shard that each of `shards` describes: that of its first primary, or else that of a replica,
-    /// if no other entry has taken it.
+    /// Returns a group for each of `shards`, with the existing shard that it describes.
+    ///
+    /// An entry that lists a present primary describes that primary's shard, or the first one's if it lists several.
+    /// Each remaining entry gets the shard of one of its replicas, unless another entry has taken that shard. Without
+    /// such a match, the entry is a new shard.
     fn match_shards(&self, shards: &[RequestedShard]) -> Vec<Group<'a>> {
         let mut groups = Vec::new();
         for shard in shards {
@@ -253,10 +276,13 @@ impl<'a> Comparison<'a> {
                     .notes
                     .push(format!("{address} is the primary of that shard; only a switchover changes its role"));
             }
+            // The shard has a group already if the same request creates it, or has added another replica to it.
             if let Some(group) = groups.iter_mut().find(|group| self.is_named(group, named)) {
                 group.shard.nodes.push(addition.address.clone());
                 continue;
             }
+            // When the request arrived, the address of an existing shard was replaced with its ID. An address that is
+            // left must be a server of one of the groups, and the search above has not found it.
             let existing = match named {
                 ShardRef::Id(id) => self.cluster.shards.get(id),
                 ShardRef::Address(_) => None,
@@ -298,13 +324,17 @@ impl<'a> Comparison<'a> {
         Ok(())
     }
 
-    /// Returns the nodes that cannot move to `group` as replicas. `kept` has the shards that any group describes.
+    /// Returns the nodes of `group` that must rejoin. `kept` has the shards that any group describes.
+    ///
+    /// Only a replica can move to another shard directly. It needs a primary to follow there, and the shard that it
+    /// leaves must stay in the cluster. Fails if a node must rejoin and the request does not allow that.
     fn find_rejoining(&self, group: &Group<'_>, kept: &BTreeSet<&ShardId>) -> Result<Vec<Address>, Rejection> {
         // The primary of a new shard must be a new server.
         let has_new_server = group.shard.nodes.iter().any(|address| self.shard_at(address).is_none());
         let has_primary = group.existing.is_some() || has_new_server;
         let mut rejoining = Vec::new();
         for address in &group.shard.nodes {
+            // A new server simply joins, and a node that is already in this shard stays.
             let Some(current) = self.shard_at(address) else { continue };
             if group.existing.is_some_and(|existing| existing.id == current.id) {
                 continue;
@@ -339,6 +369,7 @@ impl<'a> Comparison<'a> {
                 NodeState::Lost => result.notes.push(format!("{address} is marked as lost, and stays so")),
             }
             if let Some(zone) = self.zone_at(address).filter(|zone| node.zone.as_ref() != Some(zone)) {
+                // The outer `Some` says that the zone changes. `Some(None)` would remove it.
                 let (node, zone) = (node.id.clone(), Some(Some(zone.clone())));
                 let change = Change::SetNode { node, if_match: None, host: None, port: None, zone, verified: false };
                 result.changes.push(change);
@@ -346,8 +377,10 @@ impl<'a> Comparison<'a> {
         }
     }
 
-    /// Returns whether a lost node is a worker that runs again. A worker has no data of its own that could be outdated,
-    /// so listing it is enough to return it to service.
+    /// Returns whether a lost node is a worker that passes its health checks again.
+    ///
+    /// A *worker* is a program that processes the slots which it owns, and `fences_owners` is the capability of its
+    /// driver. It has no data of its own that could be outdated, so listing it is enough to return it to service.
     fn is_restarted_worker(&self, node: &NodeId) -> bool {
         self.cluster.driver.capabilities().fences_owners && self.cluster.health_status(node) == HealthStatus::Healthy
     }
@@ -361,7 +394,8 @@ impl<'a> Comparison<'a> {
             }
             existing.id.clone()
         } else {
-            // If all of its servers rejoin, the next plan creates the shard.
+            // The first new server becomes the primary, and the loop below adds the others. Without a new server, all
+            // servers of the group rejoin, and the next plan creates the shard.
             let Some(primary) = new.next() else { return };
             let id = self.name_new_shard(primary);
             let place = Place::NewShard { shard: id.clone(), weight: shard.weight.unwrap_or(Weight::ONE) };
@@ -416,13 +450,14 @@ impl<'a> Comparison<'a> {
         let Self { cluster, patch, .. } = *self;
         let mut unwanted = self.list_drained();
         result.named.extend(unwanted.iter().copied().chain(&patch.drain).cloned());
-        // A request that names no node counts as one for the whole cluster. To keep a repeated drain from becoming such
-        // a request, a shard that has already left names its former nodes.
+        // A user may repeat the drain of a shard that has already left. The request would then name no node, and such a
+        // request counts as one for the whole cluster, which can move slots. So it names the shard's former nodes.
         for (shard, node) in cluster.list_departed() {
             if patch.drain_shards.contains(shard) {
                 result.named.insert(node.id.clone());
             }
         }
+        // Find the nodes that the layout does not list. With `prune` they are drained, and otherwise only reported.
         let needed_until_next_plan: BTreeSet<&NodeId> = incomplete.iter().flat_map(|shard| shard.nodes()).collect();
         for (id, node) in &cluster.nodes {
             let is_wanted = self.listed.contains_key(id) || patch.undrain.contains(id);
@@ -432,7 +467,8 @@ impl<'a> Comparison<'a> {
             if is_wanted || unwanted.contains(id) || patch.layout.is_none() {
                 continue;
             }
-            // The layout does not list this node. Only a joined node that still runs can help an incomplete shard.
+            // An incomplete shard would have too few copies until the next plan, so its unlisted nodes stay that long.
+            // That helps only if the node has the data: it has joined, and the request does not declare it dead.
             let stays_for_now = needed_until_next_plan.contains(id) && cluster.has_joined(id) && !patch.lost;
             if !patch.prunes() {
                 result.unlisted.push(Address::from(&node.value));
@@ -454,8 +490,12 @@ impl<'a> Comparison<'a> {
         Ok(())
     }
 
-    /// Returns the replicas that an unfinished rollout has yet to join to a shard whose last copy the request gives up
-    /// as lost. They have nowhere to get the keys from, and would keep the shard's slots from being reassigned.
+    /// Returns the new replicas that can no longer join, because the request gives up the last copy of their shard.
+    ///
+    /// Suppose that an unfinished rollout is about to join a replica, and the primary dies first. The user now drains
+    /// that primary as lost. The replica has nowhere to get the keys from. As an active node, it would still keep the
+    /// shard in service, and the slots would not be reassigned. It is therefore drained too, unless the request lists
+    /// it.
     fn list_orphans(&self, unwanted: &BTreeSet<&NodeId>) -> Vec<&'a NodeId> {
         let Self { cluster, patch, .. } = *self;
         let mut orphans = Vec::new();
@@ -487,11 +527,14 @@ impl<'a> Comparison<'a> {
         Ok(())
     }
 
-    /// Adds the change that takes node `id` out of service, and lists the node for removal.
+    /// Adds the change that takes node `id` out of service, and lists the node for removal. `unwanted` has all nodes
+    /// that this plan drains.
     fn drain_node(&self, id: &NodeId, unwanted: &BTreeSet<&NodeId>, result: &mut Difference) {
         let Self { cluster, patch, .. } = *self;
         let shard = &cluster.shard_of(id).expect("every node is in a shard").value;
-        // A Redis server that has never joined is only a record. It must be gone before an action removes its primary.
+        // A Redis server that has never joined is only a record, which a change can remove at once. It must be gone
+        // before an action removes its primary. It is drained like any other node if it is the primary of replicas that
+        // stay, or if the request keeps drained nodes in the cluster (`Departure::Keep`).
         let is_only_record = cluster.driver.capabilities().changes_membership && !cluster.has_joined(id);
         let keeps_replicas = shard.primary == *id && shard.replicas.iter().any(|replica| !unwanted.contains(replica));
         if is_only_record && !keeps_replicas && patch.departure != Departure::Keep {
@@ -512,7 +555,8 @@ impl<'a> Comparison<'a> {
         result.node_actions.removals.push(id.clone());
     }
 
-    /// Refuses to take the last wanted nodes out of a shard, which would still own its slots then.
+    /// Refuses `moves` of replicas to other shards if they leave a shard with only `unwanted` nodes. Each move is a
+    /// replica and its new shard.
     fn check_replica_moves(&self, moves: &[(NodeId, ShardId)], unwanted: &BTreeSet<&NodeId>) -> Result<(), Rejection> {
         let stays = |id: &NodeId| !unwanted.contains(id) && moves.iter().all(|(moved, _)| moved != id);
         for (node, _) in moves {
@@ -527,6 +571,7 @@ impl<'a> Comparison<'a> {
     }
 }
 
+/// Returns the change that sets the given weight, slot limits and pins of a shard, and leaves the others as they are.
 fn set_shard(shard: &ShardId, weight: Option<Weight>, bounds: BoundsChange) -> Change {
     let BoundsChange { min_slots, max_slots, pinned } = bounds;
     Change::SetShard { shard: shard.clone(), if_match: None, weight, min_slots, max_slots, pinned }

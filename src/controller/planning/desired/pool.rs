@@ -9,6 +9,9 @@
 //! 3. `defer_replica_moves` postpones the moves that would take replicas away from an incomplete shard.
 //! 4. `request_primaries` asks for the promotions that the planner has chosen, or for a follow-up plan if they are not
 //!    possible yet.
+//!
+//! A *lost* node has been given up as dead, and a *reserved* one is in maintenance, so its server may be stopped.
+//! `FollowUp::Remainder` has the request planned again after this plan has run.
 
 use std::collections::BTreeMap;
 
@@ -107,9 +110,14 @@ impl<'a> Comparison<'a> {
 
     /// Leaves the replicas of the `incomplete` shards in place until their successors have rejoined. The shards that
     /// wait for those replicas are then incomplete too.
+    ///
+    /// Suppose that shard A gives a replica to shard B, and gets a rejoining node in its place. That node arrives only
+    /// in the next plan, so the replica stays in A until then. B now lacks a replica, so it must keep those that it was
+    /// to give away, and so on.
     pub(super) fn defer_replica_moves(&self, groups: &mut [Group<'a>], incomplete: &mut Vec<&'a Shard>) {
         let mut pending = incomplete.clone();
         while let Some(source) = pending.pop() {
+            // The listed nodes that are in `source` now. Take them out of the groups of all other existing shards.
             let members: Vec<&Address> = source.nodes().filter_map(|id| self.listed.get(id)).collect();
             for group in groups.iter_mut() {
                 let Some(target) = group.existing.filter(|target| target.id != source.id) else { continue };
@@ -127,6 +135,8 @@ impl<'a> Comparison<'a> {
         if !self.has_elections() {
             return;
         }
+        // The roles stay as they are. If only a lost primary is in the way, this plan replaces it, and the next one can
+        // choose the roles.
         if !self.may_rearrange() {
             if self.replaces_lost_primary() {
                 result.follow_up = Some(FollowUp::Remainder);
@@ -138,6 +148,7 @@ impl<'a> Comparison<'a> {
             match group.existing {
                 // A new server starts its shard as the primary.
                 None if self.shard_at(address).is_none() => {}
+                // The node is the primary already.
                 Some(shard) if shard.primary == *node => {}
                 Some(shard) if group.shard.nodes.contains(address) && self.cluster.table.count_of(&shard.id) > 0 => {
                     result.node_actions.primaries.push((node.clone(), shard.id.clone()));
