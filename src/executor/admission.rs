@@ -6,6 +6,9 @@
 //! Before the runner begins moves, it calls `check_load` for the automatic limits and then `admit` for those of the
 //! policy. `admit` also *merges* moves between the same two shards into one larger transfer. While moves run, the
 //! runner calls `stop_if_overloaded`, which applies both sets of limits.
+//!
+//! A *route* is the source and the target shard of a move. The second argument of `route_of` would swap them for a
+//! rollback, and is `false` here because no limit applies to one.
 
 use futures::future::join_all;
 use slotkeeper_core::domain::{ActionId, BackoffLimits, Rollout, RolloutState, Route};
@@ -23,6 +26,7 @@ pub async fn check_load(
     driver: &dyn Driver,
     local: &mut LocalProgress,
 ) -> Vec<Violation> {
+    // A controller group has no automatic back-off. Between two checks, the rollout may move.
     let Some(backoff) = local.automatic_backoff.as_mut().filter(|backoff| backoff.is_due()) else { return Vec::new() };
     let body = &record.plan.body;
     let routes: Vec<Route> = ids.iter().filter_map(|id| route_of(body.action(*id)?, false)).collect();
@@ -45,6 +49,7 @@ async fn check_policy_limits(
 ) -> Vec<ShardCheck> {
     let limits = cluster.policy.backoff;
     // A rollback ignores the back-off limits, because rolling back is often what relieves an overloaded node.
+    // `is_ending` is true during a rollback or an abort.
     if limits == BackoffLimits::NONE || record.rollout.as_ref().is_some_and(Rollout::is_ending) {
         return Vec::new();
     }
@@ -68,6 +73,7 @@ pub async fn stop_if_overloaded(
     driver: &dyn Driver,
     local: &mut LocalProgress,
 ) {
+    // `local.stops` has a signal for each move in flight. A move that is already stopping needs no check.
     let mut moving = Vec::new();
     for (id, signal) in &local.stops {
         if !signal.is_requested() {
@@ -80,6 +86,7 @@ pub async fn stop_if_overloaded(
     }
     if !violations.is_empty() {
         for signal in local.stops.values() {
+            // An atomic transfer may finish. If each overload cancelled it, a long one might never end.
             signal.request(StopMode::FinishTransfer);
         }
     }
@@ -97,6 +104,7 @@ pub async fn admit(
     driver: &dyn Driver,
     local: &mut LocalProgress,
 ) -> Result<RunnerStep, Vec<Violation>> {
+    // A driver that cannot query its servers has no load to check and no sizes to measure.
     let (Some(nodes), Some(rollout)) = (driver.nodes(), &record.rollout) else { return Ok(RunnerStep::Begin(ids)) };
     let plan = &record.plan;
     let mut max_bytes = cluster.policy.max_transfer_bytes;
@@ -112,14 +120,18 @@ pub async fn admit(
         return Err(violations);
     }
 
+    // The scheduler never proposes an empty list. There are candidates only if the previous move on the same route was
+    // a successful atomic transfer, and further moves on that route are waiting.
     let Some(candidates) = MergeCandidates::find(plan, rollout, local, ids[0]) else {
         return Ok(RunnerStep::Begin(ids));
     };
+    // No merged transfer could fit, so do not load the source with a sample.
     if max_bytes == 0 {
         return Ok(RunnerStep::Begin(ids));
     }
     let sample = nodes.sample(&cluster.topology(), &candidates.slots()).await;
-    // A sample misses rare large keys. Assume that all memory which it cannot explain belongs to this transfer.
+    // A sample misses rare large keys. They show only as memory that a server uses beyond what the sample accounts for.
+    // Assume the worst, that all such memory belongs to this transfer.
     for unexplained in sample.unexplained.values() {
         max_bytes = max_bytes.saturating_sub(unexplained.bytes);
     }

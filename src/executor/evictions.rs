@@ -7,6 +7,9 @@
 //! The runner calls `check` before it begins actions and before the rollout ends. An eviction blocks the rollout,
 //! unless an operator has acknowledged that risk or the target is a *full cache*, which evicts keys all the time
 //! anyway.
+//!
+//! What the leader has committed is the rollout's `evidence`. Besides the checkpoints, it says for each target whether
+//! it is a full cache, and how many evictions were found on it earlier.
 
 use std::collections::BTreeSet;
 
@@ -25,6 +28,7 @@ use super::shards::RolloutShards;
 /// # Errors
 /// Fails if a target cannot be queried.
 pub async fn check(shards: &RolloutShards<'_>) -> Result<Option<RunnerStep>, NodesError> {
+    // Evictions do not block an abort or a rollback, nor a rollout whose memory risk an operator has accepted.
     if shards.rollout.is_ending() || shards.record.acks.contains(&FindingCode::Memory.into()) {
         return Ok(None);
     }
@@ -83,7 +87,8 @@ pub async fn describe(shards: &RolloutShards<'_>) -> Option<Cause> {
 async fn count_on_server(shards: &RolloutShards<'_>, shard: &TopologyShard) -> Result<u64, NodesError> {
     let Some(checkpoints) = shards.rollout.evidence.checkpoints_of(&shard.id) else { return Ok(0) };
     let Some(memory) = shards.driver.read_memory(shard).await? else { return Ok(0) };
-    // A restart resets the counter, so only a checkpoint of the same process can be compared with it.
+    // A shard gets another checkpoint after each restart or failover. A restart resets the counter, so only a
+    // checkpoint with the same `run_id`, which identifies the server process, can be compared with it.
     let mut same_process = checkpoints.iter().filter(|(_, checkpoint)| checkpoint.run_id == memory.run_id);
     let Some(before) = same_process.find_map(|(_, checkpoint)| checkpoint.evicted_keys) else { return Ok(0) };
     // The counter is lower after `CONFIG RESETSTAT`.

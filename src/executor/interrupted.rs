@@ -24,6 +24,7 @@ pub async fn check_interrupted(controller: &Controller, term: u64, cluster: &Clu
     }
 }
 
+/// Checks the shards of one interrupted rollout, and commits what it finds.
 async fn check_rollout(
     controller: &Controller,
     term: u64,
@@ -32,12 +33,16 @@ async fn check_rollout(
     driver: &dyn Driver,
 ) -> Result<(), ControlError> {
     let rollout = record.rollout.as_ref().expect("an interrupted plan has a rollout");
+    // The record of a rollout that was restored from a backup may be outdated. A rollout without evidence has no
+    // checkpoint and has moved no keys.
     if rollout.restored || rollout.evidence.is_empty() {
         return Ok(());
     }
     let progress = &ProgressReporter::default();
     let nodes = controller.nodes();
     let shards = RolloutShards { driver, nodes, cluster, topology: cluster.topology(), record, rollout, progress };
+    // The empty list means that no action is about to begin. The check queues each loss in `progress`, and returns the
+    // checkpoints of the shards that have had a failover or a restart.
     let checkpoints = shards.check(&[]).await.checkpoints;
 
     let name = &cluster.name;

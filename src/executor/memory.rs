@@ -9,10 +9,18 @@
 //!   unknown at first, and is measured after a move.
 //! - Memory is *ample* for a move if the keys would fit even at several times that growth. Only then may moves run
 //!   concurrently, or be *merged* into one transfer. A single move only has to fit at the measured growth.
-//! - A *full cache* is a server that evicts keys all the time, so its free memory means nothing.
+//! - A *full cache* is a server that has evicted keys and is still close to its `maxmemory`. Clients keep it full, so
+//!   its free memory means nothing.
+//! - A *payload* is the memory that keys will take on the target, with the size of the largest key. A *cautious*
+//!   payload assumes three times the measured growth, or 16 times the size while the growth is unknown.
+//! - A *route* is the pair of source and target shard. A rollback swaps the two.
 //!
 //! Measuring keys loads the source. The check therefore tries three estimates in turn, and stops at the first that
 //! shows ample memory: all data of the source, a quick sample of the moved keys, and a thorough measurement.
+//!
+//! The reservations exist only in this leader's memory. The growth of each target, and whether it is a full cache, are
+//! committed as a `TargetMemory` in the rollout's `evidence`. When the check learns one of these facts, it returns the
+//! step that commits it, and the scheduler proposes the same moves again afterwards.
 
 use std::collections::BTreeMap;
 
@@ -38,10 +46,12 @@ const NOTABLE_GROWTH: Growth = Growth { percent: 150 };
 /// The memory that this leader has set aside for the moves in flight.
 #[derive(Debug, Default)]
 pub struct Reservations {
+    /// The reservation of each move. A merged transfer has one, under the ID of its first move.
     moves: BTreeMap<ActionId, Reservation>,
-    /// A target whose next move may fit only once its moves in flight have ended.
+    /// The target on which the last checked move did not fit beside the moves in flight. Remembering it avoids
+    /// measuring the same keys again each time the scheduler proposes that move.
     crowded: Option<ShardId>,
-    /// The size limit of the next merged transfer on each route whose target could fill up.
+    /// The most slots that the next merged transfer may have, for each route whose target could fill up.
     transfer_slots: BTreeMap<Route, u64>,
 }
 
@@ -58,10 +68,12 @@ struct Reservation {
 
 /// Whether a target has room for a move.
 enum Room {
+    /// The move may begin, with this reservation.
     Fits(Reservation),
     /// The move may fit if it is not merged, and no other one is in flight.
     OnlyAlone,
-    /// This step must be committed instead.
+    /// The move must not begin yet. This step, which blocks the rollout or records a fact about the target, must be
+    /// committed instead.
     Replace(RunnerStep),
 }
 
@@ -82,7 +94,8 @@ impl Reservations {
         self.transfer_slots.get(route).copied().unwrap_or(u64::MAX)
     }
 
-    /// Returns what the driver needs for its own checks of action `id`.
+    /// Returns what the driver needs for its own checks of action `id`. The driver checks the target's memory again
+    /// before it sends keys, because a move can be interrupted for hours. The result is empty if `id` is no move.
     pub fn describe_move(
         &self,
         record: &PlanRecord,
@@ -115,10 +128,12 @@ impl Reservations {
             *self = Self::new();
             return Ok(Some(step));
         }
-        // An unreachable target delays only its own moves. The check is repeated before the rollout ends.
+        // If a target has already evicted keys, record that and block the rollout. An error is ignored here, so that an
+        // unreachable target delays only its own moves. The runner repeats this check before the rollout ends.
         if let Ok(Some(instead)) = evictions::check(shards).await {
             return Ok(Some(instead));
         }
+        // `jobs` lists the actions in flight, with one ID for each merged transfer.
         let mut running: Vec<ActionId> = shards.rollout.jobs().collect();
         if let Some(instead) = self.release_finished(&running, shards).await {
             return Ok(Some(instead));
@@ -138,30 +153,36 @@ impl Reservations {
         let mut admitted = Vec::new();
         for &id in ids {
             let room = match self.check_room(&[id], &running, shards).await {
-                // A rollback returns the slots of the shards that are up. The driver checks the memory of the others.
+                // A server is unreachable during a rollback. Failing here would also hold up the moves between the
+                // shards that are up. The move is admitted instead, and the driver checks its memory once it can.
                 Err(_) if shards.rollout.is_ending() => Room::unrestricted(),
                 room => room?,
             };
-            match room {
-                Room::Fits(reservation) => self.moves.insert(id, reservation),
+            let reservation = match room {
+                Room::Fits(reservation) => reservation,
                 // Begin the moves that fit. This one is checked again in the next step.
-                _ if !admitted.is_empty() => break,
+                Room::OnlyAlone | Room::Replace(_) if !admitted.is_empty() => break,
                 Room::OnlyAlone => return Ok(None),
                 Room::Replace(instead) => return Ok(Some(instead)),
             };
+            self.moves.insert(id, reservation);
             running.push(id);
             admitted.push(id);
         }
         Ok(Some(RunnerStep::Begin(admitted)))
     }
 
-    /// Drops the reservations of the moves that have ended. Returns a step if one of them shows a larger growth.
+    /// Drops the reservations of the moves that have ended, and measures their growth where that was asked for.
+    ///
+    /// Returns the step that records a growth as soon as one exceeds the recorded value. The next call of `admit` then
+    /// releases the remaining reservations.
     async fn release_finished(&mut self, running: &[ActionId], shards: &RolloutShards<'_>) -> Option<RunnerStep> {
         while let Some(id) = self.moves.keys().copied().find(|id| !running.contains(id)) {
             let reservation = self.moves.remove(&id)?;
             // Compare the keys on the target with their measurement on the source, if that is due.
             let Some((to, slots)) = reservation.growth_check else { continue };
             let Some(before) = reservation.measurement else { continue };
+            // After a failure or an early stop, the target has only some of the keys, so the sizes are not comparable.
             if !matches!(shards.rollout.state_of(id), Some(ActionState::Done | ActionState::Reverted)) {
                 continue;
             }
@@ -172,6 +193,7 @@ impl Reservations {
             };
             let recorded = shards.rollout.evidence.memory_of(&to);
             let growth = before.find_growth(&slots, &after);
+            // Both values are `None` if they are unknown, and `None` is less than any growth.
             if growth > recorded.growth {
                 return Some(RunnerStep::SetTargetMemory(to, TargetMemory { growth, ..recorded }));
             }
@@ -202,16 +224,19 @@ impl Reservations {
         self.crowded = None;
         self.transfer_slots.remove(&route);
 
+        // A target cannot evict if it has no `maxmemory`, or has the policy `noeviction`. If either server does not
+        // report its memory, there is nothing to check.
         let target = read_memory(shards, to).await?.filter(|target| target.facts.may_evict());
         let Some(target) = target else { return Ok(Room::unrestricted()) };
         let Some(source) = read_memory(shards, from).await? else { return Ok(Room::unrestricted()) };
 
-        // If the source is a full cache and its slots get at least as much memory on the target, the move causes no
-        // evictions that would not happen anyway.
+        // A move *relieves* a full cache if the source is one, and the plan gives the target at least as much
+        // `maxmemory` per slot as the source had. Such a move causes no evictions that would not happen anyway.
         let recorded = shards.rollout.evidence.memory_of(to);
         let counts = count_slots(&plan.body, &shards.topology.table, job[0], is_reverting);
         let relieves_full_cache = counts.is_some_and(|counts| source.facts.is_relieved_by(&target.facts, counts));
-        // A target that the rollout itself has filled also looks like a full cache, so ask only before its first move.
+        // The target may also be a full cache of its own. That can only be judged before its first move has begun,
+        // because a target that the rollout itself has filled looks the same.
         let was_full = target.facts.is_full_cache() && !evictions::list_used_targets(shards).contains(to);
         if (relieves_full_cache || was_full) && !recorded.is_full_cache {
             // Commit this first, so that the target's evictions do not block the rollout.
@@ -222,6 +247,8 @@ impl Reservations {
             return Ok(Room::unrestricted());
         }
 
+        // A target that merely `was_full` goes on to the size checks. Its evictions are excused, but the move must
+        // still fit.
         let candidate = Candidate {
             slots: list_remaining_slots(job, shards),
             to,
@@ -238,6 +265,7 @@ impl Reservations {
         let slots_max = candidate.transfer_slots_max(shards.topology.table.count_of(from).into());
         self.transfer_slots.insert(route.clone(), slots_max);
         let room = Box::pin(candidate.check_by_measuring(shards)).await?;
+        // If a merged transfer does not fit, `admit` tries its first move next, so the target is not crowded yet.
         if matches!(room, Room::OnlyAlone) && job.len() == 1 {
             self.crowded = Some(to.clone());
         }
@@ -258,10 +286,13 @@ impl Reservations {
 
 /// A move that is about to begin, and whose target could evict keys.
 struct Candidate<'a> {
+    /// The slots that the move has yet to bring to the shard `to`.
     slots: SlotSet,
     to: &'a ShardId,
+    /// The address and the `INFO` memory figures of the source's primary. `target` has those of the target's primary.
     source: Memory,
     target: Memory,
+    /// The largest growth that was measured on this target, if any was.
     growth: Option<Growth>,
     /// What the moves in flight can bring to the target.
     reserved: Payload,
@@ -270,7 +301,10 @@ struct Candidate<'a> {
 }
 
 impl Candidate<'_> {
-    /// Returns a reservation without measuring any key, if each concurrent move could bring all data of its source.
+    /// Returns a reservation without measuring any key, if memory is ample even for all data of the source.
+    ///
+    /// That estimate is far too large, and would leave no room for other moves. It is therefore used only if it takes
+    /// no more than one move's share of the free memory, of which there are `moves_per_target`.
     fn reserve_unmeasured(&self, moves_per_target: u32) -> Option<Reservation> {
         let size = MoveSize::all_of(&self.source.facts);
         let payload = size.cautious_payload(self.growth);
@@ -289,6 +323,9 @@ impl Candidate<'_> {
     }
 
     /// Measures as many keys as the decision needs: first a sample, and all of them if that is not enough.
+    ///
+    /// The move fits if memory is ample. If it is not, the move must run alone, and then fits if there is room at the
+    /// measured growth. Otherwise it blocks the rollout.
     async fn check_by_measuring(&self, shards: &RolloutShards<'_>) -> Result<Room, NodesError> {
         let quick = self.measure(shards, Effort::Quick).await?;
         if quick.has_no_keys(&self.slots) {
@@ -301,7 +338,9 @@ impl Candidate<'_> {
         if self.growth.is_some() && self.is_ample(size) {
             return Ok(Room::Fits(Reservation { payload, measurement: Some(quick), growth_check: None }));
         }
-        // A thorough measurement can rule out large keys. It is of no use if even the ordinary keys are too much.
+        // A sample can miss a rare large key, so `size` counts all data of the source that the sample does not explain
+        // as one more key. A thorough measurement can only remove that allowance. If memory is not ample even without
+        // it, the result is already clear, and the source is spared the load.
         if !self.is_alone && !self.is_ample(size.without_large_keys()) {
             return Ok(Room::OnlyAlone);
         }
@@ -313,6 +352,8 @@ impl Candidate<'_> {
         if !is_ample && !self.is_alone {
             return Ok(Room::OnlyAlone);
         }
+        // This is the last resort, so it uses the measured growth without a safety factor. `needed_bytes_to_begin` adds
+        // the overhead of a migration: copies of the largest key, the replication backlog and a margin.
         let needed_bytes = self.target.facts.needed_bytes_to_begin(size.payload(self.growth));
         if needed_bytes > self.target.facts.free_bytes() {
             return Ok(Room::Replace(RunnerStep::Block(self.describe_shortage(needed_bytes, shards).await)));
@@ -336,6 +377,7 @@ impl Candidate<'_> {
         self.target.facts.needed_bytes_to_begin(payload) <= self.target.facts.free_bytes()
     }
 
+    /// Returns the message and the remedy with which a move that does not fit blocks the rollout.
     async fn describe_shortage(&self, needed_bytes: u64, shards: &RolloutShards<'_>) -> Cause {
         let mut clauses = vec![format!(
             "{} could evict keys: it has {} left below its maxmemory, and the next move needs up to {}",
@@ -354,7 +396,8 @@ impl Candidate<'_> {
     }
 }
 
-/// Returns the slots that the actions `ids` have yet to move.
+/// Returns the slots that the actions `ids` have yet to move. The *active part* of a move leaves out the slots that it
+/// has moved before an early stop.
 fn list_remaining_slots(ids: &[ActionId], shards: &RolloutShards<'_>) -> SlotSet {
     let mut slots = SlotSet::new();
     for action in ids.iter().filter_map(|id| shards.record.plan.body.action(*id)) {
@@ -365,6 +408,7 @@ fn list_remaining_slots(ids: &[ActionId], shards: &RolloutShards<'_>) -> SlotSet
     slots
 }
 
+/// Returns the payload of two moves to the same target.
 fn combine(first: Payload, second: Payload) -> Payload {
     Payload {
         bytes: first.bytes.saturating_add(second.bytes),
@@ -373,6 +417,9 @@ fn combine(first: Payload, second: Payload) -> Payload {
 }
 
 /// Returns the slot counts of the shards between which action `id` moves slots, if it is a move.
+///
+/// The counts serve to compare the memory per slot on both shards. `before` and `after` are a shard's counts before and
+/// after the plan. A rollback starts from the present counts, and ends at `before`.
 fn count_slots(body: &PlanBody, table: &SlotTable, id: ActionId, is_reverting: bool) -> Option<SlotCounts> {
     let (from, to) = route_of(body.action(id)?, is_reverting)?;
     let find_change = |id: &ShardId| body.shards.iter().find(|change| change.id == *id);
@@ -384,6 +431,7 @@ fn count_slots(body: &PlanBody, table: &SlotTable, id: ActionId, is_reverting: b
     })
 }
 
+/// Reads the memory of the shard's primary. Returns `None` if the shard is gone, or its server does not report it.
 async fn read_memory(shards: &RolloutShards<'_>, id: &ShardId) -> Result<Option<Memory>, NodesError> {
     match shards.topology.shards.iter().find(|shard| shard.id == *id) {
         Some(shard) => shards.driver.read_memory(shard).await,

@@ -29,10 +29,13 @@ impl IdleTimer {
         let Some(rollout) = &record.rollout else { return RunnerStep::Wait(None) };
         let is_running = rollout.state == RolloutState::Running;
         let has_work = is_running || rollout.state == RolloutState::RollingBack;
+        // Nobody is expected to claim anything if the rollout is paused or blocked, or awaits an operator after a
+        // restore from a backup. An action in flight shows that a mover is at work.
         if !has_work || rollout.restored || rollout.in_flight().next().is_some() {
             return RunnerStep::Wait(None);
         }
-        // Movers cannot claim anything outside the plan's time windows, so that time does not count.
+        // Movers cannot claim anything outside the plan's time windows, so that time does not count. `opens_at` returns
+        // the next opening if all windows are closed.
         let awaits_window = is_running && opens_at(record.windows(), now).is_some();
         if self.revision != record.revision || awaits_window {
             *self = Self { revision: record.revision, since_ms: now_ms };
@@ -43,15 +46,20 @@ impl IdleTimer {
         }
         let cause = explain_idleness(cluster, rollout);
         let is_reported = rollout.cause.as_ref().is_some_and(|current| current.code == cause.code);
+        if is_reported {
+            return RunnerStep::Wait(None);
+        }
         match cause.code {
-            _ if is_reported => RunnerStep::Wait(None),
             // The rollout stays running, so that a mover can claim an action as soon as it starts.
             CauseCode::NoMover if is_running => RunnerStep::SetCause(Some(cause)),
+            // No action can be claimed, so an operator must decide. In a rollback, this step only records the cause.
             _ => RunnerStep::Block(cause),
         }
     }
 }
 
+/// Tells apart the two reasons for idleness: an action could be claimed but no mover does so, or the roles of the nodes
+/// keep every remaining action from beginning.
 fn explain_idleness(cluster: &Cluster, rollout: &Rollout) -> Cause {
     let Some(obstacle) = cluster.find_claim_obstacle() else {
         return Cause::new(CauseCode::NoMover, "no mover claims the next action").with_remedy(Remedy::StartMover);

@@ -13,12 +13,15 @@ use tokio::time::{Instant, timeout};
 
 use crate::controller::{Cluster, Controller, PlanRecord};
 
+/// The time between two checks.
 const INTERVAL: Duration = Duration::from_secs(60);
+/// The commit of the finished actions waits for the check, so a slow server must not hold it up for long.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state of the check for one rollout.
 #[derive(Debug, Default)]
 pub struct ReaderWatch {
+    /// When the next check is due. If this is `None`, the next call starts the interval.
     due_at: Option<Instant>,
     has_warned: bool,
 }
@@ -34,13 +37,15 @@ impl ReaderWatch {
         finishing: &[ActionId],
     ) -> Option<Cause> {
         let (plan, rollout) = (&record.plan, record.rollout.as_ref()?);
-        // Any other result of the plan's check has already told the reviewers of this risk.
+        // The plan's own check of replica reads must have passed. If it warned, the reviewers already know of this
+        // risk.
         let found_no_readers =
             plan.checks.iter().any(|check| check.name == FindingCode::ReplicaReads && check.level == CheckLevel::Ok);
         if !found_no_readers {
             return None;
         }
-        // Moves that are merged into one transfer finish under the ID of the first.
+        // Several moves can be merged into one transfer, which `finishing` names by its first move. `job_of` returns
+        // that ID.
         let mut unfinished_moves = Vec::new();
         for action in &plan.body.actions {
             let is_move = matches!(action.kind, ActionKind::MoveSlots { .. });
@@ -48,7 +53,8 @@ impl ReaderWatch {
                 unfinished_moves.push(rollout.job_of(action.id));
             }
         }
-        let is_due = Instant::now() >= *self.due_at.get_or_insert_with(|| Instant::now() + INTERVAL);
+        let due_at = *self.due_at.get_or_insert_with(|| Instant::now() + INTERVAL);
+        let is_due = Instant::now() >= due_at;
         if self.has_warned || unfinished_moves.is_empty() {
             return None;
         }
@@ -57,6 +63,7 @@ impl ReaderWatch {
             return None;
         }
         self.due_at = None;
+        // There is no warning after a timeout, or if no replica serves reads.
         let replica =
             timeout(QUERY_TIMEOUT, controller.nodes().find_read_replica(cluster, &plan.body)).await.ok()??;
         self.has_warned = true;

@@ -21,8 +21,9 @@ use crate::controller::Cluster;
 pub(super) async fn mark(cluster: &Cluster, plan: &Plan, driver: &dyn Driver) {
     let resizes = list_resizes(plan);
     let mut marks = BTreeMap::new();
-    // A run that was killed after its last move has left its marks. Remove them, or a retry of this plan would give the
-    // released slots to the shards of that earlier run.
+    // An earlier run may have been killed after its last move, and left its marks. If this plan releases slots and is
+    // then repeated, those marks would send the slots to the shards of that earlier run. So clear the marks of all
+    // shards, and then set this plan's own.
     if resizes.values().any(|resize| *resize == Resize::Shrinking) {
         marks.extend(plan.body.shards.iter().map(|shard| (shard.id.clone(), None)));
     }
@@ -45,6 +46,7 @@ pub(super) async fn clear(cluster: &Cluster, plan: &Plan, driver: &dyn Driver) {
 /// shards release, the draining shards are included, because they release those slots.
 fn list_resizes(plan: &Plan) -> Resizes {
     let mut resizes = plan.intent.scope.clone().unwrap_or_default();
+    // `before` and `after` are the shard's slot counts.
     for unchanged in plan.body.shards.iter().filter(|shard| shard.after == shard.before) {
         resizes.remove(&unchanged.id);
     }

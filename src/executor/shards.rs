@@ -38,7 +38,8 @@ impl RolloutShards<'_> {
         let reverting = self.rollout.state == RolloutState::RollingBack;
         let routes = actions.iter().filter_map(|id| route_of(self.record.plan.body.action(*id)?, reverting));
         let (sources, targets): (BTreeSet<ShardId>, BTreeSet<ShardId>) = routes.unzip();
-        // Losses that are on record are passed along, so that the driver does not report them again.
+        // Losses that are on record are passed along, so that the driver does not report them again. Only reports of
+        // missing keys count here.
         let reports = self.rollout.data_loss.reports.iter().filter(|report| report.kind.is_missing());
         let query = ShardQuery {
             topology: &self.topology,
@@ -73,7 +74,8 @@ impl RolloutShards<'_> {
 
     /// Returns whether a rollout that `cause` has blocked can continue without a decision by an operator.
     pub async fn is_resolved(&self, cause: &Cause) -> bool {
-        // The actions in flight are still being retried, and only their outcome shows whether the cause is gone.
+        // Actions in flight are still being retried, and only their outcome shows whether the cause is gone. A failure
+        // to *fence*, which means to shut out former leaders, does not depend on any action.
         if self.rollout.in_flight().next().is_some() && cause.code != CauseCode::FencingFailed {
             return false;
         }
@@ -85,6 +87,7 @@ impl RolloutShards<'_> {
             CauseCode::VerificationFailed => {
                 self.driver.verify(&self.topology).await.is_ok() && self.check(&[]).await.outage.is_none()
             }
+            // Any other cause needs an operator.
             _ => false,
         }
     }
@@ -107,8 +110,11 @@ impl RolloutShards<'_> {
                 }
             }
         }
+        // An *arrival* records the shard to which an action has brought keys. A move that has stopped early or was
+        // reverted has several.
         for (id, arrivals) in &self.rollout.evidence.arrivals {
             let Some(action) = self.record.plan.body.action(*id) else { continue };
+            // A rollback is taking these keys away again.
             if self.rollout.state_of(*id) == Some(ActionState::Reverting) {
                 continue;
             }

@@ -4,7 +4,8 @@
 //! Each slot therefore has an *ownership number*, which changes with its owner. Cache clients put it into their keys,
 //! and never find a value from an earlier ownership. The workers of a `none` cluster use it as a fencing token.
 //!
-//! - A node has a number too. It changes when the node may have missed writes.
+//! - A node has a number too, which changes when the node may have missed writes. A memcached client uses the greater
+//!   of the slot's and the node's number. A node number above all slot numbers thus hides all old values on that node.
 //! - An *overlap* is the time after a move in which a client that misses also tries the previous owner, with the slot's
 //!   previous number.
 //! - A *fill* is the leader's copying of a shard's values to a memcached replica that has a new number.
@@ -12,6 +13,13 @@
 //!
 //! No handler sets these numbers. After each command, `update_ownership` derives them from the difference between the
 //! cluster before and after, so no command can give a server a slot without a new number.
+//!
+//! The driver's capabilities select the rules. `moves_data` (`redis` and `manual`) means that there are no numbers.
+//! `caches_values` means the `cache` driver. `fences_owners` means the `none` driver, whose numbers must only rise, so
+//! that a database can refuse the writes of a slot's former owner.
+//!
+//! A `Moving` is a range of slots with its previous owner (`from`) and its new one (`to`). An overlap is in
+//! `Cluster::moving` while its action is in flight, and in `Ownership::overlaps` if it lasts longer.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -36,13 +44,16 @@ pub struct Ownership {
     pub latest: u64,
     /// The present number of each slot.
     slots: SlotNumbers,
-    /// The former number of each slot whose previous owner clients may read.
+    /// The former number of each slot whose previous owner clients may read. All other slots have 0, which means none.
+    /// Clients see an overlap only where this has a number.
     previous: SlotNumbers,
+    /// The record of each node that clients can see.
     nodes: SharedMap<NodeId, NodeOwnership>,
     /// The overlaps that outlast their actions.
     pub overlaps: Vec<Overlap>,
 }
 
+/// The number of one node, and what is known about its values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct NodeOwnership {
     /// `None` while clients do not write to the node.
@@ -78,6 +89,7 @@ impl Ownership {
         self.latest == 0
     }
 
+    /// Records the result of a fill. Does nothing if the node has no record.
     pub(super) fn set_fill_state(&mut self, id: &NodeId, state: FillState) {
         if let Some(node) = self.nodes.get_mut(id) {
             node.fill = state;
@@ -88,6 +100,8 @@ impl Ownership {
     /// which keeps the topology small.
     fn renew(&mut self, slots: &SlotSet) {
         let ranges = slots.ranges();
+        // `runs_in` yields each stretch of slots that have the same number, with that number. `latest` can be reused
+        // unless one of these slots has it now.
         let is_taken =
             ranges.iter().flat_map(|range| self.slots.runs_in(*range)).any(|(_, number)| number == self.latest);
         if is_taken {
@@ -100,7 +114,8 @@ impl Ownership {
 }
 
 impl Cluster {
-    /// Whether a slot that returns to a node exposes the values that the node cached earlier.
+    /// Whether a slot that returns to a node exposes the values that the node cached earlier. That is so in a cache
+    /// with plain keys.
     #[must_use]
     pub const fn can_revive_values(&self) -> bool {
         self.driver.capabilities().caches_values && self.policy.plain_keys
@@ -137,8 +152,13 @@ impl Cluster {
     }
 
     /// Renews the numbers that the change from `before` requires, and ends the overlaps that it makes unsafe.
+    ///
+    /// `before` is the cluster before the command. The order of the steps matters. Nodes are numbered first, which
+    /// shows the new primaries and can raise `latest`. Then slots are renewed. Then those that have only gone back to
+    /// their previous owner get their former number again. The overlaps are pruned last.
     pub(super) fn update_ownership(&mut self, before: &Self) {
         if self.driver.capabilities().moves_data {
+            // Keep `latest`, so that no number is used twice if the cluster becomes a cache again.
             self.ownership = Ownership { latest: self.ownership.latest, ..Ownership::default() };
             return;
         }
@@ -150,15 +170,17 @@ impl Cluster {
         if changes_layout {
             self.ownership.latest += 1;
         }
-        // A restore from a backup raises the generation to the Unix time. Starting there skips the numbers that were
-        // used after the backup.
+        // The generation is the Unix time in seconds at which the cluster was created or last restored from a backup.
+        // Starting there skips the numbers that were used after that backup.
         self.ownership.latest = self.ownership.latest.max(self.generation.0);
         // Numbering visits every node, so it is skipped for the many commands that only move slots.
         let needs_numbering = changes_layout || !self.has_same_node_records(before);
         let primaries = if needs_numbering { self.number_nodes(before) } else { PrimaryChanges::default() };
 
-        // Two kinds of slots get a new number. The values of a moved slot stay readable on its previous owner, under
-        // its previous number. Those of an emptied slot cannot be trusted, so it gets no previous number (0).
+        // Two kinds of slots get a new number. A *moved* slot has another shard. Its values stay readable on the
+        // previous owner, under its previous number. An *emptied* slot has values that cannot be trusted, because the
+        // key layout has changed or its new primary may have missed writes. It gets no previous number, and so has no
+        // overlap.
         let moved = self.table.changed_since(&before.table);
         let mut emptied = SlotSet::new();
         if changes_layout {
@@ -167,6 +189,7 @@ impl Cluster {
         for range in primaries.outdated.iter().flat_map(|shard| self.table.ranges_of(shard)) {
             emptied.insert_range(range);
         }
+        // This is a working copy. `prune_overlaps` stores back only the part that an overlap still needs.
         let mut previous = std::mem::take(&mut self.ownership.previous);
         for (range, number) in moved.ranges().into_iter().flat_map(|range| before.ownership.slots.runs_in(range)) {
             previous.set(range, number);
@@ -178,7 +201,8 @@ impl Cluster {
         }
         self.ownership.renew(&renewed);
         if self.driver.capabilities().fences_owners {
-            // A fencing token must only rise. Without overlaps, no slot can return to a former number.
+            // A fencing token must only rise, so no slot may return to a former number. Workers have no values to fetch
+            // either, so the overlaps and the previous numbers are dropped.
             self.ownership.overlaps.clear();
             return;
         }
@@ -188,7 +212,8 @@ impl Cluster {
         self.prune_overlaps(&renewed, &primaries.replaced, &previous);
     }
 
-    /// Whether nothing has changed since `before` on which the numbers of the nodes depend.
+    /// Whether nothing has changed since `before` on which the numbers of the nodes depend. It compares pointers, so it
+    /// can report a change where the values are equal. That only costs a needless `number_nodes`.
     fn has_same_node_records(&self, before: &Self) -> bool {
         self.nodes.differences(&before.nodes, Arc::ptr_eq).next().is_none()
             && self.shards.differences(&before.shards, Arc::ptr_eq).next().is_none()
@@ -198,19 +223,24 @@ impl Cluster {
     }
 
     /// Gives slots their former number if they go back to their previous owner during the overlap, as in a rollback.
-    /// Clients have removed every changed key from that server, so its remaining values are current.
+    ///
+    /// That makes the values on that server readable again, which avoids a wave of misses. They are current, because
+    /// during an overlap a client deletes a key from the previous owner before it changes the key. `replaced` has the
+    /// shards whose primary has changed in this command.
     fn restore_returned_numbers(&mut self, before: &Self, replaced: &BTreeSet<ShardId>) {
         for moving in before.published_moves() {
             if !self.is_readable(&moving, replaced) {
                 continue;
             }
-            // Clients have removed those keys only from the primary, and only Redis passes that on to its replicas.
+            // Clients delete those keys only from the primary. Redis passes that on to its replicas, but a memcached
+            // replica keeps the outdated values. Only the `redis` probe shows for certain that the servers are Redis.
             let has_replicas = !self.shards[&moving.from].value.replicas.is_empty();
             if has_replicas && self.policy.health.probe != ProbeKind::Redis {
                 continue;
             }
             for (owner, range) in self.table.runs_in(moving.range) {
-                // `renew` has already raised `latest` above the number that these slots give up.
+                // These slots are back on their previous owner. They give up the number that they had on the other
+                // shard. `renew` has already raised `latest` above it, so their next move cannot get it again.
                 if owner == Some(&moving.from) {
                     self.ownership.slots.set(range, before.ownership.previous.get(range.first()));
                 }
@@ -218,7 +248,8 @@ impl Cluster {
         }
     }
 
-    /// Whether the previous owner is in service, and is the server on which clients have invalidated its values.
+    /// Whether clients may still read the values on the previous owner of `moving`. Its primary must be in service, and
+    /// must be the same server as before, because clients have deleted the changed keys only there.
     fn is_readable(&self, moving: &Moving, replaced: &BTreeSet<ShardId>) -> bool {
         !replaced.contains(&moving.from)
             && self.shards.get(&moving.from).is_some_and(|shard| self.is_in_service(&shard.value.primary))
@@ -226,6 +257,7 @@ impl Cluster {
 
     /// Gives a new number to each node to which clients begin to write, and returns how the primaries have changed.
     fn number_nodes(&mut self, before: &Self) -> PrimaryChanges {
+        // This exceeds the number of every slot, so it changes all keys on a memcached node that gets it.
         let fresh = self.ownership.latest + 1;
         let mut changes = PrimaryChanges::default();
         let mut nodes = SharedMap::new();
@@ -239,21 +271,27 @@ impl Cluster {
                     nodes.insert(id.clone(), self.number_replica(before, shard, id, old, fresh));
                     continue;
                 }
+                // The node is the primary. It always has a number, and its values are by definition those of the shard.
                 let number = Some(kept.unwrap_or(fresh));
                 nodes.insert(id.clone(), NodeOwnership { number, has_been_primary: true, fill: FillState::Complete });
 
+                // If `kept` is set, the node was in this shard before, so the shard exists in `before`.
                 let stays_primary = kept.is_some() && before.shards[&shard.id].value.primary == *id;
                 if stays_primary {
                     continue;
                 }
                 changes.replaced.insert(shard.id.clone());
+                // The new primary may have outdated values in two cases. It had no number, so clients were not writing
+                // to it. Or it is a former primary, and nothing shows that it has replicated from its successor since
+                // then. With the driver `none`, every new primary needs a new number, to fence the old one.
                 let has_missed_writes = kept.is_none() || (old.has_been_primary && !before.is_known_to_follow(id));
                 if has_missed_writes || self.driver.capabilities().fences_owners {
                     changes.outdated.insert(shard.id.clone());
                 }
             }
         }
-        // `latest` must stay above the number of every node.
+        // `latest` must stay above the number of every node. Otherwise, a slot's next number could be hidden by the
+        // greater one of its node, and its keys would not change.
         if nodes.values().any(|node| node.number == Some(fresh)) {
             self.ownership.latest = fresh + 1;
         }
@@ -272,6 +310,8 @@ impl Cluster {
     ) -> NodeOwnership {
         // A replica that has restarted is empty. Its new number makes the leader fill it again.
         let kept = if self.has_restarted(before, id) { None } else { old.number };
+        // Clients write to a replica only while it has a number. A replica that loses its number here misses writes,
+        // and gets `fresh` when it returns.
         let is_written = self.is_in_service(id) && !self.may_be_stopped(id);
         let number = if is_written { Some(kept.unwrap_or(fresh)) } else { None };
         let fill = match kept {
@@ -286,11 +326,13 @@ impl Cluster {
     /// Whether the probes show that a replica receives its shard's writes. Clients write to every memcached node, but a
     /// former Redis primary may not replicate.
     fn is_known_to_follow(&self, id: &NodeId) -> bool {
-        // Only a memcached server has a run ID on record.
+        // The default probe detects the kind of server by itself. A recorded run ID, which identifies a server process,
+        // then shows that it is memcached.
         if self.policy.health.probe == ProbeKind::Memcached || self.run_id(id).is_some() {
             return true;
         }
-        // The probe of an active Redis replica also checks its link to the primary.
+        // If the leader manages the replication of a Redis cache, the probe of an active replica also checks its link
+        // to the primary.
         self.manages_replication()
             && self.nodes[id].value.state == NodeState::Active
             && self.health_status(id) == HealthStatus::Healthy
@@ -302,6 +344,7 @@ impl Cluster {
             && before.nodes[id].value.client_address() == self.nodes[id].value.client_address()
     }
 
+    /// Whether this command has recorded another process for the node. The first run ID of a node is no restart.
     fn has_restarted(&self, before: &Self, id: &NodeId) -> bool {
         before.run_id(id).zip(self.run_id(id)).is_some_and(|(old, new)| old != new)
     }
@@ -312,6 +355,8 @@ impl Cluster {
         all.any(|maintenance| maintenance.state == MaintenanceState::Granted && maintenance.nodes.contains(id))
     }
 
+    /// Whether the node is neither marked as lost nor failing its probes. A node of unknown health counts as in
+    /// service.
     fn is_in_service(&self, id: &NodeId) -> bool {
         self.nodes[id].value.state != NodeState::Lost && self.health_status(id) != HealthStatus::Unhealthy
     }
@@ -320,12 +365,15 @@ impl Cluster {
     /// `previous` numbers only of the remaining overlaps, so one that has ended can never resume.
     fn prune_overlaps(&mut self, renewed: &SlotSet, replaced: &BTreeSet<ShardId>, previous: &SlotNumbers) {
         let is_readable = |moving: &Moving| self.is_readable(moving, replaced);
+        // Cut the renewed slots out of each overlap, which can split it into several ranges.
         let mut overlaps = Vec::new();
         for overlap in self.ownership.overlaps.iter().filter(|overlap| is_readable(&overlap.moving)) {
             for range in ranges_of(overlap.moving.range.slots().filter(|slot| !renewed.contains(*slot))) {
                 overlaps.push(Overlap { moving: Moving { range, ..overlap.moving.clone() }, until: overlap.until });
             }
         }
+        // `self.moving` must match the actions in flight, so an unreadable move stays in it. Dropping its previous
+        // numbers ends its overlap for clients.
         let in_flight = self.moving.iter().filter(|moving| is_readable(moving));
         let readable = in_flight.chain(overlaps.iter().map(|overlap| &overlap.moving));
         let runs: Vec<_> = readable.flat_map(|moving| previous.runs_in(moving.range)).collect();
@@ -346,6 +394,7 @@ impl Cluster {
         all.sort_by_key(|moving| moving.range);
         let mut moves: Vec<Moving> = Vec::new();
         for moving in all {
+            // This skips the slots without a previous number, whose overlap has ended.
             for (range, number) in previous.runs_in(moving.range) {
                 if let Some(last) = moves.last_mut() {
                     let is_adjacent = last.range.last().index() + 1 == range.first().index();
@@ -361,7 +410,8 @@ impl Cluster {
         moves
     }
 
-    /// Returns the numbers of the slots as clients see them.
+    /// Returns the numbers of the slots as clients see them. With the driver `none`, they include the generation, so
+    /// that every fencing token after a restore from a backup exceeds those from before it.
     fn publish_numbers(&self) -> SlotNumbers {
         if !self.driver.capabilities().fences_owners {
             return self.ownership.slots.clone();
@@ -377,8 +427,8 @@ impl Cluster {
     /// Returns how clients hash and store keys.
     pub(super) fn key_layout(&self) -> KeyLayout {
         let hash_tags = self.policy.hash_tags;
-        // With plain keys, clients without slotkeeper can share the cache. They write only to primaries, so no node is
-        // published as a copy.
+        // With plain keys, clients without slotkeeper can share the cache. They write only to primaries. No node gets a
+        // number, so the other clients do not treat a replica as a copy either.
         if self.policy.plain_keys {
             return KeyLayout { hash_tags, ..KeyLayout::default() };
         }

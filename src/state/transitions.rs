@@ -154,6 +154,7 @@ impl Transitions {
     }
 }
 
+/// Returns a transition for each shard whose primary the servers have replaced without a plan.
 fn list_failovers(before: &Cluster, after: &Cluster) -> Vec<StateChange> {
     let mut failovers = Vec::new();
     for (shard, old, new) in before.shards.differences(&after.shards, Arc::ptr_eq) {
@@ -209,7 +210,8 @@ fn list_plan_changes(cluster: &Cluster, old: Option<&PlanRecord>, new: &PlanReco
     changes
 }
 
-/// Returns whether nothing more happens to a plan.
+/// Returns whether nothing more happens to a plan. After a success, the leader may still have to check the servers and
+/// give its verdict.
 fn is_settled(record: &PlanRecord) -> bool {
     record.state.is_final() && !record.awaits_verdict()
 }

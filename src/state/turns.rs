@@ -12,6 +12,10 @@
 //! steps.
 //!
 //! Several queries read the *undo log*, which lists the nodes and shards that a plan has added or changed.
+//!
+//! An *assignment* gives slots that nobody serves to a shard, without moving data. A *repair* makes the servers match
+//! the recorded topology. A node is *lost* if it was declared dead. A plan *awaits its verdict* from the success of its
+//! rollout until the leader has checked the servers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -86,6 +90,7 @@ impl Cluster {
             let shard = &self.shard_of(node).expect("every node is in a shard").value;
             let was_active = shard.nodes().any(|id| self.was_active(id));
             let is_active = shard.state == ShardState::Active;
+            // A shard is active if any of its nodes is, and only an active shard gets a share.
             if was_active != is_active && !self.is_lost(&shard.primary) {
                 return true;
             }
@@ -160,6 +165,7 @@ impl Cluster {
         if record.is_urgent && self.active.is_none() { Ok(()) } else { self.ensure_no_rollout() }
     }
 
+    /// Returns the rejection of a command that must wait for the rollout of `running`.
     pub(super) fn refuse_during(&self, running: &PlanRecord) -> Rejection {
         Rejection::RolloutActive { cluster: self.name.to_string(), plan: running.plan.id.to_string() }
     }
@@ -205,7 +211,7 @@ impl Cluster {
         self.interrupted.len() < INTERRUPTIONS_MAX && self.find_precedence(record).is_some()
     }
 
-    /// Returns the work that goes before the unfinished rollout of `record`.
+    /// Returns the work that goes before the unfinished rollout of `record`. Returns `None` if that rollout may go on.
     #[must_use]
     pub fn find_precedence(&self, record: &PlanRecord) -> Option<Precedence<'_>> {
         let is_interrupted = self.is_interrupted(&record.plan.id);
@@ -232,6 +238,7 @@ impl Cluster {
         if is_interrupted && let Some(done) = self.plans.values().find(|done| done.is_urgent && done.awaits_verdict()) {
             return Some(Precedence::Plan(done));
         }
+        // Urgent work does not wait for a maintenance.
         if is_urgent {
             return None;
         }
@@ -266,6 +273,8 @@ impl Cluster {
         let Some(rollout) = &record.rollout else { return shards };
         for action in &record.plan.body.actions {
             let state = rollout.state_of(action.id);
+            // During an abort or a rollback, the actions that are in effect or in flight count. Otherwise, those that
+            // are not done count.
             let is_left = if rollout.is_ending() {
                 rollout.is_revertible(action.id) || state.is_some_and(ActionState::is_in_flight)
             } else {
@@ -290,6 +299,8 @@ impl Cluster {
 
     /// Returns the acknowledgements under which the actions of the active plan `record` run. They include the nodes
     /// that a waiting urgent plan gives up, because a move that waits for such a node could never stop.
+    ///
+    /// An *acknowledgement* is an operator's acceptance of a risk, such as the loss of a node.
     #[must_use]
     pub fn list_acks(&self, record: &PlanRecord) -> BTreeSet<Ack> {
         let mut acks = record.acks.clone();

@@ -161,10 +161,12 @@ impl Cluster {
     /// original is dropped from the log.
     pub(super) fn record_undo(&mut self, before: &Self) {
         let mut undo = std::mem::take(&mut self.undo);
+        // `differences` yields each changed entry. `old` is `None` for an added node, and `new` for a removed one.
         for (id, old, new) in before.nodes.differences(&self.nodes, Arc::ptr_eq) {
             if old.is_none() {
                 undo.added.insert(id.clone(), ());
             } else if new.is_none() {
+                // The node was removed, so a rollback has nothing to do for it.
                 undo.added.remove(id);
             }
             let original_state = match (old, new) {
@@ -172,6 +174,7 @@ impl Cluster {
                 // This node replaces one that was draining already. The plan that adds it did not begin the drain, so
                 // its rollback must not make the node active.
                 (None, Some(new)) if self.continues_drain(&new.value) => NodeState::Draining,
+                // Any other new node counts as added in the active state, so a drain in the same plan shows as an edit.
                 (None, _) => NodeState::Active,
             };
             keep_original(&mut undo.states, id, original_state, new.map(|new| &new.value.state));

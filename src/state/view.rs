@@ -56,6 +56,7 @@ impl Cluster {
         let has_same_members = self.nodes.is_same(&before.nodes)
             && self.shards.is_same(&before.shards)
             && self.unjoined.is_same(&before.unjoined);
+        // `members_epoch` lets a maintenance tell a change of nodes from a mere move of slots.
         if changed && !has_same_members {
             self.members_epoch = self.epoch;
         }
@@ -79,8 +80,8 @@ impl Cluster {
         }
         // The records differ, but clients do not see all of them. Only then is it worth building both topologies.
         let has_unjoined = !self.unjoined.is_empty() || !other.unjoined.is_empty();
-        // Not all of `ownership` is published, and a cache move can leave `moving` after clients have stopped seeing
-        // it.
+        // A cache has records that clients do not see: parts of its ownership numbers, and moves whose overlap has
+        // already ended for them. If the slot table is the same, the difference may be only in those.
         let may_differ_in_hidden_ownership = !self.ownership.is_unused() && self.table == other.table;
         if !has_unjoined && !may_differ_in_hidden_ownership {
             return false;

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use super::{Limit, Violation, list_replicas};
 
+/// The longest time for which the rollout waits without moving.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 /// The time between two checks of a rollout that moves.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(500);
@@ -48,6 +49,8 @@ impl AutomaticBackoff {
         Self { limits, round_trips: BTreeMap::new(), waiting_since: None, next_check: Instant::now() }
     }
 
+    /// Returns whether `check` should run. This stays true during a wait, because only a passed check sets
+    /// `next_check`.
     pub fn is_due(&self) -> bool {
         Instant::now() >= self.next_check
     }
@@ -81,6 +84,7 @@ impl AutomaticBackoff {
             let Ok(vitals) = primary else { continue };
             let fastest = self.round_trips.entry(shard.primary.id.clone()).or_insert(vitals.round_trip);
             *fastest = vitals.round_trip.min(*fastest);
+            // A distant server is slow without any load, so the limit is relative to its fastest reply.
             let usual_ms = u64::try_from(2 * fastest.as_millis()).unwrap_or(u64::MAX);
             let limit = Limit::LatencyMs(usual_ms.saturating_add(self.limits.added_latency_ms));
             violations.extend(Violation::find(&shard.primary, limit, &primary, 0));
@@ -92,7 +96,8 @@ impl AutomaticBackoff {
         let reads: Vec<_> = replicas.iter().map(|(node, _)| driver.read_vitals(node)).collect();
         let limit = Limit::LagBytes(self.limits.replica_lag_bytes);
         for ((node, primary_offset), replica) in replicas.into_iter().zip(join_all(reads).await) {
-            // Waiting does not help a replica that is down.
+            // A replica without an offset is disconnected from its primary. Waiting helps neither it nor one that is
+            // down.
             if replica.as_ref().is_ok_and(|vitals| vitals.offset.is_some()) {
                 violations.extend(Violation::find(node, limit, &replica, primary_offset));
             }

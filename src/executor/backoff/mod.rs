@@ -55,6 +55,7 @@ impl Limit {
         match self {
             Self::LatencyMs(_) => Ok(vitals.latency.as_micros().div_ceil(1000)),
             Self::MemoryPercent(_) => match vitals.memory {
+                // The pattern excludes a capacity of 0, which cannot be divided by.
                 Some((used, capacity @ 1..)) => Ok((u128::from(used) * 100).div_ceil(capacity.into())),
                 _ => Err("the server does not report it"),
             },
@@ -83,6 +84,8 @@ pub struct Violation {
 }
 
 impl Violation {
+    /// Returns a violation if `node` exceeds `limit`, or if its vitals could not be read. `primary_offset` matters only
+    /// for the lag of a replica.
     fn find(node: &Node, limit: Limit, vitals: &Result<Vitals, String>, primary_offset: u64) -> Option<Self> {
         let message = format!("waiting for {node}: {}", limit.check(vitals, primary_offset)?);
         let remedy = Remedy::AwaitRecovery { limit: limit.kind(), is_unreachable: vitals.is_err() };
@@ -99,11 +102,13 @@ pub struct ShardCheck {
     pub headroom_bytes: Option<u64>,
 }
 
+/// Returns the replicas that the rollout waits for. One that an operator has declared lost will never catch up.
 fn list_replicas(shard: &TopologyShard) -> Vec<&Node> {
     shard.replicas.iter().filter(|node| node.state != NodeState::Lost).collect()
 }
 
-/// Checks a shard's primary and its replicas, except those that were declared lost.
+/// Checks a shard's primary and its replicas, except those that were declared lost. The memory limit applies only if
+/// the shard receives slots, as `is_target` says.
 pub async fn check_shard(
     driver: &dyn Driver,
     limits: BackoffLimits,
@@ -124,6 +129,7 @@ pub async fn check_shard(
     for limit in on_primary.into_iter().flatten() {
         check.violations.extend(Violation::find(&shard.primary, limit, &primary, 0));
     }
+    // The loop above has already reported an unreachable primary.
     let Ok(primary) = primary else { return check };
     if let (Some(memory_percent), Some((used, capacity))) = (memory_percent, primary.memory) {
         check.headroom_bytes = Some((capacity / 100 * memory_percent).saturating_sub(used));
@@ -145,6 +151,8 @@ pub struct RecoveryWait {
     /// The violation to report.
     pub violation: Violation,
     pub next_check_ms: u64,
+    /// When `violation` was chosen. Its message has a measured value, so it is replaced by a current one after
+    /// `REPORT_INTERVAL_MS`.
     reported_at_ms: u64,
 }
 

@@ -7,6 +7,9 @@
 //! 2. Is a server overloaded? The rollout then waits for it to recover, which is called a *back-off*.
 //! 3. Is a shard down? The rollout waits for a short *outage*, and is blocked by a long one.
 //! 4. Do the targets of the moves have enough free memory?
+//!
+//! `local` is what only this leader knows about the rollout. A wait that is stored there gives the scheduler the time
+//! of the next attempt, and a *cause* to show to operators. `is_ending` is true during an abort or a rollback.
 
 use slotkeeper_core::domain::{ActionId, CauseCode};
 use slotkeeper_driver::{Driver, Reason};
@@ -25,7 +28,8 @@ const OUTAGE_REPORT_MS: u64 = 4_000;
 const OUTAGE_BLOCK_MS: u64 = 25_000;
 
 impl RolloutRunner {
-    /// Marks on the servers which shards the plan resizes, once before the plan's first move.
+    /// Marks on the servers which shards the plan resizes, once before the plan's first move. If this process is
+    /// killed, the marks let a repeated `apply` command finish the resize.
     pub(super) async fn mark_resizes(
         &mut self,
         ids: &[ActionId],
@@ -66,6 +70,9 @@ impl RolloutRunner {
         // A rollback does not wait, so that it can return the slots of the shards that are up.
         let outage = if is_ending(record) { None } else { report.outage };
 
+        // There are two sets of load limits. `check_load` applies the built-in ones of the `apply` command. `admit`
+        // applies those of the cluster's policy, and may merge the moves into one transfer. It runs even during an
+        // outage, so an exceeded limit of the policy is reported in preference to the outage.
         let mut overloads = Vec::new();
         if outage.is_none() {
             overloads = check_load(&ids, cluster, record, driver, local).await;
@@ -83,6 +90,8 @@ impl RolloutRunner {
             return self.wait_for_outage(&outage, outage_since_ms, local);
         }
 
+        // Reserve memory on the targets. That can drop moves from the step, or replace it with one that must come
+        // first.
         let (delay_ms, cause) = match local.reservations.admit(step, &self.shards(cluster, record, driver)).await {
             // The target is full. A rollback has no blocked state, so it waits and shows the cause.
             Ok(Some(RunnerStep::Block(cause))) if is_ending(record) => (IDLE_CHECK_MS, Some(cause)),
@@ -92,15 +101,19 @@ impl RolloutRunner {
             Err(error) => return self.wait_for_outage(&error.to_string().into(), outage_since_ms, local),
         };
         let now_ms = self.now_ms();
+        // A wait for memory uses the timer of an outage. Its start is always reset, so it never counts toward
+        // `OUTAGE_BLOCK_MS`.
         local.outage = Some(OutageWait { since_ms: now_ms, next_check_ms: now_ms + delay_ms, cause });
         None
     }
 
-    /// Schedules the next check of a shard that is down, or returns the step that blocks the rollout.
+    /// Schedules the next check of a shard that is down, or returns the step that blocks the rollout. `since_ms` is
+    /// when an earlier check first saw the outage.
     fn wait_for_outage(&self, outage: &Reason, since_ms: Option<u64>, local: &mut LocalProgress) -> Option<RunnerStep> {
         let now_ms = self.now_ms();
         let since_ms = since_ms.unwrap_or(now_ms);
         let cause = outage.to_cause(CauseCode::Outage);
+        // A node whose address has just changed gets more time, because its peers need that to accept it again.
         if now_ms - since_ms >= OUTAGE_BLOCK_MS && !self.is_rejoining() {
             return Some(RunnerStep::Block(cause));
         }

@@ -37,8 +37,8 @@ impl RolloutRunner {
         // The acknowledgements are the risks that an operator has accepted.
         let acks = Arc::new(cluster.list_acks(record));
         for id in ids {
-            // A join cannot stop halfway. If it has stalled, it is undone as in an abort, so that urgent work can
-            // begin.
+            // A join cannot stop halfway as a move can. If it is stuck while an urgent plan waits for this rollout to
+            // stop (`must_yield`), the driver is told to undo it as in an abort. The urgent plan can then begin.
             let is_join = record.plan.body.action(*id).is_some_and(|job| matches!(job.kind, ActionKind::Join { .. }));
             let must_undo_join = is_join && local.must_yield && local.incomplete.contains_key(id);
             let direction = if is_reverting(record, *id) { Direction::Back } else { Direction::Forward };
@@ -49,8 +49,11 @@ impl RolloutRunner {
                 direction,
                 topology: Arc::clone(&topology),
                 planned: Arc::clone(&planned),
+                // For the revert of a replica's move, the shard to which it returns.
                 came_from: record.rollout.as_ref().and_then(|rollout| rollout.actions.get(id)?.came_from.clone()),
+                // The action's shards that have had a failover since it began.
                 failed_over: cluster.failovers_during(record, *id),
+                // For a promotion, how long ago a plan last demoted the shard's present primary.
                 primary_replaced_ago: cluster
                     .find_last_replacement(record, *id)
                     .map(|at| Duration::from_millis(self.controller.now().since_ms(at))),
@@ -64,6 +67,7 @@ impl RolloutRunner {
                 checks: record.plan.checks.as_slice().into(),
                 ending: is_ending(record) || must_undo_join,
                 stop: local.stops.get(id).cloned().unwrap_or_default(),
+                // The lease is valid while a quorum confirms this leader. It keeps a deposed one from changing servers.
                 lease: self.controller.rollouts().lease(self.term),
                 progress: self.progress.clone(),
             };
@@ -88,6 +92,9 @@ impl RolloutRunner {
         local.executing.remove(&id);
         local.incomplete.remove(&id);
         self.progress.set_waiting(id, None);
+        // The driver has stored up to three reports: the speed of an atomic transfer, the keys that have reached the
+        // target, and the slots that an early stop has left behind. They are taken even after an error, so that the
+        // next attempt starts without them.
         let transfer = self.progress.take_transfer(id);
         let arrival = self.progress.take_arrival(id);
         let unmoved = self.progress.take_unmoved(id);
@@ -109,6 +116,7 @@ impl RolloutRunner {
                 local.retry_later(id, cause(CauseCode::ActionFailed), self.now_ms());
                 "action failed with a transient error"
             }
+            // Despite its name, this error blocks the rollout.
             DriverError::Pause(_) => {
                 local.block = Some(cause(CauseCode::ActionFailed));
                 local.failed.insert(id, cause(CauseCode::ActionFailed));
@@ -118,8 +126,8 @@ impl RolloutRunner {
                 local.failed.insert(id, cause(CauseCode::ActionFailed));
                 "action failed"
             }
-            // A partly applied action is normally retried without a limit. That must not hold up an abort forever, nor
-            // an urgent plan that repairs the same slots.
+            // A partly applied action is normally retried without a limit. It is given up if an abort has waited long
+            // enough for it, or if an urgent plan waits that will repair its slots.
             DriverError::Incomplete(_) if local.is_abort_overdue(self.now_ms()) || local.yields_to_repair => {
                 local.failed.insert(id, cause(CauseCode::ActionIncomplete));
                 "action is incomplete, and is left to a repair"

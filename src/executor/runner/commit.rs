@@ -8,6 +8,10 @@
 //!    continues by itself afterwards, whereas other failures wait for an operator.
 //! 3. Submit the step.
 //! 4. Update `LocalProgress`, the leader's in-memory view of the rollout, or back off if the commit has failed.
+//!
+//! A *cause* is the message that tells operators why a rollout waits, and its *remedy* says what they can do.
+//! `is_ending` is true during an abort or a rollback. An action is *incomplete* if the driver has left it partly
+//! applied.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -28,6 +32,9 @@ const COMMIT_FAILURES_MAX: u32 = 8;
 
 impl RolloutRunner {
     /// Commits `step`, or the step that replaces it after a look at the servers.
+    ///
+    /// Returns what the main loop should wait for. A step that is not committed is not lost: the scheduler chooses it
+    /// again if it still applies.
     pub(super) async fn commit(
         &mut self,
         step: RunnerStep,
@@ -44,7 +51,8 @@ impl RolloutRunner {
             step = self.attribute_to_outage(step, cluster, record, driver).await;
         }
         if matches!(step, RunnerStep::Block(_)) {
-            // The scheduler would otherwise choose this block again, even if it is skipped below as a repetition.
+            // This flag asks the scheduler to report the latest error of an incomplete action. Clear it even if the
+            // block is skipped below as a repetition, or the scheduler would choose the same block forever.
             local.has_new_stall = false;
         }
         if !self.is_leader() || repeats_block(&step, record) {
@@ -57,6 +65,7 @@ impl RolloutRunner {
             && matches!(result, Ok(()) | Err(ControlError::Timeout))
         {
             local.rate_limiter.take(slot_count(record, actions));
+            // The driver has not seen these actions, so their first call need not look for a half-done attempt.
             local.undispatched.extend(actions);
         }
         let Err(error) = result else {
@@ -98,6 +107,7 @@ impl RolloutRunner {
             }
             // An abort or an urgent repair wants to leave this action partly applied.
             RunnerStep::Fail(id, cause) if cause.code == CauseCode::ActionIncomplete => {
+                // If the action may not be given up, turn its failure back into a retry.
                 if !self.prepare_to_give_up(id, cluster, record, driver).await {
                     local.failed.remove(&id);
                     local.mark_incomplete(id, cause, self.now_ms());
@@ -106,6 +116,7 @@ impl RolloutRunner {
                 ControlFlow::Continue(RunnerStep::Fail(id, cause.with_remedy(Remedy::FixFindings)))
             }
             RunnerStep::Finish(ref ids) => {
+                // Warn if clients have begun to read from replicas, which can answer nil for keys that have moved.
                 if let Some(warning) = self.readers.check(&self.controller, cluster, record, ids).await {
                     self.try_report(record, RunnerStep::Warn(warning)).await;
                 }
@@ -130,8 +141,9 @@ impl RolloutRunner {
         record: &PlanRecord,
         driver: &dyn Driver,
     ) -> bool {
-        // A later repair would return the keys to their source. If the plan cannot be rolled back, the source cannot
-        // read them, so only this action can close its slots. It therefore keeps trying while its shards are up.
+        // Giving up leaves the slots to a repair, which would return the moved keys to their source. If the plan
+        // refuses a rollback, the source cannot take keys from the target, so only this action can close the slots. It
+        // therefore keeps trying while its shards are up.
         let is_one_way = record.plan.rollback() == Rollback::Refused;
         if is_one_way && !self.shards(cluster, record, driver).has_outage(&[id]).await {
             return false;
@@ -179,10 +191,11 @@ impl RolloutRunner {
         }
         match step {
             RunnerStep::Fail(id, cause) => {
+                // The slots have not moved, so they do not count against the rate limit.
                 local.rate_limiter.refund(slot_count(record, &with_merged(record, id)));
-                let was_attempted = !local.undispatched.remove(&id);
+                let was_undispatched = local.undispatched.remove(&id);
                 // A rollback begins a failed revert again, so delay that. Otherwise it would retry without a pause.
-                if was_attempted && is_reverting(record, id) {
+                if !was_undispatched && is_reverting(record, id) {
                     local.defer(id, cause, self.now_ms());
                 }
             }
@@ -195,6 +208,7 @@ impl RolloutRunner {
                 local.reported = None;
             }
             RunnerStep::Abort(_) => local.abort = None,
+            // The driver's reports stay queued until they are committed, so that a failed commit loses none.
             RunnerStep::Warn(_) => self.progress.pop_warning(),
             RunnerStep::ReportDataLoss(_) => self.progress.pop_data_loss(),
             _ => {}
@@ -228,6 +242,7 @@ fn repeats_block(step: &RunnerStep, record: &PlanRecord) -> bool {
     describe_remedy(cause).starts_with(&describe_remedy(stored))
 }
 
+/// Returns the warning for an action that is given up, with the slots that it may have left open.
 fn describe_unfinished(record: &PlanRecord, action: &Action) -> String {
     let subject = if is_aborting(record) { "the abort" } else { "the interruption for a repair" };
     let slots: SlotSet = Slot::all().filter(|slot| action.kind.affects_slot(*slot)).collect();

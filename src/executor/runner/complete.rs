@@ -10,6 +10,10 @@
 //!
 //! Nodes need time to hear of the last move, so a failed verification is retried. If it keeps failing, the rollout is
 //! blocked. An abort ends nevertheless, with a warning.
+//!
+//! `is_ending` is true during an abort or a rollback, and `is_aborting` only during the former. A *cause* is the
+//! message that tells operators why the rollout is blocked. `self.progress` queues warnings and reports of lost keys,
+//! which the scheduler commits before any other step.
 
 use std::ops::ControlFlow;
 
@@ -35,9 +39,11 @@ const VERIFICATIONS_MAX: u32 = 17;
 
 /// The result of checking the nodes before a rollout ends.
 enum Verification {
+    /// The rollout may end.
     Passed,
     /// The check failed, but may pass later. Repeat it after this many milliseconds.
     RetryAfter(u64),
+    /// The check has failed and is not retried. The rollout is blocked with this cause.
     Failed(Cause),
 }
 
@@ -51,8 +57,9 @@ impl RolloutRunner {
         driver: &dyn Driver,
         local: &LocalProgress,
     ) -> ControlFlow<WaitFor, RunnerStep> {
-        // This rollout may be a switchover that has interrupted another rollout. Once it ends, a maintenance may stop
-        // the former primary, so the other rollout needs its checkpoint of the new primary now.
+        // This rollout may be a switchover that has interrupted another rollout. That one must record a position in the
+        // new primary's writes (a *checkpoint*), to prove later that its moved keys have survived. Do that now, because
+        // a maintenance may stop the former primary as soon as this rollout has ended.
         check_interrupted(&self.controller, self.term, cluster, driver).await;
 
         match self.verify(cluster, record, driver).await {
@@ -69,6 +76,7 @@ impl RolloutRunner {
         if !is_aborting(record) {
             match evictions::check(&self.shards(cluster, record, driver)).await {
                 Ok(None) => resizes::clear(cluster, &record.plan, driver).await,
+                // A target has evicted keys. This step records their number or blocks the rollout.
                 Ok(Some(instead)) => return ControlFlow::Continue(instead),
                 // The next verification reports a target that stays unreachable.
                 Err(_) => return ControlFlow::Break(WaitFor::Delay(OUTAGE_CHECK_MS)),
@@ -91,18 +99,22 @@ impl RolloutRunner {
             self.verification_retries = 0;
         }
 
-        // A plan that does not touch the slots must be able to end even if the nodes disagree with the slot table.
+        // The full verification compares every node with the slot table. An abort, a rollback and a plan that only adds
+        // or removes nodes must be able to end even if those disagree. They only check the slots that they have
+        // touched.
         let (mut result, retries_max, base_delay_ms) = if ending || record.plan.body.changes_only_membership() {
             (driver.verify_slots_closed(&topology, &begun_slots(record)).await, ATTEMPTS_MAX, RETRY_MS)
         } else {
             (driver.verify(&topology).await, VERIFICATIONS_MAX, VERIFY_RETRY_MS)
         };
+        // Look for lost keys. `report.outage` is set if a shard is down, and its keys could therefore not be checked.
         let report = self.shards(cluster, record, driver).check(&[]).await;
         if result.is_ok()
             && let Some(outage) = report.outage
         {
-            // An abort or a rollback must be able to end while a shard is down. It retries once, because a pooled
-            // connection fails after a restart.
+            // An abort or a rollback must be able to end while a shard is down, so it only warns. It first retries
+            // once, because a pooled connection fails after a restart although the server is up. It skips that retry if
+            // it has given up an action. A warning must name an action, so it names the plan's first.
             let may_end_unchecked = ending && (self.verification_retries > 0 || has_abandoned_action(record));
             if may_end_unchecked && let Some(first) = record.plan.body.actions.first() {
                 let slots = report.unchecked;
@@ -120,6 +132,7 @@ impl RolloutRunner {
         }
         let Err(error) = result else { return Verification::Passed };
 
+        // A node whose address has just changed needs time until its peers accept it. These retries are not counted.
         if self.is_rejoining() {
             warn!(cluster = %self.cluster, %error, "verification failed after an address change; retrying");
             return Verification::RetryAfter(REJOIN_RETRY_MS);
@@ -145,6 +158,7 @@ impl RolloutRunner {
             self.try_report(record, RunnerStep::Warn(warning)).await;
             return Verification::Passed;
         }
+        // The next verification, after a resume, gets all retries again.
         self.verification_retries = 0;
         if is_ending(record) {
             let cause = error.reason().to_cause(CauseCode::SlotsOpen).context("cannot end the rollback");
@@ -158,6 +172,8 @@ impl RolloutRunner {
     /// Reports the nodes that a failure during the rollout has left in the wrong role. Only a repair may change that.
     async fn warn_of_misplaced_nodes(&self, topology: &Topology, record: &PlanRecord, driver: &dyn Driver) {
         let (Some(nodes), Some(last)) = (driver.nodes(), record.plan.body.actions.last()) else { return };
+        // Read each node's view of the cluster. `ReplicaElsewhere` is a replica that follows another primary than
+        // recorded.
         let survey = nodes.survey(topology, Depth::Views).await;
         for finding in drift(topology, &survey, &ExpectedChanges::default()) {
             if finding.code() == FindingCode::ReplicaElsewhere {

@@ -31,6 +31,9 @@ const FENCE_RETRY_MS_MAX: u64 = 2_000;
 
 impl RolloutRunner {
     /// Makes one attempt to become the only one who changes the nodes, and sets `fenced` if it succeeds.
+    ///
+    /// `hold` is the servers' answer to the request for the hold, or `None` if the driver has no hold. A failed attempt
+    /// sleeps before it returns, because the caller repeats it at once.
     pub(super) async fn fence(
         &mut self,
         hold: Option<&HoldState>,
@@ -54,10 +57,14 @@ impl RolloutRunner {
     async fn find_interference(&self, hold: Option<&HoldState>, record: &PlanRecord) -> Option<Cause> {
         let (message, remedy) = match hold? {
             HoldState::Refused(holder) => (holder.to_string(), Remedy::AwaitHolder),
+            // This slotkeeper has the hold now, but somebody else may have had it in between. An abort skips the check,
+            // because it is the remedy for such a change.
             HoldState::Held { was_interrupted: true } if !is_aborting(record) => {
                 // A node that claims another shard's slots shows that somebody has moved them. That is expected for the
                 // slots which this plan repairs.
                 let is_planned = |slot| record.plan.body.actions.iter().any(|action| is_repair_of(action, slot));
+                // *Drift* is any difference between the servers and the recorded topology. If it cannot be read, no
+                // interference is reported.
                 let findings = self.controller.nodes().drift(&self.cluster).await.ok()?.drift;
                 let change = findings
                     .into_iter()
@@ -65,6 +72,7 @@ impl RolloutRunner {
                 let message = format!("the cluster changed while this rollout did not hold it: {change}");
                 (message, Remedy::AbortAndReplan)
             }
+            // This includes unreachable servers. The driver's own fencing or its actions then fail with the reason.
             _ => return None,
         };
         Some(Cause::new(CauseCode::FencingFailed, message).with_remedy(remedy))
@@ -109,9 +117,10 @@ fn fence_failure_step(record: &PlanRecord, error: &DriverError) -> Option<Runner
 fn list_interference_steps(record: &PlanRecord, cause: Cause) -> Vec<RunnerStep> {
     let Some(rollout) = &record.rollout else { return Vec::new() };
     match &rollout.cause {
+        // The operator already sees this message.
         Some(reported) if cause.is_stored_as(reported) => Vec::new(),
-        // A blocked rollout accepts no new cause, so resume it first and then block it again. Replacing these causes
-        // hides nothing, because they need no decision by an operator.
+        // The rollout is already blocked, by something that ends without an operator, and no loss of data awaits one.
+        // Replacing that cause hides nothing. A blocked rollout accepts no new cause, so it is resumed first.
         Some(Cause { code: CauseCode::FencingFailed | CauseCode::Outage | CauseCode::ActionIncomplete, .. })
             if may_resume_by_itself(rollout) =>
         {
@@ -128,8 +137,10 @@ fn is_repair_of(action: &Action, slot: Slot) -> bool {
 /// Returns the step that shows `cause` to the operator, if the rollout's state allows one.
 fn report_step(rollout: &Rollout, cause: Cause) -> Option<RunnerStep> {
     match rollout.state {
+        // During an abort or a rollback, this step records the cause without changing the state.
         RolloutState::Running | RolloutState::Aborting | RolloutState::RollingBack => Some(RunnerStep::Block(cause)),
-        // Report the failure even during a pause, because the actions in flight still affect clients.
+        // Report the failure even during a pause, because the actions in flight still affect clients. If there is none,
+        // nothing is reported.
         RolloutState::Pausing | RolloutState::Paused => {
             Some(RunnerStep::SetCause(Some(cause.for_action(rollout.in_flight().next()?))))
         }

@@ -13,6 +13,16 @@
 //!
 //! An urgent plan can *interrupt* a rollout, which is then set aside until that plan has ended. One runner therefore
 //! executes several rollouts in turn. The runner's fields are in `state`.
+//!
+//! The *driver* is the code that executes actions on one kind of cluster. Three kinds take different branches here:
+//!
+//! - Redis Cluster: the runner's driver calls move the keys, and count them (`counts_bytes`).
+//! - A cache (`caches_values`): an action only changes the owner of slots. Jobs in `executor::values` move the values.
+//! - The `manual` driver, for which `is_executor_driven` is false: external programs execute the actions, so the runner
+//!   never calls the driver for them.
+//!
+//! A *cause* is the message that tells operators why a rollout waits or is blocked. A rollout is *ending* during an
+//! abort or a rollback. It is *restored* if it comes from a backup, and then does nothing until an operator resumes it.
 
 mod begin;
 mod calls;
@@ -49,9 +59,11 @@ use super::scheduler::{LocalProgress, RunnerStep, next_step, request_stops, surv
 use super::values;
 use crate::controller::{Cluster, PlanRecord, hold_if_busy};
 
-/// The time between two checks of the load and the time windows while keys move.
+/// The time between two checks of the servers' load while keys move. The main loop then also wakes at least this often,
+/// so that it notices when a *time window* closes. Those are the hours in which the plan may move slots.
 const MOVING_CHECK_MS: u64 = 500;
-/// The minimum time between two commits of the number of migrated keys.
+/// The minimum time between two commits of the number of migrated keys, which operators see as progress. That number
+/// changes with each batch of keys, and each commit is a Raft entry.
 const MIGRATED_INTERVAL_MS: u64 = 2_000;
 
 impl RolloutRunner {
@@ -61,7 +73,11 @@ impl RolloutRunner {
     /// Returning cancels the driver calls. If a rollout remains, the next runner reads the nodes afresh.
     pub async fn run(mut self) {
         let Ok(cluster) = self.controller.cluster(&self.cluster) else { return };
+        // No hold is requested if the driver has none, or if the rollout is restored and the cluster has no
+        // maintenance.
         let Some(mut hold) = hold_if_busy(&self.controller, &cluster) else { return self.run_steps(None).await };
+        // The answer may be a refusal. The main loop then runs too, but only to report the other holder; see `fence`.
+        // Any later change of the answer ends this runner, so `state` is true for as long as the loop runs.
         let state = hold.wait_for_answer().await;
         tokio::select! {
             biased;
@@ -72,10 +88,13 @@ impl RolloutRunner {
 
     /// The main loop. `hold` is the servers' answer to the request for the hold, if one was made.
     async fn run_steps(&mut self, hold: Option<&HoldState>) {
+        // This channel signals each Raft entry that this member has applied.
         let mut applied = self.controller.applied();
+        // `switch_to` replaces this value before its first use.
         let mut local = LocalProgress::new(0);
         let mut calls = InFlightCalls::new();
         loop {
+            // Mark the signal as seen before reading the state, so that the wait below cannot miss a later change.
             applied.borrow_and_update();
             let Ok(cluster) = self.controller.cluster(&self.cluster) else { return };
             let Some(record) = cluster.active_plan() else {
@@ -83,11 +102,15 @@ impl RolloutRunner {
                 if !cluster.has_rollout() || !self.is_leader() {
                     return;
                 }
+                // Forget the plan, so that a rollout that continues after its interruption starts with fresh local
+                // progress.
                 self.plan = None;
                 self.watch_interrupted(&cluster, &mut applied).await;
                 continue;
             };
             if self.plan.as_ref() != Some(&record.plan.id) {
+                // A rollout ends or is interrupted only when it has no action in flight, so its calls are no longer
+                // needed.
                 local = self.switch_to(record);
                 calls = InFlightCalls::new();
             }
@@ -95,6 +118,8 @@ impl RolloutRunner {
                 return self.block_without_driver(&cluster, record).await;
             };
             self.update_addresses(&cluster, driver.as_ref(), &mut local);
+            // Before the first command to a server, close the connections of former leaders. `fence` makes one attempt,
+            // and sleeps if that fails, so this branch repeats until it has set `self.fenced`.
             if driver.is_executor_driven() && !self.fenced && needs_fence(record) {
                 // A rollout that was restored from a backup needs no hold until it is resumed. This runner has started
                 // without one, so it makes way for a new runner that takes the hold.
@@ -116,6 +141,7 @@ impl RolloutRunner {
             if !self.is_leader() {
                 return;
             }
+            // `progress.changed()` returns when a running driver call has reported something, such as a warning.
             let progress = self.progress.clone();
             tokio::select! {
                 // Record finished calls before scheduling more work.
@@ -128,6 +154,9 @@ impl RolloutRunner {
     }
 
     /// Performs one step of the scheduler, and returns what to wait for before the next one.
+    ///
+    /// The driver calls advance only while they are polled. The arms that await a commit or a load check therefore use
+    /// `drive_calls_until`, and then record the results of the calls that have ended meanwhile.
     async fn perform(
         &mut self,
         step: RunnerStep,
@@ -142,10 +171,11 @@ impl RolloutRunner {
                 self.execute(&ids, cluster, record, driver, local, calls);
                 WaitFor::Nothing
             }
-            // The runner uses a wait to check the servers: for lost keys if nothing runs, and otherwise for load.
+            // No driver call is running. Use the wait to check whether the shards have lost keys.
             RunnerStep::Wait(wait_ms) if calls.is_empty() && driver.is_executor_driven() => {
                 self.check_while_idle(wait_ms, cluster, record, driver.as_ref(), local).await
             }
+            // Keys are moving, and a check of the load is due. It asks the moves to stop if a server is overloaded.
             RunnerStep::Wait(_) if !calls.is_empty() && self.now_ms() >= self.moving_check_ms => {
                 let checking = stop_if_overloaded(cluster, record, driver.as_ref(), local);
                 let ((), results) = drive_calls_until(checking, calls).await;
@@ -157,6 +187,7 @@ impl RolloutRunner {
             }
             RunnerStep::Wait(wait_ms) => WaitFor::Change(wait_ms),
             step => {
+                // All other steps change the replicated state.
                 let committing = self.commit(step, cluster, record, driver.as_ref(), local);
                 let (wait_for, results) = drive_calls_until(committing, calls).await;
                 for result in results {
@@ -180,6 +211,9 @@ impl RolloutRunner {
     }
 
     /// Checks the shards of the interrupted rollouts if that is due, and then waits for a change.
+    ///
+    /// The check commits a new checkpoint for each shard whose primary has changed. A *checkpoint* is a position in a
+    /// primary's writes, from which a later check can tell whether moved keys were lost.
     async fn watch_interrupted(&mut self, cluster: &Arc<Cluster>, applied: &mut watch::Receiver<u64>) {
         if self.now_ms() >= self.idle_check_ms {
             if let Some(driver) = self.drivers.get(&cluster.driver) {
@@ -199,6 +233,7 @@ impl RolloutRunner {
         }
     }
 
+    /// Returns once a rollout has the turn, the cluster is deleted or the Raft group has shut down.
     async fn wait_for_active_rollout(&self, applied: &mut watch::Receiver<u64>) {
         let is_idle = || self.controller.cluster(&self.cluster).is_ok_and(|cluster| cluster.active.is_none());
         while is_idle() && applied.changed().await.is_ok() {}
@@ -206,30 +241,42 @@ impl RolloutRunner {
 
     /// Passes the replicated state to `local` and to the running actions, and their reports to `local`.
     fn update_progress(&self, cluster: &Cluster, record: &PlanRecord, local: &mut LocalProgress) {
+        // A rollout *yields* if urgent work waits for it to stop. If that work is a repair, it will also close the
+        // slots of a stuck move, so the runner may give that move up.
         local.must_yield = cluster.must_yield();
         local.yields_to_repair = cluster.yields_to_repair();
         if let Some(rollout) = &record.rollout {
+            // `observe` drops the local results that are committed by now. It must come first, because it also drops
+            // the stop signals of ended moves, and resets the waits that `request_stops` reads.
             local.observe(rollout, self.now_ms(), self.controller.now());
+            // Signal the running moves to stop early if the rollout is pausing, ending, yielding or out of its window.
             request_stops(record, rollout, local, self.now_ms(), self.controller.now());
             if rollout.is_ending() {
+                // Tell the driver calls that began before the abort or the rollback.
                 self.progress.mark_ending();
-                // `rollout.cause` may have been set by a former leader or after a fencing failure. Copy it to
-                // `local.reported`, so that the scheduler clears it when it no longer applies. Skip this while
-                // commits fail, so that a `CommitRejected` cause stays visible.
+                // While a rollout is ending, the scheduler clears only a cause that it finds in `local.reported`. A
+                // former leader or `fence` may have committed the present cause, which would then stay forever, so copy
+                // it there. Do not copy it while commits fail: the cause may then be `CommitRejected`, which the
+                // operator must keep seeing.
                 if local.reported.is_none() && self.commit_failures == 0 {
                     local.reported.clone_from(&rollout.cause);
                 }
             }
         }
+        // *Acks* are the risks that an operator has accepted, such as the loss of a node. A running call may be waiting
+        // for one.
         self.progress.set_acks(&cluster.list_acks(record));
         // The reports are read after the results were recorded and before the next step is chosen, so that the
         // scheduler never sees an action's result without its reports.
         local.waiting = self.progress.wait_cause();
         local.warning = self.progress.pending_warning();
         local.data_loss = self.progress.pending_data_loss();
+        // The limit on concurrent actions that query every primary falls as the cluster grows.
         local.surveys_max = surveys_max(cluster.shards.len(), cluster.nodes.len());
         local.followed_primaries = list_followed_primaries(cluster, record);
         if cluster.driver.capabilities().caches_values {
+            // Make promotions and the end of the rollout wait for the jobs that copy values. This must follow the
+            // assignment of `local.waiting` above, because it adds its own reason only if the driver has none.
             values::hold_for_values(cluster, record, local);
         }
     }
@@ -237,11 +284,14 @@ impl RolloutRunner {
     /// Creates the object through which the driver's calls report their progress, starting from the committed count.
     fn create_reporter(&self, record: &PlanRecord) -> ProgressReporter {
         let mut migrated = record.rollout.as_ref().map(Rollout::total_migrated).unwrap_or_default();
-        // Keys that no leader has counted are assumed to have the mean size of the others. Starting from keys without
-        // any size would distort that mean.
+        // The byte count can be missing although keys have moved, if a leader has failed before it committed its count.
+        // The bytes of uncounted keys are estimated from the mean size of the counted ones. Keys without any bytes
+        // would distort that mean, so the count then starts from zero.
         if migrated.bytes == 0 {
             migrated = Migrated::default();
         }
+        // Through this object, the driver commits which slots a target is about to take, so that a later leader knows
+        // them.
         let claims = ReplicatedClaims {
             controller: self.controller.clone(),
             cluster: self.cluster.clone(),
@@ -262,7 +312,8 @@ impl RolloutRunner {
         let now_ms = self.now_ms();
         let step = next_step(record, cluster.driver, driver.is_executor_driven(), local, now_ms, self.controller.now());
         if !driver.is_executor_driven() {
-            // External programs execute the actions. If nothing else is due, check that one of them is at work.
+            // External programs execute the actions. If the scheduler has nothing to do and no timer, the idle timer
+            // takes over. It reports a cause once the rollout has not changed for too long.
             if step == RunnerStep::Wait(None) {
                 return self.idle.next_step(cluster, record, now_ms, self.controller.now());
             }
@@ -274,7 +325,8 @@ impl RolloutRunner {
         }
         let total = self.progress.total();
         let is_count_due = match step {
-            // The count must not rise after the rollout has paused or ended.
+            // Commit the count before the rollout ends, and before the stop of its last running move. Otherwise,
+            // operators would see the count rise during a pause, or see a final count that is too low.
             RunnerStep::Complete => true,
             RunnerStep::Stop(..) => local.executing.is_empty(),
             RunnerStep::Wait(_) => now_ms >= self.migrated_due_ms,
@@ -296,13 +348,16 @@ impl RolloutRunner {
     /// Passes the node addresses to the driver. If an address has changed, starts the `REJOIN_MS` grace period, during
     /// which failures do not count against the retry limits.
     fn update_addresses(&mut self, cluster: &Arc<Cluster>, driver: &dyn Driver, local: &mut LocalProgress) {
+        // `is_same` compares pointers, so this is cheap in the usual case that no node has changed.
         if self.addresses.as_ref().is_some_and(|previous| previous.nodes.is_same(&cluster.nodes)) {
             return;
         }
         driver.set_addresses(&self.cluster, &cluster.planned_topology());
+        // The first call has no earlier addresses to compare with.
         let Some(previous) = self.addresses.replace(Arc::clone(cluster)) else { return };
         let mut remaining_nodes =
             previous.nodes.values().map(|old| &old.value).filter(|old| cluster.nodes.contains_key(&old.id));
+        // A node that still exists has moved if it is no longer the one at its former address.
         let has_address_changed = remaining_nodes.any(|old| cluster.nodes.at(&old.host, old.port) != Some(&old.id));
         if has_address_changed {
             self.rejoin_until_ms = self.now_ms() + REJOIN_MS;
@@ -322,6 +377,7 @@ impl RolloutRunner {
         driver: &dyn Driver,
         local: &mut LocalProgress,
     ) -> WaitFor {
+        // The record of a restored rollout may be outdated, so the servers are not compared with it.
         let Some(rollout) = record.rollout.as_ref().filter(|rollout| !rollout.restored) else {
             return WaitFor::Change(wait_ms);
         };
@@ -330,6 +386,8 @@ impl RolloutRunner {
             return WaitFor::Change(Some(wait_ms.map_or(due_in_ms, |wait_ms| wait_ms.min(due_in_ms))));
         }
         let shards = self.shards(cluster, record, driver);
+        // The check reports lost keys through `self.progress`. It returns new checkpoints for the shards that have had
+        // a failover or a restart.
         let report = shards.check(&[]).await;
         let step = if self.progress.pending_data_loss().is_some() {
             // The scheduler commits the loss first, because a new checkpoint would hide it from the next check.
@@ -340,6 +398,7 @@ impl RolloutRunner {
             && may_resume_by_itself(rollout)
             && shards.is_resolved(cause).await
         {
+            // The rollout is blocked, no loss of data awaits an operator, and the cause, such as an outage, is over.
             Some(RunnerStep::Retry)
         } else {
             None
@@ -377,6 +436,8 @@ impl RolloutRunner {
         self.controller.cluster(&self.cluster).is_ok_and(|latest| Arc::ptr_eq(&latest, cluster))
     }
 
+    /// Reports that this member cannot execute the rollout. The runner ends afterwards and the executor starts a new
+    /// one at once, so the sleep keeps that from becoming a busy loop.
     async fn block_without_driver(&self, cluster: &Cluster, record: &PlanRecord) {
         let message = format!("the {} driver is not available on the leader", cluster.driver.as_str());
         self.try_report(record, RunnerStep::Block(Cause::new(CauseCode::DriverUnavailable, message))).await;
@@ -384,7 +445,8 @@ impl RolloutRunner {
     }
 }
 
-/// Returns the nodes that the plan removes, but that are primaries with replicas. The scheduler removes them last.
+/// Returns the nodes that the plan removes, but that are now primaries with replicas, for example after a failover. A
+/// primary cannot leave before its replicas, so the scheduler removes these nodes last.
 fn list_followed_primaries(cluster: &Cluster, record: &PlanRecord) -> BTreeSet<NodeId> {
     let has_replicas = |node: &&NodeId| {
         cluster.shard_of(node).is_some_and(|shard| shard.value.primary == **node && !shard.value.replicas.is_empty())

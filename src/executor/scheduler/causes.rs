@@ -6,6 +6,17 @@
 //!
 //! One cause is reported at a time and kept while it applies. Otherwise, two causes could keep replacing each other,
 //! with a Raft commit each time.
+//!
+//! The candidates come from `LocalProgress`, the leader's in-memory view of the rollout:
+//!
+//! - `block`: a driver call has asked to block the rollout.
+//! - `incomplete`: the errors of partly applied actions, which are retried without a limit.
+//! - `deferred`: the errors of actions that could not begin or be reverted, and are tried again later.
+//! - `waiting`: what a running action is waiting for.
+//! - `recovery_wait` and `outage`: no move begins because a server is overloaded, or a shard is down.
+//!
+//! `local.reported` is the cause of the last `Block` step. The state keeps only a prefix of a long message, so
+//! `is_stored_as` compares a cause with a committed one.
 
 use slotkeeper_core::domain::{Action, ActionKind, ActionState, Cause, CauseCode, Remedy, RolloutState};
 
@@ -20,9 +31,11 @@ impl Scheduler<'_> {
         // An incomplete action is partly applied. It is retried even while the rollout is blocked.
         let incomplete = local.incomplete.values().next();
         if self.rollout.state == RolloutState::Blocked && local.has_new_stall && incomplete.is_some() {
-            // Another attempt has failed, so update the cause. Prefer one that can end by itself, because the `apply`
-            // command exits as soon as it sees a cause that needs an operator's decision.
+            // Another attempt has failed since the last `Block` step, so update the cause. Prefer one that can end by
+            // itself (`false` sorts first), because the `apply` command exits as soon as it sees a cause that needs an
+            // operator's decision.
             let stall = local.incomplete.values().chain(&local.waiting).min_by_key(|cause| cause.needs_decision)?;
+            // A blocked rollout accepts a new cause only with this code.
             return Some(RunnerStep::Block(Cause { code: CauseCode::ActionIncomplete, ..stall.clone() }));
         }
         let obstacle = match self.rollout.state {
@@ -62,6 +75,7 @@ impl Scheduler<'_> {
         let Some(current) = &self.rollout.cause else {
             return candidates.next().map(|cause| RunnerStep::SetCause(Some(cause.clone())));
         };
+        // Keep the committed cause if a candidate for the same action still has its message, or was reported recently.
         for cause in candidates.clone() {
             // The message of a waiting action changes with its progress, which is not worth a commit each time.
             let is_throttled = cause.action.is_some() && is_recent;
@@ -69,6 +83,7 @@ impl Scheduler<'_> {
                 return None;
             }
         }
+        // The committed cause is outdated. Replace it with the first candidate, or clear it if there is none.
         Some(RunnerStep::SetCause(candidates.next().cloned()))
     }
 
@@ -87,7 +102,8 @@ impl Scheduler<'_> {
 fn report_wait_while_ending(local: &LocalProgress, is_recent: bool) -> Option<RunnerStep> {
     let outage = local.outage.as_ref().and_then(|wait| wait.cause.as_ref());
     let Some(cause) = local.waiting.as_ref().or(outage) else {
-        // Keep a `SlotsOpen` cause, because only the next verification can show that the slots were closed.
+        // The wait is over, so clear what was reported. `SlotsOpen` stays, because it comes from the final check of the
+        // nodes, and only the next such check can show that the slots were closed.
         let reported = local.reported.as_ref()?;
         return if reported.code == CauseCode::SlotsOpen { None } else { Some(RunnerStep::SetCause(None)) };
     };
@@ -100,6 +116,7 @@ fn report_wait_while_ending(local: &LocalProgress, is_recent: bool) -> Option<Ru
     Some(RunnerStep::Block(cause.clone()))
 }
 
+/// Names an action in a failure message.
 fn describe(kind: &ActionKind) -> String {
     match (kind.source(), kind.target()) {
         (Some(from), Some(to)) => format!("move {from} -> {to}"),

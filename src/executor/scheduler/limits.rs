@@ -9,6 +9,8 @@
 //!   a query of every primary, which some actions need.
 //!
 //! `reverting` is true during a rollback. A move then runs from its planned target to its planned source.
+//!
+//! The rules about config epochs and surveys apply only to Redis Cluster, for which `has_live_nodes` is true.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,13 +32,15 @@ pub fn surveys_max(primaries: usize, nodes: usize) -> usize {
     (LINES_MAX / (primaries * nodes).max(1)).clamp(1, SURVEYS_MAX)
 }
 
-/// Returns whether the action queries every primary, to find a slot's owner or to confirm a failover.
+/// Returns whether the action queries every primary, to find a slot's owner or to confirm a failover. Joins and
+/// removals, for which `changes_membership` is true, do so too.
 const fn needs_survey(kind: &ActionKind) -> bool {
     matches!(kind, ActionKind::RepairSlot { .. } | ActionKind::AssignSlots { .. } | ActionKind::Promote { .. })
         || matches!(kind, ActionKind::RepairNode { repair: NodeRepair::Forget, .. })
         || kind.changes_membership()
 }
 
+/// Returns whether the action reconnects a node with `CLUSTER MEET`.
 const fn is_meet(kind: &ActionKind) -> bool {
     matches!(kind, ActionKind::RepairNode { repair: NodeRepair::Meet, .. })
 }
@@ -68,6 +72,8 @@ impl Stage {
             ActionKind::RepairNode { node, repair } => match repair {
                 NodeRepair::Meet => None,
                 NodeRepair::CollectKeys | NodeRepair::DiscardKeys => Some(Self::Keys),
+                // `Reattach` makes a node a replica again. That would erase its stray keys, so they are dealt with
+                // first.
                 NodeRepair::Reattach if holders.contains(node) => Some(Self::Replicas),
                 // With `min-replicas-to-write`, a primary accepts no key until it has its replica.
                 NodeRepair::Reattach => Some(Self::Slots),
@@ -106,6 +112,7 @@ pub(super) struct ConcurrencyLimits<'a> {
     promoting: BTreeSet<&'a ShardId>,
     /// Shards with slot moves that a rollback must revert before it reverts the shard's promotion.
     moved: BTreeSet<&'a ShardId>,
+    /// The order among promotions and moves of replicas.
     roles: RoleOrder<'a>,
     /// Whether a `CLUSTER MEET` repair is unfinished. Other actions wait for it, because they need a connected cluster.
     meeting: bool,
@@ -116,10 +123,12 @@ pub(super) struct ConcurrencyLimits<'a> {
 }
 
 impl<'a> ConcurrencyLimits<'a> {
+    /// Counts the actions in flight, and finds the unfinished ones that others must wait for.
     pub(super) fn of(scheduler: &Scheduler<'a>) -> Self {
         // Most plans only move slots. Skip the dependency scan over their thousands of actions.
         let roles_change = scheduler.body.actions.iter().any(|action| !action.kind.nodes().is_empty());
         let roles = if roles_change { RoleOrder::of(scheduler.body, scheduler.rollout) } else { RoleOrder::default() };
+        // Only the `CLUSTER MEET` repairs at the start of the plan are considered.
         let mut meets = scheduler.body.actions.iter().take_while(|action| is_meet(&action.kind));
         let meeting = meets.any(|action| scheduler.rollout.state_of(action.id) != Some(ActionState::Done));
         let holders =
@@ -139,6 +148,7 @@ impl<'a> ConcurrencyLimits<'a> {
             stage: Stage::find_current(scheduler, &holders),
             holders,
         };
+        // `jobs` lists the actions in flight. Moves that are merged into one transfer count once.
         for id in scheduler.rollout.jobs() {
             let kind = &scheduler.body.action(id).expect("the action is in the plan").kind;
             usage.occupy(kind, scheduler.rollout.state_of(id) == Some(ActionState::Reverting));
@@ -153,10 +163,12 @@ impl<'a> ConcurrencyLimits<'a> {
     fn track_promotions(&mut self, scheduler: &Scheduler<'a>) {
         for action in &scheduler.body.actions {
             match (&action.kind, scheduler.rollout.state_of(action.id)) {
+                // The promotion is pending, running or failed, so the shard's moves wait.
                 (ActionKind::Promote { shard, .. }, None | Some(ActionState::Begun | ActionState::Failed)) => {
                     self.promoting.insert(shard);
                 }
                 (ActionKind::Promote { .. }, _) => {}
+                // The action is running, or has an effect that a rollback has yet to undo.
                 (kind, Some(state)) if state.is_in_flight() || scheduler.rollout.is_revertible(action.id) => {
                     self.moved.extend(kind.source().into_iter().chain(kind.target()));
                 }
@@ -214,7 +226,8 @@ impl<'a> ConcurrencyLimits<'a> {
 
     /// Returns whether a join or a removal may begin, and counts it as a survey if so.
     fn admit_membership_change(&mut self, reverting: bool) -> bool {
-        // Servers leave one at a time, because each must reach all remaining members.
+        // A rollback makes the joined servers leave again, one at a time, because each must reach all remaining
+        // members.
         let max = if reverting { 1 } else { self.surveys_max.min(JOINS_MAX) };
         if self.surveying >= max {
             return false;

@@ -41,6 +41,7 @@ impl<'a> MergeCandidates<'a> {
     pub fn find(plan: &'a Plan, rollout: &Rollout, local: &mut LocalProgress, first: ActionId) -> Option<Self> {
         let reverting = rollout.state == RolloutState::RollingBack;
         let route = route_of(plan.body.action(first)?, reverting)?;
+        // This has the size and the duration of the previous transfer.
         let previous = local.transfers.remove(&route)?;
         // A fault affects all slots of a transfer at once, so a rollout that has lost data keeps its transfers small.
         if !rollout.data_loss.is_empty() {
@@ -51,9 +52,11 @@ impl<'a> MergeCandidates<'a> {
             order.reverse();
         }
         let (_, target) = &route;
+        // The number of slots is limited by the rate limit, and by the free memory of the target.
         let mut slots_left = local.rate_limiter.allowance(slots_per_second(&plan.limits, rollout)).min(SLOTS_MAX);
         slots_left = slots_left.min(local.reservations.transfer_slots_max(&route));
         let mut actions = Vec::new();
+        // Go through the actions that have yet to begin, from `first` on. A *deferred* one is waiting for a retry.
         for id in order.into_iter().skip_while(|id| *id != first).filter(|id| rollout.is_queued(*id)) {
             let action = plan.body.action(id)?;
             let Some(other) = route_of(action, reverting) else { continue };
@@ -67,6 +70,7 @@ impl<'a> MergeCandidates<'a> {
                 break;
             }
         }
+        // With a limit on bytes per second, a transfer gets at most one second's worth.
         let budget_bytes = bytes_in_target_duration(&previous).min(plan.limits.bytes_per_second.unwrap_or(u64::MAX));
         (actions.len() > 1).then_some(Self { actions, budget_bytes })
     }

@@ -18,6 +18,10 @@
 //!
 //! In a cache, clients can still fetch values from a slot's previous owner for some time after a move. That time is the
 //! *overlap*, and both the move and the rollout wait for its end.
+//!
+//! A *cause* is the message that tells operators why a rollout waits or an action has failed. An action is *queued* if
+//! it waits to begin in the rollout's present direction. It is *deferred* if an attempt to begin or revert it has
+//! failed, and a timer says when to try again.
 
 mod causes;
 mod limits;
@@ -91,6 +95,9 @@ pub enum RunnerStep {
 ///
 /// `executor_driven` is false if external programs begin and finish the actions, as with the `manual` driver. `now_ms`
 /// is the monotonic clock, and `now` is the wall clock for the plan's time windows.
+///
+/// This changes `local` only to fill its rate limiter and to drop outdated waits. The caller must have brought it up to
+/// date with `LocalProgress::observe`.
 pub fn next_step(
     record: &PlanRecord,
     driver: DriverKind,
@@ -123,7 +130,8 @@ pub fn next_step(
     if executor_driven {
         let window_opens = scheduler.find_awaited_window(record, now);
         if window_opens.is_some() {
-            // Nothing checks the shards until the window opens, so these waits would be reported although outdated.
+            // These record that a server is overloaded or down. Nothing checks that again until the window opens, so
+            // operators would keep seeing a wait that may long be over.
             local.recovery_wait = None;
             local.outage = None;
         }
@@ -141,6 +149,7 @@ pub fn next_step(
             // last action in flight has ended.
             return wakeup.into_wait(now_ms);
         }
+        // Begin more actions, unless the time window is closed, or a shard is overloaded or down.
         if let Some(opens) = window_opens {
             wakeup.at(now_ms + opens.since_ms(now).min(WINDOW_POLL_MS));
         } else if let Some(next_check_ms) = local.find_next_shard_check(now_ms) {
@@ -180,7 +189,7 @@ struct Scheduler<'a> {
     body: &'a PlanBody,
     limits: &'a Limits,
     rollout: &'a Rollout,
-    /// Whether the driver controls real servers.
+    /// Whether the cluster is a Redis Cluster, whose servers the leader queries and verifies.
     has_live_nodes: bool,
     /// The limit on concurrent actions that query every primary.
     surveys_max: usize,
@@ -189,6 +198,7 @@ struct Scheduler<'a> {
 impl Scheduler<'_> {
     /// Returns when the plan's next time window opens, if actions are waiting for it.
     fn find_awaited_window(&self, record: &PlanRecord, now: Instant) -> Option<Instant> {
+        // `opens_at` returns `None` if a window is open now, or the plan has none. Only a running rollout obeys them.
         let opens = opens_at(record.windows(), now)?;
         if self.rollout.state == RolloutState::Running && self.has_pending() { Some(opens) } else { None }
     }
@@ -198,19 +208,22 @@ impl Scheduler<'_> {
         if let Some((id, cause)) = local.failed.first_key_value() {
             return Some(RunnerStep::Fail(*id, cause.clone()));
         }
-        // After data loss, only an operator may change the rollout's state. Actions whose intent was being committed
-        // when the loss was reported are cancelled before they reach the driver.
+        // Keys were lost, and only an operator may now change the rollout's state, so neither the abort nor the retry
+        // below applies. A `Begin` may have been committed just as the loss was reported. Its actions are failed here,
+        // before they reach the driver.
         if !self.rollout.data_loss.unacknowledged().is_empty() {
             let id = self.rollout.jobs().find(|id| local.undispatched.contains(id))?;
             let cause = Cause::new(CauseCode::ActionFailed, "not started because another action reported data loss");
             return Some(RunnerStep::Fail(id, cause));
         }
+        // The driver has found it unsafe to continue. `after` returns `None` if the rollout's state allows no abort.
         if let Some(cause) = &local.abort
             && self.rollout.state.after(RolloutVerb::Abort).is_some()
         {
             return Some(RunnerStep::Abort(cause.clone()));
         }
-        // A resume retries the failed actions, but has missed those whose failure was committed only afterwards.
+        // An operator may resume the rollout just before the failure of an action is committed. The resume then misses
+        // that action, so retry it here.
         let has_failed = |id: &ActionId| self.rollout.state_of(*id) == Some(ActionState::Failed);
         if self.rollout.state == RolloutState::Running && local.failed_before_resume.iter().any(has_failed) {
             return Some(RunnerStep::Retry);
@@ -235,12 +248,14 @@ impl Scheduler<'_> {
             if local.executing.contains(&id) {
                 continue;
             }
+            // The driver has stopped this move early, and has left these slots on the source.
             if let Some(unmoved) = local.unmoved.get(&id) {
                 return Some(RunnerStep::Stop(id, unmoved.clone()));
             }
             if local.executed.contains_key(&id) {
-                // A cache move stays in flight until its values have moved and its overlap is over. An abort or a
-                // rollback does not wait for that.
+                // The driver call has succeeded. A cache move nevertheless stays in flight until the leader has moved
+                // its values and its overlap is over. It *finishes early* in an abort, and in a rollback if it was
+                // still running forward. The state machine then keeps the overlap going without the action.
                 let finishes_early = self.rollout.finishes_early(id);
                 if !finishes_early && self.rollout.awaits_values(self.action(id)) {
                     continue;
@@ -286,10 +301,12 @@ impl Scheduler<'_> {
                 continue;
             }
             let action = self.action(id);
-            // A slot has only one previous owner, so its values must have arrived before a rollback moves it again.
+            // In a cache, clients look for a value only on the owner and on one previous owner. A rollback therefore
+            // moves a slot again only after its values have arrived. A held promotion waits for values too.
             if self.rollout.awaits_values(action) || local.held_promotions.contains(&id) {
                 continue;
             }
+            // This is the number of slots that the action has yet to move, assign or repair.
             let size = self.rollout.active_part(action).kind.touched();
             if !chosen.is_empty() && slots + size > BATCH_SLOTS_MAX {
                 break;
@@ -297,6 +314,7 @@ impl Scheduler<'_> {
             if self.is_deferred(action, local, now_ms, wakeup) {
                 continue;
             }
+            // If the action passes, this also counts it against the limits of the later candidates.
             if !limits.admit(action, reverting) {
                 continue;
             }
@@ -403,7 +421,8 @@ impl Scheduler<'_> {
         now: Instant,
     ) -> Option<RunnerStep> {
         let is_running = self.rollout.state == RolloutState::Running;
-        // The values of a cache are moved, and its new replicas are filled, outside the actions.
+        // The values of a cache are moved, and its new replicas are filled with values, by jobs outside the actions.
+        // The rollout waits for those too.
         let awaits_fill = is_running && !local.filling.is_empty();
         if self.rollout.in_flight().next().is_some() || !self.rollout.unmoved_values.is_empty() || awaits_fill {
             return None;
@@ -419,6 +438,7 @@ impl Scheduler<'_> {
         if executor_driven && self.has_live_nodes && self.can_end() {
             return Some(RunnerStep::Complete);
         }
+        // `overlap_ends_at` is set if cache moves have finished before their overlap, to make way for urgent work.
         if self.rollout.overlap_ends_at.is_some() && self.can_end() {
             return Some(self.complete_after_overlap(now));
         }
@@ -434,6 +454,9 @@ impl Scheduler<'_> {
     }
 
     /// Decides the outcome of a running rollout that has no action in flight and none that can begin now.
+    ///
+    /// Returns `None` if it should keep waiting. `timer_pending` says whether a timer will wake the scheduler, for
+    /// example for a retry or for the rate limit.
     fn complete_or_block(
         &self,
         local: &LocalProgress,
@@ -473,6 +496,7 @@ impl Scheduler<'_> {
         }
     }
 
+    /// Returns whether an action has not begun, or must continue after an early stop.
     fn has_pending(&self) -> bool {
         self.body.actions.iter().any(|action| self.rollout.is_pending(action.id))
     }
@@ -483,6 +507,7 @@ impl Scheduler<'_> {
         let fits = |id: &ActionId| {
             let before = slots;
             slots += self.action(*id).kind.touched();
+            // The first action with slots always fits, however large it is.
             before == 0 || slots <= BATCH_SLOTS_MAX
         };
         ids.into_iter().take_while(fits).collect()

@@ -12,6 +12,11 @@
 //! - If it could not begin, or a rollback could not undo it, it is *deferred* and begins anew later (`defer`).
 //!
 //! A `Cause` is the explanation of a failure or a wait that operators see.
+//!
+//! The rollout's state decides what is kept. It is `Running`, is paused by an operator (`Pausing`, then `Paused`), is
+//! `Blocked` by an obstacle, or is *ending*: `Aborting` begins nothing more, and `RollingBack` *reverts* the finished
+//! actions. An operator or the runner *resumes* a paused or blocked rollout, which makes its failed actions pending
+//! again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +30,8 @@ use crate::executor::backoff::{AutomaticBackoff, RecoveryWait};
 use crate::executor::memory::Reservations;
 use crate::executor::rate_limit::SlotRateLimiter;
 
-/// Attempts after which a transient error fails the action.
+/// Attempts after which a transient error fails the action. A deferred action that has had as many counts as
+/// *persistent*: a running rollout then blocks, and a rollback retries it less often.
 pub const ATTEMPTS_MAX: u32 = 5;
 /// Base of the exponential backoff after a transient error.
 const RETRY_MS: u64 = 250;
@@ -46,6 +52,7 @@ const ABORT_RETRY_MS: u64 = 20_000;
 /// The part of a rollout's progress that is not replicated. Times are milliseconds on a monotonic clock.
 #[derive(Debug)]
 pub struct LocalProgress {
+    /// The token bucket that limits how many slots begin to move per second.
     pub rate_limiter: SlotRateLimiter,
     /// Actions that this leader has begun but not yet passed to the driver.
     pub undispatched: BTreeSet<ActionId>,
@@ -53,30 +60,39 @@ pub struct LocalProgress {
     pub executing: BTreeSet<ActionId>,
     /// Actions whose success is not committed yet, with the time they finished.
     pub executed: BTreeMap<ActionId, u64>,
-    /// For the moves in `executed` that have stopped early, the slots that have not moved.
+    /// For each move in `executed` that has stopped early, for example for a pause, the slots that are still on its
+    /// source.
     pub unmoved: BTreeMap<ActionId, SlotSet>,
-    /// The signal of each move in flight. It outlasts the retries of the move.
+    /// For each move in flight, the signal with which the runner asks the driver to stop it early. A retry of the move
+    /// gets the same signal, so a request is not lost.
     pub stops: BTreeMap<ActionId, StopSignal>,
-    /// The operator's rate limit when the stops were last requested.
+    /// The operator's limit in slots per second when `request_stops` last ran. If the rollout's limit is now lower,
+    /// that function stops the running moves.
     pub(super) throttle: Option<u32>,
     /// Actions in flight whose last driver call failed and will be retried.
     pub retries: BTreeMap<ActionId, Backoff>,
     /// Actions whose failure is not committed yet.
     pub failed: BTreeMap<ActionId, Cause>,
-    /// Actions that were due to fail while the rollout was blocked or paused. A resume retries the failed actions, and
-    /// must cover these even if their failure is committed after it.
+    /// Actions whose failure the driver has reported while the rollout was blocked or paused.
+    ///
+    /// A resume retries only the actions whose failure is committed by then. If an operator resumes just before such a
+    /// commit, the action would stay failed, and would block the rollout again. The scheduler therefore commits another
+    /// retry when it finds an action of this set failed in a running rollout.
     pub failed_before_resume: BTreeSet<ActionId>,
-    /// Actions that could not begin or could not be reverted, and will be begun again later.
+    /// Actions that could not begin or could not be reverted, each with the time of its next attempt and its last
+    /// error.
     pub deferred: BTreeMap<ActionId, (Backoff, Cause)>,
-    /// Actions that the driver left partly applied.
+    /// Actions that the driver left partly applied, each with its last error. Their timers are in `retries`.
     pub incomplete: BTreeMap<ActionId, Cause>,
-    /// Whether an attempt has left an action incomplete since the cause of a blocked rollout was last chosen.
+    /// Whether an attempt has left an action incomplete since the runner last handled a `Block` step. The scheduler
+    /// then updates the cause of the blocked rollout, so that operators see the latest error.
     pub has_new_stall: bool,
     /// The driver's request to block the rollout.
     pub block: Option<Cause>,
     /// The driver's request to abort the rollout.
     pub abort: Option<Cause>,
-    /// The last blocking cause that was committed in the current rollout state.
+    /// The cause of the last `Block` step that was committed in the current rollout state. It keeps the same cause from
+    /// being committed again.
     pub reported: Option<Cause>,
     /// When any cause was last committed.
     pub reported_at_ms: u64,
@@ -90,24 +106,25 @@ pub struct LocalProgress {
     pub must_yield: bool,
     /// Whether that work closes the slots of a move that cannot finish, so that the move may be left as it is.
     pub yields_to_repair: bool,
-    /// The promotions in a cache that would lose values if they began now.
+    /// The promotions in a cache that must not begin yet, because values are still being copied to or from their shard.
     pub held_promotions: BTreeSet<ActionId>,
-    /// The replicas that the plan has added to a cache, and that are still being filled.
+    /// The replicas that the plan has added to a cache, and to which the leader is still copying their primary's
+    /// values. The rollout does not complete before this is empty.
     pub filling: BTreeSet<NodeId>,
     /// The limit on concurrent actions that query every primary.
     pub surveys_max: usize,
-    /// The nodes to remove that are primaries and still have replicas.
+    /// The nodes to remove that are primaries and still have replicas. The scheduler removes them last.
     pub followed_primaries: BTreeSet<NodeId>,
-    /// The last successful atomic transfer between each source and target shard. An entry is removed when the next move
-    /// between those shards begins.
+    /// The size and duration of the last successful atomic transfer between each source and target shard. They decide
+    /// how many moves are merged into the next transfer between those shards, which removes the entry.
     pub transfers: BTreeMap<Route, Transfer>,
-    /// The back-off that applies besides the policy's, if the executor has one.
+    /// Delays moves while their servers seem overloaded. Only the `apply` command without a controller group has this.
     pub automatic_backoff: Option<AutomaticBackoff>,
     /// The memory that is set aside on the targets for the moves in flight.
     pub reservations: Reservations,
-    /// Set while a node exceeds a back-off limit.
+    /// Set while no move may begin because a node exceeds a limit on latency, memory or replica lag.
     pub recovery_wait: Option<RecoveryWait>,
-    /// Set while no move may begin because a shard is down, or must first finish its moves to show its free memory.
+    /// Set while no move may begin because a shard is down, or because a target has too little free memory for now.
     pub outage: Option<OutageWait>,
     /// The keys that the actions in `executed` have brought to their targets. They are committed with the outcome.
     pub arrivals: BTreeMap<ActionId, Arrival>,
@@ -115,15 +132,25 @@ pub struct LocalProgress {
     last_state: Option<RolloutState>,
     /// When this leader first saw `last_state`.
     state_since_ms: u64,
-    /// The start of each action in flight, on the wall clock and on the monotonic clock. The latter is negative if the
-    /// action began before this leader took over.
-    since_ms: BTreeMap<ActionId, (Instant, i64)>,
+    /// When each action in flight began. A cache move must stay in flight for a set time from then.
+    starts: BTreeMap<ActionId, ActionStart>,
+}
+
+/// The start of an action on both clocks.
+#[derive(Debug)]
+struct ActionStart {
+    /// The wall-clock time that the rollout has on record.
+    recorded_at: Instant,
+    /// The same moment on this runner's monotonic clock. It is negative if the action began before the runner started.
+    monotonic_ms: i64,
 }
 
 /// The state of a rollout that waits for a shard.
 #[derive(Debug)]
 pub struct OutageWait {
+    /// When the wait began.
     pub since_ms: u64,
+    /// When the runner asks the servers again.
     pub next_check_ms: u64,
     /// What to report. A brief outage is not reported.
     pub cause: Option<Cause>,
@@ -173,7 +200,7 @@ impl LocalProgress {
             filling: BTreeSet::new(),
             surveys_max: limits::SURVEYS_MAX,
             followed_primaries: BTreeSet::new(),
-            since_ms: BTreeMap::new(),
+            starts: BTreeMap::new(),
         }
     }
 
@@ -186,25 +213,28 @@ impl LocalProgress {
         self.track_failures_before_resume(rollout);
         self.update_deferred(rollout, now_ms);
         if self.last_state.is_none() {
-            // The moves that a new leader finds have begun under this limit, so it must not count as newly lowered.
+            // This is the first call for this rollout. Its moves in flight have begun under the present limit. If
+            // `throttle` stayed `None`, `request_stops` would take that limit for a new one, and stop them.
             self.throttle = rollout.slots_per_second;
         }
         if self.last_state != Some(rollout.state) {
             self.enter_state(rollout.state, now_ms);
         }
-        // The driver's request to abort must not interrupt a rollback.
+        // Drop the driver's request to abort. An abort already fulfills it, and it must not cut a rollback short.
         if rollout.is_ending() {
             self.abort = None;
         }
         for (id, since) in in_flight {
-            self.since_ms.entry(id).or_insert_with(|| (since, signed(now_ms) - signed(now.since_ms(since))));
+            // Convert each start only once, so that a later jump of the wall clock does not move the timers.
+            let monotonic_ms = signed(now_ms) - signed(now.since_ms(since));
+            self.starts.entry(id).or_insert(ActionStart { recorded_at: since, monotonic_ms });
         }
     }
 
     /// Drops the entries of the actions whose outcome has been committed. `in_flight` has the start of each other one.
     fn forget_ended_actions(&mut self, in_flight: &BTreeMap<ActionId, Instant>) {
         // Another start time means that the action has ended and begun again.
-        self.since_ms.retain(|id, (since, _)| in_flight.get(id) == Some(since));
+        self.starts.retain(|id, start| in_flight.get(id) == Some(&start.recorded_at));
         self.executed.retain(|id, _| in_flight.contains_key(id));
         self.unmoved.retain(|id, _| in_flight.contains_key(id));
         self.stops.retain(|id, _| in_flight.contains_key(id));
@@ -224,9 +254,11 @@ impl LocalProgress {
             }
         }
         if rollout.state == RolloutState::Running {
+            // A pending action has not begun, or has stopped early. Any other has begun after all.
             self.deferred.retain(|id, _| rollout.is_pending(*id));
         } else {
-            // Keep the entry during a retry, so that the reported cause stays the same.
+            // Keep the actions that a rollback has yet to undo. That includes one whose revert is being retried, so
+            // that its count of attempts and the reported cause stay the same.
             self.deferred
                 .retain(|id, _| rollout.state_of(*id) == Some(ActionState::Reverting) || rollout.is_revertible(*id));
         }
@@ -256,15 +288,18 @@ impl LocalProgress {
         }
     }
 
-    /// Maintains `failed_before_resume`. An action leaves that set once it runs again.
+    /// Maintains `failed_before_resume`.
     fn track_failures_before_resume(&mut self, rollout: &Rollout) {
-        let is_pending =
+        // An action stays in the set while its failure is uncommitted (`Begun`), or committed and not retried
+        // (`Failed`). It leaves when a retry has reset its state, or when the driver executes it again.
+        let awaits_retry =
             |id: &ActionId| matches!(rollout.state_of(*id), Some(ActionState::Begun | ActionState::Failed));
-        self.failed_before_resume.retain(|id| is_pending(id) && !self.executing.contains(id));
+        self.failed_before_resume.retain(|id| awaits_retry(id) && !self.executing.contains(id));
         if matches!(rollout.state, RolloutState::Blocked | RolloutState::Pausing | RolloutState::Paused) {
             self.failed_before_resume.extend(self.failed.keys());
         }
-        // The scheduler fails these actions instead of starting them.
+        // Keys were lost, and no operator has acknowledged that yet. The scheduler then fails the actions that have
+        // begun but have not reached the driver. The operator's resume must retry those too.
         if !rollout.data_loss.unacknowledged().is_empty() {
             self.failed_before_resume.extend(&self.undispatched);
         }
@@ -277,9 +312,13 @@ impl LocalProgress {
         recovery_check_ms.into_iter().chain(outage_check_ms).find(|check_ms| *check_ms > now_ms)
     }
 
-    /// Returns the time at which the action will have been in flight for `ms` milliseconds.
+    /// Returns the time at which the action will have been in flight for `ms` milliseconds, or `None` if it is not in
+    /// flight.
     pub(super) fn in_flight_for(&self, id: ActionId, ms: u64) -> Option<u64> {
-        self.since_ms.get(&id).map(|(_, since)| since.saturating_add_unsigned(ms).max(0).unsigned_abs())
+        let start = self.starts.get(&id)?;
+        let due_ms = start.monotonic_ms.saturating_add_unsigned(ms);
+        // A time from before the runner started becomes 0, which is in the past too.
+        Some(due_ms.max(0).unsigned_abs())
     }
 
     /// Schedules a retry after a transient error, or fails the action after [`ATTEMPTS_MAX`] attempts.
@@ -293,7 +332,8 @@ impl LocalProgress {
         }
     }
 
-    /// Schedules a retry and resets the count of failed attempts.
+    /// Schedules a retry and resets the count of failed attempts. This is for failures that must not count against
+    /// `ATTEMPTS_MAX`, such as those while a node rejoins at a new address.
     pub fn retry_at(&mut self, id: ActionId, not_before_ms: u64) {
         self.retries.insert(id, Backoff { attempts: 0, not_before_ms });
     }
@@ -308,18 +348,25 @@ impl LocalProgress {
         self.incomplete.insert(id, cause);
         self.has_new_stall = true;
         let attempts = self.retries.get(&id).map_or(0, |retry| retry.attempts) + 1;
-        let not_before_ms = now_ms + (DEFER_MS << (attempts - 1).min(DOUBLINGS_MAX)).min(INCOMPLETE_MS_MAX);
+        let not_before_ms = now_ms + doubled_delay_ms(attempts).min(INCOMPLETE_MS_MAX);
         self.retries.insert(id, Backoff { attempts, not_before_ms });
     }
 
     /// Postpones an action that could not begin or could not be reverted.
     pub fn defer(&mut self, id: ActionId, cause: Cause, now_ms: u64) {
         let attempts = self.deferred.get(&id).map_or(0, |(deferred, _)| deferred.attempts) + 1;
+        // A rollback retries without a limit. If N actions keep failing, each waits N times `DEFER_SPACING_MS`, so that
+        // the rate of their audit records does not grow with their number. This may exceed `DEFER_MS_MAX`.
         let persistent = self.deferred.values().filter(|(deferred, _)| deferred.attempts >= ATTEMPTS_MAX).count();
         let spacing_ms = if attempts > ATTEMPTS_MAX { DEFER_SPACING_MS * persistent as u64 } else { 0 };
-        let not_before_ms = now_ms + (DEFER_MS << (attempts - 1).min(DOUBLINGS_MAX)).min(DEFER_MS_MAX).max(spacing_ms);
+        let not_before_ms = now_ms + doubled_delay_ms(attempts).min(DEFER_MS_MAX).max(spacing_ms);
         self.deferred.insert(id, (Backoff { attempts, not_before_ms }, cause));
     }
+}
+
+/// Returns the delay after `attempts` failed attempts: `DEFER_MS` after the first, and twice as much after each other.
+fn doubled_delay_ms(attempts: u32) -> u64 {
+    DEFER_MS << (attempts - 1).min(DOUBLINGS_MAX)
 }
 
 fn signed(ms: u64) -> i64 {

@@ -8,6 +8,9 @@
 //!   each shard keeps a synchronized replica.
 //!
 //! A rollback reverses the order.
+//!
+//! In this file, a node *joins* a shard through the action `SetReplicaOf`. A `Promote` makes `to` the primary, and
+//! demotes `from`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,6 +38,7 @@ pub(super) struct RoleOrder<'a> {
 }
 
 impl<'a> RoleOrder<'a> {
+    /// Reads from `rollout` how far each role change of the plan has come.
     pub fn of(body: &'a PlanBody, rollout: &Rollout) -> Self {
         let mut roles = Self::default();
         let mut joining = BTreeSet::new();
@@ -80,16 +84,19 @@ impl<'a> RoleOrder<'a> {
         roles
     }
 
-    /// Returns whether the action depends on an unfinished role change.
+    /// Returns whether the action depends on an unfinished role change. `reverting` is true if a rollback is about to
+    /// undo the action.
     pub fn must_wait(&self, kind: &ActionKind, reverting: bool) -> bool {
         match (kind, reverting) {
             (ActionKind::Promote { to, .. }, false) => self.join_pending.contains(to),
+            // The former primary has gone on to another shard, and must be back before it gets its role again.
             (ActionKind::Promote { from, .. }, true) => self.join_started.contains(from),
             (ActionKind::SetReplicaOf { node, shard }, false) => {
                 let is_in_later_wave =
                     self.first_pending_wave.is_some_and(|first| self.waves.get(node).is_some_and(|wave| *wave > first));
                 is_in_later_wave || self.demotion_pending.contains(node) || self.failover_pending.contains(shard)
             }
+            // A node that was promoted in its new shard must be a replica again before it returns.
             (ActionKind::SetReplicaOf { node, .. }, true) => {
                 let is_in_earlier_wave =
                     self.last_started_wave.is_some_and(|last| self.waves.get(node).is_some_and(|wave| *wave < last));

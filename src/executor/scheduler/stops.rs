@@ -37,11 +37,14 @@ pub fn request_stops(record: &PlanRecord, rollout: &Rollout, local: &mut LocalPr
             continue;
         }
         let signal = local.stops.entry(id).or_default();
-        // The moves of a rollback ignore the time windows and the back-off.
+        // A move that runs as planned is `Begun`, and one that a rollback undoes is `Reverting`. The latter ignores the
+        // time windows and overloaded servers.
         let is_forward = rollout.state_of(id) == Some(ActionState::Begun);
         let is_halted = matches!(rollout.state, RolloutState::Pausing | RolloutState::Aborting);
+        // `is_ending` is true during an abort or a rollback.
         let must_turn_back = is_forward && rollout.is_ending();
-        // A stalled move must stay in flight, because only its retries show when the cause is gone.
+        // A blocked rollout stops its moves, except those that have failed and are being retried. Such a move may be
+        // what has blocked it, and only a successful retry shows that the obstacle is gone.
         let is_blocked = rollout.state == RolloutState::Blocked && !local.retries.contains_key(&id);
         if is_halted || must_turn_back || local.must_yield {
             // An operator or an urgent plan is waiting for this stop.

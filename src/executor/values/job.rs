@@ -35,10 +35,11 @@ pub(super) struct JobRunner {
     pub prober: Arc<Prober>,
     /// The cluster when the job was started.
     pub cluster: Arc<Cluster>,
+    /// What the driver needs: the current slot owners (`routes`), the stop signal, the byte limit and the counters.
     pub job: ValueJob,
     /// Limits the concurrent jobs, and thereby the leader's memory and the load on the targets.
     pub permits: Arc<Semaphore>,
-    /// When the failures began, and how many values had moved by then.
+    /// The time of the first failure in the present series, and the number of values that had moved by then.
     pub outage: Option<(Instant, u64)>,
 }
 
@@ -88,6 +89,7 @@ impl JobRunner {
     }
 
     /// Repeats the move for the slots whose server was unavailable. Returns the slots that it has given up, and why.
+    /// Each attempt returns *remainders*: the slots that it could not complete, grouped by error.
     async fn move_with_retries(&mut self, source: &Node, mut slots: SlotSet, mut delay: Duration) -> Vec<Remainder> {
         let mut given_up = Vec::new();
         while !slots.is_empty() {
@@ -106,6 +108,7 @@ impl JobRunner {
         given_up
     }
 
+    /// Makes one attempt after `delay`. If it fails before the copying begins, all `slots` remain.
     async fn try_move(&self, source: &Node, slots: &SlotSet, delay: Duration) -> Vec<Remainder> {
         let attempt = async {
             self.sleep(delay).await?;
@@ -127,7 +130,9 @@ impl JobRunner {
     }
 
     async fn try_fill(&self, primary: &Node, replica: &Node) -> Result<Option<String>, ValueError> {
-        // Each attempt waits in full, so that the values which an earlier one had stored provisionally have expired.
+        // Clients must know the replica before the copying begins, so that they write to it too. A retry waits just as
+        // long. The driver stores each value with a short TTL until it has checked it against the primary, and the
+        // unchecked values of the failed attempt must have expired.
         self.sleep(LEARNING_TIME).await?;
         let _permit = self.permits.acquire().await;
         let access = self.find_access(primary).await?;
@@ -158,8 +163,9 @@ impl JobRunner {
             ProbeError::Failed(reason) => ValueError::Unavailable(format!("{source} fails its probe: {reason}")),
             ProbeError::Inconclusive(reason) => ValueError::Refused(format!("{source} cannot be used: {reason}")),
         };
-        // A scan recognizes its cluster's keys by the ownership number in them. Two clusters can use the same numbers,
-        // so on a shared server it could take the values of the other one.
+        // Clients put a slot's *ownership number* in front of each key, and a scan recognizes its cluster's keys by
+        // that prefix. Two clusters can use the same numbers, so on a shared server it could take the other one's
+        // values.
         let mut clusters = self.controller.clusters();
         clusters.retain(|other| other.id != self.cluster.id && other.driver.capabilities().caches_values);
         let others: Vec<&Node> =

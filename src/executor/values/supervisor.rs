@@ -35,6 +35,7 @@ use crate::controller::{Caller, Cluster, ControlError, Controller, Op};
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 /// The minimum time between two commits of the number of moved values.
 const COUNT_INTERVAL: Duration = Duration::from_secs(2);
+/// Limits the leader's memory and the load on the targets.
 const CONCURRENT_JOBS_MAX: usize = 4;
 /// An abort cannot be paused, so it must end by itself even under a low byte limit.
 const ABORT_TIME_MAX: Duration = Duration::from_secs(300);
@@ -64,16 +65,20 @@ pub(super) struct Supervisor {
 
 /// A job that runs, or whose result is not committed yet.
 struct JobHandle {
+    /// The rollout that gets the job's counts and warnings. The fill of a restarted replica has none.
     plan: Option<PlanId>,
     slots: SlotSet,
     stop: StopSignal,
     counters: Arc<MigrationCounters>,
     /// The part of `counters` that the rollout has on record.
     committed: Migrated,
+    /// When this supervisor first saw that the job's rollout is aborting.
     aborting_since: Option<Instant>,
+    /// Set once the job has ended.
     result: Option<JobResult>,
 }
 
+/// What a job has returned.
 enum JobResult {
     Move(MoveResult),
     /// A successful fill can have a description of the few values that it left out.
@@ -128,6 +133,8 @@ impl Supervisor {
         }
     }
 
+    /// Asks the jobs to stop whose work is gone or paused, or has held up an abort for too long. Each still returns a
+    /// result, which `commit_results` handles.
     fn stop_jobs(&mut self, work: &BTreeMap<Subject, Work>) {
         let now = self.controller.now();
         for (subject, job) in &mut self.jobs {
@@ -141,6 +148,7 @@ impl Supervisor {
         }
     }
 
+    /// Starts a job for each piece of work that has none and is not paused.
     fn start_jobs(&mut self, cluster: &Arc<Cluster>, work: &BTreeMap<Subject, Work>) {
         self.waiting.retain(|subject, _| work.contains_key(subject));
         for (subject, work) in work {
@@ -156,6 +164,7 @@ impl Supervisor {
                 continue;
             }
             self.waiting.remove(subject);
+            // Clients need up to `LEARNING_TIME` to learn of the new owners. A shorter overlap shortens that delay.
             self.start_job(cluster, subject.clone(), work, limits.bytes_per_second, overlap.min(LEARNING_TIME));
         }
     }
@@ -220,7 +229,8 @@ impl Supervisor {
         self.jobs.insert(subject, handle);
     }
 
-    /// Commits the counts if they are due, and the result of each job that has ended.
+    /// Commits the counts if they are due, and the result of each job that has ended. After an error, the job keeps its
+    /// handle and its result, so the next round tries again.
     async fn commit_results(&mut self) -> Result<(), ControlError> {
         while let Some(ended) = self.tasks.try_join_next() {
             let (subject, result) = ended.expect("a job does not panic");
@@ -316,7 +326,8 @@ impl Supervisor {
     ) -> (SlotSet, SlotSet) {
         let job = &self.jobs[subject];
         let routes = Arc::clone(&self.routes.borrow());
-        // The job no longer sees the keys of a slot whose overlap has ended. Such a slot is reported as stranded.
+        // A slot without a previous owner has lost its overlap during the job, so the job has stopped seeing its keys.
+        // It does not count as moved. The next round finds it as `Subject::Stranded`, and reports it.
         let mut moved: SlotSet = job.slots.iter().filter(|slot| routes.previous_node(*slot).is_some()).collect();
         let mut left = SlotSet::new();
         for Remainder { slots, error } in remainders {
@@ -324,6 +335,7 @@ impl Supervisor {
                 moved.remove(slot);
             }
             let reason = match error {
+                // An overdue abort is the one stop after which no job follows, so its slots are given up.
                 ValueError::Stopped if job.is_abort_overdue() => "the abort could not wait for them".to_owned(),
                 ValueError::Stopped => continue,
                 error => error.to_string(),

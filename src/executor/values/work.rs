@@ -54,7 +54,9 @@ impl Work {
             // A rollout that was restored from a backup does nothing until an operator resumes it.
             _ if rollout.restored => true,
             RolloutState::Pausing | RolloutState::Paused => true,
+            // An abort or a rollback ignores the time windows too.
             _ if rollout.is_ending() || is_fill => false,
+            // This returns the next opening if all windows are closed.
             _ => opens_at(record.windows(), now).is_some(),
         }
     }
@@ -71,6 +73,7 @@ pub(super) fn list_work(cluster: &Cluster) -> BTreeMap<Subject, Work> {
     }
     for shard in cluster.shards.values().map(|shard| &shard.value) {
         for replica in &shard.replicas {
+            // Only a replica that lacks values, and whose primary is in service, needs a fill.
             let Some(number) = cluster.find_fill(replica) else { continue };
             let record = cluster.list_rollouts().find(|record| record.involves_node(replica)).cloned();
             let subject = Subject::Fill { replica: replica.clone(), number, primary: shard.primary.clone() };
@@ -95,6 +98,7 @@ fn add_moves(cluster: &Cluster, record: &Arc<PlanRecord>, work: &mut BTreeMap<Su
         }
     }
     for (source, slots) in sources {
+        // A rollout that is set aside for an urgent plan begins no moves, so waiting for more slots would be useless.
         let will_grow = !cluster.is_interrupted(plan) && has_queued_move(record, rollout, &source);
         work.insert(
             Subject::Move { plan: plan.clone(), source },
@@ -154,6 +158,7 @@ pub(in crate::executor) fn hold_for_values(cluster: &Cluster, record: &PlanRecor
                     local.block = Some(cause.for_action(action.id));
                     continue;
                 }
+                // The promotion waits while its replica is being filled, or values are moving to or from its shard.
                 let reason = describe_fill(cluster, successor).or_else(|| describe_unmoved_values(cluster, shard));
                 if reason.is_some() {
                     local.held_promotions.insert(action.id);
@@ -186,6 +191,8 @@ pub(in crate::executor) fn hold_for_values(cluster: &Cluster, record: &PlanRecor
 /// Returns why a memcached replica must not replace a primary that has the values which it lacks.
 fn refuse_partial_successor(cluster: &Cluster, shard: &ShardId, successor: &NodeId) -> Option<Cause> {
     let primary = &cluster.shards.get(shard)?.value.primary;
+    // `Partial` means that the fill has failed. Only memcached servers have a run ID on record. If the primary is lost,
+    // its values are gone anyway, and a partial replica is better than none.
     let is_partial = cluster.fill_state(successor) == Some(FillState::Partial) && cluster.run_id(successor).is_some();
     if !is_partial || cluster.is_lost(primary) {
         return None;

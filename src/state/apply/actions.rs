@@ -13,6 +13,13 @@
 //!
 //! A cache differs in two ways. Its slots change their owner when the action begins. During the *overlap* that follows,
 //! clients that miss on the new owner also try the previous one, while the leader moves the remaining values.
+//!
+//! The capability `observes_nodes` is true only for the driver `redis`, `moves_data` for `redis` and `manual`,
+//! `external_movers` for `manual`, and `caches_values` for `cache`.
+//!
+//! A *job* is one driver call. Several moves can be *merged* into one job, which has the ID of the first. A rollout's
+//! *cause* is the message that tells operators why it waits. Most handlers end with `end_when_idle`, which completes a
+//! pause, an abort or a rollback if its last action has just ended.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -94,6 +101,8 @@ pub(super) fn begin(
     let mut completed = 0;
     let mut audit = Vec::new();
     for action in &pending {
+        // With the `manual` driver, a failover can already have done what the action was to do. It then finishes at
+        // once.
         if is_overtaken(cluster, &action.kind, direction) {
             set_progress(cluster, context, id, action.id, direction.finished_state(), |progress| {
                 progress.error = None;
@@ -105,6 +114,7 @@ pub(super) fn begin(
         // Blockers are checked inside the loop, because the earlier actions of this batch can add or remove them.
         let record = &cluster.plans[id];
         let rollout = record.rollout.as_ref().expect("`resolve` checked that the plan has a rollout");
+        // A *blocker* is a node that has another role than the action needs, or has not joined.
         if let Some(reason) = find_blocker(cluster, &record.plan.body, rollout, action, direction) {
             return Err(reject(action.id, reason));
         }
@@ -112,6 +122,7 @@ pub(super) fn begin(
         if merged_into.is_none() {
             in_flight.admit(action, direction)?;
         }
+        // With `cache` and `none`, an action that has no overlap to wait for is complete as soon as it has begun.
         let is_immediate = apply_start(cluster, action, direction, overlap_ms);
         set_progress(cluster, context, id, action.id, direction.in_flight_state(), |progress| {
             if direction == Direction::Forward {
@@ -152,13 +163,14 @@ fn check_may_begin(
         RolloutState::RollingBack => Direction::Reverse,
         state => return Err(reject(first, format!("the rollout is {}", state.as_str()))),
     };
+    // An urgent plan has set this rollout aside, or is waiting for its actions in flight to end.
     if cluster.is_interrupted(id) || cluster.must_yield() {
         return Err(reject(first, "the rollout yields to urgent work".to_owned()));
     }
     for action in pending {
         check_startable(rollout, action.id, direction)?;
     }
-    // Rollbacks ignore time windows.
+    // Rollbacks ignore the plan's time windows. `opens_at` returns the next opening if all of them are closed.
     if direction == Direction::Forward
         && let Some(opens) = opens_at(cluster.plans[id].windows(), context.now)
     {
@@ -222,7 +234,8 @@ pub(super) fn finish_early(cluster: &mut Cluster, context: &Context<'_>) -> Resu
         return Ok(Outcome::default());
     }
     for action in in_flight.iter().filter_map(|action| record.plan.body.action(*action)) {
-        // During an abort or a rollback, `finish` keeps the overlap itself, and it must not be stored twice.
+        // `finishes_early` is true for the moves that an abort or a rollback cuts short. `finish` keeps their overlap
+        // itself, and it must not be stored twice.
         if !rollout.finishes_early(action.id) {
             keep_overlap(cluster, context, id, action)?;
         }
@@ -234,6 +247,8 @@ pub(super) fn finish_early(cluster: &mut Cluster, context: &Context<'_>) -> Resu
 
 /// Marks actions in flight, and those that were merged into them, as done or reverted. `arrivals` says how many keys
 /// each move has delivered, so that any later leader can detect their loss.
+///
+/// `undone` is a mover's statement of the direction in which it has worked. The executor passes `None`.
 pub(super) fn finish(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -270,6 +285,7 @@ pub(super) fn finish(
     }
 
     for (action, direction) in steps {
+        // An abort or a rollback does not wait for the overlap of a cache move, so the overlap must outlast the action.
         if active_rollout(cluster, id, "finish")?.finishes_early(action.id) {
             keep_overlap(cluster, context, id, action)?;
         }
@@ -309,6 +325,7 @@ fn record_arrival(rollout: &mut Rollout, part: &Action, arrivals: &[(ActionId, A
         let counts = arrival.keys.iter().map(|(_, keys)| *keys);
         rollout.arrived_keys = counts.fold(rollout.arrived_keys, u64::saturating_add);
     }
+    // The *evidence* is what the leader compares with the servers to detect lost keys.
     rollout.evidence.add_arrival(part, arrival);
 }
 
@@ -409,8 +426,9 @@ fn fail_one(
         Direction::Reverse if rollout.actions[&action.id].moved.is_empty() => ActionState::Done,
         Direction::Reverse => ActionState::Stopped,
     };
-    // The evidence says which keys the target of the move has. A repair returns the slots of an incomplete move to the
-    // source with their keys, which would then look lost.
+    // The move is given up half done, so that an urgent repair can run. Its entry in `evidence.claims` says which keys
+    // the target has taken. The repair returns those keys to the source, and the next check would then report them as
+    // lost, so the entry is dropped.
     if error.code == CauseCode::ActionIncomplete && rollout.state != RolloutState::Aborting {
         active_rollout_mut(cluster, id)?.evidence.claims.remove(&action.id);
     }
@@ -462,6 +480,8 @@ pub(super) fn restore_service(
 
 /// Looks up the actions and their rollout, which may have ended, and checks that the caller may operate on them. Of a
 /// move that has stopped earlier, returns only the [active part](Rollout::active_part).
+///
+/// `verb` names the operation in error messages. The value `begin` also turns on the check for other callers below.
 pub(super) fn resolve<'a>(
     cluster: &'a Cluster,
     context: &Context<'_>,
@@ -509,6 +529,8 @@ fn complete(
     action: &Action,
     direction: Direction,
 ) -> Result<(), Rejection> {
+    // If the action moves a replica to another shard, `came_from` is its former shard. The forward run records that,
+    // and the revert uses it.
     let came_from = active_rollout(cluster, id, "finish")?.actions[&action.id].came_from.clone();
     if let (ActionKind::Remove { node }, Direction::Forward) = (&action.kind, direction) {
         nodes::remove_departed(cluster, node)?;
@@ -595,6 +617,7 @@ impl InFlightCounts {
         Ok(())
     }
 
+    /// Takes back `admit` for an action that has finished at once.
     fn release(&mut self, action: &Action, direction: Direction) {
         self.count(action, direction, -1);
     }

@@ -3,6 +3,8 @@
 //! A pause, an abort and a rollback do not take effect at once, because actions can still be running on the servers.
 //! The rollout first enters `Pausing`, `Aborting` or `RollingBack`. Each handler that could finish the last piece of
 //! work therefore ends with [`end_when_idle`], which moves the rollout on to its next state.
+//!
+//! The capability `observes_nodes` is true only for the driver `redis`, and `moves_data` for `redis` and `manual`.
 
 use slotkeeper_core::domain::{Evidence, PlanId, PlanState, PlanVerb, Rejection, Rollout, RolloutState, RolloutVerb};
 
@@ -35,7 +37,7 @@ fn must_end_later(cluster: &Cluster, context: &Context<'_>, id: &PlanId, rollout
     if cluster.driver.capabilities().observes_nodes {
         return true;
     }
-    // A rollout that was set aside for urgent work ends when it has its turn again.
+    // A rollout that was set aside for an urgent plan is not the active one. `turns` ends it when it is active again.
     if cluster.is_interrupted(id) {
         return true;
     }
@@ -52,6 +54,7 @@ fn must_end_later(cluster: &Cluster, context: &Context<'_>, id: &PlanId, rollout
 /// Takes a rollout from `Pausing` to `Paused` once no data is moving.
 fn end_pause_when_idle(cluster: &mut Cluster, id: &PlanId) {
     let rollout = cluster.plans[id].rollout.as_ref().expect("the plan has a rollout");
+    // `after` returns the next state, or `None` if the rollout is not `Pausing`.
     let Some(paused) = rollout.state.after(RolloutVerb::EndPause) else { return };
     // A cache move in flight has changed its owner already, and only waits for its overlap to end.
     if rollout.in_flight().next().is_none() || !cluster.driver.capabilities().moves_data {
@@ -63,6 +66,7 @@ fn end_pause_when_idle(cluster: &mut Cluster, id: &PlanId) {
 /// event for that.
 pub(super) fn final_transition(rollout: &Rollout) -> Option<(RolloutVerb, PlanVerb, AuditEvent)> {
     let idle = rollout.in_flight().next().is_none();
+    // An action is *revertible* while it has an effect that a rollback must undo.
     let undone = !rollout.has_revertible();
     match rollout.state {
         RolloutState::Aborting if idle => Some((RolloutVerb::EndAbort, PlanVerb::Abort, AuditEvent::RolloutAborted)),
@@ -88,6 +92,7 @@ pub(super) fn finish_rollout(
     rollout.ended_at = Some(context.now);
     rollout.restored = false;
     rollout.overlap_ends_at = None;
+    // The evidence serves only to detect lost keys while the rollout runs.
     rollout.evidence = Evidence::default();
     rollout.cause = None;
     cluster.active = None;

@@ -9,6 +9,11 @@
 //! - Any other change is rejected until the rollouts have ended.
 //!
 //! The file also lets the controller try changes on a copy of the cluster.
+//!
+//! The capability `observes_nodes` is true only for the driver `redis`.
+//!
+//! A plan's start records the values that it replaces in the *undo log*, from which a rollback restores them.
+//! `apply_changes` writes to the same log, so the log also shows what a list of changes has done.
 
 use slotkeeper_core::domain::{NodeId, Permission, Rejection, ShardId};
 
@@ -33,6 +38,7 @@ impl Cluster {
     /// # Errors
     /// Fails if the changes of the plan no longer apply.
     pub fn with_plan(&self, record: &PlanRecord) -> Result<Self, Rejection> {
+        // An urgent plan finds the cluster as it is now. Any other finds it as the unfinished rollouts will leave it.
         self.basis(!record.is_urgent).with_changes(&record.derivation.changes)
     }
 
@@ -49,6 +55,7 @@ impl Cluster {
     /// Returns whether `change`, which needs no plan, may take effect before the unfinished rollouts have ended.
     fn may_overtake_rollouts(&self, change: &Change) -> bool {
         match change {
+            // A node can die at any time, so declaring it lost never waits.
             Change::DrainNode { lost: true, .. } => true,
             Change::DrainNode { node, .. } | Change::RemoveNode { node, .. } => {
                 self.is_lost(node) || !self.list_rollouts().any(|record| record.involves_node(node))
@@ -69,7 +76,8 @@ pub(super) fn change(cluster: &mut Cluster, context: &Context<'_>, changes: &[Ch
     }
     let mut outcome = Outcome::default();
     let affects_rollout = !changes.iter().all(|change| cluster.is_harmless(change));
-    // `adapt` below fails if an action in flight has become impossible. Cache moves can simply finish first.
+    // `remainder::adapt` below rejects the command if an action in flight has become impossible. The moves of a cache
+    // have nothing left to do on the servers, so they are finished first to avoid that.
     if affects_rollout {
         let finished = actions::finish_early(cluster, context)?;
         outcome.audit = finished.audit;
@@ -79,8 +87,8 @@ pub(super) fn change(cluster: &mut Cluster, context: &Context<'_>, changes: &[Ch
     // The changes are final. If they entered the undo log of the rollout, its rollback would undo them.
     let undo = std::mem::take(&mut cluster.undo);
     let log = apply_changes(cluster, changes)?;
-    // Only the result shows whether a whole shard was added, drained or resized. That changes how many slots each shard
-    // should own, on which the plan of the rollout is based.
+    // This reads the fresh undo log, so it must come before the old one is put back. It is true if a whole shard was
+    // added, drained or resized. That changes how many slots each shard should own, on which a rollout's plan is based.
     if cluster.changes_shares() {
         cluster.ensure_no_rollout()?;
     }
@@ -120,6 +128,9 @@ pub(super) fn remove_drained(
 }
 
 /// Rejects address changes with which an operator could redirect clients without a review.
+///
+/// An admin may change any address. Others may set an address that the driver has not verified only if the node's shard
+/// has no slots and cannot be about to get any.
 pub(super) fn authorize_addresses(
     cluster: &Cluster,
     context: &Context<'_>,

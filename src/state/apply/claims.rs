@@ -22,6 +22,9 @@ use super::{Context, Outcome, TEXT_MAX_BYTES};
 use crate::state::{AuditEvent, ClaimReport, Cluster};
 
 /// Applies the report of a mover, unless the claim with the number `fence` has ended.
+///
+/// `copied` is what the mover has copied since its last report. An admin may omit `fence`, to end a claim that a mover
+/// has abandoned.
 pub(super) fn report_claim(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -48,12 +51,14 @@ pub(super) fn report_claim(
     let rollout = active_rollout_mut(cluster, id)?;
     rollout.migrated.keys = rollout.migrated.keys.saturating_add(copied.keys);
     rollout.migrated.bytes = rollout.migrated.bytes.saturating_add(copied.bytes);
-    // The error of an interrupted attempt stays visible until a later attempt copies something or ends.
+    // An earlier mover may have given the action up, and its error is then the rollout's *cause*, the message that
+    // operators see. It stays visible until a later attempt copies something or ends.
     if copied.keys > 0 || *report != ClaimReport::Working {
         rollout.cause.take_if(|cause| cause.code == CauseCode::ActionWaiting && cause.action == Some(action));
     }
     match report {
         ClaimReport::Working => {
+            // The claim expires a fixed time after `since`, so this renews it.
             rollout.actions.insert(action, ActionProgress { since: context.now, ..claim });
             Ok(rollout_outcome(cluster, id, vec![AuditEvent::ClaimsRenewed { actions: vec![action] }]))
         }
@@ -79,18 +84,23 @@ impl Cluster {
         let record = self.active_plan()?;
         let body = &record.plan.body;
         let rollout = record.rollout.as_ref()?;
+        // A rollback can claim the actions that are done. Otherwise, the pending ones can be claimed, which have no
+        // state.
         let (direction, claimable_state) = match rollout.state {
             RolloutState::RollingBack => (Direction::Reverse, Some(ActionState::Done)),
             _ => (Direction::Forward, None),
         };
         let mut first_obstacle = None;
         for action in &body.actions {
+            // An *obsolete* action is skipped, because an urgent plan has made it impossible.
             if rollout.state_of(action.id) != claimable_state || rollout.is_obsolete(action.id) {
                 continue;
             }
-            // One action without a blocker is enough for the rollout to go on.
+            // A blocker is a node with the wrong role, or an action that must come first. If this action has none, the
+            // rollout can go on, and `?` returns `None`.
             let reason = find_blocker(self, body, rollout, action, direction)?;
-            // An overtaken action finishes as soon as it is claimed, whatever blocks it.
+            // A failover has already done the work of an *overtaken* action. It finishes as soon as it is claimed,
+            // whatever blocks it.
             if is_overtaken(self, &action.kind, direction) {
                 return None;
             }
@@ -135,6 +145,7 @@ pub(super) fn release(
     action: &Action,
 ) -> Result<AuditEvent, Rejection> {
     let claim = active_rollout(cluster, id, "release")?.actions[&action.id].clone();
+    // `apply_failure` takes the action's slots off the list of moving ranges, and leaves them with their owner.
     if claim.state == ActionState::Reverting {
         apply_failure(cluster, action, Direction::Reverse);
         set_progress(cluster, context, id, action.id, ActionState::Done, |_| ())?;

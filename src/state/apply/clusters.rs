@@ -3,6 +3,12 @@
 //! A cluster has two settings. Its *driver* says what kind of nodes it has and who moves their data: `redis`, `cache`,
 //! `manual` (the user's own service) or `none` (only a slot table). Its *policy* has the review rules, the limits of
 //! rollouts and the health checks. Not every policy suits every driver, so the two are always validated together.
+//!
+//! The capability `observes_nodes` is true only for the driver `redis`, `moves_data` for `redis` and `manual`,
+//! `external_movers` for `manual`, and `fences_owners` for `none`.
+//!
+//! A *revision* is the number that the API returns as an `ETag`. The revisions of a new cluster start above those of
+//! all deleted ones, so that an old `ETag` never matches.
 
 use std::sync::Arc;
 
@@ -147,6 +153,7 @@ pub(super) fn configure(
     })
 }
 
+/// Rejects a change of the driver that could lose data, or that the present nodes and plans do not allow.
 fn check_driver_change(cluster: &Cluster, new_driver: DriverKind) -> Result<(), Rejection> {
     ensure_no_plan(cluster, "the driver")?;
     let name = &cluster.name;

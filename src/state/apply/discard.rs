@@ -8,6 +8,11 @@
 //! - After an abort, the finished actions stay in effect, so the edits on which they rely stay too. The rest is undone.
 //!
 //! Nothing here can fail, so a rollout can always end.
+//!
+//! The capability `moves_data` is true only for the drivers `redis` and `manual`, and `external_movers` for `manual`.
+//!
+//! A node is *draining* while it is being taken out of service, and *lost* once it is declared dead. A new node has
+//! *joined* once an action has made it a member that clients see.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -43,7 +48,8 @@ fn remove_drained_nodes(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEvent> {
             staying.push(node);
         }
     }
-    // If no follow-up plan will remove such a node, the user must learn that the request is not fulfilled.
+    // With the `manual` driver, the user must learn that the request is not fulfilled, unless a follow-up plan will
+    // remove the node. The *verdict* tells them.
     if let Some(node) = staying.iter().find_map(|node| cluster.nodes.get(node))
         && cluster.driver.capabilities().external_movers
         && cluster.plans[id].follow_up().is_none()
@@ -63,6 +69,7 @@ fn discard_edits(cluster: &mut Cluster, aborted: bool) -> Vec<Edit> {
     let counts = cluster.table.shards().iter().zip(cluster.table.counts());
     let owners: BTreeSet<&ShardId> = counts.filter(|(_, count)| *count > 0).map(|(shard, _)| shard).collect();
     let unfinished = list_unfinished_replacements(cluster, &changes);
+    // From here on, `changes` has only the edits to undo.
     changes.retain(|change| unfinished.contains(change) || !has_taken_effect(cluster, change, &owners, aborted));
     // Undo in reverse order. Undoing a node's addition marks the node as draining, and must come last so that undoing
     // another change does not overwrite that state.
@@ -81,6 +88,7 @@ fn list_unfinished_replacements(cluster: &Cluster, changes: &[Edit]) -> Vec<Edit
     let mut unfinished = Vec::new();
     for change in changes {
         let Edit::AddNode { node, address, .. } = change else { continue };
+        // This finds the node that has given up the address, and is now stored under a placeholder.
         let Some(replaced) = cluster.find_replaced_at(address) else { continue };
         if cluster.has_joined(node) || cluster.is_primary(replaced) {
             continue;
@@ -99,8 +107,9 @@ fn find_state_change<'a>(changes: &'a [Edit], id: &NodeId) -> Option<&'a Edit> {
 /// an aborted rollout. `owners` holds the shards that own at least one slot.
 fn has_taken_effect(cluster: &Cluster, change: &Edit, owners: &BTreeSet<&ShardId>, aborted: bool) -> bool {
     match change {
-        // A node that has joined a shard with slots holds a copy of them. A rollback drops only a new cache replica.
         Edit::AddNode { node, shard, .. } => {
+            // A node that has joined a shard with slots holds a copy of them, and stays. The exception is a rollback in
+            // a cache, which drops a new replica.
             let is_cache_replica =
                 !cluster.driver.capabilities().moves_data && cluster.shards[shard].value.primary != *node;
             owners.contains(shard) && cluster.has_joined(node) && (aborted || !is_cache_replica)
@@ -116,12 +125,15 @@ fn has_taken_effect(cluster: &Cluster, change: &Edit, owners: &BTreeSet<&ShardId
                 NodeState::Lost => true,
             }
         }
+        // A rollback restores all node states. The settings of shards are restored after an abort too.
         Edit::SetState { .. } | Edit::SetShard { .. } => false,
         // The undo log does not record these, so they are always final.
         Edit::SetZone { .. } | Edit::SetAddress { .. } | Edit::RemoveNode { .. } => true,
     }
 }
 
+/// Restores what one edit has replaced. An added node is only taken out of service here. `remove_added_nodes` removes
+/// it afterwards if it can.
 fn undo(cluster: &mut Cluster, change: &Edit) {
     match change {
         Edit::AddNode { node, .. } if cluster.nodes[node].value.state == NodeState::Lost => {}
@@ -157,6 +169,7 @@ fn remove_added_nodes(cluster: &mut Cluster, changes: &[Edit]) {
     for id in replicas.into_iter().chain(primaries) {
         // If the rollback had to skip the node's join, the server is still a member of the Redis cluster, and stays.
         if !cluster.needs_plan_to_remove(id) {
+            // The removal is refused if slots or replicas depend on the node, which then stays as draining.
             _ = nodes::remove(cluster, id, None, &mut ChangeLog::default());
         }
     }

@@ -83,6 +83,8 @@ pub(super) fn apply_start(cluster: &mut Cluster, action: &Action, direction: Dir
 
 /// Applies the result of a successful action. A forward `SetReplicaOf` returns the node's previous shard, which must be
 /// passed as `came_from` to revert it. `Remove` can fail, so the caller applies it.
+///
+/// For an action without slots, `clear_moving` and `assign` do nothing.
 pub(super) fn apply_success(
     cluster: &mut Cluster,
     action: &Action,
@@ -94,11 +96,13 @@ pub(super) fn apply_success(
     assign(cluster, action.kind.ranges(), target);
     match &action.kind {
         ActionKind::Join { node, .. } => {
+            // Clients do not see the nodes in `unjoined`.
             if direction == Direction::Forward {
                 cluster.unjoined.remove(node);
             } else {
                 cluster.unjoined.insert(node.clone(), ());
                 if cluster.driver.capabilities().observes_nodes {
+                    // Remember the ID, so that the leader can report the Redis server if it comes back.
                     add_tombstone(cluster, node);
                 }
             }

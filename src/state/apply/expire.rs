@@ -41,6 +41,7 @@ impl State {
         Outcome { audit: vec![AuditEvent::TimeSetBack { by_ms }], ..Outcome::default() }
     }
 
+    /// Expires what is due at the state's time. The leader submits the command again for whatever this one leaves.
     pub(super) fn expire(&mut self, context: &Context<'_>) -> Outcome {
         let now = self.now;
         while let Some((at, key)) = self.idempotency.oldest()
@@ -65,6 +66,7 @@ impl State {
         expired.expect("the cluster and its rollout exist")
     }
 
+    /// Ends the plans of all clusters that have not started before their expiry time.
     fn expire_plans(&mut self, context: &Context<'_>) -> Outcome {
         let now = self.now;
         let mut outcome = Outcome::default();

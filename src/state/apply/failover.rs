@@ -10,6 +10,13 @@
 //!
 //! If the policy's `healing` is `automatic`, the same command can also approve and start the plan. A failover then
 //! takes a single log entry, so a leader change cannot leave it half done. Otherwise the plan waits for a person.
+//!
+//! The capability `external_movers` is true only for the driver `manual`, and `caches_values` for `cache`.
+//!
+//! A node's *health* is the result of its probes. Its *state* is a decision: active, draining (being taken out of
+//! service) or lost (declared dead). `health.ejected` marks a lost node that the leader should return to service when
+//! it recovers. With the `healing` mode `report`, the leader records health and does nothing else. A plan whose author
+//! `is_system` is one of the leader's own.
 
 use std::sync::Arc;
 
@@ -123,9 +130,11 @@ impl Cluster {
                 && !self.invalidates_health(&old.value, &new.value)
                 && let Some(health) = self.health.get_mut(id)
             {
-                // A node that is no longer lost needs no return to service.
+                // The node has changed, but its record still applies. If it is no longer lost, it needs no return to
+                // service.
                 health.ejected &= new.value.state == NodeState::Lost;
             } else {
+                // The node is new or removed, or its earlier probes say nothing about it any more.
                 self.health.remove(id);
             }
         }
@@ -157,13 +166,14 @@ pub(super) fn report_health(
         if !cluster.policy.health.is_enabled() || !is_current || old.is_some_and(|old| old.status == status) {
             continue;
         }
+        // A node that keeps failing must pass its probes for longer before it counts as healthy again.
         let mut outages = old.map_or(0, |old| count_recent_outages(old, context.now));
         if status == HealthStatus::Unhealthy {
             outages = outages.saturating_add(1);
         }
         let ejected = old.is_some_and(|old| old.ejected);
         let run_id = old.and_then(|old| old.run_id.clone());
-        // An inconclusive probe does not end the outage.
+        // A person's refusal to eject the node lasts until the node is healthy. An inconclusive probe does not end it.
         let is_declined = status != HealthStatus::Healthy && cluster.is_ejection_declined(&node);
         let since = context.now;
         let health = NodeHealth { status, since, error: error.clone(), outages, ejected, is_declined, run_id };
@@ -181,6 +191,7 @@ pub(super) fn report_health(
     Ok(outcome)
 }
 
+/// Returns the node's earlier outages, or 0 if it has been healthy for `STABLE_MS`.
 fn count_recent_outages(health: &NodeHealth, now: Instant) -> u8 {
     let is_stable = health.status == HealthStatus::Healthy && now.since_ms(health.since) >= STABLE_MS;
     if is_stable { 0 } else { health.outages }
@@ -208,6 +219,7 @@ pub(super) fn eject(
     // This is decided now, because the steps below change the states of the nodes.
     let later_returns = decide_later_returns(cluster, nodes);
 
+    // The new proposal replaces the leader's earlier one.
     let mut outcome = withdraw_failover(cluster, context)?;
     if !nodes.is_empty() {
         let changes: Vec<_> = nodes.iter().map(|node| Change::DrainNode { node: node.clone(), lost: true }).collect();
@@ -224,6 +236,8 @@ pub(super) fn eject(
     }
     for (id, returns) in &later_returns {
         if let (Some(node), Some(health)) = (cluster.nodes.get(id), cluster.health.get_mut(id)) {
+            // If the plan still awaits a reviewer, the node is not lost yet. `mark_ejected` then sets this when the
+            // plan starts.
             health.ejected = *returns && node.value.state == NodeState::Lost;
         }
     }
@@ -253,6 +267,8 @@ fn decide_later_returns(cluster: &Cluster, nodes: &[NodeId]) -> Vec<(NodeId, boo
 
 /// Proposes `plan`, which reactivates the recovered nodes of a failover and gives them slots again. With
 /// automatic failover, also starts the plan if the nodes cannot serve old values and no other shard receives slots.
+///
+/// `flushed` says that the leader has deleted all values on the nodes.
 pub(super) fn readmit(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -283,6 +299,7 @@ pub(super) fn readmit(
 
 /// Returns whether `plan` takes no risk, and does nothing but give `nodes` their work back.
 fn is_harmless_return(cluster: &Cluster, nodes: &[NodeId], plan: &Plan, flushed: bool) -> bool {
+    // If keys are stored without ownership numbers, clients would find the values from before the outage.
     let may_serve_old_values = cluster.can_revive_values() && !flushed;
     if may_serve_old_values || plan.checks.iter().any(|check| check.needs_ack) {
         return false;
@@ -329,10 +346,13 @@ fn approve(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<
 fn fail_over_at_once(cluster: &mut Cluster, context: &Context<'_>, plan: &Plan) -> Result<Outcome, Rejection> {
     let id = &plan.id;
     let mut outcome = approve(cluster, context, id)?;
+    // The plan is urgent and now approved, so this sets an active rollout aside.
     let turns = turns::take_turns(cluster, context)?;
     outcome.audit.extend(turns.audit);
     outcome.events.extend(turns.events);
     let record = cluster.record(id)?;
+    // Another rollout is still active, or has changed what the plan relies on. The leader starts or refreshes the plan
+    // later.
     if cluster.ensure_turn(record).is_err() || !cluster.stale_reasons(record).is_empty() {
         return Ok(outcome);
     }

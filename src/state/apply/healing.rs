@@ -11,6 +11,12 @@
 //!
 //! A *repair* is the remedy that ends all *drift*, which is any difference between the servers and the recorded
 //! topology.
+//!
+//! The capability `observes_nodes` is true only for the driver `redis`.
+//!
+//! A plan's *edits* are the changes that its start makes to nodes and shards. A *follow-up repair* is a plan that the
+//! leader proposes if a finished rollout has left drift. A principal for which `is_system` is true is the leader
+//! itself.
 
 use slotkeeper_core::domain::{
     ActionKind, Actor, Address, Check, FindingCode, HealingMode, HealthStatus, Instant, NodeId, NodeRepair, NodeState,
@@ -50,6 +56,7 @@ pub(super) fn report_problems(
                     is_declined: false,
                 });
             }
+            // The problem is unchanged, or the list is full.
             _ => {}
         }
     }
@@ -86,12 +93,14 @@ pub(super) fn schedule_leader_plan(record: &mut PlanRecord) {
     if let Principal::System { name } = &record.plan.author
         && record.plan.list_failures().is_empty()
     {
+        // The leader starts a plan in the name of `start_by`. A plan with a failed check could never start.
         record.start_by = Some(Actor::system(name.as_str()));
     }
 }
 
 /// Approves a new plan for Redis if no person has to see it. `cluster` does not have the changes of the plan.
 pub(super) fn approve_if_harmless(cluster: &Cluster, record: &mut PlanRecord, now: Instant) -> Option<AuditEvent> {
+    // `failover` approves the leader's plans for the other drivers.
     if record.state != PlanState::Proposed || !cluster.driver.capabilities().observes_nodes {
         return None;
     }
@@ -116,6 +125,7 @@ pub(super) fn approve_if_harmless(cluster: &Cluster, record: &mut PlanRecord, no
 /// Returns whether the plan takes a risk, or decides something that the leader cannot know.
 fn needs_person(cluster: &Cluster, record: &PlanRecord) -> bool {
     let plan = &record.plan;
+    // One of the plan's checks has named a risk that must be acknowledged, or has failed.
     if plan.required_acks().next().is_some() || !plan.list_failures().is_empty() {
         return true;
     }
@@ -136,6 +146,7 @@ fn needs_person(cluster: &Cluster, record: &PlanRecord) -> bool {
     false
 }
 
+/// Returns whether `edit` only replaces a dead node with the server that now runs at its address.
 fn is_harmless_edit(cluster: &Cluster, record: &PlanRecord, edit: &Edit) -> bool {
     match edit {
         // The new node takes the address of a member, and someone has approved that address earlier.
@@ -150,6 +161,7 @@ fn is_harmless_edit(cluster: &Cluster, record: &PlanRecord, edit: &Edit) -> bool
     }
 }
 
+/// Returns whether `action` can neither erase keys nor change which node is a primary.
 fn is_harmless_action(cluster: &Cluster, record: &PlanRecord, action: &ActionKind) -> bool {
     match action {
         ActionKind::Join { .. } | ActionKind::MoveSlots { .. } => true,
@@ -164,6 +176,8 @@ fn is_harmless_action(cluster: &Cluster, record: &PlanRecord, action: &ActionKin
 /// Returns whether the plan has found another server at the address of `node`. That shows that the node is gone, which
 /// its silence alone never does.
 fn is_replaced(record: &PlanRecord, node: &NodeId) -> bool {
+    // Two nodes cannot share an address, so the plan lists the old node under a placeholder, for which `is_former` is
+    // true.
     let mut members = record.plan.nodes.values().flatten();
     members.any(|member| member.id == *node && member.address.is_former())
 }
@@ -184,5 +198,7 @@ fn may_undo_other_tool(cluster: &Cluster, record: &PlanRecord, slot: Slot) -> bo
         return true;
     }
     let Some(expectation) = &record.derivation.expectation else { return true };
+    // `known_drift` is what the servers showed when the plan was made. A slot that is open or has the wrong owner may
+    // be one that another tool is moving.
     expectation.known_drift.iter().any(|(code, _)| FindingCode::affects_ownership(*code))
 }

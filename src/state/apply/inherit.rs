@@ -6,6 +6,11 @@
 //!
 //! In both cases the new plan keeps the *scheduled start*: the user's wish that the leader start it once it is
 //! approved. A refresh also keeps the approvals, if the reviewers would see nothing new in it.
+//!
+//! `start_by` names the principal in whose name the leader starts a plan. A plan's *edits* are its changes to nodes and
+//! shards, and its *acks* are the risks that its approvers have accepted.
+//!
+//! The capability `observes_nodes` is true only for the driver `redis`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,12 +28,14 @@ pub(super) fn inherit(new: &mut PlanRecord, old: &PlanRecord, now: Instant) -> O
     new.earlier.clone_from(&old.earlier);
     new.earlier.push(old.plan.id.clone());
     if new.earlier.len() > EARLIER_PLANS_MAX {
+        // Drop the oldest plan but the first.
         new.earlier.remove(1);
     }
 
     // Nothing that anyone has agreed to outlives the expiry of an open plan.
     let is_follow_up = !old.is_open();
     let is_refresh_in_time = old.is_open() && now < old.plan.expires_at;
+    // A plan with a failed check cannot start, so it records that failure instead of the scheduled start.
     let failures = new.plan.list_failures();
     if old.start_by.is_some() && (is_refresh_in_time || is_follow_up) {
         match failures.first() {
@@ -37,6 +44,7 @@ pub(super) fn inherit(new: &mut PlanRecord, old: &PlanRecord, now: Instant) -> O
         }
     }
     if is_refresh_in_time && is_covered_by(new, old) {
+        // Keep only the approvals that the review rules of the new plan accept.
         new.approvals = select_approvals(&new.plan, &old.approvals);
     }
     // The new plan expires with the old one. Repeated refreshes could otherwise keep an approval or a scheduled start
@@ -68,6 +76,8 @@ fn is_covered_by(new: &PlanRecord, reviewed: &PlanRecord) -> bool {
     let has_same_intent = new.list_removals().collect::<BTreeSet<_>>() == old.list_removals().collect()
         && new.intent.shutdown == old.intent.shutdown
         && new.intent.roll == old.intent.roll;
+    // `within` lowers each limit to that of `old`, so equality means that none was higher. The overlap is the time in
+    // which cache clients can still read from the previous owner, so a shorter one is looser.
     let is_as_strict = new.limits.within(&old.limits) == new.limits && new.limits.overlap_ms >= old.limits.overlap_ms;
     has_covered_actions && has_same_cluster && has_same_intent && is_as_strict && !new.has_risks_beyond(old)
 }
@@ -78,8 +88,11 @@ fn has_same_actions(new: &Plan, old: &Plan) -> bool {
         && list_node_actions(new) == list_node_actions(old)
 }
 
-/// Returns whether `new` only shares out the slots of shards that `old` gives up, among shards that `old` keeps in
-/// service. Who gets which slot can change until the running rollout has stopped, so a reviewer cannot know that.
+/// Returns whether `new` only shares out the slots of dead shards that `old` gives up too, among shards that `old`
+/// keeps in service.
+///
+/// An urgent plan is reviewed while another rollout may still be moving slots. Which shard gets which slot can change
+/// until that rollout has stopped. If that voided the approval, the outage would last for another review.
 fn ends_same_outage(new: &Plan, old: &Plan) -> bool {
     let given_up: BTreeSet<_> = list_assignment_routes(old).map(|(from, _)| from).collect();
     let is_kept = |id: &ShardId| old.body.shards.iter().any(|shard| shard.id == *id && shard.after > 0);

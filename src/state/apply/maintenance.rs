@@ -10,6 +10,12 @@
 //!
 //! The controller checks the live nodes. This module decides between concurrent requests with one rule: the primary of
 //! every shard that a request affects is outside all maintenance, or the request's plan promotes such a node.
+//!
+//! The capability `caches_values` is true only for the driver `cache`.
+//!
+//! A maintenance has a *target*, such as one node, which selects its nodes. Its `former_primaries` are the nodes that
+//! served slots when they were reserved. Each shard must keep a primary that is not reserved, because a reserved node
+//! may be down.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -88,6 +94,7 @@ impl Cluster {
         let covered = self.nodes.values().map(|node| &node.value).filter(|node| target.covers(node));
         let mut nodes: BTreeSet<NodeId> =
             covered.map(|node| node.id.clone()).filter(|id| self.has_joined(id)).collect();
+        // A repeated request keeps the nodes that it has reserved earlier, even if the target no longer covers them.
         nodes.extend(existing.iter().flat_map(|existing| &existing.nodes).cloned());
         if nodes.is_empty() { Err(Rejection::not_found(target.kind(), &target.name())) } else { Ok(nodes) }
     }
@@ -106,6 +113,7 @@ impl Cluster {
     /// Describes a node that `action` needs, but that is in maintenance and may therefore be down.
     fn find_needed_reserved_node(&self, action: &ActionKind) -> Option<String> {
         let primary_of = |shard: &ShardId| Some(&self.shards.get(shard)?.value.primary);
+        // `needed` has up to two nodes that must be running, and `task` completes the message.
         let (needed, task) = match action {
             // Without this promotion, the slots of a dead cache server would have no server at all.
             ActionKind::Promote { from, .. } if self.is_lost(from) && self.driver.capabilities().caches_values => {
@@ -137,6 +145,7 @@ impl Cluster {
             if stays_in_shard || copy.state == NodeState::Lost || self.is_reserved(node) {
                 continue;
             }
+            // A reserved node that the plan removes too needs no protection.
             for other in shard.nodes() {
                 if self.is_reserved(other) && body.removed_nodes().all(|removed| removed != other) {
                     let reserved = &self.nodes[other].value;
@@ -155,6 +164,7 @@ impl Cluster {
             return;
         }
         for new in record.derivation.changes.iter().flat_map(Change::new_nodes) {
+            // This finds the node that had the address before, and is now stored under a placeholder.
             let Some(old) = self.find_replaced_at(&Address::from(new)).cloned() else { continue };
             for maintenance in &mut self.maintenance {
                 for nodes in [&mut maintenance.nodes, &mut maintenance.former_primaries] {
@@ -168,6 +178,8 @@ impl Cluster {
 
     /// Drops removed nodes from each maintenance. Ends a maintenance that has no node left, that has restored its
     /// primaries, or whose plan has ended without success before it was granted.
+    ///
+    /// This runs after every command that changes the cluster.
     pub(super) fn prune_maintenance(&mut self) -> Vec<AuditEvent> {
         self.reserve_rejoining_nodes();
         let mut events = Vec::new();
@@ -177,6 +189,7 @@ impl Cluster {
             let plan = maintenance.plan.as_ref().and_then(|id| self.plans.get(id)).map(|record| record.state);
             let final_plan_state = plan.filter(|state| state.is_final());
             let is_over = match (maintenance.state, final_plan_state) {
+                // After a successful switchover, the maintenance stays, and the caller's next request is granted.
                 (MaintenanceState::Requested, Some(state)) => state != PlanState::Succeeded,
                 (MaintenanceState::Restoring, Some(_)) => true,
                 _ => false,
@@ -234,13 +247,15 @@ fn begin(
     if duration_ms.is_some_and(|duration_ms| !(1..=DURATION_MAX_MS).contains(&duration_ms)) {
         return Err(Rejection::invalid("duration", &"must be between 1ms and 365d"));
     }
-    // That check is void if a node or a shard has changed since. Slots may have moved, because `check_primaries` below
-    // sees their present owners.
+    // The controller's check of the live nodes is void if a node or a shard has changed since `base`. `members_epoch`
+    // is the last epoch with such a change. Later epochs have only moved slots, which is harmless, because
+    // `check_primaries` below sees their present owners.
     if base.generation != cluster.generation || !(cluster.members_epoch..=cluster.epoch).contains(&base.epoch) {
         let changes = vec!["the topology changed while the nodes were checked".to_owned()];
         return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes });
     }
     let nodes = cluster.select_maintenance_nodes(key)?;
+    // This request replaces the plan of an earlier one, if that has not started.
     let mut outcome = withdraw_plan(cluster, context, key)?;
     let before = cluster.maintenance_of(key).cloned();
     let mut maintenance = before.clone().unwrap_or_else(|| Maintenance {
@@ -404,7 +419,9 @@ fn run_plan(
     changes: Vec<Change>,
 ) -> Result<Outcome, Rejection> {
     let mut outcome = propose::propose_own(cluster, context, changes, plan)?;
+    // A *roll* restarts all nodes in turn. The approval of its first plan also covers the later ones.
     outcome.audit.extend(roll::approve_if_covered(cluster, plan, context.now)?);
+    // If the plan cannot start here, the caller's next request submits `MaintenanceStep::Start`.
     let record = &cluster.plans[&plan.id];
     if record.state == PlanState::Approved && !cluster.has_rollout() {
         outcome.append(rollout::start(cluster, context, &plan.id)?);

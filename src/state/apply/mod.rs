@@ -236,6 +236,7 @@ impl State {
 
         // The end of a maintenance can let a waiting rollout continue, so it is settled before the turns.
         outcome.audit.extend(after.prune_maintenance());
+        // Only one rollout may act at a time. This interrupts it for urgent work, or lets an interrupted one continue.
         let turns = turns::take_turns(&mut after, context)?;
         if !turns.audit.is_empty() {
             outcome.audit.extend(turns.audit);
@@ -259,6 +260,7 @@ impl State {
         outcome.receipt.version = Some(after.version());
 
         invariants::assert_cluster_after(before, &after);
+        // Queue the state changes of plans and rollouts for the log and the webhook.
         self.transitions.record(before, &after, context.now, &context.by.principal);
         *before = Arc::new(after);
         Ok(outcome)
@@ -271,6 +273,7 @@ impl State {
         if !is_permitted(by, by.role, op) {
             return Err(forbidden(op.name().to_owned()));
         }
+        // An actor without a token, such as the controller itself, has nothing that could have been revoked.
         let Some(id) = &by.token else { return Ok(by.role) };
         // A review can last longer than the session of the person who has scheduled the start.
         if self.is_scheduled_start(by, op) {

@@ -6,6 +6,9 @@
 //! its shard.
 //!
 //! A new node can be *unjoined*: it is recorded, but clients do not see it until a `Join` action of a plan has run.
+//!
+//! The capability `moves_data` is true only for the drivers `redis` and `manual`, `external_movers` for `manual`, and
+//! `changes_membership` for `redis`.
 
 use slotkeeper_core::domain::{
     Address, Host, Node, NodeId, NodeState, Rejection, SLOT_COUNT, Shard, ShardId, ShardState, SlotSet, SlotTable,
@@ -22,7 +25,8 @@ pub(super) fn add(cluster: &mut Cluster, node: &Node, place: &Place, log: &mut C
         return Err(Rejection::Exists { what: "node".to_owned(), id: node.id.to_string() });
     }
     check_address(cluster, &node.id, &node.host, node.port)?;
-    // The replacement for a dead replica of a draining shard is the only node that may be added as draining.
+    // A new node must be active, with one exception. If a replica of a draining shard dies, a repair adds a draining
+    // node at its address, so that the shard's remaining slots keep all their copies.
     let continues_drain = cluster.continues_drain(node);
     if node.state != NodeState::Active && !continues_drain {
         return Err(Rejection::invalid("node.state", &"a new node must be active"));
@@ -131,9 +135,9 @@ pub(super) fn drain(cluster: &mut Cluster, id: &NodeId, lost: bool, log: &mut Ch
 
 /// Returns a draining or lost node to service.
 pub(super) fn undrain(cluster: &mut Cluster, id: &NodeId, log: &mut ChangeLog) -> Result<(), Rejection> {
-    // A cache replica that a failover has marked as lost has missed writes. If clients store keys without a version
-    // number, its outdated values could be read again. Only plans carry the `stale-cache` warning about that, and
-    // undraining a replica creates no plan.
+    // A cache replica that a failover has marked as lost (`ejected`) has missed writes. If clients store plain keys,
+    // without an ownership number, they could read its outdated values again. A plan would warn of that with
+    // `stale-cache`, but the return of a replica needs no plan while its primary is alive. It is therefore refused.
     if cluster.can_revive_values()
         && cluster.health.get(id).is_some_and(|health| health.ejected)
         && let Some(shard) = cluster.shard_of(id).map(|shard| &shard.value)
@@ -196,6 +200,7 @@ fn find_removal_obstacle(cluster: &Cluster, id: &NodeId, shard: &Shard) -> Optio
         if shard.state == ShardState::Active && !has_active_node(cluster, shard) {
             return Some(format!("it is the last active node of shard {name}"));
         }
+        // The replica may have the last copy of the shard's keys.
         if slots > 0 && cluster.has_joined(id) && !shard.nodes().any(|node| cluster.may_hold_data(node)) {
             return Some(format!(
                 "every other node of shard {name}, which owns {owned}, is lost; propose a plan that promotes it first"
@@ -282,6 +287,7 @@ pub(super) fn drain_shard(cluster: &mut Cluster, id: &ShardId, log: &mut ChangeL
             set_state(cluster, node, NodeState::Draining)?;
         }
     }
+    // Any node identifies the shard, and a shard always has a primary.
     sync_shard_state(cluster, &nodes[0]);
     log.audit.push(shard_state_event(cluster, id));
     set_subject(log, None, Some(id), cluster.shards[id].revision);
@@ -361,6 +367,7 @@ fn shard_of<'a>(cluster: &'a Cluster, id: &ShardId) -> Result<&'a Versioned<Shar
     cluster.shards.get(id).map(AsRef::as_ref).ok_or_else(|| Rejection::not_found("shard", id))
 }
 
+/// Sets the state of a node, and returns its revision. The caller must then call `sync_shard_state`.
 fn set_state(cluster: &mut Cluster, id: &NodeId, state: NodeState) -> Result<u64, Rejection> {
     let value = Node { state, ..node_of(cluster, id)?.value.clone() };
     Ok(cluster.nodes.set(value))

@@ -4,6 +4,9 @@
 //! The leader polls the nodes and submits these commands, so that the published topology follows the servers. An
 //! observation can be outdated by the time it is applied. Each handler therefore checks that the state is still the one
 //! that the leader saw, and rejects the whole command if it is not.
+//!
+//! A node is *lost* if it was declared dead, and *drained* if it is lost or is being taken out of service. Clients
+//! connect to a node's *announced* address, if that differs from the one that the controller uses.
 
 use std::collections::BTreeSet;
 
@@ -126,6 +129,7 @@ pub(super) fn record_addresses(
     Ok(Outcome { subject, audit, events: retry.events, ..Outcome::default() })
 }
 
+/// Rejects the command unless the cluster is a Redis Cluster, the only kind whose nodes the leader polls.
 fn check_observable(cluster: &Cluster) -> Result<(), Rejection> {
     if cluster.driver.capabilities().observes_nodes {
         return Ok(());
@@ -143,6 +147,8 @@ fn clear_lost(cluster: &mut Cluster, id: &NodeId) {
     // The node is alive. Remove its previous state from the undo log if that state is `Lost` or equals the current one,
     // so that discarding a plan cannot mark the node as lost again.
     let current = cluster.nodes[id].value.state;
+    // The *undo log* has the state that a rollback of the running plan would give the node. Drop that entry if it is
+    // `Lost`, because the node is alive. Also drop it if it equals the present state, because the log has only changes.
     if cluster.undo.states.get(id).is_some_and(|from| [current, NodeState::Lost].contains(from)) {
         cluster.undo.states.remove(id);
     }

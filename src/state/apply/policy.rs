@@ -22,6 +22,7 @@ impl Cluster {
 /// Checks that `plan` is at least as strict as the cluster's policy. Returns `true` if it needs no approval.
 pub(super) fn check_policy(cluster: &Cluster, plan: &Plan) -> Result<bool, Rejection> {
     let policy = &cluster.policy;
+    // Some plans gain nothing from small actions, such as the first assignment of slots in a new Redis cluster.
     let slots_per_move = if plan.body.allows_large_actions(cluster.driver) {
         Limits::SLOTS_PER_MOVE_MAX
     } else {

@@ -10,6 +10,12 @@
 //! 2. It checks the plan against the cluster's policy, and decides whether a person must approve it.
 //! 3. It closes the previous plan, from which the new one can inherit approvals.
 //! 4. It stores the plan beside the other *open* ones, which are those that have not started or ended.
+//!
+//! The capability `observes_nodes` is true only for the driver `redis`.
+//!
+//! An *urgent* plan, such as a failover, interrupts a running rollout (the execution of another plan). Any other plan
+//! waits for its end. The previous plan is `Refreshed` if the same request is planned again, `Amended` if its author
+//! replaces it with another request, and `Finished` if it has succeeded and the new plan is its follow-up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -39,6 +45,8 @@ pub(super) fn propose(
     plan: &Arc<Plan>,
 ) -> Result<Outcome, Rejection> {
     change::authorize_addresses(cluster, context, &derivation.changes)?;
+    // `before` is the cluster that the plan will find: as it is now, or as the unfinished rollouts will leave it.
+    // `planned` also has the plan's changes.
     let before = cluster.basis(derivation.follows_rollout);
     let mut planned = before.clone();
     let log = apply_changes(&mut planned, &derivation.changes)?;
@@ -47,7 +55,8 @@ pub(super) fn propose(
     if !record.is_urgent && !derivation.follows_rollout {
         cluster.ensure_no_rollout()?;
     }
-    // The running rollout keeps moving slots, so the slot owners of an urgent plan are checked only at its start.
+    // The running rollout keeps moving slots, so the slot owners of an urgent plan are checked only at its start. Until
+    // then, the copy gets the owners that the plan expects.
     if cluster.ignores_slot_owners(&record) {
         planned.restore_assigned_slots(plan);
     }
@@ -70,6 +79,7 @@ pub(super) fn propose(
     if let Some(predecessor) = cluster.find_predecessor(derivation.previous.as_ref()) {
         outcome.audit.extend(inherit(&mut record, predecessor, context.now));
     }
+    // The leader's own plans start on approval, and the policy may let it approve the harmless ones itself.
     healing::schedule_leader_plan(&mut record);
     outcome.audit.extend(healing::approve_if_harmless(cluster, &mut record, context.now));
 
@@ -109,6 +119,7 @@ fn check_plan(cluster: &Cluster, context: &Context<'_>, plan: &Plan) -> Result<(
         return Err(Rejection::invalid("plan.base", &reason));
     }
     check_actions(plan)?;
+    // The plan's *base* is the cluster for which it was computed. This lists what has changed since then.
     let changes = cluster.base_changes(plan);
     if !changes.is_empty() {
         return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes });
@@ -171,6 +182,7 @@ fn close_previous(cluster: &mut Cluster, new: &PlanRecord) -> Result<Option<Plan
     let old = cluster.record(id)?;
     match previous {
         Previous::Refreshed(_) if old.state == PlanState::Aborted => return Ok(None),
+        // The leader has not yet judged whether the old plan has fulfilled the request. The new plan is that judgement.
         Previous::Finished(_) if old.awaits_verdict() => {
             cluster.record_mut(id)?.verdict = Some(Verdict::Continued(new.plan.id.clone()));
         }
@@ -206,6 +218,7 @@ fn check_actions(plan: &Plan) -> Result<(), Rejection> {
             ActionKind::RepairSlot { slot, .. } => format!("repair {slot}"),
             ActionKind::RepairNode { node, repair } => format!("{} {node}", repair.as_str()),
             kind if kind.slots() == 0 => return Err(invalid_actions(&format!("{} moves no slot", action.id))),
+            // Moves and assignments need no key, because their slots were checked above.
             _ => continue,
         };
         if !seen_keys.insert(key) {
@@ -229,6 +242,7 @@ fn check_action_slots(plan: &Plan, action: &Action, seen_slots: &mut SlotSet) ->
     }
     let ranges = action.kind.ranges();
     let is_sorted = ranges.is_sorted_by(|a, b| a.last() < b.first());
+    // `insert` adds the slot, and returns `false` if it was there already.
     let has_only_new_slots = ranges.iter().flat_map(|range| range.slots()).all(|slot| seen_slots.insert(slot));
     if !is_sorted || !has_only_new_slots {
         return Err(invalid_actions(&format!("{id} repeats a slot or has unsorted ranges")));

@@ -12,7 +12,13 @@
 //!   plan.
 //! - [`predict_end`] gives the cluster on which a plan that waits behind the rollout will start.
 //!
-//! The *undo log* has the node states and shard settings that a rollback of the plan would restore.
+//! The start of a plan applies its *edits*, such as adding or draining a node. The *undo log* has the node states and
+//! shard settings from before that, which a rollback of the plan would restore.
+//!
+//! A node is *lost* if it was declared dead, and *drained* if it is lost or is being taken out of service. An action is
+//! *in flight* while it is being executed or undone. It is *revertible* if it is not in flight or obsolete, and has
+//! left a change that a rollback must undo. `record.plan.nodes` lists the members that each shard had when the plan was
+//! made.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,9 +36,13 @@ use crate::state::{AuditEvent, Cluster, Edit, FollowUp, PlanRecord};
 
 /// Brings the active rollout in line with the present cluster.
 ///
+/// Two kinds of action become obsolete: those that have yet to run and no longer can, and those that have run and can
+/// no longer be undone. Returns the audit events of a warning if there are any.
+///
 /// # Errors
 /// Fails if an action in flight has become impossible.
 pub(super) fn adapt(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Vec<AuditEvent>, Rejection> {
+    // `record` and `before` keep the rollout as it is now. The changes below go to a copy of the record in `cluster`.
     let record = Arc::clone(&cluster.plans[id]);
     let before = record.rollout.as_ref().expect("the active plan has a rollout");
     prune_undo_log(cluster, &record);
@@ -44,6 +54,8 @@ pub(super) fn adapt(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
     if obsolete.is_empty() {
         return Ok(Vec::new());
     }
+    // An action that is running on the servers cannot be skipped. This can only happen after a change without a plan,
+    // because an interrupted rollout has nothing in flight. The error rejects that change.
     if before.in_flight().any(|action| obsolete.contains(&action)) {
         return Err(cluster.refuse_during(&record));
     }
@@ -52,12 +64,16 @@ pub(super) fn adapt(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
         actions::set_progress(cluster, context, id, *action, ActionState::Done, |progress| progress.error = None)?;
         let rollout = active_rollout_mut(cluster, id)?;
         rollout.obsolete.insert(*action, ());
+        // A *claim* lists the slots that the target of an unfinished move is taking over. The leader would keep
+        // checking it for lost keys.
         rollout.evidence.claims.remove(action);
     }
+    // An action that was already done has only lost its rollback.
     let skips_work = obsolete.iter().any(|action| before.state_of(*action) != Some(ActionState::Done));
     // A user's request is planned again after the rollout, to do the skipped work. The leader and a maintenance find
     // out by themselves what their plans have left undone.
     if skips_work && !record.plan.author.is_system() && !cluster.is_for_maintenance(id) {
+        // The *expectation* says what the leader does after the rollout. A follow-up that it already has is kept.
         let derivation = Arc::make_mut(&mut cluster.record_mut(id)?.derivation);
         derivation.expectation.get_or_insert_default().follow_up.get_or_insert(FollowUp::Remainder);
     }
@@ -66,7 +82,8 @@ pub(super) fn adapt(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
     Ok(rollout::warn(cluster, id, &Cause::new(CauseCode::ActionsObsolete, message))?.audit)
 }
 
-/// Ends the active rollout of a copy of the cluster in the way in which it is heading.
+/// Ends the active rollout of a copy of the cluster in the way in which it is heading. An abort leaves the actions as
+/// they are, a rollback undoes them, and any other rollout runs the remaining ones.
 pub(super) fn predict_end(copy: &mut Cluster, id: &PlanId) {
     let record = Arc::clone(&copy.plans[id]);
     let rollout = record.rollout.as_ref().expect("the active plan has a rollout");
@@ -74,6 +91,7 @@ pub(super) fn predict_end(copy: &mut Cluster, id: &PlanId) {
     let state = if rollout.state == RolloutState::Aborting {
         PlanState::Aborted
     } else if rollout.is_ending() {
+        // An abort was handled above, so this is a rollback, possibly one that a loss of data has blocked.
         revert_actions(copy, &record);
         PlanState::RolledBack
     } else {
@@ -82,10 +100,14 @@ pub(super) fn predict_end(copy: &mut Cluster, id: &PlanId) {
     };
     copy.record_mut(id).expect("the plan exists").state = state;
     copy.active = None;
+    // This keeps or undoes the plan's edits, according to the state that was just set.
     close_undo_log(copy, id);
 }
 
 /// Drops the entries of the undo log that urgent work has overwritten, so that a rollback does not undo that work.
+///
+/// For example, the plan drains an active node, and an urgent plan then marks that node as lost. A rollback must not
+/// make it active again.
 fn prune_undo_log(cluster: &mut Cluster, record: &PlanRecord) {
     // The nodes that still have the state which the plan has given them.
     let mut unchanged = BTreeSet::new();
@@ -94,7 +116,8 @@ fn prune_undo_log(cluster: &mut Cluster, record: &PlanRecord) {
         if cluster.nodes.get(node).is_some_and(|node| node.value.state == *to) {
             unchanged.insert(node.clone());
         } else if let Some(successor) = find_draining_successor(cluster, record, node) {
-            // If the drain is called off, the successor must return to service with the rest of its shard.
+            // The plan was draining a node that died, and a repair has put a new, draining node in its place. If a
+            // rollback calls the drain off, that successor must return to service with the rest of its shard.
             cluster.undo.states.insert(successor.clone(), *from);
             unchanged.insert(successor);
         }
@@ -105,7 +128,8 @@ fn prune_undo_log(cluster: &mut Cluster, record: &PlanRecord) {
     undo.settings.retain(|shard, _| shards.contains_key(shard));
 }
 
-/// Returns the node that a repair has put in the place of `node`, which the plan of `record` drains.
+/// Returns the node that a repair has put in the place of `node`, which the plan of `record` drains. The successor has
+/// the same address, and another ID.
 fn find_draining_successor(cluster: &Cluster, record: &PlanRecord, node: &NodeId) -> Option<NodeId> {
     let planned = record.plan.nodes.values().flatten().find(|member| member.id == *node)?;
     let successor = &cluster.nodes[cluster.find_at(&planned.address)?].value;
@@ -116,6 +140,7 @@ fn find_draining_successor(cluster: &Cluster, record: &PlanRecord, node: &NodeId
 /// work has taken out of a shard which is still in service, so that their absence does not fail the request.
 fn forget_replaced_nodes(cluster: &mut Cluster, id: &PlanId) -> Result<(), Rejection> {
     let record = &cluster.plans[id];
+    // Without an expectation, the leader verifies nothing.
     let Some(expectation) = &record.derivation.expectation else { return Ok(()) };
     let mut kept = expectation.nodes.clone();
     for (shard, members) in &record.plan.nodes {
@@ -132,7 +157,8 @@ fn forget_replaced_nodes(cluster: &mut Cluster, id: &PlanId) -> Result<(), Rejec
     Ok(())
 }
 
-/// Applies the actions that are not done to a copy of the cluster. Returns those that are impossible.
+/// Applies the actions that are not done to a copy of the cluster. Returns those that are impossible. The actions are
+/// applied in plan order, so that each sees the effects of the earlier ones. Removals come last.
 fn run_remaining_actions(copy: &mut Cluster, record: &PlanRecord) -> BTreeSet<ActionId> {
     let rollout = record.rollout.as_ref().expect("the active plan has a rollout");
     let mut impossible = BTreeSet::new();
@@ -154,6 +180,7 @@ fn run_remaining_actions(copy: &mut Cluster, record: &PlanRecord) -> BTreeSet<Ac
     for (action, node) in removals {
         let before = copy.clone();
         if can_leave(copy, node) && nodes::remove(copy, node, None, &mut ChangeLog::default()).is_ok() {
+            // This drops the removed node from the undo log, which may only name nodes that exist.
             copy.record_undo(&before);
         } else {
             impossible.insert(action);
@@ -168,27 +195,32 @@ fn revert_actions(copy: &mut Cluster, record: &PlanRecord) {
     let irreversible = list_irreversible(copy, record);
     for action in record.plan.body.actions.iter().rev() {
         let is_in_flight = rollout.state_of(action.id).is_some_and(ActionState::is_in_flight);
-        // A move in flight may already have changed the owner of its slots.
+        // A move in flight may already have changed the owner of its slots, as in a cache, so it is undone too. For any
+        // other action, only a finished one is undone.
         let is_in_effect = match action.kind {
             ActionKind::MoveSlots { .. } => rollout.is_revertible(action.id) || is_in_flight,
             _ => rollout.is_revertible(action.id),
         };
         if is_in_effect && !irreversible.contains(&action.id) && can_revert(copy, record, action) {
+            // `came_from` is the shard to which a replica returns, if the action has moved one.
             apply_success(copy, action, Direction::Reverse, rollout.actions[&action.id].came_from.as_ref());
         }
     }
 }
 
-/// Returns the actions whose effect is gone or cannot be undone.
+/// Returns the begun actions that a rollback must leave out. Either urgent work has given their slots to another shard,
+/// or it has changed a node or a shard that their revert needs.
 fn list_irreversible(cluster: &Cluster, record: &PlanRecord) -> BTreeSet<ActionId> {
     let rollout = record.rollout.as_ref().expect("the active plan has a rollout");
-    // A rollout that has removed a node cannot be rolled back anyway. Its moves are not checked for that, because its
-    // own removal of their source would make them all seem irreversible.
+    // Suppose that the plan has emptied a shard and removed its node. `can_revert` would then fail for each move from
+    // that shard, although no urgent work is to blame. Such a rollout cannot be rolled back anyway, so only the owners
+    // of its slots are checked.
     let mut actions = record.plan.body.actions.iter();
     let has_removed =
         actions.any(|action| matches!(action.kind, ActionKind::Remove { .. }) && rollout.is_revertible(action.id));
     let mut irreversible = BTreeSet::new();
     for action in &record.plan.body.actions {
+        // An action without a state has not begun.
         if rollout.state_of(action.id).is_none() || rollout.is_obsolete(action.id) {
             continue;
         }
@@ -211,6 +243,7 @@ fn can_run(cluster: &Cluster, rollout: &Rollout, action: &Action) -> bool {
             is_in_service(cluster, to) && has_expected_owners(cluster, rollout, action)
         }
         ActionKind::Join { node, replica_of } => {
+            // `replica_of` is `None` if the node joins as the primary of a new shard.
             let has_primary = replica_of.as_ref().is_none_or(|shard| is_in_service(cluster, shard));
             cluster.unjoined.contains_key(node) && !cluster.is_lost(node) && has_primary
         }
@@ -219,6 +252,7 @@ fn can_run(cluster: &Cluster, rollout: &Rollout, action: &Action) -> bool {
             can_follow(cluster, node, shard) && cluster.shards.containing(node) != Some(shard)
         }
         ActionKind::RepairSlot { slot, owner } => {
+            // A repair may assign a slot without an owner, but must not take one from another shard.
             is_in_service(cluster, owner) && cluster.table.owner(*slot).is_none_or(|present| present == owner)
         }
         // The servers may forget only a node that is not in the topology.
@@ -232,11 +266,14 @@ fn can_run(cluster: &Cluster, rollout: &Rollout, action: &Action) -> bool {
 fn can_revert(cluster: &Cluster, record: &PlanRecord, action: &Action) -> bool {
     let rollout = record.rollout.as_ref().expect("the active plan has a rollout");
     match &action.kind {
+        // The way back needs the same two shards. `can_run` expects the moved slots on the target.
         ActionKind::MoveSlots { .. } => can_run(cluster, rollout, action),
         ActionKind::AssignSlots { from, .. } => {
+            // The slots return to `from`, or become unassigned if there is none.
             from.as_ref().is_none_or(|from| cluster.shards.contains_key(from)) && can_run(cluster, rollout, action)
         }
         ActionKind::Join { node, .. } => {
+            // Undoing a join makes the node leave again, so it must still exist and be alive.
             let Some(shard) = cluster.shard_of(node).map(|shard| &shard.value) else { return false };
             if cluster.is_lost(node) {
                 return false;
@@ -279,6 +316,7 @@ fn has_expected_owners(cluster: &Cluster, rollout: &Rollout, action: &Action) ->
     })
 }
 
+/// Returns whether `from` is still the primary of the shard, and `to` is a live replica of it.
 fn can_promote(cluster: &Cluster, shard: &ShardId, from: &NodeId, to: &NodeId) -> bool {
     let Some(shard) = cluster.shards.get(shard).map(|shard| &shard.value) else { return false };
     shard.primary == *from && shard.replicas.contains(to) && !cluster.is_lost(to)

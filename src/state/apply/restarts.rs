@@ -8,6 +8,10 @@
 //!
 //! memcached does not replicate, so clients write to every node of the shard. A change of roles thus needs no command
 //! to a server, and loses nothing.
+//!
+//! An *ownership number* is a prefix that clients put on each key. A replica gets a new one when it may have missed
+//! writes, which hides its old values. A node is *drained* if it is dead or being taken out of service, and *reserved*
+//! if it is in a maintenance.
 
 use slotkeeper_core::domain::{Address, HealthStatus, NodeId, NodeState, Shard};
 
@@ -60,6 +64,7 @@ pub(super) fn report_run_ids(cluster: &mut Cluster, context: &Context<'_>, run_i
     let mut restarted = Vec::new();
     for (address, run_id) in run_ids {
         let Some(node) = cluster.find_at(address).cloned() else { continue };
+        // A node gets its health record with its first reported status. Until then, its run ID is not stored.
         let Some(health) = cluster.health.get_mut(&node) else { continue };
         match health.run_id.replace(run_id.clone()) {
             None => audit.push(AuditEvent::RunIdRecorded { node }),
@@ -92,8 +97,9 @@ fn find_successor<'a>(cluster: &Cluster, shard: &'a Shard) -> Option<&'a NodeId>
     if let Some(full) = cluster.find_full_replica(shard) {
         return Some(full);
     }
-    // Any replica to which clients write has more values than the primary. One whose fill has ended is preferred, and
-    // then the one with the lowest ownership number, whose fill began first.
+    // Any replica to which clients write has more values than the primary. Only such a replica has a fill state.
+    // `find_fill` returns `None`, which sorts first, if its fill has ended. Otherwise it returns the ownership number,
+    // and the lowest one belongs to the fill that began first.
     let is_written = |id: &&NodeId| cluster.fill_state(id).is_some() && !cluster.is_reserved(id);
     shard.replicas.iter().filter(is_written).min_by_key(|id| cluster.find_fill(id))
 }

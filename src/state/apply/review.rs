@@ -4,6 +4,10 @@
 //! An approval names the *digest* (the hash) of the plan, so that what runs is what the reviewer saw. It also lists
 //! *acks*, the acknowledgements of the risks that the plan's checks have named. The plan is approved once it has the
 //! required number of approvals.
+//!
+//! A plan is *open* while it is proposed or approved. If `start_by` names a principal, the leader starts the plan in
+//! that name once it is approved, and it is then *queued*. A *follow-up* is a later plan that does what this one has
+//! left undone.
 
 use std::collections::BTreeSet;
 
@@ -42,6 +46,7 @@ pub(super) fn approve(
     }
     let plan = &record.plan;
     check_approver(record, &context.by.principal)?;
+    // A plan that has expired, has become stale or has a failed check could never start.
     check_startable(cluster, record, context.now, "approve")?;
     // A second approver need not repeat the acks of the first.
     let mut all_acks = record.acks.clone();
@@ -94,7 +99,8 @@ pub(super) fn check_acks(plan: &Plan, acks: &BTreeSet<Ack>) -> Result<(), Reject
     }
 }
 
-/// Returns whether an approver of `plan` may give `ack`.
+/// Returns whether an approver of `plan` may give `ack`. `hidden-keys` belongs to no check, and is always allowed. It
+/// lets the rollout return a half-moved slot, although clients miss its moved keys until they are back.
 pub(super) fn applies_to(ack: &Ack, plan: &Plan) -> bool {
     *ack == Ack::HiddenKeys || matches!(ack, Ack::Check(name) if plan.has_check(*name))
 }
@@ -108,6 +114,7 @@ pub(super) fn conclude(
     shortfalls: &[Shortfall],
 ) -> Result<Outcome, Rejection> {
     let mut audit = Vec::new();
+    // A plan awaits its verdict after its rollout has succeeded. Any other must be open, or `end` rejects the command.
     if !cluster.record(id)?.awaits_verdict() {
         let context = Context { reason: Some("the plan is no longer needed"), ..*context };
         end(cluster, &context, id, Decision::Withdrawn)?;
@@ -136,6 +143,7 @@ pub(super) fn end(
     record.state = record.state.after(verb).ok_or_else(|| invalid_plan_state(id, record.state, name))?;
     let reason = context.reason.map(str::to_owned);
     record.ended = Some(PlanClosure { by: context.by.principal.clone(), at: context.now, reason });
+    // If a person has closed a plan of the leader, the leader must not propose it again.
     healing::note_refusal(cluster, context, id);
     Ok(plan_outcome(cluster, id, vec![event]))
 }

@@ -9,6 +9,11 @@
 //!
 //! With the `manual` driver, external programs called *movers* execute the actions in an order of their own choice, so
 //! that driver has a few more rules.
+//!
+//! The capability `observes_nodes` is true only for the driver `redis`, and `external_movers` for `manual`.
+//!
+//! `Direction::Reverse` means that a rollback undoes the action. A node is *lost* if it was declared dead, and
+//! *drained* if it is lost or is being taken out of service.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +27,9 @@ use crate::state::Cluster;
 /// Simulates a plan's promotions and replica moves without modifying the cluster.
 pub(super) struct RoleSimulator<'a> {
     cluster: &'a Cluster,
+    /// The shard of each node after the simulated actions.
     shard_of: BTreeMap<&'a NodeId, &'a ShardId>,
+    /// The primary of each shard after the simulated actions.
     primary: BTreeMap<&'a ShardId, &'a NodeId>,
     /// Active nodes of each shard.
     active: BTreeMap<&'a ShardId, BTreeSet<&'a NodeId>>,
@@ -121,6 +128,7 @@ fn role_change_blocker(
     if let Some(other) = find_predecessor(cluster, body, rollout, action, direction) {
         return Some(format!("must wait for {}, so that the slots have all their replicas", other.id));
     }
+    // These are the nodes whose role or membership the action changes. A move of slots has none.
     let nodes = action.kind.nodes();
     if nodes.is_empty() {
         return None;
@@ -135,8 +143,9 @@ fn role_change_blocker(
         ActionKind::Promote { shard, from, to } => {
             let (from, to) = if direction == Direction::Reverse { (to, from) } else { (from, to) };
             let current = &cluster.shards[shard].value;
-            // Allow the promotion to start if Redis has already failed over to `to` on its own, or if `to` has taken
-            // over from a memcached server that restarted.
+            // The promotion may already have happened: Redis fails over on its own, and a replica takes over from a
+            // memcached primary that has restarted. Only memcached servers have a run ID on record. The action may then
+            // begin, and leaves the topology as it is.
             let can_fail_over = cluster.driver.capabilities().observes_nodes || cluster.run_id(to).is_some();
             if current.primary == *to && current.replicas.contains(from) && can_fail_over {
                 return None;
@@ -211,10 +220,12 @@ pub(super) fn is_overtaken(cluster: &Cluster, kind: &ActionKind, direction: Dire
 /// that no slot and no member of the cluster depends on a node that is outside it.
 fn membership_blocker(cluster: &Cluster, kind: &ActionKind, direction: Direction) -> Option<String> {
     let primary_of = |shard: &ShardId| Some(&cluster.shards.get(shard)?.value.primary);
+    // Each arm either returns its own answer, or lists the nodes that must have joined.
     let must_have_joined = match (kind, direction) {
         (ActionKind::Remove { node }, Direction::Forward) => {
             return cluster.check_removals([node]).err().map(|rejection| rejection.to_string());
         }
+        // A removal is final, so its revert does nothing.
         (ActionKind::Remove { .. }, Direction::Reverse) => Vec::new(),
         // A primary cannot leave again while slots or replicas depend on it.
         (ActionKind::Join { node, .. }, Direction::Reverse) => {

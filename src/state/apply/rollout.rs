@@ -10,6 +10,12 @@
 //! - [`complete`] ends the rollout after the executor has verified the result.
 //!
 //! An *ack* is an operator's acknowledgement of a named risk. Some commands are rejected without one.
+//!
+//! The capability `moves_data` is true only for the drivers `redis` and `manual`, and `external_movers` for `manual`.
+//!
+//! `state.after(verb)` looks a transition up in the table of plan or rollout states, and returns `None` if it is not
+//! allowed. A rollout is *restored* if it comes from a backup, and then does nothing until an operator steers it.
+//! `end_when_idle` completes a pause, an abort or a rollback if no action is in flight.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -39,8 +45,10 @@ const WARNINGS_MAX: usize = 16;
 pub(super) fn start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
     let record = cluster.record(id)?;
     let state = record.state.after(PlanVerb::Start).ok_or_else(|| invalid_plan_state(id, record.state, "start"))?;
+    // No other rollout may be active. Only an urgent plan may start while others are interrupted.
     cluster.ensure_turn(record)?;
     check_startable(cluster, record, context.now, "start")?;
+    // `check_policy` returns whether the present policy lets the plan run without an approval.
     if record.approvals.is_empty() && !check_policy(cluster, &record.plan)? {
         let reason = "it was approved automatically, but the policy now requires an approval";
         return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes: vec![reason.to_owned()] });
@@ -48,6 +56,7 @@ pub(super) fn start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
 
     let derivation = Arc::clone(&record.derivation);
     let mut audit = apply_changes(cluster, &derivation.changes)?.audit;
+    // If this is a failover of the leader, note that its dead nodes should return to service when they recover.
     cluster.mark_ejected(id);
     let record = cluster.record_mut(id)?;
     record.state = state;
@@ -58,9 +67,11 @@ pub(super) fn start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
     let body = &record.plan.body;
     audit.insert(0, AuditEvent::RolloutStarted { actions: body.actions.len(), slots: body.touched() });
     cluster.active = Some(id.clone());
+    // If the plan belongs to a rolling restart, its approvals also cover the later plans of that restart.
     roll::record_start(cluster, id, context.now);
     let mut outcome = rollout_outcome(cluster, id, audit);
     if !cluster.driver.capabilities().moves_data {
+        // These drivers need no command to a server, so slots without a live owner get one in this same log entry.
         outcome.audit.extend(actions::restore_service(cluster, context, id)?);
     }
     outcome.events.insert(0, cluster.plan_changed(id));
@@ -98,6 +109,7 @@ pub(super) fn steer(
         SteerVerb::RollBack => (RolloutVerb::RollBack, "roll back"),
     };
     let rollout = active_rollout(cluster, id, name)?;
+    // Some acks answer a question of a running action, such as whether a node may be treated as lost.
     let action_acks = resolve_action_acks(cluster, acks)?;
     let state = match next_state(rollout, verb) {
         Some(state) => state,
@@ -120,6 +132,7 @@ pub(super) fn steer(
 
     let rollout = active_rollout_mut(cluster, id)?;
     if moves_slots {
+        // The check above has passed, so all reports so far count as acknowledged.
         rollout.data_loss.acknowledged = rollout.data_loss.reports.len();
     }
     match verb {
@@ -144,6 +157,7 @@ pub(super) fn steer(
         events.push(event);
     }
     if matches!(command, SteerVerb::Abort | SteerVerb::RollBack) {
+        // If a person stops a plan of the leader, the leader must not propose it again.
         super::healing::note_refusal(cluster, context, id);
     }
     Ok(end_when_idle(cluster, context, id, events))
@@ -155,6 +169,7 @@ fn check_rollback(cluster: &Cluster, id: &PlanId, rollout: &Rollout, acks: &BTre
     let mut has_removed = false;
     let mut has_assigned = false;
     for action in &body.actions {
+        // Only the actions that have begun count. An *obsolete* one was skipped because of an urgent plan.
         if rollout.state_of(action.id).is_some() && !rollout.is_obsolete(action.id) {
             has_removed |= matches!(action.kind, ActionKind::Remove { .. });
             has_assigned |= matches!(action.kind, ActionKind::AssignSlots { .. });
@@ -172,6 +187,7 @@ fn check_rollback(cluster: &Cluster, id: &PlanId, rollout: &Rollout, acks: &BTre
              rollout finish, or abort it"
         )));
     }
+    // `can_revive_values` is true for a cache with plain keys; see `STALE_CACHE`.
     let has_progress =
         rollout.in_state(&[ActionState::Begun, ActionState::Done, ActionState::Reverting]).next().is_some();
     if has_progress && cluster.can_revive_values() && !acks.contains(&STALE_CACHE) {
@@ -189,6 +205,7 @@ pub(super) fn retry(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
         return Ok(Outcome::default());
     }
     let has_failures = rollout.in_state(&[ActionState::Failed]).next().is_some();
+    // Only the causes that another attempt can end are resumed. Others, such as a full target, need an operator.
     match (rollout.state, rollout.cause.as_ref().map(|cause| cause.code)) {
         (
             RolloutState::Blocked,
@@ -386,12 +403,14 @@ pub(super) fn report_data_loss(
     let event = AuditEvent::DataLossReported { report: report.clone() };
     let rollout = active_rollout_mut(cluster, id)?;
     if !report.kind.is_missing() {
+        // The report is about values that conflict, or about a loss that an operator has chosen.
         rollout.data_loss.add_without_ack(report);
         return Ok(rollout_outcome(cluster, id, vec![event]));
     }
     // With the old key counts, the next check would find the same loss again.
     rollout.evidence.forget_keys(&report.slots);
     rollout.data_loss.reports.push(report);
+    // The state becomes `Blocked`, so remember that a resume must continue the rollback and not the plan.
     rollout.rollback_interrupted |= rollout.state == RolloutState::RollingBack;
     rollout.state = rollout.state.after(RolloutVerb::ReportDataLoss).unwrap_or(rollout.state);
     Ok(rollout_outcome(cluster, id, vec![event]))

@@ -4,6 +4,11 @@
 //! It is not enough to compare the cluster's name. The controller uses the same Redis credentials for all clusters, so
 //! a scoped user who could enter any address could make it change or erase another tenant's servers. A scoped role may
 //! therefore add only servers whose identity the driver has verified, and that belong to no other cluster.
+//!
+//! The capability `observes_nodes` is true only for the driver `redis`.
+//!
+//! The leader's health *probe* of kind `redis` sends those credentials to the nodes of a cache. With the setting
+//! `flush_on_return`, the leader erases a cache node when it recovers.
 
 use slotkeeper_core::domain::{Grant, Policy, ProbeKind, Rejection};
 

@@ -10,6 +10,10 @@
 //! 4. The *edits*, which are the effects of the plan's changes on nodes and shards.
 //!
 //! The first comparison that finds a difference ends the search. The reasons are computed on demand and never stored.
+//!
+//! An *urgent* plan, such as a failover, interrupts a running *rollout*, which is the execution of another plan.
+//! `plan.body.shards` has each shard's settings and its slot counts `before` and `after` the plan. `plan.nodes` has its
+//! members. A node is *lost* if it was declared dead, and has *joined* once clients see it.
 
 use slotkeeper_core::domain::{
     Action, ActionKind, Address, Fingerprint, Instant, NodeId, NodeRepair, Plan, PlanId, PlanNode, PlanState,
@@ -92,11 +96,13 @@ impl Cluster {
     /// behind.
     fn find_slot_count_change(&self, record: &PlanRecord) -> Option<String> {
         let plan = &record.plan;
+        // A repair, a removal and a switchover do not depend on how many slots each shard has.
         if !plan.implements_desired_state() {
             return None;
         }
         // An urgent plan without moves does not balance the shards, so only those that it empties matter.
         let depends_on_all = !record.is_urgent || plan.body.has_moves();
+        // Both lists are sorted by shard ID, and the caller has found that they have the same shards.
         for (shard, count) in plan.body.shards.iter().zip(self.table.counts()) {
             let is_emptied = shard.state == ShardState::Draining && shard.after == 0;
             if shard.before != count && (depends_on_all || is_emptied) {
@@ -205,6 +211,7 @@ impl Cluster {
     /// Describes the new nodes whose address is not the one that the plan shows. The other nodes can move only if the
     /// driver verifies that, or an admin requests it.
     fn changed_addresses<'a>(&'a self, plan: &'a Plan) -> impl Iterator<Item = String> {
+        // The undo log of this copy lists the nodes that the plan adds.
         let is_new = |id: &NodeId| self.undo.added.contains_key(id) || self.unjoined.contains_key(id);
         let new_nodes = plan.nodes.values().flatten().filter(move |node| is_new(&node.id));
         new_nodes.filter_map(|PlanNode { id, address }| {
@@ -230,6 +237,7 @@ impl Cluster {
             |action: &Action| matches!(action.kind, ActionKind::Promote { .. } | ActionKind::SetReplicaOf { .. });
         // The simulator indexes every node, so it is built only for a plan that needs it.
         let mut roles = plan.body.actions.iter().any(changes_role).then(|| RoleSimulator::of(self));
+        // A plan that gives up a dead shard assigns its slots to others, and can then repair one of those slots.
         let reassigned = plan.body.reassigned_slots();
         let mut conflicts = Vec::new();
         for action in &plan.body.actions {
@@ -247,6 +255,8 @@ impl Cluster {
         conflicts
     }
 
+    /// Describes why one action cannot run. `roles` is set if the plan has role changes, and records each one that is
+    /// possible, so the actions must be passed in plan order.
     fn action_conflict<'a>(&'a self, action: &'a Action, roles: Option<&mut RoleSimulator<'a>>) -> Option<String> {
         match &action.kind {
             ActionKind::Join { node, replica_of } => self.join_conflict(node, replica_of.as_ref()),
@@ -262,6 +272,8 @@ impl Cluster {
             ActionKind::Promote { shard, from, to } => roles?.promote(shard, from, to),
             ActionKind::SetReplicaOf { node, shard } => roles?.move_replica(node, shard),
             ActionKind::RepairNode { node, repair } => match (repair, self.shard_of(node)) {
+                // The servers may forget only a node that is not in the topology. Any other repair needs its node
+                // there.
                 (NodeRepair::Forget, shard) => shard.map(|_| format!("node {node} is in the topology")),
                 (_, None) => Some(format!("node {node} does not exist")),
                 (_, Some(_)) => None,
@@ -275,6 +287,7 @@ impl Cluster {
         }
     }
 
+    /// Checks that `node` is waiting to join, as a replica of `replica_of` or else as a primary.
     fn join_conflict(&self, node: &NodeId, replica_of: Option<&ShardId>) -> Option<String> {
         let Some(shard) = self.shard_of(node).map(|shard| &shard.value) else {
             return Some(format!("node {node} does not exist"));
@@ -289,6 +302,7 @@ impl Cluster {
         None
     }
 
+    /// Checks that shard `to` can receive slots.
     fn target_conflict(&self, to: &ShardId) -> Option<String> {
         match self.shards.get(to) {
             None => Some(format!("shard {to} does not exist")),
@@ -297,6 +311,7 @@ impl Cluster {
         }
     }
 
+    /// Checks that all slots in `ranges` belong to `owner`, or are unassigned if that is `None`.
     fn owner_conflict(&self, ranges: &[SlotRange], owner: Option<&ShardId>) -> Option<String> {
         let name = |shard: Option<&ShardId>| {
             shard.map_or_else(|| "unassigned".to_owned(), |id| format!("owned by shard {id}"))
@@ -310,6 +325,7 @@ impl Cluster {
         ))
     }
 
+    /// Checks that no slot in `ranges` is *pinned*, which means that an operator has tied it to shard `from`.
     fn pin_conflict(&self, ranges: &[SlotRange], from: &ShardId) -> Option<String> {
         let pinned = &self.shards.get(from)?.value.pinned;
         let slot = ranges.iter().flat_map(|range| range.slots()).find(|slot| pinned.contains(*slot))?;

@@ -26,6 +26,7 @@ pub(super) fn take_turns(cluster: &mut Cluster, context: &Context<'_>) -> Result
     // A rollout that was aborted meanwhile can end as soon as it continues, and the next one then has its turn.
     while cluster.active.is_none() {
         let Some(next) = cluster.first_rollout() else { break };
+        // An urgent plan or a maintenance still goes before this rollout.
         if cluster.find_precedence(next).is_some() {
             break;
         }
@@ -36,10 +37,12 @@ pub(super) fn take_turns(cluster: &mut Cluster, context: &Context<'_>) -> Result
 
 /// Sets the active rollout aside, unless data is still moving.
 fn interrupt(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
+    // The moves of a cache have nothing to stop, so they finish here. Other actions in flight are left alone.
     let mut outcome = actions::finish_early(cluster, context)?;
     // Finishing the last actions of an abort or a rollback can have ended the rollout.
     let Some(id) = cluster.active.clone() else { return Ok(outcome) };
     let rollout = active_rollout(cluster, &id, "interrupt")?;
+    // The executor stops these actions. The command that ends the last of them comes here again.
     if rollout.in_flight().next().is_some() {
         return Ok(outcome);
     }
@@ -61,6 +64,7 @@ fn continue_next(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome
     let mut outcome = Outcome { audit, ..Outcome::default() };
     // The urgent plan may have removed what had blocked the rollout.
     outcome.append(rollout::retry(cluster, context, &id)?);
+    // If an operator has aborted the rollout during its interruption, it can end now.
     if cluster.active.is_some() {
         outcome.append(end_when_idle(cluster, context, &id, Vec::new()));
     }
@@ -72,6 +76,7 @@ impl Cluster {
     #[must_use]
     pub fn at_interruption(&self) -> Self {
         let mut copy = self.clone();
+        // A rollout yields only when none of its slots is being migrated.
         copy.moving.clear();
         copy.set_active_aside();
         copy

@@ -43,8 +43,9 @@ pub(super) fn end_move(
     }
     let mut audit = vec![AuditEvent::ValuesMoved { slots: moved.len(), left_slots: left.len() }];
 
-    // The slots stay in `unmoved_values` until the end of this function. Otherwise, finishing their actions could end
-    // an aborted rollout before the steps below have run.
+    // A move stays in flight for its overlap. That is over for the moves whose values have all arrived, so finish them.
+    // Their slots must still be in `unmoved_values` here. Otherwise, `finish` could end an aborted rollout before the
+    // steps below have run.
     let finished = list_actions_within(cluster, id, &moved);
     if !finished.is_empty() {
         audit.extend(actions::finish(cluster, context, id, &finished, None, &[])?.audit);
@@ -56,7 +57,8 @@ pub(super) fn end_move(
     for slot in moved.iter().chain(left.iter()) {
         rollout.unmoved_values.remove(slot);
     }
-    // The rollout need not wait for the overlaps that have just ended. `None` is the minimum if no overlap is left.
+    // The rollout waits until `overlap_ends_at` before it ends. Bring that forward to the end of the last remaining
+    // overlap. If none is left, `min` gives `None`.
     rollout.overlap_ends_at = rollout.overlap_ends_at.min(last_overlap_end);
     Ok(end_when_idle(cluster, context, id, audit))
 }
