@@ -36,7 +36,9 @@ fn compute_metrics(
     let old = before.place(&sample.keys);
     let new = after.place(&sample.keys);
     let (keys_moved, stray_moves) = measure::moves(scenario, &old, &new);
+    // The fewest keys that any balanced placement would have to move.
     let least = measure::least_moves(scenario, sample.len());
+    // The keys and the requests per node after the event.
     let tally = measure::tally(&new, None, scenario.node_count);
     let requests = measure::tally(&new, Some(&sample.counts), scenario.node_count);
     let subset = sample.subsample(measure::COPY_KEYS);
@@ -113,6 +115,7 @@ fn evenness(scenario: &Scenario, sample: &KeySample) -> Evenness {
             let mut keys = vec![0; scenario.node_count];
             let mut sizes = vec![0; scenario.node_count];
             for (slot, count) in (0_u16..).zip(&counts) {
+                // The slots family reads only a key's slot.
                 let owner = usize::from(placement.owner(&Key { hash: 0, ketama: 0, slot }));
                 keys[owner] += count;
                 sizes[owner] += 1;

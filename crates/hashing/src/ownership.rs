@@ -14,6 +14,7 @@ use super::fixed::ONE;
 /// full.
 pub const ALL_KEYS: u64 = 1 << 32;
 
+/// The owners of all possible keys, in the form that suits a hash family.
 #[derive(Clone, Debug)]
 pub enum KeySpaceOwners {
     /// The owner of each entry of a lookup table whose entries are equally likely. Two tables can be compared only if
@@ -72,6 +73,7 @@ impl KeySpaceOwners {
                 }
             }
             (Self::Ranked(old), Self::Ranked(new)) => {
+                // Each remaining node keeps its keys, and whatever it gains comes from the removed node.
                 for (&node, &share) in new {
                     let old_share = old.get(&node).copied().unwrap_or(0);
                     visit(old_share.min(share).into(), node, node);

@@ -64,6 +64,7 @@ pub trait KeyMapping: Send + Sync {
     /// Visits the key's owner, then the candidates for its replicas in order of preference, until `visit` returns
     /// false. Nodes may repeat.
     fn walk(&self, key: &Key, visit: &mut dyn FnMut(u16) -> bool) {
+        // A family without an order of its own hashes the key again for each further candidate.
         const TRIES: u64 = 4096;
         for number in 0..TRIES {
             if !visit(self.owner(&key.rehash(number))) {
@@ -97,7 +98,9 @@ pub fn preference(
     zone_count: usize,
 ) -> Vec<u16> {
     let mut chosen = Vec::<u16>::new();
+    // The zones of the chosen nodes.
     let mut used = Vec::<&Zone>::new();
+    // The nodes that were skipped because their zone is used. They fill up the list if there are too few zones.
     let mut left_over = Vec::<u16>::new();
     let wanted_zones = copies.min(zone_count);
     placement.walk(key, &mut |node| {
@@ -111,6 +114,7 @@ pub fn preference(
                 chosen.push(node);
             }
         }
+        // Stop once enough nodes are chosen, or once all zones are used and the skipped nodes can make up the rest.
         let enough = chosen.len() >= copies || (used.len() >= wanted_zones && chosen.len() + left_over.len() >= copies);
         !enough
     });
@@ -119,6 +123,7 @@ pub fn preference(
     chosen
 }
 
+/// Fails unless all `members` have the same weight. There must be at least one.
 pub fn require_equal_weights(family: Family, members: &[ComparedNode]) -> Result<(), HashingError> {
     let first = &members[0].node;
     let Some(other) = members.iter().map(|member| &member.node).find(|node| node.weight != first.weight) else {

@@ -6,6 +6,11 @@
 //! A shard's *share* is its ideal slot count by weight, and its *band* is the range of slot counts, or of load, that
 //! the goal allows it. Its *surplus* or *deficit* is how far it starts above or below that band. A *hot* slot has more
 //! load than any band allows.
+//!
+//! A slot is *pinned* if it may not move. A *lost* shard has been declared dead. The plan's `certificate` has the bands
+//! of slot counts and their totals, and `figures.load` is present only if the plan balances load. Three kinds of plan
+//! ignore balance, and get shorter explanations: a *revert* of another plan, a *repair* of slots on which the nodes
+//! disagree, and a move of the slots that the request names (`move_slots`).
 
 use slotkeeper_core::domain::{
     Action, ActionKind, Band, Goal, HotSlot, LoadReport, Plan, ShardChange, ShardId, ShardLoad, ShardState, Slot,
@@ -196,6 +201,7 @@ impl<'a> Explainer<'a> {
         let change = self.shard(shard)?;
         let has_no_share = change.weight.get() == 0 && change.bounds.min_slots.is_none();
         let emptied = change.state == ShardState::Draining || has_no_share;
+        // The share (`quota`) of such a shard is exactly its number of pinned slots. If it ends there, all others move.
         let at_quota = change.quota.denominator == 1 && change.quota.numerator == u64::from(change.after);
         match change.after {
             0 => Some(format!("all slots of {shard}")),
@@ -412,6 +418,8 @@ impl<'a> Explainer<'a> {
         if self.plan.intent.move_slots.is_some() {
             return "the plan moves the slots that the request names, regardless of balance".to_owned();
         }
+        // A plan with a `scope` has no goal, and moves only what its request needs. If it leaves the shards uneven, its
+        // lower bound holds only for the counts that it has chosen.
         let goal = if self.plan.intent.scope.is_some() && summary.worst_after != 0 {
             "these counts (the most even that the fewest moves for the request reach)".to_owned()
         } else {
@@ -483,6 +491,7 @@ impl<'a> Explainer<'a> {
         if gives == 0 && takes as usize == unowned {
             return Some("it is within its band and receives only unassigned slots".to_owned());
         }
+        // Name up to three shards that the plan takes exactly to their `min_slots` or `max_slots`.
         let ends_at_a_bound = |other: &&ShardChange| {
             let least = other.bounds.min_slots;
             let most = other.bounds.max_slots;

@@ -63,6 +63,8 @@ impl Concentration<'_> {
 }
 
 /// Returns the concentration of `primaries` in a zone, and that on a host. `nodes` has all nodes of their shards.
+///
+/// An entry is `None` if even the domain with the most primaries leaves a majority when it fails.
 pub(super) fn find_concentrations<'a>(primaries: &[&'a Node], nodes: &[&'a Node]) -> [Option<Concentration<'a>>; 2] {
     let limit = count_tolerated_failures(primaries.len());
     [Domain::zone_of, Domain::host_of].map(|domain_of| {
@@ -72,6 +74,7 @@ pub(super) fn find_concentrations<'a>(primaries: &[&'a Node], nodes: &[&'a Node]
         }
         let (domain, count) = counts.into_iter().max_by_key(|(_, count)| *count)?;
         let domains: BTreeSet<Domain<'_>> = nodes.iter().map(|node| domain_of(node)).collect();
+        // The primaries could be spread well enough if the domains have room for all, with at most `limit` in each.
         let is_avoidable = domains.len() * limit >= primaries.len();
         (count > limit).then_some(Concentration {
             domain,

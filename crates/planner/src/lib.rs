@@ -109,6 +109,8 @@ pub fn plan_with_history(
     if body.actions.is_empty() {
         let reason = empty_reason(goal, &indexed);
         let owner = |slot: Slot| usize::from(indexed.owners[slot.index()]);
+        // Mention the pinned slots that keep draining shards from becoming empty. The reason for `DrainOnly` already
+        // does.
         let kept = indexed.pinned.iter().filter(|slot| indexed.draining(owner(*slot))).count();
         body.no_plan_reason = Some(match kept {
             0 => reason,
@@ -133,6 +135,7 @@ pub fn plan_scoped(
     // Prefer the plan for exact balance, which can also round the shares in favor of previous owners.
     let exact = plan_with_history(input, Goal::EXACT_BALANCE, limits, history)?;
     let indexed = IndexedInput::new(input)?;
+    // Use that plan only if the request needs every one of its moves.
     if scope::permits(&indexed, scope, &exact) {
         return Ok(exact);
     }
@@ -154,6 +157,8 @@ pub fn plan_scoped(
 /// Returns [`PlanError`] if the input is invalid or the shards' bounds are infeasible.
 pub fn find_unfinished(input: &Input<'_>, mut resizes: Resizes) -> Result<Resizes, PlanError> {
     let indexed = IndexedInput::new(input)?;
+    // Keep a shard that has yet to reach its share. A replacing shard has no share to reach, so it stays unless it is
+    // itself draining.
     resizes.retain(|id, resize| {
         let Some(shard) = input.table.index_of(id).map(usize::from) else { return false };
         match resize {
@@ -162,6 +167,7 @@ pub fn find_unfinished(input: &Input<'_>, mut resizes: Resizes) -> Result<Resize
             Resize::Replacing => !indexed.draining(shard),
         }
     });
+    // `needs_release` is true for replacing and inheriting shards, which take only slots that others give up.
     let has_release = resizes.values().any(|resize| *resize == Resize::Shrinking);
     resizes.retain(|_, resize| has_release || !resize.needs_release());
     Ok(resizes)
@@ -174,6 +180,7 @@ fn select_moves(
     limits: &Limits,
     history: &OwnerHistory,
 ) -> PlanBody {
+    // `affinity::owners` returns `None` if no slot can go back to its previous owner.
     let mut adjusted = preferred.clone();
     if let Some(after) = affinity::owners(indexed, &mut adjusted, history) {
         return schedule::build_body(indexed, &adjusted, &after, limits);

@@ -60,11 +60,14 @@ impl Network {
     }
 
     /// Sends up to `demand` units at minimum cost and returns the amount sent.
+    ///
+    /// Add all arcs before this call, because it builds the index of the edges.
     pub fn send(&mut self, source: usize, sink: usize, demand: u32) -> u32 {
         self.index_edges();
         let mut sent = 0;
         while sent < demand && self.update_potentials(source, sink) {
             loop {
+                // `blocking_flow` uses up `levels`. The phase ends when no path of zero reduced cost reaches the sink.
                 let mut levels = self.levels(source, sink);
                 if levels[sink] == u32::MAX {
                     break;
@@ -115,6 +118,7 @@ impl Network {
         loop {
             let Some(node) = near.pop() else {
                 let Some((Reverse(next), node)) = queue.pop() else { break };
+                // Skip an entry whose node has since been reached by a shorter path.
                 if next == distances[node] {
                     distance = next;
                     near.push(node);
@@ -137,6 +141,8 @@ impl Network {
         if most == UNREACHABLE {
             return false;
         }
+        // The search has stopped at the sink, so larger distances are not final. Capping them at the sink's distance
+        // keeps all reduced costs non-negative.
         for (potential, distance) in self.potentials.iter_mut().zip(distances) {
             *potential += distance.min(most);
         }
@@ -144,6 +150,8 @@ impl Network {
     }
 
     /// Computes breadth-first levels over residual edges of zero reduced cost.
+    ///
+    /// A node's level is its number of edges from the source, or `u32::MAX` if the search has not reached it.
     fn levels(&self, source: usize, sink: usize) -> Vec<u32> {
         let mut levels = vec![u32::MAX; self.nodes];
         let mut reached = vec![source];

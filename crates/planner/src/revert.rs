@@ -29,6 +29,7 @@ pub fn revert(input: &Input<'_>, original: &PlanBody, limits: &Limits) -> Result
     for action in &original.actions {
         let ActionKind::MoveSlots { from, to, ranges } = &action.kind else { continue };
         moved = true;
+        // A target that has left the cluster owns no slots to take back.
         let Some(to) = input.table.index_of(to) else { continue };
         let slots = ranges.iter().flat_map(|range| range.slots());
         let returning: Vec<Slot> =
@@ -73,6 +74,7 @@ fn source_index(input: &Input<'_>, shard: &ShardId, slots: usize) -> Result<u16,
 pub fn with_leading_waves(mut body: PlanBody, leading: Vec<Vec<ActionKind>>) -> PlanBody {
     for kinds in leading.into_iter().rev().filter(|kinds| !kinds.is_empty()) {
         assert!(kinds.iter().all(|kind| kind.slots() == 0), "cannot prepend an action that moves slots");
+        // Action IDs are consecutive from 1 in wave order, so the existing ones make room for the new wave.
         let shift = u32::try_from(kinds.len()).expect("the number of actions in a wave fits in u32");
         for action in &mut body.actions {
             action.id.0 += shift;

@@ -1,4 +1,7 @@
 //! Plans the move of named slots to a named shard.
+//!
+//! A shard's `bounds` are its minimum and maximum slot counts, `lb` and `ub`. They follow from its `min_slots`,
+//! `max_slots`, weight and *pinned* slots, which may not move. A *lost* shard has been declared dead.
 
 use slotkeeper_core::domain::{Limits, PlanBody, SlotMove};
 
@@ -27,6 +30,7 @@ pub(crate) fn plan(input: &Input<'_>, named: &SlotMove, limits: &Limits) -> Resu
         if from == to {
             continue;
         }
+        // The owner index of an unassigned slot is past the last shard.
         let Some(source) = input.shards.get(from) else { return refuse(format!("slot {slot} has no owner")) };
         if indexed.pinned.contains(slot) {
             return refuse(format!("slot {slot} is pinned to {}", source.id));
@@ -39,6 +43,7 @@ pub(crate) fn plan(input: &Input<'_>, named: &SlotMove, limits: &Limits) -> Resu
         targets[to] += 1;
     }
     let bounds = indexed.bounds[to];
+    // A target that is already above its maximum is accepted only if it gains no slot.
     if targets[to] > bounds.ub.max(indexed.counts[to]) {
         return refuse(match bounds.weight {
             0 if indexed.draining(to) => "it is draining".to_owned(),
@@ -46,6 +51,7 @@ pub(crate) fn plan(input: &Input<'_>, named: &SlotMove, limits: &Limits) -> Resu
             _ => format!("it would exceed its max_slots of {}", bounds.ub),
         });
     }
+    // There is no balance goal, so each shard's accepted range is exactly its resulting count.
     let desired = TargetCounts { bands: Bands::fixed(&targets), targets, left_unassigned: indexed.unassigned };
     let mut body = schedule::build_body(&indexed, &desired, &after, limits);
     body.no_plan_reason = body.actions.is_empty().then(|| "the shard already owns these slots".to_owned());

@@ -10,6 +10,7 @@ use crate::{Comparison, Family, MissCurve};
 /// Horizontal extent of the panel, in pixels.
 const PANEL: (i64, i64) = (118, 790);
 const HEIGHT: i64 = 220;
+/// The height of one row of the legend, in pixels.
 const LINE: i64 = 18;
 /// Height including the axis labels.
 pub(super) const TOTAL_HEIGHT: i64 = HEIGHT + 72;
@@ -17,6 +18,10 @@ pub(super) const TOTAL_HEIGHT: i64 = HEIGHT + 72;
 /// Nearly identical curves, drawn in one color.
 type Group<'a> = Vec<(Family, &'a MissCurve)>;
 
+/// Draws the panel with its axes and legend. `top` is the upper edge of the plot, and the headings go above it.
+///
+/// The first argument of each drawing call is a CSS class of the chart's stylesheet. The classes `c0`, `c1` and so on
+/// are the line styles of the groups.
 pub(super) fn curves(svg: &mut Svg, comparison: &Comparison, top: i64) {
     let groups = groups(comparison);
     svg.text("head", Anchor::Start, (20, top - 44), "Cache misses sent to the backing store");
@@ -41,6 +46,7 @@ pub(super) fn curves(svg: &mut Svg, comparison: &Comparison, top: i64) {
     svg.upright("dim", (36, i64::midpoint(top, bottom)), "misses per second (log)");
     let span_ms = all().next().map_or(1000, |(_, curve)| curve.step_ms * curve.misses.len() as u64);
     let scale = Scale { from: PANEL.0, to: PANEL.1, top: span_ms };
+    // At most eight intervals, of a round length and at least one second.
     let step = round_step(span_ms.div_ceil(8).max(1000));
     for tick in (0..=span_ms).step_by(usize::try_from(step).expect("the step fits in usize")) {
         svg.line("axis", (scale.at(tick), bottom), (scale.at(tick), bottom + 5));
@@ -50,6 +56,7 @@ pub(super) fn curves(svg: &mut Svg, comparison: &Comparison, top: i64) {
     svg.text("dim", Anchor::Middle, (i64::midpoint(PANEL.0, PANEL.1), bottom + 44), "seconds after the event begins");
     for (index, group) in groups.iter().enumerate() {
         for (_, curve) in group {
+            // Plot each time step at its middle. `LogAxis::of` takes thousandths of a miss per second.
             let point = |(step, misses): (u64, &u64)| {
                 (scale.at(step * curve.step_ms + curve.step_ms / 2), height.of(misses * 1_000_000 / curve.step_ms))
             };
@@ -61,6 +68,7 @@ pub(super) fn curves(svg: &mut Svg, comparison: &Comparison, top: i64) {
 
 /// Lists each family with its peak miss rate.
 fn legend(svg: &mut Svg, comparison: &Comparison, groups: &[Group], top: i64) {
+    // The x coordinates of the three columns: the line sample, the name and the peak rate.
     let line = PANEL.1 + 16;
     let name = PANEL.1 + 46;
     let number = 980;
@@ -76,6 +84,7 @@ fn legend(svg: &mut Svg, comparison: &Comparison, groups: &[Group], top: i64) {
         }
     }
     y += 4;
+    // List last the families that do not support the event.
     for outcome in comparison.outcomes.iter().filter(|outcome| outcome.figures.is_err()) {
         y += LINE;
         svg.text("dim", Anchor::Start, (name, y), outcome.family.as_str());
@@ -109,11 +118,15 @@ fn are_near(one: &MissCurve, other: &MissCurve) -> bool {
 #[derive(Clone, Copy)]
 struct LogAxis {
     bottom: i64,
+    /// The axis ends at `10^decades`.
     decades: u64,
 }
 
 impl LogAxis {
+    /// Returns the y coordinate of a value that is given in thousandths.
     fn of(self, thousandths: u64) -> i64 {
+        // `above` is the height in thousandths of a grid interval. The first interval is `0..=1`. The logarithm of the
+        // value 1, given as 1000, is 3000, so subtracting 2000 makes the two parts meet.
         let above = if thousandths <= 1000 { thousandths } else { log10_thousandths(thousandths) - 2000 };
         let height = u64::try_from(HEIGHT).expect("the panel height is positive");
         self.bottom

@@ -1,5 +1,9 @@
 //! Renders a comparison as an SVG chart of moved keys, node load and misses over time. Uses the Okabe-Ito palette, with
 //! light and dark themes.
+//!
+//! A comparison has one outcome per *hash family* (an algorithm that maps keys to nodes). The two upper panels have a
+//! row for each, and `curves` draws the lower panel. The first argument of each drawing call is a CSS class of
+//! `CHART_STYLE`. All coordinates are in pixels, with y growing downwards, and ratios are in millionths.
 
 mod curves;
 mod svg;
@@ -9,7 +13,9 @@ use self::svg::{Anchor, Svg};
 use crate::{Comparison, FamilyMetrics, FamilyOutcome, Millionths};
 
 const WIDTH: i64 = 1000;
+/// The height of one family's row.
 const ROW: i64 = 24;
+/// The y coordinate of the first row.
 const TOP: i64 = 132;
 /// Horizontal extents of the two upper panels, in pixels.
 const LEFT: (i64, i64) = (126, 508);
@@ -67,10 +73,12 @@ pub fn chart(comparison: &Comparison) -> String {
     svg.finish()
 }
 
+/// Shortens `text` to 80 characters, so that it fits on one line.
 fn truncate(text: &str) -> String {
     if text.chars().count() <= 80 { text.to_owned() } else { text.chars().take(79).chain(['…']).collect() }
 }
 
+/// Returns the family's metrics, or `None` if it does not support the event.
 fn metrics(outcome: &FamilyOutcome) -> Option<&FamilyMetrics> {
     outcome.figures.as_ref().ok()
 }
@@ -115,10 +123,13 @@ pub(super) fn round_step(least: u64) -> u64 {
     }
 }
 
+/// Draws the left panel: one bar per family for its moved keys, split at the theoretical minimum. `bottom` is the lower
+/// edge of the last row.
 fn moves(svg: &mut Svg, comparison: &Comparison, bottom: i64) {
     let ppm = |keys: u64| keys * 1_000_000 / comparison.keys.max(1);
     let max = comparison.outcomes.iter().filter_map(metrics).map(|f| ppm(f.keys_moved)).max().unwrap_or(0);
     let step = round_step(max.max(1).div_ceil(5));
+    // The axis has at most five intervals, and leaves 60 pixels for the label of the longest bar.
     let scale = Scale { from: LEFT.0, to: LEFT.1 - 60, top: step * max.max(1).div_ceil(step) };
     svg.text("head", Anchor::Start, (20, 92), "Keys moved");
     let least = ppm(comparison.least_keys);
@@ -131,6 +142,7 @@ fn moves(svg: &mut Svg, comparison: &Comparison, bottom: i64) {
     for tick in (0..=scale.top).step_by(usize::try_from(step).expect("the step fits in usize")) {
         let x = scale.at(tick);
         svg.line("grid", (x, TOP), (x, bottom));
+        // Use one decimal if the ticks are less than 1% apart, and two below 0.1%.
         let decimals = usize::from(step < 10_000) + usize::from(step < 1000);
         svg.text("dim", Anchor::Middle, (x, bottom + 18), &percent(tick, decimals));
     }
@@ -159,12 +171,15 @@ fn percent(millionths: u64, decimals: usize) -> String {
     format!("{:.decimals$}", Millionths(millionths.saturating_mul(100)))
 }
 
+/// Draws the right panel: for each family, a line from its lightest to its heaviest node, relative to their fair
+/// shares.
 fn balance(svg: &mut Svg, comparison: &Comparison, bottom: i64) {
     let uneven = comparison.requests_are_uneven();
     let heaviest = |metrics: &FamilyMetrics| {
         if uneven { metrics.balance.heaviest.max(metrics.heaviest_requests) } else { metrics.balance.heaviest }
     };
     let max = comparison.outcomes.iter().filter_map(metrics).map(|metrics| heaviest(metrics).0).max().unwrap_or(0);
+    // The axis always includes the fair share, and ends at 100 times that.
     let max = max.clamp(1_000_000, 100_000_000);
     let step = round_step(max.div_ceil(5));
     let scale = Scale { from: RIGHT.0, to: RIGHT.1 - 60, top: step * max.div_ceil(step) };

@@ -29,6 +29,7 @@ pub struct Anchor {
     removed: Vec<u32>,
     /// The node of each bucket. Stale for removed buckets.
     nodes: Vec<u16>,
+    /// The number of buckets in use.
     count: u32,
 }
 
@@ -43,6 +44,7 @@ impl Anchor {
         let mut nodes: Vec<u16> = members.iter().map(|member| member.id).collect();
         nodes.resize(capacity as usize, u16::MAX);
         Ok(Self {
+            // The spare buckets count as removed one by one, starting with the last.
             size_after: buckets.iter().map(|&bucket| if bucket < count { 0 } else { bucket }).collect(),
             working: buckets.clone(),
             location: buckets.clone(),
@@ -53,7 +55,8 @@ impl Anchor {
         })
     }
 
-    /// Assigns the most recently removed bucket to `node`.
+    /// Assigns the most recently removed bucket to `node`. This reverses `remove`: the bucket returns to its position
+    /// in the working set, and the one that had filled it goes back to the end.
     fn add(&mut self, node: u16) {
         let bucket = self.removed.pop().expect("the caller checked that a bucket is free");
         let b = bucket as usize;
@@ -66,6 +69,7 @@ impl Anchor {
         self.count += 1;
     }
 
+    /// Takes `bucket` out of use. The last bucket of the working set fills its position.
     fn remove(&mut self, bucket: u32) {
         let b = bucket as usize;
         self.removed.push(bucket);
@@ -85,6 +89,7 @@ impl KeyMapping for Anchor {
         let mut bucket = index(key.hash, capacity);
         while self.size_after[bucket] > 0 {
             let after = self.size_after[bucket];
+            // The bucket is removed. Hash again, to a position in the working set as it was just after that removal.
             let mut next = index(combine(key.hash, bucket as u64), after.into());
             // If `next` was removed no later than `bucket`, follow its successors to the bucket that stood in its
             // place.

@@ -14,6 +14,7 @@ use crate::{Family, FamilyTuning, Millionths};
 /// Work limit of [`BoundedLoad::full_at`], in ring points visited.
 const FILL_WORK: usize = 3_000_000;
 
+/// A ring with virtual nodes. `tuning.epsilon` is ε in millionths, and `weights` is indexed by node id.
 #[derive(Clone, Debug)]
 pub struct BoundedLoad {
     circle: Circle,
@@ -45,12 +46,15 @@ impl BoundedLoad {
     /// computation would visit more than [`FILL_WORK`] ring points.
     fn full_at(&self) -> Option<Vec<u64>> {
         let total: u128 = self.weights.iter().map(|&weight| u128::from(weight)).sum();
+        // Loads and capacities are in keys times 2⁶⁴, because a node's flow is its part of the 2⁶⁴ hash values. Time is
+        // the number of keys inserted so far.
         let unit = (u128::from(ALL_KEYS) << 64) / (total * 1_000_000);
         let capacity =
             |node: usize| unit * u128::from(self.weights[node]) * u128::from(Millionths::ONE.0 + self.tuning.epsilon.0);
         let mut full_at = vec![u64::MAX; self.weights.len()];
         let mut loads = vec![0; self.weights.len()];
         let mut time = 0;
+        // Each round visits the whole ring, and fills one node.
         for _ in 0..=FILL_WORK / self.circle.len() {
             // Keys flow to each node that is not full, at a rate proportional to its part of the ring. Advance to the
             // time at which the next node is full.
@@ -81,6 +85,7 @@ impl KeyMapping for BoundedLoad {
         let mut capacity = self.capacities(keys.len());
         let place = |key: &Key| {
             let mut index = self.circle.first(key.hash);
+            // The capacities add up to more than the number of keys, so this ends.
             while capacity[usize::from(self.circle.node(index))] == 0 {
                 index = self.circle.next(index);
             }
@@ -96,10 +101,12 @@ impl KeyMapping for BoundedLoad {
     }
 
     fn walk(&self, key: &Key, visit: &mut dyn FnMut(u16) -> bool) {
+        // `all` stops as soon as `visit` returns false.
         let _ = self.circle.clockwise(key.hash).all(visit);
     }
 
     fn ownership(&self) -> Option<KeySpaceOwners> {
+        // Keys that are inserted after a node is full skip that node.
         Some(KeySpaceOwners::Circle(self.circle.clone(), self.full_at()?))
     }
 

@@ -11,6 +11,10 @@ use crate::key::Key;
 use crate::ownership::KeySpaceOwners;
 use crate::placement::{ComparedNode, KeyMapping, bytes_of, require_equal_weights};
 
+/// Returns the bucket of `key` in `0..buckets`. This is figure 1 of the paper, with its constants.
+///
+/// As buckets are added, a key jumps to the new one with probability `1 / buckets`. The key seeds a linear congruential
+/// generator, from which each round computes the bucket of the next jump.
 #[must_use]
 pub fn bucket(mut key: u64, buckets: u32) -> u32 {
     const SCALE: f64 = 2_147_483_648.0;
@@ -52,6 +56,8 @@ impl KeyMapping for Jump {
     }
 
     fn with_members(&self, members: &[ComparedNode]) -> Result<Box<dyn KeyMapping>, HashingError> {
+        // The lists must agree as far as the shorter one goes. If both continue after `common`, a node other than the
+        // last has left.
         let common = self.nodes.iter().zip(members).take_while(|(id, member)| **id == member.id).count();
         if let (Some(leaving), Some(last)) = (self.names.get(common), self.names.last())
             && common < members.len()

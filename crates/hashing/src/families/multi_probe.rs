@@ -48,12 +48,16 @@ impl KeyMapping for MultiProbe {
     /// probes are with probability `S(x)^k`. If the closest probe is at distance `x`, every node whose arc is longer
     /// than `x` is equally likely to own the key.
     fn ownership(&self) -> Option<KeySpaceOwners> {
+        // With one probe, this is a plain ring.
         if self.probes == 1 {
             return Some(KeySpaceOwners::Circle(self.circle.clone(), Vec::new()));
         }
         let lengths = self.circle.lengths(|_| true);
         let mut arcs: Vec<(u128, u16)> = lengths.into_iter().zip(0..).filter(|(arc, _)| *arc > 0).collect();
         arcs.sort_unstable();
+        // Go through the arcs from the shortest. `reached` is the previous arc's length, `beyond` is `S(reached)` in
+        // units of 2⁻⁶⁴, and `probability` is `S(reached)^k`. `share` adds up what each of the longer arcs has won so
+        // far.
         let mut reached = 0;
         let mut beyond = 1_u128 << 64;
         let mut probability = ONE;
@@ -62,6 +66,7 @@ impl KeyMapping for MultiProbe {
             let (arc, node) = arcs[index];
             let longer = u128::try_from(arcs.len() - index).expect("the node count fits in u128");
             beyond -= longer * (arc - reached);
+            // `power` takes fractions in units of 2⁻⁶².
             let farther = power(beyond >> 2, self.probes.into());
             share += (probability - farther) / longer;
             reached = arc;

@@ -11,6 +11,7 @@ use crate::key::{Key, mix, point};
 use crate::ownership::KeySpaceOwners;
 use crate::placement::{ComparedNode, KeyMapping, bytes_of};
 
+/// A node, with the hash of its name.
 #[derive(Clone, Copy, Debug)]
 struct Candidate {
     hash: u64,
@@ -137,6 +138,8 @@ impl KeyMapping for Rendezvous {
     }
 
     fn walk(&self, key: &Key, visit: &mut dyn FnMut(u16) -> bool) {
+        // `(score, hash, id)`, sorted with the best node first. With equal weights, the hash decides, as it does in
+        // `owner`.
         let mut ranked: Vec<(f64, u64, u16)> =
             self.candidates.iter().map(|node| (node.score_of(key), node.hash_of(key), node.id)).collect();
         let by_hash =

@@ -17,6 +17,7 @@ use crate::sample::KeySample;
 use crate::scenario::Scenario;
 use crate::{HotKeys, Millionths};
 
+/// At most this many of the hottest keys are simulated.
 const KEYS_MAX: usize = 64;
 /// Simulated requests per node, enough that noise does not determine the busiest node.
 const REQUESTS_PER_NODE: u64 = 200;
@@ -66,6 +67,7 @@ pub fn simulate(members: &[ComparedNode], arity: u32, keys: &[Key], counts: &[u6
         Millionths::ratio(heaviest * u64::from(positions), requests)
     };
     HotKeys {
+        // `analyze` fills this in, because it needs the whole sample.
         hottest: Millionths(0),
         keys: u32::try_from(keys.len()).expect("the key count fits in u32"),
         arity,
@@ -96,20 +98,25 @@ fn draw(counts: &[u64], requests: u64) -> Vec<usize> {
     (0..requests).map(|_| rng.below(total)).map(|drawn| ends.partition_point(|&end| end <= drawn)).collect()
 }
 
+/// The input of a simulation. Nodes are numbered from 0, and keys are indexes into `keys`.
 struct Simulation<'a> {
+    /// The shape that the trees of all keys share. It has one position per node, and position 0 is the root.
     tree: Tree,
     nodes: usize,
+    /// The key of each request.
     requests: Vec<usize>,
     keys: &'a [Key],
 }
 
 impl Simulation<'_> {
+    /// Returns the node at `position` in the tree of `key`. A node can have several positions.
     fn node(&self, key: usize, position: u32) -> usize {
         let hash = combine(self.keys[key].hash, u64::from(position));
         usize::try_from(scale(hash, u64::try_from(self.nodes).expect("the node count fits in u64")))
             .expect("a node index fits in usize")
     }
 
+    /// Returns the requests per node without a tree.
     fn owner_alone(&self) -> Vec<u64> {
         let mut loads = vec![0; self.nodes];
         self.requests.iter().for_each(|&key| loads[self.node(key, 0)] += 1);
@@ -122,13 +129,13 @@ impl Simulation<'_> {
         let mut loads = vec![0; self.nodes];
         let mut cached = self.only_owners();
         self.for_each_request(|simulation, key, leaf| {
-            let mut forwards = true;
             for node in simulation.path(key, leaf) {
-                if forwards {
-                    loads[node] += 1;
-                }
+                loads[node] += 1;
                 // A node that has the key, or is already fetching it, does not forward.
-                forwards = forwards && !std::mem::replace(&mut cached[key][node], true);
+                if cached[key][node] {
+                    break;
+                }
+                cached[key][node] = true;
             }
         });
         loads
@@ -142,15 +149,18 @@ impl Simulation<'_> {
         self.for_each_request(|simulation, key, leaf| {
             for node in simulation.path(key, leaf) {
                 loads[node] += 1;
-                let found = if cold { cached[key][node] } else { std::mem::replace(&mut cached[key][node], true) };
-                if found {
+                if cached[key][node] {
                     break;
+                }
+                if !cold {
+                    cached[key][node] = true;
                 }
             }
         });
         loads
     }
 
+    /// Returns whether each node has each key, indexed by key and then by node. At first, only a key's owner has it.
     fn only_owners(&self) -> Vec<Vec<bool>> {
         let owned = |key: usize| (0..self.nodes).map(|node| node == self.node(key, 0)).collect();
         (0..self.keys.len()).map(owned).collect()

@@ -116,6 +116,7 @@ pub fn views(scenario: &Scenario, placement: &dyn KeyMapping) -> ViewMetrics {
     let owners = placement.place_by_clients(&clients, &keys);
     let mut max = 0_u32;
     let mut total = 0_u64;
+    // For the even and for the odd keys, how many of them some client sends to each node. See `max_view_load`.
     let mut halves = [vec![0_u64; scenario.node_count], vec![0_u64; scenario.node_count]];
     let mut of_key: Vec<u16> = Vec::with_capacity(owners.len());
     for index in 0..keys.len() {
@@ -179,6 +180,7 @@ pub fn copies(scenario: &Scenario, before: &dyn KeyMapping, after: &dyn KeyMappi
     let mut moved = 0;
     let mut placed = 0;
     for key in keys {
+        // `preference` chooses distinct nodes for the key's copies, in distinct zones where it can.
         let old_nodes = preference(before, key, old.copies, &old.zones, old.zone_count);
         let new_nodes = preference(after, key, new.copies, &new.zones, new.zone_count);
         keys_on_distinct_nodes += u64::from(new_nodes.len() >= new.copies);

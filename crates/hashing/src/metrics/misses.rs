@@ -47,12 +47,16 @@ pub fn curve(
         let start = starts.as_ref().map_or(0, |starts| starts[usize::from(key.slot)]);
         *groups.entry((sample.counts[index], start)).or_default() += 1;
     }
+    // The number of requests before a time step.
     let until = |step: u64| step * scenario.options.requests_per_second * step_ms / 1000;
     // The number of requests per time step may be fractional. Round it down, and record in `has_more` which steps get
     // one extra request.
     let per_step = until(1);
     let has_more: Vec<bool> = (0..u64::from(STEPS)).map(|step| until(step + 1) - until(step) > per_step).collect();
     let mut expected = vec![0_u128; STEPS as usize];
+    // The groups are sorted by request count, so these probabilities are computed once per count. `decay` is the
+    // probability that a key gets no request in a step, without and with the extra request. `total_decay` is the same
+    // for `STEPS` steps. All are fixed-point numbers, in which `ONE` stands for 1.
     let mut cached_count = 0;
     let mut decay = [0; 2];
     let mut total_decay = 0;

@@ -80,6 +80,7 @@ impl<'a> Assignment<'a> {
     pub fn new(indexed: &'a IndexedInput<'a>, loads: &'a [u64], bands: &'a LoadBands) -> Self {
         let mut own: Vec<Vec<(u64, u16)>> =
             indexed.counts.iter().map(|&count| Vec::with_capacity(count as usize)).collect();
+        // A hot slot that is already on its chosen shard must stay there, so it is left out of `own`.
         let mut stays = vec![false; indexed.owners.len()];
         let mut hot = vec![false; indexed.owners.len()];
         for &(slot, shard) in &bands.hot {
@@ -176,6 +177,7 @@ impl<'a> Assignment<'a> {
         let before = std::mem::replace(&mut self.queue_keys[shard], now);
         let queues = [&mut self.over, &mut self.under, &mut self.capacities, &mut self.offers];
         for ((queue, before), now) in queues.into_iter().zip(before).zip(now) {
+            // A key of 0 means that the shard is not in the queue.
             match (before, now) {
                 _ if before == now => {}
                 (0, _) => queue.insert((now, shard)),
@@ -242,6 +244,8 @@ impl<'a> Assignment<'a> {
     }
 
     /// Undoes transfers until the journal has `length` entries.
+    ///
+    /// Those transfers must not include the first placement of an unassigned slot, which has no shard to return to.
     pub fn revert(&mut self, length: usize) {
         while self.journal.len() > length {
             let (slot, from) = self.journal.pop().expect("the journal is not empty");
@@ -270,6 +274,8 @@ impl<'a> Assignment<'a> {
     }
 
     /// Counts the slots that moved from one shard to another. Slots that had no owner in the input do not count.
+    ///
+    /// Call this only after [`Self::place_orphans`], which puts all unassigned slots into `moved`.
     pub fn moves(&self) -> u32 {
         u32::try_from(self.moved.len()).expect("a slot count is at most 16384") - self.indexed.unassigned
     }
@@ -428,6 +434,7 @@ impl<'a> Assignment<'a> {
     /// Finds a `(slot, receiver)` move for an underloaded shard, preferring the largest slot that fits.
     fn find_move_to(&self, to: usize) -> Option<(u16, usize)> {
         let capacity = self.may_take(to)?;
+        // Try first the donor with the largest offer that fits. Donors with larger offers may have smaller slots too.
         let (fits, larger) = self.offers.split((capacity, usize::MAX));
         let donors = fits.iter().rev().take(1).chain(larger.iter().take(PARTNERS_MAX));
         let mut donors = donors.map(|(_, from)| *from).filter(|from| *from != to);

@@ -59,6 +59,7 @@ impl Remainder {
     /// Whether `load` is too much for a shard of this `weight`: it exceeds the shard's share of the remaining load by
     /// more than the tolerance (`ppm`, in parts per million), and by at least 1.
     fn exceeds(&self, load: u64, weight: u32, ppm: u128) -> bool {
+        // Both sides are multiplied by `self.weight`, so adding `self.weight` adds a load of 1.
         let has = u128::from(load) * self.weight;
         let share = self.load * u128::from(weight);
         has >= share + self.weight && has * MILLION > share * (MILLION + ppm)
@@ -72,6 +73,7 @@ impl Remainder {
 }
 
 impl LoadBands {
+    /// Computes the bands. `loads` has the load of each slot, and `ranking` the slots by descending load.
     pub fn new(indexed: &IndexedInput<'_>, loads: &[u64], ranking: &Ranking, tolerance: Tolerance) -> Self {
         let ppm = u128::from(tolerance.0).min(MILLION);
         let mut pinned = vec![0_u64; indexed.shards.len()];
@@ -94,6 +96,7 @@ impl LoadBands {
     /// Sets each shard's allowed range `lo..=hi` to its share plus or minus the tolerance `ppm`. The range includes at
     /// least the two integers nearest to the share. If pinned or hot slots fix a shard's share, only `hi` is raised.
     fn widen(&mut self, indexed: &IndexedInput<'_>, rest: &Remainder, ppm: u128) {
+        // Every shard is clamped, so each band is exactly the shard's fixed load.
         if rest.weight == 0 {
             return;
         }
@@ -211,6 +214,8 @@ fn clamp_shards(
         }
 
         let Some(&slot) = hottest.next() else { break };
+        // A holder needs room for one slot beside its pinned ones. `lb` and `ub` are its minimum and maximum slot
+        // count.
         let can_hold = |shard: usize| {
             let slots_max = bounds[shard].ub.min(bounds[shard].lb + spare_slots);
             !rest.clamped[shard] && pins[shard] < slots_max
@@ -228,6 +233,7 @@ fn clamp_shards(
         // A holder gives away its other slots that have load. Keeping the hot slot on its owner thus takes
         // `loaded_slots[owner] - 1` moves, and sending it to `best` takes `loaded_slots[best] + 1`.
         let owner = usize::from(indexed.owners[usize::from(slot)]);
+        // The owner qualifies only if it has the highest available weight too. An unassigned slot has no owner.
         let may_stay = owner < bounds.len() && can_hold(owner) && bounds[owner].weight == bounds[best].weight;
         let holder = if may_stay && loaded_slots[owner] <= loaded_slots[best] + 2 { owner } else { best };
         if pins[holder] == bounds[holder].lb {
@@ -269,8 +275,12 @@ fn gap(deviation: u128, unit: u128) -> u128 {
 
 /// Returns the unavoidable underload, in parts per million of a shard's share. If the `j` largest slots have more load
 /// than the `j` largest shares together, the other shards lack the difference. The result is the maximum over all `j`.
+///
+/// `largest` has the shares in descending order, multiplied by `unit`. `hottest` has the slot loads in that order.
 fn shortfall(largest: &[u128], hottest: impl Iterator<Item = u128>, unit: u128) -> u128 {
     let smallest = largest.last().expect("at least one shard has a share") / unit;
+    // After `j` rounds, `above` is the load by which the first `j` shards exceed their shares, and `others` is the sum
+    // of the remaining shares.
     let mut others = largest.iter().sum::<u128>();
     let mut above = 0_i128;
     let mut most = 0;

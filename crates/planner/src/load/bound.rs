@@ -82,6 +82,8 @@ struct Demand<I> {
 
 impl<I: Iterator<Item = u64>> Demand<I> {
     /// Selects the next candidate and returns how much of its load is useful. Returns `None` if no load is left.
+    ///
+    /// Load is useful as far as it does not carry the shard past its band.
     fn select(&mut self) -> Option<u64> {
         let load = self.candidates.next().filter(|load| *load > 0)?;
         let gain = load.min(self.load_max);
@@ -104,9 +106,12 @@ fn fewest(mut demands: Vec<Demand<impl Iterator<Item = u64>>>, total: u64) -> Ve
             covered += gain;
             counts[shard] += 1;
         }
+        // Slots without load are not selected, but still count toward the slot count limits.
         counts[shard] = counts[shard].max(demand.slots);
+        // Queue the shard's next slot as a candidate for the second phase.
         next.extend(demand.select().map(|gain| (gain, Reverse(shard))));
     }
+    // Stop also if the best candidate has no useful load. `total` is then out of reach.
     while covered < total
         && let Some((gain @ 1.., Reverse(shard))) = next.pop()
     {

@@ -78,6 +78,7 @@ pub(super) fn owners(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBand
         bands.lo[shard] = bands.lo[shard].min(target);
         bands.hi[shard] = bands.hi[shard].max(target);
     }
+    // The slots that the baseline moves, largest first.
     let mut moved: Vec<usize> = (0..baseline.len()).filter(|&slot| baseline[slot] != indexed.owners[slot]).collect();
     moved.sort_by_key(|&slot| Reverse(loads[slot]));
     let hot: Vec<usize> = bands.hot.iter().map(|&(slot, _)| usize::from(slot)).collect();
@@ -88,6 +89,8 @@ pub(super) fn owners(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBand
     let mut best = baseline.to_vec();
     let mut best_score = baseline_cost.score();
     for kept in kept_counts {
+        // Start from the original table. The kept moves, the hot slots and the pinned slots get their owners from the
+        // baseline, and are `fixed`, so that the sweep leaves them alone.
         let mut owners = indexed.owners.clone();
         let mut fixed = vec![false; baseline.len()];
         for slot in moved[..kept].iter().chain(&hot).copied().chain(indexed.pinned.iter().map(Slot::index)) {
@@ -124,6 +127,8 @@ fn complete(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBands, owners
     // new shard has only such slots.
     let indexed = IndexedInput { owners: owners.to_vec(), counts, unassigned, ..indexed.clone() };
     let mut assignment = Assignment::new(&indexed, loads, bands);
+    // Place the slots that still need a new owner, and move single slots greedily. Then swap slots where single moves
+    // do not suffice, and enforce `min_slots` and `max_slots`.
     assignment.place_orphans();
     assignment.level();
     fixup::swaps(&mut assignment);

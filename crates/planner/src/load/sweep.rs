@@ -28,6 +28,8 @@ pub(super) struct Sweep<'a> {
     bands: &'a LoadBands,
     /// For each slot, whether its entry in `owners` must not change.
     fixed: &'a [bool],
+    /// Each slot's planned owner. Unassigned slots belong to a pseudo-owner after the last shard, which has an entry in
+    /// `count`, `surplus` and `demand`, but none in `load`.
     pub owners: Vec<u16>,
     load: Vec<u64>,
     count: Vec<u32>,
@@ -64,6 +66,7 @@ impl<'a> Sweep<'a> {
                 self.surplus[shard] = self.load[shard].saturating_sub(target);
                 self.set_demand(shard, target.saturating_sub(self.load[shard]));
             }
+            // First only extend existing ranges, and then also start new ones.
             self.sweep(false);
             self.sweep(true);
         }
@@ -107,10 +110,12 @@ impl<'a> Sweep<'a> {
             Some(shard) if self.is_donor(shard) => MOVES_PER_RANGE / 2,
             _ => MOVES_PER_RANGE,
         };
+        // At slot 0, the index wraps around to one that has no owner.
         let left = penalty(run.start.wrapping_sub(1));
         let right = penalty(run.end);
         // `best` is `(cost, start)`, where the cost is the number of slots to move plus the penalty.
         let mut best = (run.len() + left, run.start).min((run.len() + right, run.end));
+        // The whole range moves anyway, so only the two ends are candidates.
         if self.must_empty(from) {
             return best.1;
         }
@@ -137,6 +142,9 @@ impl<'a> Sweep<'a> {
         let load = self.loads[slot];
         let neediest = if may_split { self.receivers.last().map(|&(_, Reverse(shard))| shard) } else { None };
         for to in [self.owner(slot.wrapping_sub(1)), self.owner(slot + 1), neediest].into_iter().flatten() {
+            // The two checks can also end a shard's part in this pass, by clearing its surplus or demand. The donor is
+            // therefore checked only for a shard that wants slots, and the receiver only if the donor can give this
+            // one.
             if self.demand[to] > 0 && self.check_donor(from, load) && self.check_receiver(to, load) {
                 if let Some(total) = self.load.get_mut(from) {
                     *total -= load;

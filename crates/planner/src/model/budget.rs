@@ -48,6 +48,8 @@ impl Eq for MarginalGain {}
 
 impl MarginalGain {
     /// Whether a move is worthwhile, given the gain `self` at its source shard and the gain `taken` at its target.
+    ///
+    /// A slot always leaves a shard that is lost or being emptied. Otherwise the two gains must have a positive sum.
     const fn gains_with(&self, taken: &Self) -> bool {
         !matches!(self.urgency, Urgency::Balance) || self.num * taken.den + taken.num * self.den > 0
     }
@@ -63,6 +65,8 @@ pub(crate) fn counts(indexed: &IndexedInput<'_>, moves: u32) -> Vec<u32> {
         shards.clone().filter_map(|shard| Some((indexed.removal_gain(shard, counts[shard])?, shard))).collect();
     let mut receivers: BinaryHeap<(MarginalGain, Reverse<usize>)> =
         shards.filter_map(|shard| Some((indexed.addition_gain(shard, counts[shard])?, Reverse(shard)))).collect();
+    // Each iteration takes a slot from the best donor and gives it to the best receiver. Changing an entry through
+    // `peek_mut` moves it to its new place in the heap.
     for moved in 0..indexed.unassigned + moves {
         let Some(mut receiver) = receivers.peek_mut() else { break };
         // The unassigned slots are handed out first. They need no donor, and do not count as moves.

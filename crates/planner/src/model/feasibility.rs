@@ -86,6 +86,7 @@ fn complete(mut adjustment: Adjustment, shards: &[Shard], pins: &[u32]) -> Optio
             return Some(minimize(adjustment, shards, pins));
         };
         for change in next.adjustment()?.0 {
+            // A later value for the same setting replaces the earlier one.
             adjustment.0.retain(|made| (&made.shard, made.setting) != (&change.shard, change.setting));
             adjustment.0.push(change);
         }
@@ -123,6 +124,7 @@ fn minimize(mut adjustment: Adjustment, shards: &[Shard], pins: &[u32]) -> Adjus
         let before = match change.setting {
             Setting::MinSlots => shards[i].min_slots.map(u32::from),
             Setting::MaxSlots => shards[i].max_slots.map(u32::from),
+            // A suggested weight is always 1, so there is nothing to search for.
             Setting::Weight => None,
             Setting::Pins => Some(pins[i]),
         };
@@ -152,6 +154,8 @@ pub(crate) fn feasible_bounds(shards: &[Shard], pins: &[u32]) -> Result<Vec<Boun
     Ok(bounds)
 }
 
+/// Returns one shard's weight and slot count limits. A draining shard keeps exactly its pinned slots, and a shard of
+/// weight 0 exactly its minimum.
 fn bounds_of(shard: &Shard, pins: u32) -> Result<Bounds, PlanError> {
     let total = u32::try_from(SLOT_COUNT).expect("SLOT_COUNT fits in u32");
     let max = shard.max_slots.map(u32::from);

@@ -37,6 +37,7 @@ pub(crate) trait Gains {
     /// Returns the gain from moving one more slot.
     fn of(&self, from: u16, to: u16) -> Self::Gain;
 
+    /// Records that `slots` slots have moved, which lowers the gains of the pairs with this source or target.
     fn transfer(&mut self, from: u16, to: u16, slots: u32);
 
     /// Whether a shard pair that entered the priority queue with the gain `cached` may keep its position now that its
@@ -47,7 +48,8 @@ pub(crate) trait Gains {
 /// Plans with more than this many (source, target) pairs use [`ApproximateGains`].
 pub(crate) const EXACT_PAIRS_MAX: usize = 256;
 
-/// Computes each gain as an exact fraction.
+/// Computes each gain as an exact fraction. `Shares::deviation` returns `d` multiplied by `shares.unit`, so
+/// `shares.unit` stands for one slot in the formulas.
 pub(crate) struct ExactGains<'a> {
     pub scale: &'a GainInput<'a>,
     /// Slot counts by shard, followed by the unassigned count.
@@ -127,6 +129,7 @@ pub(crate) struct ApproximateGains<'a> {
 /// The scale factor of fixed-point gains. `Shares::deviation` stays below 2^43, so a scaled gain is less than half of
 /// `URGENCY_STEP` and never outweighs a difference in urgency.
 const FIXED_POINT: i64 = 1 << 9;
+/// What each level of urgency adds to a fixed-point gain, so that one integer compares both.
 const URGENCY_STEP: i64 = 1 << 56;
 
 impl<'a> ApproximateGains<'a> {
@@ -138,6 +141,7 @@ impl<'a> ApproximateGains<'a> {
         gains
     }
 
+    /// Recomputes what the shard saves by giving one more slot, and what taking one more costs.
     fn refresh(&mut self, shard: usize) {
         let GainInput { shares, weights, urgency } = self.exact.scale;
         // The entry for unassigned slots has no weight or share.
@@ -163,6 +167,7 @@ impl Gains for ApproximateGains<'_> {
     }
 
     fn is_fresh(cached: i64, current: i64) -> bool {
+        // Remove the multiples of `URGENCY_STEP`. The remainder can be negative, so it is centered on 0.
         let without_urgency = (cached + URGENCY_STEP / 2).rem_euclid(URGENCY_STEP) - URGENCY_STEP / 2;
         current >= cached - without_urgency.abs() / 8
     }

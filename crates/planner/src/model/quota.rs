@@ -85,7 +85,9 @@ fn sorted_level(bounds: &[Bounds], total: u32) -> (i64, i64) {
     for point in &points {
         let at = signed(point.at);
         let weight = signed(point.weight);
+        // Test whether the sum reaches `total` at this breakpoint. Both sides are multiplied by `weight`.
         if slope * at + fixed * weight >= total * weight {
+            // Without a slope, every shard is at a bound and the sum is already `total`, so this level will do.
             return if slope == 0 { (at, weight) } else { (total - fixed, slope) };
         }
         if point.starts {

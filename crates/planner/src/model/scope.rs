@@ -33,6 +33,8 @@ pub fn find_resizes(input: &Input<'_>, former: &[Shard]) -> Resizes {
     for (shard, count) in input.shards.iter().zip(input.table.counts()) {
         let old = former.get(&shard.id).copied().unwrap_or(shard);
         if shard.state == ShardState::Draining {
+            // A draining shard lowers the total weight only if it has slots to release. A lost shard, which has been
+            // declared dead, releases even its pinned slots.
             let kept = if input.lost.contains(&shard.id) { 0 } else { shard.pinned.len() };
             if count as usize > kept {
                 added_weight -= i64::from(old.weight.get());
@@ -47,6 +49,8 @@ pub fn find_resizes(input: &Input<'_>, former: &[Shard]) -> Resizes {
             Ordering::Equal => resizes.extend(compare_bounds(old, shard, count).map(|to| (shard.id.clone(), to))),
         }
     }
+    // Whether the request only swaps shards: all heavier shards are empty, no other shard is resized, and no slot is
+    // unassigned.
     let only_adds_and_drains =
         resizes.is_empty() && heavier.iter().all(|(_, count)| *count == 0) && input.table.unassigned_count() == 0;
     // Unless the total weight rises, the heavier shards only stand in for others, and take no slots from the rest.
@@ -60,6 +64,8 @@ pub fn find_resizes(input: &Input<'_>, former: &[Shard]) -> Resizes {
 }
 
 /// Lets a shard head for its share if the request lifts the bound that has held it at `count` slots.
+///
+/// A shard is *full* if `max_slots` keeps it from growing, and *held* if pins or `min_slots` keep it from shrinking.
 fn compare_bounds(old: &Shard, new: &Shard, count: u32) -> Option<Resize> {
     let is_full = |shard: &Shard| shard.max_slots.is_some_and(|most| count >= u32::from(most));
     let is_held = |shard: &Shard| count as usize <= shard.pinned.len().max(shard.min_slots.unwrap_or(0).into());
@@ -74,11 +80,14 @@ fn compare_bounds(old: &Shard, new: &Shard, count: u32) -> Option<Resize> {
 
 /// Returns whether the plan for exact balance moves only what `scope` needs, with shares rounded either way.
 pub(crate) fn permits(indexed: &IndexedInput<'_>, scope: &Resizes, exact: &PlanBody) -> bool {
+    // An *other* donor gives slots although neither the scope nor its maximum `ub` requires that. An *other* receiver
+    // takes slots although neither the scope nor its minimum `lb` requires that.
     let mut has_other_donor = false;
     let mut has_other_receiver = false;
     for (shard, bounds) in exact.shards.iter().zip(&indexed.bounds) {
         let resize = scope.get(&shard.id).copied();
         if resize == Some(Resize::Replacing) {
+            // A replacing shard takes the released slots whatever its share is, which exact balance does not respect.
             return false;
         }
         has_other_donor |= resize != Some(Resize::Shrinking) && shard.after < shard.before.min(bounds.ub);

@@ -68,6 +68,8 @@ impl Bands {
     /// Narrows each shard's limits to the slot counts that a plan with the fewest moves can reach. If the surplus and
     /// unassigned slots cover all deficits, shards give only the slots above their maximum. Otherwise, shards take only
     /// the slots that they need to reach their minimum.
+    ///
+    /// `counts` has the present slot counts. `nearest` is the count closest to that within each band.
     pub fn optimal_box(&self, counts: &[u32], unassigned: u32) -> Self {
         let nearest: Vec<u32> =
             counts.iter().zip(self.lo.iter().zip(&self.hi)).map(|(c, (lo, hi))| *c.clamp(lo, hi)).collect();

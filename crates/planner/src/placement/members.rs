@@ -9,6 +9,9 @@
 //! 3. Exchange servers between shards until no shard depends on one host or zone.
 //!
 //! The time is quadratic in the number of servers.
+//!
+//! An exchange is rated by its [`Cost`], which counts first the shards on one host, then those in one zone, then the
+//! servers that are new in their shards, and last the promotions.
 
 use std::cmp::Reverse;
 
@@ -25,6 +28,7 @@ pub(super) struct Position {
 /// Returns complete shards, whose primaries are not chosen yet.
 pub(super) fn choose(model: &Model<'_>) -> Vec<PlacedShard> {
     let mut layout = fill_shards(model);
+    // A shard with one server is always in one domain, so no exchange can help.
     if model.input.shard_size == 1 {
         return layout;
     }
@@ -48,6 +52,7 @@ pub(super) fn choose(model: &Model<'_>) -> Vec<PlacedShard> {
 
 /// Returns complete shards that keep as many members as fit. A shard may still depend on one host or zone.
 fn fill_shards(model: &Model<'_>) -> Vec<PlacedShard> {
+    // Keep the existing shards that cost the most slot moves to give up. Those beyond `shard_count` are drained.
     let ranked = model.rank_shards();
     let (kept, drained) = ranked.split_at(model.shard_count.min(ranked.len()));
     let mut layout = model.start_layout(kept);
@@ -127,8 +132,10 @@ pub(super) fn list_offers(model: &Model<'_>, layout: &[PlacedShard], shard: usiz
 /// would lose its keys.
 pub(super) fn can_leave(model: &Model<'_>, shard: &PlacedShard, server: usize) -> bool {
     if !model.is_member(shard, server) {
+        // The server is only planned for this shard, so the shard loses nothing.
         return true;
     }
+    // `may_rearrange` says whether a member may change its shard only to make the cluster safer.
     model.input.may_rearrange && !model.input.servers[server].is_primary && model.count_members(shard) > 1
 }
 

@@ -58,6 +58,7 @@ pub(super) struct Cost {
     pub shards_in_one_zone: isize,
     /// The servers that are new in their shards.
     pub arrivals: isize,
+    /// The shards whose primary needs a change of role. See [`Model::needs_promotion`].
     pub promotions: isize,
 }
 
@@ -121,6 +122,8 @@ impl<'a> Model<'a> {
         let shard_count = servers.len() / input.shard_size;
         let primaries_max = count_tolerated_failures(shard_count);
         let mut limited = None;
+        // The limit matters only if a failover needs the votes of the primaries, the placement may change roles for
+        // safety, and there are replicas to elect.
         if input.has_elections && input.may_rearrange && input.shard_size > 1 {
             // Enough primaries fit if the domains have room for one per shard, with at most `primaries_max` in each.
             let count_room =
@@ -172,6 +175,9 @@ impl<'a> Model<'a> {
     }
 
     /// Returns whether `server` would have to change its role to be the primary of `shard`.
+    ///
+    /// In an existing shard, only its present primary needs none. In a new shard, only a new server needs none, because
+    /// a server that is in no cluster starts as a primary.
     pub fn needs_promotion(&self, shard: &PlacedShard, server: usize) -> bool {
         match shard.existing {
             Some(_) => !self.is_member(shard, server) || !self.input.servers[server].is_primary,
@@ -180,6 +186,8 @@ impl<'a> Model<'a> {
     }
 
     /// Returns the cost of a complete shard, whose primary is the best of its first `candidates` servers.
+    ///
+    /// Pass 1 once the primary is chosen and comes first. Pass the shard size while any server could still become it.
     pub fn rate(&self, shard: &PlacedShard, candidates: usize) -> Cost {
         Cost {
             shards_on_one_host: self.hosts.is_single(&shard.servers).into(),

@@ -79,6 +79,8 @@ fn split(in_sync: &mut [usize], has_active_primary: impl Fn(usize) -> bool, left
     let is_awaited = |shard: usize| coming[shard] > 0 && (1..=leaving[shard]).contains(&in_sync[shard]);
     let mut order: Vec<usize> = (0..left.len()).collect();
     order.sort_by_key(|&index| !is_awaited(left[index].to));
+    // `stay` counts each shard's in-sync replicas after the departures chosen so far. `goes` marks the moves of this
+    // wave. A shard holds back its last in-sync replica only if it will get another.
     let mut stay = in_sync.to_vec();
     let mut goes = vec![false; left.len()];
     for index in order {
@@ -104,6 +106,7 @@ fn split(in_sync: &mut [usize], has_active_primary: impl Fn(usize) -> bool, left
     let mut later = Vec::new();
     for (change, goes) in left.into_iter().zip(goes) {
         if goes {
+            // The replica is in sync with its new shard by the time that the next wave starts.
             stay[change.to] += 1;
             wave.push(change);
         } else {

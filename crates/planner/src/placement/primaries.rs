@@ -7,6 +7,9 @@
 //! 1. Keep the present primaries, and spread the others evenly.
 //! 2. Use the fewest promotions that relieve the crowded domains as far as possible.
 //! 3. If a domain is still crowded, exchange two servers between shards, and repeat step 2.
+//!
+//! To *promote* is to make a server the primary that is not so today. A server *can leave* its shard unless the shard
+//! needs it to keep its keys, as it needs its present primary.
 
 use super::PlacedShard;
 use super::members::{Position, can_leave, exchange, find_exchange, list_offers};
@@ -20,6 +23,8 @@ const FIRST_SHARD: usize = 2;
 /// Moves the primary of each shard to the front. Exchanges servers between shards only if promotions do not suffice.
 pub(super) fn choose(model: &Model<'_>, layout: &mut [PlacedShard]) {
     spread_evenly(model, layout);
+    // `limited` has the zones if they can meet the limit, and otherwise the hosts. It is `None` if neither can, or if
+    // the limit does not apply, for example in a cluster without elections.
     let Some(domains) = &model.limited else { return };
     // Each exchange lets one more primary leave a crowded domain.
     for _ in 0..layout.len() {
@@ -76,6 +81,8 @@ fn limit_primaries(model: &Model<'_>, domains: &Domains, layout: &mut [PlacedSha
     let excess_cost = promotion_cost * promotion_cost;
     let first_domain = FIRST_SHARD + layout.len();
     let mut network = Network::new(first_domain + domains.sizes.len());
+    // Each shard sends one unit of flow through the domain of its primary. A domain passes `limit` units for free, and
+    // further ones at the highest cost.
     for domain in 0..domains.sizes.len() {
         network.arc(first_domain + domain, SINK, limit, 0);
         network.arc(first_domain + domain, SINK, demand, excess_cost);
@@ -90,6 +97,7 @@ fn limit_primaries(model: &Model<'_>, domains: &Domains, layout: &mut [PlacedSha
         }
     }
     network.send(SOURCE, SINK, demand);
+    // Exactly one arc of each shard has flow. Its server becomes the primary.
     for (arc, Position { shard, index }) in choices {
         if network.flow(arc) > 0 {
             layout[shard].servers.swap(0, index);

@@ -43,14 +43,17 @@ fn count_unavoidable(model: &Model<'_>, domains: &Domains) -> isize {
     model.shard_count.saturating_sub(outside).cast_signed()
 }
 
+/// The state of the depth-first search.
 struct Search<'a> {
     model: &'a Model<'a>,
+    /// The fewest shards that any layout has on one host. The next field has the same for zones.
     shards_on_one_host_min: isize,
     shards_in_one_zone_min: isize,
     best: Vec<PlacedShard>,
     best_cost: Cost,
     /// The layout so far. Its shards are filled in order.
     layout: Vec<PlacedShard>,
+    /// For each server, whether it is in `layout`.
     is_used: Vec<bool>,
     steps: usize,
 }
@@ -58,6 +61,9 @@ struct Search<'a> {
 impl Search<'_> {
     /// Tries each way to complete `kept` from `ranked[first..]` that moves no more slots than keeping the highest
     /// ranks.
+    ///
+    /// `ranked` has the existing shards, the most expensive to drain first. Only shards of equal rank, such as two with
+    /// the same number of slots, can therefore stand in for each other.
     fn choose_shards(&mut self, ranked: &[usize], first: usize, kept: &mut Vec<usize>) {
         self.steps += 1;
         if kept.len() == self.model.shard_count.min(ranked.len()) {
@@ -68,6 +74,7 @@ impl Search<'_> {
         let ranks = self.model.input.shards;
         let missing = self.model.shard_count.min(ranked.len()) - kept.len();
         for index in first..=ranked.len() - missing {
+            // The shard at each position of `kept` must rank as high as the one at that position of `ranked`.
             if self.steps >= STEPS_MAX || ranks[ranked[index]] != ranks[ranked[kept.len()]] {
                 return;
             }
@@ -80,9 +87,11 @@ impl Search<'_> {
     /// Tries each server for the next place in `shard`. `cost` is that of the shards before it.
     fn choose_server(&mut self, shard: usize, cost: Cost) {
         self.steps += 1;
+        // Give up if the steps are used up, or if no completion of this layout is valid and cheaper than the best one.
         if self.steps >= STEPS_MAX || self.bound(shard, cost).is_none_or(|bound| bound >= self.best_cost) {
             return;
         }
+        // If all shards are complete, the check above has shown that this layout is the best so far.
         let Some(placed) = self.layout.get(shard) else {
             self.best.clone_from(&self.layout);
             self.best_cost = cost;
@@ -135,6 +144,7 @@ impl Search<'_> {
         for shard in &self.layout[first..] {
             let vacancies = size - shard.servers.len();
             let primary = shard.existing.and_then(|existing| model.find_primary(existing));
+            // The most of the shard's present members that it can keep. All of its other servers are arrivals.
             let mut staying = 0;
             if let Some(existing) = shard.existing {
                 let unused = model.members[existing].iter().filter(|&&server| !self.is_used[server]).count();

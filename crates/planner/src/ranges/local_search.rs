@@ -5,6 +5,9 @@
 //!
 //! The search is best-first with a fixed evaluation budget: it always continues from the exchange that leaves the
 //! fewest ranges. It also follows neutral and slightly worse exchanges to escape local minima.
+//!
+//! A section's `before` is its present owner, and `after` its planned one. *Donors* give slots and *receivers* take
+//! them, and `Transfers` has the number for each shard. An exchange is also called an *owner swap* below.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
@@ -77,6 +80,7 @@ pub(crate) fn fewest_ranges(before: &[Segment], transfers: &Transfers, layouts: 
 fn sections(before: &[Segment], after: &[OwnerRun]) -> Vec<Section> {
     let mut sections = Vec::new();
     let mut after = after.iter().copied();
+    // The planned owner of the current range of `after`, and how many of its slots are left.
     let mut receiver = 0;
     let mut run = 0;
     for &Segment { owner: before, fixed, len: mut left } in before {
@@ -133,6 +137,7 @@ impl Search<'_> {
                 {
                     continue;
                 }
+                // Swap all of the shorter section with the start or the end of the longer one.
                 let len = of_a.len.min(of_b.len);
                 for a in sub_ranges(first, len < of_a.len) {
                     for b in sub_ranges(second, len < of_b.len) {
@@ -180,6 +185,7 @@ fn gain(table: &[Section], Exchange { a, b, len, .. }: Exchange) -> i32 {
 /// Returns the planned owners of the slots just before and after the `len` slots at `sub_range`.
 fn find_neighbours(table: &[Section], sub_range: SubRange, len: u32) -> (Option<u16>, Option<u16>) {
     let section = table[sub_range.section];
+    // If the slots are only a part of their section, the rest of that section is one of their neighbours.
     let rest = (len < section.len).then_some(section.after);
     let left = sub_range.section.checked_sub(1).map(|left| table[left].after);
     let right = table.get(sub_range.section + 1).map(|right| right.after);
@@ -191,6 +197,7 @@ fn count_boundary(neighbour: Option<u16>, owner: u16) -> i32 {
     i32::from(neighbour.is_some_and(|neighbour| neighbour != owner))
 }
 
+/// Returns the table after the exchange. Each section is cut into two parts, and `merged` drops the empty ones.
 fn apply_exchange(table: &[Section], Exchange { a, b, len, .. }: Exchange) -> Vec<Section> {
     let cut = |(index, section): (usize, &Section)| {
         let (sub_range, owner) = match index {

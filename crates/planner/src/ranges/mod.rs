@@ -14,6 +14,10 @@
 //!
 //! On small tables, the heuristic runs in four variants: from both ends of the table, and with either of the first two
 //! steps first. [`local_search`] then improves the results.
+//!
+//! Shards are identified by index, and runs by their index in the linked list [`Runs`]. The comments below also call a
+//! run a *range*. Slots that are `fixed` (pinned) may not move. A donor's *surplus* is the number of slots that it has
+//! yet to give.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
@@ -50,28 +54,34 @@ pub(crate) fn choose(owners: &[u16], pinned: impl Fn(usize) -> bool, transfers: 
 }
 
 /// Runs as many variants of the heuristic as the size of the table allows, and returns the best result.
+///
+/// `before` is the present table, split wherever the owner or the pin state changes.
 fn fewest_ranges(before: &[Segment], transfers: &Transfers) -> Vec<OwnerRun> {
     let mut candidates = vec![lay_out(before.iter(), transfers.clone(), Order::AbsorbFirst)];
     let runs = before.chunk_by(|a, b| a.owner == b.owner).count();
     if runs <= MULTI_START_RUNS_MAX {
         candidates.push(lay_out(before.iter(), transfers.clone(), Order::WholeFirst));
         for order in [Order::AbsorbFirst, Order::WholeFirst] {
+            // The heuristic breaks ties from the left, so the mirrored table can give another result.
             let mut after = lay_out(before.iter().rev(), transfers.clone(), order);
             after.reverse();
             candidates.push(after);
         }
     }
+    // The local search works on the resulting tables. Those can be large even if `before` is small, for example when
+    // many shards are added.
     if runs <= LOCAL_SEARCH_RUNS_MAX && candidates.iter().all(|after| ranges(after) <= MULTI_START_RUNS_MAX) {
         return local_search::fewest_ranges(before, transfers, &candidates);
     }
     candidates.into_iter().min_by_key(|after| ranges(after)).expect("there is at least one candidate")
 }
 
+/// Counts the ranges of a planned table. Adjacent entries with the same owner are one range.
 fn ranges(after: &[OwnerRun]) -> usize {
     after.chunk_by(|a, b| a.0 == b.0).count()
 }
 
-/// Which step runs first: extending the receiving shards' ranges into adjacent slots, or moving entire ranges.
+/// Which step runs first: `AbsorbFirst` starts with step 1 of the heuristic, and `WholeFirst` with step 2.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Order {
     AbsorbFirst,
@@ -88,10 +98,12 @@ fn lay_out<'a>(before: impl Iterator<Item = &'a Segment>, transfers: Transfers, 
         layout.list_receivers();
         layout.assign_whole_runs();
     }
+    // Step 1. To *absorb* is to grow a receiver's range into an adjacent donor range.
     layout.queue = layout.runs.alive().filter_map(|run| layout.absorption(run)).map(Reverse).collect();
     layout.absorb();
     layout.list_receivers();
     layout.assign_whole_runs();
+    // Steps 3 and 4. The last one completes all transfers, and the earlier ones only save ranges.
     layout.bridge_junctions();
     layout.cut_ends();
     layout.runs.in_order().map(|run| layout.runs.get(run)).map(|run| (run.owner, run.len)).collect()
@@ -106,6 +118,7 @@ struct Absorption {
     run: u32,
 }
 
+/// What an absorption does to the number of ranges, the best first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum AbsorptionClass {
     /// The range lies between two ranges of the receiver, so moving it removes two ranges from the table.
@@ -120,13 +133,16 @@ enum AbsorptionClass {
 struct Layout {
     runs: Runs,
     transfers: Transfers,
-    /// `(slots still needed, shard)` for each receiving shard. Left empty until the first step that calls `best_fit`.
+    /// `(slots still needed, shard)` for each receiving shard, in ascending order of need. Among equal needs, the
+    /// lowest shard index comes last. The set is empty until `list_receivers` fills it, and `transfer` then keeps it up
+    /// to date.
     receivers: BTreeSet<(u32, Reverse<u16>)>,
     /// The ranges that receivers may be able to grow into. An entry can be outdated, so `absorb` checks it again.
     queue: BinaryHeap<Reverse<Absorption>>,
 }
 
 impl Layout {
+    /// Fills `receivers`. This must run before any step that calls `best_fit` or reads that set.
     fn list_receivers(&mut self) {
         let needy = (0_u16..).zip(&self.transfers.take).filter(|(_, take)| **take > 0);
         self.receivers = needy.map(|(shard, &take)| (take, Reverse(shard))).collect();
@@ -151,6 +167,8 @@ impl Layout {
         (take > 0).then_some((self.runs.get(neighbour).owner, take))
     }
 
+    /// Rates what an adjacent receiver could take of `run`. Returns `None` if the run has nothing to give, or borders
+    /// no shard that needs slots.
     fn absorption(&self, run: u32) -> Option<Absorption> {
         let give = self.give_of(run);
         if give == 0 {
@@ -159,12 +177,14 @@ impl Layout {
         let len = self.runs.get(run).len;
         let sides = [self.receiver(run, Side::Left), self.receiver(run, Side::Right)];
         let most = sides.iter().flatten().map(|(_, take)| *take).max()?;
+        // Whether the donor can give the entire run, and one of the receivers can take it.
         let whole = len <= give && len <= most;
         let class = match sides {
             [Some((left, _)), Some((right, _))] if whole && left == right => AbsorptionClass::JoinsTwoRanges,
             _ if whole => AbsorptionClass::EntireRange,
             _ => AbsorptionClass::Part,
         };
+        // Subtracting from `u32::MAX` puts the largest part first.
         Some(Absorption { class, size: if whole { len } else { u32::MAX - give.min(most) }, run })
     }
 
@@ -177,6 +197,8 @@ impl Layout {
     /// Extends each receiver's slot ranges into adjacent donor ranges until none can grow.
     fn absorb(&mut self) {
         while let Some(Reverse(cached)) = self.queue.pop() {
+            // Other transfers may have made this entry worse since it was queued. If so, requeue it, because another
+            // may now be better.
             let Some(current) = self.absorption(cached.run) else { continue };
             if current > cached {
                 self.queue.push(Reverse(current));
@@ -188,6 +210,7 @@ impl Layout {
                 [Some(left), _] => (left, Side::Left),
                 [None, right] => (right.expect("the slot range borders a shard that needs slots"), Side::Right),
             };
+            // The range grows until the donor, the receiver or the run has no slots left for it.
             let count = self.give_of(cached.run).min(take).min(self.runs.get(cached.run).len);
             self.transfer(cached.run, side, count, owner);
         }
@@ -200,7 +223,8 @@ impl Layout {
         assert!(0 < count && count <= old.len, "the slot count to transfer is 0 or exceeds the range's length");
         self.transfers.give[usize::from(old.owner)] -= count;
         let take = &mut self.transfers.take[usize::from(to)];
-        if self.receivers.remove(&(*take, Reverse(to))) && *take > count {
+        let was_listed = self.receivers.remove(&(*take, Reverse(to)));
+        if was_listed && *take > count {
             self.receivers.insert((*take - count, Reverse(to)));
         }
         *take -= count;
@@ -216,8 +240,11 @@ impl Layout {
         }
     }
 
-    /// Among the shards that still need at least `count` slots, returns the one that needs the fewest.
+    /// Among the shards that still need at least `count` slots, returns the one that needs the fewest. Returns `None`
+    /// if no shard needs that many.
     fn best_fit(&self, count: u32) -> Option<u16> {
+        // `Reverse(u16::MAX)` is the lowest second field and `Reverse(0)` the highest, so these bounds select by need
+        // alone.
         let (take, _) = *self.receivers.range((count, Reverse(u16::MAX))..).next()?;
         // If several shards need that many, take the one with the lowest index.
         let lowest = self.receivers.range(..=(take, Reverse(0))).next_back();
@@ -231,7 +258,8 @@ impl Layout {
         whole.sort_by_key(|&run| (Reverse(self.runs.get(run).len), self.runs.get(run).first));
         for run in whole {
             let len = self.runs.get(run).len;
-            // Skip a range of length 0, which has been merged into a neighbour.
+            // Check the range again, because earlier transfers may have merged it into a neighbour, which leaves it a
+            // length of 0, or have used up its owner's surplus.
             if len > 0
                 && self.give_of(run) >= len
                 && let Some(to) = self.best_fit(len)
@@ -244,6 +272,9 @@ impl Layout {
 
     /// Pairs adjacent shards that must both give slots, and moves the surplus of both as one range that spans their
     /// boundary. Shards with the fewest possible partners are paired first.
+    ///
+    /// For example, donors A and B must give 2 slots each to C. The table `AAAABBBB` then becomes `AACCCCBB`, which has
+    /// one new range instead of two.
     fn bridge_junctions(&mut self) {
         let mut junctions = Junctions::new(self);
         while let Some((left, right)) = junctions.next(self) {
@@ -260,6 +291,7 @@ impl Layout {
     fn bridgeable(&self, left: u32, right: u32) -> bool {
         let left_give = self.give_of(left);
         let right_give = self.give_of(right);
+        // Each donor must have a surplus that is shorter than its run. Step 2 is the one that moves entire runs.
         if !(1..self.runs.get(left).len).contains(&left_give) || !(1..self.runs.get(right).len).contains(&right_give) {
             return false;
         }
@@ -270,6 +302,7 @@ impl Layout {
     /// Cuts the remaining slots from the ends of donor ranges. The receiver that needs the most slots takes them from a
     /// donor with exactly that surplus, or else from the donor with the largest surplus.
     fn cut_ends(&mut self) {
+        // Each donor's unpinned runs.
         let mut owned: Vec<Vec<u32>> = vec![Vec::new(); self.transfers.give.len()];
         for run in self.runs.in_order().filter(|&run| self.give_of(run) > 0) {
             owned[usize::from(self.runs.get(run).owner)].push(run);
@@ -279,10 +312,12 @@ impl Layout {
         // from these shards.
         let mut donors: BTreeSet<(u32, Reverse<u16>)> = left.map(|(shard, &give)| (give, Reverse(shard))).collect();
         while let Some(&(take, Reverse(to))) = self.receivers.last() {
+            // A donor whose surplus equals the need finishes both shards at once.
             let fitting = donors.range((take, Reverse(u16::MAX))..=(take, Reverse(0))).next_back();
             let donor = *fitting.or_else(|| donors.last()).expect("a donor remains while a shard needs slots");
             donors.remove(&donor);
             let (give, Reverse(from)) = donor;
+            // If the entry is stale, skip the cut. The donor is listed again below with its true surplus.
             if self.transfers.give[usize::from(from)] == give {
                 self.cut(&mut owned[usize::from(from)], give, take, to);
                 self.absorb();
@@ -297,6 +332,7 @@ impl Layout {
     /// Gives shard `to` up to `min(give, take)` consecutive slots from one of the donor's slot ranges, listed in
     /// `owned`.
     fn cut(&mut self, owned: &mut Vec<u32>, give: u32, take: u32, to: u16) {
+        // Drop the runs that the donor no longer owns. `give_of` returns 0 for them, because receivers give no slots.
         owned.retain(|&run| self.give_of(run) == give);
         let count = give.min(take);
         // Cut from the shortest range that is long enough. If none is, take the longest range entirely.
@@ -306,18 +342,21 @@ impl Layout {
         let run = *choice.or_else(longest).expect("a shard that must give slots owns an unpinned range");
         let count = count.min(self.runs.get(run).len);
         let other_donor = |side| self.runs.neighbour(run, side).is_some_and(|neighbour| self.give_of(neighbour) > 0);
-        // If the receiver needs more slots, cut at the end that borders another donor, so that the new range can grow
-        // into that donor. Otherwise leave that boundary for another receiver.
+        // If the receiver needs more slots, it should cut at an end that borders another donor, so that the new range
+        // can grow into that donor. Otherwise it should leave such an end for another receiver. Only the left end is
+        // tested, and the right end is the fallback.
         let needs_more = take > count;
         let side = if other_donor(Side::Left) == needs_more { Side::Left } else { Side::Right };
         self.transfer(run, side, count, to);
     }
 }
 
-/// Records which donors own adjacent ranges. The queue yields the donor with the fewest such boundaries first.
+/// Chooses the junctions for step 3. A donor gives its whole surplus at one junction, so this is a greedy matching of
+/// adjacent donors. A donor's *degree* is the number of its junctions that a new range could still span.
 struct Junctions {
     /// Each donor shard's boundaries with other donors, as the indexes of the two adjacent slot ranges.
     of: Vec<Vec<(u32, u32)>>,
+    /// `(degree, donor)`, the lowest degree first. A degree can be outdated, so `next` checks it again.
     queue: BinaryHeap<Reverse<(usize, u16)>>,
     /// The donors whose boundaries must be recounted, because an adjacent donor has just been paired.
     fewer: Vec<u16>,
@@ -349,12 +388,15 @@ impl Junctions {
             }
         }
         while let Some(Reverse((degree, donor))) = self.queue.pop() {
+            // A donor without junctions drops out. One whose degree has fallen is queued again with its true degree.
             let current = self.refresh(layout, donor);
             if current > 0 && current < degree {
                 self.queue.push(Reverse((current, donor)));
             } else if current > 0 {
                 let partner = |&junction: &(u32, u32)| self.partner_degree(layout, donor, junction);
                 let chosen = self.of[usize::from(donor)].iter().copied().min_by_key(partner)?;
+                // Both donors are now paired. Remove their other junctions, which lowers the degrees of their
+                // neighbours.
                 for run in [chosen.0, chosen.1] {
                     let leaving = std::mem::take(&mut self.of[usize::from(layout.runs.get(run).owner)]);
                     self.fewer.extend(leaving.iter().flat_map(|&(l, r)| [l, r]).map(|run| layout.runs.get(run).owner));
@@ -372,6 +414,7 @@ impl Junctions {
         of.len()
     }
 
+    /// Returns the degree of the donor on the other side of the junction from `donor`.
     fn partner_degree(&self, layout: &Layout, donor: u16, (left, right): (u32, u32)) -> usize {
         let left = layout.runs.get(left).owner;
         let partner = if left == donor { layout.runs.get(right).owner } else { left };

@@ -72,6 +72,7 @@ impl Runs {
                     if let Some(run) = runs.last_mut() {
                         run.next = this;
                     }
+                    // For the first run, this wraps around to `NONE`.
                     let prev = this.wrapping_sub(1);
                     runs.push(Run { owner, fixed, first, len, prev, next: NONE });
                 }
@@ -142,6 +143,8 @@ impl Runs {
         self.insert_adjacent(run, side, old, count, owner)
     }
 
+    /// Links a new run of `count` slots next to `run`, and returns its index. `old` is `run` before it lost those
+    /// slots.
     fn insert_adjacent(&mut self, run: u32, side: Side, old: Run, count: u32, owner: u16) -> u32 {
         let inserted = index(self.runs.len());
         let (first, prev, next) = match side {

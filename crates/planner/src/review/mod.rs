@@ -12,6 +12,15 @@
 //! been declared dead, and a *draining* one is being emptied. A *revert* is a plan that undoes another. Cache clients
 //! normally put a slot's ownership number into each key, so that they never find a value from an earlier owner. *Plain
 //! keys* lack that number.
+//!
+//! Many checks depend on the driver's *capabilities*:
+//!
+//! - `moves_data`: actions copy the keys of their slots (the `redis` and `manual` drivers).
+//! - `caches_values`: the nodes are caches, which keep the values of the slots that they lose (`cache`).
+//! - `observes_nodes`, `counts_bytes`: the controller queries the nodes, and measures what it migrates (`redis`).
+//! - `external_movers`: other programs start and finish the actions (`manual`).
+//!
+//! *Drift* is a difference between what the nodes report and the recorded topology.
 
 pub(super) mod facts;
 pub(super) mod preflight;
@@ -80,6 +89,7 @@ impl ReviewInput<'_> {
         self.name(id.as_str(), shard.map(|shard| &shard.primary))
     }
 
+    /// Returns the address of `node` if `id` is a random Redis node ID, and otherwise `id`.
     fn name(&self, id: &str, node: Option<&NodeId>) -> Name {
         match node.and_then(|node| self.nodes.get(node)) {
             Some(node) if is_redis_id(id) => Address::from(*node).to_string(),
@@ -184,6 +194,7 @@ fn new_cache_replicas(review: &ReviewInput<'_>) -> Option<Finding> {
             replicas.push(review.name_node(node));
         }
     }
+    // The controller can fill a memcached replica if it can send commands to it and the keys are not plain.
     if ValueHandling::fills_replicas(review.plain_keys, review.probe) {
         if_any(replicas, Finding::FilledReplicas)
     } else {
@@ -202,6 +213,7 @@ fn cache_promotion(review: &ReviewInput<'_>) -> Option<Finding> {
     for action in &review.body.actions {
         let ActionKind::Promote { from, to, .. } = &action.kind else { continue };
         let is_lost = review.nodes.get(from).is_some_and(|node| node.state == NodeState::Lost);
+        // Nothing can be copied from a lost primary.
         if is_lost || !fills_replicas {
             promoted.push(review.name_node(to));
         }
@@ -249,7 +261,9 @@ fn moved_keys_lost(review: &ReviewInput<'_>) -> Option<Finding> {
 /// Requires an acknowledgement to assign slots that no known node has in a cluster that is in use. A forgotten primary
 /// deletes its keys when it hears of the new owner.
 fn unknown_owner(review: &ReviewInput<'_>) -> Option<Finding> {
+    // A cluster without keys has nothing to lose.
     let facts = review.facts.filter(|facts| facts.nodes.values().any(NodeFacts::may_hold_keys))?;
+    // The table has no owner for the slot, and no drift about its ownership explains why.
     let is_unknown = |slot: &Slot| {
         review.input.table.owner(*slot).is_none()
             && !facts.drift.iter().any(|drift| drift.code().affects_ownership() && drift.slots.contains(*slot))
@@ -271,6 +285,7 @@ fn emptied(review: &ReviewInput<'_>) -> Option<Finding> {
 /// Warns about draining shards that still own slots after the plan, because the slots are pinned or the number of moves
 /// is limited.
 fn not_emptied(review: &ReviewInput<'_>) -> Vec<Finding> {
+    // A plan that only removes nodes does not try to empty any shard.
     if review.body.is_removal() {
         return Vec::new();
     }
@@ -300,6 +315,7 @@ fn all_replicas_replaced(review: &ReviewInput<'_>) -> Option<Finding> {
     if !review.driver.capabilities().moves_data {
         return None;
     }
+    // Replay the waves. `origins` has each node's present shard, and `replicas` counts each shard's in-sync replicas.
     let mut origins = BTreeMap::new();
     let mut replicas = BTreeMap::new();
     for shard in review.input.shards {
@@ -360,6 +376,7 @@ fn unenforced(review: &ReviewInput<'_>) -> Option<Finding> {
     ignores_any.then_some(Finding::UnenforcedLimits { driver, slots_per_second, bytes_per_second })
 }
 
+/// Reports how many slots the plan repairs, and how many of those get their first owner.
 fn repairs(review: &ReviewInput<'_>) -> Option<Finding> {
     let repaired = review.body.repaired_slots().len();
     (repaired > 0).then_some(Finding::SlotRepairs { repaired, assigned: review.body.summary.assigned })
@@ -395,6 +412,7 @@ fn coverage(review: &ReviewInput<'_>) -> Finding {
     if_any(remaining.ranges(), Finding::Unassigned).unwrap_or(Finding::AllSlotsOwned)
 }
 
+/// Reports whether an earlier rollout is still migrating slots.
 fn open_slots(review: &ReviewInput<'_>) -> Option<Finding> {
     let mut drift = review.facts.iter().flat_map(|facts| &facts.drift);
     match review.moving {
@@ -411,6 +429,7 @@ pub(crate) fn find_imbalance(body: &PlanBody) -> Option<Finding> {
     const ACCEPTED_PERCENT: u64 = 2;
     let deviations = body.shards.iter().filter_map(|shard| {
         let count = u64::from(shard.after);
+        // `quota` is the shard's ideal fractional slot count. Measure from the nearer of the two integers around it.
         let share = count.clamp(shard.quota.floor(), shard.quota.ceil());
         let slots = count.abs_diff(share);
         (slots > 1 && slots * 100 > share * ACCEPTED_PERCENT).then_some((slots, count > share))
@@ -425,15 +444,18 @@ fn off_balance(review: &ReviewInput<'_>) -> Option<Finding> {
     if review.body.moved_slots().is_empty() {
         return None;
     }
+    // A request without a goal is also recorded as `EXACT_BALANCE`. It moves only what it needs, so it can stay uneven.
     if review.goal == Goal::EXACT_BALANCE && !review.reverts {
         return find_imbalance(review.body);
     }
+    // The largest distance of any shard from its share, which is negative if the shard has too few slots.
     let slots = review.body.summary.worst_after;
     let by_goal = matches!(review.goal, Goal::Balance { .. } | Goal::BalanceLoad { .. });
     let is_intended = by_goal && !review.reverts;
     (slots.abs() > 1 && !is_intended).then_some(Finding::Deviation { slots })
 }
 
+/// Warns if a plan that balances load misses its tolerance, with the planner's reason.
 fn unreached(review: &ReviewInput<'_>) -> Option<Finding> {
     review.body.figures.load.as_ref()?.unreached.clone().map(Finding::ToleranceNotReached)
 }

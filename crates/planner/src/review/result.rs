@@ -4,6 +4,11 @@
 //! are in one zone (see `standing`). The review of a plan should show only the risks that the plan introduces. This
 //! module therefore derives the *layout* (the nodes of each shard) before and after the plan, applies the same rules to
 //! both, and reports the difference. A *copy* is a node that has a shard's keys.
+//!
+//! `RiskRules::has` says whether a shard has a risk. `RiskRules::reports` also omits a risk that another implies, or
+//! that a cluster on one host cannot avoid. The *facts* are the live state of the nodes, which an offline plan lacks. A
+//! *concentration* is a zone or host with so many primaries that the others are no majority. It is *avoidable* if an
+//! even spread over the same zones or hosts would have none.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,6 +34,7 @@ pub(super) fn find_new_risks(review: &ReviewInput<'_>) -> Vec<Finding> {
     findings
 }
 
+/// The layouts before and after a plan, with the rules that apply to both.
 struct Comparison<'a> {
     review: &'a ReviewInput<'a>,
     rules: RiskRules<'a>,
@@ -40,6 +46,7 @@ impl<'a> Comparison<'a> {
     /// Reports the shards that have `risk` only after the plan.
     fn find_new(&self, risk: ShardRisk) -> Vec<Finding> {
         let Self { review, rules, before, after } = self;
+        // Only a driver that copies keys (`moves_data`) has data that a missing replica puts at risk. A cache does not.
         if risk == ShardRisk::NoReplica && !review.driver.capabilities().moves_data {
             return Vec::new();
         }
@@ -75,11 +82,13 @@ impl<'a> Comparison<'a> {
     fn is_left_to_preflight(&self, risk: ShardRisk, former: Option<&ShardLayout<'_>>, shard: &ShardLayout<'_>) -> bool {
         let Some(facts) = self.review.facts else { return false };
         match (risk, former) {
+            // The shard gets its first slots, and the preflight checks compare it with their sources.
             (ShardRisk::NoReplica | ShardRisk::NoPersistence, None) => true,
             // The settings of a failed primary are unknown, and its replacement cannot wait.
             (ShardRisk::NoPersistence, Some(former)) => {
                 facts.nodes.get(former.primary).is_none_or(|node| node.outage().is_some())
             }
+            // The preflight checks test the logins on each replica that the plan promotes.
             (ShardRisk::Lockout, Some(former)) => former.primary != shard.primary,
             _ => false,
         }
@@ -95,6 +104,7 @@ impl<'a> Comparison<'a> {
         for (old, new) in self.list_concentrations(self.before).into_iter().zip(self.list_concentrations(self.after)) {
             let Some(new) = new else { continue };
             let is_new = match old {
+                // The cluster already had a concentration. It is news only if the plan makes it possible to end it.
                 Some(old) => new.is_avoidable && !old.is_avoidable,
                 // The standing warnings omit a concentration that no choice of primaries avoids. Here it is reported
                 // for an existing cluster, because the reviewer can still avoid it by rejecting the plan.
@@ -139,10 +149,12 @@ fn describe_start<'a>(review: &ReviewInput<'a>) -> Layout<'a> {
     }
     let has_copy = |id: &&NodeId| match (find_state(review, id), review.facts) {
         (NodeState::Lost, _) => false,
+        // Without facts, every node that is not declared dead counts.
         (_, None) => true,
         // An earlier request has drained this node and kept it, so this plan does not take its copy away.
         (NodeState::Draining, _) if !changed.contains(id) => false,
         (_, Some(facts)) => {
+            // A node that has yet to join has no keys, unless it was in the cluster before under another ID.
             let is_down = facts.nodes.get(*id).is_some_and(|node| node.outage().is_some());
             !is_down && (!joining.contains(id) || facts.returning.contains(*id))
         }
@@ -182,6 +194,7 @@ fn predict_result<'a>(review: &ReviewInput<'a>) -> Layout<'a> {
     layout
 }
 
+/// Returns the shards in `ids` with all of their nodes as copies. The callers then remove those that are none.
 fn list_shards<'a>(review: &ReviewInput<'a>, ids: &BTreeSet<&ShardId>) -> Layout<'a> {
     let mut layout = Layout::new();
     for shard in review.input.shards.iter().filter(|shard| ids.contains(&shard.id)) {

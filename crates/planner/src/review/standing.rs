@@ -6,6 +6,9 @@
 //!
 //! Only shards that own slots count. A *copy* is a node that has a shard's keys, which is its primary or a replica. A
 //! node is *reserved* while it is in maintenance, and may then be stopped at any time.
+//!
+//! The *facts* are the live state of the nodes. A node has an *outage* if it does not run the controller's commands,
+//! and is *lost* if it has been declared dead.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -80,6 +83,7 @@ pub fn find_full_shards(topology: &Topology, nodes: &BTreeMap<NodeId, NodeFacts>
     for shard in &topology.shards {
         let Some(node) = nodes.get(&shard.primary.id) else { continue };
         let Some(memory) = &node.memory else { continue };
+        // `counted_bytes` is the memory that counts against `maxmemory`. A server that can evict keys is never full.
         let is_full = memory.is_nearly_full_at(memory.counted_bytes(), node.keys.unwrap_or(0));
         if !is_full || topology.table.count_of(&shard.id) == 0 {
             continue;
@@ -114,6 +118,7 @@ fn has_room_after_rebalance(topology: &Topology, nodes: &BTreeMap<NodeId, NodeFa
     }
     for (weight, memory, keys) in receivers {
         let share_bytes = u64::try_from((total_bytes * u128::from(weight.get())).checked_div(total_weight)?).ok()?;
+        // The memory that is not data, such as buffers, stays on the server whatever slots it has.
         let overhead_bytes = memory.counted_bytes().saturating_sub(memory.data_bytes);
         let bytes = share_bytes.saturating_add(share_bytes / HEADROOM_DIVISOR).saturating_add(overhead_bytes);
         if memory.is_nearly_full_at(bytes, keys) {
@@ -146,6 +151,7 @@ pub(super) enum ShardRisk {
     OneHost,
     /// After a failover, a replica would refuse logins that its primary accepts.
     Lockout,
+    /// The primary writes nothing to disk.
     NoPersistence,
 }
 
@@ -176,6 +182,7 @@ impl<'a> RiskRules<'a> {
         let nodes = shard.copies.iter().map(|id| self.nodes.get(id).copied());
         match risk {
             ShardRisk::NoReplica => shard.copies.len() <= 1,
+            // `Exposure::of` assumes that a node without a zone could be anywhere, so such a node rules this risk out.
             ShardRisk::OneZone => Exposure::of(nodes.map(|node| node?.zone.as_ref())).is_some(),
             ShardRisk::OneHost => has_one_host(nodes.flatten()),
             ShardRisk::Lockout => !self.find_lockouts(shard).is_empty(),
@@ -210,12 +217,14 @@ impl<'a> RiskRules<'a> {
         }
     }
 
+    /// Returns a finding for each replica that lacks ACL users of its primary, or would refuse the primary's login.
     fn find_lockouts(&self, shard: &ShardLayout<'_>) -> Vec<Finding> {
         let Some(primary) = self.facts.get(shard.primary) else { return Vec::new() };
         let replicas = shard.copies.iter().filter(|id| **id != shard.primary);
         replicas.filter_map(|id| find_lockout(primary, self.facts.get_key_value(*id)?, true, false)).collect()
     }
 
+    /// Returns the shard's primary if it is running and known to write nothing to disk.
     fn find_volatile_primary(&self, shard: &ShardLayout<'_>) -> Option<&NodeFacts> {
         self.facts.get(shard.primary).filter(|node| node.outage().is_none() && node.durability == Durability::None)
     }
@@ -240,6 +249,7 @@ fn unknown_replica(shard: &TopologyShard, nodes: &BTreeMap<NodeId, NodeFacts>) -
     Some(Finding::UnknownReplica { primary: primary.address.clone(), replicas, downstream: primary.downstream.clone() })
 }
 
+/// Reports a replica that is receiving a full copy, or is far behind its primary.
 fn lag(replica: &NodeFacts) -> Option<Finding> {
     let node = replica.address.clone();
     if replica.diagnosis.as_ref().is_some_and(|diagnosis| diagnosis.condition == Condition::Synchronizing) {

@@ -10,6 +10,10 @@
 //!
 //! The same model yields two warnings for the review: the controller is far from the servers, or a single slot takes
 //! seconds to move. Pairs of numbers are `(low, high)` throughout.
+//!
+//! The capabilities of the driver decide which parts apply. Only the `redis` driver `counts_bytes` and
+//! `changes_membership`. A driver `moves_data` if its actions copy keys, which those of a cache do not. *Classic*
+//! migration moves a slot key by key, and the slot is *open* (split between two nodes) until its last key has moved.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -66,7 +70,9 @@ pub struct EtaInput<'a> {
 /// Where the controller runs.
 #[derive(Clone, Copy)]
 enum Location {
+    /// Where it is now, with the round trips that it has measured.
     Measured,
+    /// As close to the servers as they are to each other. This shows how much of the duration is due to distance.
     BesideServers,
 }
 
@@ -80,6 +86,8 @@ pub fn eta_seconds(input: &EtaInput<'_>) -> Option<(u64, u64)> {
 }
 
 /// Returns the milliseconds that the estimate of `plan` expects its slots to take.
+///
+/// A plan stores only the range of its total duration, so this works backwards from the low figure.
 #[must_use]
 pub fn expected_move_ms(plan: &Plan) -> Option<u64> {
     let (low_seconds, _) = plan.body.summary.eta_seconds?;
@@ -105,6 +113,7 @@ pub fn estimate_steps_ms(
         let Some(elapsed_ms) = elapsed_ms(action.id) else { continue };
         let (low, high) = estimate_step_ms(body, driver, &action.kind)?;
         if high > 0 {
+            // An action that is overdue but unfinished still takes some time, so its high figure is at least 1.
             remaining.insert(action.id, (low.saturating_sub(elapsed_ms), high.saturating_sub(elapsed_ms).max(1)));
             if matches!(action.kind, ActionKind::Remove { .. }) {
                 redirect_ms = REDIRECT_MS_MAX;
@@ -122,6 +131,7 @@ pub fn estimate_steps_ms(
     Some((low_ms, high_ms))
 }
 
+/// Returns the range for one action, or `None` if it cannot be estimated. Slot moves count as 0 here.
 fn estimate_step_ms(body: &PlanBody, driver: DriverKind, kind: &ActionKind) -> Option<(u64, u64)> {
     let capabilities = driver.capabilities();
     match kind {
@@ -130,6 +140,7 @@ fn estimate_step_ms(body: &PlanBody, driver: DriverKind, kind: &ActionKind) -> O
             if capabilities.moves_data =>
         {
             let shard = body.shards.iter().find(|change| change.id == *shard)?;
+            // The new replica copies the shard's data. A shard without slots has none.
             let bytes = if shard.before == 0 { 0 } else { shard.memory?.before_bytes };
             Some((JOIN_MS.0 + bytes / SYNC_BYTES_PER_MS.0, JOIN_MS.1 + bytes / SYNC_BYTES_PER_MS.1))
         }
@@ -154,6 +165,7 @@ pub(crate) fn check_crowded_slots(input: &EtaInput<'_>) -> Option<Finding> {
     let facts = input.facts?;
     let max_block_us = facts.timing.max_block_us.unwrap_or(ASSUMED_BLOCK_US);
     let shards: BTreeMap<&ShardId, &Shard> = shards.iter().map(|shard| (&shard.id, shard)).collect();
+    // `(seconds, slot, keys, whether the byte rate limit is the cause)`, which sorts the slowest slot first.
     let mut crowded = Vec::new();
     for action in &body.actions {
         let ActionKind::MoveSlots { from, to, ranges } = &action.kind else { continue };
@@ -183,6 +195,7 @@ pub(crate) fn check_crowded_slots(input: &EtaInput<'_>) -> Option<Finding> {
 
 fn estimate_seconds(input: &EtaInput<'_>, location: Location) -> Option<(u64, u64)> {
     let EtaInput { body, limits, driver, .. } = *input;
+    // The plan only assigns cache slots that no node serves, which no rate limit slows down.
     if body.is_unpaced(driver) {
         return Some((0, 1));
     }
@@ -193,6 +206,7 @@ fn estimate_seconds(input: &EtaInput<'_>, location: Location) -> Option<(u64, u6
     let waves_ms = WAVE_MS_MAX * u64::from(body.summary.waves);
     // `None` is less than any `Some`, so `max` takes whichever of the two times is known.
     let low_ms = limited_ms.max(share_ms(LOW_PERCENT))? + steps_ms.0;
+    // `overlap_ms` is the time for which clients still consult the previous owner of a moved cache slot.
     let high_ms = limited_ms.map(|ms| ms + waves_ms).max(share_ms(HIGH_PERCENT))? + steps_ms.1 + limits.overlap_ms;
     Some((low_ms.div_ceil(1000), high_ms.div_ceil(1000)))
 }
@@ -231,6 +245,7 @@ fn estimate_migration_ms(input: &EtaInput<'_>, location: Location) -> Option<u64
                 moves.push(describe_move(body, facts, [shards.get(from)?, shards.get(to)?], slots, location)?);
             }
         }
+        // Count the waves without a slot move.
         other_waves += u64::from(moves.len() == earlier_moves);
     }
     let round_trip_us = moves.iter().map(|action| action.round_trip_us).max().unwrap_or(REGION_ROUND_TRIP_US);

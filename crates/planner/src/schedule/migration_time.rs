@@ -10,6 +10,14 @@
 //!
 //! [`estimate_us`] computes the cost of each move, and simulates how the moves overlap under the concurrency limits.
 //! All times are in microseconds.
+//!
+//! In a hand-over, the target *claims* the slots, which tells the cluster that it is their owner. A *view* is a node's
+//! `CLUSTER NODES` output. The controller sends all commands, so a *round trip* is one from the controller to a server.
+//! A *peer round trip* is one from the source to the target.
+//!
+//! The constants restate the driver's behaviour and assume a typical server. They affect only estimates and warnings,
+//! never a rollout, and they do not follow changes to the driver by themselves. The tests at the end have worked
+//! examples.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -19,26 +27,30 @@ use slotkeeper_core::domain::{Limits, MigrationMethod, Pace, ShardId};
 /// The controller's round trips to begin and finish a classic action or an atomic transfer.
 const ACTION_ROUND_TRIPS: u64 = 20;
 
-/// The servers' time for the keys of a `MIGRATE`.
+/// The servers' time for each key of a `MIGRATE`, whatever its size.
 const CLASSIC_KEY_US: u64 = 10;
+/// The rate at which `MIGRATE` sends and restores the data of its keys.
 const CLASSIC_BYTES_PER_US: u64 = 150;
 /// The time to list and measure a key, and to read its TTL.
 const LISTING_KEY_US: u64 = 20;
-/// A `MIGRATE` has at most this many keys, all of one slot.
+/// At the normal pace, a `MIGRATE` has at most this many keys, all of one slot.
 const BATCH_KEYS_MAX: u64 = 100;
 /// A `MIGRATE` may block the source for this many round trips to the target, even if `max_block_time` is shorter.
 const BATCH_PEER_ROUND_TRIPS: u64 = 2;
 /// The time from the end of a batch to its confirmation, in percent of the controller's round trip.
 const CONFIRMATION_ROUND_TRIP_PERCENT: u64 = 125;
-/// Slots are handed over in turns of this size. A larger slot is a turn of its own, and empty slots do not count.
+/// At the normal pace, a turn has at most this many slots. Empty slots do not count.
 const TURN_SLOTS_MAX: u64 = 4;
+/// At the normal pace, a turn has at most this many keys. A slot with more is a turn of its own.
 const TURN_KEYS_MAX: u64 = 200;
-/// The cost of opening a turn and handing it over.
+/// The round trips to open a turn and hand it over.
 const HAND_OVER_ROUND_TRIPS: u64 = 9;
+/// The time that opening a turn and handing it over takes in addition to its round trips.
 const HAND_OVER_US: u64 = 12_000;
-/// The part of those round trips during which the next turn can move, from the second hand-over of an action on.
+/// The round trips of a hand-over during which the driver already sends the keys of the next turn.
 const OVERLAPPED_ROUND_TRIPS: u64 = 5;
-/// A target's claims run one at a time, and each reads the views of a quarter of the nodes. A view has a line per node.
+/// The time for one line of a view. A view has a line per node, and each claim reads the views of a quarter of the
+/// nodes.
 const VIEW_LINE_US: u64 = 12;
 
 /// The rate at which a target loads atomic transfers.
@@ -49,6 +61,7 @@ const TRANSFER_US: u64 = 100_000;
 const FORK_BYTES_PER_US: u64 = 100_000;
 /// After the first move between two shards, the executor merges moves into transfers of up to this size.
 const TRANSFER_SLOTS_MAX: u64 = 1024;
+/// A merged transfer also has no more data than the target loads in this time.
 const TRANSFER_DURATION_US: u64 = 5_000_000;
 
 /// Larger counts of keys or bytes are cut to this, so that no product overflows.
@@ -78,16 +91,22 @@ pub(super) struct Move<'a> {
     pub nodes: usize,
 }
 
+/// The time that one move takes.
 struct Cost {
     /// The duration of a move that runs alone.
     alone_us: u64,
-    /// The time for which it takes the target's whole capacity. Concurrent moves cannot share this time.
+    /// The time for which the move uses something that the target has only once: its window, its turn to claim, or its
+    /// capacity to load data. These times add up over all moves to one target, even if the moves run concurrently.
     target_us: u64,
 }
 
 /// Returns the expected duration of `moves`, which begin in this order as the concurrency limits allow.
+///
+/// The result is the end of the last move, or the largest sum of `target_us` on one target if that is later.
+/// `max_block_us` is the driver's `max_block_time`: how long one `MIGRATE` may keep the source from serving clients.
 pub(super) fn estimate_us(moves: &[Move<'_>], limits: &Limits, max_block_us: u64) -> u64 {
     let mut sources: BTreeMap<&ShardId, EndTimes> = BTreeMap::new();
+    // Each target also has the sum of the `target_us` of its moves.
     let mut targets: BTreeMap<&ShardId, (EndTimes, u64)> = BTreeMap::new();
     let mut routes = BTreeSet::new();
     let mut total_us = 0;
@@ -100,6 +119,7 @@ pub(super) fn estimate_us(moves: &[Move<'_>], limits: &Limits, max_block_us: u64
         };
         let source = sources.entry(action.source).or_default();
         let (target, target_us) = targets.entry(action.target).or_default();
+        // The move starts once both of its shards are below their limits.
         let start_us = take_place(source, limits.moves_per_source).max(take_place(target, limits.moves_per_target));
         let end_us = start_us.saturating_add(cost.alone_us);
         source.push(Reverse(end_us));
@@ -121,10 +141,14 @@ fn take_place(ends: &mut EndTimes, limit: u32) -> u64 {
 /// Adds up the batches of each slot, the hand-over of each turn, and the fixed cost of the action.
 fn estimate_classic(action: &Move<'_>, pace: Pace, max_block_us: u64) -> Cost {
     let Move { round_trip_us, peer_round_trip_us, .. } = *action;
+    // How long one `MIGRATE` may block the source. One peer round trip of that is spent waiting, which leaves
+    // `batch_work_us` for the keys.
     let block_us =
         (max_block_us * u64::from(pace.block_percent()) / 100).max(BATCH_PEER_ROUND_TRIPS * peer_round_trip_us);
     let batch_work_us = block_us.saturating_sub(peer_round_trip_us);
+    // Every node takes part in a hand-over, so `turn_width` grows with the cluster as well as with the pace.
     let turns = count_turns(&action.slots, pace.turn_width(action.nodes));
+    // The time for which one claim reads views. A target's claims run one at a time, so it counts in `target_us`.
     let views_us = (action.nodes as u64).pow(2) / 4 * VIEW_LINE_US;
     let mut cost = Cost { alone_us: 0, target_us: turns * views_us };
     for slot in action.slots.iter().filter(|slot| slot.keys > 0) {
@@ -134,11 +158,14 @@ fn estimate_classic(action: &Move<'_>, pace: Pace, max_block_us: u64) -> Cost {
         // A batch has as many keys as the servers can process in the time for which it may block the source.
         let batch_keys = (batch_work_us.saturating_mul(keys) / work_us.max(1)).clamp(1, BATCH_KEYS_MAX * pace.width());
         let batches = keys.div_ceil(batch_keys);
+        // The controller sends the `MIGRATE`, the source contacts the target, and both process the batch's keys.
         let batch_us = round_trip_us + peer_round_trip_us + (work_us + keys * LISTING_KEY_US) / batches;
         cost.alone_us = cost.alone_us.saturating_add(batches.saturating_mul(batch_us));
         if action.target_has_replicas {
             // The window is free again once a batch has been sent and confirmed. All moves to the target share it.
             let cycle_us = batch_us + round_trip_us * CONFIRMATION_ROUND_TRIP_PERCENT / 100;
+            // Each cycle lets one window through. The window limits both keys and bytes, and the stricter limit
+            // decides.
             let by_keys_us = cycle_us.saturating_mul(keys) / pace.window_keys();
             let by_bytes_us = cycle_us.saturating_mul(bytes) / pace.window_bytes();
             // A key that is larger than the window still takes only one cycle.
@@ -147,13 +174,18 @@ fn estimate_classic(action: &Move<'_>, pace: Pace, max_block_us: u64) -> Cost {
         }
     }
     let hand_overs_us = turns * (HAND_OVER_ROUND_TRIPS * round_trip_us + HAND_OVER_US + views_us);
+    // Each hand-over but the first and the last overlaps with the batches of the next turn. It cannot save more time
+    // than those batches take, which is `alone_us / turns` on average. `alone_us` has only the batches so far.
     let overlapped_us = turns.saturating_sub(2) * (OVERLAPPED_ROUND_TRIPS * round_trip_us).min(cost.alone_us / turns);
+    // The action reads the views once more, in addition to its hand-overs.
     let fixed_us = ACTION_ROUND_TRIPS * round_trip_us + views_us + hand_overs_us - overlapped_us;
     cost.alone_us = cost.alone_us.saturating_add(fixed_us);
     cost
 }
 
 /// Counts the turns in which `slots` move. `width` is the factor by which the pace enlarges a turn.
+///
+/// The result is at least 1, because even empty slots need a hand-over.
 fn count_turns(slots: &[SlotSize], width: u64) -> u64 {
     let mut turns = 1;
     let mut turn_slots = 0;
@@ -177,6 +209,7 @@ fn estimate_atomic(action: &Move<'_>, is_first: bool) -> Cost {
     let data_us = action.slots.iter().map(|slot| slot.bytes.min(SIZE_MAX)).sum::<u64>() / ATOMIC_BYTES_PER_US;
     let fork_us = action.source_memory_bytes.min(SIZE_MAX) / FORK_BYTES_PER_US;
     let transfer_us = TRANSFER_US + fork_us + ACTION_ROUND_TRIPS * action.round_trip_us;
+    // How many moves like this one fit into a transfer, by each of its two limits.
     let fit_by_slots = TRANSFER_SLOTS_MAX / (action.slots.len() as u64).max(1);
     let fit_by_time = TRANSFER_DURATION_US / data_us.max(1);
     let moves_per_transfer = if is_first { 1 } else { fit_by_slots.min(fit_by_time).max(1) };

@@ -112,6 +112,7 @@ impl Colouring {
         self.free[vertex as usize * self.words + colour as usize / 64] ^= 1 << (colour % 64);
     }
 
+    /// Gives `edge` the `colour`, and toggles whether that colour is free at its ends.
     fn set(&mut self, edge: usize, colour: u32) {
         let [source, target] = self.ends[edge];
         self.colours[edge] = colour;
@@ -135,6 +136,7 @@ impl Colouring {
             path.push(edge as usize);
             let [source, target] = self.ends[edge as usize];
             if source == target {
+                // An edge without a source has no other end, so the path stops here.
                 break;
             }
             at = if at == source { target } else { source };
@@ -155,7 +157,9 @@ impl Colouring {
 /// most one action per wave, so the shard has at most `limit`.
 struct SplitVertices {
     limit: u32,
+    /// How many actions each shard has so far.
     assigned: Vec<u32>,
+    /// The vertices of each shard.
     of: Vec<Vec<u32>>,
 }
 

@@ -25,9 +25,11 @@ use crate::ranges::runs::Transfers;
 /// The previous owners of moved slots.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OwnerHistory {
+    /// For each shard, the slots that it is the previous owner of.
     previous_owner: BTreeMap<ShardId, SlotSet>,
     /// For each shard, the slots whose latest move went to that shard.
     latest_target: BTreeMap<ShardId, SlotSet>,
+    /// The slots whose latest move has been recorded.
     recorded: SlotSet,
     /// Slots that were taken from a lost shard. Their earlier moves are ignored.
     reassigned: SlotSet,
@@ -40,7 +42,8 @@ impl OwnerHistory {
     /// A to B and back to A, then B held it only temporarily and the slot has no previous owner.
     pub fn record_move(&mut self, from: &ShardId, to: &ShardId, ranges: &[SlotRange]) {
         for slot in ranges.iter().flat_map(|range| range.slots()) {
-            if self.recorded.insert(slot) {
+            let is_latest_move = self.recorded.insert(slot);
+            if is_latest_move {
                 self.previous_owner.entry(from.clone()).or_default().insert(slot);
                 self.latest_target.entry(to.clone()).or_default().insert(slot);
             } else if !self.reassigned.contains(slot)
@@ -96,11 +99,13 @@ pub(crate) fn owners(
     let (targets, returning) = bounds.solve(indexed, &returnable);
     desired.targets = targets;
     let mut owners = indexed.owners.clone();
+    // `returning` has one count per entry of `returnable`, in the same order.
     for (&(_, to), (slots, count)) in returnable.keys().zip(returnable.values().zip(returning)) {
         for slot in first_of_long_runs(slots, count as usize) {
             owners[slot] = to;
         }
     }
+    // Work out what each shard must still give or take after the returns. The last entry is for unassigned slots.
     let counts = indexed.count_slots(&owners);
     let left = counts.iter().zip(desired.targets.iter().chain([&desired.left_unassigned]));
     let (give, take): (Vec<u32>, Vec<u32>) =
@@ -120,6 +125,7 @@ struct TransferBounds {
 impl TransferBounds {
     /// Computes how many slots each shard may give or receive without exceeding the minimum number of moves.
     fn of(indexed: &IndexedInput<'_>, desired: &TargetCounts) -> Self {
+        // `lo..=hi` are the slot counts that each shard can end with in a plan with the fewest moves.
         let Bands { lo, hi } = desired.bands.optimal_box(&indexed.counts, indexed.unassigned - desired.left_unassigned);
         let mut give = Vec::new();
         let mut take = Vec::new();

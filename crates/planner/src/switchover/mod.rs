@@ -6,6 +6,11 @@
 //! module lists the nodes that could be the primary of each shard, and `spread` chooses among them.
 //!
 //! Only shards that own slots count. A shard without slots has no data to protect, and cannot hold an election.
+//!
+//! A node is *reserved* while it is in a maintenance. A *draining* node is being taken out of the cluster, and a *lost*
+//! one has been declared dead. A *diagnosis* is what the controller has found wrong with a node, and *drift* is a
+//! difference between what the nodes report and the recorded topology. The functions named `find_…_problem` return a
+//! reason in words, or `None` if they find none. Without facts, they assume that the servers are healthy.
 
 mod spread;
 #[cfg(test)]
@@ -64,6 +69,7 @@ impl<'a> Roles<'a> {
             let reason = format!("shard {id} cannot switch over: it owns no slots");
             return Err(Refusal { shard: Some(id.clone()), reason });
         }
+        // A shard that is not requested has its present primary as its only option.
         let options = |shard: &'a TopologyShard| match requested.iter().find(|(id, _)| *id == shard.id) {
             None => Ok(vec![&shard.primary]),
             Some((_, None)) => self.find_successors(shard),
@@ -137,6 +143,7 @@ impl<'a> Roles<'a> {
         Some(found.describe(!self.balance().is_empty()))
     }
 
+    /// Returns the shards that own slots.
     fn shards(&self) -> impl Iterator<Item = &'a TopologyShard> + use<'a> {
         let topology = self.topology;
         let counts = topology.shards.iter().zip(topology.table.counts());
@@ -178,6 +185,7 @@ impl<'a> Roles<'a> {
         }
     }
 
+    /// Returns why the replica `node` cannot take over from the primary of `shard`.
     fn find_replica_problem(&self, shard: &TopologyShard, node: &Node) -> Option<String> {
         if self.reserved.contains(&node.id) {
             return Some(format!("{node} is in maintenance"));
@@ -188,10 +196,13 @@ impl<'a> Roles<'a> {
         if let Some(problem) = self.find_sync_problem(node) {
             return Some(problem);
         }
+        // A replica ignores its `maxmemory` until it is promoted, so it may hold more data than it could keep
+        // afterwards.
         let shortage = self.facts_of(node)?.find_memory_shortage(self.facts_of(&shard.primary)?)?;
         Some(shortage.to_string())
     }
 
+    /// Returns why the replica `node` is not known to be in sync with its primary.
     fn find_sync_problem(&self, node: &Node) -> Option<String> {
         let facts = self.facts?.nodes.get(&node.id);
         if let Some(diagnosis) = facts.and_then(|facts| facts.diagnosis.as_ref()) {
@@ -203,6 +214,7 @@ impl<'a> Roles<'a> {
         }
     }
 
+    /// Returns why `node` does not run the controller's commands, or that another server answers at its address.
     fn find_outage(&self, node: &Node) -> Option<String> {
         let Some(facts) = self.facts?.nodes.get(&node.id) else { return Some(format!("{node} was not queried")) };
         let is_other_server = facts.diagnosis.as_ref().filter(|known| known.condition == Condition::WrongIdentity);
@@ -218,6 +230,7 @@ impl<'a> Roles<'a> {
         self.facts?.nodes.get(&node.id)
     }
 
+    /// Refuses unless more than half of the primaries are up, which Redis Cluster needs to elect a replica.
     fn check_majority(&self) -> Result<(), Refusal> {
         let total = self.shards().count();
         let down: Vec<&TopologyShard> =
@@ -225,6 +238,7 @@ impl<'a> Roles<'a> {
         if 2 * down.len() < total {
             return Ok(());
         }
+        // No primary is down only if the cluster has no shard with slots.
         let Some(first) = down.first() else { return Ok(()) };
         let up = total - down.len();
         let outage = self.find_outage(&first.primary).unwrap_or_default();
@@ -256,8 +270,11 @@ impl<'a> Roles<'a> {
             !self.reserved.contains(&node.id) && (node.id == shard.primary.id || self.find_sync_problem(node).is_none())
         };
         let staying: Vec<&Node> = members(shard).filter(is_up).collect();
+        // Any of the staying nodes may become the primary, so the strictest setting counts. The others are its
+        // replicas.
         let required = staying.iter().filter_map(|node| Some(self.facts_of(node)?.min_replicas)).max().unwrap_or(0);
         let replicas = staying.len().saturating_sub(1) as u64;
+        // A shard that has none of `nodes` is not affected by this maintenance.
         if replicas >= required || members(shard).all(|node| !nodes.contains(&node.id)) {
             return Ok(());
         }

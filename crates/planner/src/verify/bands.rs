@@ -62,6 +62,7 @@ impl Expected {
     /// the shards with the fewest slots per unit of weight. Shards below `min_slots` are filled first, if there are
     /// enough slots for all of them to reach it.
     fn drain(input: &Input<'_>, replay: &Replay, violations: &mut Violations) -> Self {
+        // The shares are those of the assigned slots only, because a drain leaves the unassigned slots alone.
         let owned = replay.count_before.iter().sum();
         let mut wanted = list_drain_constraints(input, replay, true);
         if wanted.iter().map(|(_, bounds)| *bounds.start()).sum::<u32>() > owned {
@@ -114,6 +115,7 @@ pub(super) fn within(share: &Share, ppm: u32) -> RangeInclusive<u32> {
     let million = 1_000_000;
     let ppm = i128::from(ppm);
     let scaled = share.den * million;
+    // Negating before and after `div_euclid` rounds up instead of down.
     let narrow = -(-share.num * (million - ppm)).div_euclid(scaled);
     let wide = (share.num * (million + ppm)).div_euclid(scaled);
     let slots = |count: i128| u32::try_from(count).expect("a slot limit is at most twice the total slot count");

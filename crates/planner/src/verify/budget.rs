@@ -76,6 +76,7 @@ pub(super) fn check(input: &Input<'_>, replay: &Replay, shares: &[Share], max_mo
             not_taken.push(addition_gain(share, to));
         }
     }
+    // The plan is not optimal if its least useful choice is worse than the best one that it has skipped.
     let worst = |chosen: &[MarginalGain]| chosen.iter().copied().min_by(MarginalGain::cmp);
     let best = |skipped: &[MarginalGain]| skipped.iter().copied().max_by(MarginalGain::cmp);
     let is_suboptimal = |chosen: &[MarginalGain], skipped: &[MarginalGain]| {
@@ -97,12 +98,17 @@ pub(super) fn check(input: &Input<'_>, replay: &Replay, shares: &[Share], max_mo
             "budget usage: {moved} of {max_moves} moves used, but another would improve the balance"
         ));
     }
-    if moved > 0 && !worst(&given).zip(worst(&taken)).is_some_and(improves) {
+    // The least useful move pairs the worst slot given with the worst slot taken.
+    let last_move_improves = worst(&given).zip(worst(&taken)).is_some_and(improves);
+    if moved > 0 && !last_move_improves {
         violations.add(format_args!("budget usage: the last of {moved} moves does not improve the balance"));
     }
 }
 
 /// Returns how much the balance improves when the shard goes from `count` to `count - 1` slots.
+///
+/// With `d = count − share`, the shard's term of the imbalance falls by `(2d − 1) / weight`. `Share::deviation` returns
+/// `d` multiplied by `share.den`.
 fn removal_gain(share: &Share, count: u32, lost: bool) -> MarginalGain {
     let class = match (lost, share.weight) {
         (true, _) => Class::LostShard,

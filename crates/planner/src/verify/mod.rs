@@ -11,6 +11,10 @@
 //!    fractional slot count), and compares the plan's summary, estimates and waves with the results.
 //! 2. The rules for the kind of plan give each shard's *band*, the range of slot counts that it may end with.
 //! 3. `check_certificate` checks the plan's proof that no plan reaches those bands with fewer moves.
+//!
+//! The plan's *certificate* is that proof. It has the bands, and the total number of slots above them (the *surplus*)
+//! and below them (the *deficit*). In `Expected`, `assigns` says that the plan must give every unassigned slot an
+//! owner. `fixed_slots` says that it matters which slots move, so that the fewest moves do not follow from the counts.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -263,6 +267,7 @@ fn check_shards(input: &Input<'_>, replay: &Replay, shares: &[Share], body: &Pla
 fn check_summary(input: &Input<'_>, replay: &Replay, shares: &[Share], body: &PlanBody, violations: &mut Violations) {
     let summary = &body.summary;
     violations.compare("summary: slots", summary.slots, replay.moved);
+    // `adopted` counts the unassigned slots that get their owner from a repair.
     violations.compare("summary: assigned", summary.assigned, replay.assigned + replay.adopted);
     violations.compare("summary: ranges_before", summary.ranges_before as usize, input.table.range_count());
     violations.compare("summary: ranges_after", summary.ranges_after as usize, replay.after.range_count());

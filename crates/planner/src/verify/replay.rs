@@ -28,6 +28,7 @@ pub(super) struct Replay {
 
 /// Whether the slot is pinned to its owner. Pins on lost shards are ignored.
 pub(super) fn pinned(input: &Input<'_>, slot: Slot) -> bool {
+    // The owner index of an unassigned slot is past the last shard.
     let Some(shard) = input.shards.get(usize::from(input.table.owners()[slot.index()])) else { return false };
     shard.pinned.contains(slot) && !input.lost.contains(&shard.id)
 }
@@ -48,6 +49,7 @@ impl Replay {
         let mut received = vec![false; input.shards.len()];
         for (number, action) in (1..).zip(&body.actions) {
             let id = action.id;
+            // Action IDs must be consecutive from 1. Other checks rely on that order.
             violations.compare("action id", id.0, number);
             if let ActionKind::RepairSlot { slot, owner } = &action.kind
                 && replay.after.owner(*slot).is_none()
@@ -57,6 +59,7 @@ impl Replay {
                     violations.add(format_args!("{id}: {reason}"));
                 }
             }
+            // Only `MoveSlots` and `AssignSlots` have a target. The other actions transfer no ranges.
             let Some(to) = action.kind.target() else { continue };
             let Some(target) = input.table.index_of(to) else {
                 violations.add(format_args!("{id} moves slots to {to}, which is not in the cluster"));

@@ -29,6 +29,7 @@ struct Outcome<'a> {
 }
 
 impl Outcome<'_> {
+    /// Returns whether the shard may end with `count` slots, by the scope and by its minimum and maximum slot count.
     fn accepts(&self, count: u32) -> bool {
         let satisfies_scope = match self.resize {
             Some(Resize::Growing) => count >= self.share.floor(),
@@ -66,11 +67,13 @@ impl Outcome<'_> {
 /// What one more slot adds to the costs of [`Outcome::rate`], and to the last criterion, Σt²/w.
 struct Step {
     costs: [i64; 4],
+    /// The step adds `squares / weight` to Σt²/w.
     squares: i128,
     weight: i128,
 }
 
 impl Step {
+    /// Compares the costs, and then the fractions `squares / weight` by cross-multiplication.
     fn compare(&self, other: &Self) -> Ordering {
         (self.costs, self.squares * other.weight).cmp(&(other.costs, other.squares * self.weight))
     }
@@ -95,6 +98,8 @@ pub(super) fn check(
         }
         outcomes.push(outcome);
     }
+    // The planner prefers the plan for exact balance if the scope needs all of its moves. That plan can round the
+    // shares differently, so the test below does not apply to it.
     if is_rounded_to_balance(&outcomes, replay) {
         return;
     }
@@ -141,6 +146,8 @@ fn is_rounded_to_balance(outcomes: &[Outcome<'_>], replay: &Replay) -> bool {
         released += before.saturating_sub(most);
         demanded += least.saturating_sub(before);
     }
+    // The plan has no needless move if each slot that leaves a shard had to leave, or each slot that arrives had to
+    // arrive.
     let suffices = |given: u32, taken: u32| replay.moved <= given || replay.moved + replay.assigned <= taken;
     suffices(surplus, deficit) && suffices(released, demanded)
 }

@@ -3,6 +3,9 @@
 //! This is part of the verifier, which checks each plan without calling planner code. The waves must contain each
 //! action once, and respect the limits on concurrent moves per source and per target shard. There must also be no more
 //! waves than the busiest shard needs, plus those for actions that move no slots.
+//!
+//! An action's *source* is the shard that it takes slots from, and its *target* is the shard that gets them. Actions
+//! that move no slots, such as promotions, have neither. An assignment of unassigned slots has only a target.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +16,17 @@ use super::Violations;
 /// Selects an action's source or target.
 type Endpoint = fn(&ActionKind) -> Option<&ShardId>;
 
+/// Adds a violation for each of the above rules that `body` breaks, and for wrong wave counts in its summary.
 pub(super) fn check(limits: &Limits, body: &PlanBody, violations: &mut Violations) {
+    // `body.actions` is sorted by ID, which `Replay::of` verifies. The sorted IDs of the waves therefore equal those of
+    // the actions exactly if each action is listed once.
     let mut listed: Vec<ActionId> = body.waves.iter().flatten().copied().collect();
     listed.sort_unstable();
     if !listed.iter().eq(body.actions.iter().map(|action| &action.id)) {
         violations.add("the waves do not list each action exactly once");
     }
+    // The number of waves with actions that move no slots. It is taken as the plan has it, because the order of such
+    // actions follows from other rules than the limits.
     let mut slotless_waves = 0;
     for (number, wave) in (1..).zip(&body.waves) {
         let kinds: Vec<&ActionKind> =
@@ -44,6 +52,10 @@ pub(super) fn check(limits: &Limits, body: &PlanBody, violations: &mut Violation
         }
     }
 
+    // A shard with `d` actions and a limit of `l` needs at least ⌈d / l⌉ waves. The largest such number can always be
+    // reached, so any further wave is a bug. To see why, treat each action as an edge from its source to its target,
+    // and each wave as a colour. Split each shard into `l` vertices that share its edges evenly. This graph is
+    // bipartite, so by König's theorem it has an edge colouring with as many colours as its highest degree.
     let all: Vec<&ActionKind> = body.actions.iter().map(|action| &action.kind).collect();
     let waves_needed =
         |end: Endpoint, limit: u32| degrees(&all, end).values().map(|d| d.div_ceil(limit.max(1))).max().unwrap_or(0);
@@ -57,7 +69,7 @@ pub(super) fn check(limits: &Limits, body: &PlanBody, violations: &mut Violation
     }
 }
 
-/// Counts the actions per source or per target shard.
+/// Counts the actions per source or per target shard, which is the shard's *degree*.
 fn degrees<'a>(kinds: &[&'a ActionKind], end: Endpoint) -> BTreeMap<&'a ShardId, u32> {
     let mut degrees = BTreeMap::new();
     for shard in kinds.iter().filter_map(|kind| end(kind)) {

@@ -14,6 +14,14 @@
 //! 4. Undo the round if the assignment has become worse.
 //!
 //! The seed and step counts are fixed, so results are deterministic.
+//!
+//! A slot's *origin* is its owner before the plan, and each slot that ends elsewhere is one move. A shard is *weighted*
+//! unless it is being emptied. A *hot* slot has more load than any band allows, and stays on the shard that was chosen
+//! for it. An assignment is *feasible* if every shard is within its band and within its limits on the slot count.
+//! Annealing itself ignores those limits, and step 3 enforces them.
+//!
+//! The temperatures, step counts and shares of the proposals are tuning values. They decide how short the plan is and
+//! how long planning takes. Step 4 keeps a poor value from making the plan worse than the greedy one.
 
 use std::ops::RangeInclusive;
 
@@ -74,7 +82,8 @@ const WITH_MANY_SHARDS: [Round; 2] = [
 /// Like [`WHEN_HOT`], for clusters with more than [`FULL_SEARCH_SHARDS_MAX`] shards.
 const WITH_MANY_SHARDS_WHEN_HOT: [Round; 1] = [Round { steps: 50_000, part: 1, temperature: 700, restart: true }];
 
-/// The maximum number of rounds once the move count is within 10% of the lower bound.
+/// The maximum number of rounds once the move count is within 10% of the lower bound. A cluster with more than
+/// [`FULL_SEARCH_SHARDS_MAX`] shards gets only one round then.
 const ROUNDS_WHEN_NEAR: usize = 3;
 
 /// The only annealing round that runs if some slot has more load than any shard may hold. The lower bound on moves is
@@ -87,6 +96,7 @@ const STEPS_PER_SLOT: usize = 500;
 /// An annealing round cools in `STAGES` stages. Each lowers the temperature by `1 / COOLING` of its current value, so
 /// the round ends at about a tenth of its initial temperature.
 const STAGES: usize = 32;
+/// See [`STAGES`].
 const COOLING: i64 = 14;
 
 /// The temperature is stored multiplied by this factor, so that integer division loses little precision during cooling.
@@ -117,9 +127,12 @@ pub(crate) fn improve(assignment: &mut Assignment<'_>, ranking: &Ranking, bound:
         if assignment.is_optimal(bound) || nth >= round_limit(assignment, bound) {
             return;
         }
+        // Remember the state before the round. `cost` compares first the violated slot count limits, then the load
+        // outside the bands, and then the moves. The journal logs every transfer, so `revert(mark)` can undo the round.
         let before = assignment.cost();
         let mark = assignment.journal.len();
         if round.restart {
+            // Return each slot to its origin, except those that must move in any plan.
             fixup::revert_all(assignment);
         }
         let owner = search.anneal(Candidate::new(assignment, ranking, round.part), round);
@@ -128,6 +141,9 @@ pub(crate) fn improve(assignment: &mut Assignment<'_>, ranking: &Ranking, bound:
                 assignment.transfer(slot, usize::from(owner));
             }
         }
+        // The large slots are now placed. `level` moves slots greedily until the shards are in their bands, and
+        // `counts` enforces `min_slots` and `max_slots`. The other calls remove moves: `revert_redundant` those that no
+        // shard needs, and `join` by replacing two moves with one.
         assignment.level();
         fixup::counts(assignment);
         fixup::revert_redundant(assignment);
@@ -135,7 +151,8 @@ pub(crate) fn improve(assignment: &mut Assignment<'_>, ranking: &Ranking, bound:
         fixup::revert_redundant(assignment);
         if assignment.cost() > before {
             assignment.revert(mark);
-            // The revert has also undone the merging, which the greedy assignment has not had yet.
+            // If the first round fails, the revert restores the greedy assignment, whose moves have never been merged.
+            // Merge them now. A later round restores an assignment that is already merged.
             if nth == 0 {
                 merge_moves::join(assignment);
                 fixup::revert_redundant(assignment);
@@ -146,6 +163,7 @@ pub(crate) fn improve(assignment: &mut Assignment<'_>, ranking: &Ranking, bound:
 
 /// Returns how high the lower bound must be to prove that the assignment's move count is within 10% of the minimum.
 fn acceptable_bound(assignment: &Assignment<'_>) -> u32 {
+    // The condition `moves <= 1.1 * bound`, solved for `bound`.
     (10 * assignment.moves()).div_ceil(11)
 }
 
@@ -166,6 +184,7 @@ fn round_limit(assignment: &Assignment<'_>, bound: u32) -> usize {
 struct Search {
     /// The shards with a positive weight.
     shards: Vec<u16>,
+    /// The state of the random number generator. It must not be 0.
     rng: u64,
 }
 
@@ -173,21 +192,33 @@ impl Search {
     /// Runs one annealing round and returns the final slot owners. A change that does not raise the cost is always
     /// accepted; other changes are accepted with a probability that falls with the temperature (the Metropolis rule).
     fn anneal(&mut self, mut candidate: Candidate, round: &Round) -> Vec<u16> {
+        // The steps per stage. `moved.limit()` is the number of slots in the table.
         let steps = round.steps.min(STEPS_PER_SLOT * candidate.moved.limit()) / STAGES;
         let mut temperature = round.temperature * TEMPERATURE_SCALE;
         for _ in 0..STAGES {
+            // Shrink the grain in proportion to the temperature. Load outside a band thus costs little in the early
+            // stages, and much in the late ones.
             candidate.set_granularity(4 * REFERENCE_TEMPERATURE * TEMPERATURE_SCALE / temperature, &self.shards);
             for step in 0..steps {
                 let Some(change) = self.propose(&candidate, step) else { continue };
                 let cost_delta = candidate.cost_delta(&change);
-                if cost_delta <= 0 || cost_delta * MOVE < temperature / TEMPERATURE_SCALE * self.acceptance_threshold()
-                {
+                if self.accepts(cost_delta, temperature / TEMPERATURE_SCALE) {
                     candidate.apply(&change);
                 }
             }
             temperature -= temperature / COOLING;
         }
         candidate.owners()
+    }
+
+    /// Decides whether to apply a change. One that raises the cost is accepted with a probability of about
+    /// `2^(-cost_delta / temperature)`.
+    fn accepts(&mut self, cost_delta: i64, temperature: i64) -> bool {
+        if cost_delta <= 0 {
+            return true;
+        }
+        let threshold = self.acceptance_threshold();
+        cost_delta * MOVE < temperature * threshold
     }
 
     /// Returns the next pseudo-random number (xorshift*).
@@ -203,6 +234,7 @@ impl Search {
         usize::try_from(((self.next() >> 32) * n as u64) >> 32).expect("the random number is less than `n`")
     }
 
+    /// Returns a random entry of `list`, or `None` if it is empty.
     fn one_of(&mut self, list: &[u16]) -> Option<u16> {
         (!list.is_empty()).then(|| list[self.below(list.len())])
     }
@@ -224,12 +256,15 @@ impl Search {
 
     /// Proposes a random slot move or swap. On even steps, first looks for a swap that brings a shard into its allowed
     /// load range.
+    ///
+    /// Returns `None` if the random choice is not possible. The step then changes nothing.
     fn propose(&mut self, candidate: &Candidate, step: usize) -> Option<Change> {
         if step.is_multiple_of(2)
             && let Some(change) = self.fixing_swap(candidate)
         {
             return Some(change);
         }
+        // Of five steps, two add a move, one changes the target of a move, and two remove a move.
         match step % 5 {
             0 | 1 => self.random_move(candidate),
             2 => self.random_redirect(candidate),
@@ -240,17 +275,24 @@ impl Search {
     /// Proposes a swap that brings a randomly chosen shard into its allowed load range. The first slot is one that has
     /// moved to or from that shard. The second is either another moved slot, or an unmoved slot of the first slot's
     /// original owner.
+    ///
+    /// For example, a slot of load 50 has moved from shard A to shard B, and B is now 10 above its band. Returning that
+    /// slot and sending one of load 40 instead fixes B with the same number of moves. The swap is chosen for one shard
+    /// only. `cost_delta` later rates what it does to the other.
     fn fixing_swap(&mut self, candidate: &Candidate) -> Option<Change> {
         let shard = usize::from(self.one_of(candidate.fixable.entries())?);
         let slot = self.one_of(&candidate.slots[shard].moves)?;
         let state = &candidate.shards[shard];
         let is_above = state.load > state.hi;
+        // The least load that the shard must lose or gain to enter its band, and the most that does not carry it past
+        // it.
         let (least, most) = if is_above {
             (state.load - state.hi, state.load - state.lo)
         } else {
             (state.lo - state.load, state.hi - state.load)
         };
         let load = candidate.load(slot);
+        // `slot` has either moved to the shard, and is here now, or has moved away from it.
         let is_here = candidate.owner(slot) == shard;
         // To bring the shard into its allowed range, the loads of the two swapped slots must differ by `least..=most`.
         // An overloaded shard must exchange its slot for a smaller one, and an underloaded shard for a larger one. If
@@ -261,9 +303,12 @@ impl Search {
         } else {
             load + least..=load + most
         };
+        // Choose between the two kinds of partner with equal probability.
         let other = if self.below(2) == 0 {
+            // `slot` returns to its origin, which sends one of its three largest fitting slots instead.
             candidate.find_unmoved(candidate.return_shard(slot)?, &fitting, self.below(3))?
         } else if is_here {
+            // Two moved slots trade their targets. That changes the load of `shard` only if it has `slot` now.
             self.find_moved_partner(candidate, slot, &fitting)?
         } else {
             return None;
@@ -292,6 +337,8 @@ impl Search {
     fn random_move(&mut self, candidate: &Candidate) -> Option<Change> {
         let mut from = self.random_shard()?;
         let mut to = self.random_shard()?;
+        // In three of four cases, start from a shard outside its band. It gives the slot if it is overloaded, and takes
+        // it otherwise.
         if self.below(4) > 0
             && let Some(shard) = self.one_of(candidate.outside.entries()).map(usize::from)
         {
@@ -304,6 +351,7 @@ impl Search {
         let own = &candidate.slots[from].own;
         // The list is in descending order of load, so the lower of two random indexes favors large slots.
         let slot = *own.get(self.below(own.len()).min(self.below(own.len())))?;
+        // `own` also lists the slots that have left the shard.
         if from == to || !candidate.is_at_origin(slot) {
             return None;
         }
@@ -345,11 +393,15 @@ const MINOR_SIDE_DIVISOR: i64 = 4;
 
 /// The annealing state: owners for the large slots, and an estimate of the resulting move count.
 ///
-/// A slot is small if its load is less than the width of a shard's allowed load range, so that moving it cannot jump
-/// over the range. Small slots are moved greedily after annealing; this state only estimates how many such moves each
-/// shard needs.
+/// Its cost is [`MOVE`] for each moved large slot, plus the estimated cost of the small slots that must still move to
+/// bring all shards into their bands. Only differences of this cost are ever computed.
+///
+/// A slot is small if it has not moved, and its load is below `width / part` (see [`Round::part`]). Moving such a slot
+/// cannot carry a shard across a band of the mean width, so a greedy step can do that after annealing.
 struct Candidate {
+    /// Indexed by slot.
     slot_states: Vec<SlotState>,
+    /// Indexed by shard, as is `slots`.
     shards: Vec<ShardState>,
     slots: Vec<ShardSlots>,
     /// Slots that are not at their original owner.
@@ -380,6 +432,7 @@ struct SlotState {
     origin: u16,
 }
 
+/// The `origin` of a slot that was unassigned, or whose shard is being emptied.
 const NO_SHARD: u16 = u16::MAX;
 
 /// One shard's load and its allowed range `lo..=hi`. Every step reads these, so they are stored separately from
@@ -392,8 +445,9 @@ struct ShardState {
     cost: i64,
 }
 
+/// The slots of one shard from which proposals choose.
 struct ShardSlots {
-    /// The large slots that the shard originally owned, by descending load.
+    /// The large slots that the shard originally owned, by descending load. A slot stays listed when it moves away.
     own: Vec<u16>,
     /// `small[k]` is the total load of the `k` largest of this shard's small slots.
     small: Vec<u64>,
@@ -420,8 +474,9 @@ struct Change {
     load: u64,
     /// How the plan's move count changes if this is applied: -1, 0 or 1.
     moves: i64,
+    /// The slot that goes from `from` to `to`.
     slot: u16,
-    /// The second slot of a swap.
+    /// The second slot of a swap, which goes the other way. It is the smaller one.
     back: Option<u16>,
 }
 
@@ -449,10 +504,13 @@ impl Candidate {
             above: 0,
             below: 0,
             small: sum_small_slots(assignment, ranking, large_load),
+            // `set_granularity` sets this, and computes the costs and the sets of shards. It must run before the first
+            // proposal.
             grain: 1,
             width,
         };
         for &slot in assignment.moved.iter() {
+            // Leave out the hot slots, so that no proposal can choose them.
             if !fixup::is_fixed(assignment, slot) {
                 candidate.add_moved(slot, assignment.loads);
             }
@@ -515,10 +573,13 @@ impl Candidate {
         fits.filter(|slot| self.is_at_origin(**slot)).take(after + 1).last().copied()
     }
 
+    /// Describes a move of `slot` to the shard `to`, without applying it. See [`Change::moves`] for `moves`.
     fn move_slot(&self, slot: u16, to: usize, moves: i64) -> Change {
         Change { from: self.owner(slot), to, load: self.load(slot), moves, slot, back: None }
     }
 
+    /// Describes a swap of two slots on different shards, without applying it. The caller must choose slots whose swap
+    /// leaves the move count unchanged.
     fn swap_slots(&self, larger: u16, smaller: u16) -> Change {
         let from = self.owner(larger);
         let to = self.owner(smaller);
@@ -530,8 +591,10 @@ impl Candidate {
     fn cost(&self, shard: usize, load: u64) -> i64 {
         let state = &self.shards[shard];
         if load > state.hi {
+            // An overloaded shard can give only its own small slots.
             self.estimate_correction(&self.slots[shard].small, load - state.hi)
         } else if load < state.lo {
+            // An underloaded shard can take the small slots of any shard.
             -self.estimate_correction(&self.small, state.lo - load)
         } else {
             0
@@ -540,8 +603,12 @@ impl Candidate {
 
     /// Estimates the cost of correcting an imbalance of `load` by moving small slots, largest first. `sums[k]` is the
     /// total load of the `k` largest. The last slot counts as a fraction of a move.
+    ///
+    /// `load` must be above 0. For example, small slots of load 8 and 4 correct an imbalance of 10 with 1.5 moves.
     fn estimate_correction(&self, sums: &[u64], load: u64) -> i64 {
+        // `sums[0]` is 0, so the partition point is at least 1.
         let full_slots = sums.partition_point(|sum| *sum < load) - 1;
+        // The load of the next small slot. If none is left, each `grain` of the remaining imbalance costs one move.
         let slot = sums.get(full_slots + 1).map_or(self.grain, |sum| sum - sums[full_slots]);
         let part = (load - sums[full_slots]).saturating_mul(MOVE.unsigned_abs()) / slot;
         OUT_OF_BAND_PENALTY
@@ -560,6 +627,8 @@ impl Candidate {
         let to = &self.shards[change.to];
         let mut above = self.above;
         let mut below = self.below;
+        // A positive cost belongs to `above`, and a negative one to `below`. Replace each shard's old cost with its new
+        // one in those totals.
         for (shard, load) in [(change.from, from.load - change.load), (change.to, to.load + change.load)] {
             let before = self.shards[shard].cost;
             let cost = self.cost(shard, load);
@@ -580,6 +649,7 @@ impl Candidate {
         self.refresh(change.to);
     }
 
+    /// Changes the slot's owner and the lists of moved slots. The caller updates the loads and costs.
     fn transfer(&mut self, slot: u16, to: usize) {
         let from = self.owner(slot);
         let origin = self.return_shard(slot);
@@ -596,6 +666,7 @@ impl Candidate {
         self.slot_states[usize::from(slot)].owner = u16::try_from(to).expect("a shard index fits in u16");
     }
 
+    /// Adds `slot` to the shard's list of moves if `is_in` is set, and otherwise removes it.
     fn set_in_moves(&mut self, shard: usize, slot: u16, is_in: bool) {
         let moves = &mut self.slots[shard].moves;
         if is_in {

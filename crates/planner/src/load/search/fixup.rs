@@ -9,6 +9,12 @@
 //! - [`counts`] enforces each shard's minimum and maximum slot count, `lb` and `ub`.
 //! - [`revert_redundant`] undoes the moves that no shard needs.
 //! - [`minimize_moved_load`] moves smaller slots where those suffice.
+//!
+//! A shard's *excess* and *deficit* are the load by which it is above or below its band. In the `Assignment`, `own`
+//! lists the unpinned slots that a shard has had from the start, and `received` those that the search has moved to it.
+//! Both hold ascending `(load, slot)` pairs. `may_give` and `may_take` return the most load that a shard can give or
+//! take without leaving its band, or `None` if it cannot give or take any slot. `level` moves single slots greedily.
+//! `cost` compares first the violated slot count limits, then the load outside the bands, and then the moves.
 
 use std::cmp::Reverse;
 
@@ -49,6 +55,7 @@ pub(crate) fn swaps(assignment: &mut Assignment<'_>) {
     }
 }
 
+/// Moves the slot `gives` from shard `from` to shard `to`, and the slot `takes` the other way.
 fn exchange(assignment: &mut Assignment<'_>, from: usize, gives: u16, takes: u16, to: usize) {
     assignment.transfer(gives, to);
     assignment.transfer(takes, from);
@@ -62,6 +69,7 @@ fn find_redirect(assignment: &Assignment<'_>, to: usize) -> Option<u16> {
         let index = usize::from(*slot);
         let owner = usize::from(assignment.owner[index]);
         let origin = usize::from(assignment.indexed.owners[index]);
+        // Sending a slot to its original owner would undo its move, which is left to `revert_redundant`.
         if owner == to || origin == to || is_fixed(assignment, *slot) {
             return false;
         }
@@ -105,6 +113,7 @@ fn least_constrained(assignment: &Assignment<'_>, except: usize) -> Vec<usize> {
 /// for the first shard where this improves the assignment. Returns whether anything changed.
 fn eject_once(assignment: &mut Assignment<'_>) -> bool {
     for from in assignment.outside().0.into_iter().take(SHARDS_TRIED) {
+        // Try each of the shard's largest slots on each receiver, and undo every attempt through the journal.
         let mut largest: Vec<(u64, u16)> = list_received(assignment, from).collect();
         largest.extend(assignment.own[from].iter().rev().take(SLOTS_TRIED));
         largest.sort_unstable_by(|a, b| b.cmp(a));
@@ -228,6 +237,7 @@ pub(crate) fn counts(assignment: &mut Assignment<'_>) {
             assignment.transfer(slot, shard);
         }
     }
+    // The journal logs every transfer, so it has grown if the loops above have changed any load.
     if assignment.journal.len() > before {
         swaps(assignment);
     }
@@ -271,6 +281,8 @@ pub(crate) fn minimize_moved_load(assignment: &mut Assignment<'_>) {
         let now = usize::from(assignment.owner[usize::from(slot)]);
         let capacity = assignment.bands.hi[origin].checked_sub(assignment.load[origin]);
         let spare = assignment.load[now].checked_sub(assignment.bands.lo[now]);
+        // A smaller slot leaves more load on the source and less on the target, so both need room for the difference.
+        // `None` is less than any `Some`, so this skips the move if the source is overloaded or the target underloaded.
         let Some(reduction_max) = capacity.min(spare) else { continue };
         let own = &assignment.own[origin];
         let coldest = own.get(own.partition_point(|(other, _)| *other + reduction_max < load)).copied();
@@ -289,6 +301,9 @@ pub(crate) fn revert_all(assignment: &mut Assignment<'_>) {
 }
 
 /// Returns the moves that can be reverted, as `(slot, original owner)`.
+///
+/// This omits the slots that must move: hot ones, unassigned ones, those of a shard that is being emptied, and those
+/// that alone exceed the band of their original owner.
 fn returnable(assignment: &Assignment<'_>) -> Vec<(u16, usize)> {
     let free = assignment.moved.iter().filter(|&&slot| !is_fixed(assignment, slot));
     free.filter_map(|&slot| Some((slot, assignment.origin(slot)?))).collect()

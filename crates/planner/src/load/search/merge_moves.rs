@@ -7,13 +7,18 @@
 //!
 //! Simulated annealing calls [`join`] after each round. It also merges two moves that have the same donor or the same
 //! receiver, by choosing one larger slot.
+//!
+//! A shard's *load limits* are `bands.lo..=bands.hi`, and its *slot count limits* are `bounds.lb..=bounds.ub`. The
+//! [`Assignment`] already includes all planned moves: `owner`, `load` and `count` describe the state after the plan,
+//! and `indexed.owners` has the original owners. Undoing a move therefore means transferring its slot back.
 
 use std::collections::VecDeque;
 
 use super::fixup::is_fixed;
 use crate::load::assignment::Assignment;
 
-/// The maximum number of comparisons between moves, which limits the running time on any input.
+/// The maximum number of comparisons between moves in one call of [`join`], which limits the running time on any input.
+/// The functions below count down what is left of it in `budget`. Stopping early only leaves the plan longer.
 const COMPARISONS_MAX: u32 = 100_000;
 
 /// The minimum and maximum load of a slot that a shard can give or take and still end within its load limits.
@@ -25,12 +30,15 @@ struct Window {
 
 /// A planned slot move. Another slot can replace `slot` if its load is within `gives` (acceptable to the source shard)
 /// and `takes` (acceptable to the target shard).
+///
+/// Both windows assume that the other moves of the two shards stay as they are.
 struct Move {
     slot: u16,
     load: u64,
     /// The slot's original owner. `None` if the slot was unassigned or its owner must be emptied, in which case the
     /// move cannot be undone.
     from: Option<usize>,
+    /// The slot's planned owner.
     to: usize,
     gives: Window,
     takes: Window,
@@ -44,6 +52,7 @@ struct Move {
 pub(crate) fn join(assignment: &mut Assignment<'_>) {
     let mut budget = COMPARISONS_MAX;
     while budget > 0 {
+        // Each pass changes a shard at most once, and a merge can make another possible, so repeat all three.
         let mut has_merged = augment(assignment, &mut budget);
         has_merged |= merge_same_donor(assignment, &mut budget);
         has_merged |= merge_same_receiver(assignment, &mut budget);
@@ -74,6 +83,7 @@ fn takes(assignment: &Assignment<'_>, shard: usize, load: u64) -> Window {
 fn list_moves(assignment: &Assignment<'_>) -> Vec<Move> {
     let mut moves = Vec::new();
     for (slot, (now, before)) in (0_u16..).zip(assignment.owner.iter().zip(&assignment.indexed.owners)) {
+        // A fixed slot is one whose load alone exceeds every shard's limit. It must stay on the shard chosen for it.
         if now != before && !is_fixed(assignment, slot) {
             moves.push(describe_move(assignment, slot));
         }
@@ -92,6 +102,7 @@ fn describe_move(assignment: &Assignment<'_>, slot: u16) -> Move {
     let takes = takes(assignment, to, load_without_slot);
     let receiver_needs = assignment.count[to] <= indexed.bounds[to].lb || load_without_slot < bands.lo[to];
 
+    // A shard that is not weighted has weight 0, and is being emptied.
     if origin == indexed.no_owner || !assignment.is_weighted(usize::from(origin)) {
         // This very slot must move, so no other can replace it.
         let gives = Window { least: load, most: load };
@@ -122,12 +133,15 @@ fn find_slot(
     if let Some(found) = moved.iter().find(|other| fits(other.load)) {
         return Some(found.slot);
     }
+    // `own` has the shard's unmoved, unpinned slots as ascending `(load, slot)` pairs. A move without a donor has no
+    // such slots to choose from.
     let slots = &assignment.own[from?];
     let end = slots.partition_point(|(load, _)| *load <= most);
     slots[..end].last().filter(|(load, _)| fits(*load)).map(|(_, slot)| *slot)
 }
 
-/// Finds a slot that the donor of one move can send to the receiver of another.
+/// Finds a slot that the donor of the move `donor` can send to the receiver of the move `receiver`, so that both shards
+/// end within their load limits. Returns `None` if there is none, or if the two are the same shard.
 fn find_link(assignment: &Assignment<'_>, donor: &Move, receiver: &Move) -> Option<u16> {
     if donor.from == Some(receiver.to) {
         return None;
@@ -143,23 +157,32 @@ fn replace(assignment: &mut Assignment<'_>, moved: &Move, slot: u16, to: usize) 
     assignment.transfer(slot, to);
 }
 
+/// Returns the moved slot to its original owner. Callers never pass a move without a donor, because its slot must move.
 fn revert(assignment: &mut Assignment<'_>, moved: &Move) {
     if let Some(origin) = moved.from {
         assignment.transfer(moved.slot, origin);
     }
 }
 
-/// Searches breadth-first for augmenting paths: chains of moves in which each source shard can send a slot to the next
-/// move's target instead, which saves one move. A path starts at a move that its target does not need and ends at a
-/// move that its source does not need. The applied paths have no shard in common, so they cannot invalidate each other.
-/// Returns whether any path was applied.
+/// Searches breadth-first for augmenting paths and applies them. Returns whether any path was applied.
+///
+/// A path is a chain of moves in which each donor can send a slot to the next move's receiver instead of its own. It
+/// starts at a move that its receiver does not need, and ends at a move that its donor does not need. For example, take
+/// the moves A→B, C→D and E→F, where B and E do not need theirs. The moves A→D and C→F then serve the other four
+/// shards, which saves one move.
+///
+/// The applied paths have no shard in common, so they cannot invalidate each other. The variables `m` and `n` are
+/// indexes into `moves`.
 fn augment(assignment: &mut Assignment<'_>, budget: &mut u32) -> bool {
     let moves = list_moves(assignment);
+    // The moves that can continue a path: their receivers need a slot, but could get it from another donor.
     let mut targets: Vec<usize> = (0..moves.len()).filter(|&n| moves[n].receiver_needs).collect();
     // Try first the moves that can end a path.
     targets.sort_by_key(|&n| moves[n].donor_needs);
+    // The moves whose donors are free to serve another receiver. At first, these are the starts of the paths.
     let mut queue: VecDeque<usize> = (0..moves.len()).filter(|&m| !moves[m].receiver_needs).collect();
-    if queue.is_empty() || targets.first().is_none_or(|&n| moves[n].donor_needs) {
+    let has_path_end = targets.iter().any(|&n| !moves[n].donor_needs);
+    if queue.is_empty() || !has_path_end {
         return false;
     }
     // For each move that the search has reached: the previous move of its path with the slot that links them, and the
@@ -174,6 +197,7 @@ fn augment(assignment: &mut Assignment<'_>, budget: &mut u32) -> bool {
             if used[root[m]] || *budget == 0 {
                 break;
             }
+            // Each move belongs to at most one path.
             if came_from[n].is_some() || n == m {
                 continue;
             }
@@ -182,11 +206,17 @@ fn augment(assignment: &mut Assignment<'_>, budget: &mut u32) -> bool {
             came_from[n] = Some((m, slot));
             root[n] = root[m];
             if moves[n].donor_needs {
+                // `m` now serves the receiver of `n`, so the donor of `n` must find another receiver.
                 queue.push_back(n);
-            } else if apply_path(assignment, &moves, &came_from, n, &mut touched) {
+                continue;
+            }
+            // The donor of `n` can keep its slot, so the path is complete.
+            let is_applied = apply_path(assignment, &moves, &came_from, n, &mut touched);
+            if is_applied {
                 used[root[n]] = true;
                 joined = true;
             } else {
+                // Let another path reach `n`.
                 came_from[n] = None;
             }
         }
@@ -196,6 +226,9 @@ fn augment(assignment: &mut Assignment<'_>, budget: &mut u32) -> bool {
 
 /// Redirects the moves along the augmenting path that ends at move `end`. Returns false and changes nothing if the path
 /// visits a shard twice or includes a shard marked in `touched`.
+///
+/// The windows of a [`Move`] assume that the other moves of its shards stay as they are. A second change to the same
+/// shard could therefore take it outside its limits. `touched` marks the shards that earlier paths have changed.
 fn apply_path(
     assignment: &mut Assignment<'_>,
     moves: &[Move],
@@ -215,6 +248,7 @@ fn apply_path(
     for shard in shards {
         touched[shard] = true;
     }
+    // Drop the last move. Then give each receiver its slot from the donor of the preceding move.
     revert(assignment, &moves[end]);
     for &n in &chain {
         if let Some((donor, slot)) = came_from[n] {
@@ -229,12 +263,15 @@ fn apply_path(
 fn merge_same_donor(assignment: &mut Assignment<'_>, budget: &mut u32) -> bool {
     merge(assignment, budget, |assignment, dropped, kept| {
         let from = kept.from?;
+        // The moves must have the same donor and different receivers, and the receiver of `dropped` must do without.
         if dropped.from != kept.from || dropped.to == kept.to || dropped.receiver_needs {
             return None;
         }
+        // With one move less, the donor ends with one more slot.
         if assignment.count[from] >= assignment.indexed.bounds[from].ub {
             return None;
         }
+        // One slot must do the work of both for the donor, and also suit the receiver of `kept`.
         let window = gives(assignment, from, assignment.load[from] + dropped.load + kept.load);
         find_slot(assignment, Some(from), window, kept.takes, &[dropped])
     })
@@ -245,12 +282,15 @@ fn merge_same_donor(assignment: &mut Assignment<'_>, budget: &mut u32) -> bool {
 fn merge_same_receiver(assignment: &mut Assignment<'_>, budget: &mut u32) -> bool {
     merge(assignment, budget, |assignment, dropped, kept| {
         let from = kept.from?;
+        // The moves must have the same receiver and different donors, and the donor of `dropped` must do without.
         if dropped.to != kept.to || dropped.from == kept.from || dropped.donor_needs {
             return None;
         }
+        // With one move less, the receiver ends with one slot less.
         if assignment.count[kept.to] <= assignment.indexed.bounds[kept.to].lb {
             return None;
         }
+        // One slot must do the work of both for the receiver, and also suit the donor of `kept`.
         let window = takes(assignment, kept.to, assignment.load[kept.to] - dropped.load - kept.load);
         find_slot(assignment, Some(from), kept.gives, window, &[])
     })
@@ -274,6 +314,7 @@ fn merge(
     let mut touched = vec![false; assignment.load.len()];
     let mut joined = false;
     for dropped in &moves {
+        // A move can be dropped only if its slot can return, and one of its two shards does not need it.
         let Some(origin) = dropped.from else { continue };
         if dropped.donor_needs && dropped.receiver_needs {
             continue;
@@ -289,6 +330,7 @@ fn merge(
                 continue;
             }
             if let Some(slot) = found(assignment, dropped, kept) {
+                // If the chosen slot is that of `dropped`, `replace` sends it straight to its new receiver.
                 if slot != dropped.slot {
                     revert(assignment, dropped);
                 }

@@ -6,6 +6,9 @@
 //!
 //! The sizes come from a *sample*: the controller counts the keys of each moving slot and measures some of them. Memory
 //! that the measured keys do not explain could be in any slot, so each target gets an expected and a worst-case figure.
+//!
+//! A server that *evicts* deletes keys to stay within `maxmemory`. With a `volatile-` policy, it deletes only keys that
+//! have an expiry. The *executor* is the part of the controller that runs a plan's moves.
 
 use std::collections::BTreeMap;
 
@@ -19,6 +22,7 @@ use crate::review::if_any;
 
 /// Finds keys that exceed `big_key_bytes` or could block a node for half of its `cluster-node-timeout`.
 pub(super) fn big_keys(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Finding> {
+    // `MIGRATE` blocks both servers, so the shortest timeout among the sources and targets decides.
     let node_timeout_ms =
         participants.all().values().map(|node| node.node_timeout_ms.unwrap_or(ASSUMED_NODE_TIMEOUT_MS)).min();
     let limit_bytes = facts.big_key_bytes.min(node_timeout_ms.map_or(u64::MAX, max_safe_key_bytes));
@@ -37,6 +41,7 @@ pub(super) fn big_keys(participants: &Participants<'_>, body: &PlanBody, facts: 
     if sample.measured > 0 {
         return Some(Finding::NoBigKeys { measured: sample.measured, limit_bytes });
     }
+    // The slots have keys, but none could be measured.
     if sample.keys.values().any(|keys| *keys > 0) {
         let sources = participants.sources.keys().copied().cloned().collect();
         return Some(Finding::UnknownKeySizes { limit_bytes, sources });
@@ -83,7 +88,9 @@ struct Move<'a> {
 }
 
 impl Move<'_> {
+    /// Returns the estimated bytes of the move, and the size of its largest measured key.
     fn payload(&self, sample: &Sample) -> Payload {
+        // `sample.largest` is in descending order of size.
         let largest = sample.largest.iter().find(|key| self.slots.iter().any(|slot| slot.get() == key.slot));
         let bytes = sample.bytes_in(self.slots.iter().copied()).unwrap_or(0);
         Payload { bytes, largest_key_bytes: largest.map_or(0, |key| key.bytes) }
@@ -100,7 +107,9 @@ fn check_target(shard: &ShardId, node: &NodeFacts, moves: &[Move<'_>], sample: &
     }
     let slots: SlotSet = moves.iter().flat_map(|next| &next.slots).copied().collect();
     let incoming_bytes = sample.bytes_in(slots.iter())?;
+    // The unexplained memory that could be in these slots, beyond their expected part of it.
     let hidden_bytes = sample.worst_bytes_in(&slots)?.saturating_sub(incoming_bytes);
+    // Redis does not count some buffers against `maxmemory`, but all of them take the host's memory.
     let is_host_memory = memory.max_bytes == 0;
     let used_bytes = if is_host_memory { memory.used_bytes } else { memory.counted_bytes() };
     let final_bytes = used_bytes.saturating_add(incoming_bytes);
@@ -111,6 +120,7 @@ fn check_target(shard: &ShardId, node: &NodeFacts, moves: &[Move<'_>], sample: &
     let usage = MemoryUsage { node: node.address.clone(), bytes, capacity_bytes, is_host_memory };
     let unevictable_bytes = final_bytes.saturating_sub(estimate_evictable_bytes(node, memory, moves, sample));
     let nearly_full_bytes = capacity_bytes / 10 * 9;
+    // From worst to best: the target rejects writes, evicts keys, may overflow in the worst case, or ends above 90%.
     Some(if unevictable_bytes > capacity_bytes {
         Finding::OutOfMemory(usage)
     } else if bytes > capacity_bytes {
@@ -125,6 +135,8 @@ fn check_target(shard: &ShardId, node: &NodeFacts, moves: &[Move<'_>], sample: &
 }
 
 /// Returns the lowest `maxmemory` with which the executor begins each of `moves`.
+///
+/// The executor waits until the target has room for a move's keys and its temporary buffers.
 fn predict_peak_bytes(target: &MemoryFacts, moves: &[Move<'_>], sample: &Sample) -> u64 {
     let mut target = target.clone();
     let mut peak_bytes = 0;

@@ -3,6 +3,9 @@
 //! These are preflight checks: they compare a plan with what the controller has read from the nodes, once for the
 //! plan's review and again at its start. A *route* is a pair of a source shard and a target shard. For each route, the
 //! driver has chosen a method (atomic, or key by key) or reported why none works.
+//!
+//! *Drift* is a difference between what the nodes report and the recorded topology. A *lost* shard has been declared
+//! dead.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,6 +39,7 @@ fn methods(routes: &BTreeSet<Route>, facts: &Facts) -> Vec<Finding> {
     if !errors.is_empty() {
         return errors.into_iter().map(Finding::NoMethod).collect();
     }
+    // A choice is unverified if some prerequisite of its method could not be checked.
     let is_verified = choices.keys().all(|choice| choice.verified);
     let all_routes = routes.len();
     let report = |(choice, routes): (&MethodChoice, usize)| Finding::Method {
@@ -48,6 +52,10 @@ fn methods(routes: &BTreeSet<Route>, facts: &Facts) -> Vec<Finding> {
 }
 
 /// Reports whether clients that read from replicas could get nil for existing keys during the rollout.
+///
+/// `sources` has the replicas that do not redirect reads of keys that have moved. `emptied` has the servers that may
+/// start to copy another shard once theirs is empty. `has_readers` is `None` if it is unknown whether any client reads
+/// from replicas.
 fn replica_reads(facts: &Facts) -> Option<Finding> {
     let reads = &facts.replica_reads;
     if reads.has_readers == Some(false) {
@@ -57,6 +65,7 @@ fn replica_reads(facts: &Facts) -> Option<Finding> {
         return None;
     }
     let names = |ids: &BTreeSet<NodeId>| ids.iter().map(|id| facts.name_node(id)).collect();
+    // `Some(false)` is handled above, so a known value means that there are readers.
     let has_readers = reads.has_readers.is_some();
     Some(Finding::ReplicaReads { has_readers, sources: names(&reads.sources), emptied: names(&reads.emptied) })
 }
@@ -121,7 +130,9 @@ fn slot_loss_bug(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Fin
         let ActionKind::RepairSlot { slot, owner } = &action.kind else { continue };
         let shard = shards.iter().find(|shard| shard.id == *owner);
         let release = shard.and_then(|shard| facts.nodes.get(&shard.primary)?.release());
-        if release.is_none_or(ServerVersion::has_slot_loss_bug) {
+        // An unknown release counts as affected.
+        let may_have_bug = release.is_none_or(ServerVersion::has_slot_loss_bug);
+        if may_have_bug {
             repaired.insert(*slot);
         }
     }

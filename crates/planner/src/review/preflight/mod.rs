@@ -6,6 +6,8 @@
 //!
 //! Each check returns *findings*. A finding passes, warns, fails, or names a risk that a reviewer must *acknowledge*
 //! (accept) before the plan can start. The submodules hold the checks, grouped by topic.
+//!
+//! A *lost* node has been declared dead, and an *unavailable* one does not run the controller's commands.
 
 mod capacity;
 mod migration;
@@ -95,6 +97,7 @@ pub(crate) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     findings.extend(capacity::memory(participants, body, facts));
     findings.extend(capacity::promotion_memory(body, facts));
     findings.extend(readiness::stray_keys(participants, facts));
+    // Both findings are about Redis moving replicas by itself, so one is enough.
     let orphans = replicas::orphaned_primaries(body, shards, facts);
     findings.extend(orphans.or_else(|| replicas::emptied_primaries(participants, body, facts)));
     if body.summary.slots > 0 {
@@ -102,6 +105,7 @@ pub(crate) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     }
     findings.extend(capacity::unsampled(facts));
     if body.actions.iter().any(|action| matches!(action.kind, ActionKind::MoveSlots { .. })) {
+        // Tell the reviewer what aborting the rollout would do.
         findings.push(Finding::AbortEffects);
     }
     findings

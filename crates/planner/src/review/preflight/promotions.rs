@@ -4,6 +4,9 @@
 //! plan's review and again at its start. A promotion is either a switchover from a running primary, or replaces a
 //! *lost* primary, which has been declared dead. The checks ask whether the replica has all writes, whether the other
 //! primaries can elect it, whether clients can log in to it, and whether it is ready.
+//!
+//! *Drift* is a difference between what the nodes report and the recorded topology. A node has an *outage* if it does
+//! not run the controller's commands. A replica is *linked* while its connection to its primary is up.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -32,6 +35,7 @@ fn stale_replicas(body: &PlanBody, facts: &Facts) -> Vec<Finding> {
     let mut found = Vec::new();
     for (from, to) in list_promotions(body) {
         let (Some(old), Some(new)) = (facts.nodes.get(from), facts.nodes.get(to)) else { continue };
+        // A switchover from a running primary waits for the replica to catch up.
         if !old.lost {
             continue;
         }
@@ -84,6 +88,7 @@ fn find_minority(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<(us
 
 /// Returns whether the nodes know no owner for any slot of the shard, which shows that they have forgotten its primary.
 fn is_forgotten(shard: &ShardChange, facts: &Facts) -> bool {
+    // `Uncovered` drift lists the slots of a shard for which the nodes report no owner.
     let mut uncovered = facts.drift.iter().filter(|drift| drift.code() == FindingCode::Uncovered);
     uncovered.any(|drift| drift.shard.as_ref() == Some(&shard.id) && drift.slots.len() == shard.before as usize)
 }
@@ -98,6 +103,8 @@ pub(in crate::review) fn find_lockout(
     is_planned: bool,
 ) -> Option<Finding> {
     let users: Vec<String> = replica.list_missing_users(primary).into_iter().cloned().collect();
+    // The old primary must log in to its successor to replicate it. If only the successor has `masterauth`, the cluster
+    // uses a password for replication that the old primary lacks.
     let refuses_primary = stays && replica.has_primary_auth == Some(true) && primary.has_primary_auth == Some(false);
     if users.is_empty() && !refuses_primary {
         return None;

@@ -4,6 +4,10 @@
 //! plan's review and again at its start. *Drift* is a difference between the nodes and the recorded topology. A *lost*
 //! node has been declared dead. *Stray keys* are keys in slots that their node does not own, so clients cannot read
 //! them.
+//!
+//! A node is *unavailable*, or has an *outage*, if it does not run the controller's commands. A replica is *linked*
+//! while its connection to its primary is up. `participants.all()` has the available primaries of the shards that the
+//! plan's actions involve.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +21,7 @@ use crate::review::if_any;
 
 /// Reports unavailable primaries, or else the unavailable replicas of the shards that the plan involves.
 pub(super) fn reachable(participants: &Participants<'_>, shards: &[Shard], facts: &Facts) -> Finding {
+    // A lost node is expected to be down, so its outage is no obstacle.
     let outage = |node: &NodeId| {
         let node = facts.nodes.get(node).filter(|node| !node.lost)?;
         Some((node.address.clone(), node.outage()?.clone()))
@@ -34,6 +39,7 @@ pub(super) fn reachable(participants: &Participants<'_>, shards: &[Shard], facts
 /// Finds nodes that are marked as lost but are running. No plan may run then, because every other check, and the
 /// driver, disregards the keys of a lost node.
 pub(super) fn running_lost_nodes(facts: &Facts) -> Option<Finding> {
+    // `alive` is set only for a node that is marked as lost.
     let running = facts.nodes.values().filter(|node| node.alive);
     if_any(running.map(|node| node.address.clone()), Finding::LostNodesRunning)
 }
@@ -60,6 +66,7 @@ pub(super) fn permissions(participants: &Participants<'_>) -> Vec<Finding> {
     if !denied.is_empty() {
         denied
     } else if nodes.values().any(|node| node.denied.is_none() && !is_too_old(node)) {
+        // A server has `ACL DRYRUN`, but the controller could not use it to learn the denied commands.
         vec![Finding::PermissionsHidden]
     } else if nodes.values().any(|node| is_too_old(node)) {
         // This is no warning, because the operator cannot change it. The start of the plan also rehearses each

@@ -6,6 +6,13 @@
 //! *Stray keys* are keys in slots that their node, the *holder*, does not own, so clients cannot read them. A repair
 //! can move them to the owners of their slots or delete them. It can also return a slot to its recorded owner, and
 //! reconnect nodes, after which a replica replaces its data with that of its primary.
+//!
+//! *Drift* is a difference between what the nodes report and the recorded topology. A *lost* node has been declared
+//! dead, and a node has an *outage* if it does not run the controller's commands. The repairs of a node are:
+//!
+//! - `Meet` introduces it to the other nodes, and `Forget` makes them drop it.
+//! - `Reattach` makes it replicate its shard's primary again.
+//! - `CollectKeys` moves its stray keys to their owners, and `DiscardKeys` deletes them. Both *clear* its keys.
 
 use std::collections::BTreeMap;
 
@@ -28,6 +35,10 @@ pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
 }
 
 /// Fails if a slot returns to a shard whose replica may have stray keys in it. No check could find them afterwards.
+///
+/// Before Redis 7.2, a primary that loses a slot deletes its keys without telling its replicas, which keep them. Once
+/// the slot belongs to the shard again, those keys no longer count as stray, and a failover would bring them back.
+/// `foreign_slots` has the slots in which the holder's keys count as stray.
 fn hidden_keys(body: &PlanBody, facts: &Facts) -> Option<Finding> {
     for drift in facts.drift.iter().filter(|drift| drift.code() == FindingCode::StrayKeys) {
         let Some(holder) = drift.node.as_ref().and_then(|id| facts.nodes.get(id)) else { continue };
@@ -69,6 +80,7 @@ fn replicas_ahead(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<Findi
         if !body.node_repairs().any(connects) {
             continue;
         }
+        // The replica is disconnected and may have more keys, for example after its primary has restarted empty.
         if replica.is_ahead_of(primary) {
             findings.push(Finding::ReplicaAhead {
                 replica: name(id, replica),
@@ -89,6 +101,7 @@ fn replicas_ahead(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<Findi
 fn stray_keys(body: &PlanBody, facts: &Facts) -> Option<Finding> {
     let repairs = body.node_repairs().filter(|(repair, _)| repair.clears_keys());
     let holders: Vec<_> = repairs.filter_map(|(repair, id)| Some((repair, id, facts.nodes.get(id)?))).collect();
+    // The first repair decides how all holders are reported.
     let (first_repair, ..) = *holders.first()?;
     if first_repair == NodeRepair::DiscardKeys {
         let holders = holders

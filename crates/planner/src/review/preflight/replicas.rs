@@ -4,6 +4,10 @@
 //! These are preflight checks: they compare a plan with what the controller has read from the nodes, once for the
 //! plan's review and again at its start. A *source* is a shard that gives up slots, and a *target* is one that receives
 //! them. A *lost* node has been declared dead.
+//!
+//! A node is *available* if it runs the controller's commands. A replica is *unlinked* while its connection to its
+//! primary is down. `Durability` is ordered from `Unknown` and `None` up to the safest persistence, so a value above
+//! `None` means that the server is known to write to disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,6 +32,7 @@ pub(super) fn less_durable(participants: &Participants<'_>, body: &PlanBody, fac
     let joining = list_joining_nodes(body);
     let mut findings = Vec::new();
     for (to, sources) in &sources_by_target {
+        // The present replicas say little about a target that the plan gives another one.
         if !gains_replica(body, to) {
             findings.extend(check_target_replicas(participants, facts, &joining, to, sources));
         }
@@ -127,8 +132,11 @@ pub(super) fn orphaned_primaries(body: &PlanBody, shards: &[Shard], facts: &Fact
         body.actions.iter().any(|action| matches!(action.kind, ActionKind::Join { replica_of: Some(_), .. }));
     let mut orphans = Vec::new();
     for change in body.shards.iter().filter(|change| change.after > 0) {
+        // Only a shard that ends with a single node can be an orphan.
         let Some([primary]) = members.get(&change.id).map(Vec::as_slice) else { continue };
         let gets_first_slots = change.before == 0;
+        // The servers can take the primary for an orphan if a new replica judges it, if it gets its first slots, or if
+        // it has had replicas until this plan.
         if adds_replica || gets_first_slots || has_replicas(shards, &change.id) {
             orphans.push(primary.address.clone());
         }

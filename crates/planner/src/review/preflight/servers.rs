@@ -4,6 +4,9 @@
 //! plan's review and again at its start. A *source* is a primary that gives up slots, and a *target* is one that
 //! receives them. A target, or a replica that is promoted, must be able to load the keys and should serve clients as
 //! its predecessor did.
+//!
+//! A node is *available* if it runs the controller's commands, and *lost* if it has been declared dead. A *release* is
+//! a server's product (Redis or Valkey) and version, and its *series* is the major and the minor version.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -89,6 +92,7 @@ pub(super) fn different_settings(participants: &Participants<'_>, body: &PlanBod
         };
         for node in shard.nodes().filter_map(|id| facts.find_available(id)) {
             let mut differences = node.compare_with(source);
+            // `insert` returns false for a difference that this node has already reported.
             differences.retain(|difference| seen.insert((&node.address, difference.clone())));
             findings.extend(report_differences(node, source, differences));
         }
@@ -116,11 +120,13 @@ fn report_differences(node: &NodeFacts, model: &NodeFacts, differences: Vec<Stri
 pub(super) fn versions(participants: &Participants<'_>) -> Option<Finding> {
     let with_version = |node: &NodeFacts| (node.address.clone(), node.version.clone());
     let all = participants.all().into_values();
+    // A version that cannot be parsed counts as unsupported.
     let too_old = all.filter(|node| read_series(node).is_none_or(|series| series < VERSION_MIN)).map(with_version);
     let unsupported = if_any(too_old, |nodes| Finding::UnsupportedVersions { nodes, oldest: VERSION_MIN });
     if let Some(failure) = unsupported.or_else(|| find_unreadable_keys(participants)) {
         return Some(failure);
     }
+    // Without a source or a target, no keys move between servers, so there is nothing to compare.
     let newest = participants.sources.values().max_by_key(|node| read_series(node))?;
     let oldest = participants.targets.values().min_by_key(|node| read_series(node))?;
     if read_series(newest) > read_series(oldest) {
@@ -156,6 +162,7 @@ pub(super) fn data_format(body: &PlanBody, shards: &[Shard], facts: &Facts) -> V
     for (from, to) in list_promotions(body) {
         let Some(new) = facts.nodes.get(to) else { continue };
         let Some(new_release) = new.release() else { continue };
+        // After the promotion, all other nodes of the shard replicate the new primary, including the old one.
         let followers = shards.iter().filter(|shard| shard.primary == *from).flat_map(Shard::nodes);
         for node in followers.filter(|id| !is_removed(id)).filter_map(|id| facts.nodes.get(id)) {
             if let Some(own) = node.release().filter(|own| !own.can_load(new_release)) {

@@ -82,6 +82,7 @@ struct Demand {
 fn fewest(demands: &[Demand], need: u64) -> Vec<u32> {
     let mut counts = Vec::with_capacity(demands.len());
     let mut covered = 0_u64;
+    // `(load, shard)` for each further move that could add to `covered`.
     let mut gains = Vec::new();
     for (shard, demand) in demands.iter().enumerate() {
         let mut sum = 0_u64;
@@ -95,6 +96,7 @@ fn fewest(demands: &[Demand], need: u64) -> Vec<u32> {
         }
         covered += sum.min(demand.load_max);
         counts.push(count.max(demand.moves_min));
+        // Load beyond `load_max` would carry the shard past its band, so it does not count.
         for part in rest {
             let gain = (sum + part).min(demand.load_max) - sum.min(demand.load_max);
             sum += part;

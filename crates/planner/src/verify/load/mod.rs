@@ -68,6 +68,7 @@ pub(super) fn check(
     let bound = bound::bound(&problem, &bands);
     let claimed_bound = body.summary.lower_bound;
     violations.compare("summary: lower_bound", claimed_bound, bound.moves);
+    // The bound applies only to plans that reach the bands. `unreached` is set if the plan misses its tolerance.
     if body.summary.slots < claimed_bound && claimed.unreached.is_none() {
         violations.add(format_args!("{} slots move, fewer than the lower bound {claimed_bound}", body.summary.slots));
     }
@@ -111,6 +112,7 @@ impl<'a> LoadInput<'a> {
     fn candidates(&self, fixed: &[bool], stay: &[u32]) -> Vec<usize> {
         let needed: u32 = stay.iter().zip(&self.counts).map(|(stay, counts)| *stay.max(counts.start())).sum();
         let has_capacity = |&i: &usize| {
+            // The hot slot adds to `needed` unless it counts toward the shard's minimum.
             let more = u32::from(stay[i] >= *self.counts[i].start());
             !fixed[i] && stay[i] < *self.counts[i].end() && (needed + more) as usize <= SLOT_COUNT
         };
@@ -210,7 +212,9 @@ impl<'a> LoadInput<'a> {
         let band = |i: usize| {
             let share = left * self.weights[i];
             match (fixed[i], weight) {
+                // Every shard is fixed, so no load is left to divide.
                 (true, 0) => (fixed_load[i], fixed_load[i]),
+                // A fixed shard may exceed its fixed load by the tolerance on its share.
                 (true, _) => (fixed_load[i], fixed_load[i] + number(share * ppm / (weight * MILLION))),
                 (false, _) => {
                     let lo = (share * (MILLION - ppm)).div_ceil(weight * MILLION).min(share / weight);
