@@ -30,7 +30,9 @@ const MAX_RETENTION_BYTES_FACTOR: u64 = 8;
 /// whichever is less.
 const BATCH_MAX: u64 = 256;
 
-/// Purges the log periodically, and triggers a snapshot when the log exceeds its byte limit.
+/// Purges the log periodically, and triggers a snapshot when the log exceeds its byte limit. Returns when Raft stops.
+///
+/// `core` is the handle of openraft, and `outgoing` tracks the snapshots that are being sent to followers.
 pub(crate) async fn run(core: Core, outgoing: Arc<OutgoingSnapshots>, store: Store, tuning: Tuning) {
     let Tuning { entries_kept, log_bytes, .. } = tuning;
     // The last index whose purge was requested. openraft reports it as purged only later.
@@ -45,6 +47,7 @@ pub(crate) async fn run(core: Core, outgoing: Arc<OutgoingSnapshots>, store: Sto
                 return;
             }
             let snapshot = index(now.snapshot.as_ref());
+            // The tail to keep: at most `entries_kept` entries before the snapshot, and at most `log_bytes`.
             let retained = store.entries_within(snapshot, entries_kept, log_bytes);
             let log = LogPositions {
                 snapshot,
@@ -83,6 +86,7 @@ pub(crate) async fn run(core: Core, outgoing: Arc<OutgoingSnapshots>, store: Sto
             );
         }
         requested = upto;
+        // openraft does not purge entries while it is sending them, so stop their replication first.
         outgoing.mark_purged(upto);
         if core.trigger().purge_log(upto).await.is_err() {
             return;
@@ -97,6 +101,7 @@ fn followers(metrics: &RaftMetrics<Types>, outgoing: &OutgoingSnapshots) -> BTre
         let last = metrics.heartbeat.as_ref().and_then(|times| times.get(id)?.as_ref());
         last.is_some_and(|last| last.elapsed() < ACTIVE_WINDOW)
     };
+    // Only a leader's metrics have this map, so the result is empty on a follower.
     let all = metrics.replication.iter().flatten();
     let others = all.filter(|(id, _)| **id != metrics.id && is_active(id));
     others.map(|(&id, matching)| (id, index(matching.as_ref()).max(outgoing.sent_upto(id)))).collect()
@@ -117,9 +122,12 @@ impl Snapshots {
     /// Records `newest` and returns the previous snapshot's index. After startup this is 0 until a new snapshot is
     /// taken.
     fn previous(&mut self, newest: u64) -> u64 {
-        if let Some(previous) = self.newest.replace(newest).filter(|previous| *previous != newest) {
-            self.previous = previous;
+        if let Some(known) = self.newest
+            && known != newest
+        {
+            self.previous = known;
         }
+        self.newest = Some(newest);
         self.previous
     }
 }
@@ -142,7 +150,8 @@ impl LogPositions {
         self.snapshot.saturating_sub(self.retained).min(self.previous)
     }
 
-    /// The last index that can be purged. Ignores followers that already need a snapshot or lag by more than `max_lag`.
+    /// The last index that can be purged. `others` has the last replicated index of each follower. Ignores followers
+    /// that already need a snapshot or lag by more than `max_lag` entries.
     fn purge_limit(&self, others: &BTreeMap<MemberId, u64>, max_lag: u64) -> u64 {
         let can_catch_up = |matched: &u64| *matched >= self.purged && self.snapshot.saturating_sub(*matched) <= max_lag;
         let slowest = others.values().copied().filter(can_catch_up).min();

@@ -3,6 +3,8 @@
 //! A voter replies only after syncing its vote. Vote RPCs therefore have a long timeout (see `peer::network`), and
 //! [`ElectionBackoff`] delays the next election by a random time so that equally slow members do not keep splitting the
 //! vote.
+//!
+//! The store calls `record_sync` after it has saved a vote, and `peer::network` calls `wait` before each pre-vote.
 
 use std::time::Duration;
 
@@ -31,6 +33,7 @@ impl ElectionBackoff {
         *self.0.lock() = Some(Instant::now() + backoff);
     }
 
+    /// Returns once the backoff has ended. Another vote can extend it meanwhile.
     pub(crate) async fn wait(&self) {
         loop {
             let until = *self.0.lock();

@@ -47,19 +47,21 @@ impl FeatureLevels {
         self.peers.lock().insert(member, level.unwrap_or(BASE_VERSION));
     }
 
-    /// Returns the feature level of `member` and the version that the state uses, if the level is known to be lower.
+    /// Returns `(level of the member, version in use)` if `member` is known to be too old for the replicated state. The
+    /// version in use is the highest among the commands that have been applied.
     pub(crate) fn find_shortfall(&self, member: MemberId) -> Option<(u16, u16)> {
         let in_use = self.state.read(|state, _| state.version.0);
         let level = *self.peers.lock().get(&member)?;
         (level < in_use).then_some((level, in_use))
     }
 
-    /// Returns whether this leader knows that its group has not been bootstrapped.
+    /// Returns whether this leader knows that its group is new: it has no token and has never had a cluster.
     fn is_new_group(&self, core: &Core) -> bool {
         // The state of an existing group can also be empty, until its leader has applied the log of earlier terms.
         let has_caught_up = {
             let metrics = core.metrics();
             let metrics = metrics.borrow_watched();
+            // The last applied entry is from the current term.
             metrics.last_applied.is_some_and(|id| **id.committed_leader_id() == metrics.current_term)
         };
         has_caught_up && !self.state.read(|state, _| state.is_bootstrapped())

@@ -61,10 +61,12 @@ pub(crate) struct Inner {
     pub(crate) applied_state: Arc<AppliedState>,
     pub(crate) peers: PeerClient,
     auth: Arc<PeerAuthenticator>,
+    /// When this member last heard from a leader.
     contact: Arc<LeaderContact>,
     pub(crate) change_lock: ChangeLock,
     pub(crate) leader_calls: LeaderCallHandler,
     pub(crate) clock: OwnClock,
+    /// The term in which this member leads. It is cleared as soon as a leadership transfer starts.
     leader_term: LeaderTerm,
     /// Whether this member has caught up with a leader since startup.
     recovered: watch::Sender<bool>,
@@ -72,6 +74,7 @@ pub(crate) struct Inner {
     read_batchers: [Arc<ReadIndexBatcher>; 2],
     /// Set by `shutdown`, so that `watch_core` does not report the end of openraft as a fatal error.
     stopping: AtomicBool,
+    /// The background tasks, which `shutdown` aborts.
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -168,6 +171,7 @@ impl Raft {
         };
         let caught_up = async {
             self.wait_applied(index).await;
+            // A member that has restarted also serves no read until it has caught up with a leader once.
             let _ = recovered.wait_for(|&recovered| recovered).await;
         };
         timeout_at(deadline, caught_up).await.map_err(|_| RaftError::NoLeader)
@@ -221,11 +225,12 @@ impl Raft {
     }
 
     fn leader_status_from(&self, metrics: &RaftMetrics<Types>) -> LeaderStatus {
-        // Ignore the leader lease once a leadership transfer has started: the new leader may already have committed
-        // entries.
+        // During its *lease*, a leader that a quorum has acknowledged knows that no other can be elected, so its state
+        // counts as current. A leadership transfer voids the lease: the new leader may already have committed entries.
         let is_transferred = self.inner.leader_term.is_transferred(metrics.current_term);
         let lease_ms = if is_transferred { 0 } else { self.inner.core.config().election_timeout_max };
         let is_leader = metrics.state == ServerState::Leader;
+        // The time since a quorum last acknowledged this leader, or 0 within the lease.
         let unconfirmed = if is_leader { requests::unconfirmed_ms(metrics, lease_ms) } else { None };
         LeaderStatus {
             leader: metrics.current_leader,
@@ -289,6 +294,7 @@ impl Raft {
         let core = raft.inner.core.clone();
         let peers = raft.inner.peers.clone();
         let id = raft.id();
+        // Contact the initial members, those of the join response and those in the log. The log's addresses win.
         let mut others = bootstrap.members.clone();
         others.extend(bootstrap.known);
         others.extend(members(&raft.metrics()).map(|(id, node)| (id, node.clone())));
@@ -316,6 +322,7 @@ impl Raft {
                 Ok(requests::write(&self.inner.core, &self.inner.peers.levels, None, request.clone(), time_limit).await)
             }
             Some((id, address)) => {
+                // A large command gets extra time for its transfer.
                 let time_limit = request.scale_timeout(time_limit);
                 match self.inner.peers.forward((id, &address), "submit", request, time_limit).await {
                     Ok(response) => Ok(response),
@@ -342,6 +349,7 @@ impl Raft {
         self.inner.read_batchers[freshness as usize].next(fetch).await
     }
 
+    /// Asks the current leader for the *read index*: the log index that this member must apply before it reads.
     async fn read_index_once(&self, freshness: Freshness) -> Result<ReadIndex, RaftError> {
         match self.leader()? {
             Some((id, _)) if id == self.id() => {
@@ -524,6 +532,8 @@ async fn report_recovery(core: Core, own_address: Option<OwnAddress>, recovered:
     // Report this member as recovered only after the Raft membership has its configured peer address. Otherwise, a
     // member added right away would be given the outdated address.
     let mut metrics = core.metrics();
+    // Only a member that is alone in its group can wait here, until `reconcile` has written its configured peer address
+    // to the Raft membership. Otherwise, a member added right away would be given the outdated address.
     while membership::address_changed(&metrics.borrow_watched().clone(), own_address.as_ref()) {
         if metrics.changed().await.is_err() {
             return;

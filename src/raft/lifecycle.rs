@@ -75,6 +75,8 @@ pub(crate) async fn run_handshakes(
     let mut unreachable = UnreachablePeers::default();
     loop {
         let applied = *applied_state.applied().borrow();
+        // Put the applied index into the headers that this member sends. If its disk is later rolled back, peers see it
+        // start below that index. Their indexes are saved here for the same purpose.
         let advertised = peers.auth.advertise_watermark(applied).await;
         let persisted = if persisted_at.elapsed() < PERSIST_INTERVAL {
             Ok(())
@@ -109,6 +111,7 @@ pub(crate) async fn run_handshakes(
 #[derive(Default)]
 struct UnreachablePeers(BTreeMap<MemberId, Outage>);
 
+/// The time since which handshakes with a peer have failed.
 struct Outage {
     since: Instant,
     logged: bool,
@@ -145,7 +148,8 @@ pub(crate) async fn watch_removal(
 ) {
     let mut applied = applied_state.applied();
     loop {
-        // The state and the Raft membership each record the removal. Until both have, the group may need this vote.
+        // Two log entries record a removal: a command marks the member in the replicated state, and a membership entry
+        // takes it out of Raft. Until both are committed, the group may need its vote.
         let is_marked_removed = applied_state.read(|state, _| state.members.removed.contains(&id));
         if is_marked_removed && !is_member(&core.metrics().borrow_watched(), id) {
             return auth.on_removed(&format!("member {id} was removed from the group")).await;

@@ -203,6 +203,7 @@ impl Raft {
         let bootstrap = config.bootstrap(&identity);
         let applied_state = Arc::new(AppliedState::new(snapshot.as_ref()));
         let on_fatal = config.on_fatal.clone();
+        // Peers compare this index with what the member reported before its restart, to detect a rolled-back disk.
         let at_start = last_index(&store, snapshot.as_ref()).await;
         let auth = PeerAuthenticator::new(identity, &boots, at_start, store.clone(), peers, on_fatal);
         let auth = Arc::new(auth.with_secret(config.peer_secret.as_deref()));
@@ -244,6 +245,7 @@ fn check_identity(config: &MemberConfig, id: MemberId, stored: StoreIdentity) ->
     let other = |stored: String, configured: String| {
         Err(OpenError::OtherIdentity { path: config.data_dir.clone(), stored, configured })
     };
+    // Without either flag, `id` is only a default, and the stored ID applies.
     let is_configured = config.member_id.is_some() || !config.initial_members.is_empty();
     if is_configured && stored.member_id != id {
         return other(format!("member {}", stored.member_id), format!("member {id}"));

@@ -52,12 +52,17 @@ const FORWARDED_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub(crate) struct RpcState {
     pub(crate) core: Core,
+    /// Verifies signatures, and remembers the identity of each peer's data directory, its *store*.
     pub(crate) auth: Arc<PeerAuthenticator>,
+    /// Called with the extensions of each request whose signature is valid.
     pub(crate) on_authenticated: fn(&Extensions),
+    /// When this member last heard from a leader, and how far that leader had committed.
     pub(crate) contact: Arc<LeaderContact>,
     pub(crate) peers: PeerClient,
     pub(crate) applied_state: Arc<AppliedState>,
+    /// Lets one change of the members run at a time.
     pub(crate) change_lock: ChangeLock,
+    /// The controller's handler for requests that run on the leader without the log.
     pub(crate) leader_calls: LeaderCallHandler,
     pub(crate) clock: OwnClock,
 }
@@ -125,6 +130,8 @@ impl RpcState {
     /// membership, because the sender may be a leader that joined while this member was down.
     pub(crate) async fn admit(&self, target: MemberId, headers: &HeaderMap) -> Result<MemberId, (StatusCode, String)> {
         self.check_target(target)?;
+        // `Unverified` means that the sender has restarted since its last message. A copy of its store that runs
+        // elsewhere would look the same, so `identify` asks the address at which the member is registered.
         let member = match self.auth.check(headers, Origin::Request).await {
             Err(PeerRejection::Unverified(member)) => self.identify(member, headers).await,
             checked => checked,
@@ -204,6 +211,7 @@ fn reply<T: Serialize, E: std::fmt::Display>(response: Result<T, E>) -> Reply {
     Ok(json(response))
 }
 
+/// Chooses the status of a rejection. `OTHER_STORE` makes the sender stop for good, whereas it retries after 503.
 fn reject(rejection: &PeerRejection) -> (StatusCode, String) {
     let code = match rejection {
         PeerRejection::Unauthenticated(_) => FOREIGN,
@@ -229,6 +237,7 @@ async fn unknown_route(uri: Uri) -> (StatusCode, String) {
     }
 }
 
+/// Handles `AppendEntries`, including heartbeats. Refuses a command whose version this release cannot apply.
 async fn append(
     Shared(member): Shared<RpcState>,
     Path(target): Path<MemberId>,
@@ -284,6 +293,7 @@ async fn transfer_leader(
     reply(member.core.handle_transfer_leader(request.into()).await.map(TransferResponse::from))
 }
 
+/// Commits a command that a follower has forwarded.
 async fn submit(
     Shared(member): Shared<RpcState>,
     Path(target): Path<MemberId>,
@@ -294,16 +304,20 @@ async fn submit(
     let levels = &member.peers.levels;
     let written = match parse(&body) {
         Ok(command) => requests::write(&member.core, levels, None, command, FORWARDED_TIMEOUT).await,
-        // An upgraded follower can forward an operation that this member does not know.
+        // An upgraded follower can forward an operation that this member does not know. If the command's version is
+        // above this member's level, report that instead of the parse error.
         Err(error) => {
-            let needs =
-                feature_level::read_command_version(&body).filter(|&needs| needs > levels.own()).ok_or(error)?;
+            let needs = match feature_level::read_command_version(&body) {
+                Some(needs) if needs > levels.own() => needs,
+                _ => return Err(error),
+            };
             requests::SubmitOutcome::UnsupportedLevel { needs, group: levels.group_level(&member.core) }
         }
     };
     Ok(json(written))
 }
 
+/// Replies with the log index that a follower must apply before it serves a linearizable read.
 async fn read_index(
     Shared(member): Shared<RpcState>,
     Path(target): Path<MemberId>,
@@ -405,6 +419,7 @@ async fn snapshot(
 
 /// Stores a chunk, or installs the snapshot that the chunks have completed.
 async fn receive_chunk(member: &RpcState, incoming: &mut Incoming, chunk: ChunkHeader, bytes: Bytes) -> Reply {
+    // This snapshot is already installed, and the leader has missed the reply.
     if let Some(response) = incoming.repeat_reply(&chunk) {
         return Ok(json(response));
     }
@@ -419,6 +434,8 @@ async fn receive_chunk(member: &RpcState, incoming: &mut Incoming, chunk: ChunkH
                 .map_err(|error| (StatusCode::INSUFFICIENT_STORAGE, error.to_string()))?
         }
     };
+    // The leader sets `install` once it has sent everything. If bytes are missing even so, the reply tells it where to
+    // continue.
     if !chunk.install || download.received < download.bytes {
         let received = incoming.download.insert(download).write_chunk(store, chunk.offset, bytes).await;
         return reply(received.map(ChunkResponse::Bytes));

@@ -61,7 +61,7 @@ pub(crate) fn list(metrics: &RaftMetrics<Types>) -> Vec<MemberStatus> {
     membership.nodes().map(status).collect()
 }
 
-/// Time since member `id` last responded to this leader.
+/// Time since member `id` last responded to this leader. Zero for the leader itself, and `None` on a follower.
 pub(crate) fn last_contact(metrics: &RaftMetrics<Types>, id: MemberId) -> Option<Duration> {
     let heartbeats = metrics.heartbeat.as_ref()?;
     if id == metrics.id {

@@ -1,4 +1,8 @@
 //! Validates PEM files and builds rustls configurations from them.
+//!
+//! This runs at startup and whenever the files change. It tries to reject what the other side of a handshake would
+//! reject, so that a bad renewal leaves the previous certificate in use. A *peer* is another member of the Raft group.
+//! Peers use mutual TLS, so one certificate serves a member both as a server and as a client.
 
 use std::fmt::Display;
 use std::os::unix::fs::PermissionsExt as _;
@@ -67,17 +71,23 @@ impl PemFiles {
 
 /// The rustls configurations built from one validated set of PEM files. Each reload creates a new instance.
 pub(super) struct Credentials {
+    /// What this was built from. A reload compares the files with it.
     pub files: PemFiles,
     pub server: Arc<ServerConfig>,
     /// The configuration for connecting to other members. It trusts only the CAs in `peer_ca_file`.
     pub client: Arc<ClientConfig>,
+    /// This member's own certificate, the first of the chain.
     leaf: CertificateDer<'static>,
+    /// The earliest expiry in the chain, in Unix seconds.
     pub expires_at: i64,
+    /// The earliest expiry among the trusted peer CAs, in Unix seconds.
     pub ca_expires_at: Option<i64>,
+    /// The number of successful reloads so far, for the metrics.
     pub reloads: u64,
 }
 
 impl Credentials {
+    /// Validates `files` and builds the configurations. An error names the file that is at fault.
     pub fn new(config: &TlsConfig, files: PemFiles, reloads: u64) -> Result<Self, TlsError> {
         let TlsConfig { cert_file, key_file, .. } = config;
         let chain = parse_certificates(cert_file, &files.cert)?;

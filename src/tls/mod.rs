@@ -1,4 +1,7 @@
 //! TLS for the API and peer ports, with certificates that reload while the controller runs.
+//!
+//! The API port serves clients. The *peer* port serves the other members of the Raft group, and uses *mutual* TLS, in
+//! which both sides present a certificate. Each port has its own [`ReloadableTls`], and `load` validates its files.
 
 mod load;
 
@@ -62,6 +65,7 @@ impl ReloadableTls {
     pub async fn accept(&self, stream: TcpStream) -> io::Result<server::TlsStream<TcpStream>> {
         let acceptor = TlsAcceptor::from(Arc::clone(&self.current.load().server));
         let stream = acceptor.accept(stream).await?;
+        // rustls has verified that a peer CA issued the certificate. Also check that it was issued to a member.
         if self.is_mutual() {
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
             let leaf = chain.first().ok_or_else(|| io::Error::other("the peer sent no certificate"))?;
@@ -97,13 +101,17 @@ impl ReloadableTls {
                 continue;
             };
             let error = outcome.err();
-            if let Some(error) = error.as_ref().filter(|_| error != last_error) {
+            // The same error recurs every second until the files are fixed, so log it only once.
+            if error != last_error
+                && let Some(error) = &error
+            {
                 error!(%error, "failed to reload TLS files; the previous certificate stays in use");
             }
             last_error = error;
         }
     }
 
+    /// Reads the files, and uses them for new connections if they have changed and are valid.
     fn reload(&self, peer_address: Option<&str>) -> Result<(), TlsError> {
         // The next start would refuse such a key, so report it while the operator is still at work.
         check_key_permissions(&self.config.key_file)?;

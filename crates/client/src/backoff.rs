@@ -1,4 +1,7 @@
 //! Exponential backoff with jitter.
+//!
+//! The client waits for these delays before it retries a request or a poll. The jitter keeps clients that have failed
+//! together from retrying together.
 
 use std::time::Duration;
 

@@ -1,4 +1,7 @@
-//! The client's error type.
+//! The error type of the client for the controllers' HTTP API.
+//!
+//! A [`Problem`] is the JSON body of a controller's error response. It has the HTTP status, a stable `code` for
+//! programs and a `detail` for people.
 
 use std::time::Duration;
 

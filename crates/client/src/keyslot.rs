@@ -6,13 +6,14 @@
 
 use slotkeeper_core::domain::Slot;
 
+/// Only the lookup tables of the `crc` crate are used. Table `k` has the checksum of each byte followed by `k` zeros.
 static TABLES: crc::Crc<u16, crc::Table<16>> = crc::Crc::<u16, crc::Table<16>>::new(&crc::CRC_16_XMODEM);
 
 /// Keys of at most this many bytes are scanned for `{` inline instead of with `memchr`.
 const SHORT_BYTES: usize = 32;
 
-/// Returns the Redis Cluster hash slot of `key`. For a cluster that may have no hash tags, use
-/// [`Routes::slot_of`](crate::Routes::slot_of).
+/// Returns the Redis Cluster hash slot of `key`. A cache cluster can be configured to ignore hash tags, and only
+/// [`Routes::slot_of`](crate::Routes::slot_of) respects that setting.
 ///
 /// ```
 /// # use slotkeeper_client::{domain::Slot, slot_of_key};
@@ -22,10 +23,11 @@ const SHORT_BYTES: usize = 32;
 #[inline]
 #[must_use]
 pub fn slot_of_key(key: &[u8]) -> Slot {
-    let open = if key.len() <= SHORT_BYTES { short_has_brace(key) } else { memchr::memchr(b'{', key).is_some() };
-    slot_of_whole_key(if open { tag(key) } else { key })
+    let has_brace = if key.len() <= SHORT_BYTES { short_has_brace(key) } else { memchr::memchr(b'{', key).is_some() };
+    slot_of_whole_key(if has_brace { tag(key) } else { key })
 }
 
+/// Returns the checksum of all of `key` modulo 16384, without looking for a hash tag.
 #[inline]
 pub(crate) fn slot_of_whole_key(key: &[u8]) -> Slot {
     Slot::at(usize::from(crc16(key) & 0x3fff))
@@ -59,6 +61,7 @@ const fn word_has_brace(bytes: [u8; 8]) -> bool {
     differences.wrapping_sub(ONES) & !differences & (ONES * 0x80) != 0
 }
 
+/// Consumes `bytes` in the largest blocks that fit, and the last three or fewer one at a time.
 #[inline]
 fn crc16(bytes: &[u8]) -> u16 {
     let (blocks, rest) = bytes.as_chunks::<16>();
@@ -74,6 +77,7 @@ fn crc16(bytes: &[u8]) -> u16 {
 #[inline]
 fn step<const N: usize>(crc: u16, block: &[u8; N]) -> u16 {
     let tables = TABLES.table();
+    // The checksum so far is folded into the first two bytes of the block.
     let [high, low] = crc.to_be_bytes();
     let mut next = tables[N - 1][usize::from(block[0] ^ high)] ^ tables[N - 2][usize::from(block[1] ^ low)];
     for (i, &byte) in block.iter().enumerate().skip(2) {

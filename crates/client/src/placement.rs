@@ -1,4 +1,16 @@
-//! Where a cache cluster stores the value of a key. `docs/reference/cache-protocol.md` specifies these rules.
+//! Tells the client of a cache cluster on which servers, and under which names, the value of a key is stored.
+//!
+//! The cache servers know nothing of slots, so the clients follow these rules. `docs/reference/cache-protocol.md`
+//! specifies them.
+//!
+//! - A slot has an *ownership number*, which rises when the slot gets a new owner. The *stored key* is `NUMBER:KEY`, so
+//!   a client never finds a value from an earlier ownership. A cluster with *plain* keys stores `KEY` alone.
+//! - memcached does not replicate, so a client writes a *copy* to each node of the shard's *preference list*: the
+//!   primary, and the replicas that are in service.
+//! - For a while after a slot has moved, its values can still be on the *previous owner*. They can also be at an
+//!   *adopted* location, where the application's former client library has put them. A client moves a value from such a
+//!   *source* to the owner while it holds the *move lock*, which is a key on the owner.
+//! - Further *hot copies* on other shards spread the reads of one very popular key.
 
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -10,7 +22,7 @@ use slotkeeper_core::domain::{Address, Node, hex};
 use crate::Routes;
 
 const MEMCACHED_KEY_MAX_BYTES: usize = 250;
-/// Ownership numbers start at a Unix time.
+/// Ownership numbers start at a Unix time in seconds, so they have this many digits.
 const NUMBER_DIGITS: usize = 10;
 
 /// The software of the cache servers.
@@ -58,7 +70,7 @@ impl HotPath {
     #[must_use]
     pub fn copy_ttl(&self, remaining: Option<Duration>) -> Option<Duration> {
         // memcached rounds a remaining TTL up to whole seconds.
-        let rounding = Duration::from_secs(u64::from(self.kind == ServerKind::Memcached));
+        let rounding = if self.kind == ServerKind::Memcached { Duration::from_secs(1) } else { Duration::ZERO };
         let ttl = remaining.map_or(self.ttl, |remaining| remaining.saturating_sub(rounding).min(self.ttl));
         (!ttl.is_zero()).then_some(ttl)
     }
@@ -73,16 +85,21 @@ impl Routes {
         let slot = self.slot_of(key);
         let shard = self.shard(slot)?;
         let locate = |node: &Node, slot_number: u64| {
+            // A memcached node has its own number too, which rises when it returns after an outage. That hides the
+            // values whose updates it has missed.
             let node_number = layout.nodes.get(&node.id).filter(|_| kind == ServerKind::Memcached);
             let number = slot_number.max(node_number.copied().unwrap_or(0));
             let key = if layout.is_plain() { key.to_vec() } else { prefix_key(&number.to_string(), key, kind) };
             Location { address: node.into(), key }
         };
+        // Only the replicas on the preference list have a number. Redis replicates by itself.
         let is_copy = |node: &&Node| kind == ServerKind::Memcached && layout.nodes.contains_key(&node.id);
         let members = std::iter::once(&shard.primary).chain(shard.replicas.iter().filter(is_copy));
         let number = layout.numbers.get(slot);
         let copies: Vec<_> = members.map(|node| locate(node, number)).collect();
         let mut sources = Vec::from_iter(self.previous_node(slot).map(|node| locate(node, layout.previous.get(slot))));
+        // Moving a value deletes it from its source. The adopted location must therefore not be the place of another
+        // key's value, or a location that is already listed.
         let adopted = adopted
             .filter(|adopted| !is_reserved(&adopted.key) && !copies.contains(adopted) && !sources.contains(adopted));
         sources.extend(adopted);
@@ -105,6 +122,8 @@ impl Routes {
         let slot = self.slot_of(key);
         let owner = self.node(slot)?;
         let stored = prefix_key(&format!("hot:{ttl_seconds}:{}", self.topology().keys.numbers.get(slot)), key, kind);
+        // Each position of the tree maps to a slot, and its root to the slot of the key. Walk from a random leaf
+        // towards the root, skip unassigned slots, and stop at the first position on the owner.
         let tree = Tree::for_shards(u16::try_from(self.topology().shards.len()).unwrap_or(u16::MAX));
         let nodes =
             tree.path(tree.leaf(draw % tree.leaves())).filter_map(|position| self.node(Tree::slot(slot, position)));
@@ -120,6 +139,8 @@ impl Routes {
 }
 
 /// Whether `key` has the form of a stored key, a lock or a hot copy. Adopting it would take another key's value.
+///
+/// The forms are `NUMBER`, `lock:NUMBER` and `hot:TTL:NUMBER`, each followed by `:` or `#`.
 fn is_reserved(key: &[u8]) -> bool {
     let count_digits = |bytes: &[u8]| bytes.iter().take_while(|byte| byte.is_ascii_digit()).count();
     let after_ttl = key.strip_prefix(b"hot:").and_then(|rest| {
@@ -129,9 +150,12 @@ fn is_reserved(key: &[u8]) -> bool {
     let marked = key.strip_prefix(b"lock:").or(after_ttl);
     let rest = marked.unwrap_or(key);
     let (number, after) = rest.split_at(count_digits(rest));
-    matches!(after.first(), Some(b':' | b'#')) && (number.len() == NUMBER_DIGITS || marked.is_some() && number == b"0")
+    // In a cluster with plain keys, locks and hot copies have the number 0.
+    let is_ownership_number = number.len() == NUMBER_DIGITS || (marked.is_some() && number == b"0");
+    is_ownership_number && matches!(after.first(), Some(b':' | b'#'))
 }
 
+/// Returns `PREFIX:KEY`. If that is too long for memcached, returns `PREFIX#` and the SHA-256 of the key.
 fn prefix_key(prefix: &str, key: &[u8], kind: ServerKind) -> Vec<u8> {
     if kind == ServerKind::Memcached && prefix.len() + 1 + key.len() > MEMCACHED_KEY_MAX_BYTES {
         return format!("{prefix}#{}", hex(&Sha256::digest(key))).into_bytes();

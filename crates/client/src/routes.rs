@@ -1,4 +1,8 @@
-//! Key routing with constant-time lookup from slot to node.
+//! Looks up the node for a key in constant time.
+//!
+//! A *topology* is a cluster's slot table and its *shards*, each of which is a primary with its replicas. The table
+//! holds the index of the owning shard for each slot. An unassigned slot has an index beyond all shards, so its lookup
+//! finds none.
 
 use std::sync::Arc;
 
@@ -44,7 +48,7 @@ impl Routes {
         &self.topology
     }
 
-    /// Returns the slot of `key` under this cluster's setting for hash tags.
+    /// Returns the slot of `key`. A hash tag in the key counts unless the cluster is configured to ignore them.
     #[inline]
     #[must_use]
     pub fn slot_of(&self, key: &[u8]) -> Slot {
@@ -72,9 +76,12 @@ impl Routes {
         self.topology.shards.get(usize::from(self.topology.table.owners()[slot.index()]))
     }
 
-    /// Returns the previous owner of a slot during the overlap that follows its move.
+    /// Returns the previous owner of a slot during the *overlap*: the time after a cache has moved the slot, in which
+    /// its values can still be on that node.
     #[must_use]
     pub fn previous_node(&self, slot: Slot) -> Option<&Arc<Node>> {
+        // The moving ranges are sorted. `Serving::To` means that the target already owns the range, and `Serving::From`
+        // that the data is still being copied.
         let moving = &self.topology.moving;
         let index = moving.partition_point(|moving| moving.range.last() < slot);
         let moving = moving.get(index).filter(|moving| moving.range.contains(slot) && moving.serving == Serving::To)?;

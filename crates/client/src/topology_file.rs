@@ -1,4 +1,8 @@
-//! The topology file format, which `docs/reference/client-protocol.md` specifies.
+//! Reads and writes the file in which a client keeps a cluster's topology, so that it can start while the controllers
+//! are down. `docs/reference/client-protocol.md` specifies the format.
+//!
+//! The file is one JSON object. Its first line is `{"sha256":"…",`, with the checksum of everything after that line. A
+//! client never accepts an older version, so one damaged digit in the version could otherwise stop its updates.
 
 use std::fmt::Write as _;
 use std::io::{self, Write as _};
@@ -15,7 +19,8 @@ use slotkeeper_core::wire::TopologyBody;
 pub fn read_topology_file(path: &Path) -> io::Result<Topology> {
     let invalid = |reason: String| io::Error::new(io::ErrorKind::InvalidData, reason);
     let text = std::fs::read_to_string(path)?;
-    if text.split_once('\n').is_none_or(|(first_line, rest)| first_line != checksum_line(rest)) {
+    let is_intact = text.split_once('\n').is_some_and(|(first_line, rest)| first_line == checksum_line(rest));
+    if !is_intact {
         return Err(invalid("the checksum is missing or does not match".to_owned()));
     }
     let body: TopologyBody = serde_json::from_str(&text).map_err(|error| invalid(error.to_string()))?;
@@ -40,6 +45,7 @@ pub fn write_topology_file(path: &Path, topology: &Topology) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns the first line of a file that continues with `rest`, without the newline.
 fn checksum_line(rest: &str) -> String {
     let mut line = String::from("{\"sha256\":\"");
     for byte in Sha256::digest(rest) {

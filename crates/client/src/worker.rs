@@ -1,4 +1,12 @@
-//! Tells a process which slots it owns in a cluster with the driver `none`. See `docs/how-to/workers.md`.
+//! Tells a process which slots it owns. See `docs/how-to/workers.md`.
+//!
+//! In a cluster with the driver `none`, slotkeeper moves no data and only divides the slots among the user's processes,
+//! the *workers*. Each worker is the primary of one shard, and finds itself in the topology by its address. Each slot
+//! has an *ownership number*, which rises whenever the slot gets a new owner.
+//!
+//! The controller probes the health of each worker, and gives the slots of one that fails to the others. A topology is
+//! *current* while a controller that is in contact with its leader keeps confirming it, with a heartbeat every few
+//! seconds.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -34,6 +42,7 @@ const HEARTBEATS_MIN: u32 = 3;
 pub struct Worker {
     cache: TopologyCache,
     address: Address,
+    /// See [`Self::release_after`].
     release_after: Option<Duration>,
     is_stopping: Arc<AtomicBool>,
 }
@@ -64,6 +73,7 @@ pub struct SlotChanges {
     versions: watch::Receiver<Option<Version>>,
     /// The version from which `owned` was computed.
     version: Option<Version>,
+    /// The ownership number of each slot that the last change has left with the worker, and 0 for all other slots.
     owned: SlotNumbers,
 }
 
@@ -111,6 +121,7 @@ impl Worker {
         let routes = self.routes()?;
         let slot = routes.slot_of(key);
         let ownership = routes.topology().keys.numbers.get(slot);
+        // The number is 0 if the cluster has no ownership numbers. The worker then owns nothing.
         (ownership > 0 && self.is_self(routes.node(slot)?)).then_some((slot, ownership))
     }
 
@@ -139,6 +150,7 @@ impl Worker {
             };
             return Err(Unhealthy::NoCurrentTopology(reason));
         }
+        // `is_plain` means that no slot has an ownership number.
         if self.cache.routes().is_some_and(|routes| routes.topology().keys.is_plain()) {
             return Err(Unhealthy::NoOwnershipNumbers);
         }
@@ -150,8 +162,10 @@ impl Worker {
     ///
     /// Returns whether the slots are gone. They stay if no other worker can take them.
     pub async fn stop(&self, limit: Duration) -> bool {
+        // The controller's next probes fail, which makes it move the slots to other workers.
         self.is_stopping.store(true, Ordering::Relaxed);
         let mut changes = self.watch();
+        // A new subscription owns nothing yet. Load the present slots, or the loop below would end at once.
         changes.update();
         let released = async {
             while !changes.owned.is_empty() {
@@ -173,6 +187,7 @@ impl Worker {
         node.host == self.address.host && node.port == self.address.port
     }
 
+    /// Returns the slots of this worker's shard, each with its ownership number.
     fn list_owned(&self, routes: &Routes) -> SlotNumbers {
         let topology = routes.topology();
         let mut owned = SlotNumbers::default();
@@ -193,10 +208,13 @@ impl SlotChanges {
             if let Some(change) = self.update() {
                 return change;
             }
+            // With `release_after`, the slots can also change without a new version, so wake up periodically.
             _ = timeout(EXPIRY_CHECK_INTERVAL, self.versions.changed()).await;
         }
     }
 
+    /// Brings `owned` up to date, and returns the difference if there is one. While the worker has let go of its slots,
+    /// there are no routes, and it owns nothing.
     fn update(&mut self) -> Option<SlotChange> {
         let routes = self.worker.routes();
         let version = routes.as_deref().map(Routes::version);
@@ -220,6 +238,7 @@ fn subtract(numbers: &SlotNumbers, others: &SlotNumbers) -> Vec<WorkerRange> {
     for (range, other) in others.runs() {
         for (part, ownership) in numbers.runs_in(range) {
             if ownership == other {
+                // The number 0 removes the slots.
                 rest.set(part, 0);
             }
         }

@@ -1,8 +1,12 @@
-//! What the identity provider says about a person.
+//! Reads a person's name, email address and groups from *claims*.
+//!
+//! Claims are what an OIDC identity provider says about a person who signs in. They arrive in one or two JSON objects,
+//! called *documents* here: the ID token, and possibly the response of the provider's `UserInfo` endpoint. The first
+//! document that has a claim decides its value.
 
 use serde_json::{Map, Value};
 
-/// In order of preference.
+/// The claims that can hold a person's name, in order of preference.
 const NAME_CLAIMS: [&str; 2] = ["name", "preferred_username"];
 const NAME_MAX_CHARS: usize = 100;
 /// The limit of RFC 5321, section 4.5.3.1.3, without the angle brackets.
@@ -13,9 +17,15 @@ const EMAIL_MAX_BYTES: usize = 254;
 pub struct Claims(pub Vec<Map<String, Value>>);
 
 impl Claims {
+    /// Returns the first name that is not blank, cut to `NAME_MAX_CHARS`.
     pub fn find_name(&self) -> Option<String> {
-        let mut names = NAME_CLAIMS.iter().filter_map(|claim| Some(self.find(claim)?.as_str()?.trim()));
-        Some(names.find(|name| !name.is_empty())?.chars().take(NAME_MAX_CHARS).collect())
+        for claim in NAME_CLAIMS {
+            let name = self.find(claim).and_then(Value::as_str).unwrap_or_default().trim();
+            if !name.is_empty() {
+                return Some(name.chars().take(NAME_MAX_CHARS).collect());
+            }
+        }
+        None
     }
 
     /// Returns the email address if the provider has verified it.
@@ -52,6 +62,7 @@ impl Claims {
 
 /// Follows a path whose keys are separated by dots. A key can itself contain dots, as a URL or a client ID does.
 fn find_nested<'a>(object: &'a Map<String, Value>, path: &str) -> Option<&'a Value> {
+    // If the whole path is not a key, try each dot in turn as the end of the first key.
     let descend = |(dot, _): (usize, _)| find_nested(object.get(&path[..dot])?.as_object()?, &path[dot + 1..]);
     object.get(path).or_else(|| path.match_indices('.').find_map(descend))
 }

@@ -1,4 +1,7 @@
-//! The HTTP client for the identity provider.
+//! The HTTP client with which the `openidconnect` library reaches the identity provider during a sign-in.
+//!
+//! The library does no I/O itself. This client adds a timeout, a size limit and the configured CA certificates, and
+//! follows no redirects.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -26,6 +29,7 @@ impl Http {
     pub fn new(config: &OidcConfig) -> Result<Self, String> {
         // reqwest needs a process-wide provider. An error means that one is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
+        // `Provider::new` accepts such an issuer only on a loopback address.
         let is_plaintext = config.issuer.starts_with("http:");
         // A redirect could send the client's secret or an authorization code elsewhere.
         let mut builder = reqwest::Client::builder()
@@ -43,6 +47,7 @@ impl Http {
         builder.build().map(Self).map_err(|error| describe(&error))
     }
 
+    /// Sends the library's request and buffers the response, up to `RESPONSE_MAX_BYTES`.
     async fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let mut received = self.0.execute(request.try_into()?).await?;
         let mut response = HttpResponse::default();

@@ -1,4 +1,8 @@
 //! Sign-in with OIDC: the authorization code flow with PKCE (RFC 7636), and the mapping of claims to roles.
+//!
+//! People sign in to slotkeeper through their organization's identity provider. `provider` runs the flow, over the
+//! client in `http`. `claims` reads what the provider says about the person, and `mapping` turns that into roles. The
+//! server then creates the session.
 
 mod claims;
 mod http;
@@ -25,7 +29,8 @@ pub struct OidcConfig {
     pub client_secret: Option<SecretString>,
     /// CA certificates in PEM for the provider. `None` uses the system's.
     pub ca_pem: Option<Vec<u8>>,
-    /// The scopes to request besides `openid`. `None` selects those of `profile`, `email` and `groups` that it lists.
+    /// The scopes to request besides `openid`. `None` selects those of `profile`, `email` and `groups` that the
+    /// provider lists as supported.
     pub scopes: Option<Vec<String>>,
     /// Who gets which role.
     pub mapping: Mapping,

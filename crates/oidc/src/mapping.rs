@@ -1,4 +1,8 @@
-//! Derives a person's roles from claims.
+//! Decides which roles a person gets after signing in through an OIDC identity provider.
+//!
+//! The configuration has [`Rule`]s for groups, email addresses and email domains. They are matched against the
+//! *claims*, which are the provider's statements about the person. Each matching rule yields a *grant*: one role on
+//! some or all clusters. A person without a grant cannot sign in.
 
 use std::collections::BTreeSet;
 
@@ -59,6 +63,8 @@ impl Mapping {
     /// Returns a message that names the first invalid setting.
     pub(crate) fn validate(&self) -> Result<(), String> {
         let claim = &self.groups_claim;
+        // A person who can edit the groups claim could choose their own role. Compare only its first part, which also
+        // covers a nested claim such as `address.country`, and a translated one such as `name#de`.
         if claim.split(['.', '#']).next().is_some_and(|first| PROFILE_CLAIMS.contains(&first)) {
             return Err(format!(
                 "groups_claim {claim:?} would grant roles by a value that people may be able to choose; use \
@@ -71,13 +77,16 @@ impl Mapping {
             );
         }
         for Rule { name, role, clusters } in self.groups.iter().chain(&self.emails).chain(&self.domains) {
+            // `OF_TOKENS` has the roles that users may hold, which are all but `system` and `joiner`.
             if !Role::OF_TOKENS.contains(role) {
                 return Err(format!("{name:?}: role {role} is reserved for internal use"));
             }
+            // `names` is `None` if the rule applies to all clusters.
             if clusters.names().is_some_and(BTreeSet::is_empty) {
                 return Err(format!("{name:?}: clusters is empty; omit it to allow all clusters"));
             }
         }
+        // Rules have no wildcards, so reject a `*` instead of comparing it literally.
         if let Some(rule) = self.emails.iter().find(|rule| !is_email(&rule.name) || rule.name.contains('*')) {
             return Err(format!("emails: {:?} is not an address such as olga@example.org", rule.name));
         }
@@ -88,10 +97,11 @@ impl Mapping {
         }
     }
 
-    /// Returns whether some rules need a claim that `claims` lacks.
+    /// Returns whether some rules need a claim that `claims` lacks. The caller then asks the provider for more claims.
     pub(crate) fn needs_more_than(&self, claims: &Claims) -> bool {
         let lacks_groups = !self.groups.is_empty() && claims.find_groups(&self.groups_claim).is_none();
-        lacks_groups || self.uses_email() && claims.find_verified_email().is_none()
+        let lacks_email = self.uses_email() && claims.find_verified_email().is_none();
+        lacks_groups || lacks_email
     }
 
     /// Returns the roles of all matching rules, or why no rule matches.
@@ -110,6 +120,7 @@ impl Mapping {
         Ok(rules.into_iter().map(|rule| Grant { role: rule.role, clusters: rule.clusters.clone() }).collect())
     }
 
+    /// Says for each configured kind of rule why none has matched.
     fn explain_refusal(&self, claims: &Claims) -> String {
         let mut reasons = Vec::new();
         if !self.groups.is_empty() {

@@ -1,7 +1,14 @@
-//! The two steps of a sign-in.
+//! Signs a person in through an identity provider, with the authorization code flow of `OpenID Connect` (OIDC).
 //!
-//! Members keep no state between the steps, so any member can finish a sign-in. The user holds one random secret, the
-//! *attempt*, from which the state, the nonce and the PKCE verifier are derived.
+//! 1. [`Provider::begin`] returns the provider's sign-in page and a random secret, the *attempt*. The web console keeps
+//!    the attempt in a browser cookie, and `slotkeeper login` keeps it in memory.
+//! 2. The person signs in on that page. The provider then sends the browser back with a one-time *code*.
+//! 3. [`Provider::finish`] gets the attempt and that code. It exchanges the code for an *ID token*, verifies the token,
+//!    and maps its *claims* (the provider's statements about the person) to roles.
+//!
+//! The flow needs three secrets. The *state* ties the browser's return to this sign-in, the *nonce* ties the ID token
+//! to it, and the PKCE *verifier* keeps anyone else from using the code. All three are derived from the attempt. The
+//! members of a controller group therefore store nothing between the steps, and any of them can finish a sign-in.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,17 +42,30 @@ const METADATA_MAX_AGE: Duration = Duration::from_secs(300);
 const FAILURE_MAX_AGE: Duration = Duration::from_secs(1);
 /// Anyone can submit a code, so this limits the load that a member passes on to the provider.
 const EXCHANGES_MAX: usize = 8;
+/// The scopes to request if the configuration names none and the provider lists them.
 const DEFAULT_SCOPES: [&str; 3] = ["profile", "email", "groups"];
-/// The limit of OIDC Core 1.0, section 2.
+/// The *subject* is the permanent ID of a person at the provider. Its limit is that of OIDC Core 1.0, section 2.
 const SUBJECT_MAX_BYTES: usize = 255;
 /// The name of a person for whom the provider sends none.
 const UNNAMED: &str = "unnamed";
 
+/// The library's client. The parameters say that it has an authorization endpoint, and may have a token endpoint and a
+/// `UserInfo` endpoint.
 type Client =
     CoreClient<EndpointSet, EndpointNotSet, EndpointNotSet, EndpointNotSet, EndpointMaybeSet, EndpointMaybeSet>;
+/// An ID token that also keeps its non-standard claims, such as the groups.
 type Token = IdToken<OtherClaims, CoreGenderClaim, CoreJweContentEncryptionAlgorithm, CoreJwsSigningAlgorithm>;
+/// The provider's published metadata (endpoints and signing keys), or the reason why it could not be fetched.
 type Discovery = Result<Arc<CoreProviderMetadata>, String>;
 
+/// The outcome of the latest request for the provider's metadata.
+#[derive(Debug)]
+struct CachedDiscovery {
+    fetched_at: Instant,
+    result: Discovery,
+}
+
+/// All claims that OIDC does not define. The library would otherwise discard them.
 #[derive(Debug, Deserialize, Serialize)]
 struct OtherClaims {
     #[serde(flatten)]
@@ -59,6 +79,7 @@ impl AdditionalClaims for OtherClaims {}
 struct Callback {
     state: Option<String>,
     code: Option<String>,
+    /// The issuer, if the provider names itself.
     iss: Option<String>,
     error: Option<String>,
     error_description: Option<String>,
@@ -70,7 +91,9 @@ pub struct Provider {
     config: OidcConfig,
     issuer: IssuerUrl,
     http: Http,
-    discovery: Mutex<Option<(Instant, Discovery)>>,
+    /// The lock is held during a fetch, so that concurrent sign-ins wait for one request.
+    discovery: Mutex<Option<CachedDiscovery>>,
+    /// One permit for each sign-in that is being finished. See `EXCHANGES_MAX`.
     exchanges: Semaphore,
 }
 
@@ -80,6 +103,7 @@ impl Provider {
     /// # Errors
     /// Returns a message that names the invalid setting.
     pub fn new(config: OidcConfig) -> Result<Self, String> {
+        // Codes and secrets travel to this URL, so plain HTTP is accepted only for a provider on this machine.
         let issuer = IssuerUrl::new(config.issuer.clone()).ok().filter(|issuer| {
             let is_loopback = matches!(issuer.url().host_str(), Some("localhost" | "127.0.0.1" | "[::1]"));
             config.issuer.starts_with("https://") || config.issuer.starts_with("http://") && is_loopback
@@ -99,7 +123,10 @@ impl Provider {
         self.issuer.url().host_str().unwrap_or_default()
     }
 
-    /// Returns the provider's page for a new sign-in that ends at `redirect_url`, and the attempt's secret.
+    /// Begins a sign-in, at whose end the provider sends the browser to `redirect_url`.
+    ///
+    /// Returns `(url, attempt)`: the page to open in the browser, and the secret that the caller must keep and pass to
+    /// [`Self::finish`].
     ///
     /// # Errors
     /// Fails if the provider's metadata cannot be fetched.
@@ -134,11 +161,12 @@ impl Provider {
         let _permit = self.exchanges.acquire().await;
         let client = self.build_client(&*self.discover(METADATA_MAX_AGE).await?, redirect_url)?;
         let response = self.exchange(&client, code, attempt).await?;
+        // Parse the token again as `Token`, because the type in the response has only the standard claims.
         let token = response.id_token().and_then(|token| token.to_string().parse::<Token>().ok());
         let token = token.ok_or_else(|| Refused("the identity provider returned no valid ID token".to_owned()))?;
         let mut verified = verify(&client, &token, attempt);
         if matches!(verified, Err(ClaimsVerificationError::SignatureVerification(_))) {
-            // The provider may have a new key.
+            // The provider may have replaced its signing key since the metadata was cached. Fetch it again, once.
             let client = self.build_client(&*self.discover(Duration::ZERO).await?, redirect_url)?;
             verified = verify(&client, &token, attempt);
         }
@@ -146,27 +174,31 @@ impl Provider {
         if !(1..=SUBJECT_MAX_BYTES).contains(&subject.len()) {
             return Err(Refused(format!("the ID token's subject does not have 1 to {SUBJECT_MAX_BYTES} bytes")));
         }
-        // Some providers keep the ID token small, and return the other claims only on request.
+        // Some providers keep the ID token small, and return the other claims only from their `UserInfo` endpoint. Ask
+        // it if a claim is missing that the role mapping reads (`needs_more`), or that would name the person.
         let mut claims = Claims(vec![claims]);
         let needs_more = self.config.mapping.needs_more_than(&claims);
         if needs_more || claims.find_name().is_none() || claims.find_verified_email().is_none() {
             match self.fetch_user_info(&client, response.access_token(), &subject).await {
                 Ok(more) => claims.0.push(more),
                 Err(error) if needs_more => return Err(error),
-                // The ID token decides the roles. The person is then shown by the subject.
+                // The ID token has all claims that decide the roles, so the sign-in continues. A missing name becomes
+                // `UNNAMED`, and the subject is displayed in place of a missing email address.
                 Err(_) => {}
             }
         }
         self.authorize(subject.to_string(), &claims)
     }
 
+    /// Returns the code from the provider's redirect, after checking that the redirect belongs to `attempt`.
     fn read_code(&self, attempt: &str, query: &str) -> Result<AuthorizationCode, SignInError> {
         let callback: Callback = serde_urlencoded::from_str(query)
             .map_err(|error| Refused(format!("the response of the identity provider is malformed: {error}")))?;
         if callback.state != Some(derive("state", attempt)) {
             return Err(Refused("the response has the wrong state: it belongs to another sign-in".to_owned()));
         }
-        // RFC 9207.
+        // A provider may name itself in the redirect, so that the code of another provider is not sent to it (RFC
+        // 9207).
         if let Some(issuer) = callback.iss.filter(|issuer| *issuer != self.config.issuer) {
             return Err(Refused(format!("the response has the wrong issuer {issuer:?}")));
         }
@@ -177,6 +209,7 @@ impl Provider {
         callback.code.map(AuthorizationCode::new).ok_or_else(|| Refused("the response has no code".to_owned()))
     }
 
+    /// Exchanges `code` for the ID token and an access token, at the provider's token endpoint.
     async fn exchange(
         &self,
         client: &Client,
@@ -193,6 +226,8 @@ impl Provider {
         })
     }
 
+    /// Returns the claims from the `UserInfo` endpoint, or none if the provider has no such endpoint. The library
+    /// checks that they are about `subject`.
     async fn fetch_user_info(
         &self,
         client: &Client,
@@ -212,6 +247,7 @@ impl Provider {
         Ok(to_map(&claims))
     }
 
+    /// Describes the authenticated person and looks up their roles. Fails if they have none.
     fn authorize(&self, subject: String, claims: &Claims) -> Result<(Arc<Person>, Grants), SignInError> {
         let email = claims.find_verified_email().map(str::to_owned);
         let name = claims.find_name().unwrap_or_else(|| UNNAMED.to_owned());
@@ -222,16 +258,18 @@ impl Provider {
         }
     }
 
+    /// Returns the provider's metadata, from the cache if it is younger than `max_age`.
     async fn discover(&self, max_age: Duration) -> Result<Arc<CoreProviderMetadata>, SignInError> {
         let mut cached = self.discovery.lock().await;
-        let is_fresh =
-            |(at, result): &(Instant, Discovery)| at.elapsed() < if result.is_ok() { max_age } else { FAILURE_MAX_AGE };
-        if let Some((_, result)) = cached.as_ref().filter(|entry| is_fresh(entry)) {
-            return result.clone().map_err(Unavailable);
+        if let Some(known) = cached.as_ref() {
+            let age_limit = if known.result.is_ok() { max_age } else { FAILURE_MAX_AGE };
+            if known.fetched_at.elapsed() < age_limit {
+                return known.result.clone().map_err(Unavailable);
+            }
         }
         let result = CoreProviderMetadata::discover_async(self.issuer.clone(), &self.http).await;
         let result = result.map(Arc::new).map_err(|error| self.to_unavailable(&error).to_string());
-        *cached = Some((Instant::now(), result.clone()));
+        *cached = Some(CachedDiscovery { fetched_at: Instant::now(), result: result.clone() });
         result.map_err(Unavailable)
     }
 
@@ -239,6 +277,8 @@ impl Provider {
         let id = ClientId::new(self.config.client_id.clone());
         let secret =
             self.config.client_secret.as_ref().map(|secret| ClientSecret::new(secret.expose_secret().to_owned()));
+        // Send the client's secret in the `Authorization` header, unless the provider lists its methods without that
+        // one.
         let methods = metadata.token_endpoint_auth_methods_supported();
         let takes_header = methods.is_none_or(|methods| methods.contains(&CoreClientAuthMethod::ClientSecretBasic));
         let auth_type = if takes_header { AuthType::BasicAuth } else { AuthType::RequestBody };
@@ -248,6 +288,7 @@ impl Provider {
         Ok(client.set_auth_type(auth_type).set_redirect_uri(redirect_url))
     }
 
+    /// Returns the scopes to request. They omit `openid`, which the library always adds.
     fn select_scopes(&self, metadata: &CoreProviderMetadata) -> Vec<Scope> {
         if let Some(scopes) = &self.config.scopes {
             return scopes.iter().filter(|scope| *scope != "openid").cloned().map(Scope::new).collect();
@@ -273,9 +314,10 @@ fn verify(
     token: &Token,
     attempt: &str,
 ) -> Result<(SubjectIdentifier, Map<String, Value>), ClaimsVerificationError> {
+    // By default, the library rejects a token that names further audiences. The check of `azp` below replaces that.
     let verifier = client.id_token_verifier().set_other_audience_verifier_fn(|_| true);
     let claims = token.claims(&verifier, &Nonce::new(derive("nonce", attempt)))?;
-    // A token with further audiences is accepted only if it was issued to this client.
+    // `azp` names the client to which the token was issued. Without it, this client must be the only audience.
     let is_own = claims.authorized_party().map_or(claims.audiences().len() == 1, |party| party == client.client_id());
     if !is_own {
         return Err(ClaimsVerificationError::InvalidAudience("its claim `azp` does not name this client".to_owned()));
@@ -283,6 +325,7 @@ fn verify(
     Ok((claims.subject().clone(), to_map(claims)))
 }
 
+/// Converts typed claims back to JSON, so that the configuration can name any of them.
 fn to_map(claims: &impl Serialize) -> Map<String, Value> {
     match serde_json::to_value(claims) {
         Ok(Value::Object(map)) => map,
@@ -290,6 +333,7 @@ fn to_map(claims: &impl Serialize) -> Map<String, Value> {
     }
 }
 
+/// Says why an ID token was rejected.
 fn explain(error: &ClaimsVerificationError) -> String {
     match error {
         ClaimsVerificationError::Expired(detail) => format!("the ID token has expired: {detail}"),

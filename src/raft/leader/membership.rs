@@ -8,6 +8,10 @@
 //!
 //! The set of voters changes through joint consensus, which takes two log entries. If a leader stops between them, the
 //! background task [`reconcile`] of the next leader writes the second.
+//!
+//! *Core* is the handle of the openraft library, and its *metrics* are its view of the group. Their `membership_config`
+//! is the latest membership in the log, even if it is not committed yet. The file also has [`LeaderTerm`], by which a
+//! leader stops acting as soon as it begins to hand its leadership over.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::replace;
@@ -45,9 +49,16 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A forced removal without a quorum is reported as pending after this time.
 const PENDING_AFTER: Duration = Duration::from_secs(1);
+/// How often `reconcile` looks for unfinished work.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
+/// Replaces `RECONCILE_INTERVAL` while a starting member waits for its address to be recorded.
 const ADDRESS_RETRY_DELAY: Duration = Duration::from_millis(5);
+/// How long a leader waits for its successor to be elected.
 pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+
+// The values of openraft's argument `retain`, which says what becomes of members that stop being voters.
+const KEEP_AS_LEARNERS: bool = true;
+const DROP_FROM_GROUP: bool = false;
 
 /// A membership or leadership change. Each is safe to retry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,9 +127,13 @@ pub enum GroupError {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ChangeOutcome {
+    /// The change is committed or was already in effect, or a dry run has passed its checks.
     Done,
+    /// The caller must repeat the attempt on the current leader.
     NotLeader,
+    /// The group has no such member.
     NotFound,
+    /// The change is invalid or unsafe for this reason, and was not started.
     Refused(String),
     /// Started, but waiting for a quorum.
     Pending(String),
@@ -151,6 +166,7 @@ async fn count_reachable(core: &Core, members: &BTreeSet<MemberId>, needed: usiz
     }
     loop {
         let metrics = core.metrics().borrow_watched().clone();
+        // `last_contact` is the age of the last response, and zero for the leader itself.
         let is_reachable = |id: &&MemberId| last_contact(&metrics, **id).is_some_and(|ago| ago < started.elapsed());
         let count = members.iter().filter(is_reachable).count();
         if count >= needed || started.elapsed() >= PROBE_TIMEOUT {
@@ -205,6 +221,7 @@ fn is_in_joint_consensus(metrics: &RaftMetrics<Types>) -> bool {
     metrics.membership_config.get_joint_config().len() > 1
 }
 
+/// Adds a non-voting member. It does not count towards the quorum, so it need not be running yet.
 async fn add_learner(core: &Core, metrics: &RaftMetrics<Types>, id: MemberId, address: &str) -> ChangeOutcome {
     let membership = metrics.membership_config.membership();
     if let Some(node) = membership.get_node(&id) {
@@ -216,9 +233,11 @@ async fn add_learner(core: &Core, metrics: &RaftMetrics<Types>, id: MemberId, ad
     if let Some((other, _)) = membership.nodes().find(|(_, node)| node.addr.eq_ignore_ascii_case(address)) {
         return ChangeOutcome::Refused(format!("member {other} already uses {address}"));
     }
-    to_outcome(core.add_learner(id, BasicNode::new(address), false).await)
+    let wait_for_catch_up = false;
+    to_outcome(core.add_learner(id, BasicNode::new(address), wait_for_catch_up).await)
 }
 
+/// Makes a learner a voter, if it answers a heartbeat and has applied the log as far as this leader.
 async fn promote(core: &Core, peers: &PeerClient, metrics: &RaftMetrics<Types>, id: MemberId) -> ChangeOutcome {
     let Some(member) = list(metrics).into_iter().find(|member| member.id == id) else { return ChangeOutcome::NotFound };
     if member.voter {
@@ -233,11 +252,12 @@ async fn promote(core: &Core, peers: &PeerClient, metrics: &RaftMetrics<Types>, 
     change_voters(core, metrics, metrics.membership_config.voter_ids().chain([id]).collect()).await
 }
 
+/// Removes a member. A voter is removed only if a majority of the remaining voters is reachable, unless `force` is set.
 async fn remove(core: &Core, metrics: &RaftMetrics<Types>, id: MemberId, force: bool, dry_run: bool) -> ChangeOutcome {
     let membership = metrics.membership_config.membership();
     if membership.get_node(&id).is_none() {
-        // The member is not in the latest membership, but its removal can still be rolled back until it commits. Make
-        // the caller retry until then.
+        // The member is not in the latest membership. If `is_member` still finds it in the committed one, a new leader
+        // could roll its removal back. Make the caller retry until the removal commits.
         let is_leaving = is_member(metrics, id);
         return if is_leaving {
             ChangeOutcome::Retry(format!("removal of member {id} is not committed yet"))
@@ -252,7 +272,7 @@ async fn remove(core: &Core, metrics: &RaftMetrics<Types>, id: MemberId, force: 
         if dry_run {
             return ChangeOutcome::Done;
         }
-        return to_outcome(core.change_membership(ChangeMembers::RemoveNodes([id].into()), false).await);
+        return to_outcome(core.change_membership(ChangeMembers::RemoveNodes([id].into()), DROP_FROM_GROUP).await);
     }
     if remaining.is_empty() {
         return ChangeOutcome::Refused(format!("cannot remove member {id}: it is the only voter"));
@@ -269,7 +289,8 @@ async fn remove(core: &Core, metrics: &RaftMetrics<Types>, id: MemberId, force: 
         return ChangeOutcome::Done;
     }
     if id == metrics.id {
-        // Transfer leadership first. The caller retries the removal on the new leader.
+        // Transfer leadership first, to the most up-to-date reachable voter. `NotLeader` then makes the caller repeat
+        // the removal on the new leader.
         return match successors(metrics).first() {
             Some(to) => match transfer(core, metrics, *to, true).await {
                 ChangeOutcome::Done => ChangeOutcome::NotLeader,
@@ -302,6 +323,7 @@ async fn change_voters(core: &Core, metrics: &RaftMetrics<Types>, voters: BTreeS
         Ok(joint) => joint,
         Err(error) => return ChangeOutcome::Refused(error.to_string()),
     };
+    // The caller has checked the membership in `metrics`, so fail if another one has been appended since.
     let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: *current.log_id() };
     match to_outcome(core.append_membership(joint, EntryPayload::Blank, [unchanged]).await) {
         ChangeOutcome::Done => finish_joint_change(core).await,
@@ -309,9 +331,9 @@ async fn change_voters(core: &Core, metrics: &RaftMetrics<Types>, voters: BTreeS
     }
 }
 
-/// Leaves joint consensus by committing an empty change.
+/// Leaves joint consensus. Adding no voters changes nothing, but makes openraft commit the new set on its own.
 async fn finish_joint_change(core: &Core) -> ChangeOutcome {
-    to_outcome(core.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), false).await)
+    to_outcome(core.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), DROP_FROM_GROUP).await)
 }
 
 /// Classifies the result of a membership change in openraft by whether another attempt can succeed.
@@ -330,18 +352,23 @@ pub(crate) fn to_outcome<T>(outcome: Result<T, CoreError<Types, ClientWriteError
 #[derive(Clone)]
 pub(crate) struct OwnAddress {
     pub(crate) address: String,
-    /// The address comes from `--initial-members` and may have been superseded by `member set`.
+    /// Whether the address comes from `--initial-members`. That list describes the group's first start, so an admin may
+    /// since have changed the address with the command `member set`.
     pub(crate) listed: bool,
 }
 
 /// Whether this member is alone in its group and should replace its address in the Raft membership with the configured
 /// address `own`. An address with port 0 is a placeholder, used by members without a peer listener and after a restore.
+///
+/// A lone member that restarts at another address has no peer to mislead, so it records that address by itself. In a
+/// larger group, an admin must request [`GroupChange::Move`].
 pub(crate) fn address_changed(metrics: &RaftMetrics<Types>, own: Option<&OwnAddress>) -> bool {
     let Some(own) = own else { return false };
     if is_placeholder(&own.address) {
         return false;
     }
     let mut nodes = metrics.membership_config.membership().nodes();
+    // Continue only if the group has exactly one member.
     let (Some((&id, recorded)), None) = (nodes.next(), nodes.next()) else { return false };
     if id != metrics.id || recorded.addr == own.address {
         return false;
@@ -375,7 +402,7 @@ pub(crate) async fn reconcile(core: Core, change_lock: ChangeLock, mut own_addre
             finish_joint_change(&core).await
         } else if let Some(own) = new_address {
             let node = BTreeMap::from([(metrics.id, BasicNode::new(&own.address))]);
-            to_outcome(core.change_membership(ChangeMembers::SetNodes(node), true).await)
+            to_outcome(core.change_membership(ChangeMembers::SetNodes(node), KEEP_AS_LEARNERS).await)
         } else {
             if metrics.membership_config.membership().nodes().count() == 1 {
                 // The startup address needs no further syncing. Forget it, so that it cannot overwrite an address that
@@ -388,10 +415,14 @@ pub(crate) async fn reconcile(core: Core, change_lock: ChangeLock, mut own_addre
     }
 }
 
-/// The term in which this member is the leader. It is attached to the openraft handle as an extension, so that
-/// `start_transfer` can clear it with only that handle.
+/// The term in which this member may act as the leader. The work that only a leader does, such as running rollouts,
+/// watches it through `Raft::leading`.
+///
+/// It is attached to the openraft handle as an *extension*, a value that is looked up by its type. `start_transfer` can
+/// therefore clear it with only that handle.
 #[derive(Clone, Default)]
 pub(crate) struct LeaderTerm {
+    /// `None` while this member is not the leader, or is handing its leadership over.
     current: watch::Sender<Option<u64>>,
     /// The last term in which a leadership transfer started.
     transferred: Arc<AtomicU64>,
@@ -403,6 +434,7 @@ impl LeaderTerm {
     pub(crate) fn publish(&self, term: Option<u64>) {
         self.current.send_if_modified(|current| {
             let term = term.filter(|term| !self.is_transferred(*term));
+            // Store the term, and wake the watchers only if it has changed.
             replace(current, term) != term
         });
     }
@@ -415,6 +447,7 @@ impl LeaderTerm {
         self.current.subscribe()
     }
 
+    /// Whether this member has begun to hand over the leadership that it had in `term`.
     pub(crate) fn is_transferred(&self, term: u64) -> bool {
         self.transferred.load(Ordering::Acquire) == term
     }
@@ -462,7 +495,8 @@ pub(crate) async fn transfer(
     // A leadership transfer stops writes and heartbeats, so first check that the target is reachable. Recent contact is
     // enough: if the target has crashed since, a normal election follows.
     let recent = Duration::from_millis(2 * core.config().heartbeat_interval);
-    if last_contact(metrics, to).is_none_or(|ago| ago > recent) && !is_reachable(core, to).await {
+    let has_responded_recently = last_contact(metrics, to).is_some_and(|ago| ago <= recent);
+    if !has_responded_recently && !is_reachable(core, to).await {
         return ChangeOutcome::Refused(format!(
             "member {to} is unreachable and cannot become leader; member {} remains leader",
             metrics.id
@@ -472,11 +506,14 @@ pub(crate) async fn transfer(
     // Wait for the target to catch up first, because the transfer request is sent only once. If catching up took longer
     // than an election timeout after the transfer started, another voter would win the election.
     let caught_up = wait_until(&mut watched, |now| {
+        // Compare with the log at the start of the attempt, so that new writes do not move the goal.
         let is_behind = list(now).iter().any(|member| member.id == to && member.matched < metrics.last_log_index);
         !is_behind
     });
     let election_timeout = Duration::from_millis(core.config().election_timeout_min);
-    if timeout(election_timeout, caught_up).await.is_err() && !or_another {
+    let has_caught_up = timeout(election_timeout, caught_up).await.is_ok();
+    // With `or_another`, the victory of another voter is acceptable, so the transfer starts anyway.
+    if !has_caught_up && !or_another {
         return ChangeOutcome::Retry(format!("member {to} is replicating too slowly to become leader"));
     }
     if let Err(error) = start_transfer(core, to).await {
@@ -523,6 +560,8 @@ pub(crate) async fn update_address(
         return ChangeOutcome::Done;
     }
     let recently_active = last_contact(metrics, id).is_some_and(|ago| ago < RECENT_CONTACT);
+    // The process at the new address must have the data directory of this member. It must also not be a copy of a
+    // process that still runs at the old address.
     if let Err(reason) = peers.verify_address(id, &node.addr, address, recently_active).await {
         return ChangeOutcome::Refused(format!(
             "cannot verify member {id} at {address}: {reason}; start it there with its data directory first"
@@ -532,7 +571,7 @@ pub(crate) async fn update_address(
         return ChangeOutcome::Done;
     }
     let nodes = BTreeMap::from([(id, BasicNode::new(address))]);
-    to_outcome(core.change_membership(ChangeMembers::SetNodes(nodes), true).await)
+    to_outcome(core.change_membership(ChangeMembers::SetNodes(nodes), KEEP_AS_LEARNERS).await)
 }
 
 #[cfg(test)]

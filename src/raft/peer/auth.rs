@@ -85,6 +85,7 @@ pub(crate) enum Origin {
 /// Holds this member's identity headers and the last known identity of each peer.
 pub(crate) struct PeerAuthenticator {
     pub(crate) identity: StoreIdentity,
+    /// This member's own data directory, in which the records of the peers are saved.
     pub(crate) store: Store,
     own: RwLock<OwnHeaders>,
     peers: Mutex<BTreeMap<MemberId, PeerRecord>>,
@@ -201,6 +202,9 @@ impl PeerAuthenticator {
 
     /// Checks that a peer still uses its original store and is the most recent process known to have started on it.
     /// `headers` must have passed [`Self::authenticate`].
+    ///
+    /// This also updates the peer's record. A first contact is always recorded, and a restart only if `origin` is a
+    /// response.
     pub(crate) async fn check(&self, headers: &HeaderMap, origin: Origin) -> Result<MemberId, PeerRejection> {
         let Some(member) = sender_of(headers) else {
             return Err(PeerRejection::Unauthenticated(format!("invalid {MEMBER_HEADER}")));
@@ -225,6 +229,7 @@ impl PeerAuthenticator {
                 IdentityMatch::Later(_) if known.is_some() && origin == Origin::Request => {
                     return Err(PeerRejection::Unverified(member));
                 }
+                // The peer is new, or has restarted and answers at its registered address. Remember its store on disk.
                 IdentityMatch::Later(record) => {
                     peers.insert(member, record);
                     peers.clone()
@@ -261,6 +266,7 @@ impl PeerAuthenticator {
         suspect_rejections.insert(by, Instant::now());
         // Forget old rejections, so that unrelated incidents over a long time do not add up to a majority.
         suspect_rejections.retain(|_, at| at.elapsed() < REJECTION_WINDOW);
+        // Ignore the rejections for as long as they are not known to come from a majority.
         members == 0 || suspect_rejections.len() <= members / 2
     }
 

@@ -9,6 +9,9 @@
 //! 3. It acts on an error status. A peer can answer that this member was removed, or that its *store* (its data
 //!    directory) is not the original one. This member then stops.
 //! 4. It checks in turn that the peer still uses its original store (see `identity`).
+//!
+//! Each check keeps Raft safe from a member that has forgotten its votes or its log, or that runs twice. `auth` does
+//! the comparing: it remembers the store and the latest process start that each peer has reported.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -39,6 +42,7 @@ use crate::raft::protocol::{self, AppendResponse, OTHER_VERSION};
 use crate::raft::status::millis;
 use crate::raft::types::{Metrics, Types};
 
+/// Time limit for asking which process runs at an address.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Size limit for the body of an unauthenticated response. The body is used only in a log message.
 const UNAUTHENTICATED_MAX_BYTES: usize = 1 << 10;
@@ -64,13 +68,17 @@ pub(crate) enum PeerError {
 /// Sends authenticated requests to other members.
 #[derive(Clone)]
 pub(crate) struct PeerClient {
+    /// Signs messages, and remembers the identity of each peer's store.
     pub(crate) auth: Arc<PeerAuthenticator>,
+    /// The last log entry that each follower has acknowledged.
     acknowledged: Arc<AckTracker>,
+    /// The highest command version that this member and each peer can apply.
     pub(crate) levels: Arc<FeatureLevels>,
     transport: Arc<dyn PeerTransport>,
+    /// The snapshots being sent, and the log entries that are about to be deleted.
     pub(crate) outgoing: Arc<OutgoingSnapshots>,
     heartbeat_pause: HeartbeatPause,
-    /// Set once Raft has started.
+    /// openraft's view of the term and the members. Set once Raft has started.
     pub(crate) metrics: Arc<OnceLock<Metrics>>,
 }
 
@@ -87,12 +95,16 @@ impl PeerClient {
         Self { auth, acknowledged, levels, transport, outgoing, heartbeat_pause, metrics }
     }
 
-    /// Exchanges identities with a peer.
+    /// Exchanges identities with a peer. The request is empty, because the headers of every message carry the identity.
+    /// Here and below, `to` is the ID and the address of a member.
     pub(crate) async fn handshake(&self, to: (MemberId, &str)) -> Result<(), PeerError> {
         self.call(Lane::Forwards, to, "hello", b"null".to_vec(), Duration::from_secs(1)).await
     }
 
     /// Fetches and records the identity of the process at a member's address.
+    ///
+    /// Unlike in a handshake, the peer does not check this member's store in return. Two restarted members can
+    /// therefore identify each other without calling back in a loop.
     pub(crate) async fn identify(&self, to: (MemberId, &str)) -> Result<(), PeerError> {
         self.call(Lane::Forwards, to, "identity", b"null".to_vec(), IDENTIFY_TIMEOUT).await
     }
@@ -102,6 +114,9 @@ impl PeerClient {
     /// If the member also appears to be running at its old address, `known`, both addresses must lead to the same
     /// process. This keeps a process on a copied data directory from replacing the member. A rejection from the new
     /// address fails the check but does not stop this member.
+    ///
+    /// `recently_active` says whether the member has answered this leader in the last moments. The member can also be
+    /// this leader itself.
     pub(crate) async fn verify_address(
         &self,
         id: MemberId,
@@ -110,17 +125,22 @@ impl PeerClient {
         recently_active: bool,
     ) -> Result<(), String> {
         let is_self = id == self.auth.identity.member_id;
-        let at_old_address = is_self
-            || match self.identify((id, known)).await {
+        let at_old_address = if is_self {
+            true
+        } else {
+            match self.identify((id, known)).await {
                 Ok(()) => true,
                 // A timeout may mean that the process is only paused, so assume that it still runs if it was recently
                 // active. A failed connection means that it is gone.
                 Err(PeerError::Unknown(_)) => recently_active,
                 Err(_) => false,
-            };
-        // With `Origin::Request`, the check accepts only the process that is already recorded. With `Origin::Response`,
-        // it also accepts a restart.
+            }
+        };
+        // `origin` selects how strict the check below is. With `Origin::Request`, it accepts only the process that is
+        // already recorded, and reports any other start of the store as `Unverified`. With `Origin::Response`, it also
+        // accepts and records a restart, which is how a member normally arrives at a new address.
         let origin = if at_old_address { Origin::Request } else { Origin::Response };
+        // Skip steps 3 and 4 of `call`. An operator may have typed any address, so a rejection must have no effect.
         let request = self.request(Lane::Forwards, (id, address), "identity", b"null".to_vec());
         let response = timeout(IDENTIFY_TIMEOUT, request).await.unwrap_or_else(|_| Err(timed_out(IDENTIFY_TIMEOUT)));
         let response = response.map_err(|error| error.to_string())?;
@@ -128,6 +148,7 @@ impl PeerClient {
             return Err(format!("the identity request failed with status {}", response.status().as_u16()));
         }
         if is_self {
+            // This member keeps no record of itself, so compare the response with its own identity headers.
             let is_own = self.auth.is_own(response.headers());
             return if is_own { Ok(()) } else { Err("the address belongs to another process".to_owned()) };
         }
@@ -150,6 +171,8 @@ impl PeerClient {
         self.call(Lane::Forwards, to, route, body, time_limit).await
     }
 
+    /// Takes the four steps in this file's header within `time_limit`, and parses the response. `lane` selects the
+    /// connections to use, so that large messages do not delay heartbeats.
     async fn call<A: DeserializeOwned>(
         &self,
         lane: Lane,
@@ -190,6 +213,7 @@ impl PeerClient {
         })?;
 
         let (head, body) = response.into_parts();
+        // The response's signature covers that of the request, so it cannot be the replay of an earlier response.
         let scope = Scope::Response { request: &signature, status: head.status };
         if self.auth.authenticate(scope, &head.headers).is_err() {
             let status = head.status.as_u16();
@@ -207,6 +231,7 @@ impl PeerClient {
         if sender_of(&head.headers) != Some(target) {
             return Err(PeerError::Unauthenticated("the address belongs to another member".to_owned()));
         }
+        // The verified headers contain the digest of the body.
         let body = body.collect().await.map_err(|error| PeerError::Unknown(chain(&error)))?.to_bytes();
         if !self.auth.signer.verify_body(&head.headers, &body) {
             return Err(PeerError::Unauthenticated("the response body does not match its signature".to_owned()));
@@ -215,11 +240,17 @@ impl PeerClient {
     }
 
     /// Returns the body of a successful response, if its sender uses the store that this member has recorded for it.
+    ///
+    /// Also notes which command versions the sender supports. An error response can stop this member.
     async fn check_response(&self, target: MemberId, response: Response<Bytes>) -> Result<Bytes, PeerError> {
         let (head, body) = response.into_parts();
         if head.status != StatusCode::OK {
             let reason = String::from_utf8_lossy(&body).into_owned();
             let status = head.status.as_u16();
+            // The peer says that this member's store is not the original, which normally stops this member for good.
+            // But the peer may be the one with the wrong store, for example a leftover of an earlier group at the same
+            // address. If its store also differs from this member's record, its verdict counts only once a majority has
+            // given the same.
             if status == OTHER_STORE
                 && self.auth.should_ignore_rejection(target, &head.headers, self.group_size()).await
             {
@@ -248,7 +279,11 @@ impl PeerClient {
         Err(PeerError::Unknown(rejection.to_string()))
     }
 
-    /// Handles an error response. Stops this member if its store was rejected or it was removed.
+    /// Handles an error response that `target` has signed.
+    ///
+    /// - `FOREIGN` (not a member of the group) and `OTHER_VERSION` (another peer protocol) are only logged.
+    /// - `OTHER_STORE` (a replaced or outdated store) and `REMOVED` are recorded on disk, and stop this member for
+    ///   good.
     pub(crate) async fn on_rejected(&self, target: MemberId, status: u16, reason: String) -> PeerError {
         match status {
             FOREIGN | OTHER_VERSION => tracing::error!("member {target} rejected this member: {reason}"),
@@ -257,6 +292,7 @@ impl PeerClient {
             _ => {}
         }
         match status {
+            // A peer sends these before it executes a request. After any other status, it may have executed it.
             400..500 => PeerError::Refused { status, reason },
             _ => PeerError::Unknown(format!("status {status}: {reason}")),
         }
@@ -269,6 +305,7 @@ pub(crate) struct Peer {
     pub(crate) peers: PeerClient,
     pub(crate) target: MemberId,
     address: String,
+    /// When openraft created this client. For heartbeats, that is when this member began to lead the peer.
     created: Instant,
 }
 
@@ -277,11 +314,15 @@ impl Peer {
         Self { lane, peers: peers.clone(), target, address: node.addr.clone(), created: Instant::now() }
     }
 
-    /// Whether this leader must not send a heartbeat now. Until a quorum has acknowledged the leader, its lease counts
-    /// from the creation of this client.
+    /// Whether this leader must not send a heartbeat now.
+    ///
+    /// A follower refuses to vote for a while after each heartbeat. A leader that has lost its quorum therefore pauses
+    /// its heartbeats from time to time, so that the followers which it still reaches can help to elect another leader.
     fn pauses_heartbeats(&self) -> bool {
         let pause = self.peers.heartbeat_pause;
         let metrics = self.peers.metrics.get();
+        // The time since a quorum last acknowledged this leader, or 0 while that is recent. It is `None` before the
+        // first acknowledgement, and the time then counts from the creation of this client.
         let unconfirmed = metrics.and_then(|metrics| unconfirmed_ms(&metrics.borrow_watched(), pause.lease_ms));
         pause.is_active(unconfirmed.unwrap_or_else(|| millis(self.created.elapsed())))
     }
@@ -293,6 +334,8 @@ impl Peer {
             return Err(NetworkError::from_string("heartbeats are paused, because the leader has no quorum").into());
         }
         if !batch.entries.is_empty() {
+            // openraft does not delete entries while it is sending them. Refuse to send those that compaction wants to
+            // delete, or a slow follower would keep the log from shrinking. That follower then gets a snapshot.
             let after = batch.prev_log_id.map_or(0, |id| id.index);
             self.peers.outgoing.check_not_purged(after).map_err(|purged| NetworkError::new(&purged))?;
         }
@@ -300,12 +343,16 @@ impl Peer {
     }
 
     /// Records a response, and bans a follower that lost acknowledged entries.
+    ///
+    /// openraft would treat such a loss as a fatal error of the leader. It gets `Unreachable` instead, and never sees
+    /// the response. The ban makes this member reject the follower's store from now on.
     pub(crate) async fn after_append(
         &self,
         attempt: &AppendAttempt,
         response: AppendResponse,
     ) -> Result<(), RPCError<Types>> {
-        if !self.peers.acknowledged.detect_reversion(self.target, attempt, response) {
+        let has_lost_entries = self.peers.acknowledged.detect_reversion(self.target, attempt, response);
+        if !has_lost_entries {
             return Ok(());
         }
         let reason = PeerRejection::StaleStore(self.target);
@@ -314,6 +361,7 @@ impl Peer {
         Err(Unreachable::new(&reason).into())
     }
 
+    /// Sends one of openraft's messages, already encoded as JSON, to this peer.
     pub(crate) async fn send<A: DeserializeOwned>(
         &self,
         route: &str,
@@ -324,6 +372,7 @@ impl Peer {
     }
 }
 
+/// openraft backs off after `Unreachable`, and may retry at once after a `NetworkError`.
 impl From<PeerError> for RPCError<Types> {
     fn from(error: PeerError) -> Self {
         match error {

@@ -55,10 +55,12 @@ impl RaftNetworkV2<Types> for Peer {
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendResult<Types>, RPCError<Types>> {
+        // Fails during a pause of the heartbeats, or if the entries are about to be deleted from the log.
         let attempt = self.before_append(&request)?;
         let body = encode(&protocol::AppendRequest::from(&request))?;
         let time_limit = append_timeout(&request, body.len(), HEARTBEAT_TIMEOUT_FACTOR * option.soft_ttl());
         let response = self.send("append", body, time_limit).await?;
+        // Fails if the response shows that the follower has lost entries which it had acknowledged.
         self.after_append(&attempt, response).await?;
         Ok(response.into_raft(attempt.previous, attempt.last).map_err(|error| NetworkError::new(&error))?)
     }

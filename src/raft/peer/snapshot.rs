@@ -69,6 +69,7 @@ pub(crate) async fn send(
     }
 }
 
+/// Takes the three steps in this file's header, and returns the follower's vote once it has handled the snapshot.
 async fn send_chunks(
     peer: &Peer,
     vote: Vote,
@@ -79,6 +80,7 @@ async fn send_chunks(
     // there.
     let mut offset = 0;
     let mut max_bytes = 0;
+    // The requests in a row that have failed or made no progress.
     let mut failures = 0;
     loop {
         let source = Arc::clone(snapshot_file);
@@ -105,6 +107,7 @@ async fn send_chunks(
                 offset = received.min(snapshot_file.bytes);
                 max_bytes = CHUNK_BYTES;
             }
+            // The peer is down or refuses this member. openraft backs off and starts another transfer, which resumes.
             Err(RPCError::Unreachable(error)) => return Err(RPCError::Unreachable(error).into()),
             Err(error) if failures + 1 >= attempts_max => return Err(error.into()),
             Err(error) => {
@@ -118,6 +121,7 @@ async fn send_chunks(
     }
 }
 
+/// Shared by all snapshot requests, which run one at a time.
 pub(crate) type IncomingSlot = Arc<tokio::sync::Mutex<Incoming>>;
 
 /// The receiver's side of transfers.
@@ -164,6 +168,8 @@ impl IncomingSnapshot {
     /// Appends a chunk if it has the expected offset. Returns the total bytes received.
     pub(crate) async fn write_chunk(&mut self, store: &Store, offset: u64, bytes: Bytes) -> io::Result<u64> {
         let end = offset + bytes.len() as u64;
+        // The chunk is a repeat, leaves a gap, is the initial empty one, or is too long. The reply tells the leader
+        // where to continue.
         if offset != self.received || bytes.is_empty() || end > self.bytes {
             return Ok(self.received);
         }

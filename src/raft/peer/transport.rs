@@ -66,6 +66,7 @@ impl Http {
                 .pool_timer(TokioTimer::new())
                 .build(Connector::new(tls.cloned()))
         };
+        // Raft has one request in flight per peer and lane, but many client requests can be forwarded at once.
         Self { heartbeats: client(1), entries: client(1), snapshots: client(1), forwards: client(64) }
     }
 }

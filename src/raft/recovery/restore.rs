@@ -159,11 +159,13 @@ pub fn restore(
         let record = record.map_err(|error| OpenError::corrupt(snapshot, "the snapshot", &error))?;
         audit_lines.push(audit_line(&record));
     }
+    // Step 2. This changes the state, and returns the audit record of the recovery.
     let restore_record = state.restore(&context.restoration(source, &ids));
     audit_lines.push(audit_line(&restore_record));
     let term = context.at.unix_seconds();
     let group = NewGroup { group_id, member_id, members: members.clone(), position, incarnation: None, term };
 
+    // Build the store in a subdirectory, so that a crash leaves nothing from which a member could start.
     let staging = Staging::begin(dir)?;
     let report =
         group.write(staging.path(), &state, span, audit_lines, &old_group_id).inspect_err(|_| staging.abandon())?;
@@ -219,6 +221,7 @@ pub fn force_new_group(
         group: identity.group_id.clone(),
         index: position.map_or(0, |id| id.index),
     };
+    // The stored audit records, followed by those of the entries that were just applied.
     let (span, mut audit_lines) = offline.audit_until(&state, &replayed_audit)?;
     let restore_record = state.restore(&context.restoration(source, &ids));
     audit_lines.push(audit_line(&restore_record));
@@ -240,9 +243,9 @@ struct NewGroup {
     position: Option<LogId>,
     /// The ID of the store, if an existing one is converted. A new store gets a random ID.
     incarnation: Option<String>,
-    /// The first Raft term of the new group. It must exceed every term of the old group, because fencing
-    /// locks leaders with lower terms out of Redis. The old group's last term is unknown, so the Unix time in
-    /// seconds serves as an upper bound.
+    /// The first Raft term of the new group. A leader puts its term into the names of its Redis connections, and stays
+    /// away from a server to which a later term is connected. This term must therefore exceed every term of the old
+    /// group. The last of those is unknown, so the Unix time in seconds serves as an upper bound.
     term: u64,
 }
 
@@ -257,6 +260,7 @@ impl NewGroup {
         audit_lines: Vec<String>,
         old_group_id: &str,
     ) -> Result<RestoreReport, OpenError> {
+        // A snapshot needs a log ID. If the old group had no entry, use index 0 in term 1.
         let first = LogId::new(openraft::impls::leader_id_std::LeaderId::<u64, u64>::new(1, 1).to_committed(), 0);
         let position = self.position.unwrap_or(first);
         let voters = self.members.keys().copied().collect();
@@ -268,6 +272,7 @@ impl NewGroup {
             last_log_id: Some(position),
             last_membership: StoredMembership::new(Some(position), membership),
         };
+        // `audit_head` is the number and the hash of the newest audit record, which is that of the recovery.
         let end = &state.audit_head;
         let span = AuditSpan { last: end.seq, hash: end.hash.clone(), ..span };
         let failed = |cause| OpenError::Directory { path: dir.to_owned(), cause };

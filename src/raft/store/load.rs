@@ -8,7 +8,8 @@
 //! 3. The table `raft_log`, which must have no gap after the last purged entry.
 //! 4. The newest valid snapshot, which must cover the purged entries.
 //! 5. The table `raft_audit`, which records who submitted each command. It must have all records that the snapshot's
-//!    header lists.
+//!    header lists. That range of sequence numbers is the snapshot's *span*. Each record contains the hash of the
+//!    previous one, which forms a *hash chain*.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -138,6 +139,7 @@ fn read_log(
 
 /// Checks that the audit records are contiguous and cover the range in the snapshot header.
 fn check_audit(connection: &Connection, path: &Path, snapshot: Option<&LoadedSnapshot>) -> Result<(), OpenError> {
+    // Without a snapshot, no record was ever deleted, so the table must begin at record 1.
     let empty_span = AuditSpan { first: 1, previous: String::new(), last: 0, hash: String::new() };
     let span = snapshot.map_or(&empty_span, |found| &found.snapshot_file.header.audit);
     let first = signed(span.first);
@@ -183,6 +185,8 @@ fn complete_audit(connection: &mut Connection, path: &Path, found: &LoadedSnapsh
     let last: Option<i64> = connection
         .query_row("SELECT max(seq) FROM raft_audit", [], |row| row.get(0))
         .map_err(|source| OpenError::sqlite(path, source))?;
+    // A snapshot that this member took itself contains no records. A received one needs no import if the table already
+    // reaches its last record.
     if found.snapshot_file.header.records == 0 || last.unwrap_or(0) >= signed(span.last) {
         return Ok(());
     }

@@ -79,6 +79,7 @@ pub(crate) struct Store {
     /// it can be held for a long time.
     snapshots: Arc<Mutex<Option<LogId>>>,
     on_fatal: FatalHook,
+    /// Delays the next election by a multiple of the time that the last vote took to sync.
     pub(crate) election_backoff: Arc<ElectionBackoff>,
     times: Arc<LatencyRecorder>,
 }
@@ -165,6 +166,7 @@ impl Store {
         let mut connection = schema::open_database(dir, sync)?;
         let path = dir.join(DATABASE);
         let loaded = load::load(&mut connection, dir, &path)?;
+        // A file next to the database records the last start. It reveals a database that was emptied or replaced.
         marker::check(dir, &path, loaded.identity.as_ref(), &loaded.boots)?;
         Ok((lock, connection, loaded))
     }
@@ -381,6 +383,7 @@ impl RaftLogReader<Types> for Store {
         let log = self.log.lock();
         let limit = log.bytes_before(start) + REPLICATION_MAX_BYTES;
         let entries = log.entries.range(start..end);
+        // `bytes` is a running total. The first entry is always included, even if it exceeds the limit alone.
         let batch = entries.take_while(|(index, (_, bytes))| **index == start || *bytes <= limit);
         Ok(batch.map(|(_, (entry, _))| entry.clone()).collect())
     }
@@ -452,6 +455,7 @@ impl RaftLogStorage<Types> for Store {
         {
             let mut log = self.log.lock();
             log.purged_bytes = log.bytes_before(upto.index + 1);
+            // `split_off` returns the entries from that index on, which are the ones to keep.
             log.entries = log.entries.split_off(&(upto.index + 1));
             log.purged = Some(upto);
         }

@@ -79,6 +79,7 @@ pub(crate) fn reset_to_snapshot(
     schema::truncate_wal(&connection, dir)?;
     let path = dir.join(files::DATABASE);
     let failed = |cause| OpenError::Directory { path: dir.to_owned(), cause };
+    // Add the snapshot first. Until the transaction changes the group ID, startup skips it as that of another group.
     let number = snapshots::put(dir, snapshot).map_err(failed)?;
     let write = |connection: &mut Connection| -> rusqlite::Result<()> {
         let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;

@@ -86,6 +86,7 @@ pub(super) fn open_database(dir: &Path, sync: Sync) -> Result<Connection, OpenEr
 /// Checkpoints the WAL once it reaches `CHECKPOINT_PAGES`. SQLite's automatic checkpoint is not used, because it
 /// ignores a failed sync and tries again later.
 pub(super) fn checkpoint_if_large(connection: &Connection) -> rusqlite::Result<()> {
+    // `NOOP` copies nothing, and only reports the number of pages in the WAL.
     let pages: i64 = connection.prepare_cached("PRAGMA wal_checkpoint(NOOP)")?.query_row([], |row| row.get(1))?;
     if pages < CHECKPOINT_PAGES {
         return Ok(());
@@ -97,6 +98,7 @@ pub(super) fn checkpoint_if_large(connection: &Connection) -> rusqlite::Result<(
 /// marker unchanged, if a reader prevented a complete checkpoint.
 pub(super) fn checkpoint(connection: &Connection, dir: &Path) -> Result<bool, OpenError> {
     let read = |row: &rusqlite::Row<'_>| Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?, row.get::<_, i64>(2)?));
+    // The row says whether the checkpoint was blocked, and how many pages the WAL has and were copied.
     let (busy, logged, checkpointed) = connection
         .query_row("PRAGMA wal_checkpoint(PASSIVE)", [], read)
         .map_err(|source| OpenError::sqlite(&dir.join(DATABASE), source))?;

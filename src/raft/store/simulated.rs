@@ -1,5 +1,8 @@
-//! A simulated disk. It uses real files and the production writer, but controls sync latency and failures. A crash
-//! during a sync may lose the write.
+//! A simulated disk for the tests that run whole Raft groups in one process.
+//!
+//! It uses real files and the production `Writer`, but runs that as a task, and replaces each fsync with a delay on the
+//! simulated clock. A test can make the delay longer, make syncs fail, or crash the member during the delay, which may
+//! lose the write.
 
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -59,6 +62,9 @@ impl Disk {
     }
 
     /// Processes jobs until the store is closed or all senders are dropped.
+    ///
+    /// This mirrors `Writer::run`. Jobs for which nobody waits (`is_deferrable`) stay in the batch until another
+    /// arrives.
     pub(super) async fn write(self, mut writer: Writer, mut jobs: UnboundedReceiver<Vec<Job>>) {
         let mut batch: Vec<Job> = Vec::new();
         while let Some(first) = jobs.recv().await {
@@ -98,6 +104,7 @@ impl Disk {
         }
         let failed = |error: WriteError| error.to_string();
         if lying {
+            // Acknowledge the jobs while their transaction is still open, so that a crash loses them.
             writer.begin(batch).map_err(failed)?;
             report(batch);
             sleep(sync).await;
@@ -119,12 +126,14 @@ impl fmt::Debug for Disk {
     }
 }
 
+/// Tells the senders of the jobs that they are durable, and empties the batch.
 fn report(batch: &mut Vec<Job>) {
     for job in batch.drain(..) {
         job.report(Ok(()));
     }
 }
 
+/// Reports a fatal error, and rejects `batch` and every later job.
 async fn fail(on_fatal: FatalHook, batch: Vec<Job>, mut jobs: UnboundedReceiver<Vec<Job>>, reason: &str) {
     let reason = format!("failed to write to the store: {reason}");
     let reject = |job: Job| job.report(Err(io::Error::other(reason.clone())));

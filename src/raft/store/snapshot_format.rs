@@ -114,6 +114,7 @@ struct HashingWriter<'a> {
     sha: Sha256,
     bytes: u64,
     durable: bool,
+    /// The bytes written since the last sync.
     unsynced: usize,
 }
 
@@ -247,6 +248,7 @@ impl SnapshotFile {
             CodecError::Malformed(error) => SnapshotError::corrupt("state", error),
         })?;
         let span = &self.header.audit;
+        // The state has the sequence number and the hash of its newest audit record.
         let end = &state.audit_head;
         if (span.last, &span.hash) != (end.seq, &end.hash) {
             return Err(SnapshotError::corrupt("header", "audit head does not match the state"));
@@ -267,6 +269,7 @@ impl SnapshotFile {
             let location = format!("audit record {}", chain.seq + 1);
             let record: AuditRecord =
                 serde_json::from_str(&line?).map_err(|error| SnapshotError::corrupt(location.as_str(), error))?;
+            // Check the record's number and hashes against its predecessor, and make it the new end of the chain.
             chain = chain.verify([&record]).map_err(|error| SnapshotError::corrupt(location.as_str(), error))?;
             if chain.seq == *last && chain.hash != *hash {
                 return Err(SnapshotError::corrupt(location, "hash does not match the state's audit head"));

@@ -153,7 +153,8 @@ fn read_header(path: &Path) -> Option<Header> {
     serde_json::from_str(&line).ok()
 }
 
-/// Returns the range of retained audit records that ends at `state.audit_head`.
+/// Returns the range of retained audit records. It ends at `state.audit_head`, which has the sequence number and the
+/// hash of the state's newest record.
 pub(super) fn span(
     connection: &Connection,
     state: &State,
@@ -203,6 +204,7 @@ pub(super) fn load(dir: &Path, group_id: Option<&str>, needed: u64) -> Result<Op
     Ok(found)
 }
 
+/// Tries the snapshots from the newest to the oldest, and returns the first that `load` can use.
 fn newest_valid(dir: &Path, group_id: Option<&str>, needed: u64) -> Result<Option<LoadedSnapshot>, OpenError> {
     let failed = |cause| OpenError::Directory { path: dir.to_owned(), cause };
     // The newest snapshot that could not be read, and the error.
@@ -222,7 +224,9 @@ fn newest_valid(dir: &Path, group_id: Option<&str>, needed: u64) -> Result<Optio
             Ok((_, snapshot_file)) if snapshot_file.header.group_id != group_id => {}
             Ok((state, snapshot_file)) => {
                 let meta = snapshot_file.header.meta.clone();
-                if meta.last_log_id.as_ref().map_or(0, |log| log.index + 1) >= needed {
+                // The log must continue where the snapshot ends, or the entries in between would be missing.
+                let first_uncovered = meta.last_log_id.as_ref().map_or(0, |log| log.index + 1);
+                if first_uncovered >= needed {
                     if let Some((path, _)) = &corrupt {
                         // Delete the corrupt snapshot. Only the two newest are kept, so the next snapshot would
                         // otherwise evict this valid one.

@@ -53,9 +53,14 @@ pub(super) fn check_wal(path: &Path) -> Result<(), OpenError> {
 struct Corruption {
     /// The first invalid frame, counted from 1. `None` if the header is invalid.
     frame: Option<usize>,
+    /// How many transactions end at or after the damage.
     commits_after: usize,
 }
 
+/// Returns the damage in the WAL `bytes`, unless there is none or a torn last write explains it.
+///
+/// The *salts* are two numbers in the header, which each frame repeats. SQLite overwrites the file from its start after
+/// a checkpoint, with new salts. The valid frames are therefore often followed by old ones, which is no damage.
 fn find_corruption(bytes: &[u8]) -> Option<Corruption> {
     let header = bytes.get(..HEADER_BYTES)?;
     let mut sums = (0, 0);

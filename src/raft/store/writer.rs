@@ -193,6 +193,7 @@ fn sweep_table(connection: &Connection, select: &str, delete: &str, end: &mut Op
     }
     drop(rows);
     connection.prepare_cached(delete)?.execute([batch_end])?;
+    // The batch has reached `end`, or the table is empty.
     if batch_end == limit {
         *end = None;
     }
@@ -263,6 +264,8 @@ impl Writer {
         connection.prepare_cached("BEGIN IMMEDIATE")?.execute([])?;
         for job in batch {
             match job {
+                // These three are frequent, and leave the buffer alone or add to it. Any other job may rely on the
+                // earlier ones, as a `Flush` does, so the buffer is written before it.
                 Job::Append { .. } => {}
                 Job::Audit(records) => deferred.audit.append(records),
                 Job::Committed { text } => deferred.committed = Some(std::mem::take(text)),
@@ -339,6 +342,7 @@ pub(super) fn put_meta(connection: &Connection, key: &str, text: &str) -> rusqli
         .map(drop)
 }
 
+/// Inserts audit records. A record may already exist, but must then be equal.
 pub(super) fn put_audit(connection: &Connection, records: &[AuditRecord]) -> Result<(), WriteError> {
     let mut insert = connection
         .prepare_cached("INSERT INTO raft_audit (seq, record, crc) VALUES (?, ?, ?) ON CONFLICT DO NOTHING")?;

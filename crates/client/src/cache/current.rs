@@ -1,5 +1,10 @@
-//! The cached topology. Only a newer version replaces it. That version must have the same cluster ID, or an ID that the
-//! application passed to `TopologyCache::accept`.
+//! Holds the topology by which a `TopologyCache` routes keys, and decides whether another one may replace it.
+//!
+//! A *topology* is a cluster's slot table with the addresses of its nodes. The background poller and
+//! `TopologyCache::refresh` pass each one that they receive to [`CurrentTopology::offer`]. Only a newer version
+//! replaces the cached one, because a lagging controller can return an old table. It must also have the same cluster
+//! ID, or an ID that the application has passed to `TopologyCache::accept`. A cluster gets a new ID when it is
+//! recreated.
 
 use std::sync::Arc;
 
@@ -13,6 +18,7 @@ use crate::{ClientError, Routes};
 /// The cached topology. Reads are lock-free; the `accepted` mutex serializes updates.
 #[derive(Debug)]
 pub(super) struct CurrentTopology {
+    /// The cached topology with its lookup tables. `None` until the first one is stored.
     routes: ArcSwapOption<Routes>,
     /// The cluster ID that the application passed to `TopologyCache::accept`. A topology with this ID may replace a
     /// cached topology that has a different ID.
@@ -20,6 +26,7 @@ pub(super) struct CurrentTopology {
     /// The topology loaded from disk. It may be outdated, so it is not used for routing until the controllers have had
     /// a chance to respond.
     saved: Mutex<Option<Topology>>,
+    /// Announces the version of each stored topology.
     versions: watch::Sender<Option<Version>>,
 }
 
@@ -82,6 +89,7 @@ impl CurrentTopology {
         self.routes.load_full()
     }
 
+    /// Calls `read` with the cached routes, if there are any. Unlike `routes`, this does not clone the `Arc`.
     #[inline]
     pub(super) fn with<R>(&self, read: impl FnOnce(&Routes) -> Option<R>) -> Option<R> {
         self.routes.load().as_deref().and_then(read)
@@ -109,6 +117,8 @@ impl CurrentTopology {
                 return Ok(OfferOutcome::Ignored(cached.version()));
             }
         }
+        // The saved topology exists only until the first one is stored. If the first controller to reply lags behind
+        // the file, use the file, so that a restart does not take the application back to an older table.
         let newer_saved = self
             .take_saved()
             .filter(|saved| saved.cluster_id == topology.cluster_id && saved.version > topology.version);
@@ -117,6 +127,7 @@ impl CurrentTopology {
 
     /// Starts routing with the topology that was loaded from disk, unless a controller has already supplied one.
     pub(super) fn fall_back_to_saved(&self) {
+        // Exclude a concurrent `offer`, whose newer topology this one could otherwise overwrite.
         let _update = self.accepted.lock();
         if let Some(saved) = self.take_saved() {
             tracing::warn!(version = %saved.version, "no controller supplied a topology; using the topology file");
@@ -128,6 +139,7 @@ impl CurrentTopology {
         self.saved.lock().take()
     }
 
+    /// Replaces the cached topology and notifies the watchers. The caller must hold the lock of `accepted`.
     fn store(&self, topology: Topology) -> Version {
         let version = topology.version;
         self.routes.store(Some(Arc::new(Routes::new(topology))));

@@ -1,5 +1,5 @@
-//! Loads and saves the on-disk copy of the cached topology. Routing works without this copy, so I/O errors are only
-//! logged.
+//! Loads and saves the on-disk copy of a `TopologyCache`, with which an application can start while the controllers are
+//! down. Routing works without this copy, so I/O errors are only logged.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,6 +10,7 @@ use slotkeeper_core::domain::Topology;
 use super::Shared;
 use crate::{read_topology_file, write_topology_file};
 
+/// Returns the saved topology, or `None` if the file is missing or unusable.
 pub(super) fn load(path: &Path) -> Option<Topology> {
     match read_topology_file(path) {
         Ok(topology) => Some(topology),
@@ -26,6 +27,7 @@ pub(super) fn load(path: &Path) -> Option<Topology> {
 pub(super) async fn save_updates(shared: Arc<Shared>, path: Option<PathBuf>) {
     let Some(path) = path else { return };
     let mut versions = shared.current.watch();
+    // The poller may have stored a topology before this subscription. Save that one too.
     versions.mark_changed();
     while versions.changed().await.is_ok() {
         let Some(routes) = shared.current.routes() else { continue };

@@ -1,7 +1,12 @@
-//! The newest topology of a cluster, kept up to date in the background.
+//! [`TopologyCache`]: an application's copy of a cluster's *topology* (the slot table and the node addresses), kept up
+//! to date in the background.
 //!
-//! A background task follows the controllers. Lookups never block, and they keep using the cached topology while the
-//! controllers are unreachable. The cached version never decreases.
+//! The topology comes from the *controllers*, which are the members of a Raft group. A background task (`poller`)
+//! follows them with *long polls*, which a controller answers when the topology changes, or with a stream that has
+//! periodic *heartbeats*. `current` holds the result, and `disk` saves it.
+//!
+//! Lookups never block, and they keep using the cached topology while the controllers are unreachable. The cached
+//! version never decreases.
 
 mod poller;
 mod current;
@@ -70,6 +75,7 @@ impl CacheStatus {
     }
 }
 
+/// The state that the handles share with the background task.
 #[derive(Debug)]
 struct Shared {
     cluster: ClusterClient,
@@ -78,7 +84,8 @@ struct Shared {
     status: parking_lot::Mutex<CacheStatus>,
     /// See [`CacheOptions::wait`].
     wait: Duration,
-    /// When a member that was in contact with its leader last confirmed the cached topology.
+    /// When a member that was in contact with its leader last confirmed the cached topology. Unlike
+    /// `CacheStatus::confirmed`, this ignores polls that accepted stale state. A `Worker` judges its health by it.
     current_at: parking_lot::Mutex<Option<Instant>>,
     /// The most recent request made by `TopologyCache::refresh`. The lock is held during a request, so that concurrent
     /// callers wait for it.
@@ -201,10 +208,12 @@ impl TopologyCache {
         let called = Instant::now();
         let cached = self.version();
         let mut last = self.shared.refresh.lock().await;
+        // The poller or another caller may have stored a newer version while this call waited for the lock.
         if let Some(newer) = self.version().filter(|version| Some(*version) > cached) {
             return Ok(newer);
         }
         if let Some(done) = last.as_ref() {
+            // A request that began after this call has seen whatever change made the caller ask, so share its result.
             // On a coarse clock, a request with the same timestamp may have started before this call.
             if done.started > called {
                 return done.outcome.clone();
@@ -215,6 +224,7 @@ impl TopologyCache {
         let cached = self.routes();
         let outcome = match self.shared.cluster.fetch_newer(cached.as_deref().map(Routes::topology)).await {
             Ok(Some(topology)) => self.shared.current.offer(topology).map(OfferOutcome::cached),
+            // The controller has nothing newer. That is only reported if a topology is cached, so there is a version.
             Ok(None) => Ok(self.version().unwrap_or_default()),
             Err(error) => Err(error.into()),
         };
@@ -238,10 +248,12 @@ impl TopologyCache {
 }
 
 impl Shared {
+    /// Notes that an up-to-date member has just confirmed the cached topology.
     fn record_current(&self) {
         *self.current_at.lock() = Some(Instant::now());
     }
 
+    /// Updates the status that [`TopologyCache::status`] returns.
     fn record_poll(&self, endpoint: &str, outcome: Result<(), CacheError>) {
         let mut status = self.status.lock();
         endpoint.clone_into(&mut status.endpoint);

@@ -1,7 +1,17 @@
-//! The cache's background task: long polls and streams, with endpoint rotation and backoff.
+//! The background task that keeps a `TopologyCache` up to date.
 //!
-//! Long polls catch up and report errors. Once one ends without a change, a stream replaces the following ones, because
-//! a heartbeat costs a member much less than a request.
+//! The topology comes from the controllers, which are the *members* of a Raft group. An *endpoint* is the URL of one of
+//! them. The task follows one endpoint at a time, in one of two ways:
+//!
+//! - A *long poll* is a request that the member answers as soon as it has a newer topology, or with "unchanged" after
+//!   `wait`. Long polls catch up and report errors. One that ends without a change is *idle*.
+//! - A *stream* is one response on which the member sends each new topology, and a heartbeat while nothing changes. It
+//!   follows an idle poll, because a heartbeat costs a member much less than a request. Any problem on the stream leads
+//!   back to a long poll.
+//!
+//! A poll normally requires *fresh* state, so that a member that is cut off from its leader rejects it. After a
+//! failure, [`EndpointRotation`] moves on to the next endpoint. Once all have failed, the task backs off, and its next
+//! poll accepts *stale* state. See `docs/reference/client-protocol.md`.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -41,22 +51,29 @@ pub(super) async fn run(shared: Arc<Shared>, options: CacheOptions) {
         let endpoint = rotation.endpoints[0];
         let started = Instant::now();
         versions.mark_unchanged();
-        // A request that fails slowly normally counts as an interrupted long poll and does not increase the backoff.
-        // Without a cached topology, however, the controller should answer at once, so a slow failure suggests
-        // overload. Use an elapsed time of zero in that case to increase the backoff.
         let has_topology = versions.borrow().is_some();
+        // `outcome` is `Ok(true)` if a newer topology has arrived, and `Ok(false)` if it is unchanged.
         let (outcome, retry_after) = poll(&shared, endpoint, options.wait, rotation.requires_fresh()).await;
         if outcome.is_ok() && rotation.requires_fresh() {
             shared.record_current();
         }
+        // A request that fails slowly normally counts as an interrupted long poll and does not increase the backoff.
+        // Without a cached topology, however, the controller should answer at once, so a slow failure suggests
+        // overload. Use an elapsed time of zero in that case to increase the backoff.
         let elapsed = if has_topology { started.elapsed() } else { Duration::ZERO };
+        // An up-to-date member has held the poll open and has nothing newer. This must be evaluated before
+        // `rotation.next`, which changes `requires_fresh`.
         let is_idle = matches!(outcome, Ok(false)) && elapsed >= options.wait / 2 && rotation.requires_fresh();
         let mut delay = rotation.next(&outcome, elapsed, retry_after);
         shared.record_poll(&shared.endpoints[endpoint], outcome.map(drop));
-        if is_idle && delay.is_zero() && rotation.may_stream && rotation.endpoints[0] == endpoint {
+        // `rotation.next` may have shuffled the endpoints. Another member must first answer a poll of its own.
+        let keeps_endpoint = rotation.endpoints[0] == endpoint;
+        if is_idle && delay.is_zero() && rotation.may_stream && keeps_endpoint {
             delay = match follow_stream(&shared, &mut rotation, options.wait).await {
                 Ok(()) | Err(StreamEnd::Unusable) => Duration::ZERO,
                 Err(StreamEnd::Closed) => RECONNECT_SPREAD.mul_f64(rand::random()),
+                // The member hangs, or a proxy buffers the stream. Treat that like a poll that was cut off after it had
+                // connected, which moves on to the next endpoint without a longer backoff.
                 Err(StreamEnd::Silent(error)) => {
                     let outcome = Err(CacheError::Client(error));
                     let delay = rotation.next(&outcome, CONNECTED_THRESHOLD, Duration::ZERO);
@@ -64,8 +81,10 @@ pub(super) async fn run(shared: Arc<Shared>, options: CacheOptions) {
                     delay
                 }
             };
+            // The versions that the stream has stored must not cut the delay below short.
             versions.mark_unchanged();
         }
+        // Every endpoint has failed. If no topology has arrived yet, start routing by the one in the cache file.
         if !rotation.requires_fresh() {
             shared.current.fall_back_to_saved();
         }
@@ -78,21 +97,29 @@ pub(super) async fn run(shared: Arc<Shared>, options: CacheOptions) {
 async fn follow_stream(shared: &Shared, rotation: &mut EndpointRotation, heartbeat: Duration) -> Result<(), StreamEnd> {
     let endpoint = rotation.endpoints[0];
     let cached = || shared.current.routes().ok_or(StreamEnd::Unusable);
+    // Assume that streams do not work here, until this one shows otherwise.
     rotation.may_stream = false;
     let after = cached()?.version();
     let mut stream = shared.cluster.open_stream(endpoint, after, heartbeat).await?;
     loop {
         let item = stream.next().await;
-        // A member that stops does not show that streams fail.
-        rotation.may_stream |= matches!(item, Ok(_) | Err(StreamEnd::Closed));
+        // An item shows that streams work. A closed stream only means that its member has stopped.
+        if matches!(item, Ok(_) | Err(StreamEnd::Closed)) {
+            rotation.may_stream = true;
+        }
         let item = item?;
         let cached = cached()?;
+        // Convert the item to the response that a long poll would have had, and handle it in the same way.
         let response = item.apply(cached.topology())?;
         let changed = apply_response(shared, endpoint, Some(cached.version()), Ok(response));
         let changed = changed.map_err(|_| StreamEnd::Unusable)?;
         shared.record_poll(&shared.endpoints[endpoint], Ok(()));
         shared.record_current();
-        if !changed && rotation.count_idle_poll() {
+        if changed {
+            continue;
+        }
+        let has_reshuffled = rotation.count_idle_poll();
+        if has_reshuffled {
             return Ok(());
         }
     }
@@ -103,10 +130,13 @@ struct EndpointRotation {
     /// Endpoint indexes, current first. With `spread` each client has its own order, so the clients of a failed member
     /// are distributed over all others.
     endpoints: Vec<usize>,
+    /// Whether a reshuffle changes the order of the endpoints.
     spread: bool,
+    /// The polls in a row that have failed quickly. Each went to another endpoint.
     consecutive_failures: usize,
     backoff: Backoff,
-    /// False from a stream that was refused or stayed silent until the next shuffle. A proxy may refuse or buffer it.
+    /// Whether an idle poll may be followed by a stream. A proxy can refuse or buffer streams. After a stream that was
+    /// refused or stayed silent, the task therefore only polls until the next reshuffle.
     may_stream: bool,
     polls_until_reshuffle: u32,
 }
@@ -125,6 +155,7 @@ impl EndpointRotation {
         rotation
     }
 
+    /// Chooses a new order of the endpoints if `spread` is set, and gives streams another chance.
     fn reshuffle(&mut self) {
         if self.spread {
             self.endpoints.shuffle(&mut rand::rng());
@@ -151,7 +182,11 @@ impl EndpointRotation {
     }
 
     /// Records a poll's outcome (`Ok(true)` for a newer topology) and returns the delay before the next poll.
+    ///
+    /// A failure moves on to the next endpoint. `elapsed` is the duration of the poll, and `retry_after` is the
+    /// server's `Retry-After`, or zero.
     fn next(&mut self, outcome: &Result<bool, CacheError>, elapsed: Duration, retry_after: Duration) -> Duration {
+        // A poll is *normal* if it has lasted long enough that repeating it at once cannot become a busy loop.
         let min_duration = match outcome {
             Ok(true) => Duration::ZERO,
             Ok(false) => MIN_POLL_DURATION,
@@ -185,6 +220,7 @@ impl EndpointRotation {
         }
         if !is_normal {
             self.consecutive_failures += 1;
+            // Back off once per round, after each endpoint has failed.
             if self.consecutive_failures.is_multiple_of(self.endpoints.len()) {
                 return self.backoff.next().max(retry_after.min(MAX_DELAY));
             }
@@ -210,6 +246,8 @@ async fn poll(
     (apply_response(shared, endpoint, cached.map(|routes| routes.version()), response), retry_after)
 }
 
+/// Offers the topology in `response` to the cache. Returns whether the cache now has a newer version than `after`,
+/// which is the version that it had when the request was made.
 fn apply_response(
     shared: &Shared,
     endpoint: usize,
@@ -225,6 +263,7 @@ fn apply_response(
                 OfferOutcome::Stored(_) => Ok(true),
                 // A concurrent refresh already stored this version.
                 OfferOutcome::Ignored(cached) if Some(cached) != after => Ok(true),
+                // The member has sent a topology although it had no newer one. Count that as its failure.
                 OfferOutcome::Ignored(cached) => {
                     let endpoint = shared.endpoints[endpoint].clone();
                     Err(CacheError::NotNewer { endpoint, cached, offered })

@@ -1,4 +1,13 @@
 //! Requests for one cluster: configuration, nodes, shards, topology and slots.
+//!
+//! Most methods send one request of the controllers' HTTP API. The crate-private ones fetch the *topology* (the slot
+//! table and the node addresses) for `TopologyCache`, and use these terms:
+//!
+//! - An `endpoint` is an index into the client's URLs, each of which leads to a *member* of the controllers' Raft
+//!   group.
+//! - A member is *stale* if it has been out of contact with its leader, so that it may lack changes.
+//! - A *long poll* is answered as soon as there is a newer topology, or with "unchanged" after `wait`.
+//! - A *delta* has only the changes since the version that the client has cached.
 
 use std::time::Duration;
 
@@ -54,6 +63,7 @@ impl ClusterClient {
         &self.name
     }
 
+    /// Returns the API path of this cluster, followed by `rest`.
     pub(super) fn path(&self, rest: &str) -> String {
         format!("/v1/clusters/{}{rest}", self.name)
     }
@@ -224,6 +234,7 @@ impl ClusterClient {
         match read_update(&received, cached)? {
             Some(PollResponse::Newer(topology)) => Ok(Some(*topology)),
             Some(PollResponse::Unchanged(_)) => Ok(None),
+            // The delta does not fit the cached topology, so fetch the whole one.
             None => read_topology(&self.client.send_with_deadline(&full, deadline).await?).map(Some),
         }
     }
@@ -236,6 +247,7 @@ impl ClusterClient {
     async fn send_prefer_fresh(&self, request: &ApiRequest, deadline: Instant) -> Result<RawResponse, ClientError> {
         match self.client.try_each_endpoint(&with_max_stale(request.clone()), deadline).await {
             Some(received) => received,
+            // Every attempt has failed, and at least one member was stale or unreachable. Repeat without `max_stale`.
             None => self.client.send_with_deadline(request, deadline).await,
         }
     }
@@ -296,6 +308,8 @@ impl ClusterClient {
             .map_err(Failure::Permanent)
     }
 
+    /// Sends one long poll to one endpoint, without retrying. With `delta`, the member may reply with only the changes
+    /// since `after`. It may still send the full topology.
     async fn send_poll(
         &self,
         endpoint: usize,
@@ -359,6 +373,7 @@ impl ClusterClient {
     }
 }
 
+/// Asks only for a topology that is newer than `version`.
 fn since(request: ApiRequest, version: Version) -> ApiRequest {
     request.query("after", version.to_string())
 }

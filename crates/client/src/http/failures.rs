@@ -1,5 +1,9 @@
-//! Selects the most informative error after all attempts have failed. For example, a "no leader" response from one
-//! member is more useful than a later connection error from another.
+//! Selects the error to report after all attempts of a request have failed.
+//!
+//! The client tries each controller's endpoint, for several rounds, and each attempt can fail in its own way. A
+//! `Problem`, which is a controller's error response, says the most. For example, a "no leader" from one member is more
+//! useful than a later connection error from another. But the caller of a write must above all learn that the write may
+//! have been applied.
 
 use slotkeeper_core::wire::Problem;
 
@@ -11,7 +15,9 @@ const OUTCOME_UNKNOWN: &str = "outcome-unknown";
 /// The failures of one request.
 #[derive(Debug, Default)]
 pub(super) struct Failures {
+    /// The latest error response, in any round.
     problem: Option<Box<Problem>>,
+    /// The latest `ClientError::Timeout`, in any round.
     timeout: Option<ClientError>,
     /// The connection errors of the current round, each prefixed with its endpoint. A round tries each endpoint once.
     tried: Vec<String>,
@@ -26,14 +32,18 @@ impl Failures {
         self.reached = false;
     }
 
-    /// Records a failed attempt.
+    /// Records a failed attempt. Only transient failures arrive here: connection errors, error responses and timeouts.
     pub(super) fn add(&mut self, error: ClientError) {
         match error {
-            ClientError::Unreachable { tried } => return self.tried.extend(tried),
+            ClientError::Unreachable { tried } => {
+                self.tried.extend(tried);
+                return;
+            }
             ClientError::Problem(problem) => {
                 // Never replace an `outcome-unknown` error, because the caller must learn that the write may have been
                 // applied.
-                if self.problem.as_ref().is_none_or(|before| before.code != OUTCOME_UNKNOWN) {
+                let may_be_applied = self.problem.as_ref().is_some_and(|before| before.code == OUTCOME_UNKNOWN);
+                if !may_be_applied {
                     self.problem = Some(problem);
                 }
             }
@@ -46,12 +56,14 @@ impl Failures {
     /// write may have been applied, so the result is that timeout or an `outcome-unknown` response.
     pub(super) fn into_error(self, is_write: bool) -> ClientError {
         match (self.problem, self.timeout) {
+            // The error response alone would suggest that the write has had no effect.
             (Some(problem), Some(ClientError::Timeout { endpoint, after, .. }))
                 if is_write && problem.code != OUTCOME_UNKNOWN =>
             {
                 ClientError::Timeout { endpoint, after, last_problem: Some(problem) }
             }
             (Some(problem), _) => ClientError::Problem(problem),
+            // For a read, an earlier timeout no longer matters if the last round had only connection errors.
             (None, Some(timeout)) if is_write || self.reached => timeout,
             (None, _) => ClientError::Unreachable { tried: self.tried },
         }

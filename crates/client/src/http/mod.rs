@@ -1,4 +1,7 @@
-//! The HTTP client and its configuration.
+//! [`Client`], which calls the HTTP API of a group of slotkeeper controllers, and its configuration.
+//!
+//! An *endpoint* is the URL of one controller. Any of them can answer a request, so `send` retries on the others. The
+//! typed requests are in `controller`, `cluster`, `plans` and `snapshot`.
 
 mod cluster;
 mod controller;
@@ -55,8 +58,10 @@ pub struct ClientBuilder {
     transport: Option<Transport>,
 }
 
+/// The settings and the connection pool that the clones of a [`Client`] share.
 pub(super) struct Inner {
     pub(super) http: reqwest::Client,
+    /// If set, it answers all requests in place of `http`.
     transport: Option<Transport>,
     /// Base URLs without a trailing slash. Never empty.
     pub(super) endpoints: Vec<String>,
@@ -170,6 +175,7 @@ impl ClientBuilder {
         #[cfg(any(target_os = "android", target_os = "linux"))]
         let http = http.tcp_user_timeout(DEAD_PEER_TIMEOUT);
         let authorization = self.token.as_deref().map(authorization).transpose()?;
+        // A timeout that the application has set replaces both defaults.
         let inner = Inner {
             http: http.build().map_err(|error| config_error("TLS", root_cause(&error)))?,
             transport: self.transport,
@@ -192,6 +198,7 @@ pub(super) fn root_cause(error: &dyn std::error::Error) -> String {
     error.source().map_or_else(|| error.to_string(), root_cause)
 }
 
+/// Validates an endpoint, and returns it as a URL with a scheme and without a trailing slash.
 fn check_endpoint(text: &str) -> Result<String, ClientError> {
     let full = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
     let url = reqwest::Url::parse(&full).map_err(|error| config_error("endpoint", format!("{text:?}: {error}")))?;
@@ -207,6 +214,7 @@ fn check_endpoint(text: &str) -> Result<String, ClientError> {
     Ok(url.as_str().trim_end_matches('/').to_owned())
 }
 
+/// Returns the `Authorization` header for `token`, marked so that debug output hides it.
 fn authorization(token: &str) -> Result<reqwest::header::HeaderValue, ClientError> {
     let mut value = reqwest::header::HeaderValue::from_str(&format!("Bearer {}", token.trim()))
         .map_err(|_| config_error("token", "contains an invalid character"))?;

@@ -1,4 +1,8 @@
 //! Requests for one plan: review, rollout control, and progress reports from external tools that move the data.
+//!
+//! A *plan* lists the *actions* that change a cluster, such as moving a batch of slots. Once it is approved, a
+//! *rollout* executes it. In a cluster with the driver `manual`, the user's own program (a *mover*) executes the
+//! actions. It *claims* one with `begin_action`, renews that claim while it works, and then reports the result.
 
 use slotkeeper_core::domain::{ActionId, PlanId, ShardId, Slot};
 use slotkeeper_core::wire::{
@@ -120,7 +124,8 @@ impl PlanHandle {
         self.cluster.client.send(request).await.map(drop)
     }
 
-    /// Fetches the outcome of the plan's request, which includes its refreshes and follow-ups.
+    /// Fetches how far the request behind this plan has come. That includes the plans that have replaced this one, and
+    /// the follow-up plans for any remaining work.
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
@@ -128,7 +133,8 @@ impl PlanHandle {
         self.cluster.client.call(ApiRequest::get(self.path("/outcome"))).await
     }
 
-    /// Starts the rollout. Returns `None` if it must wait for its turn, and the controller starts it then.
+    /// Starts the rollout. Returns `None` if it must wait for another rollout in the cluster. The controller then
+    /// starts it later by itself.
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.

@@ -1,6 +1,11 @@
-//! Sends requests with retries and endpoint failover.
+//! Sends a request to a group of controllers, with retries and failover.
 //!
-//! All attempts of a write use the same idempotency key, so it is safe to retry after a lost response.
+//! An *endpoint* is the URL of one controller. An *attempt* sends the request to one endpoint, and a *round* makes one
+//! attempt on each, beginning with the one that last succeeded. A *transient* failure, such as a connection error or a
+//! 503, leads to the next attempt. A *permanent* one, such as a 404, ends the request.
+//!
+//! All attempts of a write carry the same idempotency key, by which the controllers apply it only once. It is therefore
+//! safe to retry after a lost response.
 
 use std::fmt::Write as _;
 use std::sync::atomic::Ordering;
@@ -30,11 +35,14 @@ const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(250);
 pub struct ApiRequest {
     method: Method,
     path: String,
+    /// The encoded query with its leading `?`, or an empty string.
     query: String,
     accept: &'static str,
     body: Option<Vec<u8>>,
+    /// The revision that the resource must still have, as an entity tag.
     if_match: Option<String>,
     idempotency_key: Option<String>,
+    /// See [`Self::with_nodes_timeout`].
     contacts_nodes: bool,
 }
 
@@ -185,12 +193,13 @@ impl Client {
         }
         if inner.endpoints.len() > 1 {
             // A hung controller would use up much of this request's long timeout. Probe `/livez` first with a short
-            // timeout, so that the request is sent first to a controller that responds.
+            // timeout. The result is not needed: a successful attempt makes its endpoint the preferred one.
             drop(self.try_each_endpoint(&ApiRequest::get("/livez"), started + inner.timeout.min(TIMEOUT)).await);
         }
         self.send_with_deadline(&request, started + inner.nodes_timeout).await
     }
 
+    /// Runs rounds until an attempt succeeds or fails permanently, or until the rounds or the time are used up.
     pub(super) async fn send_with_deadline(
         &self,
         request: &ApiRequest,
@@ -215,6 +224,8 @@ impl Client {
             }
             let delay = backoff.next().max(retry_after);
             if round == ROUNDS_MAX || Instant::now() + delay >= deadline {
+                // Report the most informative failure. For a write, that is one which says that it may have been
+                // applied.
                 return Err(failures.into_error(request.method != Method::GET));
             }
             tokio::time::sleep(delay).await;
@@ -224,6 +235,9 @@ impl Client {
 
     /// Tries each endpoint once and returns the first success. Returns an error if all failures are permanent, and
     /// `None` if a retry may succeed.
+    ///
+    /// Unlike `send_with_deadline`, this continues after a permanent failure. One attempt gets at most half of the
+    /// timeout even with a single endpoint, which leaves the caller time for another request.
     pub(super) async fn try_each_endpoint(
         &self,
         request: &ApiRequest,
@@ -240,7 +254,7 @@ impl Client {
                 Err(Failure::Transient(..)) => can_retry = true,
             }
         }
-        permanent_error.filter(|_| !can_retry)
+        if can_retry { None } else { permanent_error }
     }
 
     /// Returns the index of the last successful endpoint.
@@ -254,7 +268,7 @@ impl Client {
         if self.inner.endpoints.len() > 1 { (left / 2).max(ATTEMPT_TIMEOUT_MIN).min(left) } else { left }
     }
 
-    /// Sends the request to one endpoint, without retrying.
+    /// Sends the request to the endpoint at `index`, without retrying. A success makes that endpoint the preferred one.
     pub(crate) async fn attempt(
         &self,
         index: usize,
@@ -270,6 +284,7 @@ impl Client {
         outcome.unwrap_or_else(|_| Err(Failure::Transient(timeout_error(), Duration::ZERO)))
     }
 
+    /// Sends the request and reads the whole response. Status 304 is a success, because it ends an idle long poll.
     async fn exchange(&self, endpoint: &str, request: &ApiRequest) -> Result<RawResponse, Failure> {
         let unreachable = |error| connection_failure(endpoint, &error);
         let mut response = self.begin(endpoint, request).await?;
@@ -341,6 +356,7 @@ pub(super) fn classify_error_response(received: &RawResponse) -> Failure {
     let is_transient = matches!(received.status, 429 | 502 | 503 | 504);
     let error = match serde_json::from_slice::<Problem>(&received.body) {
         Ok(problem) => ClientError::Problem(Box::new(problem)),
+        // A controller sends a problem details body with its errors. A proxy in front of one that is down does not.
         Err(_) if is_transient => {
             ClientError::Unreachable { tried: vec![format!("{endpoint}: status {}", received.status)] }
         }

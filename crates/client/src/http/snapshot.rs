@@ -1,4 +1,7 @@
-//! Snapshot requests. Downloads are streamed because they may be large.
+//! Takes and downloads snapshots of the controllers' replicated state. A downloaded snapshot serves as a backup.
+//!
+//! A download can be large, so it is streamed. It cannot use `Client::send`, which buffers the response, and therefore
+//! has its own loop over the controllers' endpoints.
 
 use bytes::Bytes;
 use slotkeeper_core::wire::SnapshotTaken;
@@ -42,6 +45,7 @@ impl Client {
                 let body = response.bytes().await.map_err(|error| connection_failure(endpoint, &error))?.to_vec();
                 Err(classify_error_response(&RawResponse { status, headers, body, endpoint: endpoint.clone() }))
             };
+            // The limit covers only the wait for the headers. The caller reads the body at its own pace.
             let limit = self.inner.timeout;
             let timeout_error =
                 || ClientError::Timeout { endpoint: endpoint.clone(), after: limit, last_problem: None };
@@ -52,7 +56,8 @@ impl Client {
                 Err(_) => failures.add(timeout_error()),
             }
         }
-        Err(failures.into_error(false))
+        let is_write = false;
+        Err(failures.into_error(is_write))
     }
 }
 

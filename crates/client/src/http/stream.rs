@@ -1,4 +1,11 @@
-//! Reads the topology stream: server-sent events, in which every comment is a heartbeat.
+//! Reads the stream on which a controller (a *member* of the Raft group) sends each new topology of a cluster.
+//!
+//! The cache's poller follows this stream while the topology is quiet, and returns to long polls whenever it ends. The
+//! stream consists of server-sent events, whose lines have the form `FIELD: VALUE`:
+//!
+//! - A line with an empty field is a comment, which serves as a heartbeat.
+//! - `event: topology` has the version in `id`, and the topology or its changes as one line of JSON in `data`.
+//! - `event: problem` says that the member ends the stream.
 
 use std::time::Duration;
 
@@ -25,7 +32,10 @@ pub(crate) enum StreamEnd {
 
 /// What a member sends on a stream.
 pub(crate) enum StreamItem {
+    /// The member is running and has no newer topology.
     Heartbeat,
+    /// A topology, or the changes since an earlier one. `data` is wrapped like an HTTP response, so that the parser of
+    /// long polls can read it.
     Topology { version: Option<Version>, data: Box<RawResponse> },
 }
 
@@ -34,10 +44,11 @@ impl StreamItem {
     pub(crate) fn apply(self, cached: &Topology) -> Result<PollResponse, StreamEnd> {
         match self {
             Self::Heartbeat => Ok(PollResponse::Unchanged(None)),
-            // A refresh was faster than the stream.
+            // `TopologyCache::refresh` has fetched this version before it arrived on the stream.
             Self::Topology { version: Some(version), .. } if version <= cached.version => {
                 Ok(PollResponse::Unchanged(Some(version)))
             }
+            // If the data is invalid, or its changes do not fit `cached`, a long poll takes over.
             Self::Topology { data, .. } => read_update(&data, cached).ok().flatten().ok_or(StreamEnd::Unusable),
         }
     }
@@ -47,6 +58,7 @@ impl StreamItem {
 pub(crate) struct TopologyStream {
     response: reqwest::Response,
     endpoint: String,
+    /// How long the stream may deliver nothing before it ends as `StreamEnd::Silent`.
     silence_limit: Duration,
     /// The received bytes after the last line that was read.
     unread: Vec<u8>,
@@ -76,11 +88,13 @@ impl TopologyStream {
         let mut version = None;
         loop {
             let line = self.read_line().await?;
+            // A line without a colon is the blank line that ends an event.
             let Some(colon) = line.iter().position(|byte| *byte == b':') else {
                 event.clear();
                 continue;
             };
             let value = line[colon + 1..].trim_ascii();
+            // Match the field of this line, and the event's name so far. Unknown fields and events are skipped.
             match (&line[..colon], event.as_slice()) {
                 (b"", _) => return Ok(StreamItem::Heartbeat),
                 (b"event", _) => event = value.to_vec(),
@@ -96,7 +110,9 @@ impl TopologyStream {
         }
     }
 
+    /// Returns the next line, including its newline.
     async fn read_line(&mut self) -> Result<Vec<u8>, StreamEnd> {
+        // The bytes of `unread` before this offset have no newline.
         let mut searched = 0;
         loop {
             if let Some(offset) = self.unread[searched..].iter().position(|byte| *byte == b'\n') {

@@ -1,4 +1,5 @@
-//! The TLS configuration of the HTTP client.
+//! The TLS configuration with which the client connects to the controllers. Each error names the setting of
+//! `ClientBuilder` that is invalid.
 
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ const IDENTITY: &str = "client certificate";
 
 /// Builds the configuration from PEM bundles of CAs and an optional PEM certificate chain with its key.
 ///
-/// Uses the application's crypto provider if it has installed one, and ring otherwise. The SDK installs none itself,
+/// Uses the application's crypto provider if it has installed one, and ring otherwise. This crate installs none itself,
 /// because the application's own installation would then fail.
 pub(super) fn build_config(
     authorities: &[Vec<u8>],

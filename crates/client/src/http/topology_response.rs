@@ -42,9 +42,10 @@ pub(super) fn read_poll_response(received: &RawResponse) -> Result<PollResponse,
     if received.status == 200 {
         return Ok(PollResponse::Newer(Box::new(read_topology(received)?)));
     }
-    let number = |name: &str| received.headers.get(name)?.to_str().ok();
-    let version = number("slotkeeper-generation").zip(number("slotkeeper-epoch"));
-    Ok(PollResponse::Unchanged(version.and_then(|(g, e)| format!("{g}.{e}").parse().ok())))
+    // The status is 304, so there is no body. Two headers have the parts of the version `GENERATION.EPOCH`.
+    let header = |name: &str| received.headers.get(name)?.to_str().ok();
+    let version = header("slotkeeper-generation").zip(header("slotkeeper-epoch"));
+    Ok(PollResponse::Unchanged(version.and_then(|(generation, epoch)| format!("{generation}.{epoch}").parse().ok())))
 }
 
 /// Returns `None` if the response is not a delta.

@@ -38,6 +38,7 @@ impl Fingerprint {
             bytes.number(u8::from(shard.state == ShardState::Draining));
             bytes.text(shard.primary.as_str());
         }
+        // No shard has an empty ID, so this marks the end of the shards.
         bytes.text("");
         for slot in moved.iter() {
             bytes.number(slot.get());
@@ -52,6 +53,7 @@ impl Fingerprint {
 pub(super) struct Encoder(Vec<u8>);
 
 impl Encoder {
+    /// Begins with the name of what is hashed, so that a digest and a fingerprint never have the same input.
     pub(super) fn new(domain: &str) -> Self {
         let mut bytes = Self(Vec::new());
         bytes.text(domain);

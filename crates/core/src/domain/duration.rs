@@ -13,6 +13,8 @@ const TEXT_MAX_BYTES: usize = 24;
 /// # Errors
 /// Returns [`Invalid`] for any other syntax and for durations above 100 years.
 pub fn parse_duration(text: &str) -> Result<Duration, Invalid> {
+    // humantime accepts more than this syntax, so check the text first. It must begin with a number that has no sign
+    // and no leading zero.
     let integer = text.split(|c: char| !c.is_ascii_digit()).next().unwrap_or_default();
     // Uppercase units are excluded because humantime reads `5M` as five months.
     let is_well_formed = text.len() <= TEXT_MAX_BYTES

@@ -154,7 +154,7 @@ impl FromStr for ActionId {
     }
 }
 
-/// Maximum length of a Raft peer address.
+/// Maximum length of a Raft peer address: a host of 255 bytes, a colon and five digits.
 const PEER_ADDRESS_MAX_BYTES: usize = 261;
 
 /// Whether `text` is a valid `HOST:PORT` address for a Raft peer.

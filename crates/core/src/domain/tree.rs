@@ -3,6 +3,8 @@
 //! A hot key is copied to several cache nodes so that they can share its reads. The copies form a tree, in which each
 //! position maps to a slot and thus to a node. The root, position 0, is the key's own slot. A read starts at a random
 //! leaf and moves to the parent on a miss. All clients derive the same tree from that slot.
+//!
+//! Positions are numbered level by level, as in a binary heap: the parent of `p` is `(p - 1) / arity`.
 
 use super::{Invalid, Slot};
 
@@ -52,6 +54,7 @@ impl Tree {
         self.first_leaf() + number
     }
 
+    /// Every position but the root has a parent, so this many positions have children. The leaves follow them.
     const fn first_leaf(self) -> u32 {
         (self.positions - 1).div_ceil(self.arity)
     }

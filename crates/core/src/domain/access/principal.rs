@@ -52,8 +52,9 @@ fn is_allowed_in_name(character: char) -> bool {
     if character.is_alphanumeric() || character.is_ascii_graphic() || " ’·・".contains(character) {
         return true;
     }
-    // Also keep combining marks, such as accents. `str::escape_debug` escapes such a mark at the start, and keeps it
-    // after a letter.
+    // Also keep combining marks, such as accents. The standard library has no test for them, but `escape_debug` escapes
+    // such a mark if it stands alone, and leaves it unchanged after a letter. It escapes an invisible character in both
+    // places.
     character.escape_debug().len() > 1 && format!("a{character}").escape_debug().count() == 2
 }
 
@@ -109,6 +110,7 @@ impl Principal {
     /// A person remains the creator through any chain of tokens. Otherwise, a second token would hide the person.
     #[must_use]
     pub fn create_program(&self, name: PrincipalName) -> Self {
+        // Store only one level: the person at the start of the chain, or else this principal without its creator.
         let creator = match (self.person(), self) {
             (Some(person), _) => Self::Person(Arc::clone(person)),
             (None, Self::Program { name, .. }) => Self::program(name.clone()),
@@ -152,7 +154,8 @@ impl Principal {
         }
     }
 
-    /// Returns the person or the program that created this program's token.
+    /// Returns the person or the program that created this program's token. Returns `None` if the controller itself
+    /// did.
     #[must_use]
     pub fn creator(&self) -> Option<&Self> {
         let Self::Program { created_by, .. } = self else { return None };

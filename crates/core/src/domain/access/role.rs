@@ -10,7 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::domain::Invalid;
 
-/// An authorization role. [`Role::may`] defines its permissions. A role follows all roles that it includes.
+/// An authorization role. [`Role::may`] defines its permissions.
+///
+/// The order of the variants matters: each comes after all roles whose permissions it includes. The greater of two
+/// roles counts as the more powerful one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {

@@ -2,6 +2,12 @@
 //!
 //! An address is a host and a port, written `HOST:PORT`, with an IPv6 host in brackets. Users name servers this way in
 //! requests, so different spellings of one address compare equal.
+//!
+//! Two nodes of a cluster cannot share an address. A node that has no address of its own therefore gets a
+//! *placeholder*, whose host never resolves:
+//!
+//! - `former.HOST.invalid` if a new server has taken over its address. People see `HOST:PORT (replaced)`.
+//! - `ID.invalid` if its address is unknown. People see the node ID.
 
 use std::fmt;
 use std::str::FromStr;
@@ -118,6 +124,7 @@ impl From<&Node> for Address {
     }
 }
 
+/// Reads the serialized form, which unlike the input of `from_str` can end in `(replaced)`.
 impl TryFrom<String> for Address {
     type Error = Invalid;
 
@@ -127,6 +134,7 @@ impl TryFrom<String> for Address {
     }
 }
 
+/// Unlike `Display`, this keeps the placeholder `ID.invalid` and its port, so that the text can be parsed again.
 impl From<Address> for String {
     fn from(value: Address) -> Self {
         if value.is_former() { value.to_string() } else { join_host_and_port(value.host.as_str(), value.port) }

@@ -235,6 +235,7 @@ impl NodeFacts {
     #[must_use]
     pub fn is_ahead_of(&self, primary: &Self) -> bool {
         let is_running = |node: &Self| !node.lost && node.outage().is_none();
+        // An unknown count is taken in the way that is least safe: as many on this node, and as none on the primary.
         let may_have_more = self.keys.is_none_or(|keys| keys > primary.keys.unwrap_or(0));
         self.is_unlinked_replica() && is_running(self) && is_running(primary) && may_have_more
     }
@@ -277,6 +278,7 @@ impl NodeFacts {
     pub fn find_memory_shortage(&self, primary: &Self) -> Option<Finding> {
         let (address, MemoryFacts { used_bytes, max_bytes, .. }) = (&self.address, self.memory.as_ref()?);
         let primary_max_bytes = primary.memory.as_ref().map_or(0, |memory| memory.max_bytes);
+        // A `maxmemory` of 0 means that there is no limit.
         let is_lower = *max_bytes > 0 && (primary_max_bytes == 0 || *max_bytes < primary_max_bytes);
         (is_lower && primary.outage().is_none() && used_bytes > max_bytes).then(|| Finding::ReplicaTooSmall {
             node: address.clone(),
@@ -300,7 +302,8 @@ impl NodeFacts {
         let users = self.list_missing_users(member).into_iter();
         let mut differences: Vec<String> = users.map(|user| format!("lacks the ACL user {user:?}")).collect();
         if let Some((own, expected)) = self.memory.as_ref().zip(member.memory.as_ref()) {
-            // More memory is a common reason to add a server, but no limit at all lets it exhaust its host.
+            // More memory is a common reason to add a server, but no limit at all lets it exhaust its host. No limit is
+            // written as 0, so this comparison covers it.
             let is_lower_or_unlimited = own.max_bytes < expected.max_bytes;
             let is_newly_limited = own.max_bytes > 0 && expected.max_bytes == 0;
             if is_lower_or_unlimited || is_newly_limited {
@@ -410,11 +413,16 @@ impl Sample {
         slots.into_iter().try_fold(0_u64, |sum, slot| Some(sum.saturating_add(*self.slot_bytes.get(&slot.get())?)))
     }
 
-    /// Like [`Self::bytes_in`], if `slots` hold all of the unexplained memory that they can hold.
+    /// Like [`Self::bytes_in`], in the worst case that the sample allows.
+    ///
+    /// A sample can miss a few large keys, so a server may report more data than its measured keys explain.
+    /// `slot_bytes` spreads that data over the slots. This assumes instead that all of it is in `slots`, for each
+    /// server on which one of them can hold it.
     #[must_use]
     pub fn worst_bytes_in(&self, slots: &SlotSet) -> Option<u64> {
         let remainders = self.unexplained.values().filter_map(|memory| {
             let shares = slots.iter().filter_map(|slot| memory.shares.get(&slot.get()).copied());
+            // `bytes_in` already includes the shares. Without any, `reduce` yields `None` and the server is skipped.
             Some(memory.bytes.saturating_sub(shares.reduce(u64::saturating_add)?))
         });
         Some(remainders.fold(self.bytes_in(slots.iter())?, u64::saturating_add))

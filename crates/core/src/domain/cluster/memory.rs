@@ -9,7 +9,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Keys need one part in this many of their size extra, because the target may allocate differently.
+/// Keys need an eighth of their size extra, because the target may allocate differently.
 const ALLOCATION_DIVISOR: u64 = 8;
 /// While a key arrives, the target can hold it twice more: in its query buffer and as a command argument.
 const TRANSIENT_COPIES: u64 = 2;
@@ -102,6 +102,7 @@ impl MemoryFacts {
         let overheads = [
             payload.bytes / ALLOCATION_DIVISOR,
             payload.largest_key_bytes.saturating_mul(TRANSIENT_COPIES),
+            // The keys also pass through the replication backlog, until that has reached its full size.
             payload.bytes.min(self.backlog_growth_bytes),
             MARGIN_BYTES,
         ];
@@ -136,6 +137,7 @@ impl MemoryFacts {
         let slots_before = u128::from(counts.source_before);
         // The rollout itself frees memory on the source, so the usage is scaled to the slots that it had.
         let data_bytes = u128::from(self.data_bytes) * slots_before / u128::from(counts.source_now.max(1));
+        // Compares `maxmemory` per slot on the target and on this source, multiplied out to avoid a division.
         let keeps_memory_per_slot =
             u128::from(target.max_bytes) * slots_before >= u128::from(self.max_bytes) * u128::from(counts.target_after);
         self.is_full_with(data_bytes) && keeps_memory_per_slot
@@ -160,6 +162,7 @@ impl MemoryFacts {
         self.is_full_with(self.data_bytes.into())
     }
 
+    /// Like [`Self::is_full_cache`], if the keys took `data_bytes` and all other memory stayed the same.
     fn is_full_with(&self, data_bytes: u128) -> bool {
         let used_bytes = u128::from(self.counted_bytes().saturating_sub(self.data_bytes)) + data_bytes;
         self.evicted_keys > 0 && self.may_evict() && used_bytes * 100 >= u128::from(self.max_bytes) * FULL_PERCENT

@@ -2,6 +2,9 @@
 //!
 //! It says who must approve a plan, how fast a rollout (the execution of a plan) may run, and what the leader does by
 //! itself about problems that it finds.
+//!
+//! The *driver* of a cluster says what kind of servers it has, such as Redis Cluster or caches, and determines the
+//! defaults.
 
 use std::collections::BTreeSet;
 
@@ -98,10 +101,15 @@ impl Policy {
     ) -> bool {
         let promotes = body.actions.iter().any(|action| matches!(action.kind, ActionKind::Promote { .. }));
         let joins = body.actions.iter().any(|action| matches!(action.kind, ActionKind::Join { .. }));
-        let exposed = body.shards.iter().filter(|_| joins).map(|shard| shard.before as usize).max().unwrap_or(0);
-        let size = count_affected_slots(body, shard_of).max(exposed);
-        (!promotes || driver.capabilities().observes_nodes)
-            && self.auto_approve_max_slots.is_some_and(|limit| size <= limit as usize)
+        if promotes && !driver.capabilities().observes_nodes {
+            return false;
+        }
+        let mut size = count_affected_slots(body, shard_of);
+        if joins {
+            let largest_shard = body.shards.iter().map(|shard| shard.before as usize).max().unwrap_or(0);
+            size = size.max(largest_shard);
+        }
+        self.auto_approve_max_slots.is_some_and(|limit| size <= limit as usize)
     }
 
     /// Returns the default policy: one approval by someone other than the author, a 24 h TTL and the driver's default
@@ -132,6 +140,8 @@ impl Policy {
     #[must_use]
     pub fn default_limits(&self, driver: DriverKind) -> Limits {
         let mut limits = driver.default_limits();
+        // Whether the controller can move the values depends on the form of the keys, on its access to the servers, and
+        // on the *overlap*: the time after a move in which the previous owner is still read.
         let handling = ValueHandling::of(self.plain_keys, self.health.probe, self.limits.overlap_ms);
         if driver.capabilities().caches_values && handling == ValueHandling::Moved {
             limits.slots_per_second = None;

@@ -54,7 +54,8 @@ impl ServerVersion {
         }
     }
 
-    /// Returns whether a replica can delete its stray keys when it is promoted. Valkey 9.1 does, and 8.0 does not.
+    /// Returns whether a replica can delete its *stray keys*, those in slots that its shard does not own, when it is
+    /// promoted. Valkey 9.1 does and 8.0 does not, so all releases from 9 on are assumed to.
     #[must_use]
     pub const fn deletes_stray_keys_on_promotion(self) -> bool {
         self.is_valkey && self.number.0 >= 9
@@ -92,7 +93,9 @@ impl fmt::Display for ServerVersion {
 pub struct RdbVersion(pub u16);
 
 impl RdbVersion {
+    /// The last format that both products can read, that of Redis 7.2. They have diverged since.
     const LAST_SHARED: u16 = 11;
+    /// Valkey numbers its own formats from here, far above those of Redis.
     const FIRST_VALKEY: u16 = 80;
 
     /// Returns whether a server that writes this format accepts data in the format `source`.

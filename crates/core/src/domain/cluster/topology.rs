@@ -27,16 +27,21 @@ pub struct Topology {
     pub keys: KeyLayout,
 }
 
-/// How clients hash and store keys. `docs/reference/cache-protocol.md` defines the ownership numbers.
+/// How clients hash and store keys. See `docs/reference/cache-protocol.md`.
+///
+/// An *ownership number* rises whenever a slot gets a new owner. Cache clients put it in front of each key, so that
+/// they never find a value from an earlier ownership. *Plain* keys have no such prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyLayout {
     /// Whether only the hash tag of a key is hashed.
     pub hash_tags: bool,
     /// The ownership number of every slot. Empty if clients store plain keys.
     pub numbers: SlotNumbers,
-    /// For each range in an overlap, the one number under which its previous owner stored it.
+    /// For each range that has just moved, the number under which its previous owner stored it. Clients still look
+    /// there during the *overlap* that follows the move.
     pub previous: SlotNumbers,
-    /// The ownership number of each cache node that is on a preference list.
+    /// The ownership number of each cache node on which clients keep a copy of its shard. It rises when the node
+    /// returns after an outage.
     pub nodes: BTreeMap<NodeId, u64>,
 }
 
@@ -71,7 +76,14 @@ impl Topology {
     #[must_use]
     pub fn without(mut self, is_excluded: impl Fn(&NodeId) -> bool) -> Self {
         let table = &mut self.table;
-        self.shards.retain(|shard| !is_excluded(&shard.primary.id) || table.remove_shard(&shard.id).is_err());
+        self.shards.retain(|shard| {
+            if !is_excluded(&shard.primary.id) {
+                return true;
+            }
+            // The table refuses to remove a shard that owns slots, and the shard then stays in this list too.
+            let removed = table.remove_shard(&shard.id);
+            removed.is_err()
+        });
         for shard in &mut self.shards {
             shard.replicas.retain(|node| !is_excluded(&node.id));
         }

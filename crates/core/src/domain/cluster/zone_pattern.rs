@@ -17,7 +17,9 @@ const CAPTURE: &str = "{zone}";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ZonePattern {
+    /// The part of the pattern before `{zone}`, in lowercase.
     before: String,
+    /// The part after it.
     after: String,
 }
 
@@ -45,6 +47,8 @@ impl ZonePattern {
 
 /// Matches `text` against a glob in which `*` matches zero or more characters.
 fn matches(pattern: &str, text: &str) -> bool {
+    // The first literal part must begin the text, and the last must end it. Those in between match at their earliest
+    // position, which leaves the most text for the others.
     let mut parts = pattern.split('*');
     let first = parts.next().unwrap_or_default();
     let Some(mut rest) = text.strip_prefix(first) else { return false };

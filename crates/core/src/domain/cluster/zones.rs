@@ -24,6 +24,8 @@ impl Zones {
         if self.named.is_empty() && self.pattern.is_none() {
             return Vec::new();
         }
+        // An operator may spell an address differently, for example in upper case. Entries are therefore also found by
+        // their standard spelling. `find` returns the entry as it was written, to track which ones are unused.
         let normalized: BTreeMap<_, _> = self.named.iter().map(|entry| (normalize_address(entry.0), entry)).collect();
         let find = |key: &String| self.named.get_key_value(key).or_else(|| normalized.get(key).copied());
         let mut used = BTreeSet::new();

@@ -6,6 +6,17 @@
 //!
 //! Drift blocks an operation unless it is known to be harmless there. It never blocks the plan that repairs it, or else
 //! it could never be repaired. [`PlanEffects`] therefore summarizes what a plan fixes and which nodes it relies on.
+//!
+//! `Drift` names the affected `node`, `shard` and `slots`, and its `remedy`. Its code says what differs:
+//!
+//! - `Uncovered`: no node owns the slots. `TwoOwners` and `ForeignClaim`: several nodes do, or the wrong one.
+//! - `OpenSlot` and `OpenAtReplica`: a primary or a replica has them marked `MIGRATING` or `IMPORTING`.
+//! - `Disagreement`: a primary has an outdated view of their owner.
+//! - `StaleAddress`, `MarkedFailed` and `MissingNode`: the peers have an old address for the node, flag it as failed
+//!   although it runs, or do not know it.
+//! - `UnknownNode`: the servers know a node that the topology lacks.
+//! - `OtherNode`: another server answers at the node's address.
+//! - `ReplicaElsewhere`: the node has the wrong role, or replicates the wrong primary.
 
 use std::collections::BTreeSet;
 
@@ -33,7 +44,7 @@ pub struct PlanEffects<'a> {
     repaired: SlotSet,
     /// The slots that get an owner without a migration.
     assigned: SlotSet,
-    /// The nodes that are introduced to their peers.
+    /// The nodes that are introduced to their peers with `CLUSTER MEET`.
     met: BTreeSet<&'a NodeId>,
     /// The nodes whose stray keys are collected or deleted.
     cleared: BTreeSet<&'a NodeId>,
@@ -114,10 +125,12 @@ impl Drift {
                 if self.slots.is_empty() {
                     return true;
                 }
+                // A plan may start if it repairs any slot, or if it gives an owner to all unassigned ones.
                 plan.repaired.is_empty() && !plan.settles(&self.slots)
             }
             FindingCode::Uncovered => {
-                // If the primary of these slots is gone for good, promoting one of its replicas covers them again.
+                // The remedy `GiveUp` means that the primary of these slots is down. Promoting one of its replicas
+                // covers them again.
                 let has_successor = self.shard.as_ref().is_some_and(|shard| plan.promoted.contains(shard));
                 let replaces_dead_owner = has_successor && matches!(self.remedy, Remedy::GiveUp { .. });
                 !plan.settles(&self.slots) && !replaces_dead_owner
@@ -128,7 +141,8 @@ impl Drift {
             }
             FindingCode::OtherNode => !self.is_about_any(&plan.met),
             FindingCode::ReplicaElsewhere => {
-                // A node whose role differs from the topology may have the last copy of keys that the plan gives up.
+                // The remedy `Import` means that the servers hold data in places that the topology lacks. This node may
+                // then have the last copy of keys that the plan gives up.
                 let may_lose_last_copy = plan.abandons_keys && matches!(self.remedy, Remedy::Import(_));
                 self.is_about_any(&plan.targets) || may_lose_last_copy
             }
@@ -146,6 +160,7 @@ impl Drift {
 
     fn blocks_maintenance(&self, topology: &Topology) -> bool {
         match self.code() {
+            // This blocks only if the flagged node is a primary.
             FindingCode::MarkedFailed => {
                 topology.shards.iter().any(|shard| self.node.as_ref() == Some(&shard.primary.id))
             }
@@ -172,7 +187,8 @@ impl Drift {
         let shard_of_primary = live_shards.clone().find(|shard| self.node.as_ref() == Some(&shard.primary.id));
         match self.code() {
             FindingCode::Uncovered => live_shards.any(|shard| self.shard.as_ref() == Some(&shard.id)),
-            // The slots that the plan leaves unassigned are expected to take the cluster down.
+            // `slots` has the slots that the plan leaves unassigned, which are expected to take the cluster down.
+            // Without any, the outage has another cause.
             FindingCode::ClusterDown => self.slots.is_empty(),
             FindingCode::OpenSlot
             | FindingCode::Disagreement

@@ -55,7 +55,8 @@ impl Risk {
     pub fn is_accepted(&self, reviewed: &[Check], acks: &BTreeSet<Ack>) -> bool {
         let name = self.check_name();
         let covers = |check: &Check| {
-            // A sample can miss big keys, so a reviewer may accept their effects although the check has passed.
+            // A check that has passed lists no risks. But these two rest on a sample, which can miss big keys. A
+            // reviewer who acknowledges such a check anyway accepts its risk on every shard.
             let covers_all = check.risks.is_empty() && matches!(name, FindingCode::BigKey | FindingCode::Memory);
             covers_all || check.risks.iter().any(|risk| risk.includes(self))
         };
@@ -72,6 +73,7 @@ impl Risk {
         }
     }
 
+    /// Returns the name under which a reviewer acknowledges this risk.
     const fn check_name(&self) -> FindingCode {
         match self {
             Self::NoReplica(_) | Self::UnreachableReplica(_) | Self::NoPersistence(_) => FindingCode::LessDurable,

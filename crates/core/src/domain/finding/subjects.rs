@@ -114,8 +114,8 @@ impl Finding {
         }
     }
 
-    /// Returns what resolves a check or a standing risk. The remedy of drift depends on the rest of the cluster, so the
-    /// diagnosis puts it into [`Drift`](super::Drift).
+    /// Returns what resolves the finding. Returns `None` for *drift*, which is a difference between the servers and the
+    /// topology. Its remedy depends on the rest of the cluster, and is in [`Drift`](super::Drift).
     #[must_use]
     pub fn remedy(&self) -> Option<Remedy> {
         match self {
@@ -129,6 +129,7 @@ impl Finding {
             Self::StrayKeysOnSources(_) | Self::KeysLostOnPromotion { can_repair: true, .. } => {
                 Some(Remedy::CollectKeys)
             }
+            // These two remedies need an address, so there is none if the finding names the node in another way.
             Self::StrayKeysOnReplica(node) => node.parse().ok().map(Remedy::Import),
             Self::StaleReplica { primary, .. } => primary.parse().ok().map(Remedy::RestartPrimary),
             Self::BlockingDrift(_) => Some(Remedy::CheckNodes),

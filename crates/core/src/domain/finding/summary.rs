@@ -15,6 +15,8 @@ impl Check {
     /// Returns a check for each finding. Neighbors that say the same about different nodes share one check.
     #[must_use]
     pub fn list(findings: &[Finding]) -> Vec<Self> {
+        // Two findings share a check if they have the same frame, code and severity. One without a frame has no class,
+        // and is never combined.
         let class = |finding: &Finding| Some((frame(finding)?, finding.code(), finding.severity()));
         let groups = findings.chunk_by(|first, second| class(first).is_some() && class(first) == class(second));
         groups.map(|group| combine(&group[0], group)).collect()
@@ -33,6 +35,7 @@ impl From<Check> for Finding {
     }
 }
 
+/// Builds the check for `group`. `first` is its first finding, whose code, severity and frame all others share.
 fn combine(first: &Finding, group: &[Finding]) -> Check {
     let (before, after) = frame(first).unwrap_or_default();
     let severity = first.severity();

@@ -7,6 +7,10 @@
 //! The controller wraps the body in a [`Plan`], which adds what was asked for, the cluster state that it was based on,
 //! the results of its checks, and its limits. People review and approve that. Nothing changes in the cluster until the
 //! plan starts.
+//!
+//! *Drift* is a difference between the servers and the recorded topology, which *repair* actions end. A shard is *lost*
+//! once its primary is declared dead. The *desired state* is what operators have set for the shards, such as their
+//! weights. The *driver* executes the actions, for example on Redis servers or on caches.
 
 use std::collections::BTreeMap;
 
@@ -479,7 +483,8 @@ impl Plan {
         !self.body.is_repair() && !self.body.is_removal() && !self.intent.switchover
     }
 
-    /// Returns the goal that was requested, or `None` if the plan moves only what its changes need.
+    /// Returns the goal that the user has requested. Returns `None` if they only named changes, such as a new shard,
+    /// and the plan moves just the slots that those need.
     #[must_use]
     pub fn requested_goal(&self) -> Option<super::Goal> {
         self.intent.scope.is_none().then_some(self.intent.goal)
@@ -492,6 +497,7 @@ impl Plan {
 
     /// Returns the servers that join with their keys, because they were nodes of the cluster under another ID.
     pub fn list_returning_servers(&self) -> impl Iterator<Item = &NodeId> {
+        // No action marks these servers. The check that asks the reviewer to accept them is their only record.
         let risks = self.checks.iter().flat_map(|check| &check.risks);
         risks.filter_map(|risk| if let crate::domain::Risk::NewIdentity(node) = risk { Some(node) } else { None })
     }
@@ -507,6 +513,7 @@ impl Plan {
     #[must_use]
     pub fn migrates_keys(&self) -> bool {
         let abandons_keys = |action: &Action| matches!(action.kind, ActionKind::AssignSlots { from: Some(_), .. });
+        // A cache moves no data with its actions, but this check passes if the controller moves the values afterwards.
         let keeps_values = |check: &Check| check.name == FindingCode::CacheValues && check.level == CheckLevel::Ok;
         let can_migrate = self.driver.capabilities().moves_data || self.checks.iter().any(keeps_values);
         can_migrate && !self.body.actions.iter().any(abandons_keys)
@@ -515,11 +522,12 @@ impl Plan {
     /// Whether the plan needs an acknowledgement that the approval of `reviewed` does not include.
     #[must_use]
     pub fn has_risks_beyond(&self, reviewed: &Self) -> bool {
+        // A check is known if `reviewed` needed the same acknowledgement, for at least the same nodes and causes.
         let is_known = |check: &Check| {
             let mut known = reviewed.checks.iter().filter(|known| known.needs_ack && known.name == check.name);
             known.any(|known| check.risks.is_subset(&known.risks))
         };
-        !self.checks.iter().filter(|check| check.needs_ack).all(is_known)
+        self.checks.iter().any(|check| check.needs_ack && !is_known(check))
     }
 
     /// Returns the acknowledgements that an approval needs.
@@ -625,14 +633,14 @@ impl PlanBody {
     #[must_use]
     pub fn allows_large_actions(&self, driver: DriverKind) -> bool {
         let unowned = self.actions.iter().filter(|action| action.kind.source().is_none());
-        self.is_unpaced(driver)
-            || driver.capabilities().observes_nodes
-                && unowned.map(|action| action.kind.slots()).sum::<usize>() == SLOT_COUNT
+        let assigns_all_slots = unowned.map(|action| action.kind.slots()).sum::<usize>() == SLOT_COUNT;
+        self.is_unpaced(driver) || (driver.capabilities().observes_nodes && assigns_all_slots)
     }
 
     /// The action with this id.
     #[must_use]
     pub fn action(&self, id: ActionId) -> Option<&Action> {
+        // IDs count from 1, in the order of `actions`.
         self.actions.get(usize::try_from(id.0).ok()?.checked_sub(1)?).filter(|action| action.id == id)
     }
 

@@ -119,7 +119,8 @@ impl Ack {
         }
     }
 
-    /// Returns whether an action in flight can wait for this acknowledgement, in any state of its rollout.
+    /// Returns whether a running action can stop and wait for this acknowledgement, such as one that has met a big key.
+    /// The others belong to an approval, or to the rollout as a whole.
     #[must_use]
     pub const fn answers_action(&self) -> bool {
         matches!(self, Self::LostNode(_) | Self::DiscardValues(_) | Self::HiddenKeys)
@@ -168,6 +169,7 @@ impl FromStr for Ack {
     }
 }
 
+/// Unlike `from_str`, this also accepts the name of a check that only a newer release knows.
 impl TryFrom<String> for Ack {
     type Error = Invalid;
     fn try_from(text: String) -> Result<Self, Invalid> {

@@ -90,6 +90,7 @@ impl Digest {
 }
 
 impl Encoder {
+    /// Writes the parts of the request that most plans lack. Each is omitted if unset, and otherwise follows its name.
     fn optional_intent(&mut self, intent: &Intent) {
         if intent.shutdown {
             self.text("shutdown");
@@ -134,6 +135,8 @@ impl Encoder {
         }
     }
 
+    /// Writes every goal as three numbers: a tag for its kind, its parameter and its tolerance, with 0 where it has
+    /// none.
     fn goal(&mut self, goal: Goal) {
         let (kind, value, tolerance) = match goal {
             Goal::Balance { tolerance } => (1_u8, 0, tolerance.0),
@@ -153,6 +156,8 @@ impl Encoder {
         self.number(tolerance);
     }
 
+    /// Writes every action as a tag for its kind, two names and its slot ranges, with empty values where it has none.
+    /// Two kinds have one more field.
     fn action(&mut self, kind: &ActionKind) {
         let (tag, from, to) = match kind {
             ActionKind::MoveSlots { from, to, .. } => (1_u8, from.as_str(), to.as_str()),

@@ -2,6 +2,11 @@
 //!
 //! The limits are part of the plan, so its reviewer approves them too. The planner uses them to split the moves into
 //! actions and waves, and the executor enforces them during the *rollout*, which is the execution of the plan.
+//!
+//! The *pace* applies to *classic* migration, which moves keys with `MIGRATE`. A *batch* is the keys of one such
+//! command, and a *turn* is the few slots that are open together. The *window* of a target is the moved keys that its
+//! replicas have not confirmed yet, which a failover could lose. It is unrelated to the *time windows*, which are the
+//! hours of the week in which actions may start.
 
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
@@ -51,8 +56,9 @@ impl Pace {
         }
     }
 
-    /// Returns the factor by which a turn is widened in a cluster of this many nodes. Every node takes part in a
-    /// hand-over, so a turn must grow with the cluster for the cost per key to stay the same.
+    /// Returns the factor by which a turn is widened in a cluster of this many nodes. Each turn ends by handing its
+    /// slots to the target, in which every node takes part. A turn must therefore grow with the cluster for the cost
+    /// per key to stay the same.
     #[must_use]
     pub fn turn_width(self, nodes: usize) -> u64 {
         self.width().max(nodes as u64 / 10)
@@ -99,10 +105,11 @@ impl Limits {
     /// The largest value of [`Self::slots_per_move`].
     pub const SLOTS_PER_MOVE_MAX: u32 = 1024;
 
-    /// Returns these limits, lowered where they exceed those in `policy`. Keeps the maintenance windows if they lie
+    /// Returns these limits, lowered where they exceed those in `policy`. Keeps the time windows if they lie
     /// within the policy's windows, and otherwise uses the policy's.
     #[must_use]
     pub fn within(&self, policy: &Self) -> Self {
+        // `None` means that there is no limit, so any number is lower.
         fn lower<T: Ord>(one: Option<T>, other: Option<T>) -> Option<T> {
             one.into_iter().chain(other).min()
         }

@@ -16,12 +16,13 @@ pub struct ShardLoad {
     pub before: u64,
     /// Load after the rollout.
     pub after: u64,
-    /// Minimum target load.
+    /// The least load that the tolerance allows for this shard.
     pub lo: u64,
-    /// Maximum target load.
+    /// The most load that the tolerance allows for this shard.
     pub hi: u64,
-    /// Summed over all shards, this gives a lower bound on the number of slots that must leave their shards. It need
-    /// not match the number of slots that this shard gives up.
+    /// This shard's part of the lower bound on the slots that must leave their shards. With `k` moves, a shard loses at
+    /// most the load of its `k` largest slots, which gives the fewest moves that bring it down to `hi`. Only the sum
+    /// over all shards is a bound, so this need not match the number of slots that the shard gives up.
     pub shed: u32,
     /// Like `shed`, but the sum is a lower bound on the number of slots that shards must receive.
     pub fill: u32,

@@ -32,10 +32,12 @@ impl Plan {
             | ActionKind::MoveSlots { .. }
             | ActionKind::Promote { .. }
             | ActionKind::SetReplicaOf { .. } => false,
-            // The planner adds `one-way` only if the driver assigns slots on the servers, not just in the slot table.
+            // An assignment gives slots an owner without moving keys. It is final if it changes the servers and not
+            // just the slot table, and only then has the planner added the check `one-way`.
             ActionKind::AssignSlots { .. } => self.has_check(FindingCode::OneWay),
             ActionKind::RepairSlot { .. } | ActionKind::RepairNode { .. } => true,
-            // Any other plan removes nodes last, and refuses a rollback from then on.
+            // A removal is final in a plan that does nothing else. Any other plan removes nodes last, and refuses a
+            // rollback from then on, so a rollback that is accepted never meets a completed removal.
             ActionKind::Remove { .. } => self.body.is_removal(),
         };
         let actions = &self.body.actions;
@@ -43,6 +45,7 @@ impl Plan {
         // With the `manual` driver, a user's programs move the data. An assigned slot has no source, so no node could
         // take back the data that has been written to it since.
         let strands_data = self.driver.capabilities().external_movers && actions.iter().any(assigns);
+        // The check `no-rollback` says that no migration method works from the targets back to their sources.
         if self.has_check(FindingCode::NoRollback) || strands_data {
             Rollback::Refused
         } else if actions.iter().any(is_final) {

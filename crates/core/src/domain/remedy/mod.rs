@@ -2,6 +2,11 @@
 //!
 //! Code that detects a problem chooses a [`Remedy`]. Only `wording` turns it into a sentence. The operations that the
 //! sentence names are [`RemedyStep`]s, which each user interface shows as its own command or button.
+//!
+//! A *finding* is a fact about a plan or a cluster, and a *rollout* executes the *actions* of a plan. To *give up* a
+//! node is to declare it lost, with the keys that only it has. *Stray keys* are keys in slots that their node does not
+//! own. For a waiting action, a *fix* removes the obstacle, after which the action continues. A *decision* is needed if
+//! there is nothing to fix, and the operator must abort or accept a loss.
 
 mod step;
 mod wording;
@@ -12,9 +17,11 @@ pub use self::step::RemedyStep;
 pub use self::wording::Phrase;
 use crate::domain::{Ack, Address, Condition, Node, NodeId, PlanId, RolloutState, Slot};
 
-/// What an operator can do about a problem. Causes store these, so a new variant needs a command version.
+/// What an operator can do about a problem.
 ///
-/// A server that can be missing from the topology is named by a string, because it may have no valid address.
+/// Remedies are stored in the replicated state. A new variant therefore needs a new command version, so that no member
+/// receives one that it cannot read. A server that can be missing from the topology is named by a string, because it
+/// may have no valid address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Remedy {

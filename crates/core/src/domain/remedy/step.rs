@@ -3,6 +3,10 @@
 //! A *remedy* tells an operator what to do about a problem. Where that is an operation such as proposing a repair, the
 //! remedy holds a [`RemedyStep`] instead of text. The CLI can then show a command, the web console a button, and the
 //! API a request.
+//!
+//! The CLI has two modes. Most commands talk to a running *controller group*. The command `apply` needs none, and takes
+//! the same flags for a change. To *drain* a node is to empty and remove it, and to drain it as *lost* gives up its
+//! keys.
 
 use std::fmt;
 

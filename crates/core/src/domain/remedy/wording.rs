@@ -14,7 +14,8 @@ use crate::domain::{Ack, Address, Condition, FindingCode, Node, PlanId};
 pub enum Phrase {
     /// Prose that is true for every user.
     Text(String),
-    /// Prose about a setting that only a controller group has.
+    /// Prose about a setting that only a running group of controllers has. It does not apply to `apply --seed`, which
+    /// runs a temporary controller.
     GroupText(String),
     /// Prose about the command that is running, which only the CLI shows.
     ShellText(&'static str),
@@ -243,6 +244,8 @@ impl Writer<'_> {
         }
     }
 
+    /// Lists the options for unreachable nodes. The flags add those for nodes that may be running at a new address, or
+    /// under a new node ID.
     fn describe_give_up(&self, nodes: &[Address], may_have_moved: bool, may_have_successor: bool) -> Sentence {
         let (subject, pronoun) = if nodes.len() == 1 { ("node", "it is") } else { ("nodes", "they are") };
         let mut sentence = say(format!("start the unreachable {subject}; "));
@@ -256,7 +259,8 @@ impl Writer<'_> {
         if may_have_moved { sentence.and(self.describe_move()) } else { sentence }
     }
 
-    /// Both plans go before a rollout, even one that is blocked.
+    /// Unlike other advice, this does not mention an active rollout. Both plans that it names interrupt a rollout, even
+    /// one that is blocked.
     fn describe_replacement(nodes: &[Address]) -> Sentence {
         let (subject, pronoun) = if nodes.len() == 1 { ("replica", "it is") } else { ("replicas", "they are") };
         say(format!("start the unreachable {subject}; if {pronoun} permanently lost, start an empty server and "))
@@ -265,6 +269,7 @@ impl Writer<'_> {
             .and(Step::GiveUp { lost: nodes.to_vec() })
     }
 
+    /// Continues a sentence for the case that the unreachable nodes are running at new addresses.
     fn describe_move(&self) -> Sentence {
         say("; if nodes have moved, ").and(self.take_back(&[])).and(" with each new address")
     }
@@ -294,6 +299,7 @@ impl Writer<'_> {
         }
     }
 
+    /// Advises a repair that adds a running server which the topology lacks, and that gives up the `lost` nodes.
     fn take_back(&self, lost: &[Address]) -> Sentence {
         self.after_rollout(Step::TakeBack { lost: lost.to_vec() })
     }

@@ -94,7 +94,8 @@ pub struct Cause {
     /// What the operator can do about it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remedy: Option<Remedy>,
-    /// Whether waiting cannot end the condition, because the remedy of the action is a decision.
+    /// Whether waiting cannot end the condition, because an operator must choose what to do, such as to abort or to
+    /// give up data.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub needs_decision: bool,
 }
@@ -129,14 +130,17 @@ impl Cause {
         Self { message: format!("{context}: {}", self.message), ..self }
     }
 
-    /// Returns whether `stored` has the message of this cause, as far as the state keeps it.
+    /// Returns whether `stored` has the message of this cause. The replicated state cuts off long messages, so a prefix
+    /// counts. The executor uses this to avoid committing the same cause again.
     #[must_use]
     pub fn is_stored_as(&self, stored: &Self) -> bool {
         self.message.starts_with(&stored.message)
     }
 
-    /// Returns a copy whose message has at most `max_bytes`, cut at a character boundary. An oversized remedy is left
-    /// out. Its size does not depend on its wording, which can differ between the members of a group.
+    /// Returns a copy whose message has at most `max_bytes`, cut at a character boundary.
+    ///
+    /// An oversized remedy is left out. It is measured as JSON and not as a sentence, because members of different
+    /// releases can word it differently, and all must store the same cause.
     #[must_use]
     pub fn truncated(&self, max_bytes: usize) -> Self {
         let end = (0..=max_bytes.min(self.message.len())).rev().find(|&end| self.message.is_char_boundary(end));

@@ -1,8 +1,13 @@
 //! Reports that a rollout has lost keys or may have, and the operator's acknowledgement of them.
 //!
-//! A *rollout* executes a plan. If its driver cannot show that the moved keys still exist, for example after a failover
-//! of a target, it files a [`DataLossReport`]. The rollout is then blocked until an operator *acknowledges* the loss,
-//! and it can no longer end as a success. The reports are part of the replicated state.
+//! A *rollout* executes a plan, whose *actions* move slots, and a *driver* sends the commands to the servers. If the
+//! driver cannot show that the moved keys still exist, for example after a failover of a target, it files a
+//! [`DataLossReport`]. The rollout is then blocked until an operator *acknowledges* the loss, and it can no longer end
+//! as a success. Two other kinds of report are only recorded; see [`LossKind`]. The reports are part of the replicated
+//! state.
+//!
+//! A loss is *proven* if the report's evidence has the code `CauseCode::DataLoss`, and *possible* if it has
+//! `CauseCode::PossibleDataLoss`.
 
 use std::fmt;
 
@@ -20,10 +25,14 @@ pub enum LossKind {
     /// Keys are missing, or may be. The report blocks the rollout until an operator acknowledges it.
     #[default]
     Missing,
-    /// A node holds values that clients cannot read, and that the driver cannot move safely. The action itself waits
-    /// for a decision, so the report needs no acknowledgement. The report remains if the values vanish meanwhile.
+    /// A move has left values where clients cannot read them. For example, a key has different values on the source and
+    /// the target, and the driver cannot tell which is newer.
+    ///
+    /// The action itself waits for the operator's choice, so the report needs no acknowledgement. It exists because one
+    /// value can expire or be deleted meanwhile, and the loss would then leave no trace.
     Conflict,
-    /// An operator has chosen this loss, so it needs no further acknowledgement.
+    /// An operator has told the driver to delete these values, for example to resolve a conflict. That needs no further
+    /// acknowledgement.
     Chosen,
 }
 
@@ -45,7 +54,7 @@ pub struct DataLossReport {
     /// The affected keys, quoted and escaped, if the driver knows them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keys: Vec<String>,
-    /// The number of known keys that `keys` leaves out.
+    /// The number of keys that did not fit into `keys` when reports were merged. It is 0 in a report from a driver.
     #[serde(default)]
     pub keys_omitted: u64,
     /// What the report is about.
@@ -74,9 +83,10 @@ impl fmt::Display for DataLossReport {
 /// Reports are never dropped. The list stays short because no action begins while a report is unacknowledged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataLoss {
-    /// The reports, oldest first.
+    /// The reports: first the `acknowledged` ones, and then those that wait for an acknowledgement. Each part is in the
+    /// order of arrival.
     pub reports: Vec<DataLossReport>,
-    /// How many reports, counted from the oldest, are acknowledged or need no acknowledgement.
+    /// How many reports at the start of `reports` are acknowledged or need no acknowledgement.
     pub acknowledged: usize,
 }
 
@@ -87,20 +97,24 @@ impl DataLoss {
         self.reports.is_empty()
     }
 
-    /// Returns whether a report shows that keys are gone, and does not only suspect it.
+    /// Returns whether any loss is proven, and not only possible.
     #[must_use]
     pub fn is_certain(&self) -> bool {
         self.reports.iter().any(|report| report.evidence.code == CauseCode::DataLoss)
     }
 
-    /// Records a report that needs no acknowledgement. Those with the same evidence share one report.
+    /// Records a report that needs no acknowledgement.
+    ///
+    /// Such reports do not stop the rollout, so there can be many. Those of the same kind and with the same evidence
+    /// are merged into one, even if they come from different actions.
     pub fn add_without_ack(&mut self, report: DataLossReport) {
+        // `report` comes from a driver, which lists all keys that it knows, so it has no `keys_omitted` to add.
         let DataLossReport { slots, evidence, keys, kind, .. } = report;
         let evidence = Cause { action: None, ..evidence };
         let known = self.reports.iter().position(|known| known.kind == kind && known.evidence == evidence);
-        // A new report goes after the acknowledged ones and counts as one of them, so that they remain a prefix.
         let index = known.unwrap_or(self.acknowledged);
         if known.is_none() {
+            // Insert an empty report at the end of the acknowledged part, ahead of any older ones that still wait.
             let empty = DataLossReport { kind, ..DataLossReport::new(SlotSet::new(), evidence) };
             self.reports.insert(index, empty);
             self.acknowledged += 1;
@@ -127,28 +141,30 @@ impl DataLoss {
 
     /// Returns the acknowledgement that an operator must submit before more slots move, or `None` if all reports are
     /// acknowledged.
+    ///
+    /// It contains the number of reports, so it cannot cover one that arrives after the operator has read the others.
     #[must_use]
     pub fn required_ack(&self) -> Option<Ack> {
         (!self.unacknowledged().is_empty()).then_some(Ack::KeysLost(self.reports.len()))
     }
 
-    /// Summarizes all reports as one cause.
+    /// Summarizes all reports as one cause, which lists the slots with a proven and with a possible loss.
     pub(super) fn summary(&self) -> Cause {
         let list_slots = |code: CauseCode| -> SlotSet {
             let reports = self.reports.iter().filter(|report| report.evidence.code == code);
             reports.flat_map(|report| report.slots.iter()).collect()
         };
-        let shown = list_slots(CauseCode::DataLoss);
+        let proven = list_slots(CauseCode::DataLoss);
         let possible = list_slots(CauseCode::PossibleDataLoss);
-        if shown.is_empty() {
+        if proven.is_empty() {
             return Cause::new(
                 CauseCode::PossibleDataLoss,
                 format!("data loss cannot be excluded in slots {possible}"),
             );
         }
         let rest =
-            if possible.is_subset(&shown) { String::new() } else { format!(", and possible in slots {possible}") };
-        Cause::new(CauseCode::DataLoss, format!("data loss detected in slots {shown}{rest}"))
+            if possible.is_subset(&proven) { String::new() } else { format!(", and possible in slots {possible}") };
+        Cause::new(CauseCode::DataLoss, format!("data loss detected in slots {proven}{rest}"))
     }
 }
 

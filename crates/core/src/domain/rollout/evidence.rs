@@ -8,6 +8,16 @@
 //! position in that sequence, and an [`Arrival`] records the one after an action's last key. The keys of the action
 //! survive if the shard's current primary holds the sequence up to that checkpoint. Client traffic does not affect this
 //! test. See `shiftReplicationId` in Redis 7.0 and `docs/decisions/0010-data-safety.md`.
+//!
+//! In Redis, the sequence is the replication stream. A promoted replica begins a new stream, and remembers as its
+//! [`Fork`] how much of the old one it had. Three things can therefore prove that a primary has the writes before a
+//! checkpoint:
+//!
+//! 1. It is the same process, was not promoted in between, and has reached the checkpoint's offset.
+//! 2. Its fork lies on the checkpoint's stream, at or after that offset.
+//! 3. It has restarted from an append-only file (AOF) that had those writes.
+//!
+//! An arrival for which nothing proves this is *unproven*. The driver then counts its keys, and can report a loss.
 
 use std::sync::Arc;
 
@@ -31,7 +41,8 @@ pub struct Checkpoint {
     pub replication_id: String,
     /// The length of the replication stream in bytes.
     pub offset: u64,
-    /// Where this stream left an earlier one, if the server was promoted or has loaded a snapshot.
+    /// Where this stream left an earlier one, if the server was promoted or has loaded a snapshot. It comes from
+    /// `master_replid2` and `second_repl_offset` in `INFO`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fork: Option<Fork>,
     /// What a restart of the server preserves.
@@ -54,6 +65,9 @@ pub struct Fork {
 
 impl Fork {
     /// Returns the fork of a restarted server that was found to have all keys which the process of `earlier` received.
+    ///
+    /// A server that restarts from its AOF has no fork of its own. The driver sets this one after it has looked for the
+    /// keys. Its offset is the highest possible, so it covers every checkpoint on the stream of `earlier`.
     #[must_use]
     pub fn after(earlier: &Checkpoint) -> Self {
         Self { replication_id: earlier.replication_id.clone(), offset: u64::MAX }
@@ -63,7 +77,9 @@ impl Fork {
 impl Checkpoint {
     /// Returns whether the server has neither restarted nor been promoted since `earlier`.
     ///
-    /// The replication ID cannot tell, because it also changes when the first replica attaches. That clears `fork` too.
+    /// A restart changes `run_id`, and a promotion sets a new `fork`. A different replication ID would not show a
+    /// promotion, because the ID also changes when the first replica attaches. That clears `fork` too, so a missing
+    /// fork does not count as a change.
     #[must_use]
     pub fn continues(&self, earlier: &Self) -> bool {
         self.run_id == earlier.run_id && (self.fork.is_none() || self.fork == earlier.fork)
@@ -91,11 +107,13 @@ impl Checkpoint {
         self.has_reloaded(earlier)
     }
 
-    /// Returns whether this server has replaced the primary of `earlier` and has all of its writes. `former` is the
-    /// present position of that primary.
+    /// Returns whether this server has replaced the primary of `earlier` and has all of its writes, including those
+    /// after `earlier`. `former` is the present position of that primary, which is now a replica of this server.
     ///
-    /// A former primary keeps a fork only after a partial resynchronization, which its successor refuses if it lacks a
-    /// write. See `slaveTryPartialResynchronization` and `clearReplicationId2` in Redis 7.0.
+    /// A former primary that rejoins asks to continue from its own offset. Its successor refuses that if the former
+    /// primary has a write that the successor lacks, and the full resynchronization then clears the fork. A fork on the
+    /// former primary therefore shows that nothing was lost, and its offset is where the old stream ended. See
+    /// `slaveTryPartialResynchronization` and `clearReplicationId2` in Redis 7.0.
     #[must_use]
     pub fn has_all_writes_of(&self, earlier: &Self, former: &Self) -> bool {
         let (Some(own), Some(end)) = (&self.fork, &former.fork) else { return false };
@@ -107,12 +125,15 @@ impl Checkpoint {
     }
 
     /// Returns whether the server has restarted since `earlier`, and keeps an append-only file.
+    ///
+    /// The levels from `Durability::System` up are those with `appendonly yes`.
     #[must_use]
     pub fn has_restarted_from_log(&self, earlier: &Self) -> bool {
         self.node == earlier.node && self.run_id != earlier.run_id && self.durability >= Durability::System
     }
 
-    /// Returns whether the same process had written `earlier` to disk at this checkpoint.
+    /// Returns whether the writes before `earlier` were on disk by this checkpoint. With `appendfsync everysec`, that
+    /// is so once the same process has run for `EVERY_SECOND_FLUSHED_MS` longer.
     fn has_flushed(&self, earlier: &Self) -> bool {
         [self, earlier].iter().all(|checkpoint| checkpoint.durability == Durability::EverySecond)
             && self.continues(earlier)
@@ -145,7 +166,9 @@ pub struct Evidence {
     /// The arrivals of each action, oldest first. A move that has stopped has one for each part, because a restart
     /// between two parts can lose the first and keep the second.
     pub arrivals: SharedMap<ActionId, Arc<Vec<Arrival>>>,
-    /// For each unfinished move, the slots that its target has claimed or is about to claim, including empty ones.
+    /// For each unfinished move, the slots that its target has *claimed* (announced as its own) or is about to claim,
+    /// including empty ones. If a failover gives such a slot back to the source, the target deletes its keys, and this
+    /// record lets any leader notice that.
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub claims: SharedMap<ActionId, Arc<Arrival>>,
     /// For each shard that receives slots, a checkpoint from before its first move and one after each restart or
@@ -193,6 +216,9 @@ impl Evidence {
     }
 
     /// Records that the slots of `part` have changed their owner. `arrival` replaces what was known about them.
+    ///
+    /// `part` is an action, reduced to the slots that have just moved. `arrival` is `None` if the driver has reported
+    /// none. The action's claim ends here.
     pub fn add_arrival(&mut self, part: &Action, arrival: Option<&Arrival>) {
         let mut arrivals = self.arrivals.get(&part.id).map(|known| known.to_vec()).unwrap_or_default();
         for earlier in &mut arrivals {
@@ -222,6 +248,7 @@ impl Evidence {
     /// Returns the actions whose keys cannot be shown to be on `current`, the latest checkpoint of `shard`.
     #[must_use]
     pub fn unproven_arrivals(&self, shard: &ShardId, current: &Checkpoint) -> Vec<(ActionId, &Arrival)> {
+        // Try the direct proof first, which succeeds unless the shard has failed over or restarted.
         let arrivals = self.arrivals_at(shard).filter(|(_, arrival)| !arrival.keys.is_empty());
         let mut unproven: Vec<(ActionId, &Arrival)> =
             arrivals.filter(|(_, arrival)| !current.contains(&arrival.checkpoint)).collect();
@@ -234,9 +261,13 @@ impl Evidence {
 
     /// Returns the actions whose keys `current` can only have read from disk, if it is the first checkpoint of `shard`
     /// after a restart. The server's settings say nothing about whether its files were still there.
+    ///
+    /// `unproven_arrivals` trusts those settings, so the driver counts the keys of these arrivals once, as a second
+    /// check.
     #[must_use]
     pub fn reloaded_arrivals(&self, shard: &ShardId, current: &Checkpoint) -> Vec<(ActionId, &Arrival)> {
         let latest = self.checkpoints.get(shard).and_then(|known| known.last());
+        // This process already has a committed checkpoint, so its restart was examined earlier.
         if latest.is_some_and(|(_, latest)| current.continues(latest)) {
             return Vec::new();
         }
@@ -246,6 +277,7 @@ impl Evidence {
     /// Returns whether committing `current` would let a later leader prove more about `shard`.
     #[must_use]
     pub fn needs_checkpoint(&self, shard: &ShardId, current: &Checkpoint) -> bool {
+        // A checkpoint is needed for a new shard, and after a restart, a promotion or any other change of the stream.
         let Some((_, latest)) = self.checkpoints.get(shard).and_then(|known| known.last()) else { return true };
         if !current.continues(latest) || current.replication_id != latest.replication_id {
             return true;
@@ -269,18 +301,21 @@ impl Evidence {
         let committed = self.checkpoints.get(shard).into_iter().flat_map(|known| known.iter().map(|(_, one)| one));
         let all: Vec<&Checkpoint> =
             committed.chain(self.arrivals_at(shard).map(|(_, arrival)| &arrival.checkpoint)).collect();
-        // Search backwards from `current`. Each proven checkpoint can prove others among those that are still open.
+        // Search backwards from `current`. `proven` is also the work list: each of its checkpoints in turn moves those
+        // that it contains from `open` to `proven`. The candidate in `open` is called `earlier`.
         let mut open = all.clone();
         let mut proven = vec![current];
         let mut next = 0;
         while let Some(&later) = proven.get(next) {
             let was_flushed = |earlier: &Checkpoint| all.iter().any(|other| other.has_flushed(earlier));
             proven.extend(open.extract_if(.., |earlier| {
-                // Without replicas, the offset does not advance, so it cannot order two checkpoints of one process.
+                // Without replicas, the offset does not advance. `contains` then also accepts a checkpoint that the
+                // same process has reached only after `later`, so the uptime must tell their order.
                 let is_older = later.continues(earlier) && later.uptime_ms < earlier.uptime_ms;
                 if later.contains(earlier) && !is_older {
                     return true;
                 }
+                // With `appendfsync everysec`, a restart keeps the writes that some checkpoint shows to be on disk.
                 later.has_restarted_from_log(earlier) && was_flushed(earlier)
             }));
             next += 1;

@@ -148,7 +148,8 @@ pub enum ActionState {
     Begun,
     /// Done.
     Done,
-    /// The move stopped between two turns. The target owns some of its slots, and none is open.
+    /// The move has stopped part of the way, for example for a pause. The target owns some of its slots, and no slot is
+    /// left `MIGRATING` or `IMPORTING`.
     Stopped,
     /// The action failed. The source still owns the slots that this attempt was to move.
     Failed,
@@ -180,8 +181,8 @@ pub struct ActionProgress {
     /// to. Set only while in flight. Combined actions finish or fail together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub merged_into: Option<ActionId>,
-    /// The fencing number of a mover's claim: the topology version that the claim has created. Set only while in
-    /// flight.
+    /// With the `manual` driver, an external program (a *mover*) claims the action. This is the topology version that
+    /// its claim has created, by which a database can refuse an earlier mover. Set only while in flight.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fence: Option<Version>,
     /// For a move that has stopped part of the way, the slots that were on its target at that time. Empty once the move
@@ -250,10 +251,12 @@ pub struct Rollout {
     /// The data that the leaders have counted. It can lack their last seconds, so read [`Self::total_migrated`].
     #[serde(default, skip_serializing_if = "Migrated::is_empty")]
     pub migrated: Migrated,
-    /// The actions whose nodes or slots an urgent plan has changed. They count as done, and a rollback leaves them out.
+    /// The actions whose nodes or slots an *urgent* plan has changed, such as a failover that interrupted this rollout.
+    /// They count as done, and a rollback leaves them out. The map is used as a set.
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub obsolete: SharedMap<ActionId, ()>,
-    /// When the last overlap ends of the cache moves that have finished early, to let urgent work begin.
+    /// A cache move normally stays in flight during its overlap, but finishes early if an urgent plan must begin. This
+    /// is when the last overlap of such moves ends. The rollout waits for that time before it completes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overlap_ends_at: Option<Instant>,
     /// The slots of a cache whose values the leader has yet to move from their previous owner. Their overlap and the
@@ -293,7 +296,8 @@ impl RolloutActions {
         self.all.insert(id, progress);
     }
 
-    /// Lets the failed actions begin again.
+    /// Lets the failed actions begin again. A move that had already moved some slots becomes `Stopped`, so that those
+    /// stay on record.
     pub fn forget_failed(&mut self) {
         for (id, progress) in &self.all.clone() {
             if progress.state != ActionState::Failed {
@@ -377,6 +381,8 @@ impl Rollout {
     }
 
     /// Returns the data sent so far. Keys that no leader has counted are assumed to have the mean size of the others.
+    ///
+    /// `migrated` can lack what a leader had not yet committed when it failed. `arrived_keys` reveals that gap.
     #[must_use]
     pub fn total_migrated(&self) -> Migrated {
         let Migrated { keys, bytes } = self.migrated;
@@ -392,6 +398,9 @@ impl Rollout {
     }
 
     /// Whether a cache move in flight finishes before its overlap ends, so that an abort or a rollback need not wait.
+    ///
+    /// In a rollback, that applies only to the moves that still run forward. A move that is being reverted keeps its
+    /// overlap.
     #[must_use]
     pub fn finishes_early(&self, action: ActionId) -> bool {
         match self.state {
@@ -419,7 +428,8 @@ impl Rollout {
         }
         if let (RolloutState::Blocked, Some(ack)) = (self.state, self.data_loss.required_ack()) {
             let summary = self.data_loss.summary();
-            // An action in flight may be stuck as well. The operator then needs both messages and both remedies.
+            // An action in flight may be stuck as well, which the code `ActionIncomplete` says. The operator then needs
+            // both messages and both remedies.
             let is_stall = |cause: &&Cause| cause.code == CauseCode::ActionIncomplete && self.jobs().next().is_some();
             let Some(stall) = self.cause.as_ref().filter(is_stall) else {
                 return Some(summary.with_remedy(Remedy::ReviewLoss { ack, in_flight: None }));
@@ -499,6 +509,7 @@ impl Rollout {
         let is_reverting = match progress.state {
             ActionState::Begun => false,
             ActionState::Reverting => true,
+            // The action is not in flight, so the direction of the rollout decides which part is next.
             _ => self.state == RolloutState::RollingBack,
         };
         if is_reverting {

@@ -48,6 +48,7 @@ impl Window {
 
     /// Whether the window is open at `minute`, counted from Monday 00:00 UTC.
     fn contains(self, minute: u32) -> bool {
+        // Take the distance modulo a week, because a span can run from Sunday into Monday.
         self.spans().any(|(start, length)| (minute + WEEK_MINUTES - start) % WEEK_MINUTES < length)
     }
 }
@@ -83,6 +84,8 @@ pub fn stretch_over_windows(windows: &[Window], now: Instant, work_ms: u64) -> u
         }
     }
     let weekly_open_ms = is_open_at.iter().filter(|is_open| **is_open).count() as u64 * MINUTE_MS;
+    // Skip whole weeks, and walk through the rest minute by minute. The `- 1` leaves at least some work for that walk,
+    // so that the result ends with an open minute and not with the closed time after it.
     let whole_weeks = (work_ms - 1) / weekly_open_ms;
     let mut left_ms = work_ms - whole_weeks * weekly_open_ms;
 

@@ -99,6 +99,7 @@ impl<K: Ord, V> SharedMap<K, V> {
     where
         K: Borrow<Q>,
     {
+        // A key belongs to the last leaf that begins at or before it. One below all others belongs to the first leaf.
         let after = self.leaves.partition_point(|leaf| leaf[0].0.borrow() <= key);
         let leaf = after.saturating_sub(1);
         let offset = self.leaves.get(leaf).map_or(Err(0), |leaf| leaf.binary_search_by(|(at, _)| at.borrow().cmp(key)));
@@ -117,6 +118,7 @@ impl<K: Ord, V> SharedMap<K, V> {
         std::iter::from_fn(move || {
             loop {
                 old_cursor.skip_shared(&mut new_cursor);
+                // Merge the two sorted sequences. Take the entry with the lower key, or both if the keys are equal.
                 let order = match (old_cursor.entry(), new_cursor.entry()) {
                     (None, None) => return None,
                     (Some(_), None) => Ordering::Less,
@@ -154,6 +156,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         let (leaf_index, offset) = self.find(&key);
         let leaves = Arc::make_mut(&mut self.leaves);
         let Some(leaf) = leaves.get_mut(leaf_index).map(Arc::make_mut) else {
+            // The map was empty.
             leaves.push(Arc::new(vec![(key, value)]));
             self.len = 1;
             return None;
@@ -209,7 +212,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
     }
 }
 
-/// A position in a map.
+/// A position in a map. `leaves` are those not yet passed, and `offset` is the position in the first of them.
 struct Cursor<'a, K, V> {
     leaves: &'a [Leaf<K, V>],
     offset: usize,
@@ -237,6 +240,7 @@ impl<'a, K, V> Cursor<'a, K, V> {
     /// Advances both cursors past the leaves that their maps share. The cursors advance in key order, so they reach a
     /// shared leaf at the same time.
     fn skip_shared(&mut self, other: &mut Self) {
+        // Both cursors are at the start of a leaf, and it is the same allocation.
         while let (0, 0, [mine, rest @ ..], [theirs, others @ ..]) =
             (self.offset, other.offset, self.leaves, other.leaves)
             && Arc::ptr_eq(mine, theirs)

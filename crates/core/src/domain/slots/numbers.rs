@@ -16,7 +16,8 @@ use crate::domain::{Slot, SlotRange};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<(SlotRange, u64)>", into = "Vec<(SlotRange, u64)>")]
 pub struct SlotNumbers {
-    /// The first slot of each run, with its number. Adjacent runs differ.
+    /// The first slot of each run, with its number. Adjacent runs differ, and the slots before the first entry have the
+    /// number 0.
     starts: Arc<BTreeMap<Slot, u64>>,
 }
 

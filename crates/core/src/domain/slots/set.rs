@@ -1,7 +1,7 @@
 //! Sets of slots, stored as 2 KiB bitmaps.
 //!
-//! There are only 16,384 slots, so one bit for each makes membership tests and comparisons cheap. Plans, findings and
-//! pinned slots all use this type.
+//! There are only 16,384 slots, so one bit for each makes membership tests and comparisons cheap. It holds,
+//! for example, the slots that a plan moves, or those that an operator has *pinned* to a shard.
 
 use std::fmt;
 
@@ -101,6 +101,7 @@ impl SlotSet {
 
     /// The slots, ascending.
     pub fn iter(&self) -> impl Iterator<Item = Slot> + '_ {
+        // Each step clears the lowest set bit of a word, and `trailing_zeros` is the position of that bit.
         let bits = |word: u64| std::iter::successors(Some(word), |left| Some(left & left.wrapping_sub(1)));
         (0..WORDS).zip(self.words()).flat_map(move |(index, &word)| {
             bits(word)

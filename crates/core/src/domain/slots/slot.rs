@@ -1,6 +1,10 @@
-//! Slot numbers and the Redis Cluster key hash.
+//! Slot numbers, and the hash that maps a key to its slot.
 //!
-//! This module uses the `crc16` crate. The SDK has its own faster implementation, which is tested against this one.
+//! As in Redis Cluster, every key belongs to one of 16,384 slots, and each slot is assigned to a shard. slotkeeper uses
+//! the same slots for all kinds of cluster, including fleets of memcached servers.
+//!
+//! This module uses the `crc16` crate. The crate `slotkeeper-client` has a faster implementation, which is tested
+//! against this one.
 
 use std::fmt;
 
@@ -8,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::domain::Invalid;
 
-/// Number of slots in every table: 16384, as in Redis Cluster.
+/// The number of slots in every cluster: 16384, as in Redis Cluster.
 pub const SLOT_COUNT: usize = 16384;
 
 /// A slot number, `0..=16383`.
@@ -70,9 +74,13 @@ impl Slot {
         Self::of_whole_key(hash_tag(key))
     }
 
-    /// The slot of a key in a cluster without hash tags.
+    /// The slot of all bytes of `key`, in which `{` and `}` have no special meaning.
+    ///
+    /// Redis Cluster always honors hash tags, but a cluster of caches can turn them off with `Policy::hash_tags`. Its
+    /// keys are then hashed with this function instead of [`Self::of_key`].
     #[must_use]
     pub fn of_whole_key(key: &[u8]) -> Self {
+        // The mask takes the checksum modulo 16384.
         Self(crc16::State::<crc16::XMODEM>::calculate(key) & 0x3fff)
     }
 }

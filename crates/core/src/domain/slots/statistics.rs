@@ -13,14 +13,17 @@ const TOTAL_MAX: u64 = (1 << 53) - 1;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Statistics {
     taken_at: Option<Instant>,
+    /// The slots that have been recorded, which tells a value of 0 from a missing one.
     listed: SlotSet,
     columns: Vec<Column>,
 }
 
+/// The values of one metric, such as the number of keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Column {
     metric: LoadMetric,
     total: u64,
+    /// The value of each slot, indexed by its number.
     of: Vec<u64>,
 }
 

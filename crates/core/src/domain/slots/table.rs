@@ -3,6 +3,8 @@
 //! It is the central state of a cluster. The planner reads it, rollouts change it, and clients route their keys by it.
 //! Owners are stored as indexes into a sorted list of shard ids, which keeps the table small and cheap to compare.
 //! Clones are copy-on-write.
+//!
+//! A *shard* is a primary with its replicas. A *run* is a longest range of consecutive slots with the same owner.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -92,6 +94,7 @@ impl SlotTable {
     /// The shard that owns the slot.
     #[must_use]
     pub fn owner(&self, slot: Slot) -> Option<&ShardId> {
+        // `UNASSIGNED` is beyond the end of any list of shards, so it yields `None`.
         self.shards.get(usize::from(self.owners[slot.index()]))
     }
 
@@ -103,6 +106,7 @@ impl SlotTable {
         let Err(position) = self.shards.binary_search(&shard) else { return false };
         assert!(self.shards.len() < SLOT_COUNT, "more shards than slots");
         Arc::make_mut(&mut self.shards).insert(position, shard);
+        // The later shards have moved up by one position, so their indexes must follow.
         for owner in self.owners_mut().iter_mut().filter(|o| **o != UNASSIGNED && usize::from(**o) >= position) {
             *owner += 1;
         }
@@ -142,6 +146,7 @@ impl SlotTable {
 
     /// Returns the owners for modification and invalidates the range cache.
     fn owners_mut(&mut self) -> &mut [u16] {
+        // If a clone shares the cache, it is still right for that clone. Leave it, and start a new one.
         match Arc::get_mut(&mut self.by_shard) {
             Some(mine) => drop(mine.take()),
             None => self.by_shard = Arc::default(),
@@ -210,6 +215,7 @@ impl SlotTable {
         self.by_shard.get_or_init(|| self.by_shard()).of(index).to_vec()
     }
 
+    /// Computes the cache. The sort is stable, so the ranges of each shard stay ascending.
     fn by_shard(&self) -> ByShard {
         let mut runs: Vec<(u16, SlotRange)> = self.owned_runs().collect();
         runs.sort_by_key(|(index, _)| *index);
@@ -220,6 +226,7 @@ impl SlotTable {
     /// Returns the slots whose owner differs in `other`, in ascending order. Both tables must list the same shards.
     pub fn differing_slots<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = Slot> + 'a {
         let shared = Arc::ptr_eq(&self.owners, &other.owners);
+        // Clones that share their owners cannot differ. The empty list skips the comparison.
         let theirs = if shared { &[] } else { &*other.owners };
         differing_owners(&self.owners, theirs).map(Slot::at)
     }
@@ -276,8 +283,10 @@ pub fn owner_runs(owners: &[u16]) -> impl Iterator<Item = (u16, Range<usize>)> +
     std::iter::from_fn(move || {
         let rest = &owners[first..];
         let owner = *rest.first()?;
+        // This has no early exit, so that the compiler can vectorize it.
         let is_uniform = |chunk: &&[u16]| chunk.iter().fold(0, |differs, other| differs | (other ^ owner)) == 0;
         let run_length = |slots: &[u16]| slots.iter().take_while(|other| **other == owner).count();
+        // Scan the first chunk slot by slot. If the run fills it, skip whole chunks, and then scan the remainder.
         let mut len = run_length(&rest[..rest.len().min(CHUNK)]);
         if len == CHUNK {
             len += rest[len..].chunks_exact(CHUNK).take_while(is_uniform).count() * CHUNK;
@@ -303,6 +312,7 @@ impl Default for SlotTable {
     }
 }
 
+/// The serialized form of a table. A run is `(first slot, last slot, index into shards)`.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Encoded {
