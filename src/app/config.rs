@@ -69,7 +69,7 @@ pub struct Config {
     pub log_level: LogLevel,
     /// Format of the log.
     pub log_format: LogFormat,
-    /// Whether a new group starts with the cluster `default`, as that of `dev` does.
+    /// Whether a new group starts with the cluster `default`. Only `dev` sets this field and the next three.
     pub has_default_cluster: bool,
     /// Driver that `dev` selects for the `default` cluster.
     pub driver: Option<DriverKind>,
@@ -206,6 +206,8 @@ fn public_url(text: &str) -> Result<String, ConfigError> {
     )))
 }
 
+/// Checks that a founding member is in `--initial-members`. A standalone member has the ID 1, and a joining member gets
+/// its ID from the group.
 fn check_member_id(args: &ServeArgs, initial_members: &BTreeMap<MemberId, String>) -> Result<(), ConfigError> {
     if initial_members.is_empty() {
         if args.member_id.is_some_and(|id| id != 1) {
@@ -275,6 +277,7 @@ fn check_exposure(args: &ServeArgs, listen: SocketAddr, peer_listen: Option<Sock
     args.redis.check_exposure(args.insecure_dev)
 }
 
+/// Checks the options for signing in. `[oidc]` is the section of the file that configures an identity provider.
 fn check_sign_in(args: &ServeArgs) -> Result<(), ConfigError> {
     if args.session_lifetime.is_some_and(|lifetime| lifetime.is_zero()) {
         return Err(inconsistent("--session-lifetime must be positive"));
@@ -286,6 +289,7 @@ fn check_sign_in(args: &ServeArgs) -> Result<(), ConfigError> {
     oidc.load().map(drop)
 }
 
+/// Rejects a file with a secret that every user of the machine can read.
 fn check_secret_files(args: &ServeArgs) -> Result<(), ConfigError> {
     for (flag, path) in [
         ("--admin-token-file", &args.admin_token_file),
@@ -305,6 +309,7 @@ fn check_secret_files(args: &ServeArgs) -> Result<(), ConfigError> {
     Ok(())
 }
 
+/// Decides where the first admin token comes from, and reads it if the operator has supplied one.
 fn initial_admin_token(args: &ServeArgs, data_dir: &Path) -> Result<InitialToken, ConfigError> {
     let Some(path) = &args.initial_admin_token_file else { return Ok(InitialToken::Generated) };
     if args.admin_token_file.is_some() {
@@ -329,6 +334,7 @@ fn is_new_member(data_dir: &Path) -> bool {
 
 /// Checks that a generated admin token can be written to `path`.
 fn check_admin_token_file(path: &Path, data_dir: &Path, joins: bool) -> Result<(), ConfigError> {
+    // A bare file name has an empty parent, which stands for the current directory.
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
     if let Some(dir) = dir.filter(|dir| !dir.is_dir()) {
         // Fail at startup. Otherwise, writing the token file would fail later and the token would be printed to the log
@@ -360,6 +366,7 @@ pub(super) fn is_special(path: &Path) -> bool {
     std::fs::metadata(path).is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir())
 }
 
+/// Returns the settings of `--join`, or `None` if this member does not join an existing group.
 fn join(args: &ServeArgs) -> Result<Option<JoinConfig>, ConfigError> {
     let endpoints = args.join.clone();
     let ca_file = args.join_ca_file.clone();

@@ -55,6 +55,7 @@ impl Capacity {
         Self::divide(open_files.unwrap_or(usize::MAX), max_clients)
     }
 
+    /// Divides `open_files` descriptors as the module's documentation describes. `max_clients` is `--max-clients`.
     fn divide(open_files: usize, max_clients: Option<usize>) -> Result<Self, ConfigError> {
         let usable = open_files.min(OPEN_FILES_MAX);
         let reserved = RESERVED_MIN.max(usable / 8);

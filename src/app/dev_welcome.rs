@@ -97,6 +97,8 @@ fn suggest_commands(
         let host = if is_managed(&node) { String::new() } else { format!("-h {} ", node.host) };
         next.push(format!("redis-cli -c {host}-p {} set greeting hello", node.port));
     }
+    // The branches are, in order: the sample with its plan, a cluster of workers that only need a slot table, a cache
+    // or another kind of service, a Redis cluster that the user must bring, and the Redis servers of `dev`.
     if has_open_plan && started.is_empty() {
         next.push(format!("slotkeeper plan list{endpoint}"));
     } else if driver == DriverKind::None {

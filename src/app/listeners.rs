@@ -57,6 +57,7 @@ impl Listener {
     /// Serves `router` until `stopping` becomes true. Meanwhile, reloads the TLS certificate whenever it changes.
     pub async fn serve(self, router: Router, controller: Controller, stopping: watch::Receiver<bool>) {
         let reloading = self.tls.clone().map(|tls| {
+            // Only the peer port uses mutual TLS.
             let is_peer = tls.is_mutual();
             // Give the certificate watcher this member's current peer address. Read it from the Raft membership,
             // because `member set` changes the address there but not in the configuration.

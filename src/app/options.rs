@@ -22,6 +22,7 @@ use super::validation::ConfigError;
 /// Options that cannot appear in the file.
 const NOT_KEYS: [&str; 2] = ["config", "print_config"];
 
+/// The file as written. `options` has all its top-level keys, which `resolve` has yet to validate.
 #[derive(Default, Deserialize)]
 struct ConfigFile {
     #[serde(default)]
@@ -116,6 +117,7 @@ fn explicit_values<'a>(matches: &'a ArgMatches, arg: &Arg) -> Vec<&'a OsStr> {
     matches.get_raw(id).into_iter().flatten().collect()
 }
 
+/// Returns `--NAME=VALUE`. The `=` keeps a value that starts with a hyphen from being read as a flag.
 fn flag(arg: &Arg, value: impl AsRef<OsStr>) -> OsString {
     let mut flag = OsString::from(format!("--{}=", arg.get_long().unwrap_or_default()));
     flag.push(value);

@@ -67,8 +67,8 @@ pub struct AuditArgs {
     pub by: PrincipalName,
 }
 
-/// Maximum difference between `--at` and the current time. Cluster generations and token expiry are computed from
-/// `--at`, and the effects of a wrong time cannot be undone.
+/// Maximum difference between `--at` and the current time. Token expiry and the new *generation* of each cluster, which
+/// is the major part of its topology version, are computed from `--at`. The effects of a wrong time cannot be undone.
 const MAX_CLOCK_OFFSET_MS: u64 = 24 * 3600 * 1000;
 
 impl AuditArgs {
@@ -105,6 +105,7 @@ pub fn inspect(file: &Path) -> Result<SnapshotContents, OpenError> {
 pub fn restore(args: RestoreArgs) -> Result<RestoreReport, OpenError> {
     let members = match &args.initial_members {
         Some(list) => parse_members(list).map_err(|error| OpenError::Config(error.to_string()))?,
+        // Raft needs an address for each member. Port 0 marks a placeholder, because a single member has no peers.
         None => BTreeMap::from([(args.member_id, "127.0.0.1:0".to_owned())]),
     };
     // The time becomes part of the restored state, so members that used their own clocks would diverge.

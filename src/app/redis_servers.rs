@@ -20,6 +20,7 @@ use crate::raft;
 const PROGRAM: &str = "redis-server";
 const HINT: &str =
     "install it (Debian: apt-get install redis-server; macOS: brew install redis), or start without --with-redis";
+/// Each Redis server also listens on its port plus this offset, for the cluster bus.
 const BUS_PORT_OFFSET: u16 = 10_000;
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for a restarted cluster to become healthy. Startup continues after the timeout, because the cluster
@@ -32,7 +33,7 @@ const FORMED: &str = "formed";
 /// Running servers, stopped on drop.
 pub struct RedisServers {
     servers: Vec<Server>,
-    /// See [`start_watchdog`].
+    /// A shell that stops the servers when this process exits. See [`start_watchdog`].
     watchdog: Child,
 }
 
@@ -129,6 +130,7 @@ impl Drop for RedisServers {
 }
 
 impl Server {
+    /// Starts one server in `dir`, as a member of the watchdog's `process_group`. Does not wait until it is ready.
     fn launch(dir: &Path, port: u16, process_group: i32) -> anyhow::Result<Self> {
         for port in [port, port + BUS_PORT_OFFSET] {
             wait_for_free_port(port).with_context(|| {
@@ -268,6 +270,7 @@ fn form_cluster(servers: &RedisServers, connections: &mut [Connection]) -> anyho
     wait_until_healthy(connections, Some(count), START_TIMEOUT)
 }
 
+/// Waits until `is_healthy` holds for every server. Fails with `ClusterTimeout` after `time_limit`.
 fn wait_until_healthy(
     connections: &mut [Connection],
     count: Option<usize>,

@@ -67,10 +67,13 @@ enum ReloadError {
 pub(super) struct Reloader {
     /// The table whose access settings are in use.
     table: RedisTable,
+    /// The `[oidc]` section at the start. It is kept only to report a change that needs a restart.
     oidc: Option<OidcTable>,
     insecure_dev: bool,
     controller: Controller,
+    /// The connections of the driver, which is the code that moves slots between Redis servers.
     pool: Arc<ConnectionPool>,
+    /// The health checks, which have connections of their own.
     prober: Arc<Prober>,
 }
 
@@ -86,7 +89,8 @@ impl Reloader {
         }
     }
 
-    /// Reads the configuration file on each SIGHUP, and the files that it names every second. Never returns.
+    /// Reads the configuration file on each SIGHUP, and the files that it names every second. Never returns. `hangups`
+    /// is `None` for `dev`, which has no configuration file.
     pub async fn run(mut self, mut hangups: Option<Hangups>) {
         let mut last_error = None;
         loop {
@@ -120,7 +124,9 @@ impl Reloader {
         let removed = before.keys().filter(|key| !now.contains_key(*key));
         let differing = now.iter().filter(|(key, value)| before.get(*key) != Some(value)).map(|(key, _)| key);
         let mut ignored: Vec<&str> = removed.chain(differing).map(String::as_str).collect();
-        ignored.extend(self.table.replace_access(args.redis));
+        // From now on, the periodic reload reads the files that the new table names.
+        let ignored_redis_keys = self.table.replace_access(args.redis);
+        ignored.extend(ignored_redis_keys);
         if args.oidc != self.oidc {
             ignored.push("oidc");
         }
@@ -147,6 +153,7 @@ impl Reloader {
     /// Puts the access settings of `table` to use. Returns whether they differ from the previous ones.
     async fn apply(&self, table: RedisTable) -> Result<bool, ReloadError> {
         let old = self.pool.settings();
+        // These are the controller's own listen addresses, which the driver must never connect to.
         let own = old.networks.own.clone();
         let RedisSettings { credentials, tls, overrides, networks, .. } =
             spawn_blocking(move || table.load(own)).await??;
@@ -187,6 +194,7 @@ async fn check_node(
     new: &RedisSettings,
 ) -> Result<(), ReloadError> {
     let servers = |settings: &RedisSettings| Servers::new(Arc::new(ConnectionPool::new(settings.clone())));
+    // This logs in, and asks which of the commands that a rollout needs the user's ACL forbids.
     let outcome = servers(new).list_denied_commands(&address).await;
     if outcome.as_ref().is_ok_and(Vec::is_empty) {
         return Ok(());

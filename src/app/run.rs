@@ -94,7 +94,7 @@ pub fn dev(args: DevArgs) -> ExitCode {
     if let Err(error) = raft::check_format(&config.data_dir) {
         return fail(config.log_format, &error.into());
     }
-    // The servers exit with the thread that spawned them, so start them from the main thread.
+    // The value stops the servers when it is dropped, so `servers` must stay alive until `run` has returned.
     let started = server_count.map(|count| RedisServers::start(&config.data_dir, count, first_port)).transpose();
     match started {
         Ok(servers) => {
@@ -111,8 +111,8 @@ fn config_failure(format: LogFormat, error: &dyn std::fmt::Display) -> ExitCode 
     ExitCode::from(EXIT_CONFIGURATION)
 }
 
-/// Starts the async runtimes, and runs the controller on them. `source` is what a reload reads again, and `started` is
-/// called once the API is ready.
+/// Starts the async runtimes, and runs the controller on them. `source` has the command line, from which a reload finds
+/// the configuration file. `started` is called once the API is ready.
 fn run(config: Config, source: Option<Source>, started: impl FnOnce(SocketAddr, &Controller)) -> ExitCode {
     let format = config.log_format;
     // A connection writes only to the start of its buffers. With huge pages, the rest would be resident too.
@@ -169,8 +169,10 @@ async fn run_controller(
     let own_addresses = std::iter::once(config.listen).chain(config.peer_listen).collect();
     let redis = config.redis.load(own_addresses).map_err(|error| OpenError::Config(error.to_string()))?;
     let observe_every = config.redis.observe_every().map_err(|error| OpenError::Config(error.to_string()))?;
+    // The prober runs the health checks, and the pool has the driver's connections to Redis servers.
     let prober = Arc::new(Prober::new(redis.clone()));
     let pool = Arc::new(ConnectionPool::new(redis));
+    // Raise the open file limit, and derive the limits on connections from it.
     let capacity = Capacity::claim(config.max_clients).map_err(|error| OpenError::Config(error.to_string()))?;
     // Bind first so that a second process on the same ports fails before it opens the store.
     let (api_listener, peer_listener) = Listener::bind_all(&config, capacity, &runtimes.raft).await?;
@@ -186,6 +188,7 @@ async fn run_controller(
     };
     let raft_config = raft::MemberConfig { tls: peer_tls, ..raft_config(&config, joined) };
     let (raft, peer_router) = runtimes.raft.spawn(Raft::open(raft_config)).await??;
+    // This becomes `Some`, with a reason, if the group removes this member.
     let mut removed = raft.removed();
     let controller = Controller::new(raft);
     // The reloader needs no orderly stop, so it is not among `tasks` and ends with the runtime.
@@ -244,6 +247,8 @@ fn spawn_executor(
     stopping: &watch::Receiver<bool>,
 ) -> [JoinHandle<()>; 5] {
     let _guard = runtime.enter();
+    // In order, the tasks poll the Redis nodes, report lasting problems and plan their remedies, move the values of
+    // caches, run the health checks, and execute the approved plans.
     controller.nodes().set_drivers(drivers.clone());
     [
         executor::observe(controller.clone(), observe_every, stopping.clone()),
@@ -303,6 +308,7 @@ impl Signals {
     }
 }
 
+/// Why the controller stops.
 enum ExitReason {
     Signal,
     TaskFailed,
@@ -312,6 +318,7 @@ enum ExitReason {
 
 /// Returns a driver for each kind of cluster. A driver performs the actions of a plan on that kind of server.
 fn list_drivers(redis: Redis) -> [Arc<dyn Driver>; 4] {
+    // `Manual` leaves the actions to the user's own programs. `TableOnly` changes only the slot table.
     [Arc::new(redis), Arc::new(Manual), Arc::new(TableOnly(DriverKind::Cache)), Arc::new(TableOnly(DriverKind::None))]
 }
 
@@ -330,6 +337,7 @@ fn raft_config(config: &Config, join: Option<raft::Join>) -> raft::MemberConfig 
         member_id: config.member_id,
         initial_members: config.initial_members.clone(),
         join,
+        // The listener must not close the connection of an authenticated peer to make room for a new one.
         on_authenticated: listener::mark_authenticated,
         peer_secret: config.peer_secret.as_ref().map(|secret| secret.expose().to_owned()),
         tuning: Tuning::default(),
@@ -397,11 +405,13 @@ async fn bootstrap(controller: &Controller, config: &Config, address: SocketAddr
     // Default to the `redis` driver. It checks the servers, so it fails visibly if they are a cache fleet. The `cache`
     // driver would report success on a Redis cluster without moving a key.
     let driver = config.driver.unwrap_or(DriverKind::Redis);
+    // Without authentication, all callers are the same user, who must be able to approve their own plans.
     let policy = Policy { author_may_approve: config.insecure_dev, ..Policy::default_for(driver) };
     let first = BootstrapConfig { cluster: config.has_default_cluster.then_some((driver, policy)), admin_token };
     if let Err(error) = controller.member_admin().bootstrap(&first, |token| publish_admin_token(config, token)).await {
         error!(%error, "bootstrap failed");
     }
+    // The remaining steps apply only to `dev`.
     if let Some(driver) = config.driver
         && let Err(error) = select_driver(address, driver).await
     {
@@ -449,6 +459,7 @@ async fn import_dev_cluster(controller: &Controller, seed: &Address) {
 
 /// Writes the first admin token to the configured file or stderr. It cannot be retrieved later.
 fn publish_admin_token(config: &Config, token: &str) {
+    // A development controller needs no token.
     if config.insecure_dev {
         return;
     }
@@ -476,6 +487,7 @@ fn publish_admin_token(config: &Config, token: &str) {
 /// path is returned.
 fn write_secret(path: &Path, secret: &str) -> std::io::Result<Option<PathBuf>> {
     use std::os::unix::fs::OpenOptionsExt;
+    // A pipe or a device must not be replaced by a rename.
     if is_special(path) {
         return write_to_pipe(path, secret).map(|()| None);
     }
@@ -508,7 +520,8 @@ fn write_to_pipe(path: &Path, secret: &str) -> std::io::Result<()> {
     let mut opened = open();
     for _ in 1..TRIES {
         let no_reader = rustix::io::Errno::NXIO.raw_os_error();
-        if !opened.as_ref().is_err_and(|error| error.raw_os_error() == Some(no_reader)) {
+        let lacks_reader = opened.as_ref().is_err_and(|error| error.raw_os_error() == Some(no_reader));
+        if !lacks_reader {
             break;
         }
         std::thread::sleep(PAUSE);

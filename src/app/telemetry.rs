@@ -81,7 +81,9 @@ pub fn report(format: LogFormat, level: Level, message: &str) {
 /// Rate-limits two kinds of warnings: authentication failures, which any client can cause, and openraft warnings, which
 /// repeat, for example at every election while there is no quorum.
 struct RepeatFilter {
+    /// Whether the user has set a filter, and therefore gets every openraft warning.
     verbose_raft: bool,
+    /// When each call site last logged a warning.
     last_logged: Mutex<HashMap<Identifier, Instant>>,
 }
 

@@ -27,10 +27,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Reports transitions until `stop` becomes true or its sender is dropped.
 #[must_use = "the handle is awaited at shutdown"]
 pub fn spawn(controller: Controller, webhook: Option<Webhook>, mut stop: watch::Receiver<bool>) -> JoinHandle<()> {
+    // Transitions from before this time are not logged again, and a webhook that is new does not send them.
     let started = controller.now();
     tokio::spawn(async move {
         let notify = async {
             let Some(webhook) = &webhook else { return std::future::pending().await };
+            // This runs the sender in each term in which this member leads, and cancels it when the term ends. The
+            // empty closure is a hook for leadership changes.
             run_while_leader(&controller, |term| webhook.run(&controller, term, started), || {}).await;
         };
         tokio::select! {

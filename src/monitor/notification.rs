@@ -6,6 +6,9 @@
 //! The messages follow a user's *request*, which can take several plans. They say that a plan awaits review, that its
 //! rollout (its execution) is blocked or continues, and how the request has ended. Other messages announce a failover,
 //! or the beginning and the end of a *problem*, which is a fault that has lasted for some time.
+//!
+//! A *risk* is a warning that the approver of a plan must acknowledge. A rollout's *cause* says why it is blocked, and
+//! a *remedy* or *hint* says what to do about a cause or a problem.
 
 use serde_json::{Value, json};
 use slotkeeper_core::domain::{Cause, FindingCode, HealingMode, PlanId, PlanState, RolloutState, plural};
@@ -27,6 +30,7 @@ pub(super) struct Notification {
 
 /// The parts of a payload that depend on its type.
 struct Message {
+    /// The payload's `type`, such as `request.blocked`.
     kind: &'static str,
     /// Lines for a chat.
     lines: Vec<String>,
@@ -81,6 +85,7 @@ impl Notification {
 /// A plan that a message is about.
 struct PlanFacts<'a> {
     id: &'a PlanId,
+    /// `None` if the plan or its cluster has been deleted since the transition.
     record: Option<&'a PlanRecord>,
     /// Replaces the node IDs in a rollout's error with addresses, which readers know better.
     addresses: Addresses,
@@ -198,6 +203,8 @@ impl<'a> PlanFacts<'a> {
 
 fn announce_problem(problem: &LastingProblem, cluster: Option<&Cluster>) -> Message {
     let mut message = describe_problem("problem.began", "Problem", problem);
+    // The healing mode says whether the leader only reports problems or also plans remedies. `Treatment::of` is `Some`
+    // for a problem that it can plan a remedy for.
     let proposes = cluster.is_some_and(|cluster| cluster.policy.healing != HealingMode::Report);
     // If another tool has moved slots, only a person knows whether that was intended, so the leader plans nothing.
     let is_reshard = problem.finding.name == FindingCode::ForeignClaim;
@@ -226,6 +233,8 @@ fn describe_problem(kind: &'static str, label: &str, problem: &LastingProblem) -
     };
     let finding = &problem.finding;
     let hint = finding.remedy.as_ref().map(ToString::to_string).filter(|hint| !hint.is_empty());
+    // The subject and the start time identify a problem, so that a receiver can pair its beginning with its end. Both
+    // messages have the text with which the problem began.
     let data = json!({
         "problem": format!("{subject}/{}", problem.since.0),
         "code": finding.name,

@@ -98,6 +98,7 @@ impl Webhook {
         }
         let stored = controller.rollouts().transitions().webhook_cursor;
         let mut cursor = stored.unwrap_or_else(|| controller.rollouts().transitions().seq_before(started));
+        // Commit the starting point at once. A later leader would otherwise choose its own, and could skip transitions.
         if stored.is_none() {
             commit_cursor(controller, term, cursor).await;
         }
@@ -111,6 +112,7 @@ impl Webhook {
             }
             cursor = transition.seq;
             let cluster = controller.cluster(&transition.cluster).ok();
+            // A transition without a message needs no commit. A later leader simply skips it again.
             if let Some(notification) = Notification::new(&transition, cluster.as_deref(), &self.public_url) {
                 self.deliver(controller, &notification, transition.at).await;
                 commit_cursor(controller, term, cursor).await;
@@ -145,6 +147,7 @@ impl Webhook {
                 return error!(id, error, "webhook notification dropped");
             }
             warn!(id, error, "webhook delivery failed; retrying");
+            // The last attempt is made when the period ends, but never sooner than the minimum delay.
             sleep(delay.min(remaining.max(RETRY_DELAY_MIN))).await;
             delay = (2 * delay).min(RETRY_DELAY_MAX);
         }
@@ -165,6 +168,8 @@ impl Webhook {
     }
 }
 
+/// Records that the transitions up to `seq` are handled. Retries until that is committed, or the caller's task is
+/// cancelled at the end of `term`.
 async fn commit_cursor(controller: &Controller, term: u64, seq: u64) {
     while let Err(error) = controller.submit_in(term, &Caller::system("webhook"), Op::AdvanceWebhook { seq }).await {
         debug!(%error, "could not record webhook delivery progress in the Raft log; retrying");

@@ -36,6 +36,7 @@ pub(super) struct Changes {
 
 impl Change {
     fn between(previous: &Topology, current: &Topology) -> Self {
+        // A changed shard appears in both lists, and the set keeps it once.
         let removed = previous.shards.iter().filter(|shard| !is_unchanged(shard, previous, current));
         let added = current.shards.iter().filter(|shard| !is_unchanged(shard, current, previous));
         let shards: BTreeSet<&ShardId> = removed.chain(added).map(|shard| &shard.id).collect();
@@ -46,6 +47,7 @@ impl Change {
         }
     }
 
+    /// Returns the size of this change. An empty one counts as 1.
     fn entries(&self) -> usize {
         1 + self.slots.len() + self.shards.len()
     }
@@ -61,6 +63,7 @@ fn is_unchanged(shard: &TopologyShard, topology: &Topology, other: &Topology) ->
 /// Returns the slots whose owner or ownership number changed.
 fn changed_slots(previous: &Topology, current: &Topology) -> Vec<SlotRange> {
     let mut slots = current.table.changed_since(&previous.table);
+    // A run is a range of slots with the same number.
     for (range, number) in current.keys.numbers.runs() {
         let differing = previous.keys.numbers.runs_in(range).filter(|(_, old)| *old != number);
         differing.for_each(|(range, _)| slots.insert_range(range));
@@ -72,6 +75,8 @@ impl Changes {
     /// Returns a copy of the history with the changes from `previous` to `current` appended. Returns an empty history
     /// if they differ in something that a delta cannot express.
     pub fn with_publication(&self, previous: &Topology, current: &Topology) -> Self {
+        // The cluster was created anew or restored from a backup, or its clients now place or name their keys
+        // differently.
         if previous.cluster_id != current.cluster_id
             || previous.version.generation != current.version.generation
             || previous.keys.hash_tags != current.keys.hash_tags
@@ -92,9 +97,10 @@ impl Changes {
 
     /// Returns the slots and shards that may have changed since `version`, or `None` if it is not in the history.
     ///
-    /// The version must match exactly. A client may have a version that another member published and this member
-    /// skipped. A delta from an earlier version would be wrong for that client: it would not undo a change that the
-    /// skipped version made and a later version reverted.
+    /// The version must match exactly, because a member can skip versions. Suppose that version 11 moves a slot,
+    /// version 12 moves it back, and this member has published only 10 and 12. A client has 11 from another member. The
+    /// change from 10 to 12 does not mention the slot, so a delta built from it would leave that client with the wrong
+    /// owner.
     pub fn since(&self, version: Version) -> Option<(SlotSet, BTreeSet<ShardId>)> {
         let first = self.history.binary_search_by_key(&version, |change| change.base).ok()?;
         let mut slots = SlotSet::new();

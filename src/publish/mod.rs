@@ -38,6 +38,7 @@ pub struct Snapshot {
     pub topology: Topology,
     /// The rendered [`wire::TopologyBody`].
     pub full: Rendered,
+    /// Which slots and shards have changed in the recent versions. Deltas are built from this.
     changes: Changes,
     /// Cached deltas to this version, keyed by the epoch that the client has. `None` means that the client needs the
     /// full topology.
@@ -60,6 +61,7 @@ pub struct Rendered {
     /// Response headers for `json_gzip`.
     pub headers_gzip: HeaderMap,
     version: Version,
+    /// The result of [`Self::event`], built on first use.
     event: OnceLock<Bytes>,
 }
 
@@ -201,6 +203,7 @@ struct Inner {
     channels: RwLock<Channels>,
     /// Notified when a cluster gets its channel. Wakes the requests that wait for a cluster's first publication.
     created: watch::Sender<u64>,
+    /// The number of pending `wait_newer` calls.
     waiting: AtomicUsize,
 }
 
@@ -279,6 +282,7 @@ impl Publisher {
     async fn subscribe(&self, cluster: &ClusterName) -> watch::Receiver<Arc<Snapshot>> {
         let mut created = self.inner.created.subscribe();
         loop {
+            // Mark the notifications as seen before the lookup, so that a channel created after it ends the wait.
             created.borrow_and_update();
             if let Some(channel) = self.with_channels(|channels| channels.get(cluster).map(watch::Sender::subscribe)) {
                 return channel;
@@ -292,6 +296,7 @@ impl Publisher {
     }
 }
 
+/// Publishes `snapshot` and wakes the waiting clients, unless a concurrent call has published a later version.
 fn swap_if_newer(channel: &watch::Sender<Arc<Snapshot>>, snapshot: &Arc<Snapshot>) {
     channel.send_if_modified(|published| {
         let newer = snapshot.topology.version > published.topology.version;

@@ -55,14 +55,17 @@ impl<'a> Findings<'a> {
     /// Returns `None` if the cause is unknown, so that the remedy has nothing to say.
     fn view_remedy(&self, remedy: &Remedy) -> Option<RemedyView> {
         let rollout = self.cluster.first_rollout().and_then(|record| record.rollout.as_ref());
+        // The hint then tells the operator to end that rollout first.
         let obstacle = rollout.filter(|rollout| must_end_first(rollout.state, remedy));
         let view = RemedyView::new(remedy, &self.cluster.name, obstacle.map(|rollout| (&rollout.plan, rollout.state)));
         if view.hint.is_empty() { None } else { Some(view) }
     }
 }
 
-/// Returns whether a rollout in `state` stands in the way of `remedy`. A rollout that is not stuck is no obstacle: it
-/// is interrupted for a repair, and other plans wait behind it. Nobody should be told to abort it for them.
+/// Returns whether a rollout in `state` must end before `remedy` can be used.
+///
+/// That holds for an import of the topology during any rollout, and for every remedy if the rollout is blocked or
+/// aborting. Any other rollout is no obstacle: a repair interrupts it, and other plans wait behind it.
 const fn must_end_first(state: RolloutState, remedy: &Remedy) -> bool {
     matches!(remedy, Remedy::Import(_)) || matches!(state, RolloutState::Blocked | RolloutState::Aborting)
 }

@@ -35,6 +35,7 @@ pub fn read(body: &PlanRequest, policy_limits: &Limits) -> Result<Submission<Unr
         request: Request { kind, limits },
         reason: body.reason.as_ref().map_or_else(String::new, |text| text.as_str().to_owned()),
         start: if body.start { StartMode::OnApproval } else { StartMode::Manual },
+        // The author can replace a waiting plan of their own with this request.
         previous: body.replaces.clone().map(Previous::Amended),
         statistics: statistics.map(Arc::new),
     })
@@ -51,6 +52,7 @@ fn read_kind(body: &PlanRequest) -> Result<RequestKind<NodeRef, ShardRef>, Field
     if body.balance_primaries {
         return Ok(RequestKind::Switchover(Switchover::Balance));
     }
+    // The remaining kinds can change the servers. A repair takes back the added ones, and gives up the drained ones.
     let patch = read_patch(body)?;
     if body.repair {
         return Ok(RequestKind::Repair(Repair {
@@ -134,7 +136,7 @@ fn read_patch(body: &PlanRequest) -> Result<Patch<NodeRef, ShardRef>, FieldError
     })
 }
 
-/// Returns `None` if `desired` lists no server.
+/// Returns `None` if `desired` lists no server. A `Pool` is a flat list, from which the controller forms the shards.
 fn read_layout(desired: &DesiredState) -> Option<Layout> {
     let members = if !desired.nodes.is_empty() {
         DesiredNodes::Pool { nodes: desired.nodes.clone(), replicas: desired.replicas.unwrap_or(0) }
@@ -163,6 +165,7 @@ pub fn show(request: &Request) -> Option<PlanRequest> {
         RequestKind::Change(patch) => show_patch(patch, &mut body),
         RequestKind::Rebalance { patch, goal, .. } => {
             show_patch(patch, &mut body);
+            // Only the controller's own failover of a cache has the goal `DrainOnly`, which no body can express.
             if goal != Goal::DrainOnly {
                 body.rebalance = Some(goal.into());
             }

@@ -9,6 +9,11 @@
 //! - The *health* of the nodes of a cache or a similar cluster comes from probes, and is part of the replicated state.
 //! - The *status* of Redis nodes comes from the leader's polls and is not replicated, so the caller passes it in as a
 //!   `ClusterStatus`. It includes *drift*, which is a difference between the servers and the recorded topology.
+//!
+//! Several branches depend on the cluster's *driver*, which says who moves its data. With `moves_data`, a move takes
+//! the keys along, unlike in a cache. With `external_movers`, the user's own programs perform the moves. A node is
+//! *lost* if it has been declared dead, and has not *joined* while it waits for a plan to add it to the servers'
+//! cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,6 +44,7 @@ use crate::server::{ServerConfig, requests};
 const NODES_SHOWN: usize = 10;
 
 pub fn cluster(cluster: &Cluster) -> ClusterView {
+    // An urgent plan can interrupt a rollout, so there can be several. The first is the one that acts now or next.
     let rollout = cluster.first_rollout().and_then(|record| record.rollout.as_ref());
     let unfinished = cluster.list_rollouts().chain(cluster.list_waiting_plans());
     ClusterView {
@@ -66,6 +72,7 @@ pub fn cluster(cluster: &Cluster) -> ClusterView {
     }
 }
 
+/// Returns the faults that have lasted long enough for the leader to announce them.
 fn list_problems(cluster: &Cluster) -> Vec<slotkeeper_core::wire::FindingView> {
     if cluster.problems.is_empty() {
         return Vec::new();
@@ -89,7 +96,7 @@ pub fn maintenance(cluster: &Cluster, maintenance: &Maintenance) -> MaintenanceV
 
 /// Summarizes the results of the health probes, with one sentence for each problem.
 fn cluster_health(cluster: &Cluster) -> ClusterHealthView {
-    // The nodes that are expected to be down do not count. Unhealthy nodes come before those of unknown health.
+    // A node in maintenance may be down, and does not count. Unhealthy nodes come before those of unknown health.
     let mut failing: Vec<_> = cluster.nodes.keys().map(|id| (id, cluster.health_status(id))).collect();
     failing.retain(|(id, status)| *status != HealthStatus::Healthy && !cluster.may_be_down(id));
     failing.sort_by_key(|(_, status)| *status != HealthStatus::Unhealthy);
@@ -122,6 +129,7 @@ fn describe_recovered_nodes(cluster: &Cluster) -> impl Iterator<Item = String> {
         if cluster.driver.capabilities().external_movers {
             return format!("node {node} is healthy but still lost; it has its data from before the outage");
         }
+        // If keys are stored without ownership numbers, clients would read the values from before the outage again.
         let flush = if cluster.can_revive_values() { "flush it and " } else { "" };
         format!("node {node} is healthy but still lost; remove it, or {flush}return it to service")
     })
@@ -130,6 +138,7 @@ fn describe_recovered_nodes(cluster: &Cluster) -> impl Iterator<Item = String> {
 /// Describes the replicas that lack some or all of their primary's data.
 fn describe_incomplete_replicas(cluster: &Cluster) -> Vec<String> {
     let mut problems = Vec::new();
+    // The leader fills a cache replica by copying its primary's values. A partial fill has not copied all of them.
     let partial = cluster.nodes.values().filter(|node| cluster.fill_state(&node.value.id) == Some(FillState::Partial));
     for node in partial.take(NODES_SHOWN) {
         problems.push(format!(
@@ -215,6 +224,7 @@ pub fn shard_with_status(cluster: &Cluster, id: &ShardId, status: Option<&Cluste
 pub fn unhealthy_nodes(cluster: &Cluster, status: &ClusterStatus) -> Vec<UnhealthyNode> {
     let mut nodes = Vec::new();
     for (id, status) in &status.nodes {
+        // A node without a diagnosis is healthy.
         if status.diagnosis.is_none() || cluster.may_be_down(id) {
             continue;
         }
@@ -254,7 +264,8 @@ fn shortfalls(record: &PlanRecord) -> Vec<ShortfallView> {
 
 /// Builds the plan document with its current review status.
 pub fn plan(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, now: Instant) -> PlanView {
-    // A plan is stale if the cluster has changed since planning. That matters only before the plan starts.
+    // A plan is stale if the cluster has changed since planning. That matters only while the plan is open, which means
+    // that it has neither started nor been closed.
     let changes = if record.is_open() { cluster.stale_reasons(record) } else { Vec::new() };
     let status = PlanStatus {
         state: record.state,
@@ -269,6 +280,7 @@ pub fn plan(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, now: 
         rollout_state: record.rollout.as_ref().map(|rollout| rollout.state),
         revision: Some(record.revision),
     };
+    // After the rollout, the leader gives its verdict on the request. If work remains, that names a follow-up plan.
     let continued_by = if let Some(Verdict::Continued(next)) = &record.verdict { Some(next.clone()) } else { None };
     let PlanItem { href, review_url, title, urgent, waiting_for, .. } = plan_item(config, cluster, record, now);
     PlanView {
@@ -343,6 +355,8 @@ pub fn plan_item(config: &ServerConfig, cluster: &Cluster, record: &PlanRecord, 
 /// Describes what a plan waits for. Names nodes by their addresses.
 fn wait(cluster: &Cluster, record: &PlanRecord, now: Instant) -> Option<WaitView> {
     let mut wait = cluster.find_wait(record, now)?;
+    // Only the reason for a delayed start and the cause of a stalled rollout can mention node IDs. The planned topology
+    // also has the nodes that have not joined yet.
     if record.start_delay.is_some() || record.rollout.as_ref().is_some_and(|rollout| rollout.cause.is_some()) {
         wait.message = Addresses::of_topology(&cluster.planned_topology()).replace_ids(&wait.message);
     }
@@ -360,6 +374,8 @@ pub fn rollout(
 ) -> RolloutView {
     let plan = &record.plan;
     let progress = ProgressBody::new(&plan.body, rollout);
+    // A plan can restrict the start of actions to time windows. The next one matters only while actions remain to
+    // start.
     let begun = progress.actions_done + progress.actions_in_flight + progress.actions_failed;
     let is_pending = rollout.state == RolloutState::Running && progress.actions_total > begun;
     let next_window_at = if is_pending { opens_at(record.windows(), now).map(Into::into) } else { None };
@@ -373,6 +389,7 @@ pub fn rollout(
         waiting_for,
         state: rollout.state,
         cause: CauseView::of_rollout(rollout),
+        // The handler fills this in, because it needs the leader's polls.
         unhealthy_nodes: Vec::new(),
         reason: rollout.reason.clone(),
         data_loss: DataLossView::list(&rollout.data_loss),
@@ -385,6 +402,7 @@ pub fn rollout(
         slots_per_second_max: plan.limits.slots_per_second,
         eta_seconds,
         next_window_at,
+        // The overlap is the time after a cache move in which clients can still read from the previous owner.
         overlap_ends_at: record.find_known_overlap_end().map(Into::into),
         progress,
         actions,

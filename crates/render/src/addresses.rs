@@ -25,6 +25,7 @@ impl Addresses {
         let mut addresses = Self::default();
         for shard in &plan.shards {
             for (rank, (node, address)) in shard.nodes.iter().zip(&shard.addresses).enumerate() {
+                // A plan lists each shard's primary first.
                 addresses.insert(node.as_str(), (rank == 0).then(|| shard.id.as_str()), address.to_string());
             }
         }
@@ -53,6 +54,7 @@ impl Addresses {
         addresses
     }
 
+    /// Records the address of `node`, and also for the shard `primary_of` if the node is its primary.
     fn insert(&mut self, node: &str, primary_of: Option<&str>, address: String) {
         self.primaries.extend(primary_of.map(|shard| (shard.to_owned(), address.clone())));
         self.nodes.insert(node.to_owned(), address);
@@ -99,8 +101,10 @@ impl Addresses {
         text.split_inclusive('\n').map(replace_in_line).collect()
     }
 
+    /// Replaces the IDs in `prose`, which is a part of `line` outside backticks.
     fn replace_in_prose(&self, prose: &str, line: &str) -> String {
         let mut text = String::new();
+        // Each part is a word with the separator that follows it.
         for part in prose.split_inclusive(is_separator) {
             let word = part.trim_end_matches(is_separator);
             let is_whole_id = is_redis_id(word) && !text.ends_with([':', '/', '=']);
@@ -113,8 +117,10 @@ impl Addresses {
         text
     }
 
-    /// Returns the only address that `id` can stand for. A shard's ID is usually the node ID of its first primary, so
-    /// it has two meanings after a failover.
+    /// Returns the only address that `id` can stand for.
+    ///
+    /// A shard's ID is usually the node ID of its first primary. After a failover, the same ID therefore means both the
+    /// former primary and the shard, whose address is that of the new primary. Such an ID is left as it is.
     fn resolve(&self, id: &str) -> Option<&str> {
         match (self.shard(id), self.node(id)) {
             (Some(primary), Some(node)) if primary != node => None,

@@ -36,6 +36,7 @@ pub fn span(low: u64, high: u64) -> String {
 /// Formats a number of slots as a share of all 16,384, rounded to one decimal.
 #[must_use]
 pub fn percent(slots: u32) -> String {
+    // Adding half of the divisor rounds to the nearest tenth.
     let tenths = (u64::from(slots) * 1000 + 8192) / 16384;
     format!("{}.{}%", tenths / 10, tenths % 10)
 }
@@ -116,8 +117,10 @@ pub const fn describe_keys(driver: DriverKind, migrates_keys: bool) -> &'static 
     }
 }
 
-/// Returns the verb, the noun and the nodes of each kind of membership change that a plan's title names. It leaves out
-/// new primaries if the title already names their shards.
+/// Returns the verb, the noun and the nodes of each kind of membership change that a plan's title names.
+///
+/// The plan's `intent` records the shards that the user has asked to add. The title already names those, so their new
+/// primaries are left out here.
 pub(crate) fn membership_changes<'a>(
     intent: &IntentView,
     actions: &'a [ActionView],
@@ -139,6 +142,7 @@ pub(crate) fn membership_changes<'a>(
 pub(crate) fn only_replaces_primaries(plan: &PlanView) -> bool {
     let kinds = plan.actions.iter().map(|action| &action.kind);
     let mut kinds = kinds.filter(|kind| !matches!(kind, ActionKindView::Remove { .. })).peekable();
+    // A planned switchover and the revert of another plan also promote replicas, but on purpose.
     let is_drain = !plan.intent.switchover && plan.reverts.is_none();
     is_drain && kinds.peek().is_some() && kinds.all(|kind| matches!(kind, ActionKindView::Promote { .. }))
 }

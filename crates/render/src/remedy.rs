@@ -27,6 +27,8 @@ impl Shell<'_> {
     /// Renders `remedy` with complete commands in backticks.
     #[must_use]
     pub fn render(self, remedy: &Remedy) -> String {
+        // `GroupText` is about a setting that only a controller group has. `ShellText` is about the running command, so
+        // only the CLI shows it. `step.arguments()` is the subcommand for a group, with its flags.
         let parts = remedy.phrases().into_iter().map(|phrase| match (phrase, self) {
             (Phrase::GroupText(_), Self::Seed(..)) => String::new(),
             (Phrase::Text(text) | Phrase::GroupText(text), _) => text,
@@ -38,6 +40,8 @@ impl Shell<'_> {
     }
 }
 
+/// Words `step` for a user without a controller group, who does nearly everything with `apply`. `flags` selects the
+/// cluster, and `request` repeats the user's request. `step.flags()` has the step's own flags, such as ` --repair`.
 fn render_for_seed(step: &RemedyStep, flags: &str, request: &str) -> String {
     let apply = |options: &str| format!("run `slotkeeper apply{flags}{options}`");
     match step {
@@ -73,6 +77,7 @@ pub(crate) fn hint(remedy: &Remedy) -> Markup {
     Markup(parts.collect())
 }
 
+/// Returns the HTML that names the button or the page for `step`.
 fn render_for_console(step: &RemedyStep) -> String {
     let choose = |label: &str| format!("choose <b>{label}</b>");
     match step {

@@ -37,9 +37,11 @@ impl ShortIds {
         Self { addresses, ..self }
     }
 
-    /// Like [`Self::within`], with the addresses of `self`. Keeps full ids if `self` does.
+    /// Returns an instance whose prefixes are also long enough for the IDs in `texts`. It has the addresses of `self`,
+    /// and shows full IDs if `self` does.
     #[must_use]
     pub fn for_texts<'a>(&self, texts: impl IntoIterator<Item = &'a str>) -> Self {
+        // `None` stands for full IDs, and stays `None`. Otherwise, the longer of the two prefixes is used.
         let prefix_len = self.prefix_len.and(Self::within(texts).prefix_len);
         Self { prefix_len: prefix_len.max(self.prefix_len), addresses: Arc::clone(&self.addresses) }
     }
@@ -84,6 +86,7 @@ impl ShortIds {
         text.split_inclusive('\n').map(|line| outside_code_spans(line, |prose| self.abbreviate(prose))).collect()
     }
 
+    /// Abbreviates each word of `text` that is a Redis ID or a SHA-256 digest, which has 64 hex digits.
     fn abbreviate(&self, text: &str) -> String {
         let parts = text.split_inclusive(is_separator).map(|part| {
             let word = part.trim_end_matches(is_separator);

@@ -11,6 +11,9 @@
 //!
 //! The CLI starts the *monitor*, which polls the nodes, and the *executor*, which runs approved plans, only when it
 //! needs them. A dry run thus cannot continue a rollout that the store still holds.
+//!
+//! A *rollout* is the execution of a plan, and a *driver* performs its actions on one kind of server. The trait
+//! `LocalController` in the CLI crate documents the methods that commands call.
 
 mod log;
 mod record;
@@ -62,7 +65,9 @@ pub const HOOKS: LocalHooks = LocalHooks { start, read: record::read };
 
 /// Raft needs an address for each member, but a single member never connects to one.
 const UNUSED_PEER_ADDRESS: &str = "127.0.0.1:0";
+/// How many seeds are queried at a time. A cluster file can list many, and the first few usually suffice.
 const CONCURRENT_SEEDS: usize = 8;
+/// The time between two polls of a cluster with up to `NODES_PER_POLL_INTERVAL` nodes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// No client follows the topology of a local controller, so it polls a large cluster less often than a group does.
 const NODES_PER_POLL_INTERVAL: usize = 32;
@@ -73,14 +78,19 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// A running local controller. Dropping it shuts the controller down.
 struct Local {
     controller: Controller,
+    /// The drivers as the executor takes them. The only one is `redis`.
     drivers: Drivers,
     redis: Arc<Redis>,
+    /// Read-only queries of the Redis servers, for the questions that the CLI asks directly.
     servers: Servers,
+    /// The HTTP API and the web console. `client` calls it in memory with `token`.
     router: Router,
     client: Client,
     token: SecretString,
     seed: Seed,
+    /// The user's `--pace`, which sets how much load the executor may cause.
     pace: Pace,
+    /// Set to true to end the background tasks.
     stop: watch::Sender<bool>,
     is_monitoring: Cell<bool>,
     is_executing: Cell<bool>,
@@ -98,6 +108,7 @@ fn start(options: &LocalOptions) -> Result<Box<dyn LocalController>, LocalError>
     let pool = Arc::new(ConnectionPool::for_command(driver_settings(options)?, &describe_process()));
     let (seed, nodes) = runtimes.serving.block_on(find_cluster(&Servers::new(Arc::clone(&pool)), &options.seeds))?;
     let state_dir = StateDir::select(&options.state, &nodes)?;
+    // Only a command that changes the cluster writes log files. A preview must leave no trace.
     let log_dir = if matches!(options.state, LocalState::Kept(_)) { Some(state_dir.path()) } else { None };
     log::start(options.verbose, log_dir);
     let config = raft::MemberConfig::new(&state_dir.store_path(), UNUSED_PEER_ADDRESS);
@@ -111,6 +122,7 @@ fn start(options: &LocalOptions) -> Result<Box<dyn LocalController>, LocalError>
     let (controller, token) = runtimes.serving.block_on(async {
         let controller = Controller::new(raft);
         controller.nodes().set_drivers(drivers.clone());
+        // The controller must know that its topology is only what it has just read from the servers.
         controller.nodes().set_local();
         supervise(&Handle::current(), controller.spawn_background(stopping.clone()), stopping);
         tokio::spawn(state_dir::record_nodes(controller.clone(), state_dir.path().to_owned()));
@@ -159,6 +171,7 @@ impl LocalController for Local {
     }
 
     fn log_path(&self) -> Option<PathBuf> {
+        // The log is worth mentioning only if this run can have changed a server.
         self.is_executing.get().then(|| self.state_dir.path().join(log::MAIN_FILE))
     }
 
@@ -183,7 +196,9 @@ impl LocalController for Local {
     }
 
     fn start_monitor(&self) {
-        if !self.is_monitoring.replace(true) {
+        let was_monitoring = self.is_monitoring.replace(true);
+        if !was_monitoring {
+            // `observe` spawns its task on the runtime that is entered.
             let _guard = self.runtimes.executor.enter();
             let nodes: usize = self.controller.clusters().iter().map(|cluster| cluster.nodes.len()).sum();
             let factor = u32::try_from(nodes.div_ceil(NODES_PER_POLL_INTERVAL)).unwrap_or(u32::MAX);
@@ -195,7 +210,8 @@ impl LocalController for Local {
 
     fn start_executor(&self) {
         self.start_monitor();
-        if !self.is_executing.replace(true) {
+        let was_executing = self.is_executing.replace(true);
+        if !was_executing {
             let _guard = self.runtimes.executor.enter();
             let task = executor::spawn_with_limits(
                 self.controller.clone(),
@@ -316,6 +332,7 @@ fn convert_tls(tls: &LocalTls) -> RedisTls {
         (Some(pem), None) => Trust::CaForAnyName(pem.into_bytes()),
         (None, _) => Trust::SystemRoots,
     };
+    // One PEM text has both the client's certificate and its key.
     let pem = tls.identity.as_ref().map(SecretString::expose_secret);
     let identity = pem.map(|pem| (pem.as_bytes().to_vec(), Secret::new(pem)));
     RedisTls { trust, identity, server_name: tls.server_name.clone() }

@@ -36,6 +36,7 @@ pub fn read(root: &Path, nodes: &[NodeId]) -> Result<Option<LocalRecord>, LocalE
             }
         })
         .await;
+        // The store of `apply` has only one cluster.
         let cluster = raft.read(|state| state.clusters.values().next().cloned());
         // Shut down before reporting a timeout, so that the store is closed in either case.
         raft.shutdown().await;
@@ -44,11 +45,14 @@ pub fn read(root: &Path, nodes: &[NodeId]) -> Result<Option<LocalRecord>, LocalE
     })
 }
 
+/// Extracts the zones and the weights. A weight is a shard's share of the slots. It is recorded for each node of the
+/// shard, so that it is still found after a failover.
 fn summarize(cluster: &Cluster, dir: &Path) -> LocalRecord {
     let topology = cluster.topology();
     let mut weights = Vec::new();
     for shard in &topology.shards {
-        // The servers do not show that a shard was drained and kept. Only weight 0 keeps the group from filling it.
+        // The user can empty a shard and keep it in the cluster. The servers do not show that, so the group would give
+        // it slots again. The weight 0 prevents this.
         let is_drained = shard.state == ShardState::Draining && topology.table.count_of(&shard.id) == 0;
         let weight = if is_drained { Weight::ZERO } else { shard.weight };
         for node in std::iter::once(&shard.primary).chain(&shard.replicas) {

@@ -27,7 +27,9 @@ const NAME_DIGITS: usize = 12;
 
 /// The directory of one cluster's state.
 pub(super) enum StateDir {
+    /// A directory under the root, which later runs find again.
     Kept(PathBuf),
+    /// A directory that is deleted when this value is dropped.
     Temporary(TempDir),
 }
 
@@ -86,6 +88,7 @@ fn find_best_match(root: &Path, nodes: &[NodeId]) -> io::Result<Option<PathBuf>>
         let recorded: BTreeSet<&str> = text.lines().collect();
         let shared = nodes.iter().filter(|node| recorded.contains(node.as_str())).count();
         if shared > 0 && 2 * shared >= recorded.len().min(nodes.len()) {
+            // A tie is decided by the path, so that the result does not depend on the order of the entries.
             best = best.max(Some((shared, dir)));
         }
     }
@@ -115,11 +118,13 @@ fn write_nodes(dir: &Path, nodes: &[NodeId]) -> io::Result<()> {
 
 /// Keeps the list of nodes in `dir` equal to the controller's, including the nodes that have not joined yet.
 pub(super) async fn record_nodes(controller: Controller, dir: PathBuf) {
+    // `applied` changes with each Raft entry that the controller applies.
     let mut applied = controller.applied();
     let mut recorded = Vec::new();
     while applied.changed().await.is_ok() {
         let clusters = controller.clusters();
         let nodes: Vec<NodeId> = clusters.iter().flat_map(|cluster| cluster.nodes.keys()).cloned().collect();
+        // A new state has no nodes until the first import. An empty list would make the directory impossible to find.
         if nodes.is_empty() || nodes == recorded {
             continue;
         }

@@ -43,6 +43,8 @@ pub struct ActionPath {
 }
 
 impl ActionPath {
+    /// Builds the Raft command for a mover's `report` on this action. `fence` identifies the mover's claim, and
+    /// `copied` has the keys and bytes to add to the rollout's progress.
     fn report(&self, fence: Option<Fence>, copied: Migrated, report: ClaimReport) -> Op {
         let (cluster, plan) = (self.cluster.clone(), self.plan.clone());
         Op::ReportClaim { cluster, plan, action: self.action, fence: fence.map(|fence| fence.0), copied, report }
@@ -144,8 +146,9 @@ pub async fn begin_action(
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), input.body.0.reason.as_ref());
     let op = Op::Begin { cluster: path.cluster.clone(), plan: path.plan.clone(), actions: vec![path.action] };
     let response = app.commit_for_mover(&caller, path, op).await?;
-    // The fencing number of a claim is the topology version of its commit. The response shows the present state, in
-    // which another mover may already have the action. This caller must not receive that mover's number.
+    // The fencing number of a claim is the topology version of its commit, which the response has. But the response
+    // shows the action as it is now. Suppose that this claim has expired meanwhile, and another mover has claimed the
+    // action. The action then has that mover's number, which this caller must not receive.
     let own = Fence(Version { generation: Generation(response.generation), epoch: Epoch(response.epoch) });
     if let Some(other) = response.rollout.actions.iter().find(|action| action.fence.is_some_and(|fence| fence != own)) {
         let reason = format!("the claim {} has ended", own.0);
@@ -203,6 +206,7 @@ pub async fn fail_action(
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), None);
     let Body(failure) = &input.body;
     let error = failure.error.as_str().to_owned();
+    // After an interruption, any mover may claim the action again.
     let report = if failure.retry { ClaimReport::Interrupted(error) } else { ClaimReport::Failed(error) };
     let op = path.report(failure.fence, Migrated::default(), report);
     app.commit_for_mover(&caller, path, op).await

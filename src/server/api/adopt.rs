@@ -103,6 +103,7 @@ impl WriteBody for ImportPayload {
                         other_seeds,
                         keep_failed,
                         infer_replicas,
+                        // The handler sets this.
                         has_history: false,
                     },
                     reason,
@@ -135,6 +136,8 @@ pub async fn adopt_cluster(
     let caller = input.caller_for(Resource::Cluster, body.reason.as_ref().or(query.reason.as_ref()));
     let options = ImportOptions {
         replace: body.options.replace || query.replace,
+        // A group's present topology tells which nodes should be replicas. That of a controller inside a command such
+        // as `apply --seed` can be outdated.
         has_history: !app.config.is_local,
         ..body.options.clone()
     };
@@ -147,6 +150,7 @@ pub async fn adopt_cluster(
         }
     };
     let ImportResult { receipt, cluster, notes } = imported.map_err(|error| app.cluster_error(&name, error))?;
+    // The receipt is `None` if nothing was committed, as in a dry run.
     let version = views::version_after(receipt.as_ref(), &cluster);
     let generation = version.generation.0;
     let epoch = version.epoch.0;

@@ -57,6 +57,7 @@ pub async fn list_audit(
     Read(query): Read<AuditQuery>,
 ) -> Result<Json<Page<AuditView>>, ApiError> {
     let AuditQuery { cluster, after, limit, cursor, consistency } = query;
+    // Asking for a cluster outside the scope gives an empty list, which does not reveal whether that cluster exists.
     let scope = match cluster {
         Some(cluster) if scope.allows(&cluster) => ClusterScope::only([cluster]),
         Some(_) => ClusterScope::only([]),

@@ -64,6 +64,7 @@ pub async fn create_cluster(
     let caller = input.caller(create.reason.as_ref());
     let receipt = app.controller.submit(&caller, op).await.map_err(|error| app.cluster_error(&name, error))?;
     let cluster = app.controller.cluster(&name).map_err(|_| missing_resource(Some(&receipt), "cluster", &name))?;
+    // Report the version that this write has produced, even if the cluster has changed again since.
     let version = views::version_after(Some(&receipt), &cluster);
     let view = views::cluster(&cluster);
     let body = ClusterView { generation: version.generation.0, epoch: version.epoch.0, ..view };
@@ -103,6 +104,7 @@ pub async fn configure_cluster(
         app.controller.linearize().await?;
         let current = app.controller.cluster(&name)?;
         let driver = patch.driver.unwrap_or(current.driver);
+        // A change of the driver can change the policy too, so the patch applies to the adapted one.
         let base = current.policy.clone().with_driver(current.driver, driver);
         let policy = match &patch.policy {
             Some(policy) => Some(policy.apply("policy", driver, &base)?),

@@ -33,8 +33,10 @@ pub async fn show_drift(
 ) -> Result<Json<DriftView>, ApiError> {
     let controller = app.controller.clone();
     let name = cluster.clone();
+    // `query_nodes` limits the number of concurrent queries. It runs each in a task, which must own its arguments.
     let report = app.query_nodes(&cluster, async move { controller.observer().view_drift(&name).await }).await?;
     let current = app.controller.cluster(&cluster)?;
+    // This adds the addresses of the nodes, and words the advice for each finding.
     let findings = Findings::new(&current);
     let mut drift = Vec::new();
     for found in &report.drift {
@@ -49,6 +51,7 @@ pub async fn show_drift(
     Ok(Json(DriftView {
         generation: report.version.generation.0,
         epoch: report.version.epoch.0,
+        // The report has both counts as one pair.
         nodes_queried: report.nodes.0 as u64,
         nodes_reachable: report.nodes.1 as u64,
         drift,

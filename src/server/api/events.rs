@@ -155,6 +155,7 @@ async fn next_topology(
             let delta = if delta { snapshot.since(after) } else { None };
             return Ok((delta.as_deref().unwrap_or(&snapshot.full).event(), version));
         }
+        // Do not keep an old snapshot alive during the wait. The loop reads the newest one again after it.
         drop(snapshot);
         app.controller.publisher().wait_newer(cluster, after, WAIT_MAX).await;
     }
@@ -274,6 +275,7 @@ fn respond(
 
 /// The state of a stream while its response is being sent.
 struct OpenStream {
+    /// Counts this stream toward the limit until it is dropped.
     _permit: OwnedSemaphorePermit,
     app: Shared,
     context: Context,
@@ -281,6 +283,7 @@ struct OpenStream {
     max_stale: Option<Duration>,
     deadline: Option<Instant>,
     heartbeat: Duration,
+    /// When the next heartbeat is due.
     heartbeat_at: Instant,
 }
 
@@ -290,12 +293,14 @@ impl OpenStream {
         let (app, context) = (&self.app, &self.context);
         tokio::select! {
             biased;
+            // A shutdown ends the stream silently. An invalid token or a stale member ends it with an error.
             interrupt = app.wait_for_interrupt(context, self.max_stale) => interrupt.err().map(Err),
             // Check the token before sending each event. Otherwise, an event that follows the token's revocation could
             // be sent before this task is notified of the revocation.
             frame = self.frames.next() => {
-                // The event stands in for a heartbeat. Without the random part, all streams would send the next at
-                // once.
+                // An event shows the client that the stream is alive, so it postpones the next heartbeat. All streams
+                // send an event at the same moment. Without the random part, they would also send the next heartbeat
+                // together.
                 let delay = self.heartbeat.mul_f64(1.0 - app.controller.random().fraction() / 2.0);
                 self.heartbeat_at = self.heartbeat_at.max(round_down_to_tick(app, Instant::now() + delay));
                 Some(auth::recheck_token(app, Some(context)).and(frame?))

@@ -19,6 +19,8 @@ use crate::server::extract::write::{ConditionalWrite, Json as Body};
 use crate::server::{App, Shared, views};
 
 impl App {
+    /// Converts the request's node, host or zone to the target under which its maintenance is stored. If a server has
+    /// rejoined with a new node ID during its maintenance, that is still the old ID.
     async fn resolve_target(
         &self,
         cluster: &ClusterName,
@@ -51,6 +53,7 @@ pub async fn begin_maintenance(
     let roll = request.roll.as_ref().map(Text::as_str);
     let result =
         controller::begin_maintenance(&app.controller, &caller, &name, &target, request.duration_ms, roll).await;
+    // The run IDs change when the servers restart. A client can pass them to `end`, which then verifies the restart.
     let StopPermit { cluster, maintenance, run_ids } = result.map_err(|error| app.cluster_error(&name, error))?;
     Ok(Json(MaintenanceGrant { maintenance: views::maintenance(&cluster, &maintenance), run_ids }))
 }

@@ -21,7 +21,8 @@ use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson};
 use crate::server::{App, Shared, views};
 
 impl App {
-    /// Like [`node_id`], but an address may be any that leads to the server.
+    /// Like [`node_id`], but also accepts an address that differs from the recorded one and leads to the same server,
+    /// such as a host name.
     async fn find_node(&self, caller: &Caller, name: &ClusterName, node: &NodeRef) -> Result<NodeId, ApiError> {
         self.controller.linearize().await?;
         let cluster = self.controller.cluster(name)?;
@@ -80,6 +81,7 @@ pub async fn add_node(
 ) -> Result<Response, ApiError> {
     let Body(add) = &input.body;
     let spec = NodeSpec::from(add.clone());
+    // Check the fields here, so that errors name them without the prefix `add[0].`.
     spec.validate("")?;
     spec.address("")?;
     let body = PlanRequest { add: vec![spec], start: add.start, reason: add.reason.clone(), ..PlanRequest::default() };
@@ -130,6 +132,7 @@ pub async fn change_node(
         host,
         port,
         zone: patch.zone.clone(),
+        // The controller sets this if it finds the same server at the new address.
         verified: false,
     };
     let caller = input.caller(patch.reason.as_ref());
@@ -161,6 +164,7 @@ pub async fn drain_node(
     let MaybeJson(drain) = &input.body;
     let DrainRequest { lost, keep, shutdown, start, reason } = drain.clone();
     let mut caller = input.caller(reason.as_ref());
+    // `If-Match` refers to the node's revision, so the node's ID is needed. Otherwise the controller resolves it later.
     if input.if_match.is_some() {
         let id = app.find_node(&caller, &cluster, &node).await?;
         caller = input.caller_for(Resource::Node(id), reason.as_ref());

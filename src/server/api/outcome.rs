@@ -56,14 +56,17 @@ impl App {
         Ok((cluster, record))
     }
 
-    /// Waits until the request has ended, or comes to need a person. A need that exists at the start does not end the
-    /// wait, or a caller who repeats the call would never wait.
+    /// Waits until the request has ended, or comes to need a person, for example for an approval.
+    ///
+    /// A need that exists at the start does not end the wait. A script repeats this call until the request has ended,
+    /// and would otherwise spin for as long as the plan awaits its approval.
     async fn wait_for_outcome(&self, path: &PlanPath) -> Result<(), ApiError> {
         let mut applied = self.controller.applied();
         let mut previous = None;
         loop {
             let (cluster, record) = self.find_latest(path)?;
             let (status, _) = cluster.find_outcome(&record);
+            // The sequence number identifies the plan, so a new plan that needs an approval also counts as a change.
             let current = (record.sequence, status);
             let has_changed = previous.is_some_and(|previous| previous != current);
             previous = Some(current);

@@ -121,6 +121,7 @@ impl App {
             unlisted: result.unlisted,
             rejoining: result.rejoining,
         };
+        // There is a receipt only if something was committed, unlike in a dry run or for a plan that already exists.
         match result.plan {
             Some(record) if result.receipt.is_some() => {
                 let location = views::plan_path(&result.cluster.name, &record.plan.id);

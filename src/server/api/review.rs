@@ -38,7 +38,9 @@ impl App {
     ) -> Result<Option<CommandReceipt>, ApiError> {
         use Rejection::{ApprovalRefused, ChecksFailed, PlanState};
         match result {
-            // The checks of a start can fail because a concurrent one has begun to move slots.
+            // A repeated decision is refused because of the plan's state, or as a second approval by the same person. A
+            // start can also fail its checks: if two users start the plan at once, the checks of the second see the
+            // slots that the first has begun to move.
             Err(ControlError::Rejected(PlanState { .. } | ApprovalRefused { .. } | ChecksFailed { .. }))
                 if self.plan(path).is_ok_and(|(_, record)| is_in_effect(&record, caller, op)) =>
             {
@@ -90,6 +92,7 @@ fn is_in_effect(record: &PlanRecord, caller: &Caller, op: &Op) -> bool {
         Op::Approve { digest, acks, .. } => {
             let is_open = matches!(record.state, PlanState::Proposed | PlanState::Approved);
             let has_approved = record.approvals.iter().any(|approval| approval.by.is(&caller.actor.principal));
+            // The plan must be the same, and the repetition must not acknowledge any further risk.
             let is_same_approval = record.digest == *digest && acks.is_subset(&record.acks);
             (is_open || has_started) && has_approved && is_same_approval
         }

@@ -82,7 +82,8 @@ impl ActionFilter {
     }
 }
 
-/// Builds the rollout view with the actions that match `filter`.
+/// Builds the rollout view with the actions that match `filter`. A plan without a rollout gives 409 if it was meant to
+/// start by itself and has not, and 404 otherwise.
 fn view(
     cluster: &Cluster,
     record: &PlanRecord,
@@ -163,6 +164,7 @@ impl App {
         }
     }
 
+    /// Implements the pause, resume, abort and rollback handlers. `acks` has the risks that the operator accepts.
     async fn steer_with_verb(
         &self,
         path: &PlanPath,
@@ -252,6 +254,7 @@ pub async fn start_rollout(
     if let Err(ControlError::Rejected(Rejection::RolloutActive { .. })) = result {
         return Box::pin(app.start_on_approval(&caller, &path)).await;
     }
+    // The receipt is `None` if the plan had already started, which counts as a success.
     let receipt = app.accept_repetition(&caller, &path, &op, result)?;
     let response = app.respond_with_rollout(&path, receipt.as_ref(), |action| ActionFilter::Open.matches(action))?;
     let status = if receipt.is_some() { StatusCode::CREATED } else { StatusCode::OK };

@@ -27,6 +27,7 @@ pub async fn take_snapshot(
     State(app): State<Shared>,
     input: WriteRequest<NoBody>,
 ) -> Result<Json<SnapshotTaken>, ApiError> {
+    // No Raft command follows that would check the token. So catch up with the leader, and check it here.
     app.controller.tokens().linearize_for(&input.caller(None).actor).await?;
     let index = app.controller.storage().take_snapshot().await?;
     Ok(Json(SnapshotTaken { member_id: app.controller.status().id, index }))
@@ -49,6 +50,7 @@ pub async fn download_snapshot(
 ) -> Result<Response, ApiError> {
     let actor = context.actor.ok_or_else(|| ApiError::internal("download request has no principal"))?;
     let caller = Caller { actor, reason: None, idempotency: None, precondition: None };
+    // The second argument makes the backup fail if its audit record cannot be committed.
     let backup = app.controller.storage().backup(&caller, query.consistency != Consistency::Local).await?;
     let headers = [
         (CONTENT_TYPE, "application/x-ndjson".to_owned()),

@@ -101,6 +101,8 @@ pub async fn topology(
     if delta && query.after.is_none() {
         return Err(ApiError::malformed("delta=true requires `after`").field("delta"));
     }
+    // Fail with 503 if this member has not caught up since its start, or has been out of touch with the leader for
+    // longer than the client allows.
     app.controller.ready()?;
     if let Some(max_stale) = query.max_stale {
         app.time_until_stale(max_stale)?;
@@ -138,6 +140,7 @@ impl Conditions {
         Self { gzip: accepts_gzip(headers), cached_tags: values.flat_map(|value| [value, ","]).collect() }
     }
 
+    /// Returns whether `If-None-Match` lists `etag`. That header compares weakly, so a `W/` prefix is ignored.
     fn has_cached(&self, etag: &str) -> bool {
         let mut tags = self.cached_tags.split(',').map(|tag| tag.trim().strip_prefix("W/").unwrap_or(tag.trim()));
         tags.any(|tag| tag == etag || tag == "*")
@@ -160,6 +163,9 @@ impl App {
     }
 
     /// Waits until the published topology satisfies `consistency` and `min_version`.
+    ///
+    /// A topology is published shortly after its change is applied. Catching up with the leader is therefore not
+    /// enough, and this also waits for the publication of the version that the state then has.
     async fn catch_up(&self, cluster: &ClusterName, query: &TopologyQuery, context: &Context) -> Result<(), ApiError> {
         if let Some(consistency @ (Consistency::Linearizable | Consistency::Lease)) = query.consistency {
             consistency.ensure(self, Some(context)).await?;
@@ -172,6 +178,8 @@ impl App {
         Ok(())
     }
 
+    /// Returns the latest published topology. Fails with 503 if the cluster has none yet, and with 404 if it is
+    /// unknown.
     fn newest(&self, cluster: &ClusterName) -> Result<Arc<Snapshot>, ApiError> {
         self.controller.publisher().newest(cluster).ok_or_else(|| match self.controller.cluster(cluster) {
             Ok(_) => ApiError::unavailable("the topology is not published on this member yet"),
@@ -204,6 +212,7 @@ impl App {
         {
             return Err(error);
         }
+        // Any version above the predecessor is at least `version`.
         let found = self.controller.publisher().wait_newer(cluster, predecessor(version), CATCH_UP_TIMEOUT).await;
         if found.is_some() {
             return Ok(());
@@ -224,12 +233,14 @@ impl App {
         if wait.is_zero() {
             return Ok(None);
         }
+        // This fails with 429 if too many clients are waiting.
         let _permit = self.clients.admit()?;
         // Shorten the wait randomly so that clients that started together do not poll again together.
         let wait = wait.min(WAIT_MAX);
         let wait = wait.saturating_sub(wait.mul_f64(self.controller.random().fraction() / 16.0));
         tokio::select! {
             found = self.controller.publisher().wait_newer(cluster, after, wait) => Ok(found),
+            // A shutdown ends the wait normally. A revoked token or a state older than `max_stale` is an error.
             interrupt = self.wait_for_interrupt(context, max_stale) => interrupt.map(|()| None),
         }
     }
@@ -279,6 +290,7 @@ impl App {
 
     /// Returns the pre-rendered headers with this member's Raft status filled in.
     fn headers(&self, rendered: &Rendered, gzip: bool) -> HeaderMap {
+        // The pre-rendered map has empty placeholders for these headers, so one without a value must be removed.
         let member = self.controller.standing();
         let mut headers = if gzip { rendered.headers_gzip.clone() } else { rendered.headers.clone() };
         headers.insert(ROLE, HeaderValue::from_static(member.role));

@@ -62,6 +62,7 @@ impl App {
     ) -> Result<(), ApiError> {
         let Some(wait) = wait else { return Ok(()) };
         let _permit = self.watchers.admit()?;
+        // A client that asks for a local read accepts stale state.
         let max_stale = (consistency != Consistency::Local).then_some(STALE_MAX);
         tokio::select! {
             result = event => result,

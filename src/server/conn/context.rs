@@ -35,7 +35,9 @@ pub struct Context {
 pub struct ConnectionContext {
     /// The client's address.
     pub remote: SocketAddr,
+    /// Shared with the listener, which may close an unauthenticated connection when it is full.
     authenticated: Arc<AtomicBool>,
+    /// Becomes true when the listener shuts down.
     stopping: watch::Receiver<bool>,
     /// Caches this connection's last `Authorization` header and the token parsed from it, because clients usually send
     /// the same header with every request.

@@ -41,6 +41,7 @@ impl Handshaker {
             Ok(Err(error)) => error,
             Err(elapsed) => elapsed.into(),
         };
+        // Only the port for the other Raft members uses mutual TLS.
         let listener = if self.tls.is_mutual() { "peer" } else { "api" };
         let mut last_warning = self.last_warning.lock();
         if last_warning.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
@@ -52,6 +53,7 @@ impl Handshaker {
         None
     }
 
+    /// Returns `Ok(None)` if the client has disconnected without sending anything.
     async fn handshake(&self, mut stream: TcpStream) -> io::Result<Option<TlsStream<TcpStream>>> {
         let mut first = [0];
         if stream.peek(&mut first).await.unwrap_or(0) == 0 {

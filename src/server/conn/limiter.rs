@@ -1,5 +1,8 @@
 //! Limits the number of open connections. At the limit, a new connection evicts the oldest one that has not
 //! authenticated, so that clients without credentials cannot lock out health probes, operators or peers.
+//!
+//! The listener calls `reserve` for each accepted connection, and then `spawn`. There are two limits: one on all open
+//! connections, and one on the length of the queue of eviction candidates.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,6 +20,7 @@ const GRACE_PERIOD: Duration = Duration::from_millis(100);
 /// A connection that may have to be evicted.
 struct Candidate {
     accepted_at: Instant,
+    /// Set by the connection's task once the client has proved who it is.
     authenticated: Arc<AtomicBool>,
     task: JoinHandle<()>,
 }
@@ -47,10 +51,12 @@ impl ConnectionLimiter {
         loop {
             let is_full = self.permits.available_permits() == 0 || self.candidates.len() >= self.unauthenticated_max;
             let Some(oldest) = self.candidates.front_mut() else { break };
+            // A candidate that has authenticated or closed meanwhile only leaves the queue.
             if oldest.is_evictable() {
                 if !is_full {
                     break;
                 }
+                // Wait for the rest of its grace period. It may close or authenticate in that time.
                 let is_open = timeout_at(oldest.accepted_at + GRACE_PERIOD, &mut oldest.task).await.is_err();
                 if is_open && oldest.is_evictable() {
                     tracing::debug!("connection limit reached; closing the oldest unauthenticated connection");

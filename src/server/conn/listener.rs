@@ -135,8 +135,11 @@ struct ConnectionTask {
     remote: SocketAddr,
     router: Router,
     limits: ListenerLimits,
+    /// Becomes true at shutdown, which ends long polls.
     stopping: watch::Receiver<bool>,
+    /// Lets the graceful shutdown close this connection after its current request, and wait for that.
     watcher: Watcher,
+    /// Shared with the limiter, which may evict the connection until this is set.
     authenticated: Arc<AtomicBool>,
 }
 
@@ -154,6 +157,7 @@ impl ConnectionTask {
         }
         let Some(handshaker) = handshaker else { return self.serve_http(stream, || false).await };
         let tls = Arc::clone(&handshaker.tls);
+        // This counts the reloads of the certificates. It is read before the handshake, so that none is missed.
         let reloads = tls.reloads();
         // Box the large TLS state. Stored inline, it would increase the size of this future for plaintext connections
         // too.
@@ -172,6 +176,7 @@ impl ConnectionTask {
         should_close: impl Fn() -> bool + Send + 'static,
     ) {
         let Self { remote, router, limits, stopping, watcher, authenticated } = self;
+        // The wrapper adds a JSON body to the errors that hyper answers by itself.
         let stream = ProblemStream::new(stream);
         let shared = Arc::new(ConnectionContext::new(remote, stopping, authenticated));
         let service = service_fn(move |mut request: Request<Incoming>| {

@@ -32,6 +32,7 @@ pub fn with_problem(head: &[u8], error: ApiError) -> Vec<u8> {
 /// has an empty body and no request ID header.
 fn replace_hyper_error(response: &[u8]) -> Option<Vec<u8>> {
     // This runs on every write, so check the status prefix before parsing.
+    // In `HTTP/1.1 400`, the minor version and a space come between the prefix and the status.
     let is_client_error = response.strip_prefix(b"HTTP/1.").is_some_and(|rest| rest.get(2) == Some(&b'4'));
     if !is_client_error {
         return None;
@@ -40,6 +41,7 @@ fn replace_hyper_error(response: &[u8]) -> Option<Vec<u8>> {
     let mut lines = std::str::from_utf8(head).ok()?.split("\r\n");
     let first = lines.next()?;
     let status: StatusCode = first.split(' ').nth(1)?.parse().ok().filter(StatusCode::is_client_error)?;
+    // Keep the status line and all headers except `Content-Length`.
     let mut kept = format!("{first}\r\n");
     let mut is_empty = false;
     for line in lines {
@@ -75,6 +77,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for ProblemStream<S> {
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for ProblemStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        // If a replacement is only partly sent, the last call has returned `Pending`. hyper then offers its own
+        // response again, and this call goes on with the rest of the replacement.
         if self.replacement.is_empty() {
             match replace_hyper_error(bytes) {
                 Some(replacement) => self.replacement = replacement,
@@ -98,6 +102,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ProblemStream<S> {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        // An error of hyper has no body, so the first slice has all of it.
         let first = slices.iter().find(|slice| !slice.is_empty());
         if let Some(first) = first
             && (!self.replacement.is_empty() || replace_hyper_error(first).is_some())

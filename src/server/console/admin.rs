@@ -2,6 +2,8 @@
 //!
 //! `show` lists both, and has the form that creates a token. `confirm` asks before an operation on one of them, such as
 //! `/ui/admin/tokens/{id}/revoke`, and passes the submitted form to the REST API.
+//!
+//! `keep_error` stores an API error in the form and returns `None`. The page is then rendered again with that error.
 
 use axum::http::Method;
 use serde_json::json;
@@ -40,9 +42,11 @@ async fn create_token(request: &PageRequest<'_>) -> Result<TokenCreated> {
         let ms = ms.filter(|ms| *ms > 0).ok_or_else(|| invalid("lifetime", text, "a duration such as 12h or 30d"))?;
         body["expires_at"] = json!(Timestamp(request.console.app.controller.now().plus_ms(ms)));
     }
+    // `locate_error` finds the form field at which the page shows the error.
     request.rest.post("/v1/tokens", body).await.map_err(|problem| request.locate_error(problem))
 }
 
+/// Shows the confirmation page for `op`, or performs it on a POST. `collection` is `tokens` or `members`.
 pub async fn confirm(request: &mut PageRequest<'_>, collection: &str, id: &str, op: &str) -> Result<Reply> {
     let (action, effect) = match (collection, op) {
         ("tokens", "revoke") => {

@@ -17,13 +17,17 @@ pub async fn show(request: &PageRequest<'_>) -> Result<Reply> {
     let end = console.app.controller.storage().last_audit_seq() + 1;
     // `before` is the lowest record number that has been searched so far.
     let mut before = request.parse::<u64>("before", "a record number")?.unwrap_or(end).min(end);
+    // Old records are deleted, so the log need not start at 1.
     let oldest: wire::Page<AuditView> = rest.read("/v1/audit?limit=1").await?;
     let oldest = oldest.items.first().map_or(1, |record| record.seq);
     let mut records = Vec::new();
     for _ in 0..BATCHES_MAX {
+        // One match more than the page shows tells where the next page begins.
         if before <= oldest || records.len() > RECORDS_SHOWN {
             break;
         }
+        // The API returns the records with numbers above `after`. This is the batch that ends just below `before`. At
+        // the start of the log it reaches further, so the records that were already searched are filtered out.
         let after = before.saturating_sub(BATCH + 1);
         let batch: wire::Page<AuditView> = rest.read(&format!("/v1/audit?after={after}&limit={BATCH}")).await?;
         records
@@ -45,6 +49,7 @@ fn passes_filters(form: &Form, record: &AuditView) -> bool {
     let passes = |filter, value| form.text(filter).is_none_or(|wanted| Some(wanted) == value);
     // The plan filter also searches `events`. In the record of a node change, `subject` is the node, and the plan ID
     // appears only in `events`.
+    // `{:?}` puts the ID in quotes, so that it matches only a whole JSON string.
     let in_events = || record.events.to_string().contains(&format!("{:?}", form.get("plan").trim()));
     passes("cluster", record.cluster.as_ref().map(ClusterName::as_str))
         && form.text("actor").is_none_or(|wanted| is_named(&record.by, wanted))

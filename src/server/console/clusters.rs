@@ -16,6 +16,7 @@ use super::{PageRequest, Reply, Result, encode};
 /// Gathers what both the overview and the cluster's own page show.
 async fn summarize(request: &PageRequest<'_>, cluster: ClusterView) -> Result<ClusterSummary> {
     let plans = request.rest.list(&format!("/v1/clusters/{}/plans", cluster.name)).await?;
+    // This is a cached result of comparing the servers with the recorded topology.
     let health = request.console.health.get(&request.rest, &cluster).await;
     let mut failed_action = None;
     if let Some(plan) = &cluster.active_plan {
@@ -51,6 +52,7 @@ pub async fn show(request: &PageRequest<'_>, name: &str) -> Result<Reply> {
         "" => None,
         key => Some(rest.read(&format!("{path}/keyslot?{}", encode("key", key).replace('+', "%20"))).await?),
     };
+    // The index gives each shard its name and color. The parameter `shard` selects one to highlight.
     let shards = ShardIndex::of_topology(topology, Some(form.get("shard")));
     let views: Vec<ShardView> = rest.list(&format!("{path}/shards")).await?;
     let shard_views = views.into_iter().map(|shard| (shard.id.clone(), shard)).collect();

@@ -20,7 +20,8 @@ use super::Rest;
 const REFRESH_AGE: Duration = Duration::from_secs(5);
 /// A cached result that is older than this is no longer shown.
 const MAX_AGE: Duration = Duration::from_secs(30);
-/// A result of this age shows that no open page has been refreshing it, so a request waits for the new one.
+/// A request waits for the new result if the cached one is older than this. An open page would have refreshed it by
+/// then, so the user has probably just arrived, and should not first see an outdated result.
 const WAIT_AGE: Duration = Duration::from_secs(8);
 /// How long a page request waits for the running check.
 const WAIT: Duration = Duration::from_secs(1);
@@ -45,6 +46,7 @@ impl HealthCache {
         if let Some(health) = &cluster.health {
             return ClusterCheck::Probed(health.clone());
         }
+        // Only the servers of a Redis cluster can be asked for their view of the topology.
         if !cluster.driver.capabilities().observes_nodes || cluster.nodes == 0 {
             return ClusterCheck::Unmonitored;
         }
@@ -62,6 +64,7 @@ impl HealthCache {
 
     /// Returns the cluster's entry. Starts a new check unless one is running or the result is fresh.
     fn entry(&self, rest: &Rest, cluster: &ClusterView) -> Entry {
+        // `has_changed` fails only once the sender is dropped, so `is_ok` means that a check is still running.
         let is_usable = |entry: &Entry, age| entry.has_changed().is_ok() || recent(entry, age).is_some();
         let mut entries = self.entries.lock();
         entries.retain(|_, entry| is_usable(entry, MAX_AGE));
@@ -87,6 +90,7 @@ impl HealthCache {
     }
 }
 
+/// Returns the entry's result if it is younger than `max_age`.
 fn recent(entry: &Entry, max_age: Duration) -> Option<ClusterCheck> {
     entry.borrow().clone().filter(|(time, _)| time.elapsed() < max_age).map(|(_, health)| health)
 }

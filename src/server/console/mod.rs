@@ -57,6 +57,7 @@ const HEADERS: [(&str, &str); 4] = [
     ("x-content-type-options", "nosniff"),
 ];
 
+/// A `Problem` is the body of an API error, which pages show to the user.
 type Result<T> = std::result::Result<T, Box<Problem>>;
 
 impl From<ApiError> for Box<Problem> {
@@ -68,8 +69,10 @@ impl From<ApiError> for Box<Problem> {
 /// State shared by all requests to the console.
 struct Console {
     app: Shared,
+    /// The REST API, which the pages call in memory.
     api: Router,
     health: HealthCache,
+    /// The sessions that were created while the group had no leader.
     local_sessions: LocalSessions,
 }
 
@@ -177,6 +180,8 @@ impl Console {
             ["sign-in", "begin"] => session::begin_sign_in(self, parts, &form).await,
             ["sign-in", "callback"] => session::finish_sign_in(self, parts).await,
             ["sign-out"] if is_post => session::sign_out(self, parts, &rest).await?,
+            // A live page follows this stream to learn when to update. The browser has only the cookie, and no bearer
+            // token with which it could call the API itself.
             ["events"] => rest.send(Method::GET, "/v1/events", None).await?,
             path => self.page(parts, path, rest, form).await?,
         })
@@ -193,6 +198,7 @@ impl Console {
         }
         // Query parameters prefill the form, so filter them: a link crafted by an attacker must not tick the checkboxes
         // that acknowledge warnings, or add hidden values to a form submission.
+        // A POST takes only `next` from the query, which is the page to show after a sign-in.
         let is_allowed = |name: &str| if is_post { name == "next" } else { !matches!(name, "ack" | "acks") };
         let query = decode(parts.uri.query().unwrap_or_default().as_bytes())?;
         form.values.extend(query.into_iter().filter(|(name, _)| is_allowed(name)));
@@ -228,6 +234,7 @@ impl Console {
         })
     }
 
+    /// Wraps `page` in the common frame. It shows no warning about a missing leader unless the caller changes that.
     fn layout<'a>(
         &self,
         parts: &'a Parts,
@@ -280,6 +287,7 @@ fn status(problem: &Problem) -> StatusCode {
     StatusCode::from_u16(problem.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
 }
 
+/// Returns the page as a response. If its form has an error, the response has the status of that error.
 fn render(parts: &Parts, layout: &PageLayout<'_>) -> Response {
     let status = layout.form.error.as_deref().map_or(StatusCode::OK, status);
     let page = layout.to_string();

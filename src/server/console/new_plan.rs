@@ -11,8 +11,11 @@ use slotkeeper_render::html::{Mode, NewPlan, RenderedPage, Review};
 
 use super::{PageRequest, Reply, Result, invalid};
 
+/// Shows the form, and on a POST also the result. A change that needs no plan, such as a new zone, has no review page,
+/// so its result is shown here too.
 pub async fn show(request: &mut PageRequest<'_>, cluster: &str) -> Result<Reply> {
     let topology = request.rest.topology(cluster).await?;
+    // The other three operations are the repair buttons of the cluster page, which propose their plan at once.
     let dry_run = !matches!(request.form.get("op"), "propose" | "repair" | "discard-stray-keys" | "give-up");
     let mut response = None;
     if request.is_post {
@@ -63,6 +66,7 @@ fn list_new_nodes(request: &PageRequest<'_>) -> Result<Vec<Value>> {
     let replicas = form.list("replicas");
     // With `replica_of`, the added nodes are replicas themselves, so the field `replicas` must be empty.
     let shard_count = if replica_of.is_some() { 0 } else { added.len() };
+    // Only 0 is a multiple of 0, so this also rejects replicas without a new shard.
     if !replicas.len().is_multiple_of(shard_count) {
         return Err(invalid("replicas", &replicas.join(" "), "the same number of replicas for each new shard"));
     }
@@ -75,6 +79,7 @@ fn list_new_nodes(request: &PageRequest<'_>) -> Result<Vec<Value>> {
         )?);
     }
     for (index, text) in replicas.iter().enumerate() {
+        // With two shards and four replicas, the first two replicas go to the first shard.
         let primary = added[index * shard_count / replicas.len()];
         nodes.push(describe("replicas", text, json!({"zone": form.text("replica_zone"), "replica_of": primary}))?);
     }
@@ -112,6 +117,7 @@ fn body(request: &PageRequest<'_>) -> Result<Value> {
     }))
 }
 
+/// Returns the `rebalance` field of the request, or null. A tolerance alone asks for a rebalance by slots.
 fn read_rebalance(request: &PageRequest<'_>) -> Result<Value> {
     let by = request.form.text("rebalance").filter(|by| *by != "no");
     let Some(percent) = request.form.text("tolerance") else {
@@ -121,6 +127,7 @@ fn read_rebalance(request: &PageRequest<'_>) -> Result<Value> {
     Ok(json!({"by": by.unwrap_or("slots"), "tolerance_ppm": tolerance.0}))
 }
 
+/// Returns the `move_slots` field of the request, or null. The slots and their target must be given together.
 fn read_slot_move(request: &PageRequest<'_>) -> Result<Value> {
     let mut ranges: Vec<SlotRange> = Vec::new();
     for text in request.form.list("move_slots") {

@@ -28,6 +28,7 @@ pub async fn remove(request: &mut PageRequest<'_>, name: &str, node: &str) -> Re
         let body = json!({"reason": request.form.text("reason")});
         let result = request.rest.post::<PlanResponse>(&format!("/v1{path}/drain"), body).await;
         if let Some(removal) = request.keep_error(result) {
+            // The cached result of the last check of the servers may now be outdated.
             request.console.health.forget(&cluster.id);
             let page = removal.plan.map(|plan| format!("/plans/{}", plan.id)).unwrap_or_default();
             return Ok(Reply::Redirect(format!("/ui/clusters/{name}{page}")));
@@ -39,6 +40,7 @@ pub async fn remove(request: &mut PageRequest<'_>, name: &str, node: &str) -> Re
         form: &request.form,
         action,
         subject: format!("{} (cluster {name})", node.address),
+        // A Redis server that has joined must be reset and forgotten. Other nodes only leave the controller's records.
         effect: if cluster.driver.capabilities().changes_membership && !node.unjoined {
             "This proposes a plan. When it runs, the server is reset, and the other nodes forget it. A replica loses \
              its copy of the data."

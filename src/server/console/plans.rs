@@ -28,6 +28,7 @@ pub async fn show(request: &mut PageRequest<'_>, cluster: &str, id: &str, subpag
         // A confirmation page has its operation in the path. The other pages send it as a form field.
         let op = subpage.filter(|page| *page != "rollout").unwrap_or(request.form.get("op"));
         let result = submit(request, cluster, id, op).await;
+        // After an error, the page is rendered again below, and shows that error.
         if let Some(next) = request.keep_error(result) {
             return Ok(Reply::Redirect(format!("/ui/clusters/{cluster}/plans/{next}")));
         }
@@ -88,6 +89,7 @@ async fn moved_slots(
             }
         }
     } else {
+        // All planned slots have moved if every action is done. Until then, the slot table shows which ones have.
         for entry in &plan.moves {
             let planned = entry.ranges.iter().flat_map(|range| range.slots());
             slots.extend(planned.filter(|slot| is_complete || table.owner(*slot) == Some(&entry.to)));
@@ -105,6 +107,7 @@ async fn submit(request: &PageRequest<'_>, cluster: &str, id: &str, op: &str) ->
         "approve" => ("approvals".to_owned(), json!({"digest": form.get("digest"), "acks": acks})),
         "reject" => ("rejection".to_owned(), json!({})),
         "withdraw" => ("withdrawal".to_owned(), json!({})),
+        // A refresh plans the same request again. For an aborted plan, that proposes the unfinished rest.
         "refresh" | "continue" => ("refresh".to_owned(), json!({})),
         "start" => ("rollout".to_owned(), json!({})),
         "pause" | "resume" | "abort" | "rollback" => (format!("rollout/{op}"), json!({"acks": acks})),
@@ -129,6 +132,8 @@ async fn submit(request: &PageRequest<'_>, cluster: &str, id: &str, op: &str) ->
     let Some(new) = response["plan"]["id"].as_str() else {
         let detail = response["no_plan_reason"].as_str().unwrap_or_default().to_owned();
         let title = "No new plan is needed".to_owned();
+        // An aborted plan has nothing left to do. That is not a failure, but the form's error is the way to show a
+        // message.
         return Err(Box::new(Problem { status: 200, title, detail, ..Problem::default() }));
     };
     Ok(if op == "continue" { new.to_owned() } else { format!("{id}/diff/{new}") })
@@ -172,10 +177,12 @@ fn confirm(
         _ => return Err(not_found()),
     };
     let mut acks = Vec::new();
-    // If the keys of a cache have no ownership number, the previous owners still answer with their old values.
+    // A cache moves no data, so the previous owners still have the values that they had cached. Clients normally store
+    // keys with a number that changes with the owner, and never see those values again. With plain keys, they do.
     if op == "rollback" && !reviewer.cluster.driver.capabilities().moves_data && reviewer.cluster.policy.plain_keys {
         acks.push((FindingCode::StaleCache.into(), "I acknowledge that the previous owners may serve stale values"));
     }
+    // A rollout that has reported lost keys goes on, in either direction, only once the user has acknowledged that.
     if op != "abort"
         && let Some(name) = rollout.and_then(|rollout| rollout.required_ack.clone())
     {

@@ -30,6 +30,7 @@ const ATTEMPT_LIFETIME: Duration = Duration::minutes(15);
 /// Returns the bearer token of the request's session.
 pub fn token(console: &Console, headers: &HeaderMap) -> Option<String> {
     let secret = read_cookie(headers, COOKIE)?;
+    // The secret of a session on this member stands for a token. That of any other session is a token itself.
     Some(console.local_sessions.find_token(&secret).unwrap_or(secret))
 }
 
@@ -51,6 +52,7 @@ pub fn check_origin(headers: &HeaderMap, config: &ServerConfig) -> Result<()> {
     let is_https = config.api_tls.is_some() || public_url.and_then(|url| url.strip_prefix("https://")) == Some(host);
     let matches_host =
         origin.split_once("://").is_some_and(|(scheme, from)| from == host && (scheme == "https" || !is_https));
+    // Browsers send `same-origin` for the console's own forms. `same-site` includes other ports and subdomains.
     let is_foreign = matches!(header(headers, "sec-fetch-site"), "cross-site" | "same-site");
     if (matches_host || Some(origin) == public_url) && !is_foreign {
         return Ok(());
@@ -67,6 +69,7 @@ fn redirect(path: &str, cookie: &CookieBuilder<'_>) -> Response {
     ([("set-cookie", cookie.to_string())], Redirect::to(path)).into_response()
 }
 
+/// Redirects to the sign-in page, which returns to the requested page afterwards.
 pub fn require_sign_in(parts: &Parts) -> Response {
     let next = parts.uri.path_and_query().map_or("/ui", |path| path.as_str());
     let path = format!("/ui/sign-in?{}", encode("next", next));
@@ -85,6 +88,7 @@ fn next_page(form: &Form) -> &str {
     form.text("next").filter(is_local).unwrap_or("/ui")
 }
 
+/// Shows the sign-in page, or on a POST exchanges the submitted token for a session cookie.
 pub async fn sign_in(console: &Console, parts: &Parts, submitted: Form) -> Response {
     let next = next_page(&submitted);
     // Start with an empty form, so that the response never contains the submitted token.
@@ -101,6 +105,7 @@ pub async fn sign_in(console: &Console, parts: &Parts, submitted: Form) -> Respo
             }
         }
     } else if console.app.config.insecure_dev {
+        // A development controller needs no sign-in.
         return Redirect::to(next).into_response();
     }
     let response = render_sign_in(console, parts, &form, next);
@@ -170,7 +175,9 @@ pub async fn finish_sign_in(console: &Console, parts: &Parts) -> Response {
         Ok(session) => {
             let cookies = [cookie(&session.secret).secure(is_https(console)), attempt_cookie(console, "").removal()];
             let cookies = AppendHeaders(cookies.map(|cookie| ("set-cookie", cookie.to_string())));
-            // A redirect would still count as coming from the provider's site, so the browser would omit the cookie.
+            // The session cookie is `SameSite=Strict`. After a redirect, the request would still count as coming from
+            // the provider's site, and the browser would omit the cookie. A page that refreshes itself makes a new
+            // request from this site.
             let page = Html("<!doctype html><title>Signed in</title>");
             (cookies, [("refresh", format!("0; url={next}"))], page).into_response()
         }
@@ -191,6 +198,7 @@ fn is_https(console: &Console) -> bool {
 /// Ends the session. Keeps the cookie if the group cannot commit that, so that the user can try again.
 pub async fn sign_out(console: &Console, parts: &Parts, rest: &Rest) -> Result<Response> {
     let is_local = read_cookie(&parts.headers, COOKIE).is_some_and(|secret| console.local_sessions.end(&secret));
+    // An error below 500 means that there is no valid session to end, so the cookie can go.
     if !is_local
         && let Err(mut problem) = rest.send(Method::DELETE, "/v1/sessions/current", None).await
         && problem.status >= 500

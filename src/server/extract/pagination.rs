@@ -50,6 +50,7 @@ pub fn page<E, T>(
     let mut items = Vec::new();
     let mut next = None;
     while let Some(entry) = entries.next() {
+        // This entry fills the page, and more follow. Take its key now, because `to_view` consumes it.
         if items.len() + 1 == limit && entries.peek().is_some() {
             next = Some(cursor(key(&entry)));
         }

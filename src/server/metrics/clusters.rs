@@ -131,6 +131,7 @@ impl ClusterCollector {
 
     fn encode_maintenance(&self, encoder: &mut DescriptorEncoder) -> fmt::Result {
         let nodes = self.clusters.iter().flat_map(|cluster| {
+            // A node in maintenance can have become a primary through a failover. Its outage must then raise an alert.
             let nodes = cluster.reserved_nodes().into_iter().filter(|id| cluster.may_be_down(id));
             nodes.filter_map(|id| Some((node_labels(cluster, &id)?, 1)))
         });

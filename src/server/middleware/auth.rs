@@ -35,10 +35,12 @@ pub fn authorize(app: &App, request: &mut Request) -> Result<Admission, ApiError
     // No route matched, so the fallback responds with 404.
     let Some(path) = request.extensions().get::<MatchedPath>() else { return Ok(Admission::Granted(None)) };
     let Some(route) = find(request.method(), path.as_str()) else {
+        // If the table has the path with another method, the router must answer 405 with its `Allow` header.
         let methods = [Method::GET, Method::POST, Method::PATCH, Method::DELETE];
         let is_listed = methods.iter().any(|method| find(method, path.as_str()).is_some());
         return if is_listed { Ok(Admission::Unlisted(path.clone())) } else { Err(missing_route_error(path.as_str())) };
     };
+    // The other kind of route is open to everybody.
     if let RouteAccess::Needs(permission) = route.access {
         let identity = authenticate(app, request)?;
         let permitted = check_access(route, permission, &identity, request.uri().path());
@@ -48,6 +50,7 @@ pub fn authorize(app: &App, request: &mut Request) -> Result<Admission, ApiError
         let (role, scope) = permitted?;
         context.actor = Some(Actor { principal: identity.principal.clone(), role, token: identity.token.clone() });
         context.scope = scope;
+        // From now on, the listener does not close this connection to make room for a new one.
         if let Some(connection) = &context.connection {
             connection.mark_authenticated();
         }
@@ -79,6 +82,8 @@ fn check_access(
     identity: &AuthenticatedCaller,
     path: &str,
 ) -> Result<(Role, ClusterScope), ApiError> {
+    // A grant is one role with its scope. `select_role` picks the most powerful role that has the permission on the
+    // cluster in the path. For a path without a cluster, `is_in_scope` decides whether a limited role suffices.
     let grants = &identity.grants;
     let scope = grants.scope(permission);
     let role = grants.select_role(permission, route.find_cluster(path).as_ref());
@@ -95,6 +100,7 @@ fn check_access(
     Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", detail))
 }
 
+/// Finds the caller from the `Authorization` header. A development server treats a request without one as an admin's.
 fn authenticate(app: &App, request: &Request) -> Result<AuthenticatedCaller, ApiError> {
     let reject = |detail: &str| Err(ApiError::new(StatusCode::UNAUTHORIZED, "unauthenticated", detail));
     let mut values = request.headers().get_all(AUTHORIZATION).iter();
@@ -138,6 +144,7 @@ pub fn revoked_error() -> ApiError {
     ApiError::new(StatusCode::UNAUTHORIZED, "unauthenticated", detail)
 }
 
+/// Parses the header, or reuses the result from the connection's previous request. Does not validate the token.
 fn cached_bearer(request: &Request, value: &HeaderValue) -> Option<Bearer> {
     let connection = request.extensions().get::<Context>().and_then(|context| context.connection.as_ref());
     match connection {

@@ -33,8 +33,11 @@ const REASON_MAX_CHARS: usize = 300;
 
 /// What the log needs to know of a request.
 pub struct Requester {
+    /// The address and port of the connection.
     client: Option<SocketAddr>,
+    /// The IP address of the connection, and the one that a proxy has forwarded.
     source: Source,
+    /// The owner of the token, or `None` without a valid token.
     name: Option<Principal>,
     route: Option<MatchedPath>,
 }
@@ -54,8 +57,11 @@ impl Requester {
 /// Refusals that count as repetitions of each other.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Series {
+    /// A caller with a valid token, on one route.
     Principal { name: String, route: Option<String> },
+    /// Callers without a valid token, from one address.
     Address { address: Option<IpAddr>, status: StatusCode },
+    /// All such callers beyond the first `ANONYMOUS_MAX`.
     OtherAddresses,
 }
 
@@ -125,15 +131,17 @@ impl RefusalLog {
     /// Records that the identity provider has authenticated a person who has no access.
     pub fn observe_person(&self, person: &Person, source: Source, reason: &str) {
         let name = person.to_string();
-        // A person can choose any number of names, but has one subject.
+        // People can change their display name at will, so the series goes by the subject, the provider's fixed ID.
         if self.admit(Series::Principal { name: format!("subject {:?}", person.subject), route: None }) {
             let reason: String = reason.chars().take(REASON_MAX_CHARS).collect();
             warn!(target: TARGET, %name, %source, reason, "sign-in refused");
         }
     }
 
+    /// Returns whether to log the refusal now. Starts a window if none is running.
     fn admit(&self, series: Series) -> bool {
         let mut window = self.0.lock();
+        // A running window has at least one series, even if its count is zero.
         if window.unlogged.is_empty() {
             let shared = Arc::clone(&self.0);
             tokio::spawn(async move {

@@ -1,4 +1,7 @@
 //! Validation that runs before authentication: `Transfer-Encoding`, size limits, `Host`, `Origin` and `Accept`.
+//!
+//! `ApiError::close` also closes the connection. That is done if the request is so malformed that a proxy could have
+//! read its boundaries or its target differently.
 
 use axum::extract::{MatchedPath, Request};
 use axum::http::header::{HOST, ORIGIN, TRANSFER_ENCODING};
@@ -37,6 +40,7 @@ pub fn check_request(app: &App, request: &Request) -> Result<(), ApiError> {
         return Err(ApiError::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "headers-too-large", detail));
     }
     check_host(request, app.config.insecure_dev)?;
+    // A few routes offer other formats besides JSON, such as Markdown or an event stream.
     if uri.path().starts_with("/v1/") && !accepts_json(headers) {
         let others = other_media_types(request.extensions().get().map_or("", MatchedPath::as_str));
         if negotiate(headers, others).is_none() {
@@ -51,7 +55,8 @@ pub fn check_request(app: &App, request: &Request) -> Result<(), ApiError> {
 fn has_supported_transfer_encoding(headers: &HeaderMap) -> bool {
     let mut values = headers.get_all(TRANSFER_ENCODING).iter();
     let is_chunked = |value: &HeaderValue| value.as_bytes().trim_ascii().eq_ignore_ascii_case(b"chunked");
-    values.next().is_none_or(is_chunked) && values.next().is_none()
+    let Some(first) = values.next() else { return true };
+    is_chunked(first) && values.next().is_none()
 }
 
 /// Validates the `Host` header. With `loopback_only`, also rejects a `Host` or `Origin` that is not a loopback address.
@@ -63,6 +68,7 @@ fn check_host(request: &Request, loopback_only: bool) -> Result<(), ApiError> {
     if another.is_some() {
         return Err(ApiError::malformed("duplicate Host header").close());
     }
+    // This is only a shortcut for the common case. The checks below would accept such a host too.
     if !loopback_only && host.is_some_and(is_plain_host) {
         return Ok(());
     }
@@ -73,6 +79,7 @@ fn check_host(request: &Request, loopback_only: bool) -> Result<(), ApiError> {
         }
         None => request.uri().authority().cloned(),
     };
+    // HTTP/1.0 does not require the header.
     if authority.is_none() && request.version() >= Version::HTTP_11 {
         return Err(ApiError::malformed("missing Host header").close());
     }

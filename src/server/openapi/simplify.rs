@@ -43,6 +43,7 @@ fn simplify_unions(value: &mut Value) {
         Value::Object(object) => {
             // An optional parameter or body can be omitted, but it cannot be null.
             if let Some(schema) = object.get_mut("schema") {
+                // utoipa writes a nullable value as `type: [T, "null"]`, or as a `oneOf` with `null` second.
                 if schema["type"][1] == "null" {
                     schema["type"] = schema["type"][0].take();
                 } else if schema["oneOf"][1]["type"] == "null" {

@@ -1,5 +1,8 @@
 //! `slotkeeper status`: shows the controller that answers, its place in the Raft group, and the group's clusters.
 //!
+//! A *controller* is one slotkeeper process, and a *member* of the group. The *clusters* are the sets of data servers,
+//! such as Redis clusters, that the group manages.
+//!
 //! It also works while the group has no leader, when an operator needs it most.
 
 use std::fmt::Write as _;
@@ -10,7 +13,10 @@ use crate::error::CliError;
 use crate::settings::Settings;
 use crate::term::output::escape;
 
-/// The number of characters of the state hash that are shown.
+/// How many of the 64 hex digits of the state hash the text output shows. The JSON output has all of them.
+///
+/// The hash is the SHA-256 of the member's replicated state. An operator compares it by eye between members, which must
+/// agree at the same log index. A short prefix is enough for that, and its exact length has no meaning.
 const STATE_HASH_SHOWN: usize = 19;
 
 pub fn run(settings: &Settings) -> Result<(), CliError> {
@@ -19,11 +25,14 @@ pub fn run(settings: &Settings) -> Result<(), CliError> {
     if !settings.output.is_human_readable() {
         return settings.output.json(&status);
     }
+    // The principal is the person or program to whom the user's token belongs.
     let principal = api.call(api.client.whoami())?;
     // Read the contacted member's own, possibly stale, state, so that the command works without a quorum.
     let clusters = api.call(api.client.clusters_local())?;
     let leader = status.leader.map_or_else(|| "none".to_owned(), |leader| leader.to_string());
+    // A member is ready if it has caught up with the group since its start, and knows a leader.
     let ready = if status.ready { "ready" } else { "NOT READY" };
+    // `escape` neutralizes control characters, because these strings come from the network and go to a terminal.
     let mut text = format!(
         "controller {} | member {} of {}: {}, leader {leader}, term {} | {ready}\n",
         escape(&status.version),
@@ -47,6 +56,9 @@ pub fn run(settings: &Settings) -> Result<(), CliError> {
     for warning in &status.warnings {
         let _ = writeln!(text, "warning: {}", escape(warning));
     }
-    text += &cluster::list(&clusters, &status, &cluster::name_servers(&api, &clusters, settings));
+    // Below the table of clusters, `list` says why a plan's execution is stalled. Those messages name Redis servers by
+    // their 40-digit node IDs. `name_servers` fetches the addresses, so that the output shows `HOST:PORT` instead.
+    let settings_with_addresses = cluster::name_servers(&api, &clusters, settings);
+    text += &cluster::list(&clusters, &status, &settings_with_addresses);
     settings.output.text(&text)
 }

@@ -31,6 +31,8 @@ pub fn line(remedy: Option<Remedy>, settings: &Settings) -> String {
 /// Words a remedy for the way in which this command reaches the cluster.
 pub fn render(remedy: &Remedy, settings: &Settings) -> String {
     let global_flags = settings.global_flags();
+    // `seed_flags` is set if the command works without a group. `request_flags` repeats the user's request, which a
+    // hint to continue an interrupted `apply` must include.
     let shell = match &settings.seed_flags {
         Some(seed_flags) => Shell::Seed(seed_flags, &settings.request_flags),
         None => Shell::Group(&global_flags),
@@ -43,6 +45,7 @@ pub fn render(remedy: &Remedy, settings: &Settings) -> String {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct HintedText(Vec<Part>);
 
+/// A piece of a `HintedText`. Only `Text` has its IDs shortened and its lines wrapped.
 #[derive(Debug, PartialEq, Eq)]
 enum Part {
     Text(String),
@@ -76,6 +79,7 @@ impl HintedText {
     /// Like [`Self::render`], and applies `layout` to the text between hints.
     #[must_use]
     pub fn render_with(&self, settings: &Settings, layout: impl Fn(&str) -> String) -> String {
+        // All parts take part in the choice of the prefix length, so that no two abbreviated IDs look alike.
         let texts = self.0.iter().map(|(Part::Text(text) | Part::Hint(text))| text.as_str());
         let ids = settings.output.names(texts, Arc::clone(&settings.addresses));
         let parts = self.0.iter().map(|part| match part {

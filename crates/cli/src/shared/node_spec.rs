@@ -44,11 +44,13 @@ pub fn parse_spec(text: &str) -> Result<NodeSpec, CliError> {
             }
         }
     }
+    // Reject the options that do not fit together. The argument is a prefix for the field names in the error.
     spec.validate("").map_err(|error| CliError::invalid(error.to_string()))?;
     Ok(spec)
 }
 
 pub fn parse_weight(text: &str) -> Result<Weight, CliError> {
+    // `parse` alone would also accept a leading `+`.
     let number = text.bytes().all(|b| b.is_ascii_digit()).then(|| text.parse().ok()).flatten();
     number
         .and_then(|number| Weight::new(number).ok())

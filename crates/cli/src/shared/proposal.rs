@@ -21,6 +21,7 @@ pub fn print(response: &PlanResponse, effect: &str, settings: &Settings) -> Resu
     if settings.output.is_human_readable() {
         let head = match plan {
             Some(_) => format!("{effect} when its plan runs.\n"),
+            // The epoch is the version of the topology in which the change has taken effect.
             None => format!("{effect}; epoch {}.\n", response.epoch),
         };
         let summary = summary(plan, response.no_plan_reason.as_deref(), settings);

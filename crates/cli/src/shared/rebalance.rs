@@ -18,6 +18,7 @@ impl Measure {
     #[must_use]
     pub fn goal(self, tolerance: Option<Tolerance>) -> Goal {
         let metric = match self {
+            // By default, slots are balanced exactly. A load cannot be, because a slot is never split.
             Self::Slots => return Goal::Balance { tolerance: tolerance.unwrap_or_default() },
             Self::Keys => LoadMetric::Keys,
             Self::Memory => LoadMetric::Bytes,

@@ -44,6 +44,7 @@ impl FromStr for SeedArg {
         if text.contains("://") {
             return parse_url(text).ok_or(INVALID_URL);
         }
+        // The text has no port if it has no colon, or if it is an IPv6 address in brackets.
         let is_host = !text.contains(':') || text.ends_with(']');
         let with_default_port = || format!("{text}:{DEFAULT_PORT}").parse().ok();
         // `::1:7000` is also an IPv6 address, but it means a host and a port, as it does in `CLUSTER NODES`.
@@ -63,7 +64,8 @@ fn parse_url(text: &str) -> Option<SeedArg> {
         "rediss" | "valkeys" => true,
         _ => return None,
     };
-    // An unencoded `/`, `?` or `#` in a password would turn its first part into the address, which messages show.
+    // The path may only be a database number. Anything else suggests a password with an unencoded `/`, `?` or `#`. The
+    // URL parser would take the start of that password for the address, which messages show.
     let is_database = url.path().bytes().skip(1).all(|byte| byte.is_ascii_digit());
     if !is_database || url.query().is_some() || url.fragment().is_some() {
         return None;

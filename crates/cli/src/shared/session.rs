@@ -6,6 +6,9 @@
 //! - With a *local* controller, which the command starts in its own process if the user names a Redis server, the
 //!   *seed*. The servers can change between two commands, so this controller *imports* the topology from them in each
 //!   run. Its *state* directory keeps what they do not know: an unfinished rollout, weights and zones.
+//!
+//! A *rollout* is the execution of a plan, and a shard's *weight* sets its share of the slots. The local controller
+//! lives in another crate, so `main` passes in a `StartLocal` function that starts it.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -108,14 +111,17 @@ impl Session {
         }
         let named = listed.iter().chain(args.seed.as_ref().map(|seed| &seed.address)).cloned().collect();
         let seeds = choose_seeds(args, listed, state, settings.endpoint_source);
+        // `choose_seeds` returns no seed if the command uses a group.
         let Some(first) = seeds.first() else { return Self::open_group(args, settings) };
         let mut settings = settings.clone();
+        // Hints use these flags to suggest commands that reach the same servers.
         settings.seed_flags = Some(args.flags(first, &settings));
         let options = args.options(seeds, state, pace, &settings)?;
         let local = settings.output.while_waiting(READING, || start(&options))?;
         let seed = &local.seed().address;
         // The controller may have found the cluster through another seed than the first.
         settings.seed_flags = Some(args.flags(seed, &settings));
+        // Messages call the cluster by its seed. Inside the local controller, its name is always `default`.
         settings.cluster = seed.to_string();
         let api = Api::with_client(local.client(), "default", &settings)?;
         Ok(Self { api, settings, local: Some(local), named, lost: Vec::new(), infers_replicas: false })
@@ -176,8 +182,9 @@ impl Session {
         if self.api.call(self.api.cluster.show())?.active_plan.is_some() {
             return Ok(());
         }
-        // The state is found by node IDs, which a reset of the servers keeps. It then describes a cluster that no
-        // longer exists.
+        // Suppose that the user has reset all servers to start afresh. A soft `CLUSTER RESET` keeps the node IDs, by
+        // which the state directory is found. The seed now knows no slot owner, so that state describes a cluster that
+        // no longer exists.
         if !local.seed().has_slots {
             self.forget_cluster()?;
         }
@@ -191,6 +198,7 @@ impl Session {
         api.call_while(READING, api.cluster.adopt(&self.import_request(seed))).map(drop)
     }
 
+    /// Returns the request with which the controller reads the topology from `seed`, and replaces its own.
     pub fn import_request(&self, seed: &Address) -> AdoptRequest {
         let other_seeds = self.named.clone();
         let keep_failed = self.lost.clone();
@@ -231,6 +239,10 @@ impl Session {
 }
 
 /// Returns the servers through which a local controller looks for the cluster, or none if the command uses a group.
+///
+/// `listed` has the servers of the user's cluster file. `endpoints` says where the URLs of a group come from: `Given`
+/// is a flag or an environment variable, `File` is the CLI's configuration, and `Default` means that none is
+/// configured. `--seed` takes precedence over a group that only the configuration file names.
 fn choose_seeds(args: &ServerArgs, listed: Vec<Address>, state: StateUse, endpoints: EndpointSource) -> Vec<Address> {
     let Some(seed) = &args.seed else {
         return if endpoints == EndpointSource::Default { listed } else { Vec::new() };
@@ -240,7 +252,8 @@ fn choose_seeds(args: &ServerArgs, listed: Vec<Address>, state: StateUse, endpoi
         return Vec::new();
     }
     let mut seeds = vec![seed.address.clone()];
-    // A seed that the cluster file lists is empty while it rejoins, and the other servers then lead to the cluster.
+    // The file may move the seed to another shard. The seed is then removed and joined again, and knows no other node
+    // in between. If a run is interrupted at that point, the other listed servers still lead to the cluster.
     if listed.contains(&seed.address) {
         seeds.extend(listed.into_iter().filter(|address| *address != seed.address));
     }
@@ -268,6 +281,7 @@ impl ServerArgs {
         self.user.clone().or_else(|| self.seed.as_ref()?.user.clone())
     }
 
+    /// Returns the settings of a local controller. Reads the TLS files, and may prompt for the password.
     fn options(
         &self,
         seeds: Vec<Address>,

@@ -9,6 +9,10 @@
 //!   slot. It can have a *remedy*, which the page offers as a button.
 //! - *Plans*, the proposed changes, and the *rollout* that executes one of them.
 //! - *Badges*, the colored labels for states. A state is a string here, and `Words::tone` gives it its color.
+//!
+//! A cluster's *driver* says what kind of servers it has. The controller queries Redis servers for drift and load. It
+//! sends health checks, or *probes*, to other servers such as caches. The query parameter `all` lifts the limits of
+//! lists.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,6 +49,7 @@ pub enum ClusterCheck {
     Unmonitored,
     /// The node query has not finished or has failed. The string explains which, for display.
     Unknown(String),
+    /// The drift and the warnings that a query of the Redis servers has found.
     Checked(Arc<DriftView>),
     /// The results of a cache cluster's health checks.
     Probed(ClusterHealthView),
@@ -59,6 +64,7 @@ impl ClusterCheck {
         if let Self::Checked(view) = self { &view.warnings } else { &[] }
     }
 
+    /// Returns whether some drift is about a node's health. Only such drift has a `condition`, such as `unreachable`.
     fn has_unhealthy_node(&self) -> bool {
         self.drift().iter().any(|item| item.condition.is_some())
     }
@@ -124,6 +130,7 @@ impl ClusterSummary {
                 shown.push(plan);
             }
         }
+        // The queue has the plans that have not ended. The sort is stable, so the others stay newest first.
         let queue = &self.cluster.queue;
         shown.sort_by_key(|plan| queue.iter().position(|id| *id == plan.id).unwrap_or(queue.len()));
         shown
@@ -143,6 +150,7 @@ impl ClusterSummary {
         Some((self.cluster.rollout.as_ref()?.state.as_str(), path + "/rollout"))
     }
 
+    /// Returns the list entry for `plan`. A running plan links to its rollout page, and any other to its review page.
     fn item(&self, plan: &PlanItem) -> Item {
         let page = if plan.state == PlanState::Running { "/rollout" } else { "" };
         let state = match plan.rollout_state {
@@ -172,6 +180,7 @@ impl ClusterSummary {
     /// Returns the overview's entry for a plan that has not ended, unless its rollout is running without trouble.
     fn plan_needing_attention(&self, plan: &PlanItem) -> Option<Item> {
         let name = &self.cluster.name;
+        // A plan without a rollout still waits to be approved or started. A rollout's `cause` says why it is stalled.
         let Some(rollout_state) = plan.rollout_state else { return Some(self.item(plan)) };
         if let Some(cause) = self.cluster.rollout.as_ref().and_then(|rollout| rollout.cause.as_ref()) {
             return Some(Item { detail: format!("{name} · {cause}"), ..self.item(plan) });
@@ -266,7 +275,9 @@ struct Row<'a> {
     /// The number of slots that the shard's weight entitles it to.
     target: u32,
     ranges: Vec<SlotRange>,
+    /// The bar that compares `slots` with `target`.
     bar: Markup,
+    /// Why one failure could take down the whole shard: it has no replica, or all its nodes are in one zone.
     exposure: Option<&'static str>,
     /// The cells for memory, keys, operations and lag, if they are known.
     load: Option<[Markup; 4]>,
@@ -290,6 +301,7 @@ impl<'a> ClusterPage<'a> {
         Buttons { buttons }
     }
 
+    /// Returns the entries of the plan list.
     fn plans(&self) -> Vec<Item> {
         let describe = |plan: &PlanItem| {
             let item = self.summary.item(plan);
@@ -308,6 +320,7 @@ impl<'a> ClusterPage<'a> {
     }
 
     fn map(&self) -> SlotMap {
+        // A cell is the slot's owner and whether it is dimmed. This map dims none.
         let cells: Vec<_> = Slot::all().map(|slot| Some((self.topology.table.owner(slot)?, false))).collect();
         SlotMap::new("Slot owners", &cells, &self.shards)
     }
@@ -387,7 +400,10 @@ impl<'a> ClusterPage<'a> {
         std::iter::once(&shard.primary).chain(&shard.replicas).map(|node| (node, badges(node))).collect()
     }
 
-    /// Returns the first node of the shard that is drained. A primary can be removed only after its replicas.
+    /// Returns the first node of the shard that is drained, which means that it is no longer needed.
+    ///
+    /// The nodes of a draining shard are drained once it owns no slots. In any other shard, those that are marked as
+    /// draining or lost are. A primary can be removed only after its slots and its replicas.
     fn removable(&self, shard: &'a TopologyShard, slots: u32) -> Option<&'a Node> {
         let is_drained = |node: &&Node| {
             let is_leaving = self.node_views.get(&node.id).is_some_and(|view| view.state != NodeState::Active);

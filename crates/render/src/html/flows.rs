@@ -32,6 +32,7 @@ pub struct Flows {
     ribbons: Vec<Ribbon>,
 }
 
+/// A shard, or several combined ones, on one side of the diagram. `class` is the CSS class of its color.
 #[derive(Default)]
 struct Bar {
     label: String,
@@ -56,6 +57,7 @@ impl Bar {
     }
 }
 
+/// The slots that move from one bar to another. `outline` is the SVG path, and `title` the tooltip.
 struct Ribbon {
     class: &'static str,
     title: String,
@@ -105,13 +107,14 @@ impl Flows {
 }
 
 /// Groups `moves` by the shard that `side` selects: the source or the target. Returns the diagram's bars for these
-/// shards, largest first, and for each move the index of its bar.
+/// shards, largest first, and for each move the index of its bar. `role` is the CSS class of a combined bar.
 fn group(
     moves: &[MoveView],
     shards: &ShardIndex<'_>,
     role: &'static str,
     side: fn(&MoveView) -> Option<&ShardId>,
 ) -> (Vec<Bar>, Vec<usize>) {
+    // The key `None` stands for slots that have no owner before the plan.
     let mut totals = BTreeMap::<_, u64>::new();
     for entry in moves {
         *totals.entry(side(entry)).or_default() += u64::from(entry.slots);

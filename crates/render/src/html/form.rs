@@ -64,6 +64,7 @@ impl Form {
     }
 }
 
+/// An input field with its label. `field.html` renders it.
 #[derive(Template)]
 #[template(path = "field.html")]
 pub(super) struct Field<'a> {
@@ -99,9 +100,12 @@ impl Field<'_> {
 pub(super) struct Button {
     op: &'static str,
     label: &'static str,
+    /// The CSS class, such as `primary` or `danger`, or an empty string.
     style: &'static str,
+    /// The page that the button opens. Without one, it submits the form.
     href: Option<String>,
     forwards_input: bool,
+    /// Why the button is disabled, if it is.
     disabled: Option<String>,
 }
 

@@ -45,11 +45,13 @@ pub(super) fn meter(label: &str, value: u64, limit: Option<u64>, largest: u64) -
 #[template(path = "load.html")]
 pub(super) struct LoadCharts {
     charts: Vec<Chart>,
+    /// The time that the charts cover, such as `12m`.
     span: String,
 }
 
 impl HtmlSafe for LoadCharts {}
 
+/// One figure's chart. Its current value, limit and peak are formatted for display.
 struct Chart {
     name: &'static str,
     current: String,
@@ -111,6 +113,7 @@ fn draw(points: &[(u64, u64)], span_ms: u64, peak: u64) -> String {
     let mut path = String::new();
     let mut previous_ms = None;
     for &(age_ms, value) in points {
+        // The present is at the right edge. SVG coordinates grow downwards, so the peak is at y = 0.
         let x = WIDTH - age_ms.min(span_ms) * WIDTH / span_ms;
         let y = u128::from(HEIGHT) - u128::from(value) * u128::from(HEIGHT) / u128::from(peak.max(1));
         let is_connected = previous_ms.is_some_and(|previous: u64| previous.abs_diff(age_ms) <= GAP_MS);
@@ -121,6 +124,7 @@ fn draw(points: &[(u64, u64)], span_ms: u64, peak: u64) -> String {
     path
 }
 
+/// The page of the hottest slots. `hot_slots.html` calls the methods.
 #[derive(Template)]
 #[template(path = "hot_slots.html")]
 pub struct HotSlots<'a> {

@@ -23,6 +23,7 @@ pub struct MaintenancePage<'a> {
 }
 
 impl MaintenancePage<'_> {
+    /// Disables `buttons` unless the user may begin and end maintenance.
     fn require(&self, buttons: Vec<Button>) -> Buttons {
         Buttons { buttons: buttons.into_iter().map(|button| button.require(self.user, Permission::Maintain)).collect() }
     }
@@ -31,6 +32,7 @@ impl MaintenancePage<'_> {
         self.require(vec![Button::new("begin", "Begin maintenance", "primary")])
     }
 
+    /// Returns the buttons of one maintenance. The first argument of a button is the `op` that its form submits.
     fn buttons_of(&self, maintenance: &MaintenanceView) -> Buttons {
         let end = Button::new("end", "End", "");
         let restore = Button::new("restore", "End and restore primaries", "");

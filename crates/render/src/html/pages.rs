@@ -58,6 +58,7 @@ pub struct PageLayout<'a> {
     pub path: &'a str,
     pub user: Option<&'a WhoAmI>,
     pub form: &'a Form,
+    /// Whether the controller is in contact with a Raft leader. Without one, the page may show stale state.
     pub has_leader: bool,
     pub now: Timestamp,
 }
@@ -112,6 +113,7 @@ impl NewPlan<'_> {
     }
 
     fn buttons(&self) -> Buttons {
+        // Highlight the next step: first the preview, and then the proposal.
         let (first, second) = if self.preview.is_some() { ("", "primary") } else { ("primary", "") };
         let buttons = [Button::new("preview", "Preview", first), Button::new("propose", "Propose plan", second)];
         Buttons { buttons: buttons.map(|button| button.require(self.user, Permission::Operate)).into() }

@@ -6,6 +6,10 @@
 //!
 //! The web console, its preview of a new plan, and `-o html` all use this page: see [`Mode`]. The template
 //! `review.html` calls most of the methods.
+//!
+//! The controller can *refresh* a plan, which replaces it with a new one for the same request. After a rollout has
+//! succeeded, it verifies the result on the servers and gives its *verdict*. A *shortfall* is a reason why the request
+//! is not fulfilled. If work remains, the plan is *continued* by a follow-up plan.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,6 +43,7 @@ pub struct Reviewer<'a> {
 
 #[derive(Clone, Copy)]
 pub enum Mode<'a> {
+    /// A stored plan in the web console, with buttons.
     Interactive(Reviewer<'a>),
     /// A preview of an unsaved plan, embedded in the page that proposes a new plan.
     Preview,
@@ -58,10 +63,13 @@ pub struct Review<'a> {
     mode: Mode<'a>,
 }
 
+/// A row of the shard table.
 struct Row<'a> {
     shard: &'a ShardChangeView,
     is_new: bool,
+    /// The difference in slots, with its sign.
     change: String,
+    /// The number of slots that the shard's weight entitles it to.
     target: u32,
     bar: Markup,
     /// The primary's memory before and after the plan, if it is known.
@@ -86,6 +94,7 @@ impl<'a> Review<'a> {
     /// the plan.
     fn has_matching_table(&self) -> bool {
         let mut counts = BTreeMap::<_, usize>::new();
+        // With these arguments, `cells` returns the owners before the plan.
         for run in self.cells(false, |_| false).chunk_by(PartialEq::eq) {
             let owner = run[0].map(|(shard, _)| shard);
             *counts.entry(owner).or_default() += run.len();
@@ -204,6 +213,7 @@ impl<'a> Review<'a> {
         checks
     }
 
+    /// Returns the checks that have passed. Those with the code `fault` are listed by `faults` instead.
     fn passed(&self) -> Vec<&FindingView> {
         self.plan
             .checks
@@ -253,6 +263,7 @@ impl<'a> Review<'a> {
 
     /// Says what the planner has aimed for.
     fn goal(&self) -> String {
+        // Tolerances and deviations are in parts per million.
         let percent = |ppm: u32| format!("{}.{:02}%", ppm / 10_000, ppm / 100 % 100);
         let goal = match self.plan.intent.rebalance {
             _ if self.plan.intent.move_slots.is_some() => "Move only the named slots".to_owned(),
@@ -269,6 +280,7 @@ impl<'a> Review<'a> {
         format!("{goal}. The largest deviation goes from {} to {}", percent(load.before_ppm), percent(load.reached_ppm))
     }
 
+    /// Returns the label and the ID of each plan that this one replaces or reverts.
     fn related(&self) -> Vec<(&'static str, &PlanId)> {
         let plan = self.plan;
         let all = [("Replaces", &plan.supersedes), ("Reverts", &plan.reverts)];
@@ -328,6 +340,7 @@ impl<'a> Review<'a> {
         }
     }
 
+    /// Disables `button` if the controller would refuse to start the plan.
     fn require_startable(&self, button: Button) -> Button {
         button
             .disable_if(!self.plan.freshness.fresh, "The plan is stale and must be refreshed.")
@@ -340,6 +353,7 @@ impl<'a> Review<'a> {
         let button =
             self.require_startable(Button::new("approve", "Approve", "primary")).require(user, Permission::Review);
         let earlier = plan.approvals.iter().map(|approval| &approval.by);
+        // The plan's rules say whether tokens and its author may approve it. Nobody may approve it twice.
         let Err(ineligibility) = plan.approval_rules().check(&user.principal, earlier) else { return button };
         let reason = match ineligibility {
             Ineligibility::Token => "A token cannot approve this plan. Sign in with the identity provider.",
@@ -375,6 +389,7 @@ impl<'a> Review<'a> {
             if !self.plan.freshness.fresh || self.plan.has_failures() {
                 buttons.push(operate("refresh", "Refresh plan"));
             }
+            // These buttons open a confirmation page, and pass on the reason that the user has typed.
             let close = |op, label, style| Button::new(op, label, style).page_of(&path).forward_input();
             buttons.push(close("reject", "Reject", "danger").require(user, Permission::Review));
             if user.grants.may(Permission::Operate) {

@@ -35,6 +35,7 @@ impl RolloutPage<'_> {
     }
 
     fn map(&self) -> SlotMap {
+        // `true` dims every slot that has not moved.
         let cells = self.review.cells(true, |slot| self.moved.contains(slot));
         SlotMap::new("Slots moved so far", &cells, &self.review.shards)
     }
@@ -91,6 +92,7 @@ impl RolloutPage<'_> {
 
     fn buttons(&self) -> Buttons {
         let path = review_path(&self.reviewer.cluster.name, &self.rollout.plan);
+        // `after` returns the state to which a command would lead, or `None` if the present state does not allow it.
         let allows = |verb| self.rollout.state.after(verb).is_some();
         let resume = Button::new("resume", "Resume", "primary");
         let mut buttons = Vec::new();

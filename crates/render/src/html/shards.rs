@@ -19,6 +19,7 @@ use crate::short_ids::ShortIds;
 /// source or target.
 const PALETTE: [&str; 8] = ["s0", "s1", "s2", "s3", "s4", "s5", "s6", "s7"];
 
+/// Looks up the name and the CSS class of each shard of a plan or a topology.
 #[derive(Default)]
 pub struct ShardIndex<'a> {
     addresses: Arc<Addresses>,
@@ -32,7 +33,7 @@ pub struct ShardIndex<'a> {
     selected: Option<&'a str>,
     /// Whether the plan stops the servers that it removes.
     shutdown: bool,
-    /// The nodes whose servers have returned under new IDs.
+    /// The node IDs whose servers have come back under a new ID. Removing such an ID does not touch the server.
     replaced: BTreeSet<&'a NodeId>,
 }
 
@@ -54,6 +55,7 @@ impl<'a> ShardIndex<'a> {
             };
             shards.classes.insert(shard.id.as_str(), class);
             let members = shard.nodes.iter().zip(&shard.addresses);
+            // A node has a "former" address if another node ID has taken over its real one.
             shards.replaced.extend(members.filter(|(_, address)| address.is_former()).map(|(node, _)| node));
         }
         shards.with_palette()
@@ -102,6 +104,7 @@ impl<'a> ShardIndex<'a> {
         let mut key = Vec::new();
         for run in self.name(id).as_bytes().chunk_by(|a, b| a.is_ascii_digit() && b.is_ascii_digit()) {
             if run[0].is_ascii_digit() {
+                // Five digits suffice for a port and for each part of an IPv4 address.
                 key.resize(key.len() + 5_usize.saturating_sub(run.len()), b'0');
             }
             key.extend_from_slice(run);
@@ -151,6 +154,7 @@ impl<'a> ShardIndex<'a> {
     /// Renders a bar for the shard's `slots`, a thinner bar for its count `before` the plan, and a tick mark at its
     /// `target` count. The full width represents `max` slots.
     pub(super) fn bar(&self, id: &ShardId, before: Option<u32>, slots: u32, target: u32, max: u32) -> Markup {
+        // The longest bar is 148 pixels wide. The main bar is centered unless the thin one is above it.
         let x = |count: u32| u64::from(count) * 148 / u64::from(max.max(1));
         let y = if before.is_some() { 8 } else { 5 };
         Markup(format!(

@@ -41,6 +41,7 @@ pub trait Number: Copy + fmt::Display + TryInto<u64> {
     /// Formats the number with thousands separators: `16,384`.
     fn grouped(self) -> String {
         let mut digits = self.to_string();
+        // Insert from right to left, so that a comma does not shift the remaining positions.
         for position in (1..digits.len().saturating_sub(2)).rev().step_by(3) {
             digits.insert(position, ',');
         }
@@ -131,6 +132,7 @@ pub trait ToHtml {
 
 impl ToHtml for Timestamp {
     fn html(&self) -> Markup {
+        // The text is in RFC 3339 format, so the date and the minute have fixed positions.
         let time = self.to_string();
         Markup(format!(r#"<time datetime="{time}" title="{time}">{} {} UTC</time>"#, &time[..10], &time[11..16]))
     }
@@ -153,6 +155,7 @@ impl ToHtml for MemberView {
     fn html(&self) -> Markup {
         // The leader has no contact with itself, and counts as just seen.
         match self.last_contact_ms.or(self.leader.then_some(0)) {
+            // `slotkeeper status` also warns of a member after three seconds of silence.
             Some(0..3000) => Markup("Just now".to_owned()),
             Some(ms) => Markup(format!("{} ago {}", duration(ms / 1000), "unreachable".badge())),
             None => "unknown".badge(),

@@ -24,6 +24,7 @@ pub fn stored_plan_title(plan: &Plan) -> String {
         let node = plan.nodes.values().flatten().find(|node| node.id == *id);
         node.map_or_else(|| id.to_string(), |node| node.address.to_string())
     };
+    // The title does not need the many actions that move or assign slot ranges, so they are not converted.
     let others = plan.body.actions.iter().filter(|action| action.kind.ranges().is_empty());
     let others: Vec<ActionView> = others.map(Into::into).collect();
     plan_title(&(&plan.intent).into(), plan.reverts.as_ref(), &others, name, node_name)
@@ -61,6 +62,7 @@ pub(super) fn plan_title(
         let count: usize = named.ranges.iter().map(|range| range.count()).sum();
         parts.push(format!("move {} to {}", count.counted("slot"), name(&named.to)));
     }
+    // Count the remaining kinds of action by their verb and noun.
     let mut others = BTreeMap::<_, usize>::new();
     for action in actions {
         let words = match action.kind {
@@ -73,6 +75,7 @@ pub(super) fn plan_title(
         *others.entry(words).or_default() += 1;
     }
     parts.extend(others.into_iter().map(|((verb, noun), count)| format!("{verb} {}", count.counted(noun))));
+    // A rebalance by keys, bytes or operations is named. One by the number of slots has no metric.
     if let Some(metric) = intent.rebalance.and_then(|rebalance| rebalance.by.metric()) {
         parts.push(format!("balance {}", metric.as_str()));
     }

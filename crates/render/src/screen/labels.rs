@@ -9,6 +9,7 @@ use slotkeeper_core::wire::plan::PlanView;
 use super::ShortIds;
 use crate::addresses::Addresses;
 
+/// The labels for one plan. `names` turns a Redis ID into an address or a short prefix, and leaves other IDs unchanged.
 pub(super) struct Labels<'a> {
     names: &'a ShortIds,
     addresses: Addresses,

@@ -2,7 +2,14 @@
 //!
 //! A shard's *share* is its part of the total, in proportion to its weight, and its *deviation* is how far it is from
 //! that. Most plans balance the number of slots. A plan can instead balance a *load*, which is keys, bytes or
-//! operations, to within a *tolerance*. It then gets a table of its own.
+//! operations, to within a *tolerance*. It then gets a table of its own:
+//!
+//! ```text
+//! LOAD     BEFORE     DEV  AFTER    DEV  MIN   MAX
+//! cache-1    1500  +50.0%   1010  +1.0%  950  1050
+//! ```
+//!
+//! `MIN` and `MAX` are the loads that the tolerance allows. Tolerances and deviations arrive in parts per million.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -17,8 +24,13 @@ use crate::text::{escape, plural, wrap};
 
 /// Maximum number of shards listed without `--full`.
 const SHARDS_SHOWN: usize = 20;
-/// The width of the longest note after a row of the load table.
+/// The width of the longest note after a row of the load table, which is `hot slot` with its gap of three spaces.
 const NOTE_WIDTH: usize = 11;
+/// The number of spaces between two columns of the load table.
+const GAP_WIDTH: usize = 2;
+/// The range of the width to which the load table truncates a shard's name.
+const NAME_WIDTH_MIN: usize = 8;
+const NAME_WIDTH_MAX: usize = 30;
 
 /// Formats the load lines of the summary.
 pub(super) fn summarize_load(plan: &PlanView, names: &ShortIds) -> String {
@@ -33,6 +45,7 @@ pub(super) fn summarize_load(plan: &PlanView, names: &ShortIds) -> String {
             percent(load.reached_ppm),
             percent(load.requested_ppm)
         );
+        // The planner says why it could not bring every shard within the tolerance.
         if let Some(message) = &load.unreached {
             let message = format!("NOT REACHED: {}", names.shorten(&escape(message)));
             for line in wrap(&message, WIDTH - 2) {
@@ -47,8 +60,10 @@ pub(super) fn summarize_load(plan: &PlanView, names: &ShortIds) -> String {
 /// plan. Returns an empty string if there is no change to report.
 pub(super) fn describe_largest_deviation(plan: &PlanView, names: &ShortIds) -> String {
     let worst = &plan.summary.worst_deviation;
+    // Stay silent if the shards are balanced before and after, or if the plan changes no shard's count.
     let is_same = worst.before == worst.after;
-    if is_same && (worst.after == 0 || plan.shards.iter().all(|shard| shard.before == shard.after)) {
+    let keeps_all_counts = plan.shards.iter().all(|shard| shard.before == shard.after);
+    if is_same && (worst.after == 0 || keeps_all_counts) {
         return String::new();
     }
     // The summary has only the amounts, so look for a shard that deviates by that much.
@@ -73,6 +88,7 @@ pub(super) fn describe_largest_deviation(plan: &PlanView, names: &ShortIds) -> S
 /// Returns how far `slots` is above (positive) or below the shard's weighted share of the slots, rounded toward zero.
 /// Returns `None` if `shard.quota` is not a valid fraction.
 fn deviation(shard: &ShardChangeView, slots: u32) -> Option<i64> {
+    // The quota is the exact share as text, such as `4096` or `16384/3`.
     let (numerator, denominator) = shard.quota.split_once('/').unwrap_or((&shard.quota, "1"));
     let numerator = numerator.parse::<i128>().ok()?;
     let denominator = denominator.parse::<i128>().ok()?;
@@ -84,6 +100,9 @@ fn deviation(shard: &ShardChangeView, slots: u32) -> Option<i64> {
 
 /// Formats a table of each shard's load before and after the plan, the deviation from its weighted share, and the
 /// minimum and maximum load allowed.
+///
+/// `changes` supplies the weights. Unless `everything` is set, a long table is cut off, and its last line suggests
+/// `full_option`, such as `--full`.
 pub(super) fn format_load_table(
     load: &LoadView,
     changes: &[ShardChangeView],
@@ -108,18 +127,21 @@ pub(super) fn format_load_table(
         })
         .collect();
     let head = ["LOAD", "BEFORE", "DEV", "AFTER", "DEV", "MIN", "MAX"];
+    // Each column is as wide as its widest cell or its heading. Column 0 has the names, and the others numbers.
     let widest = |column: usize| {
         let cells = rows.iter().map(|row| row[column].chars().count());
         cells.chain([head[column].len()]).max().unwrap_or(0)
     };
     let mut widths: [usize; 7] = std::array::from_fn(widest);
-    // The names get the width that the numbers and the note leave.
-    let numbers_width: usize = widths[1..].iter().map(|width| width + 2).sum();
-    let max_width = WIDTH.saturating_sub(numbers_width + NOTE_WIDTH).clamp(8, 30);
+    // The names get the width that the numbers and the note leave. `fit_name` truncates a longer name, but never an
+    // address, so the first column is measured again afterwards.
+    let numbers_width: usize = widths[1..].iter().map(|width| width + GAP_WIDTH).sum();
+    let max_width = WIDTH.saturating_sub(numbers_width + NOTE_WIDTH).clamp(NAME_WIDTH_MIN, NAME_WIDTH_MAX);
     for row in &mut rows {
         row[0] = fit_name(&row[0], max_width);
     }
     widths[0] = rows.iter().map(|row| row[0].chars().count()).fold(head[0].len(), usize::max);
+    // The name is aligned to the left, and the numbers to the right.
     let line = |cells: [&str; 7]| {
         let mut text = format!("{:width$}", cells[0], width = widths[0]);
         for (cell, width) in cells.into_iter().zip(widths).skip(1) {
@@ -129,6 +151,7 @@ pub(super) fn format_load_table(
     };
     let mut text = line(head) + "\n";
     for (row, shard) in rows.iter().zip(&load.shards) {
+        // A slot is hot if its load alone is more than any shard may carry.
         let has_hot_slot = load.hot.iter().any(|hot| hot.shard == shard.shard);
         let note = if !(shard.min..=shard.max).contains(&shard.after) {
             "   outside"
@@ -148,6 +171,7 @@ pub(super) fn format_load_table(
 /// The inputs for each shard's target load, which is `load * weight / total_weight`. `load` excludes the load that must
 /// stay on draining or zero-weight shards.
 struct Shares<'a> {
+    /// The weights of the shards that are to carry load: those that are active and have a positive weight.
     weights: BTreeMap<&'a ShardId, i128>,
     total_weight: i128,
     load: i128,
@@ -158,6 +182,7 @@ impl<'a> Shares<'a> {
         let active = changes.iter().filter(|change| change.state == ShardState::Active);
         let weights: BTreeMap<&ShardId, i128> =
             active.map(|change| (&change.id, i128::from(change.weight.get()))).filter(|(_, w)| *w > 0).collect();
+        // Any other shard should end up empty. Its `min` is the load that cannot leave it.
         let excluded = load.shards.iter().filter(|shard| !weights.contains_key(&shard.shard));
         let kept: i128 = excluded.map(|shard| i128::from(shard.min)).sum();
         Self { total_weight: weights.values().sum(), load: i128::from(load.total) - kept, weights }
@@ -172,6 +197,7 @@ impl<'a> Shares<'a> {
             return String::new();
         }
         let excess = i128::from(amount) * self.total_weight - target;
+        // Tenths of a percent. Adding half of the divisor rounds to the nearest one.
         let tenths = (excess.abs() * 1000 + target / 2) / target;
         let sign = if tenths == 0 {
             ""

@@ -1,6 +1,9 @@
 //! Renders a plan as GitHub Flavored Markdown, for a ticket or pull request.
 //!
 //! The shards and the plan's checks become tables. The other sections are the terminal's text in code blocks.
+//!
+//! The text sections come from the parent module. `names` replaces the 40-digit Redis IDs with addresses. A check that
+//! *needs an ack* is a warning whose risk an approver must still accept.
 
 use std::fmt::Write as _;
 
@@ -31,6 +34,7 @@ impl Screen<'_> {
         title + &code_block(&(self.provenance(&names) + &self.summary(&names))) + &self.markdown_effects(&names)
     }
 
+    /// Renders what the plan does: its shards, their load if the plan balances one, the checks and the moves.
     fn markdown_effects(&self, names: &ShortIds) -> String {
         let plan = self.plan;
         let mut text = self.shard_table(names);

@@ -10,6 +10,10 @@
 //! 4. The footer: what the plan waits for, and the next command to run.
 //!
 //! This file has the frame, the checks and the footer. `sections` and `load` format the rest of the effects.
+//!
+//! Most methods take `names`, which replaces the 40-digit Redis IDs in a text with addresses or short prefixes. A plan
+//! *supersedes* the one that it has replaced, and its execution is its *rollout*. A *shortfall* is a reason why the
+//! request is not fulfilled although the plan has run.
 
 mod load;
 mod sections;
@@ -74,8 +78,8 @@ impl Screen<'_> {
         if self.wide { ShortIds::full() } else { ShortIds::of_plan(self.plan) }
     }
 
-    /// Lists the maintenance windows. If the plan replaces another, also names that and lists the changes, because some
-    /// of them may come from it.
+    /// Lists the maintenance windows, which are the times at which the rollout may start actions. If the plan replaces
+    /// another, also names that and lists the changes, because some of them may come from it.
     fn provenance(&self, names: &ShortIds) -> String {
         let mut text = self.windows();
         if let Some(superseded) = &self.plan.supersedes {
@@ -278,6 +282,8 @@ impl Screen<'_> {
             };
             let needs = if self.plan.awaits_ack(check) { "  [needs ack]" } else { "" };
             let start = format!(" {:width$}  ", check.code);
+            // Continuation lines align with the message. Before `start` come two spaces and the level's four
+            // characters.
             let indent = 6 + start.chars().count();
             let body = format!("{}{needs}", names.shorten(&escape(&check.message)));
             let lines = if self.wide { vec![body] } else { wrap(&body, WIDTH - indent) };
@@ -289,6 +295,7 @@ impl Screen<'_> {
         text
     }
 
+    /// Formats the last section: whether the plan can be undone, what it waits for or lacks, and the next command.
     fn footer(&self) -> String {
         let mut text = if self.is_detailed() { sections::totals(self.plan) } else { String::new() };
         if let Some(undo) = self.undo() {
@@ -297,6 +304,7 @@ impl Screen<'_> {
         if self.plan.starts_on_approval {
             text += "The rollout starts as soon as the plan is approved.\n";
         }
+        // The first line already shows the missing approvals.
         if let Some(wait) = self.plan.waiting_for.as_ref().filter(|wait| wait.code != WaitKind::Review) {
             let line = format!("The plan waits for {}.", escape(&wait.message));
             let _ = writeln!(text, "{}", wrap(&line, WIDTH).join("\n"));

@@ -5,6 +5,10 @@
 //! *actions* that achieve it. The planner also computes a *lower bound* on the slots that must move, and groups the
 //! actions into *waves* that can run concurrently. Such details, and the rest of each long list, are shown only with
 //! `--full` or `-o wide`.
+//!
+//! `is_detailed` says whether one of those flags is set. `names` and `labels` replace the 40-digit Redis IDs with
+//! addresses. A *move* takes slots to another shard with their keys, and an *assignment* gives slots a new owner
+//! without keys. Lines are kept within `WIDTH` characters where possible.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,9 +39,16 @@ const STEPS_SHOWN: usize = 40;
 const SHARD_WIDTH: usize = 44;
 /// Maximum width in characters of a shard or node label in actions other than slot moves, such as promotions.
 const STEP_WIDTH: usize = 30;
-/// The width of the shard table's columns that have a fixed size, with all gaps.
+/// The width of a row of the shard table without its name, delta, memory and note. It consists of the `NEW` flag (3),
+/// the weight (6), the counts before (6) and after (5), and the gaps (2 + 2 + 2 + 2 + 3).
 const FIXED_COLUMNS_WIDTH: usize = 31;
+/// A note keeps this width even if its row then overflows.
 const NOTE_WIDTH_MIN: usize = 12;
+/// The width of a line of moves without its shards, count and ranges: the indentation (2), the arrow with its spaces
+/// (4), and the gaps around the count (3 + 3).
+const MOVE_PUNCTUATION_WIDTH: usize = 12;
+/// The width that a line of moves leaves for the slot ranges.
+const RANGES_WIDTH_MIN: usize = 20;
 /// Maximum number of shards that a title names after one verb.
 const TITLE_SHARDS_MAX: usize = 3;
 
@@ -56,6 +67,7 @@ impl Screen<'_> {
             let option = if self.global_flags.is_some() { "--drain-shard" } else { "drain_shards" };
             let _ = writeln!(text, "  To remove a whole shard, use {option}.");
         }
+        // A plan that only assigns free slots, as for a new cluster, need not say that no slot moves.
         if summary.slots > 0 || summary.assigned == 0 || self.is_detailed() {
             let (slots, share) = (summary.slots, percent(summary.slots));
             let _ = writeln!(text, "  {slots} of 16384 slots move ({share}){}", self.minimality());
@@ -65,6 +77,7 @@ impl Screen<'_> {
             describe_keys(self.plan.driver, self.plan.migrates_keys),
             self.plan.driver.as_str()
         );
+        // The driver says who moves the data. Nobody needs to be told that Redis migrates the keys with their slots.
         let is_usual = self.plan.driver == DriverKind::Redis && self.plan.migrates_keys;
         if self.is_detailed() || !is_usual {
             let keys = if self.plan.migrates_keys { keys } else { self.paint(Style::Warn, &keys) };
@@ -165,6 +178,12 @@ impl Screen<'_> {
 
     /// Formats the table of each shard's slots before and after the plan. The columns for memory and notes appear only
     /// if a row has a value for them.
+    ///
+    /// ```text
+    /// SHARD       WEIGHT  BEFORE  AFTER  DELTA   NOTE
+    /// cache-1          1    8192      0  -8192   draining
+    /// cache-3  NEW     1       0   8192  +8192
+    /// ```
     pub(super) fn shards(&self, names: &ShortIds) -> String {
         let shown = self.shown_shards();
         let max_width = if self.wide { usize::MAX } else { SHARD_WIDTH };
@@ -173,9 +192,11 @@ impl Screen<'_> {
         let deltas: Vec<String> =
             shown.iter().map(|shard| signed(i64::from(shard.after) - i64::from(shard.before))).collect();
         let notes: Vec<String> = shown.iter().map(|shard| self.shard_note(shard)).collect();
-        let width = shown.iter().map(|shard| name(shard).chars().count()).max().unwrap_or(0).max(5);
-        let digits = deltas.iter().map(String::len).max().unwrap_or(0).max(5);
+        // `width` is that of the names, and `digits` that of the deltas. Neither is less than its heading.
+        let width = shown.iter().map(|shard| name(shard).chars().count()).max().unwrap_or(0).max("SHARD".len());
+        let digits = deltas.iter().map(String::len).max().unwrap_or(0).max("DELTA".len());
         let head = if notes.iter().all(String::is_empty) { "" } else { "   NOTE" };
+        // A memory cell includes its leading gap, so the column takes no room if all cells are empty.
         let memories: Vec<String> = shown.iter().map(|shard| memory(shard)).collect();
         let memory_width = memories.iter().map(String::len).max().unwrap_or(0);
         let memory_head = if memory_width > 0 { "   MEMORY" } else { "" };
@@ -186,6 +207,7 @@ impl Screen<'_> {
         let mut text = format!("{}\n", header.trim_end());
         for (((shard, delta), note), memory) in shown.iter().zip(deltas).zip(notes).zip(memories) {
             let flag = if self.is_new(shard) { "NEW" } else { "" };
+            // The note gets the rest of the line. The memory column is not counted, so a row with one can be longer.
             let note = if self.wide {
                 note
             } else {
@@ -215,6 +237,7 @@ impl Screen<'_> {
         self.plan.intent.add.iter().any(|added| added.shard == shard.id)
     }
 
+    /// Lists what is special about a shard, including its bounds on slots and the *pinned* slots that must stay on it.
     pub(super) fn shard_note(&self, shard: &ShardChangeView) -> String {
         let mut notes = Vec::new();
         if shard.state == ShardState::Draining {
@@ -256,11 +279,13 @@ impl Screen<'_> {
             }
         }
         preparations.extend(describe_slot_repairs(plan, &labels, step_width));
+        // Nodes that need no action on a server, such as caches, simply leave the topology when the plan succeeds.
         removals.extend(plan.intent.remove.iter().map(|node| format!("remove {}", labels.node(node, usize::MAX))));
         format!("MOVES\n{}{}{}", self.steps(&preparations), self.slot_moves(&labels), self.steps(&removals))
     }
 
-    /// Formats one line per pair of a source and a target shard, with the number of slots and their ranges.
+    /// Formats one line per pair of a source and a target shard, with the number of slots and their ranges, such as
+    /// `cache-1 -> cache-3   8192   0-8191`.
     fn slot_moves(&self, labels: &Labels<'_>) -> String {
         let plan = self.plan;
         let mut text = String::new();
@@ -272,9 +297,11 @@ impl Screen<'_> {
                 lossy_pairs.insert((from, to));
             }
         }
+        // The moves are sorted by size, so the first has the widest count.
         let digits = plan.moves.first().map_or(0, |entry| entry.slots.to_string().len());
-        // Limit the width of the source and target labels, so that at least 20 columns remain for the slot ranges.
-        let max_width = if self.wide { usize::MAX } else { (WIDTH - 32 - digits) / 2 };
+        // The labels of the source and the target share the width that the rest of the line leaves.
+        let labels_width = WIDTH - MOVE_PUNCTUATION_WIDTH - RANGES_WIDTH_MIN - digits;
+        let max_width = if self.wide { usize::MAX } else { labels_width / 2 };
         let pair = |entry: &MoveView| {
             let from =
                 entry.from.as_ref().map_or_else(|| "(unassigned)".to_owned(), |from| labels.shard(from, max_width));
@@ -285,9 +312,10 @@ impl Screen<'_> {
         // The column at which the ranges begin, after the indentation, the shards, the count and their gaps.
         let start = 2 + width + 3 + digits + 3;
         // Long addresses overflow the line, and must leave room for some ranges.
-        let ranges_width = WIDTH.saturating_sub(start).max(20);
+        let ranges_width = WIDTH.saturating_sub(start).max(RANGES_WIDTH_MIN);
         for entry in &plan.moves[..shown] {
             let head = format!("  {:width$}   {:>digits$}   ", pair(entry), entry.slots);
+            // `--full` wraps all ranges, `-o wide` prints them on one line, and the default is as many as fit.
             if self.full {
                 let lines = super::wrap(&join_ranges(&entry.ranges).replace(',', ", "), ranges_width);
                 let _ = writeln!(text, "{head}{}", lines[0]);
@@ -403,6 +431,7 @@ pub(super) fn title(plan: &PlanView, names: &ShortIds) -> String {
     if !phrases.is_empty() {
         return phrases.join("; ");
     }
+    // A plan without actions has nothing else to be named after.
     if plan.actions.is_empty() && !plan.intent.reason.is_empty() {
         return names.shorten(&escape(&plan.intent.reason));
     }
@@ -479,6 +508,7 @@ fn name_shards(shards: Vec<&ShardId>, names: &ShortIds) -> String {
     format!("{} and {} more", labels[..TITLE_SHARDS_MAX].join(", "), labels.len() - TITLE_SHARDS_MAX)
 }
 
+/// Formats the line that counts the plan's slots, source shards, target shards and warnings.
 pub(super) fn totals(plan: &PlanView) -> String {
     let sources: BTreeSet<_> = plan.moves.iter().filter_map(|entry| entry.from.as_ref()).collect();
     let targets: BTreeSet<_> = plan.moves.iter().map(|entry| &entry.to).collect();
@@ -492,6 +522,7 @@ pub(super) fn totals(plan: &PlanView) -> String {
     )
 }
 
+/// Says what an abort and a rollback of the running plan would do.
 pub(super) const fn describe_undo(rollback: Rollback) -> &'static str {
     match rollback {
         Rollback::Full => "Abort keeps moved slots; rollback returns them.",
@@ -507,10 +538,12 @@ pub(super) const fn describe_undo(rollback: Rollback) -> &'static str {
 pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
     let id = &plan.id;
     match plan.state {
+        // No controller has stored an offline plan, so no command applies to it.
         PlanState::Proposed if plan.is_offline() => Vec::new(),
         PlanState::Proposed | PlanState::Approved if fails(plan, FindingCode::LostNodeRunning) => {
             vec![format!("Next: slotkeeper{global_flags} node undrain NODE    # for each lost node that is running")]
         }
+        // The plan cannot start, because the cluster has changed since it was made or a check has failed.
         PlanState::Proposed | PlanState::Approved if !plan.freshness.fresh || plan.has_failures() => {
             let refresh = format!("slotkeeper{global_flags} plan refresh {id}");
             // If a check failed because of the nodes' state, a refreshed plan would fail it too. Suggest
@@ -555,6 +588,7 @@ pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
     }
 }
 
+/// Returns whether the plan's check `name` has failed.
 fn fails(plan: &PlanView, name: FindingCode) -> bool {
     plan.checks.iter().any(|check| check.level == CheckLevel::Fail && check.code == name)
 }

@@ -147,11 +147,13 @@ impl ApplyArgs {
             && !self.balance_primaries
     }
 
-    /// Returns the flags that ask for the same change again, each after a space.
+    /// Returns the flags that ask for the same change again, each after a space. Hints use them to suggest a command
+    /// that continues an interrupted run.
     pub fn request_flags(&self) -> String {
         let mut flags: Vec<String> = self.add.iter().map(|spec| format!(" --add {spec}")).collect();
         flags.extend(self.drain.iter().map(|address| format!(" --drain {address}")));
         flags.extend(self.drain_shard.iter().map(|address| format!(" --drain-shard {address}")));
+        // The flags are pasted into a shell, so the path is quoted.
         if let Some(path) = &self.file
             && let Ok(path) = shlex::try_quote(path)
         {

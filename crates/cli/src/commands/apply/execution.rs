@@ -9,6 +9,9 @@
 //!   in flight. Then it restores the server settings that the rollout has changed, and lists what remains.
 //!
 //! A *blocked* rollout starts no new action, and its *cause* says why. Its moves in flight may still be retrying.
+//!
+//! To *steer* a rollout is to pause, resume, abort or roll it back. *Fencing* keeps other slotkeeper processes from
+//! changing the same servers. `self.outcome` collects what the command reports at its end.
 
 use std::time::{Duration, Instant};
 
@@ -60,17 +63,21 @@ impl Apply<'_> {
         handle: &PlanHandle,
         begin: impl FnOnce() -> Result<(), CliError>,
     ) -> Result<RolloutView, CliError> {
+        // While `deferral` lives, a signal is only recorded. It is taken before `begin`, which can set slots in motion.
         let deferral = self.interrupts.defer();
         begin()?;
         // Messages name servers by address. The addresses are read after `begin`, because the start adds the new nodes
         // to the cluster.
         let mut settings = self.api.name_servers(self.settings);
+        // A hint to continue the rollout must repeat the flags of this command.
         settings.request_flags = self.args.request_flags();
         let settings = &settings;
         self.outcome.borrow_mut().changed = true;
         let rollout = if let Some(local) = &self.session.local {
+            // The executor is the task that sends the commands to the servers.
             local.start_executor();
             let rollout = self.follow_locally(local.as_ref(), handle, &deferral, settings)?;
+            // A rollout is complete if every action is done. Any other one can have left settings changed.
             if !rollout.state.is_complete() {
                 restore_settings_and_list_changes(local.as_ref(), &rollout, settings);
             }
@@ -122,6 +129,8 @@ impl Apply<'_> {
                 warn_about_new_data_loss(&rollout, 0, settings);
                 return Ok(rollout);
             };
+            // The rollout has ended or is blocked. A blocked one can still have moves in flight, which an exit would
+            // cut off.
             let mut rollout = api.wait(wait_until_idle(handle, settings))?;
             if can_continue(&rollout) {
                 rollout = self.wait_while_blocked(local, handle, rollout, settings)?;
@@ -195,16 +204,19 @@ fn warn_about_new_data_loss(rollout: &RolloutView, reports_shown: usize, setting
     }
 }
 
-/// Returns whether a blocked rollout has moves that can go on without a decision, or is about to resume after them.
+/// Returns whether a blocked rollout can get further by itself, so that the command should keep the executor running.
 fn can_continue(rollout: &RolloutView) -> bool {
     if rollout.state != RolloutState::Blocked {
         return false;
     }
     let Some(cause) = &rollout.cause else { return false };
     if rollout.progress.actions_in_flight == 0 {
+        // This cause means that a partly applied action has blocked the rollout. No action is in flight any more, so a
+        // retry has finished it, and the executor is about to resume the rollout.
         return cause.code == CauseCode::ActionIncomplete;
     }
-    // If fencing has failed, another slotkeeper may be changing the servers, so this one must leave them alone.
+    // Moves are still retrying. That is futile if they need a decision of the user, such as an `--ack`. If fencing has
+    // failed, another slotkeeper may be changing the servers, so this one must leave them alone.
     rollout.progress.slots_in_flight > 0 && !cause.needs_decision && cause.code != CauseCode::FencingFailed
 }
 
@@ -228,6 +240,7 @@ fn format_changes(heading: &str, changes: &[String], settings: &Settings) -> Str
     format!("{heading}\n  {}", lines.join("\n  "))
 }
 
+/// Returns whether a plan in `state` has a rollout, which may have ended.
 pub(super) const fn has_started(state: PlanState) -> bool {
     state.is_complete() || matches!(state, PlanState::Running | PlanState::Aborted | PlanState::RolledBack)
 }
@@ -238,6 +251,7 @@ async fn wait_until_idle(handle: &PlanHandle, settings: &Settings) -> Result<Rol
     let mut progressed_at = Instant::now();
     let mut shown_at = Instant::now();
     loop {
+        // An abort or a rollback goes on by itself, even if no action is in flight at this moment.
         let is_ending = matches!(rollout.state, RolloutState::Aborting | RolloutState::RollingBack);
         let is_idle = !is_ending && rollout.progress.actions_in_flight == 0;
         let is_stalled = rollout.cause.is_some() && progressed_at.elapsed() >= STALL_TIMEOUT;

@@ -16,7 +16,9 @@ use crate::error::{CliError, Exit};
 /// Receives SIGINT, SIGTERM and SIGHUP on a thread of its own, because a prompt blocks the main thread. A signal ends
 /// the process at once, unless it is deferred.
 pub struct Interrupts {
+    /// Whether a `Deferral` exists.
     is_deferred: Arc<AtomicBool>,
+    /// Becomes true with the first signal, and stays true.
     is_received: watch::Receiver<bool>,
 }
 
@@ -26,6 +28,7 @@ pub struct Deferral<'a>(&'a Interrupts);
 impl Interrupts {
     pub fn listen() -> Result<Self, CliError> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        // Install the handlers here instead of on the new thread, so that they are in place when this call returns.
         let guard = runtime.enter();
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
@@ -43,6 +46,7 @@ impl Interrupts {
                     () = wait_for(hangup.as_mut()) => false,
                 };
                 let is_repeated = received.send_replace(true);
+                // Only Ctrl-C overrides a deferral. A further SIGTERM or SIGHUP does not.
                 let user_insists = is_repeated && is_ctrl_c;
                 if !is_deferred_in_thread.load(Ordering::SeqCst) || user_insists {
                     std::process::exit(Exit::Interrupted as i32);
@@ -80,6 +84,7 @@ impl Drop for Deferral<'_> {
 /// terminal.
 fn is_hangup_ignored() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    // `SigIgn` is a bit mask in hex. Bit N - 1 is set if signal N is ignored.
     let mask = status.lines().find_map(|line| u128::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
     let bit = 1 << (SignalKind::hangup().as_raw_value() - 1);
     mask.map_or_else(|| !std::io::stderr().is_terminal(), |mask| mask & bit != 0)

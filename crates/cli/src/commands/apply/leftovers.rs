@@ -4,6 +4,9 @@
 //! an atomic slot migration, or the gossip about a server that it has reset. A plan made meanwhile would start from a
 //! state that is about to change, so `Apply::run` calls the waits in this file before it plans. None of them applies to
 //! a controller group, which keeps running between commands.
+//!
+//! A *rollout* is the execution of a plan. `HealthSummary` has the *findings* of `slotkeeper check`, which compares the
+//! servers with the controller's recorded topology. A finding can have a *remedy*, whose steps say what to do.
 
 use std::time::{Duration, Instant};
 
@@ -17,9 +20,10 @@ use crate::error::CliError;
 use crate::term::output::warn_line;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// After this time, the `other-migration` check refuses the plan.
+/// How long to wait for atomic migrations. Afterwards the command goes on, and the controller refuses the plan if one
+/// is still running (the check `other-migration`).
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(600);
-/// Twice the default node timeout.
+/// Twice the default `cluster-node-timeout` of Redis, after which nodes consider a silent peer failed.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(30);
 const GOSSIP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -52,9 +56,13 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// Waits until the other nodes have noticed that an interrupted removal has reset a server. The controller does not
-    /// make them forget a node while one of them still considers it running.
+    /// Waits until the other nodes have noticed that an interrupted removal has reset a server.
+    ///
+    /// A removal first resets the server, and then makes the other nodes forget its old ID. If the command was killed
+    /// in between, the user repeats it. The other nodes may then still consider the old ID running, and the controller
+    /// does not make them forget a running node.
     pub(super) fn wait_for_reset_servers(&self, request: &PlanRequest) -> Result<(), CliError> {
+        // Only a request that drains nodes can be the repetition of a removal.
         if self.session.local.is_none() || request.repair || !request.drains() {
             return Ok(());
         }
@@ -81,8 +89,8 @@ impl Apply<'_> {
     }
 }
 
-/// Returns whether `finding` is about a node outside the recorded topology that its peers consider running. The
-/// controller advises an import for such a node.
+/// Returns whether `finding` is about a node outside the recorded topology that its peers consider running. The finding
+/// shows that only through its remedy: the controller advises an import of the topology only if the node runs.
 fn is_running_unknown_node(finding: &FindingView) -> bool {
     let steps = finding.remedy().map(|remedy| remedy.steps()).unwrap_or_default();
     finding.code == FindingCode::UnknownNode && steps.iter().any(|step| matches!(step, RemedyStep::Import { .. }))

@@ -12,6 +12,10 @@
 //! 4. Start the plan and follow its rollout (`execution`).
 //! 5. Run follow-up plans until the controller has judged whether the request is fulfilled (`verification`).
 //! 6. Print a summary with the problems that remain, and choose the exit code.
+//!
+//! The *seed* is the Redis server that the user has named. A request is *urgent* if it restores service or redundancy,
+//! and its plan then goes before an unfinished rollout. A *shortfall* is the controller's reason why the request is not
+//! fulfilled. The modules above add their methods to `Apply`.
 
 mod args;
 mod execution;
@@ -46,9 +50,11 @@ use crate::term::output::OutputFormat;
 struct Apply<'a> {
     args: &'a ApplyArgs,
     session: &'a Session,
+    /// The client and the settings of `session`.
     api: &'a Api,
     settings: &'a Settings,
     interrupts: Interrupts,
+    /// Filled in by the steps. It is kept after an error too, because the JSON output must show what has run.
     outcome: RefCell<ApplyReport>,
 }
 
@@ -86,6 +92,7 @@ pub fn run(args: &ApplyArgs, settings: &Settings, start: StartLocal) -> Result<(
         return Err(CliError::invalid("JSON output needs --dry-run or --yes, because it shows no plan to confirm"));
     }
     let session = &open_session(args, &request, settings, start)?;
+    // Fail early if another slotkeeper is changing the cluster.
     session.require_no_holder()?;
     let interrupts = Interrupts::listen()?;
     let Session { api, settings, .. } = session;
@@ -98,6 +105,7 @@ pub fn run(args: &ApplyArgs, settings: &Settings, start: StartLocal) -> Result<(
         settings.output.json(&outcome)?;
     }
     match result {
+        // `NotEmpty` is the exit code 10. It reports a change, not a failure, so it has no message.
         Ok(()) if args.detailed_exitcode && outcome.changed => Err(CliError::Exit(Exit::NotEmpty, String::new())),
         // Other commands exit with 0 when their output is closed. Here, that would claim that the change was made.
         Err(CliError::ClosedPipe) if !args.dry_run => Err(CliError::Exit(Exit::Interrupted, String::new())),
@@ -119,6 +127,8 @@ fn open_session(
     if session.settings.connection_error.is_some() && settings.endpoint_source == EndpointSource::Default {
         return Err(CliError::invalid("name a node of the cluster with --seed, or a controller with --endpoint"));
     }
+    // These fields guide a local controller when it reads the topology. It must keep the dead nodes that the plan is to
+    // remove. For a repair, it also asks the servers of `--add`, to which the seed may not lead.
     if args.lost {
         session.lost.clone_from(&args.drain);
     }
@@ -147,6 +157,7 @@ impl Apply<'_> {
         self.wait_for_reset_servers(request)?;
         self.wait_for_probes()?;
 
+        // The result is `Some` if the request has needed no plan. In that case, there is no result to verify.
         let no_plan_reason = self.plan_and_run(request).inspect_err(|_| self.show_open_slots())?;
         if !args.dry_run && no_plan_reason.is_none() {
             self.finish_request()?;
@@ -162,6 +173,7 @@ impl Apply<'_> {
     /// paused because the request is urgent and goes first.
     fn prepare_cluster(&self, active_plan: Option<PlanId>, request: &PlanRequest) -> Result<Option<PlanId>, CliError> {
         match active_plan {
+            // The request gets its own plan although a rollout is unfinished. Otherwise, that rollout must end first.
             Some(plan) if self.can_plan_beside(&plan, request)? => return self.pause_local_rollout(plan),
             Some(plan) => self.finish_unfinished(&plan, request)?,
             None => {
@@ -173,7 +185,8 @@ impl Apply<'_> {
         Ok(None)
     }
 
-    /// Gives a local controller the speed of this run, because a plan cannot exceed the cluster's policy.
+    /// Gives a local controller the speed of this run, because a plan cannot exceed the limits in the cluster's policy.
+    /// The *pace* is a preset of such limits. The policy of a group is left alone.
     fn set_local_policy(&self) -> Result<(), CliError> {
         let Self { api, args, session, .. } = *self;
         if session.local.is_none() {
@@ -235,6 +248,7 @@ impl Apply<'_> {
     /// Prints what has changed and the problems that remain. Fails if the result is not what the user has asked for.
     fn summarize(&self, no_plan_reason: Option<&str>) -> Result<(), CliError> {
         let changed = self.outcome.borrow().changed;
+        // The preview has printed the plan, and there is no result to describe.
         if changed && self.args.dry_run {
             return Ok(());
         }
@@ -268,7 +282,8 @@ impl Apply<'_> {
     fn read_final_health(&self, changed: bool) -> Result<HealthSummary, CliError> {
         let health = HealthSummary::read(self.api)?;
         let Some(local) = &self.session.local else { return Ok(health) };
-        // The hints of the problems must work in the next run, which begins by reading the topology from the servers.
+        // The next run begins by reading the topology from the servers, and may then see the problems differently. Do
+        // the same now, so that the printed hints work in that run.
         if changed && !health.is_ok() && self.read_cluster_again(&local.seed().address).is_ok() {
             return HealthSummary::read(self.api);
         }

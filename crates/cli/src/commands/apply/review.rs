@@ -8,6 +8,10 @@
 //! A plan carries *checks*. A failed check stops it, and some warnings need an *acknowledgement* (`--ack`), by which
 //! the approver accepts that risk. If the cluster changes while a plan waits, the controller replaces the plan by a
 //! *refresh* of the same request, so the plan that runs can have another ID than the one that was shown.
+//!
+//! The execution of a plan is its *rollout*, and only one acts at a time. A plan can be set to *start on approval*: the
+//! controller then starts it as soon as it is approved and has its *turn*. An *urgent* plan, such as one that adds a
+//! missing replica, interrupts the other rollout. `self.outcome` collects what the command reports at its end.
 
 use slotkeeper_client::PlanHandle;
 use slotkeeper_core::domain::{Ack, Address, FindingCode, NodeRepair, PlanState, Remedy, RemedyStep, RequestStatus};
@@ -41,6 +45,7 @@ impl Apply<'_> {
             return self.preview(request);
         }
         if let Some(local) = &self.session.local {
+            // Until this call, a local controller neither polls the servers nor starts plans.
             local.start_executor();
         }
         // Ask before anything is stored, unless the web console must show the plan, which needs a stored one.
@@ -130,16 +135,19 @@ impl Apply<'_> {
             settings.output.note(&format!("The cluster has changed, and plan {} has replaced {}.", newest.id, plan.id));
             self.outcome.borrow_mut().plan = Some(api.call(handle.show())?);
         }
+        // The controller withdraws a waiting plan if its refresh finds nothing left to do.
         if newest.state == PlanState::Withdrawn {
             return self.print_notes(vec!["another plan has done what this request asks for".to_owned()]);
         }
         self.execute(&handle)
     }
 
-    /// Sends the request, and prints its notes.
+    /// Sends the request, and prints its notes. With `dry_run`, the controller stores nothing.
     fn propose(&self, request: &PlanRequest, dry_run: bool) -> Result<PlanResponse, CliError> {
         let response = self.api.call_while(PLANNING, self.api.cluster.propose(request, dry_run));
         let response = response.map_err(|error| match error {
+            // The request names an unknown node. A local controller has read its nodes from the servers, and has left
+            // out the dead ones without slots, although the user can still see those in `CLUSTER NODES`.
             CliError::Exit(Exit::NotFound, message) if self.session.local.is_some() => {
                 let repair = hints::render(&Remedy::Repair, self.settings);
                 let hint = format!("a dead node without slots is no member; to make the servers forget it, {repair}");
@@ -196,6 +204,7 @@ impl Apply<'_> {
         self.show(&plan)?;
         if plan.has_failures() {
             let mut message = format!("the plan cannot run, because a check fails; {}", self.describe_effect());
+            // The plan itself is fine, but a server is unreachable or differs from the recorded topology.
             if fails_node_check(&plan) {
                 let remedy = self.list_nodes_left_behind().map_or(Remedy::CheckNodes, Remedy::GiveUpLeftBehind);
                 message += "\n  hint: ";
@@ -211,14 +220,18 @@ impl Apply<'_> {
         Ok(plan)
     }
 
-    /// Returns the nodes that are still down after a local `--repair --add` has named the new addresses of the others.
+    /// Returns the nodes that are still down after a local `--repair --add`, or `None` if this is another command or no
+    /// node is down.
     ///
-    /// The usual hint, `check --seed`, would not help: it lacks those addresses, so it could not tell these nodes from
-    /// the ones that have only moved.
+    /// Suppose that some servers have restarted at new addresses, and others are gone for good. The user names the new
+    /// addresses with `--add`, and the plan fails because of the missing servers. The usual hint, `check --seed`, would
+    /// not help. That command lacks the new addresses, so it could not tell the missing servers from the moved ones.
     fn list_nodes_left_behind(&self) -> Option<Vec<Address>> {
         if !self.args.repair || self.session.local.is_none() || self.session.named.is_empty() {
             return None;
         }
+        // Drift is a difference between the servers and the recorded topology. The advice for dead nodes is to give
+        // them up, and lists them. The nodes that the user has already declared lost are added to that list.
         let drift = self.api.call(self.api.cluster.drift()).ok()?.drift;
         let mut steps = drift.iter().filter_map(FindingView::remedy).flat_map(|remedy| remedy.steps());
         let mut lost = steps.find_map(|step| match step {
@@ -279,6 +292,7 @@ impl Apply<'_> {
         for ack in missing {
             confirm(settings, &format!("Accept the risk that the warning {ack} describes?"))?;
         }
+        // The digest is the hash of the plan, and ensures that the approval is for the plan that the user has seen.
         api.call(handle.approve(&ApprovalRequest { digest: plan.digest, acks, reason: None })).map(drop)
     }
 
@@ -289,6 +303,7 @@ impl Apply<'_> {
         let is_queued =
             |outcome: &OutcomeView| outcome.plan.starts_on_approval && outcome.plan.state == PlanState::Approved;
         let outcome = wait_in_queue(api, handle, "stopping the unfinished rollout", settings, is_queued)?;
+        // Before a start, the shortfalls say why the plan cannot run. After it, the rollout reports its own result.
         let reason = describe_shortfalls(&outcome.shortfalls, &api.name_servers(settings));
         match reason {
             Some(reason) if !has_started(outcome.plan.state) => Err(CliError::conflict(reason)),
@@ -300,6 +315,7 @@ impl Apply<'_> {
     fn wait_for_approval(&self, handle: &PlanHandle) -> Result<OutcomeView, CliError> {
         let activity =
             format!("waiting for the approval and the turn of {} (it starts then, even after Ctrl-C)", handle.id());
+        // A plan is open until it starts or is closed. If it is approved but not set to start, the caller starts it.
         let is_waiting = |outcome: &OutcomeView| {
             is_open(outcome.plan.state)
                 && (outcome.plan.starts_on_approval || outcome.status == RequestStatus::AwaitingApproval)
@@ -346,7 +362,9 @@ fn required_acks(plan: &PlanView) -> impl Iterator<Item = Ack> {
     plan.checks.iter().filter(|check| check.needs_ack).map(|check| check.code.into())
 }
 
-/// Returns the acknowledgements that the plan does not need, but that accept in advance what only its rollout may find.
+/// Returns the acknowledgements that the user may give although the approval does not need them. Each accepts in
+/// advance a risk at which the rollout would otherwise stop: low memory on a target, a big key, or keys that clients
+/// miss while a half-moved slot returns to its source.
 fn optional_acks(plan: &PlanView) -> Vec<Ack> {
     let mut acks = Vec::new();
     for check in &plan.checks {
@@ -360,6 +378,7 @@ fn optional_acks(plan: &PlanView) -> Vec<Ack> {
 
 /// Returns whether a user who has confirmed `confirmed` has seen what `plan` does and risks.
 fn is_same_proposal(confirmed: &PlanView, plan: &PlanView) -> bool {
+    // A risk identifies the cause and the node behind a warning. The same warning about another node is a new risk.
     let is_confirmed = |risk| confirmed.checks.iter().any(|check| check.risks.contains(risk));
     confirmed.actions == plan.actions
         && plan.checks.iter().flat_map(|check| &check.risks).all(is_confirmed)

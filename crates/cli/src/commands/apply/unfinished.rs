@@ -12,6 +12,10 @@
 //!
 //! A rollout can be *blocked* by a risk that the user must accept with `--ack`. *Drift* is a difference between the
 //! servers and the topology that the controller has recorded.
+//!
+//! A rollout that waits or is blocked has a `cause`, whose *remedy* lists the steps that the user can take. A `Steer`
+//! is one of the commands pause, resume, abort and rollback. `try_while` sends a request and returns the API's own
+//! error, in which `Problem` is a refusal by the controller. `require_success` fails unless the rollout has succeeded.
 
 use slotkeeper_client::{ClientError, PlanHandle, Steer};
 use slotkeeper_core::domain::{
@@ -51,6 +55,7 @@ impl Apply<'_> {
         let rollout = self.carry_out(decision, &handle)?;
         let leaves_open_slots = rollout.warnings.iter().any(|warning| warning.code == CauseCode::SlotsOpen);
         let is_clean = rollout.data_loss.is_empty() && !leaves_open_slots;
+        // The requested end is a success for this command, unless it has lost keys or left slots half moved.
         if rollout.state == goal && is_clean { Ok(()) } else { self.require_success(&rollout) }
     }
 
@@ -81,10 +86,15 @@ impl Apply<'_> {
             Ok(response) => Ok(match response.plan {
                 // The controller answers an equal request with the running plan.
                 Some(new) if new.state == PlanState::Running => false,
+                // A group queues any plan. A local controller takes only one that may interrupt the rollout.
                 Some(new) => new.urgent || !is_local,
+                // The request needs no plan at present. A local command still finishes the rollout first, unless it is
+                // a repair. A repair only gets here if that rollout is fully paused, and leaves it so.
                 None => !is_local || args.repair,
             }),
-            // The refusal may disappear with the end of the rollout. If it cannot, the real request will report it.
+            // The controller has refused the request. A local command finishes the rollout first, which may remove the
+            // reason. With a group, that helps only if the rollout is the stated reason. For any other reason, the
+            // caller sends the real request, which reports the refusal.
             Err(ClientError::Problem(problem)) => Ok(!is_local && problem.code != "rollout-active"),
             Err(error) => Err(error.into()),
         }
@@ -184,6 +194,7 @@ impl Apply<'_> {
         if settings.yes && !is_ending(rollout) {
             self.require_same_request(handle, request)?;
         }
+        // The pace is a preset of the limits on speed. It is part of the approved plan, so `--pace` cannot change it.
         let pace = api.call(handle.show())?.limits.pace;
         let requested_pace = request.limits.as_ref().and_then(|limits| limits.pace);
         if requested_pace.is_some_and(|requested| requested != pace) {
@@ -220,6 +231,9 @@ impl Apply<'_> {
     }
 
     /// Returns whether an `--ack` of this command answers what has blocked the rollout.
+    ///
+    /// The ack must be of a kind that a move in flight can wait for (`answers_action`), and the rollout's remedy must
+    /// suggest resuming with it. `discard-values:ID`, which chooses between two values of a key, always counts.
     fn answers_block(&self, rollout: &RolloutView) -> bool {
         let steps = rollout.remedy().map(|remedy| remedy.steps()).unwrap_or_default();
         self.args.ack.iter().any(|ack| {
@@ -232,6 +246,7 @@ impl Apply<'_> {
     fn yields_to_repair(&self, rollout: &RolloutView) -> Result<bool, CliError> {
         // No process is running a local rollout, so only a complete pause shows that it has left nothing half done.
         if self.session.local.is_some() {
+            // A pause without a cause is complete. In every other state, the rollout counts as stuck.
             return Ok(rollout.state != RolloutState::Paused || rollout.cause.is_some());
         }
         // The controller cannot repair a cluster whose nodes it cannot query, so an abort would gain nothing.
@@ -243,7 +258,7 @@ impl Apply<'_> {
             RolloutState::Blocked | RolloutState::Aborting => true,
             // A pause that waits for a server leaves slots open.
             RolloutState::Pausing => cause.is_some(),
-            // These two causes are ordinary waits.
+            // Waiting for a node and backing off from a loaded server are ordinary waits. Any other cause means stuck.
             _ => !matches!(cause, None | Some(CauseCode::ActionWaiting | CauseCode::BackingOff)),
         })
     }
@@ -274,6 +289,7 @@ impl Apply<'_> {
         }
         // The limits of a rollout are fixed, so those of the command apply only to later plans.
         let limits = api.call(handle.show())?.request.and_then(|running| running.limits);
+        // Ask for a preview of the request, to see whether the controller recognizes it.
         let repetition = PlanRequest { limits, ..request.clone() };
         // The controller answers an equal request with the running plan.
         match api.try_while(api::PLANNING, api.cluster.propose(&repetition, true)) {
@@ -345,6 +361,8 @@ impl Apply<'_> {
                     continue;
                 }
             }
+            // An unreachable node may come back, unless the user says that it is lost. A finding affects ownership if a
+            // slot has no owner, two owners or the wrong one, or is open (`MIGRATING` or `IMPORTING`).
             let is_conflict = if finding.code == FindingCode::Unreachable {
                 let is_marked_lost = node.is_some_and(|node| node.state == NodeState::Lost);
                 self.args.lost && !is_marked_lost
@@ -405,6 +423,7 @@ fn explain_missing_acks(error: ClientError) -> CliError {
     }
 }
 
+/// Returns whether an abort or a rollback has begun and has not finished.
 const fn is_ending(rollout: &RolloutView) -> bool {
     matches!(rollout.state, RolloutState::Aborting | RolloutState::RollingBack)
 }

@@ -61,15 +61,17 @@ pub struct AdoptArgs {
     reason: ReasonArgs,
 }
 
-/// Zones and weights by node ID, as an import takes them.
+/// Zones and weights by node ID, as an import takes them. The weight of a shard is keyed by any of its nodes.
 #[derive(Default)]
 struct Placement {
     zones: BTreeMap<String, Zone>,
     weights: BTreeMap<String, Weight>,
+    /// Tells the user what was taken over, and what was not.
     notes: Vec<String>,
 }
 
-/// Adopts the cluster that `api` has selected, or leaves the group as it was.
+/// Adopts the cluster that `api` has selected, or leaves the group as it was. `read_local` reads the state directory of
+/// `apply`.
 pub fn adopt(args: &AdoptArgs, api: &Api, settings: &Settings, read_local: ReadLocal) -> Result<(), CliError> {
     let inputs = [args.nodes.as_ref(), args.file.as_ref(), args.zones.zones.as_ref()];
     input::ensure_single_stdin("--nodes, --file and --zones", inputs)?;
@@ -135,6 +137,8 @@ fn adopt_with_placement(
     let preview = AdoptRequest { dry_run: true, ..request.clone() };
     let nodes = api.call_while(ADOPTING, api.cluster.adopt(&preview))?.nodes;
     let mut placement = Placement::default();
+    // The order sets the precedence: each source only fills in what is still missing. The nodes of the dry run already
+    // have the zones from `--zones` and `--zone-pattern`.
     placement.add_file(file, &nodes);
     if let Some(record) = read_apply_state(args, &nodes, read_local)? {
         placement.add_record(&record, &nodes);
@@ -160,6 +164,7 @@ fn read_apply_state(
             "the state of `apply` in {} has an unfinished rollout; repeat that command to continue or abort it",
             record.dir.display()
         ))),
+        // A missing default directory is normal, but one that the user has named is probably a typing error.
         None if args.state_dir.is_some() && !root.is_dir() => {
             Err(CliError::invalid(format!("--state-dir {}: no such directory", root.display())))
         }
@@ -170,6 +175,7 @@ fn read_apply_state(
 impl Placement {
     /// Adds the weights of a cluster file, and its zones for the nodes that have none yet.
     fn add_file(&mut self, file: &DesiredState, nodes: &[NodeView]) {
+        // A file lists its servers either by shard, with weights, or in one list without them.
         let weighted = file.shards.iter().flat_map(|shard| shard.nodes.iter().map(|address| (address, shard.weight)));
         let mut ids_without_zone = BTreeMap::new();
         for (address, weight) in weighted.chain(file.nodes.iter().map(|address| (address, None))) {

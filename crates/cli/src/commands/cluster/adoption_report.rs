@@ -18,8 +18,11 @@ use crate::term::table;
 /// What an import has read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum ImportSource {
+    /// A running server, from which the controller has found the others.
     Seed,
+    /// A file with the output of `CLUSTER NODES`.
     ClusterNodes,
+    /// A file with the JSON topology of a cluster in another controller group.
     Topology,
 }
 
@@ -38,6 +41,8 @@ pub fn report(response: &AdoptResponse, source: ImportSource, api: &Api, setting
         plural(cluster.unassigned, "slot"),
         response.epoch
     );
+    // The input describes a Redis cluster, but the cluster's driver, which executes its plans, would not migrate any
+    // key. The user has probably created the cluster with the wrong driver.
     if !cluster.driver.capabilities().moves_data && source == ImportSource::ClusterNodes {
         let _ = writeln!(
             text,
@@ -72,6 +77,7 @@ pub fn add_withdrawal_hint(error: CliError, api: &Api, settings: &Settings) -> C
 fn show_problems(api: &Api, settings: &Settings) -> Result<(), CliError> {
     let topology = api.call(api.cluster.topology_linearizable())?;
     let create = format!("Next: slotkeeper{} plan create", settings.global_flags());
+    // No slot has an owner, so the servers are new. That is not a degraded cluster.
     if topology.table.range_count() == 0 {
         return settings.output.text(&format!(
             "No server owns a slot yet. To include more servers, append --add HOST:PORT[,replica-of=HOST:PORT].\n\

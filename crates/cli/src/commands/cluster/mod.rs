@@ -173,7 +173,8 @@ fn delete(args: &DeleteArgs, api: &Api, settings: &Settings) -> Result<(), CliEr
     ))
 }
 
-/// Returns whether `patch` changes where the clients of a cache store their keys.
+/// Returns whether `patch` changes where the clients of a cache store their keys, so that they would miss the values
+/// that are cached now. `hash_tags` decides the slot of a key, and `plain_keys` its stored name.
 fn empties_cache(before: &ClusterView, patch: &ClusterPatch) -> bool {
     let differs = |new: Option<bool>, old: bool| new.is_some_and(|new| new != old);
     let changes_keys = patch.policy.as_ref().is_some_and(|policy| {
@@ -192,8 +193,9 @@ fn create(args: &ClusterCreateArgs, api: &Api, settings: &Settings) -> Result<()
     show(&api.call(api.client.create_cluster(&body))?, settings)
 }
 
-/// Returns settings that show addresses in place of the node IDs in the causes of stalled rollouts. This takes one
-/// request per cluster, so it skips the clusters whose causes mention no ID.
+/// Returns settings that show addresses in place of the node IDs in the causes of stalled rollouts. A *rollout* is the
+/// execution of a plan, and its *cause* says what it waits for. This takes one request per cluster, so it skips the
+/// clusters whose causes mention no ID.
 pub fn name_servers(api: &Api, clusters: &[ClusterView], settings: &Settings) -> Settings {
     let mut settings = settings.clone();
     for cluster in clusters {
@@ -380,6 +382,7 @@ fn export(args: &ExportArgs, settings: &Settings, start: StartLocal) -> Result<(
         None => settings.clone(),
     };
     let session = Session::open(&args.servers, Vec::new(), StateUse::Preview, settings, start)?;
+    // With `--seed`, the session runs a temporary controller, which must first read the topology from the servers.
     session.read_cluster()?;
     let topology = session.api.call(session.api.cluster.topology_linearizable())?;
     // `apply -f` would make a drained node active again if the file listed it.

@@ -46,6 +46,7 @@ pub struct CurrentStep {
 /// The file with the progress of one cluster's roll.
 pub struct Journal {
     path: PathBuf,
+    /// Holds the lock until the journal is dropped or the process ends.
     _lock: File,
 }
 
@@ -91,6 +92,7 @@ impl Journal {
         write().map_err(|error| describe_io_error(&self.path, &error))
     }
 
+    /// Deletes the file once the roll has finished, so that the next run starts a new roll.
     pub fn remove(&self) -> Result<(), CliError> {
         fs::remove_file(&self.path).map_err(|error| describe_io_error(&self.path, &error))
     }

@@ -8,6 +8,9 @@
 //! - `roll` does both around a shell command, for every node in turn.
 //!
 //! This file has the arguments and the output. `requests` repeats a request until the controller is ready for it.
+//!
+//! A `Session` is the connection to the controller. That is a group of processes or, with `--seed`, a temporary one
+//! inside this command, which `StartLocal` starts. `StateUse` says whether the command changes that one's stored state.
 
 mod journal;
 mod requests;
@@ -130,6 +133,7 @@ pub fn run(command: &MaintenanceCommand, settings: &Settings, start: StartLocal)
 }
 
 impl TargetArgs {
+    /// Returns the target. clap guarantees that exactly one of the three flags is set.
     fn resolve(&self, api: &Api) -> Result<MaintenanceTarget, CliError> {
         match (&self.host, &self.zone) {
             (Some(host), _) => Ok(MaintenanceTarget::Host(host.clone())),
@@ -147,6 +151,7 @@ fn begin(args: &BeginArgs, session: &Session) -> Result<(), CliError> {
         roll: None,
         reason: args.reason.text()?,
     };
+    // Without `--wait`, the command waits only for its own switchovers, and fails on any other obstacle.
     let policy = if args.wait.is_some() { WaitPolicy::AnyObstacle } else { WaitPolicy::Switchovers };
     let grant = requests
         .begin(&request, policy, args.wait.unwrap_or(DEFAULT_WAIT), None)
@@ -168,6 +173,7 @@ fn end(args: &MaintenanceEndArgs, session: &Session) -> Result<(), CliError> {
         target: find_begun_target(&session.api, target)?.into(),
         restore: args.restore,
         force: args.force,
+        // Only a roll passes run IDs, with which the controller verifies that the servers have restarted.
         run_ids: Vec::new(),
         roll: None,
         reason: args.reason.text()?,
@@ -183,8 +189,9 @@ fn end(args: &MaintenanceEndArgs, session: &Session) -> Result<(), CliError> {
 
 /// Returns the target under which the controller has recorded the maintenance of `target`.
 ///
-/// A server that has lost its data rejoins with a new node ID, which can also disappear during the wait. Its address
-/// leads to the ID with which the maintenance began.
+/// Suppose that a server loses its data during its maintenance, and rejoins with a new node ID. The user's `--node`
+/// then resolves to the new ID, but the maintenance is recorded under the old one. The new ID can even disappear while
+/// the command waits. The server's address has not changed, so this function finds the maintenance by that.
 fn find_begun_target(api: &Api, target: MaintenanceTarget) -> Result<MaintenanceTarget, CliError> {
     let MaintenanceTarget::Node(id) = &target else { return Ok(target) };
     let nodes = api.call(api.cluster.nodes())?;
@@ -227,6 +234,7 @@ fn list_addresses(maintenance: &MaintenanceView) -> String {
 
 /// Returns the command line that applies `verb` to the maintenance.
 fn format_command(verb: &str, maintenance: &MaintenanceView, settings: &Settings) -> String {
+    // The title is the kind and the name of the target, such as `host 10.0.0.1`, so `--{title}` is the flag for it.
     let title = maintenance.title();
     match &settings.seed_flags {
         Some(flags) => format!("slotkeeper maintenance {verb}{flags} --{title}"),

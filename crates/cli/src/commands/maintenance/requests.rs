@@ -7,6 +7,9 @@
 //!
 //! A controller *group* has its own reviewers for the plan. A *local* controller runs inside this command, which
 //! therefore approves the plan itself.
+//!
+//! A plan is `Proposed` until it is approved, and then `Approved`, `Running` and `Succeeded`. Its execution is its
+//! *rollout*. Its *checks* can warn of risks, and the user accepts such a risk by its name with `--ack`.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -32,7 +35,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 const STALL_INTERVAL: Duration = Duration::from_secs(30);
 /// The error code with which the controller says that it is still working on the request.
 const PENDING: &str = "maintenance-pending";
-/// The other error codes of conditions that can be temporary.
+/// The other error codes of conditions that can be temporary: stopping the nodes is not safe now, another rollout is
+/// running, or the switchover plan fails a check.
 const OBSTACLES: [&str; 3] = ["maintenance-refused", "rollout-active", "checks-failed"];
 
 /// What a command waits for.
@@ -51,10 +55,11 @@ pub struct SwitchoverSession<'a> {
 }
 
 impl<'a> SwitchoverSession<'a> {
-    /// Makes a local controller read the cluster and execute plans.
+    /// Makes a local controller read the cluster and execute plans. A group needs no preparation.
     ///
     /// # Errors
-    /// Fails if `apply` has left a rollout, because the user must decide how that ends.
+    /// Fails if the seed, the server that the user has named, belongs to no cluster with slots. Also fails if `apply`
+    /// has left a rollout, because the user must decide how that ends.
     pub fn prepare(session: &'a Session, acks: &'a [Ack]) -> Result<Self, CliError> {
         let Session { api, local: Some(local), .. } = session else { return Ok(Self { session, acks }) };
         if !local.seed().has_slots {
@@ -64,7 +69,9 @@ impl<'a> SwitchoverSession<'a> {
         let cluster = api.call(api.cluster.show())?;
         let is_for_maintenance =
             |plan: &PlanId| cluster.maintenance.iter().any(|maintenance| maintenance.plan.as_ref() == Some(plan));
-        if cluster.active_plan.as_ref().is_some_and(|plan| !is_for_maintenance(plan)) {
+        // The executor continues whatever rollout is stored. That is wanted only for an interrupted switchover.
+        let has_other_rollout = cluster.active_plan.as_ref().is_some_and(|plan| !is_for_maintenance(plan));
+        if has_other_rollout {
             let resume = hints::render(&Remedy::Resume, &session.settings);
             return Err(CliError::conflict(format!("a rollout is unfinished: {resume} first")));
         }
@@ -98,6 +105,7 @@ impl<'a> SwitchoverSession<'a> {
         Ok(grant)
     }
 
+    /// Ends a maintenance. Waits for up to `timeout` until its nodes are synchronized again.
     pub fn end(&self, request: &MaintenanceEnd, timeout: Duration) -> Result<MaintenanceEnded, CliError> {
         let cluster = &self.session.api.cluster;
         let send = async || cluster.end_maintenance(request).await;
@@ -105,6 +113,13 @@ impl<'a> SwitchoverSession<'a> {
     }
 
     /// Calls `send` until it succeeds. Fails on an error that `policy` does not wait for, or after `timeout`.
+    ///
+    /// Each round of the loop does the following:
+    ///
+    /// 1. Sends the request, and returns if it succeeds.
+    /// 2. Decides whether the refusal can pass, and sleeps if so.
+    /// 3. Reads the switchover plan that the refusal names, if any, and approves or checks it.
+    /// 4. Tells the user what the command waits for.
     fn repeat<T>(
         &self,
         policy: WaitPolicy,
@@ -113,11 +128,14 @@ impl<'a> SwitchoverSession<'a> {
     ) -> Result<T, CliError> {
         let Session { api, settings, local, .. } = self.session;
         let started = Instant::now();
+        // When a controller last replied. The command gives up once none has replied for `RETRY_TIMEOUT`.
         let mut answered_at = started;
         let mut report = WaitReporter::start(started);
+        // The switchover plan that the latest reply has named.
         let mut plan: Option<PlanHandle> = None;
-        // While the plan awaits a reviewer, the last refusal is reused and only the plan is polled. A request that
-        // arrived just after the reviewer's rejection would propose the plan again.
+        // Set while the plan awaits a reviewer. The next round then reuses this refusal instead of sending the request,
+        // and only polls the plan. Suppose that the reviewer rejects the plan. A request that arrived just afterwards
+        // would find no plan and propose a new one, so the command would never notice the rejection.
         let mut refusal_under_review = None;
         loop {
             let error = match refusal_under_review.take() {
@@ -127,23 +145,26 @@ impl<'a> SwitchoverSession<'a> {
                     Err(error) => error,
                 },
             };
+
             let mut reason = error.to_string();
-            let may_wait = match &error {
-                // No controller has answered, as during a leader election.
-                _ if is_transient(&error) => answered_at.elapsed() < RETRY_TIMEOUT,
-                ClientError::Problem(problem) => {
-                    answered_at = Instant::now();
-                    reason.clone_from(&problem.detail);
-                    let is_pending = problem.code == PENDING;
-                    plan = match &problem.plan {
-                        Some(id) if is_pending => Some(api.cluster.plan(&PlanId::new(id.as_str())?)),
-                        _ => None,
-                    };
-                    let is_obstacle = OBSTACLES.contains(&problem.code.as_str());
-                    is_pending || (is_obstacle && policy == WaitPolicy::AnyObstacle)
-                }
-                _ => false,
-            };
+            // This is true if no controller could answer, as during a leader election.
+            let is_unanswered = is_transient(&error);
+            let mut may_wait = false;
+            if is_unanswered {
+                may_wait = answered_at.elapsed() < RETRY_TIMEOUT;
+            } else if let ClientError::Problem(problem) = &error {
+                // The controller has refused the request, with a code and an explanation.
+                answered_at = Instant::now();
+                reason.clone_from(&problem.detail);
+                let is_pending = problem.code == PENDING;
+                // Other refusals can name somebody else's plan, which this command must not approve.
+                plan = match &problem.plan {
+                    Some(id) if is_pending => Some(api.cluster.plan(&PlanId::new(id.as_str())?)),
+                    _ => None,
+                };
+                let is_obstacle = OBSTACLES.contains(&problem.code.as_str());
+                may_wait = is_pending || (is_obstacle && policy == WaitPolicy::AnyObstacle);
+            }
             if !may_wait {
                 return Err(self.name_servers(error.into()));
             }
@@ -152,13 +173,16 @@ impl<'a> SwitchoverSession<'a> {
                 return Err(self.name_servers(CliError::from(error).context(gave_up)));
             }
             api.pause(RETRY_INTERVAL);
+
             // An unreadable plan is no reason to stop: the next request tells whether the controller is back.
             if let Some(handle) = &plan
                 && let Ok(view) = api.wait(handle.show())
             {
                 self.approve_or_check_plan(handle, &view, policy, &reason)?;
+                // A plan is no longer fresh if the cluster has changed since it was made. Nobody can approve it then,
+                // so the request must be sent again.
                 let awaits_reviewer = local.is_none() && view.state == PlanState::Proposed && view.freshness.fresh;
-                if awaits_reviewer && !is_transient(&error) {
+                if awaits_reviewer && !is_unanswered {
                     refusal_under_review = Some(error);
                 }
                 // The command has just approved the plan, so `reason` is out of date and is not printed.
@@ -192,6 +216,7 @@ impl<'a> SwitchoverSession<'a> {
         match plan.state {
             PlanState::Proposed if local.is_some() => {
                 self.require_acks(plan.checks.iter().filter(|check| check.needs_ack))?;
+                // The digest is the hash of the plan, and ensures that the approval is for the plan that was read.
                 let approval = ApprovalRequest { digest: plan.digest, acks: plan.required_acks.clone(), reason: None };
                 api.call(handle.approve(&approval)).map(drop)
             }
@@ -202,6 +227,7 @@ impl<'a> SwitchoverSession<'a> {
                 Err(self.name_servers(CliError::Exit(Exit::RolloutStopped, format!("{reason}\n  {again}"))))
             }
             PlanState::Proposed | PlanState::Approved | PlanState::Running | PlanState::Succeeded => Ok(()),
+            // The plan has ended without success. For example, it was rejected, withdrawn or aborted.
             state => {
                 let state = state.as_str().replace('_', " ");
                 Err(CliError::conflict(format!("the plan {} was {state}", plan.id)))
@@ -226,11 +252,14 @@ impl<'a> SwitchoverSession<'a> {
 
 /// Limits how often the reason for a wait is printed.
 struct WaitReporter {
+    /// Nothing is printed before this time.
     due_at: Instant,
+    /// The reason that was printed last.
     last: String,
-    /// All reasons so far. A reason includes its measure of progress, so only a new one shows progress. One that
-    /// recurs, as in a synchronization that starts over, does not.
+    /// All reasons so far. The controller puts its measure of progress into the text of a reason, so a new text means
+    /// progress. If a replica's synchronization fails and starts over, the same texts recur, and the wait is stalled.
     seen: BTreeSet<String>,
+    /// When a new reason last appeared.
     progressed_at: Instant,
 }
 

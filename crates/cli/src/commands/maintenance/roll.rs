@@ -9,6 +9,9 @@
 //!
 //! Steps without primaries go first. The progress is written to a journal file, so that the same command continues an
 //! interrupted roll. The controller is a group, or with `--seed` a *local* one inside this process.
+//!
+//! In the journal, `done` has the nodes that have restarted, and `current` is the step that has begun. That step has
+//! `run_ids` once its shell command has started, and `is_abandoned` if the command was that of an earlier roll.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Stdio};
@@ -80,6 +83,7 @@ pub fn run(args: &RollArgs, settings: &Settings, start: StartLocal) -> Result<()
     let state = if args.dry_run { StateUse::Preview } else { StateUse::Write };
     let session = &Session::open(&args.servers, Vec::new(), state, settings, start)?;
     let Session { api, local, .. } = session;
+    // A local controller has a state directory for this cluster. With a group, the cluster's ID names the journal.
     let journal = match local {
         Some(local) => Journal::open(local.state_dir(), "roll")?,
         None => Journal::open(&args.servers.state_root()?.join("rolls"), api.call(api.cluster.show())?.id.as_str())?,
@@ -103,6 +107,8 @@ fn select_progress(command: &str, unfinished: Option<Progress>, session: &Sessio
             let begun = api.call(api.cluster.show())?.maintenance;
             let still_reserved =
                 current.filter(|step| begun.iter().any(|maintenance| maintenance.target == step.target));
+            // If the old command has started, its restart may still come. The new roll waits for that restart, and then
+            // repeats the step with its own command.
             still_reserved.map(|step| CurrentStep { is_abandoned: step.run_ids.is_some(), ..step })
         }
         None => None,
@@ -155,9 +161,11 @@ impl Roll<'_> {
             self.session.read_cluster()?;
             return self.show(&self.plan_steps()?);
         }
+        // Fail early if another slotkeeper is changing the cluster.
         self.session.require_no_holder()?;
         let requests = SwitchoverSession::prepare(self.session, &self.args.acks.ack)?;
         let steps = self.plan_steps()?;
+        // The check needs a driver that can query the servers, as the one for Redis can.
         if api.call(api.cluster.show())?.driver.capabilities().observes_nodes {
             // A `lockout` means that a replica would refuse logins after its promotion. The first switchover would find
             // the same, but only after all replicas have restarted.
@@ -198,6 +206,7 @@ impl Roll<'_> {
         nodes.retain(|node| takes_part(node, own_maintenance));
         nodes.sort_by(|one, other| one.address.cmp(&other.address));
 
+        // Form the steps, and drop those whose nodes have all restarted.
         let mut groups: BTreeMap<MaintenanceTarget, Vec<NodeView>> = BTreeMap::new();
         for node in &nodes {
             groups.entry(self.choose_target(node, own_maintenance)).or_default().push(node.clone());
@@ -210,6 +219,7 @@ impl Roll<'_> {
         for step in &steps {
             require_copy_outside_step(step, &nodes, &owners)?;
         }
+        // `ordered` starts with the step that has begun, if there is one. Its maintenance belongs to this roll.
         let (mut ordered, mut new_steps): (Vec<_>, Vec<_>) =
             steps.into_iter().partition(|step| self.find_current(step).is_some());
         for step in &new_steps {
@@ -247,6 +257,7 @@ impl Roll<'_> {
         self.progress.current.as_ref().filter(|current| current.target == step.target)
     }
 
+    /// Writes to the journal that `step` has begun. `run_ids` is `Some` if its shell command counts as started.
     fn record_current(&mut self, step: &RollStep, run_ids: Option<Vec<String>>) -> Result<(), CliError> {
         self.progress.current = Some(CurrentStep { target: step.target.clone(), run_ids, is_abandoned: false });
         self.journal.write(&self.progress)
@@ -293,6 +304,8 @@ impl Roll<'_> {
         let begin =
             MaintenanceBegin { target: step.target.clone().into(), duration_ms: None, roll, reason: reason.clone() };
         let recorded_run_ids = self.find_current(step).and_then(|current| current.run_ids.clone());
+        // Record the step before its maintenance exists. After an interruption, the next run could otherwise take that
+        // maintenance for somebody else's, and refuse to continue.
         if recorded_run_ids.is_none() {
             self.record_current(step, None)?;
         }
@@ -302,8 +315,9 @@ impl Roll<'_> {
         let grant = requests.begin(&begin, WaitPolicy::AnyObstacle, timeout, omitted)?;
 
         let run_ids = if let Some(recorded) = recorded_run_ids {
-            // An interrupted run has already started the shell command, and that restart can still come. After a second
-            // command, it could hit a node that is a primary again.
+            // An interrupted run has already started the shell command, and that restart can still come. Suppose that
+            // the command ran again. The first restart would end this step, and make the node a primary again. The
+            // second restart would then stop a primary that serves clients.
             report("the command is not run twice; restart the server yourself if it has not done that");
             recorded
         } else {
@@ -357,7 +371,8 @@ impl Roll<'_> {
     }
 }
 
-/// Returns whether the roll restarts `node`.
+/// Returns whether the roll restarts `node`. It skips the nodes that an operator has declared lost, and those that wait
+/// for a plan to join them to the cluster (`unjoined`).
 fn takes_part(node: &NodeView, own_maintenance: Option<&MaintenanceView>) -> bool {
     if node.state == NodeState::Lost {
         return false;

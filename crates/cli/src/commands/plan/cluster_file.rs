@@ -20,6 +20,7 @@ use crate::term::prefix::resolve_prefix;
 /// Placeholder cluster ID for a cluster loaded from `CLUSTER NODES` output, which contains no cluster ID.
 pub const OFFLINE: &str = "offline";
 
+/// A cluster as a file describes it.
 #[derive(Clone, Debug)]
 pub struct ClusterFile {
     /// Sorted by id.
@@ -28,10 +29,11 @@ pub struct ClusterFile {
     pub names: BTreeMap<NodeId, Host>,
     /// Sorted by id.
     pub shards: Vec<Shard>,
+    /// The shard that owns each slot.
     pub table: SlotTable,
     /// [`OFFLINE`] if the file has no cluster id.
     pub cluster_id: ClusterId,
-    /// Generation and epoch. Both are 0 if the file has no version.
+    /// The version of the topology, which rises with each change. It is 0.0 if the file has no version.
     pub version: Version,
     /// Notes for the operator.
     pub notes: Vec<String>,
@@ -52,6 +54,7 @@ impl ClusterFile {
         Ok(source)
     }
 
+    /// Parses the output of `CLUSTER NODES`.
     pub fn from_nodes_text(text: &[u8]) -> Result<Self, CliError> {
         // `CLUSTER NODES` shows an empty host for a node that does not know its own address. Offline planning never
         // connects to the node, so a placeholder is enough.
@@ -105,6 +108,8 @@ impl ClusterFile {
     pub fn shard(&self, text: &str) -> Result<ShardId, CliError> {
         let ids = self.shards.iter().map(|shard| shard.id.as_str());
         match resolve_prefix("shard", text, ids, Exit::NotFound) {
+            // No shard ID matches, so try the nodes. An ambiguous prefix has another exit code, and is reported as it
+            // is.
             Err(CliError::Exit(Exit::NotFound, message)) => {
                 let node = self.node(text).ok();
                 let shard = self.shards.iter().find(|shard| shard.nodes().any(|id| Some(id) == node.as_ref()));
@@ -123,7 +128,8 @@ impl ClusterFile {
         Ok(NodeId::new(resolve_prefix("node", text, ids, Exit::Invalid)?)?)
     }
 
-    /// Returns whether the node is active and can therefore be promoted.
+    /// Returns whether the node is active, which means neither being drained nor declared lost. Only such a node can be
+    /// promoted.
     #[must_use]
     pub fn serves(&self, node: &NodeId) -> bool {
         self.nodes.iter().any(|known| known.id == *node && known.state == NodeState::Active)

@@ -33,9 +33,11 @@ pub fn run(args: &DiffArgs, settings: &Settings) -> Result<(), CliError> {
     settings.output.text(&format!("first {one}, second {other}\n{body}"))
 }
 
+/// Formats the three parts. With `wide`, IDs are shown in full and lines are not wrapped.
 fn format_diff(diff: &PlanDiff, [first, second]: [&PlanView; 2], wide: bool) -> String {
     let shards = [first, second].into_iter().flat_map(|plan| &plan.shards);
     let ids = shards.flat_map(|shard| shard.nodes.iter().map(NodeId::as_str).chain([shard.id.as_str()]));
+    // `names` abbreviates the 40-digit Redis IDs. `servers` replaces them with addresses where it can.
     let names = if wide { ShortIds::full() } else { ShortIds::of(ids) };
     let addresses =
         if wide { Addresses::default() } else { Addresses::of_plan(first).merge(Addresses::of_plan(second)) };

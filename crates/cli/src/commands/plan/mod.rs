@@ -43,6 +43,7 @@ pub fn run(command: PlanCommand, settings: &Settings) -> Result<(), CliError> {
     }
 }
 
+/// Computes a plan for the cluster in `file`, and prints it as if it had just been proposed.
 fn create_offline(file: &str, args: &PlanCreateArgs, settings: &Settings) -> Result<(), CliError> {
     let offline::OfflinePlan { plan, table } = offline::create(file, args, settings.output)?;
     let mut view = PlanView::new(&plan, PlanStatus::proposed(&plan));
@@ -55,6 +56,7 @@ fn create_offline(file: &str, args: &PlanCreateArgs, settings: &Settings) -> Res
     } else {
         settings.output.json(&view)?;
     }
+    // The plan is printed even if one of its safety checks has failed, but the command then exits with an error.
     require_approvable(&view.checks)?;
     detailed_exit(args.detailed_exitcode && !view.actions.is_empty())
 }
@@ -68,7 +70,7 @@ pub fn supports_html(command: &PlanCommand) -> bool {
     }
 }
 
-/// Prints the review page as a self-contained file.
+/// Prints the review page as a self-contained file. `table` has the owners of the slots that the plan does not move.
 fn print_html(plan: &PlanView, table: Option<&SlotTable>, cluster: &str, settings: &Settings) -> Result<(), CliError> {
     let page = Export { review: Review::new(plan, table, Mode::Export), cluster, now: now().into() };
     settings.output.text(&page.to_string())

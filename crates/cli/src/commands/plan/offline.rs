@@ -7,6 +7,9 @@
 //!    printed like any other. Nothing stores or runs it.
 //!
 //! A *goal* asks for a rebalance of all shards. Without one, the plan moves only the slots that the changes need.
+//!
+//! A *shard* is a primary with its replicas. Draining a shard moves its slots away. Draining only its primary promotes
+//! a replica instead, and moves no slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +28,8 @@ use crate::shared::rebalance::Measure;
 use crate::term::input;
 use crate::term::output::Output;
 
-/// A file does not say what kind of servers it describes. The `manual` driver assumes nothing about them.
+/// A driver says who moves the data. A file does not say what kind of servers it describes, and the `manual` driver
+/// assumes nothing about them.
 const DRIVER: DriverKind = DriverKind::Manual;
 /// Every plan must have an expiry time, although this one is never stored.
 const TTL_MS: u64 = 24 * 3600 * 1000;
@@ -35,6 +39,7 @@ const ADD_MAX: u32 = 4096;
 const REDIS_ID_LEN: usize = 40;
 const SHORT_ID_LEN: usize = 8;
 
+/// A plan that exists only to be printed.
 pub struct OfflinePlan {
     pub plan: Plan,
     /// The slot table before the plan.
@@ -58,9 +63,11 @@ pub fn create(file: &str, args: &PlanCreateArgs, output: Output) -> Result<Offli
     let source = ClusterFile::read(file, &args.zones)?;
     let statistics = args.stats.as_deref().map(statistics::read).transpose()?;
     let mut desired = DesiredCluster::new(source);
+    // The shards are added first, because the other flags may name them.
     desired.add(&args.add)?;
     desired.drain(args)?;
     desired.reweight(&args.weight)?;
+    // A plan without actions uses its reason as its title. Removing replicas needs no action here, so name them.
     let reason = args
         .reason
         .clone()
@@ -77,7 +84,8 @@ pub fn create(file: &str, args: &PlanCreateArgs, output: Output) -> Result<Offli
     Ok(OfflinePlan { plan, table })
 }
 
-/// Returns the goal of the rebalance that the flags ask for, if any.
+/// Returns the goal of the rebalance that the flags ask for, if any. `--tolerance` is how far a shard may stay from its
+/// share, and `--max-moves` asks for the best balance that so many slot moves can reach.
 pub fn goal(args: &PlanCreateArgs) -> Result<Option<Goal>, CliError> {
     let tolerance = args.tolerance.as_deref().map(Tolerance::from_percent).transpose()?;
     match (args.max_moves, args.rebalance) {
@@ -88,6 +96,7 @@ pub fn goal(args: &PlanCreateArgs) -> Result<Option<Goal>, CliError> {
     }
 }
 
+/// Returns the limits on the speed of the moves, from which the planner estimates the duration.
 fn limits(args: &PlanCreateArgs) -> Result<Limits, CliError> {
     let mut limits = DRIVER.default_limits();
     args.limits.apply(&mut limits);
@@ -97,8 +106,11 @@ fn limits(args: &PlanCreateArgs) -> Result<Limits, CliError> {
 
 /// The cluster with the requested changes applied, and a record of those changes.
 struct DesiredCluster {
+    /// The cluster from the file, which the methods below change in place. The owners of the slots stay as they are.
     source: ClusterFile,
+    /// The new shards.
     add: Vec<(ShardId, Weight)>,
+    /// The existing shards whose weight has changed, with the new weight.
     reweight: Vec<(ShardId, Weight)>,
     /// The shards before the changes.
     former: Vec<Shard>,
@@ -147,6 +159,7 @@ impl DesiredCluster {
         Ok(())
     }
 
+    /// Adds an empty shard, and keeps the shards sorted by ID.
     fn add_shard(&mut self, id: ShardId, weight: Weight) -> Result<(), CliError> {
         let shards = &mut self.source.shards;
         let Err(position) = shards.binary_search_by(|shard| shard.id.cmp(&id)) else {
@@ -187,6 +200,7 @@ impl DesiredCluster {
         }
         for i in 0..self.source.shards.len() {
             let shard = &self.source.shards[i];
+            // The first node that stays and is active (`serves`). If the primary is drained, this is a replica.
             let successor = shard.nodes().find(|node| !nodes.contains(*node) && self.source.serves(node));
             let loses_nodes = shard.nodes().any(|node| nodes.contains(node));
             if shards.contains(&shard.id) || (loses_nodes && successor.is_none()) {
@@ -217,6 +231,7 @@ impl DesiredCluster {
         }
     }
 
+    /// Applies the `--weight SHARD=W` values. If a shard is named twice, the last value counts.
     fn reweight(&mut self, values: &[String]) -> Result<(), CliError> {
         for value in values {
             let (shard, weight) = self.shard_and_value("--weight", value)?;
@@ -257,25 +272,32 @@ impl DesiredCluster {
         self.reweight.sort();
         let replicas = self.describe_drained_replicas();
         let ClusterFile { shards, table, .. } = &self.source;
+        // Offline, no shard is declared lost, and nothing is known about the earlier owners of the slots.
         let lost = BTreeSet::new();
         let input = Input { table, shards, lost: &lost, statistics };
         let nodes: BTreeMap<_, _> = self.source.nodes.iter().map(|node| (&node.id, node)).collect();
         let history = &OwnerHistory::default();
         let promotions = &self.promotions;
-        // The scope limits a plan without a goal to the shards that were added or reweighted. A request that names its
-        // slots needs none.
+        // The scope says which shards must grow or shrink, and `find_resizes` derives it from the shards before and
+        // after the changes. A plan without a goal moves only the slots that these shards and the draining ones need. A
+        // request that names its slots needs no scope.
         let scope = &if move_slots.is_some() { BTreeMap::new() } else { planner::find_resizes(&input, &self.former) };
         let assembly =
             AssemblyInput { input, goal, scope, move_slots: move_slots.as_ref(), limits, history, promotions };
+        // The body has the plan's actions and their summary.
         let mut body = planner::assemble(&assembly).map_err(|error| assembly_error(&error))?;
+        // The planner has found nothing to do. Tell a user who has drained replicas why that is.
         if let (Some(description), Some(message)) = (replicas, &mut body.no_plan_reason) {
             *message = format!("{description} can be removed without moving slots; {message}");
         }
         let eta = planner::EtaInput { body: &body, limits, driver: DRIVER, shards: input.shards, facts: None };
         body.summary.eta_seconds = planner::eta_seconds(&eta);
-        // The plan records the scope only if it has used it.
+        // A plan always records a goal. If the user has given none, it also records the scope, which shows that the
+        // planner has followed the scope instead of that goal.
         let scope = goal.is_none().then(|| scope.clone());
         let goal = goal.unwrap_or(Goal::EXACT_BALANCE);
+        // The checks find risks, such as an imbalance. Those that need live `facts` from the servers are skipped. The
+        // last four fields describe reverts and cache clusters, which do not occur here.
         let mut checks = planner::checks(&ReviewInput {
             facts: None,
             input,
@@ -296,6 +318,7 @@ impl DesiredCluster {
         if move_slots.is_some() {
             checks.retain(|check| check.name != FindingCode::OffBalance);
         }
+        // A controller compares this hash of the cluster to detect a stale plan. Here it only completes the `Plan`.
         let fingerprint = Fingerprint::of(table, shards, &body.moved_slots());
         let drain = shards.iter().filter(|shard| shard.state == ShardState::Draining);
         let drain = drain.map(|shard| shard.id.clone()).collect();
@@ -304,6 +327,7 @@ impl DesiredCluster {
             id: PlanId::new("p-offline")?,
             supersedes: None,
             reverts: None,
+            // The intent records what the user has asked for, and gives the plan its title.
             intent: Intent {
                 goal,
                 scope,
@@ -323,9 +347,11 @@ impl DesiredCluster {
             body,
             checks,
             limits: limits.clone(),
+            // Nobody approves this plan, so the review rules are placeholders.
             approvals_required: 1,
             author_may_approve: false,
             tokens_may_approve: true,
+            // The renderer recognizes an offline plan by this author, and then suggests no next command.
             author: Principal::system("offline"),
             created_at: now,
             expires_at: now.plus_ms(TTL_MS),
@@ -342,6 +368,7 @@ fn list_plan_nodes(source: &ClusterFile) -> BTreeMap<ShardId, Vec<PlanNode>> {
     source.shards.iter().filter_map(members).collect()
 }
 
+/// Chooses the exit code: a request that cannot be met is invalid input, and a defective plan is a bug in the planner.
 fn assembly_error(error: &AssemblyError) -> CliError {
     match error {
         AssemblyError::Planning(_) => CliError::invalid(error.to_string()),
@@ -355,7 +382,9 @@ fn new_shard(id: &ShardId, weight: Weight) -> Shard {
     Shard::new(id.clone(), node, weight)
 }
 
+/// Parses `weight`, which is a part of the `value` of `flag`. The other two arguments are for the error message.
 fn parse_weight(flag: &str, value: &str, weight: &str) -> Result<Weight, CliError> {
+    // `parse` alone would also accept a leading `+`.
     let number = weight.bytes().all(|b| b.is_ascii_digit()).then(|| weight.parse().ok()).flatten();
     number
         .and_then(|number| Weight::new(number).ok())

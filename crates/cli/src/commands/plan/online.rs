@@ -7,6 +7,9 @@
 //! 4. `start` begins the plan's execution, the *rollout*, or queues it behind other work.
 //!
 //! A *shortfall* is the controller's reason why a request cannot be fulfilled.
+//!
+//! A plan's *checks* test it for risks, and it cannot be approved if one fails. An approver names the plan by its
+//! *digest*, a hash of its content, and accepts its warnings with `--ack`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -37,6 +40,7 @@ use crate::term::table::{left, render, right};
 /// The width of the title and reason columns of `plan list`, in characters.
 const REASON_SHOWN: usize = 30;
 
+/// Builds a request from the flags, and proposes it.
 pub fn create(args: &PlanCreateArgs, settings: &Settings) -> Result<(), CliError> {
     if !args.zones.is_empty() {
         return Err(CliError::invalid(
@@ -44,6 +48,7 @@ pub fn create(args: &PlanCreateArgs, settings: &Settings) -> Result<(), CliError
              NODE --zone ZONE",
         ));
     }
+    // The goal says how to rebalance all shards. It is `None` if no flag asks for a rebalance.
     let goal = offline::goal(args)?;
     let statistics = args.stats.as_deref().map(statistics::read).transpose()?;
     let add = args.add.iter().map(|text| parse_spec(text).map_err(|error| error.context("--add")));
@@ -68,8 +73,9 @@ pub fn create(args: &PlanCreateArgs, settings: &Settings) -> Result<(), CliError
     let settings = &select_cluster(settings)?;
     let api = Api::open(settings)?;
     expand_shard_prefixes(&mut body, &api);
-    // An address that no node has is passed on, because the controller also resolves host names, published ports and
-    // the addresses of removed nodes.
+    // `api.node` and `api.shard` resolve an ID, an ID prefix or an address. An address that no node has is passed on,
+    // because the controller also resolves host names, published ports and the addresses of removed nodes. If the text
+    // is no address either, the first error is reported.
     for text in &args.drain {
         let node = match api.node(text) {
             Ok(id) => id.into(),
@@ -134,6 +140,7 @@ pub fn propose(api: &Api, body: &PlanRequest, args: &PlanCreateArgs, settings: &
     detailed_exit(args.detailed_exitcode && not_empty)
 }
 
+/// Parses the `--weight SHARD=W` values. A weight sets the shard's share of the slots.
 fn parse_weights(
     values: &[String],
     api: &Api,
@@ -149,6 +156,7 @@ fn parse_weights(
     Ok(weights)
 }
 
+/// Prints the plan, or else the changes that need no plan, or else why nothing changes. `stored` is false in a dry run.
 fn show_response(
     api: &Api,
     response: &PlanResponse,
@@ -219,6 +227,7 @@ pub fn list(args: &PlanListArgs, settings: &Settings) -> Result<(), CliError> {
     settings.output.text(&text)
 }
 
+/// Implements `plan show`. With `--slot` or `--shard`, it prints the planner's reasons instead of the plan.
 pub fn show_one(args: &PlanShowArgs, settings: &Settings) -> Result<(), CliError> {
     let settings = &select_cluster(settings)?;
     let api = Api::open(settings)?;
@@ -340,6 +349,7 @@ pub fn start(args: &StartArgs, settings: &Settings) -> Result<(), CliError> {
     let body = ReasonRequest { reason: parse_reason(args.reason.as_deref())? };
     if !settings.yes {
         let plan = api.call(handle.show())?;
+        // Assigned slots had no owner, and get one without a migration.
         let slots = plan.summary.slots + plan.summary.assigned;
         confirm(settings, &format!("Start {} and move {slots} slots in cluster {}?", plan.id, settings.cluster))?;
     }

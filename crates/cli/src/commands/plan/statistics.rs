@@ -58,6 +58,7 @@ fn from_json(text: &[u8]) -> Result<Statistics, String> {
     Statistics::try_from(&file).map_err(|error| error.to_string())
 }
 
+/// The meaning of a CSV column: the slot number, or its keys, bytes or operations.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Column {
     Slot,

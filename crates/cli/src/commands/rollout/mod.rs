@@ -6,6 +6,12 @@
 //!
 //! The first half of this file runs the subcommands. The second half formats a rollout's status, also for `apply` and
 //! `rollout watch`.
+//!
+//! An action is *in flight* from its start until it ends. A slot is *open* while Redis marks it `MIGRATING` or
+//! `IMPORTING`. An *ack* is the operator's acceptance of a named risk, given with `--ack`.
+//!
+//! Two helpers appear throughout. `api.name_servers` returns settings with which messages show addresses in place of
+//! node IDs. `HintedText` collects lines with their hints, and shortens the IDs only outside the hints.
 
 mod pause;
 mod retry;
@@ -108,6 +114,7 @@ pub struct ThrottleArgs {
 }
 
 pub fn run(command: RolloutCommand, settings: &Settings) -> Result<(), CliError> {
+    // `pause --all` needs no cluster, and selecting one would fail if the group has several.
     let is_for_all = matches!(&command, RolloutCommand::Pause(args) if args.all);
     let settings = &if is_for_all { settings.clone() } else { select_cluster(settings)? };
     let api = Api::open(settings)?;
@@ -123,6 +130,8 @@ pub fn run(command: RolloutCommand, settings: &Settings) -> Result<(), CliError>
         RolloutCommand::Watch(args) => {
             let mut handle = find_latest_plan(&api, args.plan)?;
             let plan = api.call(handle.show())?;
+            // The plan is queued and has no rollout yet. The controller can replace it while it waits, so the plan that
+            // starts may have another ID.
             if plan.state == PlanState::Approved && plan.starts_on_approval {
                 handle = wait_for_start(&api, &handle, settings)?;
             }
@@ -175,7 +184,9 @@ fn find_latest_plan(api: &Api, plan: Option<PlanId>) -> Result<PlanHandle, CliEr
     started.map(|plan| api.cluster.plan(&plan.id)).ok_or_else(missing)
 }
 
+/// Pauses, resumes, aborts or rolls back a rollout, and prints its new state. An abort and a rollback ask first.
 fn steer(api: &Api, args: SteerArgs, verb: Steer, settings: &Settings) -> Result<(), CliError> {
+    // Fail before any request if there is neither a terminal for the question nor `--yes`.
     if matches!(verb, Steer::Abort | Steer::RollBack) {
         require_interactive(settings)?;
     }
@@ -198,6 +209,7 @@ fn steer(api: &Api, args: SteerArgs, verb: Steer, settings: &Settings) -> Result
         }
         Steer::Pause | Steer::Resume | Steer::RollBack => {}
     }
+    // `try_while` returns the API's own error. A refusal counts as a success if the rollout is in that state already.
     let response = match api.try_while(CONTROLLER_WAIT, handle.steer(verb, &body)) {
         Ok(response) => response,
         Err(error) => match retry::already_applied(&error, verb, api, &handle, settings)? {
@@ -364,6 +376,7 @@ fn format_warnings(rollout: &RolloutView, settings: &Settings) -> Vec<HintedText
     let mut entries = Vec::new();
     for loss in &rollout.data_loss {
         let slots: Vec<String> = loss.slots.iter().map(ToString::to_string).collect();
+        // A loss is shown if the controller has proof of it. Otherwise, it only cannot be excluded.
         let certainty = if loss.is_shown() { "" } else { "possible " };
         let mut text = format!("{certainty}data loss in slots {}: {}", slots.join(","), loss.evidence);
         // The list of keys grows while the rollout runs, and a watch would print each version of it.
@@ -419,6 +432,7 @@ fn describe_progress(rollout: &RolloutView) -> String {
         };
     }
     if progress.keys_moved > 0 {
+        // The plan's estimate is a useful total only while the rollout still aims to move all keys to their targets.
         let is_moving = matches!(
             rollout.state,
             RolloutState::Running | RolloutState::Pausing | RolloutState::Paused | RolloutState::Blocked
@@ -439,6 +453,7 @@ fn describe_progress(rollout: &RolloutView) -> String {
         let actions = if progress.actions_failed == 1 { "action" } else { "actions" };
         let _ = write!(text, ", {} {actions} failed", progress.actions_failed);
     }
+    // `slots_per_second` is set by `rollout throttle`, and `slots_per_second_max` is the approved limit.
     let is_rate_relevant = progress.slots_total > 0 && rollout.ended_at.is_none();
     if is_rate_relevant && let Some(rate) = rollout.slots_per_second.or(rollout.slots_per_second_max) {
         let _ = write!(text, ", {rate} slots/s");
@@ -446,9 +461,11 @@ fn describe_progress(rollout: &RolloutView) -> String {
     if let Some(until) = rollout.next_window_at {
         let _ = write!(text, ", waiting for the maintenance window at {until}");
     }
+    // The rollout waits for its turn if another request or a maintenance goes first.
     if let Some(wait) = rollout.waiting_for.as_ref().filter(|wait| wait.is_for_turn()) {
         let _ = write!(text, ", waiting for {}", escape(&wait.message));
     }
+    // A running rollout has a cause only while it waits, for example for a node. Nobody knows for how long.
     let is_stalled = rollout.state == RolloutState::Running && rollout.cause.is_some();
     let can_estimate = !rollout.state.is_final() && !is_stalled;
     if can_estimate && let Some((low, high)) = rollout.eta_seconds {
@@ -469,7 +486,8 @@ fn describe_node_action(action: &RolloutAction) -> Option<String> {
     }
 }
 
-/// Returns the result that `rollout watch` exits with in this state, or `None` if it should keep watching.
+/// Returns the result that `rollout watch` exits with in this state, or `None` if it should keep watching. The error
+/// has no message, because the watch has already printed the status.
 fn watch_result(state: RolloutState) -> Option<Result<(), CliError>> {
     match state {
         RolloutState::Succeeded => Some(Ok(())),

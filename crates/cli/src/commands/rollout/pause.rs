@@ -13,7 +13,14 @@ use crate::error::CliError;
 use crate::settings::Settings;
 use crate::term::output::escape_lines;
 
-/// The states, as an API error names them, in which a rollout needs no pause.
+/// The states, as an API error names them, in which the controller refuses a pause but the user's goal is met: the
+/// rollout starts no further action.
+///
+/// An `aborting` rollout only finishes the moves in flight, just as a `pausing` one does. A `blocked` one has stopped
+/// at an obstacle. If it could resume by itself, the controller would have accepted the pause.
+///
+/// `rolling_back` is not listed. A rollback cannot be paused either, but it keeps moving slots back to their sources,
+/// so the command must report it as not paused.
 const INACTIVE_STATES: [&str; 9] = [
     "pausing",
     "paused",
@@ -38,7 +45,8 @@ struct PauseResult {
     error: Option<String>,
 }
 
-/// Tries to pause every active rollout. Exits with the code of the first failure.
+/// Tries to pause every active rollout. Exits with the code of the first failure. `body` has the user's `--reason` and
+/// `--ack` flags.
 pub fn all(api: &Api, body: &SteerRequest, settings: &Settings) -> Result<(), CliError> {
     let mut results = Vec::new();
     let mut first_failure = None;
@@ -50,6 +58,7 @@ pub fn all(api: &Api, body: &SteerRequest, settings: &Settings) -> Result<(), Cl
                 first_failure.get_or_insert(exit);
                 (None, Some(message))
             }
+            // The command's own output is closed, which is not a failure of this cluster.
             Err(CliError::ClosedPipe) => return Err(CliError::ClosedPipe),
         };
         let result = PauseResult { cluster: cluster.name, plan, state, error };
@@ -78,10 +87,13 @@ fn pause_one(
     settings: &Settings,
 ) -> Result<String, CliError> {
     let handle = api.client.cluster(cluster).plan(plan);
+    // `try_while` sends the request once, and shows the text `CONTROLLER_WAIT` beside a spinner if the reply is slow.
+    // Unlike `call`, it returns the API's own error, whose code is needed here.
     match api.try_while(CONTROLLER_WAIT, handle.steer(Steer::Pause, body)) {
         Ok(response) => Ok(response.rollout.state.as_str().to_owned()),
         Err(error) => match inactive_state(&error) {
             Some(state) => Ok(state),
+            // `steer_error` adds the command to try instead, such as `rollout abort` during a rollback.
             None => Err(steer_error(error, Steer::Pause, plan, &settings.for_cluster(cluster))),
         },
     }
@@ -90,6 +102,7 @@ fn pause_one(
 /// Returns the rollout's state if `error` shows that no pause is needed, because the rollout is already paused,
 /// blocked, aborting or finished.
 fn inactive_state(error: &ClientError) -> Option<String> {
+    // A `Problem` is an error response of the controller, as opposed to a failure of the connection.
     let ClientError::Problem(problem) = error else { return None };
     if problem.code != "invalid-rollout-state" {
         return None;
@@ -97,6 +110,7 @@ fn inactive_state(error: &ClientError) -> Option<String> {
     problem.state.clone().filter(|state| INACTIVE_STATES.contains(&state.as_str()))
 }
 
+/// Formats one line of the text output. The error comes from the controller, so its control characters are escaped.
 fn format_result(result: &PauseResult) -> String {
     let PauseResult { cluster, plan, .. } = result;
     match (&result.state, &result.error) {

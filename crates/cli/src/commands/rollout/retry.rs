@@ -1,7 +1,10 @@
 //! Makes `slotkeeper rollout pause`, `resume`, `abort` and `rollback` safe to repeat.
 //!
-//! If the response to such a command is lost, the retry finds the rollout already in the requested state, and the
-//! controller refuses it. The CLI reports that refusal as a success, so that a script does not fail.
+//! A *rollout* is the execution of an approved plan by the controller. `Steer` names one of these four commands.
+//!
+//! Suppose that a script pauses a rollout, the response is lost, and the script sends the command again. The rollout is
+//! now paused already, so the controller refuses the second command with the error `invalid-rollout-state`. The CLI
+//! reports that refusal as a success, so that the script does not fail.
 
 use slotkeeper_client::{ClientError, PlanHandle, Steer};
 use slotkeeper_core::wire::RolloutResponse;
@@ -10,8 +13,13 @@ use crate::api::Api;
 use crate::error::CliError;
 use crate::settings::Settings;
 
-/// Handles an `error` from the rollout command `verb`. If the rollout is already in the requested state, returns the
-/// rollout so that the command can succeed.
+/// Decides whether the `error` of the command `verb` only says that the rollout of `plan` is in the requested state.
+///
+/// If so, prints a note and returns the response that the caller shows as a success. `Ok(None)` means that `error` is a
+/// real failure, which the caller must report.
+///
+/// # Errors
+/// Fails if the rollout cannot be read after the refusal.
 pub fn already_applied(
     error: &ClientError,
     verb: Steer,
@@ -19,10 +27,13 @@ pub fn already_applied(
     plan: &PlanHandle,
     settings: &Settings,
 ) -> Result<Option<RolloutResponse>, CliError> {
+    // A `Problem` is an error response of the controller. Other errors, such as a timeout, do not reveal the state.
     let ClientError::Problem(problem) = error else { return Ok(None) };
     if problem.code != "invalid-rollout-state" {
         return Ok(None);
     }
+    // The refusal names the rollout's state. A state such as `pausing` counts too: the controller has accepted the
+    // command, and is still carrying it out.
     let state = problem.state.as_deref();
     let is_in_state = match verb {
         Steer::Pause => matches!(state, Some("pausing" | "paused")),
@@ -34,8 +45,8 @@ pub fn already_applied(
         return Ok(None);
     }
     let response = fetch(api, plan)?;
-    // `resume` should also retry failed actions. If an action is still failed, the error stands even though the rollout
-    // is running.
+    // `resume` also retries the failed actions of a rollout, such as a slot move that has timed out. A rollout can be
+    // running and still have a failed action. The refused command has not retried that action, so the error stands.
     if verb == Steer::Resume && response.rollout.progress.actions_failed > 0 {
         return Ok(None);
     }
@@ -43,6 +54,10 @@ pub fn already_applied(
     Ok(Some(response))
 }
 
+/// Builds the response that a successful command would have returned, so that the JSON output has the same form.
+///
+/// Besides the rollout, it has the version of the cluster's topology. The *epoch* rises with each change of the
+/// topology, and the *generation* with each restore of the controller from a backup.
 fn fetch(api: &Api, plan: &PlanHandle) -> Result<RolloutResponse, CliError> {
     let rollout = api.call(plan.rollout())?;
     let cluster = api.call(api.cluster.show())?;

@@ -40,8 +40,8 @@ pub async fn poll_outcome(
     }
 }
 
-/// Waits while `is_waiting` holds for the outcome. Until the plan starts, prints a note each time that it begins to
-/// wait for other work or for a server.
+/// Waits while `is_waiting` holds for the outcome, and shows `activity` beside a spinner. Until the plan starts, prints
+/// a note each time that it begins to wait for other work or for a server.
 pub fn wait_in_queue(
     api: &Api,
     handle: &PlanHandle,
@@ -51,8 +51,11 @@ pub fn wait_in_queue(
 ) -> Result<OutcomeView, CliError> {
     let last_wait = RefCell::new(None);
     let is_still_waiting = |outcome: &OutcomeView| {
+        // `is_for_turn` means that another request or a maintenance goes first. The other kinds of wait, such as for an
+        // approval, get no note.
         let wait = outcome.waiting_for.as_ref().filter(|wait| wait.is_for_turn() || wait.code == WaitKind::Server);
         let previous = last_wait.replace(wait.cloned());
+        // A plan has a `rollout_state` once it has started.
         let is_news = previous.as_ref() != wait && outcome.plan.rollout_state.is_none();
         if is_news && let Some(wait) = wait {
             settings.output.note(&format!("Plan {} waits for {}.", outcome.plan.id, escape(&wait.message)));
@@ -68,6 +71,8 @@ pub fn wait_in_queue(
 /// Fails if the plan does not start without a person, or is no longer needed.
 pub fn wait_for_start(api: &Api, handle: &PlanHandle, settings: &Settings) -> Result<PlanHandle, CliError> {
     let activity = format!("waiting for the turn of {} (it starts then, even after Ctrl-C)", handle.id());
+    // `starts_on_approval` holds while the controller intends to start the plan by itself. It becomes false when the
+    // plan starts, when it is closed, and when its start has failed.
     let is_queued = |outcome: &OutcomeView| outcome.plan.starts_on_approval;
     let outcome = wait_in_queue(api, handle, &activity, settings, is_queued)?;
     if outcome.plan.rollout_state.is_some() {
@@ -79,6 +84,7 @@ pub fn wait_for_start(api: &Api, handle: &PlanHandle, settings: &Settings) -> Re
 
 /// Waits until a plan that has succeeded has a verdict or a follow-up.
 pub fn wait_for_verdict(api: &Api, handle: &PlanHandle) -> Result<OutcomeView, CliError> {
+    // The request stays in progress while the controller verifies the result. Another plan ID means a follow-up.
     let is_waiting =
         |outcome: &OutcomeView| outcome.status == RequestStatus::InProgress && outcome.plan.id == *handle.id();
     api.call_while("verifying the result", poll_outcome(handle, is_waiting))
@@ -94,6 +100,7 @@ pub fn describe_shortfalls(shortfalls: &[ShortfallView], settings: &Settings) ->
 pub fn is_transient(error: &ClientError) -> bool {
     match error {
         ClientError::Unreachable { .. } | ClientError::Timeout { .. } => true,
+        // The controller or a proxy is overloaded, or has no leader or backend at the moment.
         ClientError::Problem(problem) => matches!(problem.status, 429 | 502 | 503 | 504),
         ClientError::Protocol { .. } | ClientError::Config { .. } => false,
     }

@@ -8,6 +8,9 @@
 //! - JSON Lines output gets one document per change.
 //!
 //! Text output also has each failed action and each warning, once.
+//!
+//! A rollout that is *blocked* has stopped at an obstacle, and its `cause` names that. Its `reason` is the text that an
+//! operator has given for a pause or an abort. `watch_result` returns `Some` for the states in which a watch ends.
 
 use std::collections::BTreeSet;
 use std::io::IsTerminal;
@@ -44,6 +47,7 @@ const COLUMNS: usize = 80;
 /// [`Exit::RolloutStopped`] if the request is not fulfilled, [`Exit::Interrupted`] on Ctrl-C, and [`Exit::Unavailable`]
 /// if no controller responds for a minute.
 pub fn watch(api: &Api, handle: &PlanHandle, settings: &Settings) -> Result<(), CliError> {
+    // With these settings, messages show addresses in place of node IDs.
     let settings = &api.name_servers(settings);
     let rollout = api.wait(async {
         tokio::select! {
@@ -61,6 +65,7 @@ pub fn watch(api: &Api, handle: &PlanHandle, settings: &Settings) -> Result<(), 
     if verdict.plan.id != *handle.id() {
         settings.output.note(&format!("Plan {} does the rest of the request.", verdict.plan.id));
     }
+    // A shortfall is a reason why the cluster is not as the user has requested.
     match describe_shortfalls(&verdict.shortfalls, settings) {
         Some(reason) => Err(CliError::Exit(Exit::RolloutStopped, format!("the plan has run, but {reason}"))),
         None => Ok(()),
@@ -77,6 +82,7 @@ pub fn stopped_watching(handle: &PlanHandle, settings: &Settings) -> CliError {
 pub async fn follow(handle: &PlanHandle, settings: &Settings) -> Result<RolloutView, CliError> {
     let mut view = ProgressDisplay::new(settings);
     let mut last_response = Instant::now();
+    // The time since which all remaining slots have been in flight.
     let mut finishing_since: Option<Instant> = None;
     loop {
         match handle.rollout().await {
@@ -111,9 +117,11 @@ fn is_finishing(rollout: &RolloutView) -> bool {
 struct ProgressDisplay<'a> {
     settings: &'a Settings,
     output: Output,
+    /// `None` unless the output is text for a terminal.
     bar: Option<ProgressBar>,
     /// The most recently printed state.
     last: Option<RolloutView>,
+    /// When the last status line was printed.
     printed_at: Option<Instant>,
     /// Failures already printed, as (action id, attempt).
     reported: BTreeSet<(u32, u32)>,
@@ -155,6 +163,7 @@ impl<'a> ProgressDisplay<'a> {
         }
         match self.output.format {
             OutputFormat::Jsonl => self.output.json(rollout)?,
+            // These formats have no running output. With JSON, `watch` prints only the final rollout.
             OutputFormat::Json | OutputFormat::Html | OutputFormat::Markdown => {}
             OutputFormat::Table | OutputFormat::Wide if self.bar.is_some() => {
                 if should_announce(self.last.as_ref(), rollout) {
@@ -246,7 +255,9 @@ fn should_announce(last: Option<&RolloutView>, rollout: &RolloutView) -> bool {
     };
     let is_notable =
         rollout.state != RolloutState::Running || rollout.cause.is_some() || find_wait_for_turn(rollout).is_some();
-    is_notable && watch_result(rollout.state).is_none() && last.is_none_or(differs)
+    let is_still_watched = watch_result(rollout.state).is_none();
+    let is_new = last.is_none_or(differs);
+    is_notable && is_still_watched && is_new
 }
 
 /// Returns the rollout's wait for other work that goes first. Its other fields already show every other kind of wait.
@@ -294,6 +305,7 @@ pub(super) fn action_line(action: &RolloutAction, addresses: &Addresses) -> Stri
         ActionKindView::MoveSlots { from, to, ranges: slots } => {
             format!("{} -> {} {}", name_shard(from), name_shard(to), ranges(slots))
         }
+        // An assignment changes the owner without moving any key, and gets another arrow.
         ActionKindView::AssignSlots { from, to, ranges: slots } => {
             let from = from.as_ref().map_or_else(|| "(unassigned)".to_owned(), name_shard);
             format!("{from} => {} {}", name_shard(to), ranges(slots))
@@ -309,6 +321,7 @@ pub(super) fn action_line(action: &RolloutAction, addresses: &Addresses) -> Stri
         }
         ActionKindView::RepairSlot { slot, owner } => format!("repair slot {slot} at {}", name_shard(owner)),
     };
+    // Spell the state as the JSON API does.
     let state = serde_json::to_value(action.state).ok();
     let state = state.as_ref().and_then(serde_json::Value::as_str).unwrap_or("?").to_owned();
     let attempts = if action.attempts > 1 { format!(", attempt {}", action.attempts) } else { String::new() };

@@ -25,6 +25,7 @@ const EXPECTED_FORM: &str = r#"expected either one table per shard, or a list of
   nodes = ["10.0.4.12:6379", "10.0.4.13:6379"]      replicas = 1
   weight = 1"#;
 
+/// A list of address patterns. `Spanned` keeps the position of a value in the file, for error messages.
 type Patterns = Spanned<Vec<Spanned<String>>>;
 
 #[derive(Deserialize)]
@@ -77,6 +78,7 @@ fn parse(text: &str) -> Result<DesiredState, Mistake> {
         toml_file::parse(text).map_err(|error| Mistake { offset: error.offset, message: error.message })?;
     let mut desired = DesiredState::default();
     let mut listed = BTreeSet::new();
+    // The first four cases mix the two forms or are incomplete. The last two are the list form and the table form.
     match (&file.nodes, &file.replicas, file.shard.is_empty()) {
         (None, None, true) => return Err(Mistake { offset: 0, message: "the file lists no node".to_owned() }),
         (Some(nodes), _, false) => return Err(Mistake::at(nodes, "`nodes` cannot be combined with [[shard]] tables")),
@@ -97,6 +99,7 @@ fn parse(text: &str) -> Result<DesiredState, Mistake> {
             }
         }
     }
+    // The servers that have a zone. `expand` fails if one is in two zones.
     let mut placed = BTreeSet::new();
     for (zone, patterns) in &file.zones {
         let nodes = expand(patterns, &mut placed)?;
@@ -134,7 +137,8 @@ pub fn write(topology: &Topology) -> String {
     for shard in &topology.shards {
         let nodes: BTreeSet<Address> =
             std::iter::once(&shard.primary).chain(&shard.replicas).filter(is_active).map(Address::from).collect();
-        // An empty shard gets the weight 0. With any other weight, the file would ask to fill it.
+        // A weight sets the shard's share of the slots. If all slots belong to other shards, this one gets the weight
+        // 0, because the file would otherwise ask to fill it.
         let stays_empty = topology.table.unassigned_count() == 0 && topology.table.count_of(&shard.id) == 0;
         if !nodes.is_empty() {
             weights_by_nodes.insert(nodes, if stays_empty { 0 } else { shard.weight.get() });
