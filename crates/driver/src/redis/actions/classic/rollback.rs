@@ -98,12 +98,19 @@ pub(in crate::redis) async fn check_returned(
     // Without the source, there are no keys to count, and it is unknown which slots it owns. Neither step is repeated
     // later. A veto rarely remains, because a failed hand-over lifts its own, and since Redis 7.0.13 the target's next
     // ping ends it too.
-    let Ok(source) = probe_primary(pool, job.into(), from, &from.primary.id, slots).await else { return };
+    let source = match probe_primary(pool, job.into(), from, &from.primary.id, slots).await {
+        Ok(source) => source,
+        Err(error) => return warn_of_unchecked_keys(job, slots, &error),
+    };
     if let Err(error) = loss_check.compare(pool, job, &source).await {
-        job.warn(&format!("{}: cannot check the keys: {}", hints::format_slots(slots), error.reason().message));
+        warn_of_unchecked_keys(job, slots, &error);
     }
     // A source without replicas has no election to prevent, so it never got a veto.
     if !from.replicas.is_empty() {
         veto::lift_all(pool, job, &source, to, slots).await;
     }
+}
+
+fn warn_of_unchecked_keys(job: &Job, slots: &[Slot], error: &NodeError) {
+    job.warn(&format!("{}: cannot check the keys: {}", hints::format_slots(slots), error.reason().message));
 }
