@@ -69,7 +69,7 @@ impl Serialize for SharedCommand {
 impl<'de> Deserialize<'de> for SharedCommand {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let json = Box::<RawValue>::deserialize(deserializer)?;
-        let command = serde_json::from_str(json.get()).map_err(D::Error::custom)?;
+        let command = serde_json::from_slice(json.get().as_bytes()).map_err(D::Error::custom)?;
         Ok(Self { command, json: json.into() })
     }
 }

@@ -127,9 +127,11 @@ impl State {
                 Ok(())
             }
         }
-        let mut out = io::BufWriter::new(Hasher(Sha256::new()));
+        let mut hasher = Hasher(Sha256::new());
+        // Snapshots use the same type of writer, so the state's large serializer is compiled only once.
+        let mut out: io::BufWriter<&mut dyn io::Write> = io::BufWriter::new(&mut hasher);
         serde_json::to_writer(&mut out, self).expect("the state serializes: its map keys are strings or numbers");
-        let Ok(hasher) = out.into_inner() else { unreachable!("writing to a hasher cannot fail") };
+        drop(out); // This flushes the buffer, and writing to a hasher cannot fail.
         hex(&hasher.0.finalize())
     }
 }

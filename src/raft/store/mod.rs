@@ -368,7 +368,7 @@ fn read_audit(dir: &Path, after: u64, limit: usize) -> io::Result<Vec<AuditRecor
         rows.collect::<rusqlite::Result<Vec<_>>>()
     };
     let rows = read().map_err(io::Error::other)?;
-    rows.iter().map(|text| serde_json::from_str(text).map_err(io::Error::other)).collect()
+    rows.iter().map(|text| serde_json::from_slice(text.as_bytes()).map_err(io::Error::other)).collect()
 }
 
 impl RaftLogReader<Types> for Store {

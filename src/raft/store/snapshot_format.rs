@@ -148,8 +148,9 @@ pub(crate) fn write(
     state: &State,
     records: impl IntoIterator<Item = io::Result<String>>,
 ) -> io::Result<WriteSummary> {
-    let sink = HashingWriter { file, sha: Sha256::new(), bytes: 0, durable, unsynced: 0 };
-    let mut out = BufWriter::with_capacity(CHUNK_BYTES, sink);
+    let mut sink = HashingWriter { file, sha: Sha256::new(), bytes: 0, durable, unsynced: 0 };
+    // `State::hash` uses the same type of writer, so the state's large serializer is compiled only once.
+    let mut out: BufWriter<&mut dyn Write> = BufWriter::with_capacity(CHUNK_BYTES, &mut sink);
     serde_json::to_writer(&mut out, header)?;
     out.write_all(b"\n")?;
     codec::write(&mut out, state.version.0, state).map_err(io::Error::other)?;
@@ -163,7 +164,7 @@ pub(crate) fn write(
     if count != header.records {
         return Err(io::Error::other(format!("found {count} audit records, expected {}", header.records)));
     }
-    let mut sink = out.into_inner().map_err(io::IntoInnerError::into_error)?;
+    out.into_inner().map_err(io::IntoInnerError::into_error)?;
     let sha256 = hex(&std::mem::take(&mut sink.sha).finalize());
     let bytes = sink.bytes + TRAILER_BYTES;
     sink.file.write_all(trailer(&sha256).as_bytes())?;
@@ -267,8 +268,8 @@ impl SnapshotFile {
         let mut chain = crate::state::AuditHead { seq: first.saturating_sub(1), hash: previous.clone() };
         lines.map(move |line| {
             let location = format!("audit record {}", chain.seq + 1);
-            let record: AuditRecord =
-                serde_json::from_str(&line?).map_err(|error| SnapshotError::corrupt(location.as_str(), error))?;
+            let record: AuditRecord = serde_json::from_slice(line?.as_bytes())
+                .map_err(|error| SnapshotError::corrupt(location.as_str(), error))?;
             // Check the record's number and hashes against its predecessor, and make it the new end of the chain.
             chain = chain.verify([&record]).map_err(|error| SnapshotError::corrupt(location.as_str(), error))?;
             if chain.seq == *last && chain.hash != *hash {

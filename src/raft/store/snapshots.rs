@@ -150,7 +150,7 @@ fn list(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
 fn read_header(path: &Path) -> Option<Header> {
     let mut line = String::new();
     BufReader::new(File::open(path).ok()?).read_line(&mut line).ok()?;
-    serde_json::from_str(&line).ok()
+    serde_json::from_slice(line.as_bytes()).ok()
 }
 
 /// Returns the range of retained audit records. It ends at `state.audit_head`, which has the sequence number and the
@@ -165,7 +165,7 @@ pub(super) fn span(
         .prepare("SELECT record FROM raft_audit WHERE seq >= ? AND seq <= ? ORDER BY seq LIMIT 1")?
         .query_row([signed(from), signed(end.seq)], |row| row.get(0))
         .optional()?;
-    let first: Option<AuditRecord> = text.map(|text| serde_json::from_str(&text)).transpose()?;
+    let first: Option<AuditRecord> = text.map(|text| serde_json::from_slice(text.as_bytes())).transpose()?;
     let last = end.seq;
     let hash = end.hash.clone();
     Ok(match first {

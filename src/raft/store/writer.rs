@@ -355,7 +355,8 @@ pub(super) fn put_audit(connection: &Connection, records: &[AuditRecord]) -> Res
                 .query_row([signed(record.seq)], |row| row.get(0))?;
             // The record already exists, for example after a log replay. Compare the parsed records, because their JSON
             // encoding may differ between slotkeeper versions.
-            if stored != text && serde_json::from_str::<AuditRecord>(&stored).ok().as_ref() != Some(record) {
+            if stored != text && serde_json::from_slice::<AuditRecord>(stored.as_bytes()).ok().as_ref() != Some(record)
+            {
                 return Err(WriteError::Diverged { seq: record.seq });
             }
         }
