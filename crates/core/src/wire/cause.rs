@@ -121,7 +121,7 @@ impl DataLossView {
         if self.keys_omitted == 0 { names } else { format!("{names} and {} more", self.keys_omitted) }
     }
 
-    /// Lists a rollout's data loss reports, oldest first.
+    /// Lists a rollout's data loss reports.
     #[must_use]
     pub fn list(loss: &DataLoss) -> Vec<Self> {
         let reports = loss.reports.iter().enumerate();
