@@ -4,13 +4,17 @@
 //! servers. The topology must change too if a server has come back as another node, or if nodes are gone for good.
 //! [`NodeQueries::find_recovery`] queries the servers and lists those changes, from which the caller then makes a plan.
 //!
-//! - A *returning* server joins the cluster again, possibly with keys. A server that has lost its `nodes.conf` returns
-//!   with a new node ID at its old address. A server at a new address must be named in the request.
+//! - A *returning* server joins the cluster again, possibly with keys. A server at a new address must be named in the
+//!   request.
 //! - To *give up* a node is to mark it as *lost*. The plan then removes it.
-//! - A *replaced* node is one whose address a returning server has taken. Two nodes cannot have one address, so it gets
-//!   a *placeholder* address under `.invalid` until it is removed.
+//! - A *placeholder* is an address under `.invalid`, for a node whose real address is unknown or taken.
 //!
-//! See "Replaced nodes" in `docs/decisions/0027-healing.md`.
+//! For example, the server of node A at `10.0.0.5:6379` loses its `nodes.conf` and restarts with the ID B. B *replaces*
+//! A through these changes:
+//!
+//! 1. A gets the placeholder `former.10.0.0.5.invalid:6379`, because two nodes cannot have one address.
+//! 2. B is added to the shard of A as a replica, with the real address.
+//! 3. A is given up. If it was the primary, the plan promotes a replica.
 //!
 //! A node is *silent* if it has not replied to the *survey*, in which this module queries all nodes. A *drain* empties
 //! a shard and removes it, and to *undrain* a node is to make it active again. *Stray keys* are keys on a node that
@@ -146,7 +150,7 @@ impl NodeQueries<'_> {
 
         // A silent node cannot forget another one, so no node can be removed until it replies or is given up.
         let can_remove = !has_silent_node(&topology, &survey);
-        // An earlier repair may have left a replaced node behind for that reason. `is_former` finds its placeholder.
+        // An earlier repair may have left a replaced node behind for that reason, with its `former.` placeholder.
         let has_overdue_removal = can_remove && topology.nodes().any(|node| Address::from(node).is_former());
         let has_changes = !recovery.changes.is_empty() || !requested_losses.is_empty();
         if !has_changes && !has_overdue_removal && !needs_new_owners(&topology, &survey) {
@@ -185,7 +189,9 @@ fn has_silent_node(topology: &Topology, survey: &Survey) -> bool {
     topology.nodes().any(|node| node.state != NodeState::Lost && survey.report(&node.id).is_none())
 }
 
-/// Returns the difference that applies `changes`, and removes the nodes that they give up.
+/// Returns the input for planning: the `changes` to apply, and the removal of the nodes that they give up.
+///
+/// `listed` gets the nodes that must be in the cluster afterwards, and `named` all nodes that the repair is about.
 fn describe_recovery(changes: Vec<Change>, returning: BTreeSet<NodeId>) -> Difference {
     let mut difference = Difference::default();
     for change in &changes {
@@ -201,8 +207,11 @@ fn describe_recovery(changes: Vec<Change>, returning: BTreeSet<NodeId>) -> Diffe
     difference
 }
 
-/// Returns whether a primary with slots is lost, a replica must be promoted to reach its stray keys, or too many slots
-/// are unassigned to repair them one by one.
+/// Returns whether the repair must promote a replica or assign slot ranges, even if no node changes. The caller then
+/// returns an empty difference instead of `None`, because a repair that only acts on servers does neither.
+///
+/// That is so if a primary with slots is lost, if a replica has stray keys (only a primary can send them away), or if
+/// more than `COVERED_MAX` slots are unassigned, which is too many to repair one by one.
 fn needs_new_owners(topology: &Topology, survey: &Survey) -> bool {
     let table = &topology.table;
     if topology.shards.iter().any(|shard| shard.primary.state == NodeState::Lost && table.count_of(&shard.id) > 0) {
@@ -220,7 +229,8 @@ fn needs_new_owners(topology: &Topology, survey: &Survey) -> bool {
     repairs.keys().all(|slot| table.owner(*slot).is_some())
 }
 
-/// Extends `changes` so that the surviving shards can hold all slots.
+/// Extends `changes` so that the shards which are not given up can hold all 16384 slots. If necessary, it ends their
+/// drains and removes their `max_slots` limits.
 fn make_room(cluster: &Cluster, mut changes: Vec<Change>) -> Vec<Change> {
     let mut after = cluster.with_changes(&changes);
     if after.is_err() {
@@ -263,7 +273,8 @@ fn undrain_surviving_primaries(cluster: &Cluster, changes: &[Change]) -> Vec<Cha
     undrains
 }
 
-/// Returns the change of address. Only an administrator may commit one that is not `verified` for a shard with slots.
+/// Returns the change of address. `verified` means that the same server is known to be there. Otherwise the change
+/// could redirect clients to any server, so only an administrator may commit it for a shard with slots.
 fn set_address(node: &NodeId, Address { host, port }: Address, verified: bool) -> Change {
     Change::SetNode { node: node.clone(), if_match: None, host: Some(host), port: Some(port), zone: None, verified }
 }
@@ -277,8 +288,8 @@ fn replace(cluster: &Cluster, old: &NodeId, new: NodeId) -> Result<Vec<Change>, 
     let node = &cluster.nodes[old].value;
     let too_long = || Rejection::conflict(format!("cannot replace {node}: its host name is too long"));
     let mut changes = Vec::new();
-    // Only one node can have the placeholder of an address. If an earlier repair has left such a node, that one gets a
-    // placeholder made from its ID.
+    // If the server has lost its ID twice, the node from the first time may still have the `former.` placeholder that
+    // `old` needs now. Move that node to `ID.invalid`.
     if let Some(earlier) = cluster.find_replaced_at(&Address::from(node)) {
         let placeholder = format!("{earlier}.invalid:{}", node.port).parse().map_err(|_| too_long())?;
         changes.push(set_address(earlier, placeholder, true));

@@ -1,8 +1,12 @@
 //! Lists the actions of a plan, such as joining a server, promoting a replica or moving slots.
 //!
-//! `draft` calls [`plan_actions`] with a *task*: what remains to be done for a user's request. The task's *strategy*
-//! selects one of the functions here. Each lets the planner crate compute the actions on slots, adds the actions on
-//! nodes around them, and has the result checked by the planner's independent verifier.
+//! The `draft` module calls [`plan_actions`] with a *task*: what remains to be done for a user's request. The task's
+//! *strategy* selects one of the functions here. Each lets the planner crate compute the actions on slots, adds the
+//! actions on nodes around them, and has the result checked by the planner's independent verifier.
+//!
+//! For example, a request replaces shard A with a new server X. The task's `difference.changes` edit the recorded
+//! topology: add X, and mark A as draining. Its `difference.node_actions` say that the nodes of A must leave. The
+//! actions are then: join X, move the slots of A, and remove the nodes of A.
 //!
 //! The result is a [`PlanBody`], whose actions are grouped into *waves*. The waves run in order, and the actions of one
 //! wave can run concurrently. *Drift* is a difference between the recorded topology and what the servers report.
@@ -28,7 +32,11 @@ use super::{history, recovery};
 use crate::controller::{Change, Cluster, ControlError, Switchover};
 use crate::raft::run_blocking;
 
-/// Returns the actions for `task`, whose changes must already be applied to `cluster`.
+/// Returns the actions for `task`.
+///
+/// `cluster` is the recorded state with the task's changes already applied. `input` is the part of it that the planner
+/// crate reads: the slot table, the shards and the slot statistics. `scope` says whether to rebalance all shards or to
+/// resize only some. `limits` restrict the size and the concurrency of the moves.
 pub fn plan_actions(
     cluster: &Cluster,
     input: Input<'_>,
@@ -71,13 +79,13 @@ fn plan_slot_moves(
 ) -> Result<PlanBody, ControlError> {
     let facts = observations.map(|observations| &observations.facts);
     let NodeActions { replica_moves, primaries, removals, .. } = task.difference.node_actions.clone();
-    // Replace each primary that is draining or lost. Then add the `primaries` that the planner has chosen for a plain
-    // list of servers, in order to spread them over the hosts.
+    // Replace each primary that is draining or lost. If the user has listed servers without grouping them into shards,
+    // the planner has also chosen `primaries` that are spread over the hosts. Promote those too.
     let mut promotions = choose_promotions(cluster, facts, &replica_moves);
     promote_placed(&mut promotions, cluster, facts, &primaries);
-    // Only a primary can give up stray keys, so a repair promotes the replicas that have some. It leaves that to a
-    // later plan while a primary is being replaced or a slot has drift: a switchover needs a cluster that can vote, and
-    // would lose the open slots of the old primary.
+    // A repair collects stray keys with `MIGRATE`, which only a primary accepts, so it promotes the replicas that have
+    // such keys. That is left to a later plan in two cases. While a primary is being replaced, the cluster may be
+    // unable to vote. While a slot has drift, the old primary's `MIGRATING` and `IMPORTING` flags would be lost.
     if let Some(facts) = facts
         && task.strategy.repairs()
         && promotions.is_empty()
@@ -92,6 +100,8 @@ fn plan_slot_moves(
         _ => false,
     });
 
+    // `assemble` plans step 4. `move_slots` is set if the user has named the slots to move, and `history` has the
+    // former owners of each slot.
     let body = planner::assemble(&AssemblyInput {
         input,
         goal: scope.goal,
@@ -112,7 +122,8 @@ fn plan_slot_moves(
         body = recovery::add_node_repairs(body, cluster, &task.strategy, &observations.nodes, &observations.facts);
     }
     let mut removals = order_removals(cluster, &body, &removals, &task.strategy)?;
-    // Only a Redis server that has joined needs an action to leave. `draft` lists the other nodes in the plan's intent.
+    // Only a Redis server that has joined needs an action to leave, because its peers must forget it. Any other node
+    // exists only in the recorded topology, and `draft` notes its removal elsewhere in the plan.
     removals.retain(|node| cluster.needs_plan_to_remove(node));
     Ok(planner::with_removals(body, removals))
 }
@@ -148,6 +159,7 @@ fn plan_switchover(
     switchover: &Switchover,
     facts: Option<&Facts>,
 ) -> Result<PlanBody, ControlError> {
+    // The reserved nodes are those under maintenance, on which no plan may rely.
     let roles = Roles { topology: &cluster.topology(), facts, reserved: &cluster.reserved_nodes() };
     let (promotions, no_plan_reason) = match switchover {
         Switchover::Balance => (run_blocking(|| roles.balance()), "no switchover spreads the primaries more evenly"),
@@ -219,7 +231,8 @@ fn plan_repair(
 fn cover_unclaimed_slots(cluster: &Cluster, facts: &Facts) -> BTreeMap<Slot, ShardId> {
     let mut owners = BTreeMap::new();
     let unassigned = cluster.table.unassigned();
-    // Each slot here gets an action of its own. A larger number of slots is assigned in whole ranges instead.
+    // Each slot here gets an action of its own, which also collects its keys. With more than `COVERED_MAX` slots, the
+    // repair is planned as `Strategy::Recovery`, which assigns whole ranges.
     if unassigned.len() > COVERED_MAX {
         return owners;
     }

@@ -14,9 +14,15 @@
 //! | After the rollout, give the *verdict*: whether the cluster is as requested | `verdict` |
 //! | Tell how far the request has come, and what it waits for | `status` |
 //!
-//! A request can have several plans. A *refresh* replaces a plan that a change of the cluster has made stale, and a
-//! *follow-up* does what a rollout has left. Both repeat the steps from the second one, with the same request. On the
-//! leader, `queue` does this without a user's call. See decision 0006.
+//! For example, a user asks that server X be in the cluster. The task is to add X and give it slots, and the plan has a
+//! join and some moves. Sending the request again returns the same plan, and after the rollout it returns no plan,
+//! because nothing remains to be done.
+//!
+//! A request can have several plans. A *refresh* replaces an open plan that has become stale, for example through a
+//! failover. A *follow-up* does what a successful rollout has left undone. Both repeat the steps from the second one,
+//! with the same request. On the leader, `queue` does this without a user's call.
+//!
+//! The calls of large `async` functions are wrapped in `Box::pin`, which keeps the futures of their callers small.
 
 mod derive;
 mod immediate;
@@ -39,7 +45,8 @@ use super::{
     UnresolvedRequest,
 };
 
-/// The most attempts to plan a request. It starts over if another one has changed the cluster or taken a generated ID.
+/// The most attempts to plan a request. Planning starts over if a concurrent request has changed the cluster, or has
+/// taken an ID that this one generated.
 const ATTEMPTS_MAX: u32 = 16;
 
 /// A request, and the details that play no part in telling whether two requests are equal. Its author is the
@@ -52,7 +59,7 @@ pub struct Submission<R = Request> {
     pub reason: String,
     /// When its plans start.
     pub start: StartMode,
-    /// The plan from which the new one follows.
+    /// The plan that the new one replaces or follows up. `None` for the first plan of a request.
     pub previous: Option<Previous>,
     /// The uploaded statistics of the slots.
     pub statistics: Option<Arc<Statistics>>,
@@ -72,7 +79,8 @@ pub enum StartMode {
 pub struct ChangeResult {
     /// The result of the commit. `None` for a dry run, or if there was neither a change nor a plan to commit.
     pub receipt: Option<CommandReceipt>,
-    /// The cluster after the request. It has the changes only if they need no plan.
+    /// The cluster after the request. Changes that need a plan are not in it yet, because they apply when that plan
+    /// starts.
     pub cluster: Arc<Cluster>,
     /// The topology version after the commit, or the current version if nothing was committed.
     pub version: Version,
@@ -84,13 +92,13 @@ pub struct ChangeResult {
     pub edits: Vec<Edit>,
     /// The open plan that a request without a plan has closed.
     pub withdrawn: Option<PlanId>,
-    /// Why a request without a plan is not fulfilled.
+    /// What is still not as requested, although the request has got no plan. Empty if the request is fulfilled.
     pub shortfalls: Vec<Shortfall>,
     /// Warnings for the user.
     pub notes: Vec<String>,
-    /// The nodes that a cluster file neither lists nor drains.
+    /// If the request comes from a cluster file (`apply -f`), the nodes that the file neither lists nor drains.
     pub unlisted: Vec<Address>,
-    /// The listed nodes that the plan removes, so that the next plan can add them in another place.
+    /// The nodes that the file lists in another place. This plan removes them, and its follow-up adds them there.
     pub rejoining: Vec<Address>,
 }
 
@@ -164,18 +172,20 @@ impl Requests<'_> {
             if let Some(earlier) = self.find_earlier_result(caller, name).await? {
                 break earlier;
             }
-            let seen = self.controller.cluster(name)?;
-            match Box::pin(attempt.run(&seen)).await {
+            let snapshot = self.controller.cluster(name)?;
+            match Box::pin(attempt.run(&snapshot)).await {
                 // The rejection may be due only to a concurrent request, so plan again for the new state.
-                Err(ControlError::Rejected(_)) if attempts < ATTEMPTS_MAX && self.is_outdated(&seen) => attempts += 1,
+                Err(ControlError::Rejected(_)) if attempts < ATTEMPTS_MAX && self.is_outdated(&snapshot) => {
+                    attempts += 1;
+                }
                 result => break result?,
             }
         };
         self.start_if_asked(caller, result, submission.start, dry_run).await
     }
 
-    /// Proposes the plan with which the leader wants to end a lasting problem of the cluster. Returns `None` if that
-    /// needs no action. Unlike the request of a user, it changes nothing without a plan, and its plan must pass all
+    /// Proposes a plan on the leader's own initiative, such as the repair of a fault that has lasted. Returns `None` if
+    /// no action is needed. Unlike the request of a user, it changes nothing without a plan, and its plan must pass all
     /// checks.
     pub(super) async fn propose_remedy(
         self,
@@ -237,13 +247,13 @@ impl Requests<'_> {
         Ok(Some(ChangeResult::committed(self.controller.cluster(name)?, receipt)))
     }
 
-    /// Returns whether the rollouts, the plans or the nodes of the cluster have changed since the state `seen`.
-    fn is_outdated(self, seen: &Cluster) -> bool {
-        let Ok(now) = self.controller.cluster(&seen.name) else { return false };
-        now.has_rollout() != seen.has_rollout()
-            || now.active != seen.active
-            || now.plans_proposed != seen.plans_proposed
-            || now.nodes != seen.nodes
+    /// Returns whether the rollouts, the plans or the nodes of the cluster have changed since `snapshot` was read.
+    fn is_outdated(self, snapshot: &Cluster) -> bool {
+        let Ok(now) = self.controller.cluster(&snapshot.name) else { return false };
+        now.has_rollout() != snapshot.has_rollout()
+            || now.active != snapshot.active
+            || now.plans_proposed != snapshot.plans_proposed
+            || now.nodes != snapshot.nodes
     }
 
     /// Starts the plan of `result` now or after its approval, if the submission asks for that.
@@ -267,16 +277,21 @@ impl Requests<'_> {
 }
 
 impl Attempt<'_> {
-    /// Plans the request for the state `seen`.
-    async fn run(self, seen: &Arc<Cluster>) -> Result<ChangeResult, ControlError> {
+    /// Plans the request for `snapshot`, the state of the cluster that this attempt has read.
+    async fn run(self, snapshot: &Arc<Cluster>) -> Result<ChangeResult, ControlError> {
         let request = &self.submission.request;
-        let mut cluster = Arc::clone(seen);
+        let mut cluster = Arc::clone(snapshot);
         self.caller.check_precondition(&cluster)?;
-        if let Some(running) = seen.list_rollouts().find(|running| *running.request == *request) {
-            return self.repeat_running(seen, running).await;
+        if let Some(running) = snapshot.list_rollouts().find(|running| *running.request == *request) {
+            return self.repeat_running(snapshot, running).await;
         }
-        // The controller inside an `apply` command may have no record of an earlier run that was interrupted. It first
-        // deals with what such a run has left on the servers.
+        // `slotkeeper apply` can run a *local* controller inside its own process. That controller may have no record of
+        // an earlier run that was killed, so it looks for that run's traces on the servers:
+        // - Slots that are still `MIGRATING` get a clean-up plan. The request is then planned as its follow-up.
+        // - A server that was to become a replica can still be an empty primary. It is dropped from the recorded
+        //   topology, so that the plan joins it again.
+        //
+        // The *patch* has the servers that the request adds or drains. A repair, a switchover and a revert have none.
         if let Some(patch) = request.patch()
             && !cluster.has_rollout()
             && self.controller.nodes().is_local()
@@ -288,12 +303,15 @@ impl Attempt<'_> {
         }
 
         let mut task = Box::pin(self.derive_task(&cluster)).await?;
+        // A request need not wait for an unfinished rollout if it is fulfilled however that rollout ends, as when it
+        // adds a node that is already there. `end_without_plan` then checks the servers and fills in `shortfalls`.
         let mut result = if relate::holds_during_rollout(&cluster, &task) {
             let mut result =
                 ChangeResult::without_plan(Arc::clone(&cluster), "the cluster is already as requested".to_owned());
             self.end_without_plan(&task, &mut result).await?;
             result
         } else {
+            // If a rollout is unfinished, decide whether the new plan interrupts it or waits for it.
             task = Box::pin(self.choose_turn(&cluster, task)).await?;
             let mut result = Box::pin(self.propose(&cluster, task.clone())).await?;
             // The task needs no action, but it may still have changes to record, such as a new zone.
@@ -323,8 +341,8 @@ impl Attempt<'_> {
 
     /// Answers a repeated request with the plan that is already running for it.
     ///
-    /// The author may have sent a different list of the cluster's servers in between. The latest list counts, so the
-    /// waiting plan of that other list is withdrawn.
+    /// Suppose that an autoscaler sends a cluster file with 6 servers. During that rollout, it sends one with 8, and
+    /// then the one with 6 again. Its latest file counts, so the waiting plan for 8 servers is withdrawn.
     async fn repeat_running(
         self,
         cluster: &Arc<Cluster>,

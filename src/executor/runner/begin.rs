@@ -1,6 +1,8 @@
 //! Checks the servers just before the runner begins the actions that the scheduler has chosen.
 //!
-//! The scheduler performs no I/O, so it cannot know whether the servers are ready. `prepare_begin` asks them:
+//! A *rollout* executes the actions of a plan. Its *scheduler* is a pure function that chooses the next step, and its
+//! *runner* is the task on the leader that commits the step to the Raft log. The scheduler cannot know whether the
+//! servers are ready, so `prepare_begin` asks them:
 //!
 //! 1. Have the shards lost keys that were moved to them? Does one need a new *checkpoint*, which is the position in a
 //!    primary's writes from which such a loss is detected?
@@ -28,8 +30,10 @@ const OUTAGE_REPORT_MS: u64 = 4_000;
 const OUTAGE_BLOCK_MS: u64 = 25_000;
 
 impl RolloutRunner {
-    /// Marks on the servers which shards the plan resizes, once before the plan's first move. If this process is
-    /// killed, the marks let a repeated `apply` command finish the resize.
+    /// Stores a mark on the servers of each shard that the plan grows or shrinks, once before the plan's first move.
+    ///
+    /// `slotkeeper apply` can be killed while it fills a new shard, and be repeated on a machine that has none of its
+    /// state. Without the mark, the second run would take the half-filled shard for one that is small on purpose.
     pub(super) async fn mark_resizes(
         &mut self,
         ids: &[ActionId],
@@ -53,6 +57,7 @@ impl RolloutRunner {
         driver: &dyn Driver,
         local: &mut LocalProgress,
     ) -> Option<RunnerStep> {
+        // This answers questions 1 and 3. It queues any loss that it finds in `self.progress`.
         let report = self.shards(cluster, record, driver).check(&ids).await;
         // The scheduler commits a loss of data next, which blocks the rollout.
         if self.progress.pending_data_loss().is_some() {
@@ -64,15 +69,19 @@ impl RolloutRunner {
             return Some(RunnerStep::AddCheckpoints(report.checkpoints));
         }
 
-        // Both waits end here, unless a check below finds that they still apply.
+        // Clear the waits for an outage and for an overload. The checks below set them again if they still apply, and
+        // use the old values to keep the time at which the wait began.
         let outage_since_ms = local.outage.take().map(|wait| wait.since_ms);
         let previous_wait = local.recovery_wait.take();
         // A rollback does not wait, so that it can return the slots of the shards that are up.
         let outage = if is_ending(record) { None } else { report.outage };
 
         // There are two sets of load limits. `check_load` applies the built-in ones of the `apply` command. `admit`
-        // applies those of the cluster's policy, and may merge the moves into one transfer. It runs even during an
-        // outage, so an exceeded limit of the policy is reported in preference to the outage.
+        // applies those of the cluster's policy. If none is exceeded, it returns the step that begins `ids`, or one
+        // that begins several moves between the same two shards as one transfer.
+        //
+        // `admit` runs even during an outage, so an exceeded limit of the policy is reported in preference to the
+        // outage.
         let mut overloads = Vec::new();
         if outage.is_none() {
             overloads = check_load(&ids, cluster, record, driver, local).await;
@@ -90,8 +99,9 @@ impl RolloutRunner {
             return self.wait_for_outage(&outage, outage_since_ms, local);
         }
 
-        // Reserve memory on the targets. That can drop moves from the step, or replace it with one that must come
-        // first.
+        // `reservations.admit` sets memory aside on the targets, so that concurrent moves do not count on the same free
+        // bytes. It drops the moves that do not fit from the step. It can also return another step to commit first, for
+        // example one that records that a target has evicted keys.
         let (delay_ms, cause) = match local.reservations.admit(step, &self.shards(cluster, record, driver)).await {
             // The target is full. A rollback has no blocked state, so it waits and shows the cause.
             Ok(Some(RunnerStep::Block(cause))) if is_ending(record) => (IDLE_CHECK_MS, Some(cause)),

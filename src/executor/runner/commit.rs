@@ -1,7 +1,8 @@
 //! Commits the scheduler's next step to the Raft log.
 //!
-//! A `RunnerStep` records progress in a rollout, for example that actions begin, finish or fail. The scheduler chooses
-//! it without any I/O, so the runner's main loop calls `commit` to do the rest:
+//! A *rollout* executes the actions of a plan, and a `RunnerStep` records its progress, for example that actions begin,
+//! finish or fail. The *scheduler* chooses the step without any I/O, so the main loop of the *runner*, the leader's
+//! task for the rollout, calls `commit` to do the rest:
 //!
 //! 1. Query the servers if the step depends on them. That can replace the step or postpone it.
 //! 2. If the step reports a failure, find out whether a shard is down. A rollout that such an *outage* has blocked
@@ -9,9 +10,11 @@
 //! 3. Submit the step.
 //! 4. Update `LocalProgress`, the leader's in-memory view of the rollout, or back off if the commit has failed.
 //!
-//! A *cause* is the message that tells operators why a rollout waits, and its *remedy* says what they can do.
-//! `is_ending` is true during an abort or a rollback. An action is *incomplete* if the driver has left it partly
-//! applied.
+//! A *blocked* rollout begins no further action. Its *cause* is the message that tells operators why, and the cause's
+//! *remedy* says what they can do. `is_ending` is true during an abort or a rollback.
+//!
+//! An action is *incomplete* if the driver has left it partly applied, as with a slot that is still `MIGRATING`. Such
+//! an action is normally retried. Moves are *merged* if they run as one transfer, which has the ID of the first.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -59,13 +62,16 @@ impl RolloutRunner {
             return WaitFor::Nothing;
         }
 
+        // `arrivals` says which keys each executed move has brought to its target. It is committed with the move's
+        // outcome, so that a later leader can tell if the target loses them.
         let result = self.submit(record, step.clone(), &local.arrivals).await;
         // Count the actions as begun even after a timeout, because the commit may still be applied.
         if let RunnerStep::Begin(actions) | RunnerStep::BeginMerged(actions) = &step
             && matches!(result, Ok(()) | Err(ControlError::Timeout))
         {
             local.rate_limiter.take(slot_count(record, actions));
-            // The driver has not seen these actions, so their first call need not look for a half-done attempt.
+            // *Undispatched* actions have begun, but have not been passed to the driver yet. Their first call therefore
+            // need not look for a half-done attempt.
             local.undispatched.extend(actions);
         }
         let Err(error) = result else {
@@ -105,7 +111,7 @@ impl RolloutRunner {
                     None => ControlFlow::Break(WaitFor::Nothing),
                 }
             }
-            // An abort or an urgent repair wants to leave this action partly applied.
+            // The scheduler gives up an incomplete action only to let an abort or an urgent repair go ahead.
             RunnerStep::Fail(id, cause) if cause.code == CauseCode::ActionIncomplete => {
                 // If the action may not be given up, turn its failure back into a retry.
                 if !self.prepare_to_give_up(id, cluster, record, driver).await {
@@ -123,8 +129,8 @@ impl RolloutRunner {
                 ControlFlow::Continue(step)
             }
             RunnerStep::ReportDataLoss(_) => {
-                // The same fault may have hit finished actions. Find them now, so that the operator sees the entire
-                // loss.
+                // The same fault may have hit finished actions. The check queues a report for each loss that it finds,
+                // so its result is not needed. The operator then sees the entire loss.
                 self.shards(cluster, record, driver).check(&[]).await;
                 ControlFlow::Continue(step)
             }
@@ -141,9 +147,9 @@ impl RolloutRunner {
         record: &PlanRecord,
         driver: &dyn Driver,
     ) -> bool {
-        // Giving up leaves the slots to a repair, which would return the moved keys to their source. If the plan
-        // refuses a rollback, the source cannot take keys from the target, so only this action can close the slots. It
-        // therefore keeps trying while its shards are up.
+        // Giving up leaves the slots to a repair, which would return the moved keys to their source. That is impossible
+        // if the source cannot read the target's data, as in a move to a newer Redis version. Such a plan refuses a
+        // rollback. Only this action can then close the slots, so it keeps trying while its shards are up.
         let is_one_way = record.plan.rollback() == Rollback::Refused;
         if is_one_way && !self.shards(cluster, record, driver).has_outage(&[id]).await {
             return false;
@@ -185,6 +191,9 @@ impl RolloutRunner {
     }
 
     /// Updates the local progress after `step` was committed. `record` is the state before the commit.
+    ///
+    /// `local.block` and `local.abort` ask the scheduler for those steps, so they are cleared once that is done.
+    /// `local.reported` is the cause with which this leader has last blocked the rollout.
     fn after_commit(&self, step: RunnerStep, record: &PlanRecord, local: &mut LocalProgress) {
         if matches!(step, RunnerStep::Block(_) | RunnerStep::SetCause(_)) {
             local.reported_at_ms = self.now_ms();
@@ -194,7 +203,8 @@ impl RolloutRunner {
                 // The slots have not moved, so they do not count against the rate limit.
                 local.rate_limiter.refund(slot_count(record, &with_merged(record, id)));
                 let was_undispatched = local.undispatched.remove(&id);
-                // A rollback begins a failed revert again, so delay that. Otherwise it would retry without a pause.
+                // If undoing an action fails, a rollback begins that again at once. Delay it if the driver has really
+                // tried, or it would retry without a pause.
                 if !was_undispatched && is_reverting(record, id) {
                     local.defer(id, cause, self.now_ms());
                 }
@@ -230,8 +240,8 @@ impl RolloutRunner {
     }
 }
 
-/// Returns whether `step` would tell the operator of a blocked rollout nothing new. Only the code and the remedy are
-/// compared, because the message varies between attempts.
+/// Returns whether `step` would tell the operator of a blocked rollout nothing new: its code is the stored one, and its
+/// remedy has or extends the stored text. The message is not compared, because it varies between attempts.
 fn repeats_block(step: &RunnerStep, record: &PlanRecord) -> bool {
     let (RunnerStep::Block(cause), Some(rollout)) = (step, &record.rollout) else { return false };
     let Some(stored) = &rollout.cause else { return false };

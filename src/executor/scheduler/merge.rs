@@ -1,4 +1,4 @@
-//! Chooses the moves to merge into one atomic transfer. See decision record 0008.
+//! Chooses the moves to merge into one atomic transfer.
 //!
 //! In an atomic migration, the servers transfer whole slots by themselves, and the source forks once per transfer. A
 //! plan has many small moves, so running each on its own would be slow. Just before a move begins, the runner therefore
@@ -16,7 +16,8 @@ use slotkeeper_driver::Transfer;
 
 use super::{LocalProgress, slots_per_second};
 
-/// The intended duration of a transfer. A back-off and the end of a time window wait for the transfers in flight.
+/// The intended duration of a transfer. It is short because a rollout that must stop, for an overloaded server or at
+/// the end of its permitted hours, first waits for the transfers in flight.
 const TARGET_DURATION: Duration = Duration::from_secs(5);
 /// The size limit that is derived from the measured throughput is never lower than this. A smaller transfer would spend
 /// most of its time on fixed costs, such as the fork.
@@ -34,10 +35,12 @@ pub struct MergeCandidates<'a> {
 }
 
 impl<'a> MergeCandidates<'a> {
-    /// Finds the moves that can run in the same transfer as action `first`, which is about to begin.
+    /// Finds the moves that can run in the same transfer as action `first`, which is about to begin. Returns `None` if
+    /// there are fewer than two, so that `first` runs alone.
     ///
-    /// Moves are merged only if the previous job between the same shards was atomic and passed the key loss check. This
-    /// call removes the record of that job from `local`, so each success allows one merge.
+    /// The first move on a route always runs alone. If it was atomic and lost no keys, its size and duration are stored
+    /// in `local.transfers`. This call takes that entry, and only another successful transfer stores a new one. After a
+    /// failure, the next move therefore runs alone again.
     pub fn find(plan: &'a Plan, rollout: &Rollout, local: &mut LocalProgress, first: ActionId) -> Option<Self> {
         let reverting = rollout.state == RolloutState::RollingBack;
         let route = route_of(plan.body.action(first)?, reverting)?;
@@ -47,6 +50,7 @@ impl<'a> MergeCandidates<'a> {
         if !rollout.data_loss.is_empty() {
             return None;
         }
+        // The plan groups its actions into *waves* that run one after another. A rollback undoes them in reverse.
         let mut order: Vec<ActionId> = plan.body.waves.iter().flatten().copied().collect();
         if reverting {
             order.reverse();
@@ -82,6 +86,9 @@ impl<'a> MergeCandidates<'a> {
 
     /// Returns the longest prefix of the moves whose total size is known and exceeds neither `budget_bytes` nor
     /// `max_bytes`.
+    ///
+    /// `slot_bytes` has the measured size of each slot. `max_bytes` comes from the cluster's policy, which limits the
+    /// size of a transfer and the memory use of its target.
     pub fn select(&self, slot_bytes: &BTreeMap<u16, u64>, max_bytes: u64) -> Vec<ActionId> {
         let mut bytes_left = self.budget_bytes.min(max_bytes);
         let mut selected = Vec::new();
@@ -98,7 +105,8 @@ impl<'a> MergeCandidates<'a> {
     }
 }
 
-/// Returns the shards that a move's data leaves and enters, or `None` for other actions.
+/// Returns the shards that a move's data leaves and enters, or `None` for other actions. `reverting` means that a
+/// rollback is undoing the move, which swaps the two.
 pub fn route_of(action: &Action, reverting: bool) -> Option<Route> {
     let ActionKind::MoveSlots { from, to, .. } = &action.kind else { return None };
     Some(if reverting { (to.clone(), from.clone()) } else { (from.clone(), to.clone()) })

@@ -51,7 +51,8 @@ pub(super) struct SavedSnapshot {
     pub(super) audit_from: u64,
 }
 
-/// Saves `state` as the latest snapshot. Its audit records must already be durable.
+/// Saves `state` as the latest snapshot, and syncs the file. The file has no audit records, so those must already be
+/// durable in the database.
 pub(super) fn save(dir: &Path, group_id: &str, meta: &SnapshotMeta, state: &State) -> io::Result<SavedSnapshot> {
     let span = span(&schema::open_reader(dir).map_err(io::Error::other)?, state).map_err(io::Error::other)?;
     let new = dir.join(BEING_WRITTEN);
@@ -170,6 +171,7 @@ pub(super) fn span(
     let hash = end.hash.clone();
     Ok(match first {
         Some(record) => AuditSpan { first: record.seq, previous: record.previous, last, hash },
+        // No record is stored. `first > last` stands for the empty range.
         None => AuditSpan { first: last + 1, previous: hash.clone(), last, hash },
     })
 }
@@ -220,7 +222,8 @@ fn newest_valid(dir: &Path, group_id: Option<&str>, needed: u64) -> Result<Optio
         let file = File::open(&path).map_err(|cause| OpenError::Directory { path: path.clone(), cause })?;
         let read = SnapshotFile::open(file).and_then(|snapshot_file| Ok((snapshot_file.state()?, snapshot_file)));
         match read {
-            // Skip a snapshot of another group. A completed or interrupted `force-new-group` can leave one behind.
+            // Skip a snapshot of another group. The disaster recovery command `force-new-group` gives the store a new
+            // group ID, and can leave such a snapshot behind.
             Ok((_, snapshot_file)) if snapshot_file.header.group_id != group_id => {}
             Ok((state, snapshot_file)) => {
                 let meta = snapshot_file.header.meta.clone();

@@ -7,10 +7,9 @@
 //! In both cases the new plan keeps the *scheduled start*: the user's wish that the leader start it once it is
 //! approved. A refresh also keeps the approvals, if the reviewers would see nothing new in it.
 //!
-//! `start_by` names the principal in whose name the leader starts a plan. A plan's *edits* are its changes to nodes and
-//! shards, and its *acks* are the risks that its approvers have accepted.
-//!
-//! The capability `observes_nodes` is true only for the driver `redis`.
+//! `start_by` holds the scheduled start, as the user in whose name the leader starts the plan. A plan's *edits* are its
+//! changes to nodes and shards, and its *acks* are the risks that its approvers have accepted. A plan is *open* until
+//! it starts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,7 +22,8 @@ use crate::state::{AuditEvent, PlanRecord};
 /// Maximum length of [`PlanRecord::earlier`]. The first plan stays in the list, because scripts wait on its URL.
 const EARLIER_PLANS_MAX: usize = 64;
 
-/// Makes `new` the successor of `old`, which is open or has just succeeded.
+/// Makes `new` the successor of `old`, which is open or has just succeeded. Returns the event for the audit log if
+/// approvals were carried over, and otherwise `None`.
 pub(super) fn inherit(new: &mut PlanRecord, old: &PlanRecord, now: Instant) -> Option<AuditEvent> {
     new.earlier.clone_from(&old.earlier);
     new.earlier.push(old.plan.id.clone());
@@ -62,8 +62,9 @@ pub(super) fn inherit(new: &mut PlanRecord, old: &PlanRecord, now: Instant) -> O
     Some(AuditEvent::ApprovalsCarriedOver { reviewed: old.plan.id.clone() })
 }
 
-/// Returns whether the same slots move between the same shards, the same servers join, leave or change their roles, the
-/// limits are no looser, and no new risk needs an acknowledgement.
+/// Returns whether an approval of `reviewed` also holds for `new`. The same slots must move between the same shards,
+/// and the same servers must join, leave or change their roles. The limits must be no looser, and no new risk may need
+/// an acknowledgement.
 fn is_covered_by(new: &PlanRecord, reviewed: &PlanRecord) -> bool {
     if new.edits != reviewed.edits {
         return false;
@@ -71,8 +72,10 @@ fn is_covered_by(new: &PlanRecord, reviewed: &PlanRecord) -> bool {
     let was_urgent = reviewed.is_urgent;
     let (new, old) = (&*new.plan, &*reviewed.plan);
     let has_covered_actions = has_same_actions(new, old) || (was_urgent && ends_same_outage(new, old));
-    // A restore from a backup raises the generation.
+    // The generation rises when the controller is restored from a backup. No approval carries over such a restore.
     let has_same_cluster = new.base.version.generation == old.base.version.generation && has_same_servers(new, old);
+    // `shutdown` says whether the removed servers are also stopped. `roll` names the rolling maintenance of all nodes
+    // that the plan is part of. One approval covers all its switchovers, so it must be the same one.
     let has_same_intent = new.list_removals().collect::<BTreeSet<_>>() == old.list_removals().collect()
         && new.intent.shutdown == old.intent.shutdown
         && new.intent.roll == old.intent.roll;
@@ -88,11 +91,13 @@ fn has_same_actions(new: &Plan, old: &Plan) -> bool {
         && list_node_actions(new) == list_node_actions(old)
 }
 
-/// Returns whether `new` only shares out the slots of dead shards that `old` gives up too, among shards that `old`
-/// keeps in service.
+/// Returns whether `new` and `old` end the same outage, and differ at most in who gets which slots of the dead shards.
+/// `new` must move no keys, take slots only from shards that `old` takes slots from, and give them only to shards that
+/// have slots after `old`.
 ///
-/// An urgent plan is reviewed while another rollout may still be moving slots. Which shard gets which slot can change
-/// until that rollout has stopped. If that voided the approval, the outage would last for another review.
+/// For example, shard C dies during a rebalance. An *urgent* plan, which may interrupt that rollout, divides the slots
+/// of C between A and B. While it is reviewed, the rebalance moves more slots, so the refresh divides them differently.
+/// If that voided the approval, the outage would last for another review.
 fn ends_same_outage(new: &Plan, old: &Plan) -> bool {
     let given_up: BTreeSet<_> = list_assignment_routes(old).map(|(from, _)| from).collect();
     let is_kept = |id: &ShardId| old.body.shards.iter().any(|shard| shard.id == *id && shard.after > 0);
@@ -115,7 +120,10 @@ fn list_node_actions(plan: &Plan) -> BTreeSet<&ActionKind> {
     plan.body.actions.iter().map(|action| &action.kind).filter(|kind| kind.ranges().is_empty()).collect()
 }
 
-/// Returns whether each node ID means the same server in both plans. Only a Redis server knows its own ID.
+/// Returns whether each node ID means the same server in both plans.
+///
+/// With the driver `redis`, the only one that has `observes_nodes`, a server reports its own ID, so the ID identifies
+/// it at any address. With other drivers the ID is only a label, so the addresses must match.
 fn has_same_servers(new: &Plan, old: &Plan) -> bool {
     let addresses: BTreeMap<_, _> = old.nodes.values().flatten().map(|node| (&node.id, &node.address)).collect();
     let mut nodes = new.nodes.values().flatten();

@@ -8,16 +8,27 @@
 //! - A *survey* has each node's reply, which is called a *reading* or *report*, or the error of the query.
 //! - [`ExpectedChanges`] lists what a running rollout is changing on purpose, which is no drift.
 //!
-//! [`drift`] returns the differences, each with a *remedy* that tells the operator what to do. [`repairs()`] and
-//! [`node_repairs`] select those that a repair plan can fix. The leader records the results of [`failovers`],
-//! [`replica_migrations`] and [`address_updates`] without a plan.
+//! [`drift`] returns the differences. Each has a *finding*, which says what is wrong, and a *remedy*, which is advice
+//! for the operator. The main remedies are:
 //!
-//! A reachable node is trusted about which slots it owns. For an unreachable node, the slots are those that a majority
-//! of the primaries list for it.
+//! - *Repair*: run a plan that makes the servers match the topology.
+//! - *Import*: record the servers' present layout as the topology.
+//! - *Give up*: start a node that is down, or declare it lost.
 //!
-//! The checks share a `SurveyIndex` of the inputs. Its `reading(node)` exists only if the node has replied with its
-//! expected ID and still knows the cluster, whereas `survey.report(node)` is the reply of any server at its address. A
-//! node *claims* the slots that it owns by the rule above, and its *connected peers* have a healthy bus link to it.
+//! [`repairs()`] and [`node_repairs`] select the drift that a repair can fix. The leader records the results of
+//! [`failovers`], [`replica_migrations`] and [`address_updates`] without a plan.
+//!
+//! The checks share a `SurveyIndex` of the inputs, which uses these terms:
+//!
+//! - `reading(node)` exists only if the node has replied with its expected ID and still knows the cluster. In contrast,
+//!   `survey.report(node)` is the reply of any server at its address.
+//! - A reachable node *claims* the slots that it lists as its own. An unreachable one claims those that a majority of
+//!   the primaries list for it. `owns(node)` is about the topology instead: the node is the recorded primary of a shard
+//!   with slots.
+//! - The *connected peers* of a node have a healthy cluster bus link to it.
+//! - A node has *departed* if its server replies from outside the cluster, as after `CLUSTER RESET`. It is *isolated*
+//!   if it has also kept its ID, has no peers and no slots, and is still recorded as active.
+//! - A node is *alone* if it owns slots but has yet to meet the others, as after a restore from a backup.
 
 mod addresses;
 mod claims;
@@ -185,14 +196,16 @@ pub fn repairs(topology: &Topology, survey: &Survey, expected_changes: &Expected
         if !drift.code().affects_ownership() && !is_disagreement {
             continue;
         }
-        // The promotion of a replica claims the slots of a forgotten primary, so they need no action of their own.
+        // The primary is lost and its peers have forgotten it, so its slots have no owner. The replica that the repair
+        // promotes takes them all, so they need no action of their own.
         let has_forgotten_primary = drift.shard.as_ref().is_some_and(|shard| forgotten.contains(shard));
         if drift.code() == FindingCode::Uncovered && has_forgotten_primary {
             continue;
         }
         let reading = drift.node.as_ref().and_then(|node| index.reading(node));
         for slot in drift.slots.iter().filter(|slot| !unrepairable.contains(*slot)) {
-            // A node learns the slots of a peer when they meet, so a node that has yet to meet the owner needs no more.
+            // This node lists a wrong owner or none. If it has yet to meet the real owner, it learns the slot when they
+            // meet, so the slot needs no repair.
             if is_disagreement && !reading.is_some_and(|reading| has_met_owners(&index, &misaddressed, reading, slot)) {
                 continue;
             }
@@ -269,7 +282,7 @@ fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
             found.push(Drift { remedy, ..node_drift(index, id, Finding::Departed { node: name, absence }) });
             continue;
         }
-        // Members were skipped above, so a server that still has the ID has forgotten the cluster.
+        // Nodes with a reading were skipped above, so a server that still has the ID has forgotten the cluster.
         let is_reset = index.survey.report(id).is_some_and(|report| has_expected_id(id, report));
         let is_denied = matches!(node.report, Err(NodesError::Denied(_) | NodesError::Closed(_)));
         // A node that only the controller cannot use still serves its clients, so its slots stay available.
@@ -282,6 +295,8 @@ fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
 }
 
 /// Returns the remedy for a node that does not reply as a member at its address.
+///
+/// The second argument of `give_up` adds a warning that the node may be running at another address.
 fn choose_for_absent(index: &SurveyIndex<'_>, id: &NodeId) -> Remedy {
     let node = &index.survey.nodes[id];
     let peers = index.connected_peers(id);
@@ -295,7 +310,8 @@ fn choose_for_absent(index: &SurveyIndex<'_>, id: &NodeId) -> Remedy {
         return Remedy::FollowMove { from: node.address.clone(), to };
     }
     match &node.report {
-        // The peers notice the new ID with their next ping.
+        // The server was reset a moment ago, and the peers still list the old node as connected. Their next ping
+        // corrects that, and a repair can then take the server back.
         Ok(report) if report.has_no_peers() && !peers.is_empty() && index.is_needed(id) => Remedy::Wait(Until::Gossip),
         // The server has left the cluster, and no slot depends on it.
         Ok(_) if index.has_departed(id) && !index.owns(id) => remove(index, id),
@@ -392,8 +408,8 @@ pub fn unhealthy_nodes(
     unhealthy
 }
 
-/// Finds replicas that flag a running slot owner as failed, or lack one. They serve no reads, but keep no plan from
-/// running.
+/// Finds replicas that answer `CLUSTERDOWN` because they flag a running slot owner as failed, or know no owner for a
+/// slot. Such a replica serves no reads, but does not keep a plan from running.
 fn misinformed_replicas(topology: &Topology, survey: &Survey) -> Vec<Drift> {
     let mut found = Vec::new();
     for shard in &topology.shards {
@@ -481,8 +497,13 @@ fn roles(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Dri
             let shard_id = Some(shard.id.clone());
             let is_drained =
                 index.topology.table.count_of(&shard.id) == 0 || node.state != NodeState::Active && !is_primary;
-            // The first that applies: reattach the node; keep its copy of a dead owner's keys by importing it; remove
-            // it if nothing needs it; let a repair merge a shard that has two primaries; or accept its role.
+            // The first remedy that applies:
+            // 1. A repair makes the node a replica of its recorded primary again, if that is safe.
+            // 2. If the node follows a dead slot owner, it may have the last copy of those keys. An import keeps it
+            //    there.
+            // 3. The node is removed if it is no longer needed and claims no slots.
+            // 4. If both the node and the shard's primary own slots, a repair merges them.
+            // 5. Otherwise, an import accepts the node's present role.
             let remedy = match role {
                 _ if repairs::can_reattach(index, shard, &node.id) => Remedy::Repair,
                 LineRole::ReplicaOf(other) if index.is_unreachable_owner(other) => remedies::import(index),

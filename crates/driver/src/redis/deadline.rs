@@ -77,8 +77,8 @@ pub(crate) async fn pipeline_with_deadline(
     pipeline_in_scripts(conn, deadline_ms, commands).await
 }
 
-/// Sends cluster commands with a deadline while the lease is held. An error reply is transient, because the server's
-/// view of the cluster can lag.
+/// Sends cluster commands with a deadline. First waits for the *lease*, which shows that this controller is still the
+/// Raft leader. An error reply is transient, because the server's view of the cluster can lag.
 pub(crate) async fn send_all(
     pool: &ConnectionPool,
     job: &Job,

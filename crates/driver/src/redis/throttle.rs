@@ -40,7 +40,7 @@ impl BatchLimits {
         Self { pace, block_time: pool.settings().max_block_time * pace.block_percent() / 100 }
     }
 
-    /// Converts a number of keys at the normal pace to this pace. A faster pace multiplies it.
+    /// Converts a number of keys at the normal pace to this pace. The fast pace allows ten times as many.
     pub(crate) fn widen(self, keys: usize) -> usize {
         keys * usize::try_from(self.pace.width()).unwrap_or(1)
     }
@@ -71,8 +71,9 @@ pub(crate) struct BatchSample {
 /// **A batch may block the source for `max_block_time`, or for twice as long as a single key does if that is longer.**
 /// Smaller batches would spend most of the blocked time on the fixed cost.
 ///
-/// Noise only adds to a measured time. The costs therefore come from the line through the fastest recent batch and
-/// the cheapest heavy one.
+/// Noise only adds to a measured time, so the sizer trusts the best measurements instead of an average. It takes the
+/// fastest recent batch as the cost of any command, and compares it with heavier batches to find the cost of more
+/// weight.
 #[derive(Clone, Debug)]
 pub(crate) struct BatchSizer {
     max_block_time: Duration,
@@ -96,6 +97,10 @@ impl BatchSizer {
 
     /// Returns the most weight for a pipeline of this many `MIGRATE` commands. The result can be less than the weight
     /// of any key; one key is sent regardless.
+    ///
+    /// For example, the limit is 500 µs. The fastest batch had weight 1 and took 205 µs, and one of weight 41 took
+    /// 405 µs, so more weight costs 5 µs per unit. One command leaves 295 µs over, and gets 1 + 59 = 60. Two commands
+    /// leave 90 µs, and get 2 + 18 = 20 together. Three commands exceed the limit, and get 0.
     pub(crate) fn weight_max(&self, commands: u32) -> u64 {
         // Nothing has been measured yet, so use the assumed cost.
         let Some(fastest) = self.samples.iter().min_by_key(|sample| sample.blocked) else {
@@ -111,19 +116,21 @@ impl BatchSizer {
         } else {
             self.max_block_time
         };
-        // Each command costs at least as much as the fastest batch. The spare time buys more weight, at the best rate
-        // of the clearly heavier batches, or else at that of the fastest one.
-        let Some(spare) = limit.checked_sub(fastest.blocked * commands) else { return 0 };
+        // Each command costs at least as much as the fastest batch, and carries that batch's weight for it.
+        let Some(spare_time) = limit.checked_sub(fastest.blocked * commands) else { return 0 };
         let heaviest = self.samples.iter().map(|sample| sample.weight).fold(1, u64::max);
         // A batch is clearly heavier if it has at least half the weight of the heaviest, and 1.5 times that of the
         // fastest. Between batches of similar weight, the difference in time would be mostly noise.
         let heavy = self.samples.iter().filter(|sample| 2 * sample.weight >= heaviest.max(3 * fastest.weight));
         let extrapolate = |sample: &BatchSample| {
-            scale(sample.weight - fastest.weight, spare, sample.blocked.saturating_sub(fastest.blocked))
+            scale(sample.weight - fastest.weight, spare_time, sample.blocked.saturating_sub(fastest.blocked))
         };
-        let added = heavy.map(extrapolate).max().unwrap_or_else(|| scale(fastest.weight, spare, fastest.blocked));
+        // Fill the spare time at the best rate of the clearly heavier batches. If there is none, use the rate of the
+        // fastest batch, which is cautious because it includes the fixed cost.
+        let added_weight =
+            heavy.map(extrapolate).max().unwrap_or_else(|| scale(fastest.weight, spare_time, fastest.blocked));
         let commands = u64::from(commands);
-        (commands * fastest.weight).saturating_add(added).min(commands * GROWTH_MAX * heaviest)
+        (commands * fastest.weight).saturating_add(added_weight).min(commands * GROWTH_MAX * heaviest)
     }
 }
 

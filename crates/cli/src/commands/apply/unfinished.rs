@@ -1,5 +1,8 @@
 //! What `slotkeeper apply` does if the cluster already has an unfinished *rollout*, the execution of an earlier plan.
 //!
+//! For example, `apply --add X` is killed after half of its moves. Repeating the command offers to continue, abort or
+//! roll back those moves. `apply --yes --drain Y` fails instead, because nobody has agreed to continue the addition.
+//!
 //! The answer depends on the controller. In a controller *group*, the rollout is still running and may belong to
 //! another user. A *local* controller runs inside this command, so its rollout was left by an interrupted run, and
 //! nothing is executing it. `Apply::run` takes one of three ways:
@@ -14,8 +17,9 @@
 //! servers and the topology that the controller has recorded.
 //!
 //! A rollout that waits or is blocked has a `cause`, whose *remedy* lists the steps that the user can take. A `Steer`
-//! is one of the commands pause, resume, abort and rollback. `try_while` sends a request and returns the API's own
-//! error, in which `Problem` is a refusal by the controller. `require_success` fails unless the rollout has succeeded.
+//! is one of the commands pause, resume, abort and rollback. `api.call` turns any error into a `CliError`.
+//! `api.try_while` keeps the `ClientError`, so that a refusal by the controller (`Problem`) can be told from a failed
+//! connection.
 
 use slotkeeper_client::{ClientError, PlanHandle, Steer};
 use slotkeeper_core::domain::{
@@ -59,16 +63,20 @@ impl Apply<'_> {
         if rollout.state == goal && is_clean { Ok(()) } else { self.require_success(&rollout) }
     }
 
-    /// Returns whether `request` gets a plan of its own while the rollout of `plan` is unfinished. A group queues any
-    /// plan. A local controller ends with this command, so it takes only an urgent one.
+    /// Returns whether the caller should send `request` now, although the rollout of `plan` is unfinished. `false`
+    /// means that it must call `finish_unfinished` first.
+    ///
+    /// A group can queue any plan until the rollout has ended. A local controller exits with this command, so it takes
+    /// only an urgent plan, which runs before the rest of the rollout.
     pub(super) fn can_plan_beside(&self, plan: &PlanId, request: &PlanRequest) -> Result<bool, CliError> {
         let Self { api, args, .. } = *self;
         let rollout = api.call(api.cluster.plan(plan).rollout())?;
-        // These commands are about the unfinished rollout itself: they continue it, or replace it by a repair.
+        // A command that names no change, or that brings the `--ack` for which the rollout waits, only continues the
+        // rollout. `--repair` first aborts a rollout that is stuck.
         if args.asks_for_nothing() || self.answers_block(&rollout) {
             return Ok(false);
         }
-        if args.repair && self.yields_to_repair(&rollout)? {
+        if args.repair && self.is_stuck(&rollout)? {
             return Ok(false);
         }
         let is_local = self.session.local.is_some();
@@ -88,8 +96,9 @@ impl Apply<'_> {
                 Some(new) if new.state == PlanState::Running => false,
                 // A group queues any plan. A local controller takes only one that may interrupt the rollout.
                 Some(new) => new.urgent || !is_local,
-                // The request needs no plan at present. A local command still finishes the rollout first, unless it is
-                // a repair. A repair only gets here if that rollout is fully paused, and leaves it so.
+                // The request needs no plan at present. A local command still finishes the rollout first. The exception
+                // is `--repair`, which gets here only if the rollout is paused and not stuck, and which leaves it
+                // paused.
                 None => !is_local || args.repair,
             }),
             // The controller has refused the request. A local command finishes the rollout first, which may remove the
@@ -126,8 +135,8 @@ impl Apply<'_> {
         }
     }
 
-    /// Asks whether to continue the local rollout that an urgent request has interrupted. `--yes` has confirmed only
-    /// that request.
+    /// Asks whether to continue the local rollout that an urgent request has interrupted. With `--yes`, the rollout
+    /// stays paused, because that flag has confirmed only the urgent request.
     pub(super) fn offer_to_continue(&self, plan: &PlanId) -> Result<(), CliError> {
         let Self { api, settings, .. } = *self;
         let handle = api.cluster.plan(plan);
@@ -145,6 +154,7 @@ impl Apply<'_> {
         }
         self.outcome.borrow_mut().plan = Some(api.call(handle.show())?);
         self.require_success(&self.carry_out(Decision::Continue, &handle)?)?;
+        // The interrupted request may need further plans. Run those too.
         self.finish_request()?;
         self.summarize(None)
     }
@@ -160,12 +170,14 @@ impl Apply<'_> {
         if self.args.dry_run {
             return Err(CliError::conflict("no plan can be shown until this rollout has ended"));
         }
-        if self.args.repair && !self.answers_block(&rollout) && self.yields_to_repair(&rollout)? {
+        if self.args.repair && !self.answers_block(&rollout) && self.is_stuck(&rollout)? {
             return self.abort_for_repair(&handle);
         }
         let Some(local) = &self.session.local else {
             // The rollout may belong to another user, so the command only watches it.
             self.require_success(&self.follow(&handle, || Ok(()))?)?;
+            // After a rollout, the controller checks whether the cluster is as requested (the *verdict*), and may
+            // propose a follow-up plan for the rest. Wait for either.
             return rollout::wait_for_verdict(api, &handle).map(drop);
         };
         self.finish_local_rollout(&handle, &rollout, request, &local.seed().address)
@@ -194,7 +206,8 @@ impl Apply<'_> {
         if settings.yes && !is_ending(rollout) {
             self.require_same_request(handle, request)?;
         }
-        // The pace is a preset of the limits on speed. It is part of the approved plan, so `--pace` cannot change it.
+        // The *pace* (gentle, normal or fast) sets the size of `MIGRATE` batches, and how many moved keys may be
+        // unreplicated at a time. It is part of the approved plan, so `--pace` cannot change it.
         let pace = api.call(handle.show())?.limits.pace;
         let requested_pace = request.limits.as_ref().and_then(|limits| limits.pace);
         if requested_pace.is_some_and(|requested| requested != pace) {
@@ -232,8 +245,9 @@ impl Apply<'_> {
 
     /// Returns whether an `--ack` of this command answers what has blocked the rollout.
     ///
-    /// The ack must be of a kind that a move in flight can wait for (`answers_action`), and the rollout's remedy must
-    /// suggest resuming with it. `discard-values:ID`, which chooses between two values of a key, always counts.
+    /// For example, a move has met a big key and waits for consent. The ack must be of a kind that a running action can
+    /// wait for (`answers_action`), and the rollout's remedy must suggest resuming with it. `discard-values:ID`, which
+    /// chooses between two values of a key, always counts.
     fn answers_block(&self, rollout: &RolloutView) -> bool {
         let steps = rollout.remedy().map(|remedy| remedy.steps()).unwrap_or_default();
         self.args.ack.iter().any(|ack| {
@@ -243,10 +257,10 @@ impl Apply<'_> {
     }
 
     /// Returns whether the rollout is stuck, so that `--repair` aborts it. Any other rollout goes on after the repair.
-    fn yields_to_repair(&self, rollout: &RolloutView) -> Result<bool, CliError> {
+    fn is_stuck(&self, rollout: &RolloutView) -> Result<bool, CliError> {
         // No process is running a local rollout, so only a complete pause shows that it has left nothing half done.
         if self.session.local.is_some() {
-            // A pause without a cause is complete. In every other state, the rollout counts as stuck.
+            // A paused rollout has a `cause` if it has met an obstacle. It then counts as stuck too.
             return Ok(rollout.state != RolloutState::Paused || rollout.cause.is_some());
         }
         // The controller cannot repair a cluster whose nodes it cannot query, so an abort would gain nothing.
@@ -282,12 +296,15 @@ impl Apply<'_> {
     /// Refuses to continue a rollout without asking, unless it carries out the request of this command.
     fn require_same_request(&self, handle: &PlanHandle, request: &PlanRequest) -> Result<(), CliError> {
         let Self { api, args, .. } = *self;
-        // These commands may continue any rollout. One that names no change asks for just that. A repair gets here only
-        // with the `--ack` that the rollout waits for. `--prune` later undoes whatever the file does not list.
+        // These commands may continue any rollout:
+        // - One that names no change, because continuing is all that it asks for.
+        // - `--repair`, which gets here only with the `--ack` that the rollout waits for.
+        // - `--prune`, which afterwards removes the servers that the cluster file does not list.
         if args.asks_for_nothing() || args.repair || args.prune {
             return Ok(());
         }
-        // The limits of a rollout are fixed, so those of the command apply only to later plans.
+        // Two requests with different speed limits are not equal. The limits of a rollout cannot be changed anyway, so
+        // compare the requests under the rollout's own.
         let limits = api.call(handle.show())?.request.and_then(|running| running.limits);
         // Ask for a preview of the request, to see whether the controller recognizes it.
         let repetition = PlanRequest { limits, ..request.clone() };
@@ -354,7 +371,8 @@ impl Apply<'_> {
         let repaired_slots = list_repaired_slots(&actions);
         for finding in drift {
             let node = nodes.iter().find(|node| finding.nodes.first() == Some(&node.id));
-            // A move that has failed while its target was down could not close the slots there. Its retry does.
+            // A move that failed while its target was down has left its slots `IMPORTING` there. That is no conflict,
+            // because the rollout retries the move.
             if finding.code == FindingCode::OpenSlot {
                 let incoming_slots = list_incoming_slots(&actions, node.map(|node| &node.shard));
                 if is_within(&finding, &incoming_slots) {

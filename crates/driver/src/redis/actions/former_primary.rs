@@ -1,8 +1,13 @@
 //! Recovery of slots that a former primary still owns.
 //!
-//! A primary can save a new slot to `nodes.conf` and fail before announcing it. Its replica then takes over every other
-//! slot, and the former primary restarts as a second primary of the shard, with the only copy of the new slot. The
-//! driver recovers such slots with an ordinary migration whose source is the former primary.
+//! The case arises like this:
+//!
+//! 1. Primary A takes slot 7 at the end of a move, saves that to `nodes.conf`, and crashes before it tells any node.
+//! 2. Its replica B, the *successor*, is elected. B takes all slots of A except 7, of which it has not heard.
+//! 3. A restarts. It still owns slot 7, so Redis does not make it a replica. The shard now has two primaries, and only
+//!    the *former primary* A serves that slot.
+//!
+//! The driver recovers such slots with an ordinary migration whose source is the former primary.
 //!
 //! Moves and slot repairs check for this case before they begin: [`Recovery::find`] looks for such a node,
 //! [`Recovery::prepare`] corrects the slots' flags, the caller migrates the slots, and [`Recovery::reattach`] makes the
@@ -24,7 +29,8 @@ use crate::redis::probe::{NodeError, NodeProbe, members, probe_primary};
 use crate::redis::setslot::{SetSlot, set_slot};
 use crate::redis::wait::{Interval, PollTimer};
 
-/// This must leave time for the claim that follows, whose probe expires after a second.
+/// How long `forget_leaving_slots` waits for one node. Its caller next gives the slots to the target with
+/// `SETSLOT NODE`, on the basis of a probe that expires after a second.
 const FORGET_TIMEOUT: Duration = Duration::from_millis(300);
 const POLL_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(200));
 
@@ -101,8 +107,10 @@ impl Recovery {
         send_all(pool, job, &self.former, self.close_imports()).await
     }
 
-    /// Returns the commands that tell the target that the former primary owns the slots that an earlier attempt left
-    /// `IMPORTING`. An importing node ignores gossip about the slot, so it does not learn the owner in any other way.
+    /// Returns the commands that correct the owner of the slots that an earlier attempt left `IMPORTING` on the target.
+    ///
+    /// An importing node ignores gossip about the slot, so it cannot learn by itself that the former primary owns it.
+    /// `SETSLOT NODE` tells it, and `SETSLOT IMPORTING` then makes it import the slot from that node.
     fn redirect_imports(&self) -> Vec<Cmd> {
         let owner = &self.former.id;
         let imported = self.slots.iter().filter(|slot| self.target.imports_slot(**slot));
@@ -111,9 +119,12 @@ impl Recovery {
             .collect()
     }
 
-    /// Returns the commands that close the former primary's imports, which would keep it from giving up its last slot.
-    /// A server closes them itself when a failover makes it a replica. Their actions continue with the successor, which
-    /// has the confirmed keys, and report the unconfirmed keys that it lacks.
+    /// Returns a `SETSLOT STABLE` for each slot that the former primary was importing when it failed. Redis clears
+    /// these flags when a failover makes a node a replica, which has not happened here. They would keep the node from
+    /// giving up its last slot.
+    ///
+    /// The moves of those slots continue with the successor as their target. It has the keys that were replicated
+    /// before the failover, and the moves report any others as lost.
     fn close_imports(&self) -> Vec<Cmd> {
         self.former.imported_slots().map(|slot| set_slot(slot, SetSlot::Stable)).collect()
     }
@@ -121,6 +132,7 @@ impl Recovery {
     /// Makes the former primary a replica of its successor. The server refuses while it still has slots or keys.
     pub(crate) async fn reattach(&self, pool: &ConnectionPool, job: &Job) -> Result<(), NodeError> {
         let conn = pool.shared(&job.cluster, &self.former.node).await?;
+        // Wait until this controller is sure to be the Raft leader, so that a deposed leader sends nothing.
         job.lease.held().await;
         conn.call(&command(&["CLUSTER", "REPLICATE", self.successor.as_str()])).await?;
         // Valkey becomes a replica by itself when a node of its own shard takes its last slot, and keeps that slot
@@ -129,9 +141,12 @@ impl Recovery {
     }
 }
 
-/// Makes each primary of `shard` that has not heard of its `successor` forget `slots`, which are about to leave the
-/// shard. Such a node would otherwise become a replica of whichever new owner of its slots it hears from last. See
-/// `clusterUpdateSlotsConfigWith` in Redis 7.0. Skips a node that does not reply.
+/// Sends `CLUSTER DELSLOTS` for `slots`, which are about to leave `shard`, to each replaced primary of the shard that
+/// has not yet heard of its `successor`. Skips a node that does not reply.
+///
+/// A primary becomes a replica of the node that takes its last slot (`clusterUpdateSlotsConfigWith` in Redis 7.0). If
+/// the replaced primary hears from the successor first and from the move's target second, it would follow the target
+/// into the wrong shard. Without `slots`, it can lose its last slot only to the successor.
 pub(super) async fn forget_leaving_slots(
     pool: &ConnectionPool,
     job: &Job,

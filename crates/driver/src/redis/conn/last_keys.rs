@@ -5,12 +5,17 @@
 //! `appendfsync` says. A snapshot proves nothing: it can date from when the server last owned the slots, and have the
 //! same names.
 //!
-//! Classic (key-by-key) migration calls [`LastKeys::record`] after each batch, and each probe of a shard's primary
-//! calls [`LastKeys::examine`]. Key names are user data, so they stay in the leader's memory.
+//! For example, the target acknowledges the keys `a` to `z`, crashes, and restarts from its append-only file. With
+//! `appendfsync everysec`, it may have lost the last second, so the rollout would have to report a possible loss. If
+//! the target still has `y` and `z`, that report is unnecessary.
 //!
-//! A [`Checkpoint`] is a position in a server's writes. It also has the `run_id`, which changes with each restart. Its
-//! `fork` says how much of an earlier replication stream the server has. Redis reports a fork after a promotion or the
-//! loading of a snapshot. This file adds one if it finds the keys, and the loss checks then report nothing.
+//! Classic (key-by-key) migration calls [`LastKeys::record`] after each batch. Each *probe*, a fresh reading of a
+//! shard's primary, calls [`LastKeys::examine`]. Key names are user data, so they stay in the leader's memory.
+//!
+//! A [`Checkpoint`] is a server's replication ID and offset, with the `run_id` that changes at each restart. Its `fork`
+//! has nothing to do with `fork(2)`. It says "this server also has the earlier replication stream X up to offset N",
+//! and the checks for lost keys accept every write that it covers. Redis reports a fork after a promotion or the
+//! loading of a snapshot, but not after loading an append-only file. This module supplies one if it finds the keys.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -44,7 +49,8 @@ struct Record {
     receiver: Option<Checkpoint>,
     /// The newest first.
     names: VecDeque<SentKey>,
-    /// The process that was probed last. It has its own field so that its verdict outlasts changes to the other two.
+    /// The process that was probed last, whether or not it has restarted. Its verdict must stay the same when `record`
+    /// or `forget` changes the other two fields.
     restart: Option<Restart>,
 }
 

@@ -4,8 +4,15 @@
 //! not work for that: it can be a published port or a tunnel, and the servers can use TLS among themselves while the
 //! controller does not, or the reverse.
 //!
-//! The destination is therefore the address that the target's peers use (see `peer_address`). It is the controller's
-//! own address for the target if the two are the same, or if the password must not go to the peers' address.
+//! [`Destination::find`] therefore distinguishes two cases:
+//!
+//! - The *peers* (the other servers) reach the target at another IP address than the controller. For example, the
+//!   controller connects to `127.0.0.1:7001`, which Docker forwards to `172.18.0.2:6379`. `MIGRATE` then gets the
+//!   peers' address, and the port that the target announces or listens on (`find_peer_port`).
+//! - Both use the same IP address. `MIGRATE` then gets the controller's address and port for the target. If only one
+//!   side uses TLS, it gets the target's port for the other protocol instead (`find_protocol_port`).
+//!
+//! The first case falls back to the second if the settings do not give the target's password to the peers' address.
 
 use std::net::IpAddr;
 
@@ -37,21 +44,27 @@ impl Destination {
         source: (&NodeProbe, &Connection),
         target: (&Node, &Connection),
     ) -> Result<Self, NodeError> {
+        // These are the credentials and the TLS settings with which the controller itself connects to the target.
         let (credentials, tls) = settings.access(&target.0.host, target.0.port);
         // `link` is the target's line in the source's `CLUSTER NODES`, if their cluster bus link works.
         let link = source.0.entry(&target.0.id).filter(|entry| entry.is_reachable());
         let linked_ip = link.and_then(|entry| entry.host.as_ref()?.as_str().parse().ok());
+        // The IP address at which the peers reach the target.
         let ip = peer_address::find_ip(&settings.networks, (target.1, target.0.port), linked_ip).await?;
         // `MIGRATE` uses the protocol of the cluster bus, which can differ from the controller's.
         let needs_tls = source.0.has_tls_bus.unwrap_or(tls.is_some());
-        let port =
-            if needs_tls == tls.is_some() { target.0.port } else { find_port(source.0, target, needs_tls).await? };
+        let port = if needs_tls == tls.is_some() {
+            target.0.port
+        } else {
+            find_protocol_port(source.0, target, needs_tls).await?
+        };
         // The peers use another address than the controller, so the port can differ too.
         if ip != target.1.ip().to_canonical() {
             let host = ip.to_string();
-            let port = find_translated_port(target, needs_tls).await?;
-            // The password goes only to an address for which it is configured. The target itself may have named this
-            // address, and the settings can have other credentials for it.
+            let port = find_peer_port(target, needs_tls).await?;
+            // `MIGRATE` sends the password to this address, and the target itself may have named it
+            // (`cluster-announce-ip`). Use the address only if the settings have the same credentials for it, so that a
+            // server cannot direct the password elsewhere.
             let is_configured = Host::new(&host).is_ok_and(|host| settings.access(&host, port).0 == credentials);
             if credentials.is_none() || is_configured {
                 return Ok(Self { host, port, credentials: credentials.cloned() });
@@ -96,8 +109,9 @@ fn find_host(
     if !ip.is_loopback() || source_conn.ip().to_canonical().is_loopback() {
         return Ok(ip.to_string());
     }
-    // Pass on the registered host. If it is a name, the source may resolve it to a usable address. That address cannot
-    // be checked here, so a name is passed on only if `allow_networks` sets no limit.
+    // Pass on the host from the topology. If it is an IP address, there is no other to try. If it is a name, the source
+    // may resolve it to a usable address. That address cannot be checked here, so a name is passed on only if the
+    // setting `allow_networks`, which limits where servers may be, is empty.
     if target.host.as_str().parse::<IpAddr>().is_ok() || settings.networks.allowed.is_empty() {
         return Ok(target.host.as_str().to_owned());
     }
@@ -108,7 +122,7 @@ fn find_host(
 }
 
 /// Returns the target's TLS port if `needs_tls`, and otherwise its plain port.
-async fn find_port(
+async fn find_protocol_port(
     source: &NodeProbe,
     (target, conn): (&Node, &Connection),
     needs_tls: bool,
@@ -121,7 +135,7 @@ async fn find_port(
 }
 
 /// Returns the port that peers use for a target which the controller reaches at another address.
-async fn find_translated_port((target, conn): (&Node, &Connection), needs_tls: bool) -> Result<u16, NodeError> {
+async fn find_peer_port((target, conn): (&Node, &Connection), needs_tls: bool) -> Result<u16, NodeError> {
     if let Some(port) = read_port(conn, needs_tls).await? {
         return Ok(port);
     }

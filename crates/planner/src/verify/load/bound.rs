@@ -1,10 +1,18 @@
 //! Recomputes the lower bound on the moves of a plan that balances load, directly from its definition.
 //!
-//! This is part of the verifier, which checks each plan without calling planner code. A shard's *band* is the range of
-//! loads that the goal accepts for it. With `k` moves, a shard gives or takes at most the load of the `k` largest slots
-//! that are available. That yields the fewest slots that must leave the shards (`shed`), and the fewest that must
-//! arrive (`fill`), before all shards can be in their bands. Every move is both, so the larger number is the bound. The
-//! planner's `load/bound.rs` has the details.
+//! This is part of the verifier, which checks each plan without calling planner code. A plan reports the bound, so that
+//! a reviewer can see how many moves a better plan could save at most.
+//!
+//! A shard's *band* is the range of loads that the goal accepts for it. With a band of 90 to 110:
+//!
+//! - A shard with load 150 has an `excess` of 40, which it must give away, and a `spare_load` of 60, which it may.
+//! - A shard with load 70 has a `deficit` of 20, which it must take, and a `capacity` of 40, which it may.
+//!
+//! With `k` moves, a shard gives or takes at most the load of the `k` largest slots that are available. If the largest
+//! slots of the first shard have the loads 25, 20 and 10, at least two must leave to remove its excess.
+//!
+//! That yields the fewest slots that must leave the shards (`shed`), and the fewest that must arrive (`fill`). Every
+//! move is both a departure and an arrival, so the larger number is the bound.
 
 use super::{Bands, LoadInput, ShardLoads};
 
@@ -21,6 +29,7 @@ pub(super) fn bound(problem: &LoadInput<'_>, bands: &Bands) -> Bound {
     let total = |of: &[u32]| of.iter().sum::<u32>();
     let shed = current.shed();
     let fill = current.fill();
+    // A slot without an owner arrives at a shard without being moved.
     let moves = total(&shed).max(total(&fill).saturating_sub(current.unassigned_slots));
     Bound { shed, fill, moves }
 }
@@ -28,9 +37,11 @@ pub(super) fn bound(problem: &LoadInput<'_>, bands: &Bands) -> Bound {
 impl ShardLoads<'_> {
     /// Returns how many slots must leave each shard. Together they must fill the deficits that unassigned slots cannot.
     fn shed(&self) -> Vec<u32> {
+        // `leaving[i]` has the slots of shard `i` that are not pinned to it, largest load first.
         let leaving = self.leaving();
         let total_deficit: u64 = self.shards().map(|i| self.deficit(i)).sum();
         let demand = |i: usize| Demand {
+            // `count[i]` is the number of slots that the shard has, and `counts(i)` its allowed `(min, max)`.
             moves_min: self.count[i].saturating_sub(self.counts(i).1),
             load_min: self.excess(i),
             load_max: self.spare_load(i),
@@ -43,6 +54,7 @@ impl ShardLoads<'_> {
     fn fill(&self) -> Vec<u32> {
         let total_excess: u64 = self.shards().map(|i| self.excess(i)).sum();
         let demand = |i: usize| {
+            // The slots that the shard lacks to reach its minimum slot count.
             let moves_min = self.counts(i).0.saturating_sub(self.count[i]);
             let load_min = self.deficit(i);
             let load_max = self.capacity(i);
@@ -55,6 +67,8 @@ impl ShardLoads<'_> {
                 count += 1;
                 more && *load > 0
             };
+            // `hottest` has all slots that may move, largest load first. Several shards can count the same slot here,
+            // which can only lower the bound.
             let others = self.problem.hottest.iter().filter(|&&slot| self.owner[slot] != Some(i));
             Demand {
                 moves_min,

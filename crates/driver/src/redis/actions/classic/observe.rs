@@ -8,9 +8,12 @@
 //! 3. remembers what later steps cannot see any more: which slots are unchanged, which are *half-moved* (have keys on
 //!    both nodes), and which node has the newer copy if a key exists on both.
 //!
-//! A slot is *clean* if it is in its original state: it has no flag, and all its keys are on the source. `Changes`
+//! A slot is *clean* if it has no flag (`MIGRATING` or `IMPORTING`), and all its keys are on the source. `Changes`
 //! tracks that, because only an action with clean slots may fail without a rollback. A *stable owner* owns a slot and
 //! has no flag for it. A slot is *untouched* on a node that has neither the ownership, nor a flag, nor keys.
+//!
+//! "Source" and "target" keep their meaning in a rollback. `Destination` says toward which of them the keys move now.
+//! An *attempt* is one call of the driver for the action, and has many iterations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,10 +44,16 @@ pub(super) struct ProbePair {
 pub(super) struct KeyCopies {
     /// The slots in which the target had keys at the last probe.
     keys_on_target: BTreeSet<Slot>,
-    /// Records, per slot, whether the owner's copy is the newer one if a key exists on both nodes. `Some` holds the
-    /// owner's `NodeProbe::history` from a probe in which the other node had no keys in the slot. The owner's copy is
-    /// newer as long as that history is unchanged. `None` means that the owner stopped redirecting clients while the
-    /// other node had keys, so either copy may be newer.
+    /// Says, per slot, whether the owner's copy of a key may overwrite a copy on the other node.
+    ///
+    /// A key exists on both nodes if, for example, `MIGRATE` times out after the target has stored it. Clients go on
+    /// using the owner's copy, because the owner sends `ASK` only for keys that it lacks. That copy is thus newer.
+    ///
+    /// - `Some(history)`: the other node was seen without keys in the slot. The owner's copy is the newer one as long
+    ///   as the owner reports this `NodeProbe::history`, which changes with each restart and promotion.
+    /// - `None`: the owner was seen without its `MIGRATING` flag while the other node had keys. Clients may have
+    ///   written to both nodes, so either copy may be newer.
+    /// - No entry: the probes have shown neither.
     trusted: BTreeMap<Slot, Option<String>>,
 }
 
@@ -56,9 +65,10 @@ pub(super) struct Observer<'a> {
     last_primaries: (NodeId, NodeId),
     /// Whether both nodes are known to have only one database. Classic migration covers only database 0.
     one_database: bool,
-    /// Whether a rollback found that the migration had irreversibly completed.
+    /// Whether a rollback came too late: the target owns the slots, and the emptied source has become a replica.
     arrived: bool,
-    /// Slots that cannot return without hiding keys, if both nodes replied to the last probe.
+    /// Slots with keys on both nodes. A rollback would hide some of those keys from clients for a moment, so it needs
+    /// an operator's acknowledgement while this is not empty.
     half_moved: BTreeSet<Slot>,
 }
 
@@ -94,9 +104,12 @@ impl<'a> Observer<'a> {
         &self.copies.trusted
     }
 
-    /// Probes both primaries and checks that each still regards the other as its shard's primary. Returns `None` if the
-    /// slots have moved and the emptied node has become a replica (`cluster-allow-replica-migration`), or if stray keys
-    /// block all of them.
+    /// Probes both primaries, and does the three steps that the module documentation lists.
+    ///
+    /// Returns `None` if this attempt has nothing more to send, which has two causes:
+    ///
+    /// - The slots have moved, and the emptied node has become a replica (`cluster-allow-replica-migration`).
+    /// - The target had keys in the slots before the action began. `problems` then has that reason for every slot.
     pub(super) async fn probe(
         &mut self,
         slots: &[Slot],
@@ -112,7 +125,8 @@ impl<'a> Observer<'a> {
         let (source, target) = match (source, target) {
             (Ok(source), Ok(target)) => (source, target),
             (source, target) => {
-                // Without both nodes, no slot counts as half-moved, so that an abort can begin its rollback.
+                // The missing node may never return. Half-moved slots would keep an abort from beginning its rollback,
+                // so forget them.
                 self.half_moved.clear();
                 let replies = [source.as_ref().ok(), target.as_ref().ok()];
                 let is_finished = self.handle_missing_primary(slots, destination, replies, changes);
@@ -151,9 +165,10 @@ impl<'a> Observer<'a> {
             return Ok(None);
         }
         changes.mark_probed_both();
-        // Report slots that the target had taken according to the Raft log, and has lost again.
+        // When the target takes a slot with `SETSLOT NODE`, that *claim* is committed to the Raft log. Report the
+        // claimed slots that it has lost again, because a node deletes its keys in a slot that it loses.
         claims::check(pool, job, &source, &target).await?;
-        self.follow_keys(slots, destination, &source, &target).await;
+        self.report_failover_losses(slots, destination, &source, &target).await;
         match destination {
             Destination::Target => {
                 self.warn_of_hidden_keys(slots, &source, &target);
@@ -176,7 +191,10 @@ impl<'a> Observer<'a> {
         Ok(Some(ProbePair { source, target, redirected }))
     }
 
-    /// Returns the slots that either node redirects to a third node, because a `MIGRATE` had an unknown outcome.
+    /// Returns the slots that either node redirects to a third node.
+    ///
+    /// After `MIGRATE` fails with `IOERR`, the receiver may have stale copies of keys. The driver then sets the slot
+    /// `MIGRATING` to a third primary, which sends clients back, until it has deleted those copies.
     async fn find_redirected(&self, slots: &[Slot], source: &NodeProbe, target: &NodeProbe) -> BTreeSet<Slot> {
         let Context { pool, migrations, job, .. } = self.context;
         let from = member_ids(self.context.from);
@@ -214,9 +232,11 @@ impl<'a> Observer<'a> {
         }
     }
 
-    /// Handles a probe in which the source or target shard has no reachable primary. Returns `true` if that shard has
-    /// handed over the slots and its nodes have become replicas. Also records which slots are known to be in their
-    /// original state.
+    /// Handles a probe in which the source or target shard has no reachable primary. Returns `true` if that is because
+    /// the shard has given its last slots to the other one, and its nodes have become replicas.
+    ///
+    /// Otherwise, the node that has replied is the only evidence of which slots are clean. `presume_clean` accepts such
+    /// evidence only until this attempt has set a flag or has probed both nodes.
     fn handle_missing_primary(
         &mut self,
         slots: &[Slot],
@@ -272,13 +292,21 @@ impl<'a> Observer<'a> {
     }
 
     /// Reports the keys that a restart or a failover of the receiving node may have lost.
-    async fn follow_keys(&self, slots: &[Slot], destination: Destination, source: &NodeProbe, target: &NodeProbe) {
+    async fn report_failover_losses(
+        &self,
+        slots: &[Slot],
+        destination: Destination,
+        source: &NodeProbe,
+        target: &NodeProbe,
+    ) {
         let Context { pool, job, loss_check, .. } = self.context;
+        // `transit` records which keys were sent to a node, and up to which replication offset its replicas have them.
+        // Its `follow` compares a probe with that record, and reports the slots whose keys a new primary may lack.
         let transit = &loss_check.transit;
         // An earlier leader may have sent keys of the slots that are already open, and this one does not know them.
         let is_inherited = job.resumed && transit.is_new();
-        // This must precede the first `follow`, which would otherwise report a failover that has lost nothing. `follow`
-        // compares a probe with the replication position up to which keys were sent to that node.
+        // The target may have failed over since that leader began, without losing a write. Check that first, because
+        // `follow` would report any such failover.
         transit.skip_lossless_failover(pool, job, target).await;
         let inherited =
             slots.iter().copied().filter(|slot| is_inherited && !source.slot_state(*slot).is_stable_owner());
@@ -323,7 +351,8 @@ impl<'a> Observer<'a> {
 
     /// Records which of `slots` either node redirects to the other, and which are half-moved.
     ///
-    /// A watcher uses this record to set `MIGRATING` again on a replica that is promoted.
+    /// Redis does not replicate `MIGRATING`. A task that runs beside the action (`Redirects::watch`) polls the
+    /// replicas, and uses this record to set the flag again on one that is promoted.
     fn record_redirects(&mut self, slots: &[Slot], source: &NodeProbe, target: &NodeProbe) {
         let redirects = &self.context.loss_check.redirects;
         redirects.remove(slots);

@@ -4,9 +4,13 @@
 //! `MIGRATING` flag, and migrates the keys back from the target. [`close_for_return`] does the first part, and
 //! [`check_returned`] checks the result when the action has ended. A *probe* is a fresh reading of one node.
 //!
-//! A *veto* keeps a replica of the source from being elected if it has missed that the target took a slot. To place
-//! it, the driver tells other primaries in advance that the target owns the slot. If the slot stays on the source after
-//! all, the veto must be *lifted* by naming the source again. Otherwise it could block a failover of the source.
+//! A rollback must also undo the *veto*, a precaution at the end of a move. There, the target takes the slot with
+//! `SETSLOT NODE`. If a replica of the source missed that and won an election, it would take the slot back, and the
+//! target would delete the keys. The driver therefore first tells other primaries that the target owns the slot, which
+//! makes them refuse their votes to such a replica.
+//!
+//! If the slot stays on the source after all, those primaries would refuse a legitimate failover too. The driver
+//! *lifts* the veto by telling them that the source is the owner.
 
 use slotkeeper_cluster_nodes::Flag;
 use slotkeeper_core::domain::{Slot, TopologyShard};
@@ -29,9 +33,10 @@ const HIDDEN_KEYS_MAX: u64 = 200;
 /// Clears the source's `MIGRATING` flag for a few of `slots` during a rollback. Returns the slots whose keys can
 /// now move back from the target.
 ///
-/// The source accepts returned keys only after the flag is cleared, but clients then cannot reach the keys that are
-/// still on the target. To limit that outage, the other slots wait. `is_idle` means that no other keys are being
-/// returned.
+/// With the flag set, the source answers `ASK` for a key that it lacks, so it cannot accept returned keys. Without the
+/// flag, it tells clients that the keys which are still on the target do not exist. To keep that time short, this
+/// function closes only slots with `HIDDEN_KEYS_MAX` such keys in total. It closes none with keys unless `is_idle`,
+/// which means that no other keys are being returned.
 ///
 /// A slot that must wait, or whose `SETSLOT` the source refuses, gets a reason in `rejections`. The migration loop
 /// tries it again after the next probe.
@@ -96,8 +101,8 @@ pub(in crate::redis) async fn check_returned(
     loss_check: &LossCheck,
 ) {
     // Without the source, there are no keys to count, and it is unknown which slots it owns. Neither step is repeated
-    // later. A veto rarely remains, because a failed hand-over lifts its own, and since Redis 7.0.13 the target's next
-    // ping ends it too.
+    // later. A veto rarely remains: the driver already lifts it when the target's `SETSLOT NODE` fails, and since Redis
+    // 7.0.13 the target's next ping ends it too.
     let source = match probe_primary(pool, job.into(), from, &from.primary.id, slots).await {
         Ok(source) => source,
         Err(error) => return warn_of_unchecked_keys(job, slots, &error),
