@@ -1,12 +1,15 @@
-//! Decides which running moves must stop early. See decision record 0008.
+//! Decides which running moves must stop early.
 //!
-//! A move of many large slots can take minutes, so a pause or an abort cannot wait for its end. Each move therefore has
-//! a signal that its driver watches. When that is set, the driver finishes the few slots that it has open, and leaves
-//! the others with their owner. An atomic transfer has no such stopping point, so the `StopMode` says whether it is
-//! cancelled or may finish.
+//! A *rollout* is the execution of a plan, and a *move* is one of its actions, which migrates some slots to another
+//! shard. A move of many large slots can take minutes, so a pause or an abort cannot wait for its end. Each move
+//! therefore has a signal, which the code that migrates the keys watches.
 //!
-//! The runner calls `request_stops` before it asks for each step. A request is never taken back. The rest of a stopped
-//! move later begins like any other action, so it passes the same checks.
+//! Suppose that an operator pauses after 20 of a move's 64 slots. A key-by-key migration finishes the few slots that
+//! are `MIGRATING`, and leaves the others with their owner. They move after the resume, and pass the same checks as a
+//! new move. An atomic migration, in which the servers transfer all slots at once, cannot stop halfway. The `StopMode`
+//! says whether it is cancelled or may finish.
+//!
+//! The loop that runs the rollout calls `request_stops` before each decision. A request is never taken back.
 
 use slotkeeper_core::domain::{ActionKind, ActionState, Instant, Rollout, RolloutState, opens_at};
 use slotkeeper_driver::StopMode;
@@ -15,9 +18,13 @@ use super::LocalProgress;
 use crate::controller::PlanRecord;
 use crate::executor::rate_limit::SlotRateLimiter;
 
-/// Gives each move in flight a signal in `local.stops`, and sets it if the move could not begin now.
+/// Gives each running move a signal in `local.stops`, and sets it if the move must stop.
+///
+/// `rollout` is the replicated state, and `local` is what only this leader knows. `now_ms` is from a monotonic clock,
+/// for the rate limiter. `now` is the wall clock, for the plan's maintenance windows.
 pub fn request_stops(record: &PlanRecord, rollout: &Rollout, local: &mut LocalProgress, now_ms: u64, now: Instant) {
-    // The throttle is the rate limit that an operator can change while the rollout runs.
+    // An operator can change the slots per second while the rollout runs. `local.throttle` is the limit at the previous
+    // call, and `None` means no limit. A running move has begun under the old limit, so a lower one stops it.
     let is_rate_lowered = match (local.throttle, rollout.slots_per_second) {
         (_, None) => false,
         (None, Some(_)) => true,
@@ -25,12 +32,14 @@ pub fn request_stops(record: &PlanRecord, rollout: &Rollout, local: &mut LocalPr
     };
     local.throttle = rollout.slots_per_second;
     if is_rate_lowered {
-        // The tokens from the old rate would let a stopped move continue at once.
+        // Reset the token bucket. The tokens from the old rate would let a stopped move continue at once.
         local.rate_limiter = SlotRateLimiter::new(now_ms);
     }
-    // A server is overloaded, or the plan's time window has closed.
+    // `recovery_wait` is set while a server exceeds its limit on latency, memory or replica lag. `opens_at` returns the
+    // start of the next maintenance window, or `None` if moves may run now.
     let must_wait = local.recovery_wait.is_some() || opens_at(record.windows(), now).is_some();
 
+    // `jobs` lists the running actions. Moves that were merged into one transfer count as one.
     for id in rollout.jobs() {
         let action = record.plan.body.action(id).expect("the action is in the plan");
         if !matches!(action.kind, ActionKind::MoveSlots { .. }) {
@@ -43,14 +52,16 @@ pub fn request_stops(record: &PlanRecord, rollout: &Rollout, local: &mut LocalPr
         let is_halted = matches!(rollout.state, RolloutState::Pausing | RolloutState::Aborting);
         // `is_ending` is true during an abort or a rollback.
         let must_turn_back = is_forward && rollout.is_ending();
-        // A blocked rollout stops its moves, except those that have failed and are being retried. Such a move may be
-        // what has blocked it, and only a successful retry shows that the obstacle is gone.
+        // A rollout is blocked if it cannot go on, for example because a target is down. It then stops its moves,
+        // except those that have failed and are being retried. Such a move may be what has blocked it, and only a
+        // successful retry shows that the obstacle is gone.
         let is_blocked = rollout.state == RolloutState::Blocked && !local.retries.contains_key(&id);
         if is_halted || must_turn_back || local.must_yield {
-            // An operator or an urgent plan is waiting for this stop.
+            // Someone is waiting for this stop: an operator or, with `must_yield`, an urgent plan such as a repair.
             signal.request(StopMode::CancelTransfer);
         } else if (is_forward && must_wait) || is_blocked || is_rate_lowered {
-            // These reasons can recur. A transfer that was cancelled each time would never end.
+            // These reasons can recur. For example, a transfer that itself overloads a server would be cancelled on
+            // every attempt, and never end.
             signal.request(StopMode::FinishTransfer);
         }
     }

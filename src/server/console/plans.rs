@@ -102,6 +102,7 @@ async fn moved_slots(
 /// to show next, relative to `/ui/clusters/{cluster}/plans/`.
 async fn submit(request: &PageRequest<'_>, cluster: &str, id: &str, op: &str) -> Result<String> {
     let form = &request.form;
+    // `acks` can occur once per acknowledgement, whereas `ack` is one field with a list of them.
     let acks = [form.all("acks"), form.list("ack")].concat();
     let (endpoint, mut body) = match op {
         "approve" => ("approvals".to_owned(), json!({"digest": form.get("digest"), "acks": acks})),
@@ -123,7 +124,8 @@ async fn submit(request: &PageRequest<'_>, cluster: &str, id: &str, op: &str) ->
         // A plan that waits for its turn has no rollout yet.
         return Ok(if response["rollout"].is_object() { format!("{id}/rollout") } else { id.to_owned() });
     }
-    // An open plan that has nothing left to do is withdrawn, and its page shows the verdict.
+    // If the refresh of a plan that has not started finds nothing left to do, the controller withdraws that plan. Go
+    // back to its page, which shows that.
     if op == "refresh" && response["plan"].is_null() {
         return Ok(id.to_owned());
     }
@@ -177,8 +179,9 @@ fn confirm(
         _ => return Err(not_found()),
     };
     let mut acks = Vec::new();
-    // A cache moves no data, so the previous owners still have the values that they had cached. Clients normally store
-    // keys with a number that changes with the owner, and never see those values again. With plain keys, they do.
+    // In a cache, the previous owners still have the values that they had before the move. Clients normally add a
+    // number to each key that changes with the slot's owner, and so never find those values again. The policy
+    // `plain_keys` turns that off, so a rollback would expose them.
     if op == "rollback" && !reviewer.cluster.driver.capabilities().moves_data && reviewer.cluster.policy.plain_keys {
         acks.push((FindingCode::StaleCache.into(), "I acknowledge that the previous owners may serve stale values"));
     }

@@ -1,5 +1,6 @@
-//! Implements the changes to single nodes and shards. `edit::apply_changes` calls one function for each [`Change`], and
-//! the function writes its audit events to the `ChangeLog`.
+//! Changes single nodes and shards in the cluster's record, which is part of the Raft state machine. No server is
+//! contacted. `edit::apply_changes` calls one function for each [`Change`], and the function writes its audit events to
+//! the `ChangeLog`.
 //!
 //! A node is *active*, *draining* (it is being taken out of service) or *lost* (it is dead, so no data is moved from
 //! it). A shard is draining if and only if none of its nodes is active, so every change of a node's state also updates
@@ -7,8 +8,13 @@
 //!
 //! A new node can be *unjoined*: it is recorded, but clients do not see it until a `Join` action of a plan has run.
 //!
-//! The capability `moves_data` is true only for the drivers `redis` and `manual`, `external_movers` for `manual`, and
-//! `changes_membership` for `redis`.
+//! Each node and shard has a *revision*, which the API shows as its `ETag`. If a change has an `if_match`, that must be
+//! the current revision. A new node or shard starts above `revision_high`, the highest revision of any removed one, so
+//! that an old `ETag` cannot match after an ID is reused.
+//!
+//! A cluster's *driver* says who moves its data: the servers (`redis`), the user's own program (`manual`), the clients
+//! of a cache (`cache`) or nobody (`none`). The capability `moves_data` is true only for `redis` and `manual`,
+//! `external_movers` for `manual`, and `changes_membership` for `redis`.
 
 use slotkeeper_core::domain::{
     Address, Host, Node, NodeId, NodeState, Rejection, SLOT_COUNT, Shard, ShardId, ShardState, SlotSet, SlotTable,
@@ -38,8 +44,8 @@ pub(super) fn add(cluster: &mut Cluster, node: &Node, place: &Place, log: &mut C
             }
             let value = Shard::new(shard.clone(), node.id.clone(), *weight);
             cluster.shards.insert(Versioned::above(cluster.revision_high, value));
-            // The table cannot hold more shards than that. The caller then rejects the command for exceeding
-            // `SHARDS_MAX`.
+            // The table holds at most one shard per slot. Skipping the insert is safe, because the caller then rejects
+            // the whole command for exceeding `SHARDS_MAX`.
             if cluster.table.shards().len() < SLOT_COUNT {
                 cluster.table.insert_shard(shard.clone());
             }
@@ -83,11 +89,13 @@ fn needs_join_action(cluster: &Cluster, shard: &ShardId, place: &Place) -> bool 
     if capabilities.external_movers && matches!(place, Place::ReplicaOf { .. }) {
         return true;
     }
-    // A cache failover can give a shard's slots to a replica without a review, so the replica itself needs one.
+    // If the primary of a cache shard fails, a replica takes over its slots without anyone's approval. A new replica of
+    // a shard with slots must therefore be approved in a plan first.
     !capabilities.moves_data && cluster.table.count_of(shard) > 0
 }
 
-/// Changes the address or the zone of a node. An argument that is `None` keeps its value.
+/// Changes the address or the zone of a node. An argument that is `None` keeps its value, and `Some(None)` removes the
+/// zone.
 pub(super) fn set(
     cluster: &mut Cluster,
     id: &NodeId,
@@ -135,9 +143,10 @@ pub(super) fn drain(cluster: &mut Cluster, id: &NodeId, lost: bool, log: &mut Ch
 
 /// Returns a draining or lost node to service.
 pub(super) fn undrain(cluster: &mut Cluster, id: &NodeId, log: &mut ChangeLog) -> Result<(), Rejection> {
-    // A cache replica that a failover has marked as lost (`ejected`) has missed writes. If clients store plain keys,
-    // without an ownership number, they could read its outdated values again. A plan would warn of that with
-    // `stale-cache`, but the return of a replica needs no plan while its primary is alive. It is therefore refused.
+    // Refuse a cache replica that could serve outdated values. Health checks have taken it out of service (`ejected`),
+    // so it has missed writes. Clients normally add a number to their keys that hides such values, but not with the
+    // policy `plain_keys` (`can_revive_values`). If the primary is lost too, the return needs a plan, which warns of
+    // that risk. While the primary is alive, no plan is needed, so nobody would be warned.
     if cluster.can_revive_values()
         && cluster.health.get(id).is_some_and(|health| health.ejected)
         && let Some(shard) = cluster.shard_of(id).map(|shard| &shard.value)
@@ -220,8 +229,10 @@ fn find_removal_obstacle(cluster: &Cluster, id: &NodeId, shard: &Shard) -> Optio
     None
 }
 
-/// Gives the address of a removed node back to the node that it was meant to replace, if any. Two nodes cannot share an
-/// address, so the repair plan that added the replacement has moved the old node to a placeholder address.
+/// Gives the address of a removed node back to the node that it was meant to replace, if any.
+///
+/// Suppose that the server of node A restarts with the new ID B. Two nodes cannot share an address, so a repair plan
+/// moves A to a placeholder address and adds B. If B is removed while A still exists, A gets its address back.
 fn return_address(cluster: &mut Cluster, address: Address) {
     if let Some(id) = cluster.find_replaced_at(&address).cloned() {
         let node = Node { host: address.host, port: address.port, ..cluster.nodes[&id].value.clone() };
@@ -229,7 +240,8 @@ fn return_address(cluster: &mut Cluster, address: Address) {
     }
 }
 
-/// Removes a node whose server has left the Redis cluster, together with its entries in the undo log.
+/// Removes a node whose server has left the Redis cluster. `record_undo` also drops the node from the *undo log*, the
+/// list of edits that a rollback would reverse.
 pub(super) fn remove_departed(cluster: &mut Cluster, node: &NodeId) -> Result<(), Rejection> {
     let before = cluster.clone();
     remove(cluster, node, None, &mut ChangeLog::default())?;
@@ -249,7 +261,7 @@ impl Cluster {
     }
 }
 
-/// Records a node that has left, so that drift detection can report it if it rejoins.
+/// Remembers the ID of a removed node, so that the controller can report it if it reappears in `CLUSTER NODES`.
 pub(super) fn add_tombstone(cluster: &mut Cluster, node: &NodeId) {
     cluster.removed.push(node.clone());
     let surplus = cluster.removed.len().saturating_sub(REMOVED_MAX);

@@ -1,11 +1,17 @@
-//! Records the leader's progress in copying the values of a cache. See decision 0020. There are two such jobs:
+//! Updates the Raft state when the leader has finished copying values between the servers of a cache.
 //!
-//! - A *value move* follows a slot move. A cache slot changes its owner at once, and the leader then brings over the
-//!   values that clients have not fetched. Until it is done, the slots are in `Rollout::unmoved_values`, and their
-//!   *overlap* lasts: the time in which clients that miss also try the previous owner.
-//! - A *fill* copies the values of a memcached shard to a replica that lacks them.
+//! In a cache, a slot changes its owner at once, without its values. For a limited time, the *overlap*, a client that
+//! misses on the new owner also tries the previous one. The leader copies values in two cases:
 //!
-//! The leader submits `Op::EndValueMove` or `Op::EndFill` when a job ends.
+//! - A *value move* brings over the values of moved slots that clients have not fetched. Until it ends, the slots are
+//!   in `unmoved_values` of the *rollout*, the running plan, and their overlap goes on. The leader then submits
+//!   `Op::EndValueMove`, which calls `end_move`.
+//! - A *fill* copies the values of a memcached primary to a replica that lacks them. The leader then submits
+//!   `Op::EndFill`, which calls `end_fill`.
+//!
+//! An overlap is stored in one of two places. Normally, the plan's `MoveSlots` action stays unfinished (*in flight*)
+//! for as long as its overlap lasts. If the action must finish earlier, for example to let an urgent plan begin, the
+//! rest of its overlap is recorded in `cluster.ownership.overlaps`.
 
 use std::sync::Arc;
 
@@ -26,8 +32,9 @@ impl Cluster {
     }
 }
 
-/// Ends the leader's work on some slots. The values of `moved` have all arrived, so their overlap ends now. Those of
-/// `left` are left to the clients, so their overlap lasts for its full time. Slots that have no such work are ignored.
+/// Ends the value move for some slots of the plan `id`. The leader has copied all values of the `moved` slots, so their
+/// overlap ends now. It has given up on the `left` slots, so their overlap lasts for its full time, in which clients
+/// can still fetch the values. Slots that are not in `unmoved_values` are ignored.
 pub(super) fn end_move(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -43,9 +50,8 @@ pub(super) fn end_move(
     }
     let mut audit = vec![AuditEvent::ValuesMoved { slots: moved.len(), left_slots: left.len() }];
 
-    // A move stays in flight for its overlap. That is over for the moves whose values have all arrived, so finish them.
-    // Their slots must still be in `unmoved_values` here. Otherwise, `finish` could end an aborted rollout before the
-    // steps below have run.
+    // Finish the actions whose values have all arrived. Do that before their slots leave `unmoved_values`: `finish`
+    // ends an aborted rollout that has no work left, and the steps below need the rollout to be running.
     let finished = list_actions_within(cluster, id, &moved);
     if !finished.is_empty() {
         audit.extend(actions::finish(cluster, context, id, &finished, None, &[])?.audit);
@@ -57,9 +63,10 @@ pub(super) fn end_move(
     for slot in moved.iter().chain(left.iter()) {
         rollout.unmoved_values.remove(slot);
     }
-    // The rollout waits until `overlap_ends_at` before it ends. Bring that forward to the end of the last remaining
-    // overlap. If none is left, `min` gives `None`.
+    // The rollout does not complete before `overlap_ends_at`. Some overlaps have just ended, so bring that forward to
+    // the end of the last remaining one. If none is left, `min` clears it, because `None` is less than any `Some`.
     rollout.overlap_ends_at = rollout.overlap_ends_at.min(last_overlap_end);
+    // Complete a pause, an abort or a rollback that was waiting only for these slots.
     Ok(end_when_idle(cluster, context, id, audit))
 }
 
@@ -77,7 +84,7 @@ fn list_actions_within(cluster: &Cluster, id: &PlanId, slots: &SlotSet) -> Vec<A
     within
 }
 
-/// Ends the overlaps of `slots` that have outlasted their actions.
+/// Removes `slots` from the recorded overlaps. An overlap is split if only a part of its range is removed.
 fn end_overlaps(cluster: &mut Cluster, slots: &SlotSet) {
     let mut remaining = Vec::new();
     for Overlap { moving, until } in &cluster.ownership.overlaps {
@@ -88,8 +95,11 @@ fn end_overlaps(cluster: &mut Cluster, slots: &SlotSet) {
     cluster.ownership.overlaps = remaining;
 }
 
-/// Records the result of a fill. `number` is the replica's ownership number during the fill. A replica gets a new
-/// number when it has missed writes or restarted, and a report with the old one is then ignored.
+/// Records whether a fill has copied all values to the replica `node`.
+///
+/// `number` is the replica's *ownership number* during the fill. Clients put that number into their keys, and it
+/// changes when the replica has missed writes or restarted. The values of a fill with an old number are then
+/// unreadable, so its result is ignored.
 pub(super) fn end_fill(cluster: &mut Cluster, node: &NodeId, number: u64, is_complete: bool) -> Outcome {
     if cluster.find_fill(node) != Some(number) {
         return Outcome::default();

@@ -1,4 +1,5 @@
-//! Indexes a survey by shard, node and slot, and answers the questions that the other modules of `drift` share.
+//! Answers questions about how the servers differ from what slotkeeper has recorded, such as "has this shard failed
+//! over?". The other modules of `drift` turn the answers into findings, and into plans that *repair* the differences.
 //!
 //! The *topology* is what slotkeeper has recorded: the shards, their nodes and the slot table. A *survey* has the reply
 //! of each of those nodes, and a *reading* is one node's parsed `CLUSTER NODES` output with facts from `INFO`. A node
@@ -6,7 +7,15 @@
 //! *lost* if an operator has declared that it will not return.
 //!
 //! Two lookups look alike. `survey.report(id)` is the reply of whichever server is at the node's address.
-//! [`SurveyIndex::reading`] has that reply only if the server reports the expected ID and still knows this cluster.
+//! [`SurveyIndex::reading`] has that reply only if the server reports the expected ID and still belongs to this
+//! cluster.
+//!
+//! A server that replies can be apart from the others in these ways:
+//!
+//! - It is *alone* if it owns slots but knows no peer, as after a restore from a backup. It still belongs to the
+//!   cluster.
+//! - It has *departed* if it no longer belongs to the cluster, for example after `CLUSTER RESET HARD`.
+//! - It is *isolated* if it has departed but kept its ID, and has no peers and no slots, as after `CLUSTER RESET SOFT`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -33,6 +42,7 @@ pub(super) struct SurveyIndex<'a> {
     pub readings: Vec<(&'a NodeId, &'a Reading)>,
     /// The subset of `readings` from nodes that report the primary role.
     primaries: Vec<(&'a NodeId, &'a Reading)>,
+    /// The nodes that claim each slot. `claims.runs()` yields the ranges of slots that have the same claimants.
     pub claims: Claims<'a>,
     /// The nodes that own slots but know no peer.
     alone: BTreeSet<&'a NodeId>,
@@ -40,8 +50,8 @@ pub(super) struct SurveyIndex<'a> {
 
 impl<'a> SurveyIndex<'a> {
     pub fn new(topology: &'a Topology, survey: &'a Survey) -> Self {
-        // `members` returns nothing if no node knows a majority of the recorded shards. The topology is then outdated,
-        // so fall back to every node that replied with its expected ID.
+        // `members` keeps the nodes that have their expected ID and know most of the recorded shards, or know a node
+        // that does. If it finds none, the topology is outdated, so fall back to every node that has its expected ID.
         let mut reports = members(topology, survey);
         // This must precede the fallback, which would also admit servers that own the slots of another cluster.
         let alone = reports.iter().filter(|(_, report)| report.owns_slots_alone()).map(|(id, _)| *id).collect();
@@ -198,7 +208,7 @@ impl<'a> SurveyIndex<'a> {
 
     /// Chooses the shard that should own a slot that is unassigned in the table. This is the shard of a reachable node
     /// that claims the slot. If no node claims it, it is the shard of `open_at`, a node that is migrating or importing
-    /// it.
+    /// it. Returns `None` if there is no such node, or if it is not in the topology.
     pub fn shard_for_unassigned(&self, slot: Slot, open_at: Option<&NodeId>) -> Option<&'a ShardId> {
         let claimants = self.claims.of(slot);
         let node = if claimants.is_empty() {
@@ -216,7 +226,7 @@ impl<'a> SurveyIndex<'a> {
     }
 
     /// Returns the slots that are unavailable while the primary `node` is down: those of its shard that only `node`
-    /// claims, or all of its shard's slots if no primary is reachable.
+    /// claims. If no primary is reachable, no claims are known, and all slots of the shard count.
     pub fn unavailable_slots(&self, node: &NodeId) -> SlotSet {
         let mut slots = SlotSet::new();
         if let Some(shard) = self.topology.shards.iter().find(|shard| shard.primary.id == *node) {
@@ -264,8 +274,8 @@ impl<'a> SurveyIndex<'a> {
         if primaries.is_empty() { find(&self.readings) } else { primaries }
     }
 
-    /// Whether a node owns slots but has yet to meet the others, as after a restore from a backup. It is then no
-    /// separate finding that it does not know them or their slots, nor that they do not know it.
+    /// Whether a node owns slots but has yet to meet the others, as after a restore from a backup. Such a node and the
+    /// others know nothing of each other's IDs and slots, so callers do not report each of those gaps separately.
     pub fn is_alone(&self, node: &NodeId) -> bool {
         self.alone.contains(node)
     }
@@ -330,8 +340,8 @@ impl<'a> SurveyIndex<'a> {
         })
     }
 
-    /// Returns the number of primaries of which a majority must confirm a failover: the number of reachable primaries
-    /// or the number of shards that own slots, whichever is larger.
+    /// Returns the number of primaries of which a majority must confirm a failover. It is at least the number of shards
+    /// that own slots, so that a few reachable primaries cannot form a majority among themselves.
     fn voters(&self) -> usize {
         let serving = self.topology.table.counts().into_iter().filter(|count| *count > 0).count();
         self.primaries.len().max(serving)

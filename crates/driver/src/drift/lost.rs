@@ -1,9 +1,15 @@
 //! Finds the slot moves that were interrupted because their source or target shard is lost.
 //!
-//! A node is *lost* if an operator has declared that it will not return, and a shard is lost if all its nodes are. A
-//! slot that was moving to or from such a shard has part of its keys on a running node. The controller calls
-//! [`find_lost_moves`] when it plans a repair. The evidence is in a *survey*, which has the reply of each node: a claim
-//! to own a slot that differs from the slot table, or a `MIGRATING` or `IMPORTING` flag.
+//! A node is *lost* if an operator has declared that it will not return, and a shard is lost if all its nodes are.
+//! Suppose that slot 5 was half moved from shard A to shard B:
+//!
+//! - If A is lost, the slot is *leaving* a lost shard. B has the keys that had moved, and a repair should keep them.
+//! - If B is lost, the slot is *entering* a lost shard. The keys that had moved are gone, and A has the rest.
+//!
+//! The controller calls [`find_lost_moves`] before it plans for a cluster with a lost primary. The function compares
+//! slotkeeper's recorded slot table with a *survey*, which has the `CLUSTER NODES` reply of each node. A node *claims*
+//! a slot if it lists itself as the owner or, if it does not reply, if most primaries list it so. A slot is *open* on a
+//! node that has it as `MIGRATING` or `IMPORTING`.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +37,8 @@ pub fn find_lost_moves(topology: &Topology, survey: &Survey) -> LostMoves {
     let is_lost = |node: &NodeId| index.shard_of(node).is_some_and(|shard| lost.contains(shard));
     let has_lost_owner = |slot: Slot| topology.table.owner(slot).is_some_and(|shard| lost.contains(shard));
     let mut moves = LostMoves::default();
-    // First, the slots that a node of another shard than the recorded one claims. Their move had reached its hand-over.
+    // First, the slots that the table gives to one shard, but that a node of another shard claims. The target has run
+    // `CLUSTER SETSLOT NODE`, and the move was interrupted before the table recorded that.
     for slot in Slot::all() {
         for node in index.claims.of(slot) {
             if index.shard_of(node) == topology.table.owner(slot) {
@@ -47,8 +54,9 @@ pub fn find_lost_moves(topology: &Topology, survey: &Survey) -> LostMoves {
     // Second, the slots that are still open on a running primary.
     for open in index.primaries().flat_map(|(_, reading)| reading.open_slots()) {
         let (Flag::Migrating(other) | Flag::Importing(other)) = &open.flag;
-        // After an interrupted `MIGRATE`, the driver makes the source name a third node instead of its target (see
-        // `redis::keys::in_doubt`). The real target is then unknown, and may be one of the lost nodes.
+        // If a `MIGRATE` times out, the target may have stale copies of its keys. To keep clients away from those,
+        // slotkeeper marks the slot as `MIGRATING` to an uninvolved third primary. That case shows as a running `other`
+        // that has no flag for the slot. The real target is then unknown, and may be a lost node.
         let hides_target = matches!(open.flag, Flag::Migrating(_))
             && index.reading(other).is_some_and(|reading| reading.flag(open.slot).is_none());
         if has_lost_owner(open.slot) {
@@ -57,8 +65,8 @@ pub fn find_lost_moves(topology: &Topology, survey: &Survey) -> LostMoves {
             moves.entering.insert(open.slot);
         }
     }
-    // The keys of these slots are on a node that is not a recorded primary. A repair cannot read them there, so it must
-    // leave the slots alone.
+    // A repair collects keys only from the recorded primaries. It must skip the slots whose keys are on another node,
+    // such as one outside the topology.
     for slot in index.unrepairable_slots().iter() {
         moves.leaving.remove(slot);
     }

@@ -1,7 +1,8 @@
 //! Checks that changing a slot's owner cannot delete keys. Moves, rollbacks and repairs all use this check.
 //!
-//! A node *claims* a slot when it makes itself the owner. A *probe* is a fresh reading of one node, with its key
-//! counts.
+//! A node *claims* a slot when it makes itself the owner, as with `CLUSTER SETSLOT <slot> NODE <its own ID>`. A *probe*
+//! is one node's fresh `CLUSTER NODES` reply with its key counts. A `Job` is the action of a plan that is being
+//! executed.
 //!
 //! A node deletes its keys in a slot as soon as it learns that another node claims the slot with a higher config epoch.
 //! The driver therefore never takes a slot from a node that holds keys in it, or that cannot be checked and might,
@@ -78,8 +79,9 @@ pub(crate) async fn authorize_claim(
         let states: Vec<_> = probes.iter().map(|probe| probe.slot_state(slot)).collect();
         let is_exempt = |node: &NodeId| is_loss_acknowledged(job, node) || is_superseded(&probes, node, slot);
         check_claim(&claimant.id, &states, is_exempt).map_err(|error| describe(job, claimant, slot, &error))?;
-        // If the claim passes only because of an acknowledgement during the rollout, the plan did not foresee the loss
-        // of these keys, so it is reported.
+        // An operator can give up a node in two ways: with `--lost` in the plan, or later, when the running plan is
+        // stuck on that node. Only in the first case have the reviewers seen the loss. Check again without the later
+        // acknowledgements, and report the slots that depend on them.
         let is_planned = |node: &NodeId| is_declared_lost(job, node) || is_superseded(&probes, node, slot);
         if check_claim(&claimant.id, &states, is_planned).is_err() {
             abandoned.insert(slot);
@@ -95,8 +97,13 @@ pub(crate) async fn authorize_claim(
     Ok(())
 }
 
-/// Resolves a slot with two owners: makes `loser` import `slots` from `winner` instead of claiming them. `DELSLOTS`
-/// keeps the keys, and an importing node ignores the gossip that would make it delete them.
+/// Resolves slots with two owners: makes `loser` import `slots` from `winner` instead of claiming them. Otherwise,
+/// `loser` would delete its keys once it heard of a claim with a higher epoch. For each slot, it runs:
+///
+/// 1. `DELSLOTS`, which gives up the slot but keeps its keys. Redis refuses the next command from an owner with keys.
+/// 2. `SETSLOT NODE`, which records `winner` as the owner.
+/// 3. `SETSLOT STABLE`, which clears any `MIGRATING` or `IMPORTING` flag.
+/// 4. `SETSLOT IMPORTING`, because an importing node ignores the gossip that would make it delete the keys.
 pub(crate) async fn withdraw_claim(
     pool: &ConnectionPool,
     job: &Job,

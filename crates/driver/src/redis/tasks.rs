@@ -1,9 +1,13 @@
 //! Reads the servers' lists of atomic migration tasks.
 //!
-//! In an atomic migration, the servers move whole slots themselves, and both list that as a *task*. There are two
-//! protocols (*dialects*). The server that receives the start command *drives* the task: the source in Valkey, and the
-//! target in Redis. `actions::atomic` polls the lists of its own move, and plan checks look for the tasks of other
-//! tools.
+//! In an atomic migration, the servers move whole slots themselves. The source lists that work as an export *task*, and
+//! the target as an import task. The server that receives the start command *drives* the migration. The commands depend
+//! on the product (`Dialect`):
+//!
+//! - Valkey: the source drives, after `CLUSTER MIGRATESLOTS`. `CLUSTER GETSLOTMIGRATIONS` lists the tasks.
+//! - Redis: the target drives, after `CLUSTER MIGRATION IMPORT`. `CLUSTER MIGRATION STATUS ALL` lists the tasks.
+//!
+//! slotkeeper polls the lists during its own moves. Before a plan runs, it also looks for the tasks of other tools.
 
 use std::time::Duration;
 
@@ -18,8 +22,8 @@ use super::probe::NodeError;
 use super::protocol::atomic::{self, Dialect, MigrationTask};
 use crate::Job;
 
-/// The minimum and maximum poll interval. Within these bounds, the interval grows with the time spent in the current
-/// step.
+/// The minimum and maximum time between two polls of a task list. Within these bounds, the longer a caller has been
+/// waiting, the less often it polls.
 pub(super) const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
 /// The tasks on one server.
@@ -32,7 +36,7 @@ pub(super) struct TaskList {
     pub(super) busy: bool,
 }
 
-/// Returns a server's tasks, newest first.
+/// Returns a server's tasks, newest first. `job` is the move that asks, and only selects the cluster's connections.
 pub(super) async fn list_tasks(
     dialect: Dialect,
     pool: &ConnectionPool,
@@ -46,7 +50,8 @@ pub(super) async fn list_tasks(
     let mut listing = TaskList { tasks: Vec::new(), others: Vec::new(), busy: false };
     for entry in entries {
         let (operation, task) = parse_task(dialect, entry, &conn)?;
-        // On Redis, the tasks that the server drives are its imports, which is what `keeps_busy` asks for.
+        // Only Redis is limited to one task. Any unfinished task occupies it, except a failed export. A failed import
+        // does, because Redis retries it. The second argument of `keeps_busy` says whether the task is an import.
         listing.busy |= dialect == Dialect::Redis && dialect.keeps_busy(&task, operation == driven_operation);
         if operation == driven_operation { &mut listing.tasks } else { &mut listing.others }.push(task);
     }
@@ -61,10 +66,10 @@ fn list_command(dialect: Dialect) -> (Cmd, &'static str) {
     }
 }
 
-/// Returns the tasks that a server drives and that have not ended.
+/// Returns the tasks that a server drives and that have not ended. A server without atomic migration has none.
 ///
 /// # Errors
-/// Fails unless the server lists its tasks or has no atomic migration.
+/// Fails if the server does not reply within `time_limit`, denies a query, or sends a malformed reply.
 pub(crate) async fn list_running_tasks(
     conn: &Connection,
     time_limit: Duration,
@@ -72,8 +77,8 @@ pub(crate) async fn list_running_tasks(
     let info = conn.request(&command(&["INFO", "server"]), time_limit).await?;
     let info = info.map_err(|reply| conn.reply_error(reply))?;
     let info = text(&info).ok_or_else(|| conn.unexpected("INFO"))?;
-    // Atomic migration came with Valkey 9 and Redis 8.4. Do not ask older servers: they can deny the query to a
-    // restricted user although they do not know it. A server of unknown version is asked like Redis.
+    // Atomic migration came with Valkey 9 and Redis 8.4. Do not ask older servers: to a user with a restricted ACL,
+    // they can reply `NOPERM` instead of "unknown subcommand". A server of unknown version is asked like Redis.
     let dialect = match Info::parse(info).release().map(|release| (release.is_valkey, release.number)) {
         Some((true, (9.., ..))) => Dialect::Valkey,
         Some((true, _) | (false, (0..=7, ..) | (8, 0..=3, _))) => return Ok(Vec::new()),

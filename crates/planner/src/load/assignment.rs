@@ -1,13 +1,16 @@
 //! The slot assignment that the load search modifies, and the greedy steps that build its first version.
 //!
-//! The search balances keys, bytes or operations (the *load*) with few moves. A shard's *band* is the range of loads
-//! that the goal accepts for it. In `LoadBands`, it is `lo..=hi`, around the fair share `mid`. A shard also has a
-//! minimum and a maximum slot count, `lb` and `ub`. *Pinned* slots may not move. Shards and slots are identified by
-//! their indexes.
+//! The search balances keys, bytes or operations (the *load*) with few moves. Each shard has an *allowed load range*,
+//! also called its *band*. For example, a fair share of 1,000 keys and a tolerance of 5% give `LoadBands` the values
+//! `lo` = 950, `mid` = 1,000 and `hi` = 1,050. A shard is *overloaded* above `hi`, and *underloaded* below `lo`.
+//!
+//! A shard also has a minimum and a maximum slot count, `lb` and `ub` (lower and upper bound), which follow from the
+//! user's `min_slots` and `max_slots`. *Pinned* slots may not move. Shards and slots are identified by their indexes.
 //!
 //! `search` calls the greedy steps in this order, and then improves the result:
 //!
-//! 1. [`Assignment::place_hot`] places the *hot* slots, whose load alone exceeds every band.
+//! 1. [`Assignment::place_hot`] places the *hot* slots, whose load alone is more than any shard should have.
+//!    `LoadBands` has already chosen a shard for each, and has raised that shard's band to fit it.
 //! 2. [`Assignment::place_large`] places the slots that fit only some shards.
 //! 3. [`Assignment::place_orphans`] places the slots that have no owner, or whose owner is being emptied.
 //! 4. [`Assignment::level`] moves slots from overloaded to underloaded shards.
@@ -31,6 +34,7 @@ pub(super) const FULL_SEARCH_SHARDS_MAX: usize = 500;
 /// The working state of the load search: each slot's owner, each shard's load and slot count, and priority queues of
 /// shards. All changes go through [`Self::transfer`], which keeps them consistent.
 pub(crate) struct Assignment<'a> {
+    /// The cluster before the plan. An unassigned slot has the owner `indexed.no_owner`, one past the last shard.
     pub indexed: &'a IndexedInput<'a>,
     /// Each slot's load.
     pub loads: &'a [u64],
@@ -59,7 +63,7 @@ pub(crate) struct Assignment<'a> {
     /// For each shard, the load under which it is listed in `over`, `under`, `capacities` and `offers`, in that order.
     /// 0 means that it is not in that queue.
     queue_keys: Vec<[u64; 4]>,
-    /// The undo log of `(slot, previous owner)` entries.
+    /// Every transfer so far, as `(slot, previous owner)`, so that `revert` can undo an attempt.
     pub journal: Vec<(u16, u16)>,
     /// Slots whose owner differs from the input, including newly assigned ones.
     pub moved: SortedVec<u16>,
@@ -159,10 +163,12 @@ impl<'a> Assignment<'a> {
         self.indexed.pinned.contains(Slot::at(usize::from(slot)))
     }
 
+    /// Returns by how much the shard is overloaded, or 0.
     pub fn excess(&self, shard: usize) -> u64 {
         self.load[shard].saturating_sub(self.bands.hi[shard])
     }
 
+    /// Returns by how much the shard is underloaded, or 0.
     pub fn deficit(&self, shard: usize) -> u64 {
         self.bands.lo[shard].saturating_sub(self.load[shard])
     }
@@ -299,14 +305,15 @@ impl<'a> Assignment<'a> {
 
     /// Whether `max_slots` would let the shard take another slot if it gave away all the movable slots that it started
     /// with.
-    fn may_have_others(&self, shard: usize) -> bool {
+    fn has_room_after_giving_own(&self, shard: usize) -> bool {
         (self.count[shard] as usize - self.own[shard].len()) < self.indexed.bounds[shard].ub as usize
     }
 
-    /// Moves each hot slot to the shard that [`LoadBands`] has chosen for it.
+    /// Moves each hot slot to the shard that [`LoadBands`] has chosen for it, unless that shard's `max_slots` rules it
+    /// out. The shard may become overloaded here. `level` then moves its other slots away.
     pub fn place_hot(&mut self) {
         for &(slot, shard) in &self.bands.hot {
-            if self.owner[usize::from(slot)] != shard && self.may_have_others(usize::from(shard)) {
+            if self.owner[usize::from(slot)] != shard && self.has_room_after_giving_own(usize::from(shard)) {
                 self.transfer(slot, usize::from(shard));
             }
         }
@@ -317,7 +324,7 @@ impl<'a> Assignment<'a> {
     /// that can hold it.
     pub fn place_large(&mut self, ranking: &Ranking) {
         let open: Vec<usize> =
-            (0..self.load.len()).filter(|&i| self.is_weighted(i) && self.may_have_others(i)).collect();
+            (0..self.load.len()).filter(|&i| self.is_weighted(i) && self.has_room_after_giving_own(i)).collect();
         let smallest_limit = open.iter().map(|&shard| self.bands.hi[shard]).min().unwrap_or(0);
         // Compute how much load each shard could receive if it gave away all of its movable slots.
         let mut capacities = vec![0; self.load.len()];
@@ -325,6 +332,7 @@ impl<'a> Assignment<'a> {
             let movable_load: u64 = self.own[shard].iter().map(|(load, _)| load).sum();
             capacities[shard] = (self.bands.hi[shard] + movable_load).saturating_sub(self.load[shard]);
         }
+        // `ranking.slots` is in descending order of load, so after one slot that fits every shard, all others do.
         for &slot in &ranking.slots {
             let load = self.loads[usize::from(slot)];
             if load <= smallest_limit {
@@ -425,7 +433,8 @@ impl<'a> Assignment<'a> {
         let end = slots.partition_point(|(load, _)| *load <= most);
         let start = slots.partition_point(|(load, _)| *load < need);
         slots[start..end].iter().rev().find_map(|&(load, slot)| {
-            // Take the shard with the largest deficit that this slot covers.
+            // Take the shard with the largest deficit that this slot covers. `split` returns the entries up to that
+            // key, and those after it.
             let underloaded = self.under.split((load, usize::MAX)).0.last()?.1;
             self.may_take(underloaded).is_some_and(|capacity| load <= capacity).then_some((slot, underloaded))
         })

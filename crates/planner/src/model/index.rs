@@ -68,6 +68,7 @@ impl<'a> IndexedInput<'a> {
             pins_of.push(pins);
         }
         let total = u32::try_from(SLOT_COUNT).expect("SLOT_COUNT fits in u32");
+        // Fail if the slot limits and pins contradict each other. The error suggests which settings to change.
         let bounds = feasible_bounds(input.shards, &pins_of)
             .map_err(|error| complete_adjustments(error, input.shards, &pins_of))?;
         let shares = water_fill(&bounds, total);

@@ -46,7 +46,8 @@ pub struct Screen<'a> {
     /// whom no command or flag is suggested.
     pub global_flags: Option<&'a str>,
     pub now: Instant,
-    /// List every shard, range and check, and show the epochs, waves and lower bounds.
+    /// List every shard, range and check. Also show the topology's version (epoch), the groups of actions that can run
+    /// concurrently (waves), and the fewest moves that any plan would need (lower bounds).
     pub full: bool,
     /// Do not truncate or wrap.
     pub wide: bool,
@@ -91,6 +92,7 @@ impl Screen<'_> {
 
     fn windows(&self) -> String {
         let windows: Vec<String> = self.plan.limits.windows.iter().map(ToString::to_string).collect();
+        // A plan is urgent if it restores service or redundancy, or switches a primary over.
         let exception = if self.plan.urgent { "; urgent work does not wait for them" } else { "" };
         let message = format!("maintenance windows: {} UTC{exception}", windows.join(", "));
         if windows.is_empty() { String::new() } else { wrap(&message, WIDTH).join("\n") + "\n" }
@@ -181,6 +183,7 @@ impl Screen<'_> {
         let plan = self.plan;
         let mut text = self.title_line(names);
         let created = sections::minute(plan.created_at);
+        // An offline plan was made without a controller, so it has no authenticated author.
         let author = if plan.is_offline() { "offline".to_owned() } else { format!("by {}", plan.author.describe()) };
         let _ = write!(text, "cluster {} | {author} {created}", self.cluster);
         if matches!(plan.state, PlanState::Proposed | PlanState::Approved) {
@@ -280,6 +283,7 @@ impl Screen<'_> {
                 CheckLevel::Warn => ("WARN", Style::Warn),
                 CheckLevel::Fail => ("FAIL", Style::Bad),
             };
+            // An approver must accept some warnings by name, with `--ack`.
             let needs = if self.plan.awaits_ack(check) { "  [needs ack]" } else { "" };
             let start = format!(" {:width$}  ", check.code);
             // Continuation lines align with the message. Before `start` come two spaces and the level's four

@@ -183,7 +183,8 @@ impl ApplyArgs {
         self.limits.pace.unwrap_or_default()
     }
 
-    /// Returns the value of `--moves-per-target`, or else that of the pace.
+    /// Returns how many moves one shard may receive at a time: the value of `--moves-per-target`, or else the pace's
+    /// preset.
     pub fn moves_per_target(&self) -> u32 {
         self.limits.moves_per_target.unwrap_or_else(|| match self.pace() {
             Pace::Gentle => 1,

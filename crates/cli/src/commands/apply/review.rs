@@ -5,13 +5,19 @@
 //! 3. Get the plan approved. With a *local* controller, which runs in this process, the command approves the plan
 //!    itself. With a controller *group*, it prints a link and waits for the group's approvers.
 //!
-//! A plan carries *checks*. A failed check stops it, and some warnings need an *acknowledgement* (`--ack`), by which
-//! the approver accepts that risk. If the cluster changes while a plan waits, the controller replaces the plan by a
-//! *refresh* of the same request, so the plan that runs can have another ID than the one that was shown.
+//! A plan carries *checks*, and a failed check stops it. Some warnings need an *acknowledgement*, such as
+//! `--ack big-key`, by which the approver accepts that risk. `--yes` answers the confirmations, but acknowledges
+//! nothing.
 //!
-//! The execution of a plan is its *rollout*, and only one acts at a time. A plan can be set to *start on approval*: the
-//! controller then starts it as soon as it is approved and has its *turn*. An *urgent* plan, such as one that adds a
-//! missing replica, interrupts the other rollout. `self.outcome` collects what the command reports at its end.
+//! If the cluster changes while a plan waits, the controller plans the same request again. That new plan, the
+//! *refresh*, replaces the old one, so the plan that runs can have another ID than the one that was shown.
+//!
+//! The execution of a plan is its *rollout*, and only one runs at a time. A plan can be set to *start on approval*: the
+//! controller then starts it as soon as it is approved and no other rollout is in its way (its *turn*). An *urgent*
+//! plan, such as one that adds a missing replica, interrupts the other rollout.
+//!
+//! `self.outcome` collects what the command reports at its end. That includes the *shortfalls*, the reasons why the
+//! request is not fulfilled.
 
 use slotkeeper_client::PlanHandle;
 use slotkeeper_core::domain::{Ack, Address, FindingCode, NodeRepair, PlanState, Remedy, RemedyStep, RequestStatus};
@@ -38,7 +44,8 @@ use crate::term::output::{OutputFormat, WIDTH, escape, wrap};
 const NAMES_MAX: usize = 5;
 
 impl Apply<'_> {
-    /// Plans `request`, and runs the plan unless this is a dry run. Returns the reason if no plan is needed.
+    /// Plans `request`, and runs the plan unless this is a dry run. Returns `Some` with the controller's explanation if
+    /// no plan is needed, and `None` otherwise.
     pub(super) fn plan_and_run(&self, request: &PlanRequest) -> Result<Option<String>, CliError> {
         let Self { args, settings, .. } = *self;
         if args.dry_run {
@@ -77,7 +84,8 @@ impl Apply<'_> {
         Ok(None)
     }
 
-    /// Shows a stored plan unless the user has `confirmed` the same, gets it approved, and runs it.
+    /// Gets a stored plan approved, and runs it. `confirmed` is the preview that the user has agreed to, if any. Unless
+    /// the plan matches it, the plan is first shown for confirmation.
     pub(super) fn run_plan(&self, mut plan: PlanView, confirmed: Option<PlanView>) -> Result<(), CliError> {
         let Self { api, args, settings, .. } = *self;
         match confirmed {
@@ -91,22 +99,22 @@ impl Apply<'_> {
             None => plan = self.review(plan)?,
         }
         let start = ReasonRequest { reason: args.reason.text()? };
-        let is_beside_rollout = api.call(api.cluster.show())?.active_plan.is_some();
+        let has_other_rollout = api.call(api.cluster.show())?.active_plan.is_some();
         if self.session.local.is_some() {
-            self.run_locally(&plan, &start, is_beside_rollout)
+            self.run_locally(&plan, &start, has_other_rollout)
         } else {
-            self.run_in_group(&plan, &start, is_beside_rollout)
+            self.run_in_group(&plan, &start, has_other_rollout)
         }
     }
 
     /// Approves and runs a plan of the local controller. If another rollout is unfinished, the plan is urgent, and
     /// starts as soon as that rollout has stopped.
-    fn run_locally(&self, plan: &PlanView, start: &ReasonRequest, is_beside_rollout: bool) -> Result<(), CliError> {
+    fn run_locally(&self, plan: &PlanView, start: &ReasonRequest, has_other_rollout: bool) -> Result<(), CliError> {
         let api = self.api;
         let handle = api.cluster.plan(&plan.id);
         self.approve(&handle, plan)?;
         self.outcome.borrow_mut().has_connected_nodes |= introduces_nodes(plan);
-        if !is_beside_rollout {
+        if !has_other_rollout {
             return self.execute(&handle);
         }
         api.call(handle.start_on_approval(start))?;
@@ -121,11 +129,11 @@ impl Apply<'_> {
     }
 
     /// Waits until the group has approved the plan and its turn has come, and follows its rollout.
-    fn run_in_group(&self, plan: &PlanView, start: &ReasonRequest, is_beside_rollout: bool) -> Result<(), CliError> {
+    fn run_in_group(&self, plan: &PlanView, start: &ReasonRequest, has_other_rollout: bool) -> Result<(), CliError> {
         let Self { api, settings, .. } = *self;
         let handle = api.cluster.plan(&plan.id);
         // A plan that must wait is set to start by itself. Reviewers then see that their approval starts the rollout.
-        if plan.state == PlanState::Proposed || is_beside_rollout {
+        if plan.state == PlanState::Proposed || has_other_rollout {
             api.call(handle.start_on_approval(start))?;
         }
         show_how_to_approve(plan, settings)?;
@@ -160,6 +168,7 @@ impl Apply<'_> {
             let names = format_addresses(&response.unlisted);
             notes.push(format!("the file does not list {names}; only --prune drains such nodes"));
         }
+        // `rejoining` lists the servers that must leave the cluster before they can take their new place in it.
         if !response.rejoining.is_empty() {
             let names = format_addresses(&response.rejoining);
             notes.push(format!(
@@ -243,7 +252,7 @@ impl Apply<'_> {
         Some(lost)
     }
 
-    /// Says what a command that stops before its next plan has done.
+    /// Tells the user what has changed so far, for the error that ends the command. One command can run several plans.
     fn describe_effect(&self) -> &'static str {
         if self.outcome.borrow().changed { "only the earlier plan has run" } else { "no server was changed" }
     }
@@ -277,8 +286,9 @@ impl Apply<'_> {
         }
         let mut acks: Vec<Ack> = required_acks(plan).collect();
         acks.extend(optional_acks(plan).into_iter().filter(|ack| args.ack.contains(ack)));
-        // Servers that start from backups claim only the slots in which they have keys, so the other slots seem to have
-        // an unknown owner. If a file lists the servers and this command has connected them, there is no such owner.
+        // `unknown-owner` warns that a plan assigns slots that some unknown server may own. Servers that start from
+        // backups claim only the slots in which they have keys, so the warning appears for all their other slots. If a
+        // file lists the servers and this command has connected them, there is no unknown server, so do not ask.
         let knows_all_owners = args.file.is_some() && self.outcome.borrow().has_connected_nodes;
         let is_given =
             |ack: &Ack| args.ack.contains(ack) || (knows_all_owners && *ack == FindingCode::UnknownOwner.into());

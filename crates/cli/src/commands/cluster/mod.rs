@@ -1,8 +1,12 @@
 //! `slotkeeper cluster`: creates, inspects and configures the clusters that a controller group manages.
 //!
-//! A cluster has a *driver*, which says who moves its data, and a *policy* with its review rules, rollout limits and
-//! health checks (*probes*). Its *epoch* rises with each change of the topology. Its *revision* guards updates: a
-//! request that names an old revision is refused, so that two users cannot overwrite each other's changes.
+//! A cluster's *driver* says who moves its data: the servers (`redis`), the clients of a cache (`cache`), the user's
+//! own program (`manual`) or nobody (`none`). Its *policy* has its review rules, its health checks (*probes*), and the
+//! limits for a *rollout*, which is the execution of a plan.
+//!
+//! A cluster has three counters. The *epoch* rises with each change of the slot table or the nodes, and the
+//! *generation* with each restore from a backup. The *revision* guards updates: a request that names an old revision is
+//! refused, so that two users cannot overwrite each other's changes.
 //!
 //! `adopt` and `stats` have their own modules. `slotkeeper status` also prints the cluster table of this file.
 
@@ -105,6 +109,8 @@ pub struct ExportArgs {
     servers: ServerArgs,
 }
 
+/// Runs a subcommand. `local` lets `export` start a controller inside this process, and lets `adopt` read what such
+/// controllers have recorded.
 pub fn run(command: ClusterCommand, settings: &Settings, local: LocalHooks) -> Result<(), CliError> {
     // Only the commands that need a cluster and name none look for the default one, which can fail.
     let settings = &match &command {
@@ -180,8 +186,8 @@ fn empties_cache(before: &ClusterView, patch: &ClusterPatch) -> bool {
     let changes_keys = patch.policy.as_ref().is_some_and(|policy| {
         differs(policy.hash_tags, before.policy.hash_tags) || differs(policy.plain_keys, before.policy.plain_keys)
     });
-    // Unless its keys are plain, a cache stores each key with its slot's ownership number, which counts the slot's
-    // owners. Another driver has other numbers, or none.
+    // Without `plain_keys`, clients add a number to each key, which changes with the owner of its slot and so hides
+    // outdated values. Under another driver, they would use other numbers or none, and miss every value.
     let loses_numbers = !before.policy.plain_keys && patch.driver.is_some_and(|driver| driver != DriverKind::Cache);
     before.driver == DriverKind::Cache && before.nodes > 0 && (changes_keys || loses_numbers)
 }
@@ -193,9 +199,9 @@ fn create(args: &ClusterCreateArgs, api: &Api, settings: &Settings) -> Result<()
     show(&api.call(api.client.create_cluster(&body))?, settings)
 }
 
-/// Returns settings that show addresses in place of the node IDs in the causes of stalled rollouts. A *rollout* is the
-/// execution of a plan, and its *cause* says what it waits for. This takes one request per cluster, so it skips the
-/// clusters whose causes mention no ID.
+/// Returns `settings` with the node addresses of `clusters`, so that the output shows `10.0.0.1:6379` in place of a
+/// 40-digit node ID. Such IDs occur in a stalled rollout's *cause*, the message that says what it waits for. The
+/// addresses take one request per cluster, so clusters whose cause has no ID are skipped.
 pub fn name_servers(api: &Api, clusters: &[ClusterView], settings: &Settings) -> Settings {
     let mut settings = settings.clone();
     for cluster in clusters {

@@ -43,8 +43,8 @@ impl ServerVersion {
         }))
     }
 
-    /// Returns whether this release is known to load the data that `source` writes. If a format is unknown, only the
-    /// same or a later release series of the same product is.
+    /// Returns whether this release is known to load the data that `source` writes. If either format is unknown, this
+    /// release must be the same product as `source`, with the same or a higher major and minor version.
     #[must_use]
     pub fn can_load(self, source: Self) -> bool {
         let series = |version: Self| (version.number.0, version.number.1);

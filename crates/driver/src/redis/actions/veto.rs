@@ -1,20 +1,31 @@
-//! Keeps a replica of the source from winning back the slots of a hand-over. See decision 0010.
+//! Keeps a replica of a migration's source from winning back the slots that have just moved.
 //!
-//! The *hand-over* ends a classic migration: the target *claims* the slots with `SETSLOT NODE`. A *probe* is a fresh
-//! reading of one node.
+//! A key-by-key migration ends when the target *claims* the slots, by running `CLUSTER SETSLOT <slot> NODE <target>`.
+//! Suppose that slot 5 moves from primary S to primary T, and that R is a replica of S:
 //!
-//! An elected replica claims all slots that it attributes to its primary, with a new and higher epoch. If it has missed
-//! the target's claim, the target then deletes the keys. But a primary does not vote for a replica that asks for a slot
-//! whose owner has a higher epoch (`clusterSendFailoverAuthIfNeeded` in Redis 7.0). Before the claim, the driver
-//! therefore tells enough primaries that the target owns one of the slots. That is the *veto*.
+//! 1. T claims slot 5, but R misses the news.
+//! 2. S fails, and R is elected. R takes all slots that it attributes to S, including 5, with a new and higher epoch.
+//! 3. T sees the higher epoch and deletes its keys in slot 5. Those were the only copies.
 //!
-//! `classic::hand_over` uses it in this order:
+//! A primary does not vote for a replica that asks for a slot whose owner has a higher config epoch than the replica's
+//! primary (`clusterSendFailoverAuthIfNeeded` in Redis 7.0). Before T claims, slotkeeper therefore sends
+//! `CLUSTER SETSLOT 5 NODE T` to so many other primaries that R cannot get a majority. That command is the *veto*, and
+//! the primaries that receive it are the *voters*. One slot is enough, because a vote covers all slots of a replica.
 //!
-//! 1. [`Veto::prepare`] chooses the primaries, which are called *voters*.
+//! A veto without a claim is harmful, because it keeps every replica of S from being elected. Since Redis 7.0.13, it
+//! *expires* at the next ping of T that does not claim the slot. To *lift* it is to send `CLUSTER SETSLOT 5 NODE S`.
+//!
+//! The caller, `classic::hand_over`, takes these steps:
+//!
+//! 1. [`Veto::prepare`] chooses the voters.
 //! 2. [`Veto::place_early`] and [`Veto::accompany`] place the veto before and during the claim.
 //! 3. [`Veto::lift`] takes it back if the claim has failed.
 //!
-//! Afterwards, `completion` waits for each [`Straggler`], a node of the source's shard that has not heard of the claim.
+//! Afterwards, the move waits for each [`Straggler`], a node of the source's shard that has not heard of the claim.
+//!
+//! A `Reading` is one node's parsed `CLUSTER NODES` reply, and a `NodeProbe` is a fresh one of the source or the
+//! target. Commands that change a node first check `job.lease`, which is valid only while this controller is the Raft
+//! leader.
 
 use std::time::Duration;
 
@@ -38,7 +49,7 @@ use crate::redis::probe::{NodeError, NodeProbe, member_ids, members};
 use crate::redis::setslot::{CLAIM_DELAY_MAX, SetSlot, set_slot};
 use crate::{Job, Reason};
 
-/// Valkey waits up to 2 s for its replicas in `SETSLOT`.
+/// The time limit for a reply. It exceeds the 2 s for which Valkey may wait for its replicas in `SETSLOT`.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait for a node that the action can do without.
 const OPTIONAL_REPLY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -46,11 +57,13 @@ const OPTIONAL_REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 /// `owner_not_claiming_slot` in redis/redis#12344.
 const VETO_EXPIRES_SINCE: (u32, u32, u32) = (7, 0, 13);
 
-/// Returns how many primaries other than the source and the target must refuse, so that no majority of `voters` is
-/// left. `harmless` of them cannot help a stale replica: they have failed, or are the target, which claims above the
-/// epoch of any election that it has voted in.
-pub(crate) const fn count_needed(voters: usize, harmless: usize) -> usize {
-    voters.div_ceil(2).saturating_sub(harmless)
+/// Returns how many primaries must get the veto, so that the rest of all `primaries` with slots are no majority.
+///
+/// `harmless` of them need no veto. Failed primaries cast no vote. The target's vote does no harm, because its claim
+/// then gets a higher epoch than that election. For example, a replica needs 3 votes of 5 primaries. If only the target
+/// is harmless, 2 vetoes leave the replica with 2 votes that matter.
+pub(crate) const fn count_needed(primaries: usize, harmless: usize) -> usize {
+    primaries.div_ceil(2).saturating_sub(harmless)
 }
 
 /// A primary as it was read before the veto.
@@ -90,7 +103,8 @@ pub(crate) struct Veto<'a> {
     job: &'a Job,
     source: &'a NodeProbe,
     target: &'a NodeProbe,
-    /// The slot that the target claims last. A replica that knows of it knows of all.
+    /// The slot that the veto names. It is the one that the target claims last, so a replica that has heard of this
+    /// claim has heard of the earlier ones too.
     slot: Slot,
     voters: Vec<Voter<'a>>,
 }
@@ -117,18 +131,18 @@ impl<'a> Veto<'a> {
         ready.map_err(Unready::Node)?;
         let known_epoch = own?.reading.epoch_of(&target.id);
         veto.voters = voters?;
-        // The source must know the target's epoch as well as every voter does. A voter answers the source's next ping
-        // with an `UPDATE` that names the target as the owner. The source ignores that if it knows the epoch already.
-        // If not, it would give up the slot before the target has claimed it, and clients would be redirected in a
-        // loop.
+        // A voter with the veto answers the source's next ping with an `UPDATE` message, which names the target as the
+        // owner, at the target's epoch. The source ignores that message only if it already knows that epoch. Otherwise
+        // it would give up the slot before the target has claimed it, and the two would redirect clients to each other.
+        // No voter may therefore know a higher epoch of the target than the source does.
         if veto.voters.iter().any(|voter| voter.reading.epoch_of(&target.id) > known_epoch) {
             return Err(veto.describe_old_epoch(&source.node));
         }
         Ok(veto)
     }
 
-    /// Runs an empty script on the target. Whatever would hold the claim back, such as a write pause, holds this script
-    /// back first, while no veto is in place. An error reply is as good as any other.
+    /// Waits until the target can run a script. The claim runs in one, and `CLIENT PAUSE` delays scripts. It is better
+    /// to wait here than with the veto in place. An error reply also shows that the target is not paused.
     async fn wait_for_target(&self) -> Result<(), NodeError> {
         let conn = self.pool.shared(&self.job.cluster, &self.target.node).await?;
         drop(conn.request(&command(&["EVAL", "return 0", "0"]), REPLY_TIMEOUT).await?);
@@ -156,9 +170,11 @@ impl<'a> Veto<'a> {
         let claiming = claiming.inspect(|_| answered.notify_one());
         let guarding = async {
             if self.job.lease.holds() {
+                // The claim is already on its way, so an error could no longer prevent it.
                 drop(self.place(false).await);
             }
-            // A claim on Valkey has no deadline.
+            // On Redis, the claim runs in a script that refuses to start more than `CLAIM_DELAY_MAX` late. On Valkey,
+            // the claim has no such deadline and can still take effect, so the veto stays.
             if !self.target.is_valkey() && timeout(CLAIM_DELAY_MAX, answered.notified()).await.is_err() {
                 self.lift(slots).await;
             }
@@ -188,7 +204,8 @@ impl<'a> Veto<'a> {
         }
     }
 
-    /// Returns the view of the target, or else that of the source, to which the target broadcasts a claim.
+    /// Reads `CLUSTER NODES` to learn whether the claim has taken effect. Asks the target, or else the source, to which
+    /// the target broadcasts a claim. Returns `None` if neither replies.
     async fn read_outcome(&self) -> Option<Reading> {
         let Node { host, port, .. } = &self.target.node;
         let query = async {
@@ -199,12 +216,12 @@ impl<'a> Veto<'a> {
         };
         match timeout(OPTIONAL_REPLY_TIMEOUT, query).await {
             Ok(Some(reading)) => Some(reading),
-            // The source may be blocked in a `MIGRATE` of the next turn.
+            // The source gets more time, because it may already be blocked in a `MIGRATE` for the next slots.
             _ => read_view(self.pool, self.job, &self.source.node, REPLY_TIMEOUT).await,
         }
     }
 
-    /// Places the veto on the voters on which it expires by itself, or on the others.
+    /// Places the veto on the voters whose `lets_veto_expire` equals `expiring`.
     async fn place(&self, expiring: bool) -> Result<(), NodeError> {
         let mut pending = Vec::new();
         for voter in self.voters.iter().filter(|voter| voter.lets_veto_expire == expiring) {
@@ -230,7 +247,7 @@ impl<'a> Veto<'a> {
             all.iter().filter(|entry| !entry.myself).partition(|entry| {
                 entry.id == self.target.id || entry.has_failed() || is_loss_acknowledged(self.job, &entry.id)
             });
-        // A source that is the only voter elects its replica alone.
+        // If the source is the only primary with slots, nobody is left to take a veto, so `min` asks for none.
         let needed = count_needed(all.len(), harmless.len()).min(others.len());
         // Vary the choice, so that one primary which refuses the veto does not stop every attempt.
         others.shuffle(&mut rand::rng());
@@ -266,7 +283,8 @@ impl<'a> Veto<'a> {
         if voter.reading.epoch_of(&self.target.id) <= source_epoch {
             return Err(self.describe_old_epoch(node));
         }
-        // An epoch that no primary has belongs to an election, which a replica may still win.
+        // A replica raises the current epoch when it asks for votes, and gets that as its config epoch if it wins. A
+        // current epoch above that of every primary thus means an open election, for which a veto may come too late.
         if primaries().chain(self.target.own_entry()).all(|entry| entry.config_epoch < voter.current_epoch) {
             return Err(Unready::Election(format!("{node} has seen an election that has no winner yet").into()));
         }
@@ -303,14 +321,17 @@ pub(crate) async fn lift_all(pool: &ConnectionPool, job: &Job, source: &NodeProb
 /// A node of the source's shard that has not learned of a claim.
 pub(crate) struct Straggler<'a> {
     pub(crate) node: &'a Node,
-    /// Whether it is a primary whose epoch the target's does not exceed.
+    /// Whether it is a primary with at least the target's config epoch, and could thus win the slots back by gossip.
     pub(crate) outranks_target: bool,
     /// The slots that it would claim if it were promoted.
     inherited: Vec<Slot>,
 }
 
 impl<'a> Straggler<'a> {
-    /// Asks the nodes of `from` about `slots`. A node that does not reply is left to the voters.
+    /// Returns the nodes of the source's shard `from` that do not yet see `target` as the owner of all `slots`.
+    ///
+    /// A shard without replicas cannot fail over, and has no stragglers. A node that does not reply is left out,
+    /// because the veto keeps it from being elected.
     pub(crate) async fn find_all(
         pool: &ConnectionPool,
         job: &Job,
@@ -341,8 +362,8 @@ impl<'a> Straggler<'a> {
         join_all(pending).await.into_iter().flatten().collect()
     }
 
-    /// Makes a replica forget the slots until it hears from the target. It can then be elected again, and even a
-    /// promotion without votes cannot win them back. A replica accepts no `SETSLOT`.
+    /// Makes a replica forget who owns the slots, with `CLUSTER DELSLOTS`, because a replica accepts no `SETSLOT`. It
+    /// then no longer asks for them, so it can be elected again. Even `CLUSTER FAILOVER TAKEOVER` cannot win them back.
     pub(crate) async fn disinherit(&self, pool: &ConnectionPool, job: &Job) {
         if self.inherited.is_empty() {
             return;

@@ -6,7 +6,8 @@
 //!
 //! The *term* is the Raft term of a leader. Its *lease* is the period in which it can be sure that no other leader has
 //! been elected. The name is `slotkeeper:CLUSTER_ID:TERM`, and others see it in `CLIENT LIST`. The pool calls
-//! [`Fence::apply`] on each new connection. Other controller groups are kept away by `hold`.
+//! [`Fence::apply`] on each new connection. This fences only the leaders of one Raft group. The `hold` module keeps
+//! separate slotkeeper installations from changing the same cluster.
 
 use std::time::Duration;
 
@@ -44,7 +45,7 @@ impl Fence {
     }
 
     /// Names a new connection and closes those of earlier terms. `time_limit` applies to the server's first reply.
-    /// Returns the server's clients.
+    /// Returns the `CLIENT LIST` reply from before those connections were closed.
     ///
     /// # Errors
     /// Returns [`ConnectionError::SteppedDown`] if the lease has expired, and [`ConnectionError::LaterTerm`] if a later

@@ -5,8 +5,10 @@
 //! short, and reveal a big key before it blocks the servers.
 //!
 //! The listing itself also blocks the server, so its commands are split into pipelines that take about `max_block_time`
-//! each. The constants for key counts apply to the normal *pace*, the speed that the user has chosen for the plan.
-//! `BatchLimits::widen` scales them to the job's pace.
+//! each. The constants for key counts apply to the default speed. If the user chooses `--pace fast`,
+//! `BatchLimits::widen` multiplies them by 10.
+//!
+//! A key's *weight* estimates the cost of migrating it: 1, plus 1 for each 2 KiB of its size.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::time::Duration;
@@ -192,7 +194,8 @@ async fn measure(
 /// Returns the size limit for migrated keys. There is none if the operator acknowledged `big-key`, or during a
 /// rollback, which must not leave a slot split between two nodes.
 ///
-/// `is_rollback` is for a forward job that is returning its own keys. A job with `Direction::Back` undoes an action.
+/// There are two kinds of rollback. A job, which is one action of a plan, has `Direction::Back` if it undoes that
+/// action. The caller sets `is_rollback` if a forward job is ending early, and sends back the keys that it has moved.
 pub(crate) fn key_size_limit(pool: &ConnectionPool, job: &Job, is_rollback: bool) -> Option<u64> {
     let is_unlimited = is_rollback || job.direction == Direction::Back || job.has_ack(&FindingCode::BigKey.into());
     (!is_unlimited).then(|| pool.settings().big_key_bytes)
@@ -218,7 +221,8 @@ pub(crate) fn find_big_key(listing: &Listing, limit: u64) -> Option<Reason> {
 pub(crate) struct KeyBatch {
     pub(crate) slot: Slot,
     pub(crate) keys: Vec<Key>,
-    /// How many times this batch was sent with an unknown outcome. Such a batch is resent whole instead of being split.
+    /// How many times `MIGRATE` of this batch has ended with an unknown outcome, so that both nodes may have its keys.
+    /// Such a batch is resent whole, and the target then reveals the duplicates with `BUSYKEY`.
     pub(crate) tries: u32,
 }
 
@@ -235,9 +239,10 @@ impl KeyBatch {
         self.keys.iter().map(|key| weight(key.bytes)).sum()
     }
 
-    /// Returns the key count and weight (estimated cost, see `throttle::weight`) of the next `MIGRATE`. The keys are
-    /// split into batches of about equal weight. A batch may exceed `weight_max` by a quarter, to save the fixed cost
-    /// of another command.
+    /// Returns the key count and the weight of the next `MIGRATE`. Every `MIGRATE` has at least one key.
+    ///
+    /// The keys are split evenly, and a `MIGRATE` may exceed `weight_max` by a quarter, to save the fixed cost of
+    /// another command. With a `weight_max` of 40, 50 small keys thus go in one `MIGRATE`, and 60 go in two of 30.
     pub(crate) fn next_size(&self, weight_max: u64, keys_max: usize, bytes_max: u64) -> (usize, u64) {
         let total = self.weight();
         if self.tries > 0 {

@@ -1,12 +1,18 @@
 //! Node administration for Redis and Valkey: what the controller asks of the servers besides moving slots.
 //!
 //! [`Servers`] implements [`NodeAdmin`], mostly by calling one submodule for each task, such as `discover`, `join`,
-//! `leave` and `sample`. This file itself takes the *survey*: it queries all nodes of the recorded topology
-//! concurrently, and returns the reply or the error of each. The leader does that in every poll, and a plan does it for
-//! its checks. The [`Depth`] says how much each node is asked.
+//! `leave` and `sample`. The trait documents those methods. This file itself takes the *survey*: it queries all nodes
+//! that slotkeeper has recorded, and returns the parsed reply (the *report*) or the error of each. The [`Depth`] says
+//! how much each node is asked:
 //!
-//! Queries use pooled connections, which keep working when a server no longer accepts new ones. Some surveys therefore
-//! also try a new connection to each node.
+//! - `Status` reads `INFO` and `CLUSTER INFO`, and `Views` adds `CLUSTER NODES`. The controller that leads the Raft
+//!   group polls the nodes at these depths.
+//! - `Full` adds all other facts that the checks of a plan need.
+//! - `Keys` and `ChangedKeys` also count the keys in slots that their server does not own. The latter reuses the count
+//!   of a server that shows no change.
+//!
+//! Queries use pooled connections, which keep working when a server no longer accepts new ones, for example at
+//! `maxclients`. Some surveys therefore also try a new connection to each node.
 
 mod client;
 mod condition;
@@ -63,15 +69,17 @@ use crate::nodes::{
 };
 use crate::reading::Reading;
 
-/// The only setting that slotkeeper changes.
+/// The only server setting that slotkeeper changes. While it is on, a primary that gives away its last slot turns into
+/// a replica.
 pub(super) const REPLICA_MIGRATION: &str = "cluster-allow-replica-migration";
 /// The time limit for connecting to one node and reading its state during a survey, which queries all nodes.
 const SURVEY_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The time limit for one query of a survey.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(1_200);
-/// A full survey can refuse a request, so it asks a slow node again until that node has not replied for this long.
+/// A node that misses a `Full` survey can make the controller refuse a user's request. Such a survey therefore asks a
+/// slow node again, until that node has not replied for this long.
 const SLOW_NODE_GRACE: Duration = Duration::from_secs(5);
-/// Multiplies the time limits during that period.
+/// Multiplies `SURVEY_TIMEOUT` and `QUERY_TIMEOUT` during `SLOW_NODE_GRACE`.
 const SLOW_NODE_FACTOR: u32 = 3;
 const RETRY_DELAY: Interval = Interval::Fixed(Duration::from_millis(200));
 /// The minimum time between two attempts of the leader's polls to open a new connection to every node.
@@ -143,6 +151,7 @@ impl Servers {
         let suspects = stream::iter(suspects).buffer_unordered(UNREACHABLE_CONCURRENCY).collect::<Vec<_>>();
         let (others, suspects) = join(others, suspects).await;
         let mut survey = Survey { nodes: others.into_iter().chain(suspects).collect() };
+        // Look for a second server that runs with the ID of a recorded node.
         let duplicates = duplicates::find(self, topology, &survey, previous.duplicates).await;
         for (id, address) in &duplicates {
             if let Some(Ok(report)) = survey.nodes.get_mut(id).map(|node| &mut node.report) {
@@ -193,7 +202,8 @@ impl Servers {
         replies.into_iter().flatten().collect()
     }
 
-    /// Reads a node's state within `factor` times the usual limits.
+    /// Reads a node's state within `factor` times the usual limits. After a timeout, the error is `Unresponsive` if the
+    /// server still accepts TCP connections, and is worth asking again. It is `Unavailable` if the server does not.
     async fn read_report(&self, address: &Address, depth: Depth, factor: u32) -> Result<Reading, NodesError> {
         let time_limit = SURVEY_TIMEOUT * factor;
         let server = self.client(address).with_timeout(QUERY_TIMEOUT * factor);
@@ -363,7 +373,8 @@ impl NodeAdmin for Servers {
         routes: &'a BTreeSet<Route>,
         sample: &'a Sample,
     ) -> BoxFuture<'a, Vec<String>> {
-        // Atomic migration connects to the addresses that the servers announce, and cannot be rehearsed.
+        // A rehearsal tries each pair of source and target with `MIGRATE ... COPY`. That says nothing about atomic
+        // migration, in which the servers connect to the addresses that they announce.
         if self.links.settings().migration_method == MethodSetting::Atomic {
             return Box::pin(std::future::ready(Vec::new()));
         }
@@ -396,7 +407,8 @@ impl NodeAdmin for Servers {
         actions: &'a [ActionKind],
     ) -> BoxFuture<'a, Vec<NodesError>> {
         Box::pin(async move {
-            // Judge the nodes as if all had heard of the latest role changes. The removal itself waits for that.
+            // Just after a failover, some nodes still list the old roles. Judge the nodes as if gossip had reached them
+            // all, because the removal itself waits for that.
             let settled = leave::anticipate_gossip(survey, None);
             let mut joins = Vec::new();
             let mut removed = Vec::new();
@@ -406,8 +418,9 @@ impl NodeAdmin for Servers {
                 match action {
                     ActionKind::Join { node, .. } => joins.push(join::check(self, topology, planned, survey, node)),
                     ActionKind::Remove { node } => {
-                        // The survey does not show the effect of earlier actions. After one of those, only the other
-                        // nodes' ability to forget this one can be checked in advance.
+                        // `check_after` requires a node without slots and replicas. If an earlier action of the plan
+                        // takes those away, the survey does not show that yet. `check_others` then checks only that the
+                        // remaining nodes can be sent `CLUSTER FORGET`.
                         let check = if changes_roles_or_slots { leave::check_others } else { leave::check_after };
                         errors.extend(check(topology, &settled, node, &removed).err());
                         removed.push(node);

@@ -1,12 +1,15 @@
-//! Counts the *stray keys* of each node: keys in *foreign* slots, for which no client is sent to that node. Changes
-//! nothing.
+//! Counts the *stray keys* of each node, which are keys that no client can read. Changes nothing on the servers.
 //!
-//! This extends a *survey*, the poll of all nodes, for the checks that need the counts:
+//! Suppose that a migration of slot 5 from A to B was abandoned with `CLUSTER SETSLOT 5 STABLE`. Clients are sent to A,
+//! so the keys that had reached B are stray keys. A slot in which a node should have no keys is *foreign* to that node.
+//! A slot that the node is still importing from its owner is not foreign.
+//!
+//! `survey_keys` takes a *survey*, which has the `CLUSTER NODES` and `INFO` replies of all nodes, and adds the counts:
 //!
 //! 1. Derive each node's foreign slots, and count its keys in them.
-//! 2. If there are any, wait and count again. Skip the nodes whose foreign slots have changed, and the replicas that
-//!    only mirror their primary.
-//! 3. Count the keys that a replica would delete if it were promoted.
+//! 2. If there are any, wait and count again, because a migration by another tool can make keys look stray for a
+//!    moment. A node whose count would prove nothing keeps the default, `StrayCount::Skipped`.
+//! 3. Count the keys that a replica would delete if it were promoted, so that a plan can warn of that.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,8 +27,11 @@ use crate::redis::wait::delay;
 /// The time between two counts. Keys in a slot that another tool is migrating appear in at most one of them.
 const RECOUNT_DELAY: Duration = Duration::from_millis(300);
 
-/// Returns the slots whose keys a promotion would delete, for each replica whose primary is unreachable or has stray
-/// keys. These slots have another owner and are not being imported. See `verifyClusterConfigWithData` in Valkey.
+/// Returns, for each replica at risk, the slots whose keys it would delete if it were promoted.
+///
+/// A promoted Valkey 9 replica deletes its keys in all slots that another shard owns and that it is not importing (see
+/// `verifyClusterConfigWithData`). It can have such keys if its primary has stray keys or could not be counted. All
+/// other nodes are left out of the result.
 fn list_slots_lost_on_promotion(survey: &Survey) -> BTreeMap<NodeId, SlotSet> {
     let list = |report: &Reading| {
         let primary = report.followed_primary()?;
@@ -47,13 +53,15 @@ fn list_slots_lost_on_promotion(survey: &Survey) -> BTreeMap<NodeId, SlotSet> {
 }
 
 impl Servers {
-    /// Returns a full survey with the stray keys of each node. `depth` says whether a recent count may be reused.
+    /// Returns a full survey with the stray keys of each node. With `Depth::Keys`, every node is counted anew. With
+    /// `Depth::ChangedKeys`, a node that shows no change since its last count keeps that count.
     pub(super) async fn survey_keys(&self, topology: &Topology, depth: Depth) -> Survey {
         let mut survey = self.survey_cluster(topology, Depth::Full).await;
         let mut slots = list_foreign_slots(topology, &survey);
         let mut counts = self.count_all(&survey, &slots, depth).await;
         if counts.values().flatten().any(|keys| *keys > 0) {
             delay(RECOUNT_DELAY).await;
+            // `Depth::Views` is a cheaper survey, which still has each node's `CLUSTER NODES`.
             let latest = self.survey_cluster(topology, Depth::Views).await;
             let later = list_foreign_slots(topology, &latest);
             self.skip_mirroring_replicas(topology, (&survey, &latest), &mut slots, &counts, depth).await;
@@ -76,9 +84,11 @@ impl Servers {
 
     /// Removes from `slots` the replicas whose count would prove nothing. `counts` are those of the `first` survey.
     ///
-    /// A replica has copies of its primary's stray keys, which are reported for the primary. It also has keys that the
-    /// primary has deleted, until that deletion arrives. A replica therefore stays only if its primary has no keys in
-    /// those slots, and if it has reached in the `latest` survey the offset that the primary had in the `first`.
+    /// A replica keeps its entry in `slots` only if its keys there cannot be copies of its primary's:
+    ///
+    /// - The primary must have no keys in those slots. Otherwise, the same keys would be reported twice.
+    /// - In the `latest` survey, the replica must have reached the replication offset that the primary had in the
+    ///   `first`. Otherwise, it may only be waiting for a `DEL` that the primary has already run.
     async fn skip_mirroring_replicas(
         &self,
         topology: &Topology,
@@ -99,6 +109,7 @@ impl Servers {
                     // `slots` omits a primary that holds no keys.
                     None => Some(0),
                     Some(same) if same == foreign => counts[primary],
+                    // The primary was counted in other slots than the replica, so ask it about the replica's.
                     Some(_) => self.count_keys(&first.nodes[primary], foreign, depth).await,
                 };
                 let has_caught_up = offset.is_some() && report.facts.offset >= offset;

@@ -1,8 +1,10 @@
 //! Improves the slot assignment of a plan that balances load, by simulated annealing (Kirkpatrick, Gelatt and Vecchi,
 //! 1983).
 //!
-//! A shard's *band* is the range of loads that the goal accepts for it. The search calls [`improve`] after its greedy
-//! steps. Annealing runs if the assignment uses more moves than the lower bound, or leaves a shard outside its band.
+//! A shard's *band*, or *allowed load range*, is its fair share of the keys, bytes or operations, plus or minus the
+//! tolerance: 950 to 1,050 keys, for example. The search calls [`improve`] after its greedy steps. Annealing runs if a
+//! shard is outside its band, or if the assignment has more moves than the *lower bound*, a number of moves that every
+//! solution is proven to need.
 //!
 //! Only the *large* slots are hard to place, because moving one can carry a shard past its band. *Small* slots can
 //! always be moved greedily, so annealing only estimates how many such moves are needed. A round has these steps:
@@ -114,6 +116,7 @@ const TRIES: usize = 4;
 pub(crate) fn improve(assignment: &mut Assignment<'_>, ranking: &Ranking, bound: u32) {
     let shards =
         (0_u16..).take(assignment.load.len()).filter(|&shard| assignment.is_weighted(usize::from(shard))).collect();
+    // Any fixed seed other than 0 would do.
     let mut search = Search { shards, rng: 0x9E37_79B9_7F4A_7C15 };
     let is_hot = !assignment.bands.hot.is_empty();
     let is_full_search = assignment.load.len() <= FULL_SEARCH_SHARDS_MAX;
@@ -196,8 +199,9 @@ impl Search {
         let steps = round.steps.min(STEPS_PER_SLOT * candidate.moved.limit()) / STAGES;
         let mut temperature = round.temperature * TEMPERATURE_SCALE;
         for _ in 0..STAGES {
-            // Shrink the grain in proportion to the temperature. Load outside a band thus costs little in the early
-            // stages, and much in the late ones.
+            // `grain` is the load outside a band that costs as much as one move. It is a quarter of the mean band width
+            // at `REFERENCE_TEMPERATURE`, and shrinks with the temperature. The early stages can thus pass through
+            // unbalanced assignments, and the late ones cannot afford to.
             candidate.set_granularity(4 * REFERENCE_TEMPERATURE * TEMPERATURE_SCALE / temperature, &self.shards);
             for step in 0..steps {
                 let Some(change) = self.propose(&candidate, step) else { continue };

@@ -1,18 +1,25 @@
 //! Starts the *task* of an atomic migration, in which the servers move whole slots themselves.
 //!
-//! The polling loop in the parent module calls `try_start` whenever slots remain and no task is running, with its
-//! latest [`Observation`] of the source and the target. The steps are:
+//! Valkey starts a task with `CLUSTER MIGRATESLOTS` on the source, and Redis with `CLUSTER MIGRATION IMPORT` on the
+//! target. The alternative is *classic* migration, in which slotkeeper moves key by key with `MIGRATE`.
 //!
-//! 1. End the attempt if the move must stop, or if only classic (key-by-key) migration is safe.
+//! One *action* of a plan moves a set of slots between two shards, and can take several tasks (*transfers*). `self.job`
+//! describes it. The polling loop in the parent module calls `try_start` whenever slots remain and no task is running.
+//! It passes its latest [`Observation`] of the source and the target, and a `PollState` that lasts between polls. The
+//! steps are:
+//!
+//! 1. End the attempt if the move must stop, or if only classic migration is safe.
 //! 2. Wait for the plan's byte rate. The servers have no rate limit, so the driver delays later tasks instead.
-//! 3. Reserve the two shards against other actions.
+//! 3. Lock the shards against other actions of this process. `state.permit` is the lock, and `None` releases it.
 //! 4. Check that the target has memory for the slots, and that its replicas keep up.
 //! 5. Send the start command.
 //!
 //! After a long wait, the observation is outdated. The function then returns, and begins again after the next poll.
 //!
-//! A *stop* is the executor's request to end the move early. `Err(Interrupt::Finished(..))` is no failure: it ends the
-//! polling loop with a result. `NextPoll` says whether the loop polls again at once or after its interval.
+//! A *stop* is a request to end the move early, for example because an operator has paused the plan.
+//! `Err(Interrupt::Finished(..))` is no failure: it ends the polling loop with a result. `NextPoll` says whether the
+//! loop polls again at once or after its interval. `job.lease.held()` waits until this controller is sure to be the
+//! leader.
 
 use slotkeeper_core::domain::{MigrationMethod, Remedy, Slot, SlotSet};
 use tokio::time::{Instant, timeout};
@@ -35,7 +42,8 @@ use crate::redis::wait::{delay, delay_until};
 use crate::{DriverError, Reason};
 
 impl AtomicMigration<'_> {
-    /// Starts a task for the remaining slots if all preconditions hold. No task of this action is running.
+    /// Starts a task if all preconditions hold. No task of this action is running. `slots` has all slots of the action,
+    /// and `observed.pending.remaining` those that have not moved yet.
     pub(super) async fn try_start(
         &self,
         observed: &Observation,
@@ -44,8 +52,9 @@ impl AtomicMigration<'_> {
     ) -> Result<NextPoll, Interrupt> {
         let must_stop = self.job.stop.is_requested();
         if must_stop {
-            // A Valkey target has the keys of a cancelled task until it notices. The next attempt would take them for
-            // stray keys. The wait is bounded, because a target that is cut off notices only after a minute.
+            // A Valkey target keeps the keys of a cancelled task until it notices the cancellation. The next attempt
+            // would take them for keys that do not belong there, so wait for that. A target that is cut off notices
+            // only after a minute, so wait at most `REPORT_AFTER` (4 s) from the loop's last change of step.
             let is_recent = state.last.as_ref().is_some_and(|(_, since)| since.elapsed() < REPORT_AFTER);
             if is_recent && self.is_still_importing(observed, slots).await? {
                 return Ok(NextPoll::Later);
@@ -59,13 +68,15 @@ impl AtomicMigration<'_> {
             return self.fall_back(observed, slots, state).await;
         }
         if [&observed.source, &observed.target].into_iter().any(|probe| probe.has_open_slots()) {
-            // Use classic migration if either node has an open slot. Redis checks for open slots only on the target. If
-            // the target lost its `IMPORTING` flags in a failover, an atomic import would delete the keys that it
-            // already has.
+            // Use classic migration if either node has a slot that is `MIGRATING` or `IMPORTING`. Redis itself checks
+            // only the target. If the target has lost its `IMPORTING` flags in a failover, an atomic import would
+            // delete the keys that it has already received.
             return Err(Interrupt::Finished(AtomicOutcome::Classic));
         }
-        // Release the reservation of both shards while waiting, so that other actions can use them.
+        // Unlock the shards during the waits below, so that other actions can use them.
         state.permit = None;
+        // An atomic import could delete keys that the target already has in these slots. One check per attempt is
+        // enough.
         if !state.target_is_empty && self.target_has_keys(observed).await? {
             return Err(Interrupt::Finished(AtomicOutcome::Classic));
         }
@@ -93,7 +104,7 @@ impl AtomicMigration<'_> {
             state.permit = None;
             return self.wait_for_other_task(slots, state);
         }
-        // Wait longer after each failure.
+        // Wait longer after each task that has failed, or each start command that was rejected.
         let attempts = state.failures.count.max(state.rejections);
         delay(self.pool.settings().action_timeouts.retry_delay * u32::try_from(attempts).unwrap_or(u32::MAX)).await;
         // This sets `state.lag` if the target lacks memory or its replicas are behind. It also waits until the replicas
@@ -107,7 +118,8 @@ impl AtomicMigration<'_> {
                 return Ok(NextPoll::Later);
             }
             let reason = self.with_context(slots, lag);
-            // An action may be reported as failed only if it has moved nothing.
+            // `Failed` promises that nothing has moved. It is used only during an abort or a rollback (`ending`).
+            // Otherwise, `Incomplete` keeps the action open, and it is retried.
             let has_failed = self.job.ending && observed.pending.remaining == *slots;
             return Err(Interrupt::Driver(if has_failed {
                 DriverError::Failed(reason)
@@ -129,18 +141,21 @@ impl AtomicMigration<'_> {
         slots: &SlotSet,
         state: &mut PollState,
     ) -> Result<NextPoll, Interrupt> {
+        // `reach` lets a test pause here.
         self.reach("before-ask").await;
-        // After a restart of the target, the keys that it last received by `MIGRATE` vouch for all earlier ones. They
-        // cannot vouch for this later transfer, so forget them.
+        // If the target restarts, slotkeeper looks for the keys that it last sent there with `MIGRATE`. If they have
+        // survived, so have all earlier writes. They prove nothing about this later transfer, so forget them.
         self.pool.last_keys.forget(Some(&observed.target.id));
         let sent = Instant::now();
         let remaining = &observed.pending.remaining;
-        // If the target's memory is tight, only some of the slots move first, to show how much their keys grow there.
+        // The same keys can take more memory on the target. If its memory is tight, `sizer` chooses only a few slots
+        // for the first transfer, to measure that.
         let transfer = state.sizer.next_slots(remaining);
         let later_slots = remaining.len() - transfer.len();
         match self.start(observed, transfer).await? {
             Ok(()) => {
-                // The reservation covers all remaining slots, and a later transfer reserves its share again.
+                // The rate limiter was charged for all remaining slots. Refund the bytes of those that are not in this
+                // transfer, because their own transfer is charged again.
                 let later_bytes = state.reserved_bytes / remaining.len() as u64 * later_slots as u64;
                 self.limiter.refund(later_bytes, self.job.limits.bytes_per_second);
                 self.started_at.get_or_init(|| sent);
@@ -177,7 +192,8 @@ impl AtomicMigration<'_> {
             Dialect::Valkey => (&observed.source, command(&["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE"])),
             Dialect::Redis => (&observed.target, command(&["CLUSTER", "MIGRATION", "IMPORT"])),
         };
-        // Move one slot first, so that the target is no longer empty when it takes the source's last slots.
+        // Redis turns the source into a replica if an empty target takes all its slots at once. Move one slot first, so
+        // that the target is no longer empty when it takes the last ones.
         if self.dialect == Dialect::Redis && observed.would_demote_source() {
             slots = slots.iter().take(1).collect();
         }
@@ -187,8 +203,8 @@ impl AtomicMigration<'_> {
         if self.dialect == Dialect::Valkey {
             start.arg("NODE").arg(observed.target.id.as_str());
         }
-        // The start command runs in a Lua script, which blocks while the server pauses writes. Use an exclusive
-        // connection so that other commands are not delayed.
+        // The start command runs in a Lua script, which replies `TRYAGAIN` if it starts after a deadline. A script
+        // blocks while the server pauses writes, so use an exclusive connection, on which it delays no other command.
         let conn = self.pool.exclusive(&self.job.cluster, &server.node).await?;
         self.job.lease.held().await;
         let reply = deadline::pipeline_in_scripts(&conn, deadline_ms(server), vec![start]).await?.remove(0);
@@ -209,16 +225,19 @@ impl AtomicMigration<'_> {
         let unmoved = observed.pending.remaining.clone();
         let moved: SlotSet = slots.iter().filter(|slot| !unmoved.contains(*slot)).collect();
         if !moved.is_empty() {
+            // Report a possible loss of writes if the target took the slots after the source had given up its task.
             self.check_hand_over(observed, &moved).await?;
         }
+        // The rate limiter was charged for a task that will not start now.
         if state.start_at.take().is_some() {
             self.limiter.refund(state.reserved_bytes, self.job.limits.bytes_per_second);
         }
         Ok(AtomicOutcome::Stopped { unmoved })
     }
 
-    /// Like [`Self::check_replicas`], but also waits for a target that is out of memory. An import ignores `maxmemory`,
-    /// so it would put more slots on a server that rejects writes or evicts keys.
+    /// Sets `state.lag` to the reason why the target cannot take a transfer now, or clears it. Either its replicas are
+    /// behind, or it lacks memory. An import ignores `maxmemory`, so it would put more slots on a server that rejects
+    /// writes or evicts keys.
     async fn check_target(&self, observed: &Observation, state: &mut PollState) -> Result<(), NodeError> {
         let target = &observed.target.node;
         // Empty slots need no memory.
@@ -249,8 +268,8 @@ impl AtomicMigration<'_> {
     async fn target_has_keys(&self, observed: &Observation) -> Result<bool, NodeError> {
         // Redis counts keys only in slots that it owns or imports.
         let must_open = self.dialect == Dialect::Redis;
-        // Without a failover, any keys there are obsolete. A Redis import deletes them, and Valkey deletes those of an
-        // earlier attempt.
+        // Without a failover, any keys there are obsolete, and a Redis import may delete them. A Valkey target is still
+        // checked on the first attempt. On a later one (`resumed`), it deletes the earlier attempt's keys itself.
         if self.job.failed_over.is_empty() && (must_open || self.job.resumed) {
             return Ok(false);
         }
@@ -267,10 +286,12 @@ impl AtomicMigration<'_> {
         Ok(has_keys)
     }
 
-    /// Sends `SETSLOT` for the remaining slots to the target. The target rejects the command for a slot that it is
-    /// importing atomically, or whose leftover keys it is deleting (trimming). Those errors are ignored, because the
-    /// keys in such slots need not be preserved. After any other refusal, the target would count no keys where it may
-    /// have some. It refuses, for example, until it has heard of the source's election.
+    /// Sends `CLUSTER SETSLOT` with `state` to the target, for each remaining slot.
+    ///
+    /// The target rejects that for a slot that it is importing atomically, or whose leftover keys it is deleting
+    /// (trimming). Those two errors are ignored, because such keys need not be preserved. Any other refusal is an
+    /// error, because the target would then count 0 keys in a slot that may have some. For example, it refuses until it
+    /// has heard that the source was promoted.
     async fn set_remaining(&self, observed: &Observation, state: SetSlot<'_>) -> Result<(), NodeError> {
         let conn = self.pool.shared(&self.job.cluster, &observed.target.node).await?;
         let commands = observed.pending.remaining.iter().map(|slot| set_slot(slot, state)).collect();
@@ -292,20 +313,23 @@ impl AtomicMigration<'_> {
         Ok(())
     }
 
-    /// Tries to reserve the source and target shards. If one is in use, waits for another action to release its shards
-    /// and returns `false`, so that the caller polls again.
+    /// Tries to lock the shards for this action. If one is in use, waits for another action to release its shards and
+    /// returns `false`, so that the caller polls again.
+    ///
+    /// A Redis server runs one task at a time, so both shards are locked. Valkey can run several. Only a target with
+    /// replicas is locked there, so that its failover cannot lose more than one transfer.
     async fn acquire_shards(&self, observed: &Observation, state: &mut PollState) -> bool {
         if self.dialect == Dialect::Valkey && Replicas::of(self.pool, self.job, &observed.target).is_empty() {
             return true;
         }
         // Register for the signal before trying, so that a release in between is not missed.
         let freed = self.busy.freed.notified();
-        // Valkey could run several imports at once, but a failover of the target would then lose several transfers.
+        // On Valkey, the pair names the target twice, so the source stays unlocked.
         let first = if self.dialect == Dialect::Valkey { self.to } else { self.from };
         let pair = [first, self.to].map(|shard| (self.job.cluster.clone(), shard.id.clone()));
         state.permit = self.busy.try_acquire(pair);
         if state.permit.is_none() {
-            // To queue behind another action is no fault. That action reports its own problems.
+            // Waiting for another action is normal, so report no problem. That action reports its own.
             state.rejection.clear();
             state.obstructed_since = None;
             self.job.progress.set_waiting(self.job.action.id, None);
@@ -360,6 +384,8 @@ impl AtomicMigration<'_> {
         }
     }
 
+    /// Estimates the size of the keys in the remaining slots. Small slots are listed in full. For larger ones, the
+    /// listed keys are only a lower limit, which is used if no better estimate is available.
     async fn remaining_bytes(&self, observed: &Observation) -> Result<u64, NodeError> {
         let conn = self.pool.exclusive(&self.job.cluster, &observed.source.node).await?;
         let slots: Vec<Slot> = observed.pending.remaining.iter().collect();
