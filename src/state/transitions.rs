@@ -1,11 +1,14 @@
-//! A queue of the recent state changes of plans, rollouts, problems and primaries, called *transitions*. The `monitor`
-//! module logs them and sends them to the webhook. See decision 0001.
+//! A queue of the recent state changes in all clusters, called *transitions*: a plan was approved, its execution
+//! (*rollout*) is blocked, a primary has failed over, and so on. The `monitor` module logs them and sends them to the
+//! webhook.
 //!
-//! No handler writes to the queue. After each command, `Transitions::record` compares the cluster before and after it.
-//! The queue and the webhook's position in it are replicated, so a new leader continues where the old one stopped.
+//! After each Raft command, `Transitions::record` compares the cluster before and after it, so no command's handler can
+//! forget a transition. The queue and the webhook's position in it are replicated, so a new leader continues where the
+//! old one stopped.
 //!
-//! One *request* of a user can lead to several plans: a *refresh* replaces a stale plan, and a *follow-up* does what a
-//! finished one has left. The request ends with its last plan and the leader's *verdict* on the result.
+//! One *request* of a user, such as to add a shard, can lead to several plans. If the cluster changes before a plan
+//! starts, a *refresh* replaces that plan. If a plan does only a part of the work, a *follow-up* does the rest. After
+//! the last plan, the leader checks on the servers whether the request is fulfilled. Its answer is the *verdict*.
 
 use std::sync::Arc;
 
@@ -68,7 +71,7 @@ pub enum StateChange {
     },
     /// A request has ended. No further plan follows from it.
     RequestEnded(RequestEnd),
-    /// A problem has outlasted the grace period.
+    /// A fault, such as a node that is down, has outlasted the grace period, and so counts as a *problem*.
     ProblemBegan(LastingProblem),
     /// Such a problem is gone.
     ProblemEnded(LastingProblem),
@@ -90,7 +93,8 @@ pub struct RequestEnd {
     pub plan: PlanId,
     /// The final state of that plan.
     pub state: PlanState,
-    /// How the cluster falls short of the request, if the leader has given a verdict. Empty if it is as requested.
+    /// The ways in which the cluster differs from what was requested. Empty if it is as requested, and `None` if there
+    /// is no verdict, as after an abort.
     pub verdict: Option<Vec<Shortfall>>,
     /// The latest evidence of data loss.
     pub cause: Option<Cause>,
@@ -116,7 +120,9 @@ impl Transitions {
     }
 
     /// Returns the sequence number to pass to `next_after` to read the retained transitions from `time` onward.
-    /// Skips those that only appear to be later because the time was set back after them.
+    ///
+    /// This is the last entry with an earlier time, because a corrected clock can go back. If the entries have the
+    /// times 10, 99, 12 and 20, reading from 15 returns only the last one.
     #[must_use]
     pub fn seq_before(&self, time: Instant) -> u64 {
         let mut seq = self.entries.values().next().map_or(self.last_seq, |first| first.seq - 1);
@@ -170,6 +176,8 @@ fn list_failovers(before: &Cluster, after: &Cluster) -> Vec<StateChange> {
     failovers
 }
 
+/// Returns the problems that have ended or begun. A problem is identified by its `subject`, such as a node, so a change
+/// of its details is no transition.
 fn list_problem_changes(before: &Cluster, after: &Cluster) -> Vec<StateChange> {
     let mut changes = Vec::new();
     for old in &before.problems {
@@ -198,6 +206,8 @@ fn list_plan_changes(cluster: &Cluster, old: Option<&PlanRecord>, new: &PlanReco
         let cause = stored_cause(rollout);
         changes.push(StateChange::Rollout { plan: plan.clone(), from, to: rollout.state, cause });
     }
+    // The leader was asked to start the plan once it is approved, and has now given up. `is_open` means that the plan
+    // is still proposed or approved.
     if let Some(reason) = &new.start_failure
         && new.is_open()
         && old.is_none_or(|old| old.start_failure.is_none())
@@ -225,6 +235,7 @@ fn find_end(cluster: &Cluster, record: &PlanRecord) -> Option<RequestEnd> {
         return None;
     }
     let verdict = match &record.verdict {
+        // A follow-up plan continues the request.
         Some(Verdict::Continued(_)) => return None,
         Some(Verdict::Ended(shortfalls)) => Some(shortfalls.clone()),
         // If the leader has nothing to verify, the success of the rollout is the verdict.

@@ -1,12 +1,13 @@
 //! Polls the nodes of a Redis cluster from the Raft leader, to notice what changes without slotkeeper.
 //!
-//! *Drift* is a difference between what the nodes report and the recorded topology. The executor calls
-//! [`Observer::observe`] periodically, which takes these steps:
+//! *Drift* is a difference between what the nodes report and the recorded topology, such as a slot with another owner.
+//! A background task on the leader calls [`Observer::observe`] periodically, which takes these steps:
 //!
 //! 1. If the cluster has been quiet, make a cheap *poll* of each node's status, and stop if nothing has changed.
 //! 2. Otherwise, make a *survey*, which also reads each node's *view* of the cluster from `CLUSTER NODES`.
-//! 3. Compare the survey with the topology. Log the drift that lasts, and keep a *checkup* of it for the healer.
-//! 4. Commit what Redis has changed by itself: failovers, lasting replica migrations and new addresses.
+//! 3. Compare the survey with the topology, and log the drift that lasts. Keep the list of all faults as a `Checkup`,
+//!    from which the module `healing` proposes repair plans.
+//! 4. Commit what Redis has changed by itself: failovers, lasting moves of replicas to other shards, and new addresses.
 //!
 //! All other drift is only reported, and ending it needs a repair plan. The results stay in the leader's memory, in
 //! [`Observed`].
@@ -28,10 +29,10 @@ use crate::controller::healing::checkup::Checkup;
 use crate::controller::{Caller, Cluster, ControlError, Controller, Failover, Observer, Op, ReplicaMigration};
 use crate::raft::off_thread;
 
-/// While nothing changes, the leader reads the nodes' views once in `nodes / NODES_PER_SKIPPED_POLL` polls, because
-/// their total size grows quadratically.
+/// While nothing changes, only one in `nodes / NODES_PER_SKIPPED_POLL` polls is a survey, because the total size of the
+/// views grows quadratically. That is every poll below 16 nodes, and every tenth poll with 80 nodes.
 const NODES_PER_SKIPPED_POLL: usize = 8;
-/// Even in a large and quiet cluster, at least every this many polls is a survey.
+/// Even in a large and quiet cluster, at least one in this many polls is a survey.
 const POLLS_PER_SURVEY_MAX: usize = 15;
 /// Drift counts as lasting once this many consecutive surveys have found it.
 const SURVEYS_TO_CONFIRM: u64 = 2;
@@ -53,11 +54,12 @@ struct ClusterTracker {
     last_drift: BTreeSet<DriftKey>,
     /// The drift that two consecutive surveys found and that has been logged, with its latest message.
     reported: BTreeMap<DriftKey, String>,
-    /// The topology version for which the last two surveys agreed and left the leader nothing to do.
+    /// Set if the cluster is quiet: the last two surveys have found the same drift, and no failover or new address to
+    /// record. It holds the topology version of the last survey. While it is `None`, every poll is a survey.
     settled: Option<Version>,
     polls_since_survey: usize,
     statuses: StatusTracker,
-    /// What the last survey has found for the healer.
+    /// The faults that the last survey has found, for the module `healing`.
     checkup: Option<Arc<Checkup>>,
 }
 
@@ -192,6 +194,7 @@ impl<'a> Observer<'a> {
         // A rollout may have changed the topology during the survey, and that must not count as drift.
         let Ok(after) = self.controller.cluster(cluster) else { return Ok(()) };
         let topology = after.topology();
+        // These are the slots and nodes that a rollout is changing, or has changed between `before` and `after`.
         let expected_changes = expected_changes_between(&before, &after);
         let current = Arc::clone(&after);
         let compared = off_thread(move || {
@@ -212,7 +215,8 @@ impl<'a> Observer<'a> {
 
         self.record_failovers(term, cluster, failovers).await?;
         self.record_migrations(term, cluster, migrations).await?;
-        // A stale address means that some peers still look for a node at an address that it has left.
+        // A stale address means that some peers still look for a node at an address that it has left. A repair plan
+        // normally ends that, but it cannot start during a rollout, so the leader then reconnects the nodes itself.
         if drift.iter().any(|drift| drift.code() == FindingCode::StaleAddress)
             && let Err(error) =
                 address::reconnect_during_rollout(self.controller, term, &inspector, &after, &survey).await
@@ -243,7 +247,8 @@ impl<'a> Observer<'a> {
         Ok(())
     }
 
-    /// Commits that Redis has moved replicas to other shards, in the cases that no repair can undo.
+    /// Commits that Redis has moved replicas to other shards (`cluster-allow-replica-migration`). `found` has only the
+    /// moves that no repair can undo: the replica was promoted in its new shard, or replicas have swapped shards.
     async fn record_migrations(
         self,
         term: u64,
@@ -288,6 +293,7 @@ pub(super) fn drift_counts(controller: &Controller) -> DriftCounts {
     let mut counts = DriftCounts::new();
     // A cluster that is never surveyed has no drift.
     for cluster in controller.clusters() {
+        // `unjoined` nodes are recorded, but join only when their plan runs, so they are not polled.
         let has_joined_nodes = cluster.nodes.len() != cluster.unjoined.len();
         if controller.nodes().inspector(cluster.driver).is_none() || !has_joined_nodes {
             counts.insert(cluster.name.clone(), BTreeMap::new());

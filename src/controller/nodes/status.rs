@@ -39,7 +39,8 @@ pub type TimedLoad = (domain::Instant, LoadFigures);
 pub struct ClusterStatus {
     /// The status of each node that has been polled.
     pub nodes: BTreeMap<NodeId, NodeStatus>,
-    /// The number of lasting drift items of each kind.
+    /// The number of differences between the nodes' reports and the recorded topology (*drift*), by kind. Counts only
+    /// those that were found twice in a row.
     pub drift: BTreeMap<FindingCode, u64>,
     /// Whether the leader has replied.
     has_leader: bool,
@@ -65,11 +66,12 @@ pub(super) enum StatusQuery {
     History(ClusterName, Option<NodeId>),
 }
 
-/// The most significant difference between two polls. The variants are ordered from the least to the most significant.
+/// The most significant difference between two polls. `monitor` decides by it whether to read `CLUSTER NODES` from
+/// every node, which is expensive. The variants are ordered from the least to the most significant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PollChange {
     Nothing,
-    /// An epoch, or a count of slots or peers.
+    /// A node's view of the cluster has changed: an epoch, or its count of slots or peers.
     View,
     /// The condition or the role of a node.
     Node,
@@ -149,7 +151,8 @@ impl TrackedNode {
 }
 
 impl StatusTracker {
-    /// Stores the result of a poll and logs each new condition.
+    /// Stores the result of a poll and logs each new condition. `topology` is the one that was polled, and `current` is
+    /// the cluster's state now, from which a node may have been removed meanwhile.
     pub fn record(
         &mut self,
         current: &Cluster,
@@ -161,8 +164,8 @@ impl StatusTracker {
         let mut change = PollChange::Nothing;
         let cluster = &current.name;
         for (id, polled) in &survey.nodes {
-            // Skip a node that is being removed, or whose address another server has taken. A removal resets and pauses
-            // the server, which says nothing about its health.
+            // Skip a node that is being removed: a removal resets and pauses the server, which says nothing about its
+            // health. Also skip a node whose address another server has taken, for which `is_former` is true.
             if !current.nodes.contains_key(id) || is_leaving(current, id) || polled.address.is_former() {
                 continue;
             }

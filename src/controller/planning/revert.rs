@@ -64,7 +64,7 @@ pub fn plan_revert(
     }
 
     // Then the roles. `role_conflict` tries the promotions and replica moves in order, and describes the first one that
-    // is impossible. Their waves go before the moves of the slots.
+    // is impossible. They are grouped into *waves*, which run one after another and before the moves of the slots.
     let roles = revert_roles(cluster, record);
     if let Some(reason) = cluster.role_conflict(roles.iter().flatten()) {
         return Err(impossible(format!("{reason}: undrain another of its nodes first")).into());
@@ -226,9 +226,13 @@ pub fn undrains(cluster: &Cluster, reverted: &PlanId) -> Result<Vec<Change>, Rej
 
 /// Returns whether the plan of `record` has replaced the primary `former` because that node was drained.
 ///
-/// Most plans promote a replica for no other reason. There are two exceptions. A *switchover* is a request for the
-/// promotion itself. And if a request lists the servers without grouping them, the planner chooses the primaries. Such
-/// a plan has drained the node only if its `edits`, which list what it has changed, set the node's state.
+/// Most plans promote a replica for no other reason. There are two exceptions:
+///
+/// - A *switchover* is a request for the promotion itself.
+/// - If a request lists the servers without grouping them into shards (`DesiredNodes::Pool`), the planner chooses the
+///   primaries.
+///
+/// Such a plan has drained the node only if its `edits`, which list what it has changed, set the node's state.
 fn was_drained_by(record: &PlanRecord, former: &NodeId) -> bool {
     let layout = record.request.patch().and_then(|patch| patch.layout.as_ref());
     let is_plain_list = layout.is_some_and(|layout| matches!(layout.members, DesiredNodes::Pool { .. }));

@@ -1,14 +1,15 @@
 //! Lets `slotkeeper apply --seed` continue a change that an earlier, interrupted run has left half done.
 //!
-//! That command runs a *local* controller in its own process, which reads the topology from the servers. A retry may
-//! run on another machine and have no record of the earlier run, so this module finds its traces on the servers. Before
-//! a request is planned:
+//! That command runs a *local* controller in its own process, which reads the topology from the servers. Suppose that
+//! it is killed after `CLUSTER MEET` for a new server, or while a slot is `MIGRATING`. The user repeats the command,
+//! perhaps on another machine that has no record of the first run. This module therefore finds the traces of that run
+//! on the servers, before the request is planned:
 //!
 //! - `check_drained_shards` refuses a repeated drain whose addresses could now mean another shard.
 //! - `clean_up` proposes a repair of open slots and unfinished removals. The request itself is planned after it.
 //! - `forget_half_joined` takes the servers whose join was cut short out of the topology, so that they join again.
 //!
-//! A controller group needs none of this, because its Raft log has the progress. See decision 0017.
+//! A controller that runs as a service needs none of this, because its Raft log has the progress.
 //!
 //! *Drift* is a difference between what the servers report and the topology. A slot is *open* while it is marked as
 //! `MIGRATING` or `IMPORTING`. A *patch* is the part of a request that lists the servers to add or to *drain* (empty
@@ -26,17 +27,23 @@ use crate::controller::{
 };
 
 impl Attempt<'_> {
-    /// Proposes a plan that reconnects nodes, closes open slots and finishes removals, if the cluster needs one. The
-    /// rest of the request is its follow-up.
+    /// Proposes a plan that reconnects nodes, closes open slots and finishes removals. The user's request is planned
+    /// after that plan has run. Returns `None` if no clean-up is needed or possible, and the caller then plans the
+    /// request at once.
+    ///
+    /// `self` is one attempt to plan the request. It is a dry run if `self.commit` is `Commit::Nothing`.
     pub(super) async fn clean_up(self, cluster: &Cluster, patch: &Patch) -> Result<Option<ChangeResult>, ControlError> {
-        // A follow-up plan comes after a rollout of this run, so any clean-up has already happened.
+        // `Previous::Finished` marks a follow-up. A plan of this same run has then finished, so any clean-up has
+        // already happened.
         if cluster.nodes.is_empty() || matches!(self.submission.previous, Some(Previous::Finished(_))) {
             return Ok(None);
         }
         let drift = self.controller.nodes().drift(&cluster.name).await?.drift;
         let half_joined = self.find_half_joined(cluster, patch).await;
+        // A patch that *prunes* drains every node that it does not list.
         let removes_nodes = patch.prunes() || !patch.drain.is_empty() || !patch.drain_shards.is_empty();
         let has_leftovers = drift.iter().any(|item| match item.code() {
+            // With `StaleAddress`, some peers still look for a node at an address that it has left.
             FindingCode::OpenSlot | FindingCode::StaleAddress => true,
             // A half-joined server may not have met every primary yet. It needs no repair, because it joins again.
             FindingCode::Disagreement => item.node.as_ref().is_none_or(|node| !half_joined.contains(node)),
@@ -47,6 +54,7 @@ impl Attempt<'_> {
         if !has_leftovers {
             return Ok(None);
         }
+        // The clean-up changes nothing in the topology. `Remainder` has the request planned again right after it.
         let difference = Difference { follow_up: Some(FollowUp::Remainder), ..Difference::default() };
         let task = self.create_task(cluster, Strategy::CleanUp, difference)?;
         // Try a dry run first, and skip the clean-up if its plan cannot run. The request itself may remove the
@@ -94,8 +102,9 @@ impl Attempt<'_> {
         self.controller.cluster(&cluster.name)
     }
 
-    /// Returns the servers that `patch` lists and whose join may have been cut short. They look like empty primaries
-    /// without replicas, because every server joins as one, even if it is to become a replica.
+    /// Returns the servers that `patch` lists and whose join may have been cut short (*half-joined*). After
+    /// `CLUSTER MEET`, every server is an empty primary without replicas, even if `CLUSTER REPLICATE` was to follow.
+    /// Left in the topology, it would be taken for a shard of its own.
     async fn find_half_joined(self, cluster: &Cluster, patch: &Patch) -> BTreeSet<NodeId> {
         let mut empty = BTreeSet::new();
         for (shard, slots) in cluster.shards.values().zip(cluster.table.counts()) {
@@ -145,7 +154,8 @@ impl Requests<'_> {
     }
 }
 
-/// Returns whether `patch` makes the server at `address` the primary of a shard without weight.
+/// Returns whether `patch` makes the server at `address` the primary of a shard of weight 0. Such a server is meant to
+/// be an empty primary, so that is no sign of an interrupted join.
 fn stays_empty(patch: &Patch, address: &Address) -> bool {
     let weight = match patch.layout.as_ref().map(|layout| &layout.members) {
         Some(DesiredNodes::Shards(shards)) => {
@@ -169,8 +179,9 @@ pub(in crate::controller) fn check_drained_shards(
             check_no_shard_is_left(cluster, address, named)?;
             continue;
         };
-        // By default, the servers of an emptied shard become replicas of another shard, and nothing on them records
-        // that. A repeated request would then drain that other shard.
+        // Suppose that `--drain-shard A` is interrupted after A has lost its last slot. By default, Redis then makes A
+        // a replica of another primary B, and nothing records that. The repeated command would now drain the shard of
+        // B. It is therefore accepted only if it names the primary, or if the shard is already draining or empty.
         let names_primary = servers.iter().any(|(_, id)| *id == shard.primary);
         if names_primary || shard.state == ShardState::Draining || cluster.table.count_of(&shard.id) == 0 {
             continue;
@@ -186,8 +197,11 @@ pub(in crate::controller) fn check_drained_shards(
 }
 
 /// Refuses a drain whose server at `address` has left the cluster, while an empty shard remains that the request is not
-/// about. After a failover, that server is removed before the rest of its shard. The empty shard may be that rest, and
-/// the plan would give it slots again.
+/// about.
+///
+/// Suppose that the shard of A fails over to its replica B during `--drain-shard A`. The run removes A, and is
+/// interrupted before it removes B. The repeated command finds no A, and would take B for an empty shard that should
+/// get slots.
 fn check_no_shard_is_left(cluster: &Cluster, address: &Address, named: &BTreeSet<NodeId>) -> Result<(), Rejection> {
     for (shard, slots) in cluster.shards.values().zip(cluster.table.counts()) {
         let shard = &shard.value;

@@ -1,7 +1,8 @@
 //! Decides whether one more action may begin, given the actions that are in flight.
 //!
-//! Each time the scheduler looks for actions to begin, it builds a `ConcurrencyLimits` from the rollout, and offers it
-//! the queued actions in plan order. `admit` refuses an action for one of three kinds of reason:
+//! A *plan* lists actions, such as slot moves and promotions, and a *rollout* records how far they have come. Each time
+//! the scheduler looks for actions to begin, it builds a `ConcurrencyLimits` from both, and offers it the queued
+//! actions in plan order. `admit` refuses an action for one of three kinds of reason:
 //!
 //! - It depends on an unfinished action, as a slot move depends on the promotion of its shard's new primary.
 //! - It is unsafe together with an action in flight, because both would change Redis config epochs.
@@ -10,7 +11,8 @@
 //!
 //! `reverting` is true during a rollback. A move then runs from its planned target to its planned source.
 //!
-//! The rules about config epochs and surveys apply only to Redis Cluster, for which `has_live_nodes` is true.
+//! `has_live_nodes` is true for Redis Cluster. Other kinds of cluster have no config epochs, and `admit` limits their
+//! surveys only for joins and removals.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,8 +47,10 @@ const fn is_meet(kind: &ActionKind) -> bool {
     matches!(kind, ActionKind::RepairNode { repair: NodeRepair::Meet, .. })
 }
 
-/// The stages of a plan with repairs, in their order. The servers migrate no key until every slot has a running owner,
-/// and a slot that is still marked `MIGRATING` or `IMPORTING` cannot move.
+/// The stages of a plan that repairs a damaged cluster. A stage begins when all actions of the earlier ones are done.
+///
+/// Owners come first, because the servers migrate no key until every slot has a running owner. Moves come last, because
+/// a slot that is still marked `MIGRATING` or `IMPORTING` cannot move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     /// Give each slot a running owner.
@@ -57,7 +61,7 @@ enum Stage {
     Keys,
     /// Turn the nodes that had stray keys into replicas again.
     Replicas,
-    /// Make the cluster forget nodes.
+    /// Send `CLUSTER FORGET` for dead nodes that are not in the recorded topology.
     Members,
     /// Move slots.
     Moves,
@@ -75,7 +79,8 @@ impl Stage {
                 // `Reattach` makes a node a replica again. That would erase its stray keys, so they are dealt with
                 // first.
                 NodeRepair::Reattach if holders.contains(node) => Some(Self::Replicas),
-                // With `min-replicas-to-write`, a primary accepts no key until it has its replica.
+                // This replica has no stray keys to lose, and may be needed early: with `min-replicas-to-write`, its
+                // primary refuses the keys that a repair migrates to it until it has a replica.
                 NodeRepair::Reattach => Some(Self::Slots),
                 NodeRepair::Forget => Some(Self::Members),
             },
@@ -125,10 +130,11 @@ pub(super) struct ConcurrencyLimits<'a> {
 impl<'a> ConcurrencyLimits<'a> {
     /// Counts the actions in flight, and finds the unfinished ones that others must wait for.
     pub(super) fn of(scheduler: &Scheduler<'a>) -> Self {
-        // Most plans only move slots. Skip the dependency scan over their thousands of actions.
+        // `nodes` lists the nodes whose role or membership an action changes. Most plans only move slots, so skip the
+        // dependency scan over their thousands of actions.
         let roles_change = scheduler.body.actions.iter().any(|action| !action.kind.nodes().is_empty());
         let roles = if roles_change { RoleOrder::of(scheduler.body, scheduler.rollout) } else { RoleOrder::default() };
-        // Only the `CLUSTER MEET` repairs at the start of the plan are considered.
+        // A plan lists its `CLUSTER MEET` repairs first, so the scan can stop at the first other action.
         let mut meets = scheduler.body.actions.iter().take_while(|action| is_meet(&action.kind));
         let meeting = meets.any(|action| scheduler.rollout.state_of(action.id) != Some(ActionState::Done));
         let holders =
@@ -237,7 +243,8 @@ impl<'a> ConcurrencyLimits<'a> {
     }
 
     fn may_promote(&self, shard: &ShardId, reverting: bool) -> bool {
-        // An election fails if another election or a slot's new owner takes its epoch.
+        // A replica asks for votes for the next epoch. Its election fails if that epoch is taken meanwhile, by another
+        // election or by a primary that bumps its config epoch after it has imported a slot.
         if self.has_live_nodes && (self.electing || !self.incoming.is_empty()) {
             return false;
         }
@@ -253,8 +260,9 @@ impl<'a> ConcurrencyLimits<'a> {
         if self.has_live_nodes && self.electing && to.is_some() {
             return false;
         }
-        // A server must not export and import slots at the same time. Each import bumps its config epoch, so its
-        // outdated claim on a slot that it has just exported could override the claim of the new owner.
+        // A server must not export and import slots at the same time. Suppose that B has just taken slot 1 from A, and
+        // A has not heard of that yet. If A now imports slot 2, it bumps its config epoch above that of B. Its outdated
+        // claim on slot 1 then wins, and B deletes the keys of that slot.
         let source_imports = from.is_some_and(|from| self.incoming.contains_key(from));
         let target_exports = to.is_some_and(|to| self.outgoing.contains_key(to));
         if self.has_live_nodes && (source_imports || target_exports) {

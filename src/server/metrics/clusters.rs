@@ -52,6 +52,7 @@ impl Collector for ClusterCollector {
 
 impl ClusterCollector {
     fn encode_topology(&self, encoder: &mut DescriptorEncoder) -> fmt::Result {
+        // The epoch rises with each change of the topology, and the generation with each restore from a backup.
         gauges(encoder, "cluster_epoch", "Current topology epoch", self.series(|cluster| cluster.epoch.0))?;
         gauges(
             encoder,
@@ -70,6 +71,7 @@ impl ClusterCollector {
         });
         gauges(encoder, "cluster_drift", "Topology drift observed by the leader, by kind", drift)?;
 
+        // A *problem* is a fault, such as a node that is down, that has lasted long enough for the leader to record it.
         let mut problems = BTreeMap::<Labels, u64>::new();
         for cluster in &self.clusters {
             for problem in &cluster.problems {
@@ -79,6 +81,8 @@ impl ClusterCollector {
         }
         gauges(encoder, "cluster_problems", "Problems that have outlasted the grace period, by kind", problems)?;
 
+        // To *eject* a node is to fail it over. The leader stops that if many nodes seem down, because it may itself be
+        // cut off.
         let suspended = self.series(|cluster| cluster.is_failover_suspended().into());
         gauges(encoder, "cluster_failover_suspended", "1 if too many nodes are down to eject one", suspended)
     }
@@ -97,7 +101,8 @@ impl ClusterCollector {
         nodes
     }
 
-    /// Returns 1 or 0 for each node whose health probes have a result, such as a cache server.
+    /// Returns 1 or 0 for each node whose health probes have a result. Probes check the nodes of clusters other than
+    /// Redis Cluster, such as cache servers.
     fn list_probed_nodes(&self) -> Vec<(Labels, u64)> {
         let mut series = Vec::new();
         // Only the leader exports the results of its health checks.
@@ -262,7 +267,8 @@ fn data_loss_reports(cluster: &Cluster) -> u64 {
     rollouts(cluster).map(|rollout| rollout.data_loss.reports.len() as u64).sum()
 }
 
-/// Returns the progress of the active rollout, or zeros if there is none.
+/// Returns the progress of the active rollout, or zeros if there is none. While none is active, `first_rollout` returns
+/// the interrupted rollout that continues next, if any.
 fn progress(cluster: &Cluster) -> ProgressBody {
     let active = cluster.first_rollout();
     active.and_then(|record| Some(ProgressBody::new(&record.plan.body, record.rollout.as_ref()?))).unwrap_or_default()

@@ -1,21 +1,25 @@
-//! The handlers that change a rollout as a whole. A *rollout* is the execution of an approved plan. `actions` handles
-//! its single steps.
+//! Applies the Raft commands that change a rollout as a whole. A *plan* lists actions, such as slot moves, and a
+//! *rollout* is its execution. The *executor* is the task on the leader that runs the actions. The module `actions`
+//! applies the commands for single actions.
 //!
 //! - [`start`] applies the plan's changes to nodes and shards, and creates the rollout.
 //! - Operators pause, resume, abort or roll it back with [`steer`], and slow it down with [`throttle`].
-//! - The leader's executor reports obstacles with [`block`] and [`set_cause`], and continues with [`retry`]. A *cause*
-//!   tells operators why the rollout waits.
-//! - The executor also records *evidence*, such as the keys that a target holds, from which any later leader can detect
-//!   lost keys.
+//! - The executor reports why the rollout waits (its *cause*) with [`set_cause`]. With [`block`], it also stops new
+//!   actions from beginning, until [`retry`] or an operator resumes the rollout.
+//! - The executor records the key counts and replication offsets of the targets (the *evidence*). If a target restarts
+//!   or fails over, any later leader can compare with them and detect lost keys.
 //! - [`complete`] ends the rollout after the executor has verified the result.
 //!
-//! An *ack* is an operator's acknowledgement of a named risk. Some commands are rejected without one.
+//! An *ack* is an operator's acknowledgement of a named risk, given with `--ack NAME`. Some commands are rejected
+//! without one.
 //!
-//! The capability `moves_data` is true only for the drivers `redis` and `manual`, and `external_movers` for `manual`.
+//! One rollout is active at a time. An *urgent* plan, such as the replacement of a dead primary, interrupts it, and it
+//! continues afterwards. Its actions that can then no longer run or be undone are *obsolete*, and are skipped.
 //!
 //! `state.after(verb)` looks a transition up in the table of plan or rollout states, and returns `None` if it is not
 //! allowed. A rollout is *restored* if it comes from a backup, and then does nothing until an operator steers it.
-//! `end_when_idle` completes a pause, an abort or a rollback if no action is in flight.
+//! `end_when_idle` completes a pause, an abort or a rollback if no action is in flight. Each handler returns an
+//! `Outcome`: the audit records and the events that announce the change.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,8 +39,8 @@ use super::staleness::{check_startable, invalid_plan_state};
 use super::{Context, Outcome, TEXT_MAX_BYTES, actions, roll};
 use crate::state::{AuditEvent, Cluster, SteerVerb};
 
-/// The acknowledgement that an operator must give to roll back a cache cluster with plain keys. The slots return to
-/// their previous owners, which may still cache outdated values.
+/// The ack that an operator must give to roll back a cache cluster with *plain keys*, which do not change when their
+/// slot changes its owner. The slots return to their previous owners, where clients may then find outdated values.
 const STALE_CACHE: Ack = Ack::Check(FindingCode::StaleCache);
 /// Maximum number of warnings stored on a rollout. The audit log has all of them.
 const WARNINGS_MAX: usize = 16;
@@ -54,13 +58,16 @@ pub(super) fn start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
         return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes: vec![reason.to_owned()] });
     }
 
+    // `derivation` has what the controller has derived from the user's request, such as the nodes to add or to drain.
     let derivation = Arc::clone(&record.derivation);
     let mut audit = apply_changes(cluster, &derivation.changes)?.audit;
-    // If this is a failover of the leader, note that its dead nodes should return to service when they recover.
+    // If the leader has proposed this plan to fail dead nodes over, note that they should return to service when they
+    // recover.
     cluster.mark_ejected(id);
     let record = cluster.record_mut(id)?;
     record.state = state;
-    // From here on, `start_by` says in whose name the leader starts a follow-up plan, if the request needs one.
+    // Some requests need a further plan after this one. The leader starts that in the name of whoever has started this
+    // one, which `start_by` stores from here on.
     record.start_by = derivation.starts_follow_up.then(|| context.by.clone());
     record.start_delay = None;
     record.rollout = Some(Rollout::new(id.clone(), context.by.principal.clone(), context.now));
@@ -71,14 +78,18 @@ pub(super) fn start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
     roll::record_start(cluster, id, context.now);
     let mut outcome = rollout_outcome(cluster, id, audit);
     if !cluster.driver.capabilities().moves_data {
-        // These drivers need no command to a server, so slots without a live owner get one in this same log entry.
+        // Only the drivers `redis` and `manual` move data. For the others, such as `cache`, a new owner is only a
+        // change of the slot table, so slots without a live owner get one in this same log entry.
         outcome.audit.extend(actions::restore_service(cluster, context, id)?);
     }
     outcome.events.insert(0, cluster.plan_changed(id));
     Ok(outcome)
 }
 
-/// Aborts the active rollout of a cache cluster, if any. In-flight moves finish at once, and their overlaps continue.
+/// Aborts the active rollout of a cache cluster, if any, within this log entry. An automatic failover uses this to drop
+/// the actions of its plan that go beyond the failover.
+///
+/// Moves in flight count as finished. Clients can still fetch their values from the previous owners for the usual time.
 pub(super) fn abort_at_once(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
     let Some(id) = cluster.active.clone() else { return Ok(Outcome::default()) };
     let rollout = active_rollout_mut(cluster, &id)?;
@@ -109,7 +120,7 @@ pub(super) fn steer(
         SteerVerb::RollBack => (RolloutVerb::RollBack, "roll back"),
     };
     let rollout = active_rollout(cluster, id, name)?;
-    // Some acks answer a question of a running action, such as whether a node may be treated as lost.
+    // A running action can wait for an ack, for example when it meets a big key, or a node that seems to be dead.
     let action_acks = resolve_action_acks(cluster, acks)?;
     let state = match next_state(rollout, verb) {
         Some(state) => state,
@@ -169,7 +180,7 @@ fn check_rollback(cluster: &Cluster, id: &PlanId, rollout: &Rollout, acks: &BTre
     let mut has_removed = false;
     let mut has_assigned = false;
     for action in &body.actions {
-        // Only the actions that have begun count. An *obsolete* one was skipped because of an urgent plan.
+        // Only the actions that have begun, and were not skipped as obsolete, have an effect to undo.
         if rollout.state_of(action.id).is_some() && !rollout.is_obsolete(action.id) {
             has_removed |= matches!(action.kind, ActionKind::Remove { .. });
             has_assigned |= matches!(action.kind, ActionKind::AssignSlots { .. });
@@ -181,6 +192,8 @@ fn check_rollback(cluster: &Cluster, id: &PlanId, rollout: &Rollout, acks: &BTre
             "cannot roll back plan {id}: it has begun to remove the drained nodes; let the rollout finish, or abort it"
         )));
     }
+    // `AssignSlots` gives slots an owner without moving keys, because they had no live one. With `external_movers` (the
+    // `manual` driver), other programs move the data, and would have nowhere to return it.
     if has_assigned && cluster.driver.capabilities().external_movers {
         return Err(Rejection::conflict(format!(
             "cannot roll back plan {id}: no node could take the data that was written to the assigned slots; let the \
@@ -196,8 +209,10 @@ fn check_rollback(cluster: &Cluster, id: &PlanId, rollout: &Rollout, acks: &BTre
     Ok(())
 }
 
-/// Retries failed actions and resumes a blocked rollout. Does nothing after a pause, a restore from backup or
-/// unacknowledged data loss, when only an operator may resume.
+/// Retries failed actions and resumes a blocked rollout. This runs when the obstacle may be gone: an outage has ended,
+/// a node has a new address, a shard has a new primary, or an urgent plan has finished.
+///
+/// Does nothing after a pause, a restore from backup or unacknowledged data loss, when only an operator may resume.
 pub(super) fn retry(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
     use CauseCode::{ActionFailed, ActionIncomplete, FencingFailed, MoverFailed, Outage, VerificationFailed};
     let rollout = active_rollout(cluster, id, "retry")?;
@@ -221,7 +236,8 @@ pub(super) fn retry(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
     }
 }
 
-/// Records how far the writes of each receiving shard have come, as evidence for the detection of lost keys.
+/// Records the process ID (`run_id`) and the replication offset of the primary of each receiving shard. A later reading
+/// shows whether that primary has restarted or failed over, and so may have lost keys.
 pub(super) fn add_checkpoints(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -238,8 +254,9 @@ pub(super) fn add_checkpoints(
     Ok(rollout_outcome(cluster, id, audit))
 }
 
-/// Records or clears the slots and keys that the Redis target of a move in flight claims as its own. This is evidence,
-/// and has nothing to do with the claim of a mover on an action.
+/// Records the slots that the target of an unfinished move has announced as its own, or is about to, with their key
+/// counts. If a failover gives such a slot back to the source, the target deletes its keys, and this record lets any
+/// leader notice that. `None` clears the record.
 pub(super) fn set_claim(
     cluster: &mut Cluster,
     id: &PlanId,
@@ -259,6 +276,7 @@ pub(super) fn set_claim(
     Ok(rollout_outcome(cluster, id, vec![AuditEvent::SlotsClaimed { action, slots }]))
 }
 
+/// Records what the executor has measured on a shard that receives slots: its memory growth and its evictions.
 pub(super) fn set_target_memory(
     cluster: &mut Cluster,
     id: &PlanId,
@@ -270,13 +288,15 @@ pub(super) fn set_target_memory(
     Ok(rollout_outcome(cluster, id, vec![AuditEvent::MemoryMeasured { shard: shard.clone(), memory }]))
 }
 
+/// Records how many keys and bytes the rollout has moved so far.
 pub(super) fn set_migrated(cluster: &mut Cluster, id: &PlanId, total: Migrated) -> Result<Outcome, Rejection> {
     active_rollout(cluster, id, "record progress")?;
     active_rollout_mut(cluster, id)?.migrated = total;
     Ok(rollout_outcome(cluster, id, vec![AuditEvent::KeysMigrated { keys: total.keys, bytes: total.bytes }]))
 }
 
-/// Returns those of `acks` for which an action in flight can wait, each with its audit event and a complete node ID.
+/// Returns those of `acks` for which an action in flight can wait, each with its audit event. An ack can name its node
+/// by a prefix of the ID, which this expands.
 fn resolve_action_acks(cluster: &Cluster, acks: &BTreeSet<Ack>) -> Result<Vec<(Ack, AuditEvent)>, Rejection> {
     let mut resolved = Vec::new();
     for ack in acks.iter().filter(|ack| ack.answers_action()) {
@@ -322,7 +342,8 @@ fn next_state(rollout: &Rollout, verb: RolloutVerb) -> Option<RolloutState> {
     if rollout.restored && continues { Some(rollout.state) } else { rollout.state.after(verb) }
 }
 
-/// Returns whether the rollout is blocked, and would continue without an operator once its cause is gone.
+/// Returns whether the rollout is blocked by a cause whose end the executor watches for, and then calls [`retry`]. That
+/// function accepts further causes, which only an event such as a node's new address makes it retry.
 fn resumes_by_itself(rollout: &Rollout) -> bool {
     use CauseCode::{ActionIncomplete, FencingFailed, Outage};
     if rollout.state != RolloutState::Blocked || !rollout.data_loss.unacknowledged().is_empty() {
@@ -386,8 +407,8 @@ pub(super) fn set_cause(cluster: &mut Cluster, id: &PlanId, cause: Option<&Cause
     Ok(rollout_outcome(cluster, id, vec![event]))
 }
 
-/// Records evidence of lost keys and blocks the rollout. A rollout that is aborting is not blocked, because it starts
-/// no new actions anyway. Only a report of missing keys blocks the rollout.
+/// Records a report of lost keys. If keys are missing, the rollout is blocked until an operator acknowledges that,
+/// unless it is aborting and so starts no new actions anyway. Other kinds of report are only recorded.
 ///
 /// A duplicate of a report that no operator has acknowledged yet is ignored. A duplicate of an acknowledged report is
 /// recorded as a new loss.

@@ -1,8 +1,13 @@
 //! Handles the commands that create and revoke API tokens. Only the hash of a secret is stored.
 //!
-//! A token has *grants*, each of which is a role for some or all clusters. A *session* is stored as a token too, and
-//! has `session_of` set. Revoking a token also ends its sessions, and cancels the plan starts that were scheduled with
-//! it.
+//! A token belongs to a *principal*, the user or program in whose name it acts. It has *grants*, each of which is a
+//! role for some or all clusters.
+//!
+//! A person or an API token that signs in is an *account*, and gets a *session*: a token that expires, and whose
+//! `session_of` names the account. Revoking a token also ends its sessions.
+//!
+//! A user can *schedule the start* of a plan: the leader then starts it in the user's name once it is approved.
+//! Revoking the user's token cancels that, or the token would still change the cluster afterwards.
 
 use slotkeeper_core::domain::{Actor, ClusterScope, Grants, Instant, Permission, Principal, Rejection, Role, TokenId};
 
@@ -67,7 +72,8 @@ impl State {
         Ok(())
     }
 
-    /// Deletes a token or a session. Unless `may_be_last` is set, refuses if that would lock out the administrators.
+    /// Deletes a token or a session. Refuses if that would lock out the administrators, unless `may_be_last` is set, as
+    /// it is on a server in the insecure development mode.
     pub(super) fn revoke_token(
         &mut self,
         context: &Context<'_>,
@@ -85,6 +91,7 @@ impl State {
         // Revoking a token ends its sessions, and revoking one session signs its account out everywhere.
         let account = token.session_of.unwrap_or_else(|| id.into());
         self.tokens.retain(|_, token| token.session_of.as_ref() != Some(&account));
+        // If `id` is an API token, its account goes with it. A session has no account under its own ID.
         self.accounts.remove(&AccountId::from(id));
         let events = if is_cleanup { Vec::new() } else { self.cancel_starts(context, &token.principal) };
         Ok(Outcome {
@@ -125,7 +132,8 @@ impl State {
         for cluster in self.clusters.values() {
             for record in cluster.plans.values() {
                 let Some(starter) = &record.start_by else { continue };
-                // Until the leader has judged the result of a plan, it can start a follow-up in the same name.
+                // After a plan has succeeded, the leader checks the servers (`awaits_verdict`). If the request is not
+                // fulfilled yet, it starts a further plan in the name of `start_by`, so such a plan counts too.
                 let may_lead_to_start = !record.state.is_final() || record.awaits_verdict();
                 if may_lead_to_start && starter.principal.is(principal) && self.has_lost_access(starter) {
                     cancelled.push((cluster.name.clone(), record.plan.id.clone()));
@@ -135,6 +143,7 @@ impl State {
         let failure = format!("the access of {principal} was revoked");
         let mut events = Vec::new();
         for (name, plan) in cancelled {
+            // With a failure, `schedule_start` clears the scheduled start and records the reason.
             let outcome = self.update_cluster(context, &name, |cluster| {
                 review::schedule_start(cluster, context, &plan, Some(&failure))
             });

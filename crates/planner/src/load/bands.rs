@@ -1,9 +1,16 @@
 //! Computes how much load each shard may have in a plan that balances load. This is the first step of such a plan.
 //!
 //! A shard's *share* is its part of the total load by weight, and its *band* is the range that the tolerance allows
-//! around the share. Two things can make a band unreachable: *pinned* slots, which may not move, and a *hot* slot,
-//! whose load alone is too much for any shard. The shard with such a load is *clamped*: that load becomes its share,
-//! and the other shards divide the rest. Their shares then shrink, so further shards may have to be clamped.
+//! around the share. With four equal shards, a total load of 1,000 and a tolerance of 10%, each share is 250 and each
+//! band is `225..=275`.
+//!
+//! Two things can make a band unreachable: *pinned* slots, which may not move, and a *hot* slot, whose load alone is
+//! too much for any shard. The shard with such a load is *clamped*: that load becomes its share, and the other shards
+//! divide the rest. If one slot in the example has a load of 400, its shard gets the band `400..=420`, and the other
+//! three divide 600 and get `180..=220`. A slot of 240 is now hot too, so clamping repeats.
+//!
+//! Shards and slots are indices. `IndexedInput` has each slot's present owner in `owners`. Its `bounds` have each
+//! shard's `weight`, and its minimum and maximum slot count, `lb` and `ub`.
 //!
 //! The module also computes a lower bound on the tolerance that any plan can reach. To avoid floating point, tolerances
 //! are in parts per million (`ppm`), and fractions are compared by cross-multiplication.
@@ -24,14 +31,17 @@ pub(crate) struct LoadBands {
     pub hi: Vec<u64>,
     /// Each shard's fair share of the load, rounded down.
     pub mid: Vec<u64>,
-    /// The hot slots and the shards chosen to hold them, as `(slot, shard)` in descending order of load. Among the
-    /// available shards of the highest weight, each slot goes to the one for which this takes the fewest moves.
+    /// The hot slots and the shards chosen to hold them, as `(slot, shard)` in descending order of load. Each slot goes
+    /// to a shard of the highest weight that is not clamped yet, and among those to the one that needs the fewest
+    /// moves.
     pub hot: Vec<(u16, u16)>,
     /// The total load of each shard's pinned slots.
     pinned: Vec<u64>,
-    /// `nums[i] / unit` is the load that shard `i` should have by weight alone, ignoring its pinned and hot slots.
-    nums: Vec<u128>,
-    unit: u128,
+    /// Each shard's share by weight alone, ignoring its pinned and hot slots. It is multiplied by `scale`, so that it
+    /// is an integer.
+    scaled_shares: Vec<u128>,
+    /// The total weight of the shards, and at least 1.
+    scale: u128,
 }
 
 /// The load that remains to be divided by weight, and the total weight of the shards that divide it. Excludes the
@@ -82,13 +92,20 @@ impl LoadBands {
         }
         let mut rest = Remainder::new(indexed, loads, &pinned);
         // Record the shares by weight alone, before clamping changes `rest`. Deviations are reported against them.
-        let nums = indexed.bounds.iter().map(|bounds| rest.load * u128::from(bounds.weight)).collect();
-        let unit = rest.weight.max(1);
+        let scaled_shares = indexed.bounds.iter().map(|bounds| rest.load * u128::from(bounds.weight)).collect();
+        let scale = rest.weight.max(1);
 
         let mut fixed_loads = pinned.clone();
         let hot = clamp_shards(indexed, loads, ranking, ppm, &mut rest, &mut fixed_loads);
-        let mut bands =
-            Self { lo: fixed_loads.clone(), hi: fixed_loads.clone(), mid: fixed_loads, hot, pinned, nums, unit };
+        let mut bands = Self {
+            lo: fixed_loads.clone(),
+            hi: fixed_loads.clone(),
+            mid: fixed_loads,
+            hot,
+            pinned,
+            scaled_shares,
+            scale,
+        };
         bands.widen(indexed, &rest, ppm);
         bands
     }
@@ -114,6 +131,7 @@ impl LoadBands {
         let mut last_band = (0, 0, 0);
         for (i, bounds) in indexed.bounds.iter().enumerate().filter(|(_, bounds)| bounds.weight > 0) {
             if rest.clamped[i] {
+                // A clamped shard may exceed its fixed load by as much as an unclamped one may exceed its share.
                 self.hi[i] += to_u64(rest.load * u128::from(bounds.weight) * ppm / (rest.weight * MILLION));
                 continue;
             }
@@ -127,16 +145,23 @@ impl LoadBands {
 
     /// Returns a lower bound on the tolerance that any assignment can reach.
     ///
-    /// The result is the largest of three unavoidable deviations. First, pinned slots may overload their shard. Second,
-    /// for any `j`, either two of the `j` largest slots are on the same shard, or one is on a shard with at most the
-    /// `j`-th largest share. Third, the load by which those slots overload their shards is missing from the others.
+    /// The result is the largest of three unavoidable deviations. The examples have three shards with shares of 100.
+    ///
+    /// 1. Pinned slots may overload their shard. A pinned load of 130 gives 30%.
+    /// 2. Large slots may crowd a shard. Of the `j` largest slots, either two are on the same shard, or one is on a
+    ///    shard with at most the `j`-th largest share. With four slots of 60, two must be together, which gives 20%.
+    /// 3. The load by which large slots overload their shards is missing from the others. Two slots of 130 leave only
+    ///    40 for the third shard, which gives 60%.
     pub fn floor(&self, indexed: &IndexedInput<'_>, loads: &[u64], ranking: &Ranking) -> Tolerance {
-        let nums = &self.nums;
-        let pins = (0..nums.len()).map(|i| self.overload_ppm(self.pinned[i].into(), nums[i])).max().unwrap_or(0);
-        let mut shares: Vec<u128> = nums.iter().copied().filter(|num| *num > 0).collect();
+        let scaled_shares = &self.scaled_shares;
+        let pinned_overload = (0..scaled_shares.len())
+            .map(|i| self.overload_ppm(self.pinned[i].into(), scaled_shares[i]))
+            .max()
+            .unwrap_or(0);
+        let mut shares: Vec<u128> = scaled_shares.iter().copied().filter(|scaled_share| *scaled_share > 0).collect();
         shares.sort_unstable_by(|a, b| b.cmp(a));
         if shares.is_empty() {
-            return Tolerance(u32::try_from(pins).unwrap_or(u32::MAX));
+            return Tolerance(u32::try_from(pinned_overload).unwrap_or(u32::MAX));
         }
 
         // Slots that are pinned to a shard of weight 0 are not part of the load that is divided.
@@ -155,25 +180,27 @@ impl LoadBands {
             };
             crowding = crowding.max(unavoidable);
         }
-        let ppm = crowding.max(shortfall(&shares, hottest.into_iter(), self.unit)).max(pins);
+        let ppm = crowding.max(unavoidable_underload(&shares, hottest.into_iter(), self.scale)).max(pinned_overload);
         Tolerance(u32::try_from(ppm).unwrap_or(u32::MAX))
     }
 
-    /// Returns by how many parts per million `load` exceeds the share `num / self.unit`.
-    fn overload_ppm(&self, load: u128, num: u128) -> u128 {
-        if num == 0 {
+    /// Returns by how many parts per million `load` exceeds the share `scaled_share / self.scale`.
+    fn overload_ppm(&self, load: u128, scaled_share: u128) -> u128 {
+        if scaled_share == 0 {
             return 0;
         }
-        gap((load * self.unit).saturating_sub(num), self.unit) * MILLION / num
+        ignore_rounding((load * self.scale).saturating_sub(scaled_share), self.scale) * MILLION / scaled_share
     }
 
     /// Finds the shard whose entry in `loads` deviates most from its fair share by weight. Returns the relative
     /// deviation, rounded up, and the shard's index.
     pub fn farthest(&self, loads: &[u64]) -> (Tolerance, usize) {
         let mut farthest = (Tolerance(0), 0);
-        for (i, (&load, &num)) in loads.iter().zip(&self.nums).enumerate().filter(|(_, (_, num))| **num > 0) {
-            let deviation = gap((u128::from(load) * self.unit).abs_diff(num), self.unit);
-            let ppm = Tolerance(u32::try_from((deviation * MILLION).div_ceil(num)).unwrap_or(u32::MAX));
+        for (i, (&load, &scaled_share)) in
+            loads.iter().zip(&self.scaled_shares).enumerate().filter(|(_, (_, scaled_share))| **scaled_share > 0)
+        {
+            let deviation = ignore_rounding((u128::from(load) * self.scale).abs_diff(scaled_share), self.scale);
+            let ppm = Tolerance(u32::try_from((deviation * MILLION).div_ceil(scaled_share)).unwrap_or(u32::MAX));
             if ppm > farthest.0 {
                 farthest = (ppm, i);
             }
@@ -193,7 +220,7 @@ fn clamp_shards(
     fixed_loads: &mut [u64],
 ) -> Vec<(u16, u16)> {
     let bounds = &indexed.bounds;
-    let pins = pin_counts(indexed);
+    let pinned_slots = pin_counts(indexed);
     let loaded_slots = count_loaded_slots(loads, ranking);
     // These two lists depend on `fixed_loads`, but need computing only once: the loop changes a shard's entry only when
     // it clamps the shard, and skips that shard afterwards.
@@ -218,7 +245,7 @@ fn clamp_shards(
         // count.
         let can_hold = |shard: usize| {
             let slots_max = bounds[shard].ub.min(bounds[shard].lb + spare_slots);
-            !rest.clamped[shard] && pins[shard] < slots_max
+            !rest.clamped[shard] && pinned_slots[shard] < slots_max
         };
         while best_holder.is_some_and(|shard| !can_hold(shard)) {
             best_holder = holders.next();
@@ -236,7 +263,7 @@ fn clamp_shards(
         // The owner qualifies only if it has the highest available weight too. An unassigned slot has no owner.
         let may_stay = owner < bounds.len() && can_hold(owner) && bounds[owner].weight == bounds[best].weight;
         let holder = if may_stay && loaded_slots[owner] <= loaded_slots[best] + 2 { owner } else { best };
-        if pins[holder] == bounds[holder].lb {
+        if pinned_slots[holder] == bounds[holder].lb {
             spare_slots -= 1;
         }
         fixed_loads[holder] += load;
@@ -260,25 +287,25 @@ fn rank_holders(indexed: &IndexedInput<'_>, loaded_slots: &[usize], pinned_loads
 }
 
 fn pin_counts(indexed: &IndexedInput<'_>) -> Vec<u32> {
-    let mut pins = vec![0_u32; indexed.shards.len()];
+    let mut pinned_slots = vec![0_u32; indexed.shards.len()];
     for slot in indexed.pinned.iter() {
-        pins[usize::from(indexed.owners[slot.index()])] += 1;
+        pinned_slots[usize::from(indexed.owners[slot.index()])] += 1;
     }
-    pins
+    pinned_slots
 }
 
-/// Returns `deviation`, or 0 if it is less than `unit`, which represents a load of 1. Loads are integers, so such a
+/// Returns `deviation`, or 0 if it is less than `scale`, which represents a load of 1. Loads are integers, so such a
 /// small deviation from a fractional share cannot be avoided.
-fn gap(deviation: u128, unit: u128) -> u128 {
-    if deviation < unit { 0 } else { deviation }
+fn ignore_rounding(deviation: u128, scale: u128) -> u128 {
+    if deviation < scale { 0 } else { deviation }
 }
 
 /// Returns the unavoidable underload, in parts per million of a shard's share. If the `j` largest slots have more load
 /// than the `j` largest shares together, the other shards lack the difference. The result is the maximum over all `j`.
 ///
-/// `largest` has the shares in descending order, multiplied by `unit`. `hottest` has the slot loads in that order.
-fn shortfall(largest: &[u128], hottest: impl Iterator<Item = u128>, unit: u128) -> u128 {
-    let smallest = largest.last().expect("at least one shard has a share") / unit;
+/// `largest` has the shares in descending order, multiplied by `scale`. `hottest` has the slot loads in that order.
+fn unavoidable_underload(largest: &[u128], hottest: impl Iterator<Item = u128>, scale: u128) -> u128 {
+    let smallest = largest.last().expect("at least one shard has a share") / scale;
     // After `j` rounds, `above` is the load by which the first `j` shards exceed their shares, and `others` is the sum
     // of the remaining shares.
     let mut others = largest.iter().sum::<u128>();
@@ -286,7 +313,7 @@ fn shortfall(largest: &[u128], hottest: impl Iterator<Item = u128>, unit: u128) 
     let mut most = 0;
     for (load, share) in hottest.zip(&largest[..largest.len() - 1]) {
         others -= share;
-        above += (load * unit).cast_signed() - share.cast_signed();
+        above += (load * scale).cast_signed() - share.cast_signed();
         let ppm = above.max(0).cast_unsigned() * MILLION / others;
         // Ignore a shortfall that amounts to a load of less than 1 on the smallest shard.
         if ppm * smallest >= MILLION {

@@ -5,8 +5,11 @@
 //! often transfer the same load with about the same amount of data.
 //!
 //! [`owners`] tries several candidates. Each copies the baseline's moves of its largest slots, lets a [`Sweep`] move
-//! the remaining load in ranges, and fixes what is left with single slots. A shard's *band* is the range of loads that
-//! the goal accepts for it. A *hot* slot has more load than any band allows.
+//! the remaining load in runs of adjacent slots, and fixes what is left with single slots. A shard's *band* is the
+//! range of loads that is acceptable for it. A *hot* slot has more load than any band allows.
+//!
+//! A slot table is a `[u16]` with the index of each slot's shard, or `indexed.no_owner`. `indexed.owners` is the table
+//! before the plan.
 
 use std::cmp::Reverse;
 
@@ -45,7 +48,8 @@ impl LoadCost {
         self.bytes.or(self.keys).unwrap_or_else(|| self.slots.into())
     }
 
-    /// Weighs the ranges against the moves. Lower is better.
+    /// Weighs the ranges against the moves: one range less is worth `MOVES_PER_RANGE` more moved slots. Lower is
+    /// better.
     fn score(self) -> usize {
         self.ranges as usize * MOVES_PER_RANGE + self.slots as usize
     }
@@ -71,6 +75,7 @@ pub(super) fn cost(indexed: &IndexedInput<'_>, after: &[u16]) -> LoadCost {
 /// `baseline` itself if every alternative adds too many moves or too much data. No shard ends farther from its allowed
 /// load range than in `baseline`, and hot slots have the same owners.
 pub(super) fn owners(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBands, baseline: &[u16]) -> Vec<u16> {
+    // The sweep aims at the load that each shard has in the baseline.
     let targets = Assignment::loads(indexed, loads, baseline);
     // A shard that the baseline leaves outside its band may stay that far outside, but no farther.
     let mut bands = bands.clone();
@@ -122,6 +127,7 @@ pub(super) fn owners(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBand
 /// count limits. Returns the new owners, or `None` if that fails.
 fn complete(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBands, owners: &[u16]) -> Option<Vec<u16>> {
     let mut counts = indexed.count_slots(owners);
+    // The last entry counts the slots without an owner.
     let unassigned = counts.pop()?;
     // Treat `owners` as the original table, so that the search can also move slots that a shard has just received. A
     // new shard has only such slots.

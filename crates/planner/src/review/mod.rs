@@ -1,19 +1,24 @@
 //! The checks that are attached to a plan for the operator to review before approval.
 //!
-//! The verifier proves that a plan is correct. This module tells the reviewer what running it means: whether it moves
-//! the fewest slots, which keys or cached values it gives up, what a rollback cannot undo, and so on. The controller
-//! calls [`checks`] for each new plan, and so does the CLI for an offline plan. Each function here returns the
-//! *findings* about one topic, and [`checks`] combines them.
+//! A separate verifier proves that a plan is correct. This module tells the reviewer what running it means: whether it
+//! moves the fewest slots, which keys or cached values it gives up, what a rollback cannot undo, and so on. The
+//! controller calls [`checks`] for each new plan, and so does the CLI for an offline plan. Each function here returns
+//! the *findings* (facts, as data) about one topic. [`checks`] turns them into *checks*, which add a text and a level:
+//! passed, warning or failure.
 //!
 //! The checks in this file mostly need only the plan. `preflight` adds those that need the live state of the nodes, and
 //! `result` those that compare the cluster before and after the plan.
 //!
-//! A *driver* executes the plan on one kind of cluster, such as Redis Cluster or a fleet of caches. A *lost* shard has
-//! been declared dead, and a *draining* one is being emptied. A *revert* is a plan that undoes another. Cache clients
-//! normally put a slot's ownership number into each key, so that they never find a value from an earlier owner. *Plain
-//! keys* lack that number.
+//! A *lost* shard has been declared dead, and a *draining* one is being emptied. A *revert* is a plan that undoes
+//! another. A *repair* closes slots that an interrupted migration has left `MIGRATING` or `IMPORTING`. A plan's actions
+//! are grouped into *waves*, which are scheduled in order.
 //!
-//! Many checks depend on the driver's *capabilities*:
+//! A cache server keeps the values of a slot that it loses. If the slot returns, they are outdated. Cache clients
+//! therefore put a number into each key that changes with the slot's owner. *Plain keys* lack that number, so a client
+//! can find such an outdated value.
+//!
+//! A *driver* executes the plan on one kind of cluster, such as Redis Cluster or a fleet of caches. Many checks depend
+//! on its *capabilities*:
 //!
 //! - `moves_data`: actions copy the keys of their slots (the `redis` and `manual` drivers).
 //! - `caches_values`: the nodes are caches, which keep the values of the slots that they lose (`cache`).
@@ -62,7 +67,8 @@ pub struct ReviewInput<'a> {
     pub reverts: bool,
     /// Whether the clients of a cache cluster store keys without ownership numbers.
     pub plain_keys: bool,
-    /// How the controller probes the nodes.
+    /// The kind of health check. For a cache, it also tells the controller which protocol the servers speak, and so
+    /// whether it can copy their values.
     pub probe: ProbeKind,
     /// Cache nodes that were marked as lost and now return to service without being flushed, so they may hold stale
     /// values.
@@ -146,8 +152,8 @@ fn if_any<T>(subjects: impl IntoIterator<Item = T>, finding: impl FnOnce(Vec<T>)
     (!subjects.is_empty()).then(|| finding(subjects))
 }
 
-/// Warns if the plan's pace lets more moved keys than usual await the confirmation of the target's replicas. A failover
-/// of the target can lose those keys.
+/// Warns if the plan's pace (its speed setting) is above normal. The driver normally lets a target have 200 moved keys
+/// that its replicas have not confirmed, and a faster pace allows more. A failover of the target can lose those keys.
 fn keys_at_risk(review: &ReviewInput<'_>) -> Option<Finding> {
     let pace = review.limits.pace;
     if !review.driver.capabilities().counts_bytes || pace <= Pace::Normal {
@@ -164,15 +170,15 @@ fn keys_at_risk(review: &ReviewInput<'_>) -> Option<Finding> {
     None
 }
 
-/// Compares the plan's moves with the lower bound that the verifier has confirmed.
+/// Compares the number of slots that the plan moves with `bound`, below which no plan can reach the goal.
 fn minimal(review: &ReviewInput<'_>) -> Finding {
     let slots = review.body.summary.slots;
     let bound = review.body.summary.lower_bound;
     if review.reverts {
         Finding::Revert { slots }
     } else if let Some(load) = review.body.figures.load.as_ref().filter(|load| load.unreached.is_some()) {
-        // A hot slot has too much load for the tolerance to be reachable. If there are any, `bound` counts only the
-        // moves needed to balance the other slots.
+        // The plan balances load, but misses its tolerance. A hot slot has too much load for any shard. If there are
+        // such slots, `bound` counts only the moves needed to balance the others.
         Finding::ToleranceBound { slots, bound, has_hot_slots: !load.hot.is_empty() }
     } else if matches!(review.goal, Goal::BalanceLoad { .. }) && slots != bound {
         Finding::LoadBound { slots, bound }
@@ -251,15 +257,17 @@ fn abandoned_keys(review: &ReviewInput<'_>) -> Option<Finding> {
     }
 }
 
-/// Reports the slots that a repair returns to their owner while a lost shard has some of their keys.
+/// Reports the slots whose migration to a shard was cut short by that shard's death. The repair returns them to their
+/// owner, without the keys that had already moved.
 fn moved_keys_lost(review: &ReviewInput<'_>) -> Option<Finding> {
     let repaired = review.body.repaired_slots();
     let returned: SlotSet = review.facts?.entering_lost_shards.iter().filter(|slot| repaired.contains(*slot)).collect();
     if_any(returned.ranges(), Finding::MovedKeysLost)
 }
 
-/// Requires an acknowledgement to assign slots that no known node has in a cluster that is in use. A forgotten primary
-/// deletes its keys when it hears of the new owner.
+/// Reports the slots that the plan assigns although no known node has them, in a cluster that has keys. They may belong
+/// to a running primary that the others have dropped with `CLUSTER FORGET`. That primary deletes its keys when it hears
+/// of the new owner, so a reviewer must accept the risk.
 fn unknown_owner(review: &ReviewInput<'_>) -> Option<Finding> {
     // A cluster without keys has nothing to lose.
     let facts = review.facts.filter(|facts| facts.nodes.values().any(NodeFacts::may_hold_keys))?;
@@ -423,7 +431,8 @@ fn open_slots(review: &ReviewInput<'_>) -> Option<Finding> {
     }
 }
 
-/// Finds the largest deviation from a share that remains after `body`, unless it is only a matter of rounding.
+/// Finds the shard whose slot count after `body` is farthest from its *share*, the count that its weight entitles it
+/// to. Ignores deviations of one slot, and of up to `ACCEPTED_PERCENT`.
 pub(crate) fn find_imbalance(body: &PlanBody) -> Option<Finding> {
     /// `redis-cli --cluster rebalance` accepts this deviation by default.
     const ACCEPTED_PERCENT: u64 = 2;

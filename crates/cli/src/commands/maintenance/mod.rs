@@ -1,6 +1,7 @@
 //! `slotkeeper maintenance`: asks whether servers may be stopped, and restarts them in a safe order.
 //!
-//! A *maintenance* is a reservation of a node, or of all nodes of a host or zone (its *target*).
+//! A *maintenance* is the controller's record that a node, or all nodes of a host or zone (its *target*), may be
+//! stopped.
 //!
 //! - `begin` asks the controller for one. The controller first switches the target's primaries over to replicas
 //!   elsewhere, and grants the maintenance only if stopping the nodes is safe.
@@ -9,8 +10,9 @@
 //!
 //! This file has the arguments and the output. `requests` repeats a request until the controller is ready for it.
 //!
-//! A `Session` is the connection to the controller. That is a group of processes or, with `--seed`, a temporary one
-//! inside this command, which `StartLocal` starts. `StateUse` says whether the command changes that one's stored state.
+//! A `Session` is the connection to the controller, which normally runs as a separate service. With `--seed`,
+//! `StartLocal` instead starts a temporary controller inside this command, and `StateUse` says whether the command may
+//! change the state that this controller stores on disk. `Session::name_log` adds the path of its log file to an error.
 
 mod journal;
 mod requests;

@@ -1,11 +1,12 @@
-//! What a driver has read from the data nodes, and simple questions about it.
+//! What slotkeeper has read from the Redis servers of a cluster, and simple questions about it.
 //!
 //! [`NodeFacts`] has the state and the settings of one Redis server, mostly from `INFO` and `CONFIG GET`. A [`Sample`]
-//! has the key counts and sizes of the slots that a plan moves. The planner's *preflight* checks judge a plan by both,
-//! before its review and again at its start.
+//! has the key counts and sizes of the slots that a plan moves. The planner uses both to tell whether a plan is safe,
+//! for example whether a target has enough memory. It reports each problem as a [`Finding`].
 //!
-//! A *survey* is one reading of all nodes. A *lost* node has been declared dead. *Stray keys* are keys in slots that
-//! their node does not own, so clients cannot read them.
+//! A *survey* is one reading of all nodes. A node is *lost* if it has been declared dead, so that plans no longer rely
+//! on it. *Stray keys* are keys in slots that their node does not own, so clients cannot read them. They remain, for
+//! example, if someone sends `CLUSTER SETSLOT STABLE` in the middle of a migration.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -24,8 +25,8 @@ use crate::domain::{
 pub struct NodeFacts {
     /// The address at which clients connect to the node.
     pub address: String,
-    /// What a survey has found wrong with the node. If it is [unavailable](Self::outage), only `address`, `lost` and
-    /// `alive` are meaningful.
+    /// What is wrong with the node, such as that it does not reply. `None` if nothing is. If the node is
+    /// [unavailable](Self::outage), only `address`, `lost` and `alive` are meaningful.
     pub diagnosis: Option<Diagnosis>,
     /// The node ID that the server reports.
     pub id: Option<NodeId>,
@@ -38,7 +39,9 @@ pub struct NodeFacts {
     pub lost: bool,
     /// Whether the node is running despite being marked as lost.
     pub alive: bool,
-    /// The seconds of writes that this replica missed. `None` if it was in sync, and [`u64::MAX`] if unknown.
+    /// For how many seconds this replica's primary kept running after their replication link had broken. A promotion of
+    /// the replica loses the writes of that time. `None` if no gap is known, and [`u64::MAX`] if the replica has had no
+    /// link since it started.
     pub missed_s: Option<u64>,
     /// A random ID that changes on every restart.
     pub run_id: Option<String>,
@@ -56,11 +59,12 @@ pub struct NodeFacts {
     pub endpoints: Option<Endpoints>,
     /// The number of keys in all databases.
     pub keys: Option<u64>,
-    /// The slots in which clients would not find keys on this node. Empty unless stray keys were counted.
+    /// The slots for which no client is sent to this node, so that any key in them is a stray key. Empty unless stray
+    /// keys were counted.
     pub foreign_slots: SlotSet,
     /// The number of its keys in `foreign_slots`.
     pub stray_keys: StrayCount,
-    /// The stray keys that this replica would delete if it replaced its primary.
+    /// The stray keys that this replica would delete if it replaced its primary. Valkey does that on a promotion.
     pub keys_lost_on_promotion: StrayCount,
     /// The commands per second, averaged by the server over about two seconds.
     pub ops_per_second: u64,
@@ -114,7 +118,7 @@ pub enum StrayCount {
     /// The survey did not count, because it was not asked to or because the node cannot have such keys.
     #[default]
     Skipped,
-    /// The server did not tell.
+    /// The survey has asked the server, but got no count.
     Failed,
     /// The server has this many.
     Counted(u64),
@@ -385,7 +389,7 @@ pub struct Sample {
     /// The estimated size of each slot in bytes, if available. The estimates for all slots of a server add up to the
     /// data that it reports.
     pub slot_bytes: BTreeMap<u16, u64>,
-    /// The memory that the measured keys do not explain, by the address of its server.
+    /// The data that a server reports beyond what its measured keys explain, by the address of that server.
     pub unexplained: BTreeMap<Address, Unexplained>,
     /// The cumulative CPU time of each slot in microseconds, if the server tracks it.
     pub slot_busy_us: BTreeMap<u16, u64>,
@@ -415,9 +419,10 @@ impl Sample {
 
     /// Like [`Self::bytes_in`], in the worst case that the sample allows.
     ///
-    /// A sample can miss a few large keys, so a server may report more data than its measured keys explain.
-    /// `slot_bytes` spreads that data over the slots. This assumes instead that all of it is in `slots`, for each
-    /// server on which one of them can hold it.
+    /// A sample can miss a few large keys. Suppose that a server with 100 slots reports 1,000 MB, and its measured keys
+    /// explain only 800 MB. `slot_bytes` spreads the other 200 MB over the slots, say 2 MB on each. For 10 of these
+    /// slots, `bytes_in` includes 20 MB of that data. This function includes all 200 MB, because the missed keys could
+    /// all be there. It does so for each server that has one of `slots`.
     #[must_use]
     pub fn worst_bytes_in(&self, slots: &SlotSet) -> Option<u64> {
         let remainders = self.unexplained.values().filter_map(|memory| {
@@ -429,12 +434,13 @@ impl Sample {
     }
 }
 
-/// Data that a server reports, and whose slots are unknown.
+/// The data of one server that its measured keys do not explain, and whose slots are therefore unknown.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Unexplained {
     /// The size of the data.
     pub bytes: u64,
-    /// The requested slots that can hold it, each with the bytes of it that [`Sample::slot_bytes`] includes.
+    /// For each sampled slot that could hold this data, how many of `bytes` were added to its estimate in
+    /// [`Sample::slot_bytes`].
     pub shares: BTreeMap<u16, u64>,
 }
 

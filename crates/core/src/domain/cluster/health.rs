@@ -18,7 +18,7 @@ pub enum ProbeKind {
     Off,
     /// A TCP connection.
     Tcp,
-    /// The Redis `PING` command, and for a cache also a `DEL` of unused keys.
+    /// The Redis `PING` command. A cache also gets a `DEL` of unused keys, which shows whether it accepts writes.
     Redis,
     /// The memcached `version` command.
     Memcached,
@@ -43,10 +43,12 @@ pub struct HealthPolicy {
     pub timeout_ms: u64,
     /// Consecutive failed probes that make a node unhealthy.
     pub failures: u8,
-    /// How long a node must pass every probe after its first outage to become healthy.
+    /// How long an unhealthy node must pass every probe to become healthy. Each further outage doubles this time, up to
+    /// five times.
     pub recovery_ms: u64,
-    /// Failover is suspended while more than this percentage of the nodes fail at once. If only one node is
-    /// affected, failover proceeds regardless of the percentage.
+    /// Failover (*ejection* of a node) is suspended while more than this percentage of the nodes fail at once, because
+    /// the leader itself may be cut off. The default of 34 lets a third of them fail. If only one node is affected,
+    /// failover proceeds regardless of the percentage.
     pub max_ejected_percent: u8,
     /// Whether the leader deletes all cached values on a recovered node before returning it to service after a
     /// failover.
@@ -105,7 +107,8 @@ impl HealthPolicy {
     pub fn default_for(driver: DriverKind) -> Self {
         match driver {
             DriverKind::Cache => Self { probe: ProbeKind::Auto, ..Self::default() },
-            // Each deployment restarts the workers, and their return loses nothing.
+            // With this driver, the nodes are workers that store no data. Each deployment restarts them, and an early
+            // return loses nothing, so they recover quickly.
             DriverKind::None => Self { recovery_ms: 1000, ..Self::default() },
             DriverKind::Manual | DriverKind::Redis => Self::default(),
         }
@@ -142,6 +145,7 @@ impl HealthPolicy {
         if !path.starts_with('/') || path.len() > 256 || !path.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(Invalid::new("health.http_path", "expected / followed by up to 255 visible ASCII characters"));
         }
+        // The leader can flush a node only if the probe says which protocol it speaks.
         if self.flush_on_return
             && matches!(self.probe, ProbeKind::Tcp | ProbeKind::Http | ProbeKind::Https | ProbeKind::Auto)
         {

@@ -1,4 +1,5 @@
-//! The text that people read for each [`Finding`], in the CLI, the API and the web console.
+//! The text that people read for each [`Finding`], in the CLI, the API and the web console. A finding is one fact about
+//! a plan or a cluster, such as that a target lacks memory or that a slot has two owners.
 //!
 //! The `Display` implementation is one table with an arm per variant, in the order and the groups of the enum, where
 //! each variant is explained. No other code words a finding, so a finding reads the same everywhere. Long lists are cut
@@ -18,6 +19,7 @@ const PEERS_MAX: usize = 3;
 const RANGES_MAX: usize = 4;
 const FINDINGS_MAX: usize = 3;
 
+/// The verifier is separate code that checks each plan and its lower bound on the number of moves.
 const VERIFIED: &str = "the independent verifier agrees";
 
 impl Display for Finding {
@@ -583,7 +585,7 @@ impl Display for Finding {
             ),
             Self::LeftoverSetting(change) => write!(f, "{change}; the next rollout restores it"),
 
-            // Drift of slots.
+            // Drift (differences between the servers and the recorded topology) of slots.
             Self::Uncovered { slots, owner } => {
                 write!(f, "{}: not owned by any node; {}", name_slots(slots), name_owner(owner.as_ref()))
             }
@@ -719,11 +721,11 @@ fn describe_absence(node: &str, absence: &Absence) -> String {
     }
 }
 
-/// Says how to end the condition of the first node.
+/// Returns advice on how to make the first of these unavailable nodes available again.
 fn describe_treatment(nodes: &[(Name, Diagnosis)]) -> String {
     match nodes.first().and_then(|(_, diagnosis)| diagnosis.condition.remedy()) {
-        // Each user interface shows the steps of a remedy as its own commands or buttons. This text is stored with the
-        // plan for all of them, so it can only quote a remedy that has no steps.
+        // A *remedy* is advice, and can have steps that the CLI shows as commands and the console as buttons. This text
+        // is stored with the plan and shown by both, so it can only quote a remedy that has no steps.
         Some(remedy) if remedy.steps().is_empty() => remedy.to_string(),
         _ => "check the cluster".to_owned(),
     }

@@ -1,14 +1,18 @@
-//! The last step of a move or a slot repair: confirms that the result survives a failover, and records the evidence.
+//! The last step of a slot move or a slot repair: confirms that the result survives a failover.
 //!
-//! The new owner has already taken (*claimed*) the slots. Each attempt reads it afresh (a *probe*), and checks that:
+//! The new owner has already taken (*claimed*) the slots with `SETSLOT NODE`, but that is not yet safe. If it fails
+//! now, its replica may lack the keys or the slots. If the former owner fails, a replica that has missed the change
+//! claims the slots again when it is promoted, and the new owner deletes their keys.
+//!
+//! Each attempt therefore reads the new owner afresh (a *probe*), and checks that:
 //!
 //! 1. it still owns the slots;
 //! 2. its replicas have the keys, and they and most primaries know the new owner;
 //! 3. the nodes of the former shard know it too. One that does not is a *straggler*, and could win the slots back;
 //! 4. no keys are missing.
 //!
-//! It then records an *arrival*: the key counts and the replication position, by which any later leader can detect a
-//! loss.
+//! It then records an *arrival*: the slots' key counts and the owner's replication ID and offset (its *checkpoint*).
+//! After a restart or a failover, any leader can compare the shard with that record and detect lost keys.
 
 use std::time::Duration;
 
@@ -25,18 +29,20 @@ use crate::redis::probe::{NodeError, NodeProbe, probe_primary};
 use crate::redis::wait::{Interval, PollTimer};
 use crate::{DriverError, Job, Reason};
 
-/// The minimum and maximum delay between two attempts. A claim usually reaches the other nodes within the first.
+/// The delay between two attempts is an eighth of the time waited so far, within these limits. A claim usually reaches
+/// the other nodes within the shortest delay.
 const RETRY_DELAY: Interval =
     Interval::Growing { divisor: 8, min: Duration::from_millis(1), max: Duration::from_millis(200) };
 
-/// A replica of the source that has not heard of a claim after this time has missed it. A closed link is back sooner.
+/// A replica of the source that has not heard of a claim after this time is assumed to have missed the message. Redis
+/// reopens a closed cluster bus link in less time.
 const GOSSIP_DELAY_MAX: Duration = Duration::from_millis(250);
 
 /// The result of a completion that reached the shard's primary.
 #[derive(Debug)]
 pub(crate) enum CompletionResult {
     Confirmed,
-    /// The primary does not own all slots, or may lose them, so they must be handed over again.
+    /// The primary does not own all slots, or may lose them, so it must claim them again.
     NotOwned(Reason),
 }
 
@@ -53,10 +59,11 @@ impl CompletionResult {
 pub(crate) struct Completion<'a> {
     pub(crate) pool: &'a ConnectionPool,
     pub(crate) job: &'a Job,
-    /// The shard from which a move has taken the slots.
+    /// The shard from which a move has taken the slots. `None` skips the check of the former shard.
     pub(crate) former: Option<&'a TopologyShard>,
     pub(crate) owner: &'a TopologyShard,
     pub(crate) slots: &'a [Slot],
+    /// What is known about the keys of the slots, to detect and report their loss.
     pub(crate) loss_check: &'a LossCheck,
 }
 
@@ -66,6 +73,7 @@ impl Completion<'_> {
         let mut timer = PollTimer::start(RETRY_DELAY);
         let started = timer.started_at();
         loop {
+            // Wait until this controller is certain that it is still the Raft leader.
             self.job.lease.held().await;
             let is_last = timer.has_lasted(hints::stall_timeout(self.pool, self.job));
             // `is_ending` means that the rollout is being aborted or rolled back.
@@ -128,8 +136,9 @@ impl Completion<'_> {
         Ok(CompletionResult::Confirmed)
     }
 
-    /// Returns the nodes of the former shard that have not learned of the claim. Once that is overdue, makes the
-    /// replicas among them forget the slots, so that they would not claim them after a promotion.
+    /// Returns the nodes of the former shard that have not learned of the claim. After `GOSSIP_DELAY_MAX`, sends
+    /// `CLUSTER DELSLOTS` to the replicas among them (`disinherit`), so that they would not claim the slots after a
+    /// promotion. A replica accepts no `SETSLOT`, so it cannot simply be told the new owner.
     async fn inform_former(&self, primary: &NodeProbe, started: Instant) -> Vec<Straggler<'_>> {
         let Some(former) = self.former else { return Vec::new() };
         let is_overdue = started.elapsed() >= GOSSIP_DELAY_MAX;
@@ -153,7 +162,8 @@ impl Completion<'_> {
         Ok(checkpoint)
     }
 
-    /// Returns whether the primary has keys outside database 0, which the key counts do not cover.
+    /// Returns whether the primary has keys outside database 0, which the key counts do not cover. Only Valkey has
+    /// several databases in cluster mode.
     async fn has_other_databases(&self, primary: &NodeProbe) -> Result<bool, NodeError> {
         if !primary.is_valkey() {
             return Ok(false);

@@ -1,10 +1,19 @@
 //! Executes the repairs `CollectKeys` and `DiscardKeys`, which take the stray keys off one node.
 //!
-//! A *stray key* is stored on a node, the *holder*, that does not own its slot. The plan says whether such keys move to
-//! the slot's owner or are deleted. It runs these repairs last, when no slot is `MIGRATING` or `IMPORTING` any more.
+//! A *stray key* is stored on a node, the *holder*, that does not own its slot, so clients cannot read it. Such keys
+//! remain, for example, if someone sends `SETSLOT STABLE` in the middle of a migration. The plan says whether they move
+//! to the slot's owner or are deleted. It runs these repairs when no slot is `MIGRATING` or `IMPORTING` any more.
 //!
-//! The holder sets a few slots at a time to `IMPORTING`, which lets it list and migrate their keys. Their owner
-//! redirects no client to it, so clients see a key only once it has arrived.
+//! The holder refuses commands for slots that it does not own, so `KeyCollection` repeats these steps for a few slots
+//! at a time:
+//!
+//! 1. Send `SETSLOT <slot> IMPORTING <owner>` to the holder, which then accepts commands after `ASKING`.
+//! 2. List the keys, and `MIGRATE` them to the owner or `UNLINK` them.
+//! 3. Send `SETSLOT <slot> STABLE` to the holder.
+//!
+//! The owner is not marked as `MIGRATING` and redirects no client to the holder, so clients see a key only once it has
+//! arrived. A `Job` is the running action with its plan's settings. A `NodeProbe` is one reading of a node's
+//! `CLUSTER NODES` output and key counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,7 +42,8 @@ const POLL_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(100));
 /// How many slots the node imports at a time.
 const OPEN_SLOTS_MAX: usize = 256;
 
-/// Returns the slots in which the reviewers have agreed to delete the keys of `node`.
+/// Returns the slots in which the keys of `node` may be deleted. The plan's checks list that deletion as a risk, and it
+/// counts only if a person has accepted it. Stray keys in any other slot are moved.
 pub(super) fn list_discarded_slots(job: &Job, node: &NodeId) -> SlotSet {
     let risks = job.checks.iter().flat_map(|check| &check.risks);
     let ranges = risks.filter_map(|risk| match risk {
@@ -53,6 +63,7 @@ pub(super) async fn discard(
     let conn = pool.shared(&job.cluster, &holder.node).await?;
     let listings = list_keys(&conn, slots, BatchLimits::of(pool, job), true).await?;
     let names: BTreeSet<_> = listings.into_values().flat_map(|listing| listing.keys).map(|key| key.name).collect();
+    // Wait until this controller is certain that it is still the Raft leader. A former leader must delete nothing.
     job.lease.held().await;
     Ok(in_doubt::remove(&conn, holder, &names).await?)
 }
@@ -106,8 +117,10 @@ impl KeyCollection<'_> {
         Ok(())
     }
 
-    /// Repeats `advance` until the holder has no keys in `slots`. Fails if the rollout is aborted or rolled back
-    /// meanwhile.
+    /// Repeats `advance` until the holder has no keys in `slots`.
+    ///
+    /// Fails with `Pause` if an operator must intervene, with `Incomplete` if nothing has moved for too long and the
+    /// action should be retried, and with `Failed` if the rollout is aborted or rolled back meanwhile (`is_ending`).
     async fn clear(&self, shard: &TopologyShard, slots: &[Slot]) -> Result<(), DriverError> {
         let mut timer = PollTimer::start(POLL_INTERVAL);
         while !self.job.is_ending() {
@@ -143,6 +156,7 @@ impl KeyCollection<'_> {
         if suspects.is_empty() || !holder.is_primary || !has_keys(&conn).await? {
             return Ok(());
         }
+        // Valkey can have several databases in cluster mode, and the steps below cover only database 0.
         holder.check_single_database(&conn).await?;
         let owner = probe_primary(pool, job.into(), shard, &shard.primary.id, &[]).await?;
         self.import(&holder, &owner, &suspects).await?;
@@ -165,7 +179,8 @@ impl KeyCollection<'_> {
         Err(NodeError::Transient(format!("{node} has keys in {}", hints::format_slots(&occupied)).into()))
     }
 
-    /// Sets `slots` to `IMPORTING` on `holder`, provided that both nodes regard `owner` as their undisturbed owner.
+    /// Sets `slots` to `IMPORTING` on `holder`. Returns a transient error unless both nodes name `owner` as the owner
+    /// of each slot, and `owner` is not migrating it.
     async fn import(&self, holder: &NodeProbe, owner: &NodeProbe, slots: &[Slot]) -> Result<(), NodeError> {
         for &slot in slots {
             let is_known_to_holder = holder.owner(slot).is_some_and(|seen| seen.id == owner.id);
@@ -182,10 +197,12 @@ impl KeyCollection<'_> {
     /// Moves the keys of `slots` from the holder, `source`, to their owner, and waits until its replicas have them.
     async fn migrate(&self, source: &NodeProbe, target: &NodeProbe, slots: &[Slot]) -> Result<(), NodeError> {
         let Self { pool, job, transit, limiter, .. } = *self;
+        // If the owner has restarted or failed over since the last batch, report the keys that it may have lost.
         transit.follow(job, target, []);
         let migrator = KeyMigrator {
             pool,
             migrations: self.migrations,
+            // This limits the keys that the target has received and its replicas have not confirmed.
             window: &self.migrations.window(&target.id),
             transit,
             job,
@@ -194,6 +211,7 @@ impl KeyCollection<'_> {
             limiter,
             // If the owner has the same key, the stray copy is never assumed to be the newer one.
             trusted: &BTreeMap::new(),
+            // The keys go to the slots' owner from a node that only imports them, as in a rollback.
             returns_keys: true,
             max_key_bytes: None,
             sent: &self.sent,

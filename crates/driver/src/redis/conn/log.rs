@@ -78,7 +78,7 @@ impl Changes {
             // The host and the port are followed by the password and the keys.
             [b"MIGRATE", ..] => (3, false),
             [b"SCRIPT", ..] => (2, false),
-            // A cache gets these for each value that moves.
+            // When the controller moves the values of a cache, it sends these for each value.
             [b"UNLINK" | b"RESTORE", ..] | [b"SET", _, _, b"NX", ..] => (1, false),
             _ => (1, true),
         };
@@ -91,8 +91,10 @@ impl Changes {
     /// Adds the commands that a script runs. This reads the driver's own scripts by their conventions, and is no Lua
     /// parser.
     fn add_script(&mut self, script: &str, arguments: &[&[u8]]) {
-        // A wrapper script runs the command that follows its own parameters in `ARGV`. Those parameters are numbers,
-        // node IDs and empty padding, so the command begins at the first word with a capital letter.
+        // A wrapper script makes a check and then runs the command that follows its own parameters in `ARGV`. For
+        // example, `EVAL <script> 0 <deadline> CLUSTER FAILOVER` is logged as `CLUSTER FAILOVER`. The parameters are
+        // numbers, node IDs and empty strings, so the command begins at the first word with a capital letter. If there
+        // is none, a bare `EVAL` is logged, so that an unrecognized change still shows.
         if script.contains("call(unpack(ARGV") {
             let start = arguments.iter().position(|word| word.first().is_some_and(u8::is_ascii_uppercase));
             return self.add(start.map_or(&[b"EVAL"], |start| &arguments[start..]));

@@ -114,7 +114,9 @@ async fn query(conn: &Connection, keys: &[Key], queries: &[&[&str]]) -> Result<V
             commands.extend([command(&["ASKING"]), query]);
         }
     }
+    // Allow extra time, because the server may have to serialize large values.
     let replies = conn.pipeline(commands, conn.timeout() + Duration::from_secs(10)).await?;
+    // Drop the replies to `ASKING`.
     Ok(replies.into_iter().skip(1).step_by(2).collect())
 }
 

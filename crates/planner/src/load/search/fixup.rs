@@ -1,8 +1,8 @@
 //! Local search that repairs and shortens the slot assignment of a plan that balances load.
 //!
-//! A shard's *band* is the range of loads that the goal accepts for it. Greedy moves of single slots can leave shards
-//! outside their bands, or make moves that later turn out to be needless. The search calls these functions after its
-//! greedy steps, and some of them again after each round of annealing:
+//! A shard's *band* is the range of loads that is acceptable for it, such as `90..=110` for a share of 100. Greedy
+//! moves of single slots can leave shards outside their bands, or make moves that later turn out to be needless. The
+//! search calls these functions after its greedy steps, and some of them again after each round of simulated annealing:
 //!
 //! - [`swaps`] exchanges two slots where each single slot is too large.
 //! - [`eject`] forces a large slot onto a full shard, which then gives other slots away.
@@ -10,17 +10,26 @@
 //! - [`revert_redundant`] undoes the moves that no shard needs.
 //! - [`minimize_moved_load`] moves smaller slots where those suffice.
 //!
-//! A shard's *excess* and *deficit* are the load by which it is above or below its band. In the `Assignment`, `own`
-//! lists the unpinned slots that a shard has had from the start, and `received` those that the search has moved to it.
-//! Both hold ascending `(load, slot)` pairs. `may_give` and `may_take` return the most load that a shard can give or
-//! take without leaving its band, or `None` if it cannot give or take any slot. `level` moves single slots greedily.
-//! `cost` compares first the violated slot count limits, then the load outside the bands, and then the moves.
+//! All of them change an `Assignment`, the search's working copy of the slot table, in which shards and slots are
+//! indices:
+//!
+//! - `loads` and `owner` are per slot, and `load` and `count` per shard. `indexed.owners` has the original owners.
+//! - `own` lists the unpinned slots that a shard has had from the start, and `received` those that the search has moved
+//!   to it. Both hold ascending `(load, slot)` pairs.
+//! - `excess` and `deficit` are the load by which a shard is above or below its band. `outside` lists the shards that
+//!   are above, and those that are below.
+//! - `may_give` and `may_take` return the most load that a shard can give or take without leaving its band, or `None`
+//!   if it cannot give or take any slot.
+//! - `transfer` moves a slot and logs that in `journal`, so that `revert` can undo it. `level` moves single slots
+//!   greedily.
+//! - `cost` compares first the violated slot count limits, then the load outside the bands, and then the moves.
 
 use std::cmp::Reverse;
 
 use crate::load::assignment::{Assignment, FULL_SEARCH_SHARDS_MAX};
 
-/// How many slots, receivers and overloaded shards `eject_once` tries.
+/// How many slots, receivers and overloaded shards `eject_once` tries. Each combination costs a run of `level`, so
+/// these numbers limit the planning time.
 const SLOTS_TRIED: usize = 4;
 const RECEIVERS_TRIED: usize = 3;
 const SHARDS_TRIED: usize = 4;
@@ -32,22 +41,23 @@ const STUCK_MAX: usize = 100;
 const EJECTIONS_MAX: u32 = 40;
 
 /// Fixes shards that no single move can bring into their allowed load range, by swapping two slots or by changing the
-/// target of a planned move.
+/// target of a planned move. For example, a shard at 115 with the band `90..=110` cannot give away a slot of 30, but it
+/// can swap that slot for one of 20.
 pub(crate) fn swaps(assignment: &mut Assignment<'_>) {
     let (over, under) = assignment.outside();
     for shard in over {
         while assignment.excess(shard) > 0
-            && let Some((gives, takes, partner)) = find_swap(assignment, shard, true)
+            && let Some((larger_slot, smaller_slot, partner)) = find_swap(assignment, shard, true)
         {
-            exchange(assignment, shard, gives, takes, partner);
+            exchange(assignment, shard, larger_slot, smaller_slot, partner);
         }
     }
     for shard in under {
         while assignment.deficit(shard) > 0 {
             if let Some(slot) = find_redirect(assignment, shard) {
                 assignment.transfer(slot, shard);
-            } else if let Some((takes, gives, partner)) = find_swap(assignment, shard, false) {
-                exchange(assignment, partner, takes, gives, shard);
+            } else if let Some((larger_slot, smaller_slot, partner)) = find_swap(assignment, shard, false) {
+                exchange(assignment, partner, larger_slot, smaller_slot, shard);
             } else {
                 break;
             }
@@ -55,10 +65,10 @@ pub(crate) fn swaps(assignment: &mut Assignment<'_>) {
     }
 }
 
-/// Moves the slot `gives` from shard `from` to shard `to`, and the slot `takes` the other way.
-fn exchange(assignment: &mut Assignment<'_>, from: usize, gives: u16, takes: u16, to: usize) {
-    assignment.transfer(gives, to);
-    assignment.transfer(takes, from);
+/// Moves `larger_slot` from shard `from` to shard `to`, and `smaller_slot` the other way.
+fn exchange(assignment: &mut Assignment<'_>, from: usize, larger_slot: u16, smaller_slot: u16, to: usize) {
+    assignment.transfer(larger_slot, to);
+    assignment.transfer(smaller_slot, from);
 }
 
 /// Finds the largest slot that is already planned to move and could go to shard `to` instead. Changing its target does
@@ -140,10 +150,11 @@ fn eject_once(assignment: &mut Assignment<'_>) -> bool {
 
 /// Finds a slot swap between `shard` and a partner shard. Picks the one that corrects the most of `shard`'s imbalance
 /// per added move, without pushing the partner out of its allowed load range. Returns
-/// `(larger slot, smaller slot, partner)`. If `sheds` is set, `shard` is overloaded and owns the larger slot.
-fn find_swap(assignment: &Assignment<'_>, shard: usize, sheds: bool) -> Option<(u16, u16, usize)> {
+/// `(larger slot, smaller slot, partner)`. The larger slot belongs to `shard` if `is_overloaded`, and otherwise to the
+/// partner.
+fn find_swap(assignment: &Assignment<'_>, shard: usize, is_overloaded: bool) -> Option<(u16, u16, usize)> {
     // `need` is the load that brings `shard` into its band, and `own_room` the most that does not carry it past it.
-    let (need, own_room) = if sheds {
+    let (need, own_room) = if is_overloaded {
         (assignment.excess(shard), assignment.load[shard].checked_sub(assignment.bands.lo[shard])?)
     } else {
         (assignment.deficit(shard), assignment.bands.hi[shard].checked_sub(assignment.load[shard])?)
@@ -156,17 +167,19 @@ fn find_swap(assignment: &Assignment<'_>, shard: usize, sheds: bool) -> Option<(
     // The best swap so far, as `(score, larger slot, smaller slot, partner)`.
     let mut best: Option<(u64, u16, u16, usize)> = None;
     for partner in (0..assignment.load.len()).filter(|&partner| partner != shard && assignment.is_weighted(partner)) {
-        let partner_room = if sheds {
+        let partner_room = if is_overloaded {
             assignment.bands.hi[partner].saturating_sub(assignment.load[partner])
         } else {
             assignment.load[partner].saturating_sub(assignment.bands.lo[partner])
         };
         let most = own_room.min(partner_room);
-        let (large, small) = if sheds { (shard, partner) } else { (partner, shard) };
-        // Double a swap's score for each of its slots that has already moved, because changing such a slot's target
-        // adds no move. This matters for a shard at `min_slots` or `max_slots`, which needs many swaps. Without the
-        // bonus, slots from a draining shard would keep the first target chosen for them, and other slots would move
-        // instead.
+        let (large, small) = if is_overloaded { (shard, partner) } else { (partner, shard) };
+        // Each option is `(candidates for the larger slot, candidates for the smaller slot, score factor)`. A received
+        // slot doubles the score, because it moves anyway, and another target for it adds no move.
+        //
+        // Received slots are tried only if one of the shards is at `min_slots` or `max_slots`, because such a shard
+        // needs many swaps. Without them, the slots from a draining shard would keep the first target chosen for them,
+        // and other slots would move instead.
         let options = [
             (&assignment.own[large], &assignment.own[small], 1),
             (&assignment.own[large], &assignment.received[small], 2),

@@ -1,9 +1,10 @@
-//! Decides which emptied slots the target of a classic (key-by-key) migration may claim now, and withdraws the claims
-//! that it would lose.
+//! The safety checks before the last step of a classic (key-by-key) migration, in which the target takes over the slots
+//! whose keys have all moved.
 //!
 //! A node *claims* a slot by assigning it to itself with `SETSLOT NODE`. If two nodes claim one slot, the higher config
-//! epoch wins, and the loser deletes its keys. `advance` runs these checks on each *probe*, a fresh reading of both
-//! nodes. A slot that must wait gets a reason in [`Rejections`], and is considered again after the next probe.
+//! epoch wins, and the loser deletes its keys. The module `advance` runs these checks after each *probe*, a fresh
+//! reading of both nodes. A slot that must wait gets a reason in [`Rejections`], and is considered again after the next
+//! probe.
 
 use slotkeeper_cluster_nodes::{Flag, Open};
 use slotkeeper_core::domain::Slot;
@@ -17,7 +18,10 @@ use crate::redis::ownership::withdraw_claim;
 use crate::redis::probe::{NodeError, NodeProbe};
 use crate::redis::protocol::Mode;
 
-/// The checks for one probe. In [`Mode::Reverse`], `source` is the primary of the action's target shard.
+/// The checks for one probe. The keys move from `source` to `target`.
+///
+/// [`Mode::Reverse`] is the rollback of slots that have already changed their owner. If the action was to move them
+/// from A to B, `source` is then B and `target` is A.
 pub(super) struct ClaimChecks<'a> {
     pub(super) context: Context<'a>,
     pub(super) source: &'a NodeProbe,
@@ -26,9 +30,12 @@ pub(super) struct ClaimChecks<'a> {
 }
 
 impl ClaimChecks<'_> {
-    /// Makes the target give up and import the slots that both nodes claim, unless its config epoch is higher than the
-    /// source's. Otherwise the source's claim would win through gossip, and the target would delete the migrated keys.
-    /// Returns whether any claim was withdrawn.
+    /// Resolves the slots that both nodes claim, as can happen after a failover. Returns whether it has changed
+    /// anything, in which case the probe is outdated.
+    ///
+    /// Unless the target's config epoch is higher, the source's claim would win through gossip, and the target would
+    /// delete the migrated keys. The target therefore gives the slots up with `CLUSTER DELSLOTS`, which keeps their
+    /// keys, and imports them again.
     pub(super) async fn withdraw_losing_claims(
         &self,
         slots: &[Slot],
@@ -40,6 +47,7 @@ impl ClaimChecks<'_> {
         if contested.is_empty() || target.config_epoch() > source.config_epoch() {
             return Ok(false);
         }
+        // Note first that the slots may be left `IMPORTING`, even if the next call fails halfway.
         changes.mark_opened(&contested);
         withdraw_claim(context.pool, context.job, target, source, &contested).await?;
         Ok(true)
@@ -53,7 +61,8 @@ impl ClaimChecks<'_> {
         }
         slots = self.retain_last_slot(slots, rejections);
         // A primary that loses all its slots at once to an empty node becomes that node's replica, regardless of
-        // `cluster-allow-replica-migration`.
+        // `cluster-allow-replica-migration`. An empty target therefore claims one slot first, and the others after the
+        // next probe.
         if !self.target.has_slots() {
             slots.truncate(1);
         }
@@ -63,8 +72,9 @@ impl ClaimChecks<'_> {
     /// Returns `slots` if the target can claim them with a higher config epoch than the source's. Otherwise records why
     /// they must wait and returns no slots.
     ///
-    /// The target must know the source's epoch, or delayed gossip from the source would make it delete the keys. It
-    /// must not be partitioned either, because its replica could be promoted with an equal epoch.
+    /// A claim raises the target's epoch above those that it knows. If the source is at 9 and the target knows only of
+    /// 7, it claims with 8, and delayed gossip from the source makes it delete the keys. The target must not be
+    /// partitioned either, because its replica could be promoted with an equal epoch.
     fn require_winning_epoch(&self, slots: Vec<Slot>, rejections: &mut Rejections) -> Vec<Slot> {
         let Self { source, target, .. } = *self;
         if let Some(reason) = target.partition_reason() {
@@ -79,9 +89,10 @@ impl ClaimChecks<'_> {
 
     /// Defers a reverse migration while either node has another action's slot open in the opposite direction.
     ///
-    /// Claiming a slot raises the node's config epoch, which applies to every slot that the node thinks it owns. The
-    /// node could thus win back a slot that another action has just moved away, and that slot's new owner would delete
-    /// its keys. Plans never make a node import and export at the same time, but a rollback can.
+    /// Claiming a slot raises the node's config epoch, which applies to every slot that the node thinks it owns.
+    /// Suppose that A takes slot 1 back, while another action has just given its slot 2 to C. If A has not heard of
+    /// that yet, it wins slot 2 back too, and C deletes the keys. Plans never make a node import and export at the same
+    /// time, but a rollback can.
     fn require_no_opposite_moves(&self, slots: Vec<Slot>, rejections: &mut Rejections) -> Vec<Slot> {
         let Self { source, target, .. } = *self;
         let Context { migrations, job, from, .. } = self.context;
@@ -116,8 +127,8 @@ impl ClaimChecks<'_> {
         let imports = source.open_slots().find(|open| matches!(open.flag, Flag::Importing(_)));
         let limits = &context.job.limits;
         let concurrency = limits.moves_per_source.saturating_add(limits.moves_per_target);
-        // The rollbacks of other actions may take slots from the same node. This bounds their number by the plan's
-        // limits: the most actions that can involve one node, times the most slots of an action.
+        // The rollbacks of other actions may take slots from the same node. `others` is the most slots that they can
+        // take: the number of actions that can involve one node at a time, times the slots per action.
         let others = if mode == Mode::Reverse { concurrency.saturating_mul(limits.slots_per_move) as usize } else { 0 };
         if let Some(open) = imports
             && owned_count <= slots.len() + others

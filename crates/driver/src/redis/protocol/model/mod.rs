@@ -1,9 +1,22 @@
-//! A model of the classic migration of one slot with two keys. It is checked under every interleaving of two successive
-//! Raft leaders (called coordinators), client writes, gossip, crashes and failovers.
+//! A model of the classic (key-by-key) migration of one slot with two keys. It is checked under every interleaving of
+//! two successive Raft leaders (called coordinators), client writes, gossip, crashes and failovers.
+//!
+//! A coordinator reads the slot's state from both primaries (a *probe*), sends the one `SlotStep` that follows from it,
+//! and probes again. An undisturbed migration has these steps:
+//!
+//! 1. `Import`: `SETSLOT IMPORTING` on the target.
+//! 2. `Migrate`: `SETSLOT MIGRATING` on the source.
+//! 3. `MoveKeys`: `MIGRATE`, until the source has no keys left.
+//! 4. `Own`: `SETSLOT NODE <target>` on the target, which thereby *claims* the slot.
+//! 5. `Release`: the same command on the source. Steps 4 and 5 are the *hand-over*.
+//!
+//! A rollback before the hand-over returns the keys, and clears the flags with `SETSLOT STABLE` (`CloseSource` and
+//! `CloseTarget`). After the hand-over, it is a migration in the opposite direction.
 //!
 //! Servers follow `cluster.c` in Redis 7.0 and use `appendfsync always`. A replica has every acknowledged write but no
-//! slot flags. It may still have the last key that its primary migrated. `confirmation` checks the rules that bound
-//! what a real replica lacks, and `fencing` those that discard a former leader's command.
+//! slot flags. It may still have the last key that its primary migrated. The model makes two assumptions, which
+//! separate models check: `confirmation` limits what a real replica lacks, and `fencing` discards the late commands of
+//! a former leader.
 //!
 //! This is test code for the model checker `stateright`. `actions` lists the events that can happen in a state,
 //! `next_state` applies one or returns `None` if it has no effect, and `properties` must hold in every reachable state
@@ -24,8 +37,11 @@ const SOURCE: Id = 0;
 const SOURCE_REPLICA: Id = 1;
 const TARGET: Id = 2;
 const TARGET_REPLICA: Id = 3;
-/// A primary outside the migration. The source redirects clients to it after a `MIGRATE` with an unknown outcome.
+/// A primary outside the migration. After a `MIGRATE` has timed out, its key may still arrive on the target. Suppose
+/// that a client then deletes the key on the source: the next read would be sent to the target, and find the old value.
+/// The source therefore marks the slot as `MIGRATING` to this node instead, until the coordinator has cleaned up.
 const THIRD_PRIMARY: Id = 4;
+/// The nodes of the source's shard, and in `TO` those of the target's.
 const FROM: [Id; 2] = [SOURCE, SOURCE_REPLICA];
 const TO: [Id; 2] = [TARGET, TARGET_REPLICA];
 
@@ -67,7 +83,8 @@ struct Coordinator {
     source: Option<(Id, SlotState<Id>)>,
     /// The step that was chosen, the server that will execute it, and that server's peer.
     pending: Option<(SlotStep, Id, Id)>,
-    /// Whether the server has refused the `SETSLOT NODE` of a pending `SlotStep::Import`.
+    /// Whether the server has refused the first command of a pending `SlotStep::Import`. That step begins with
+    /// `SETSLOT NODE <source>` if the target names another owner.
     is_owner_refused: bool,
     done: bool,
 }
@@ -128,8 +145,9 @@ enum Event {
     AnnouncePromotion,
     Crash(Id),
     Restart(Id),
-    /// The target completes an atomic import, saves its claim and fails. Its replica is promoted without the slot or
-    /// its keys. The former primary can restart at any later time.
+    /// The target receives the whole slot at once, as in the servers' atomic slot migration, saves its claim and fails.
+    /// Its replica is promoted without the slot or its keys. The former primary can restart at any later time. If
+    /// `source_notified`, the source has heard of the claim and has deleted its keys.
     FailOverAtHandOver {
         source_notified: bool,
     },
@@ -198,7 +216,9 @@ impl Move {
         shard.into_iter().rfind(|&id| state.servers[id].is_primary).filter(|&id| state.servers[id].up)
     }
 
-    /// Returns the former primary of the target if it still owns the slot, under the conditions of `Recovery::find`.
+    /// Returns the former primary of the target if it has restarted after a failover and still owns the slot. It may
+    /// have the only copy of the keys, so the coordinator migrates from it to the promoted replica. This mirrors
+    /// `Recovery::find` in the driver.
     ///
     /// Both nodes of the target shard are then primaries, another primary names the former one as the owner, and no
     /// claim with a higher epoch has replaced its own.
@@ -248,7 +268,8 @@ impl Move {
         SlotState { me, owner: Some(*owner), flag: flag.clone(), keys: values.iter().flatten().count() as u64 }
     }
 
-    /// Returns the next step, the server that executes it, and that server's peer.
+    /// Returns the next step, the server that executes it, and that server's peer. Returns `None` if the driver's
+    /// `forward` or `back` refuses the probed states.
     fn decide(
         &self,
         coordinator: &Coordinator,
@@ -263,8 +284,11 @@ impl Move {
         } else {
             source
         };
-        // There are three directions: the recovery from a former primary of the target shard, the reverse migration
-        // that undoes a hand-over, and the planned one.
+        // Choose between three directions:
+        // - If the probed source is `TARGET`, it is the former primary from `former_primary`. Its keys go to the
+        //   promoted replica, and a flag may still name the original source.
+        // - A rollback after the hand-over migrates from the target to the source.
+        // - Otherwise the direction is the planned one.
         let (source, target, from, to): (_, _, &[Id], &[Id]) = if source.me == TARGET {
             (source, target, &[TARGET, SOURCE], &[TARGET_REPLICA])
         } else if coordinator.ending && target.owner == Some(target.me) {
@@ -352,6 +376,7 @@ impl Model for Move {
     }
 
     fn actions(&self, state: &State, events: &mut Vec<Event>) {
+        // This configuration begins with the failover, and allows no other event before it.
         if self.interrupted_hand_over && !state.servers[TARGET_REPLICA].is_primary {
             return events.extend([false, true].map(|source_notified| Event::FailOverAtHandOver { source_notified }));
         }
@@ -537,7 +562,8 @@ impl Model for Move {
     }
 }
 
-/// Returns whether the intended owner alone owns the slot and holds its keys, and no migration flag remains.
+/// Returns whether the intended owner alone owns the slot and holds its keys, and no migration flag remains. `ending`
+/// means a rollback. While a primary is down, the result cannot be judged and counts as complete.
 fn is_complete(state: &State, ending: bool) -> bool {
     let (owner, other) = if ending { (FROM, TO) } else { (TO, FROM) };
     let [owner, other] = [owner, other].map(|shard| Move::primary(state, shard));
