@@ -1,22 +1,29 @@
-//! The ownership numbers of `cache` and `none` clusters, and the overlaps of a cache. See decisions 0020 and 0025.
+//! Keeps clients from using outdated data when a slot changes its owner and the servers know nothing of slots.
 //!
-//! The servers of such a cluster know nothing of slots, so a slot can return to a server that still has its old values.
-//! Each slot therefore has an *ownership number*, which changes with its owner. Cache clients put it into their keys,
-//! and never find a value from an earlier ownership. The workers of a `none` cluster use it as a fencing token.
+//! That concerns two drivers. A `cache` cluster consists of standalone memcached or Redis servers. A `none` cluster
+//! assigns slots to an application's own workers.
+//!
+//! Each slot has an *ownership number*, which changes with its owner. Cache clients prefix their keys with it:
+//!
+//! 1. The slot of `user:7` is on server A and has the number 10, so the key is stored as `10:user:7`.
+//! 2. The slot moves to B and gets the number 11. For a time, called the *overlap*, a client that misses `11:user:7` on
+//!    B also tries `10:user:7` on A.
+//! 3. Later, the slot returns to A with the number 12. A may still have `10:user:7`, but nobody reads that any more.
+//!
+//! A worker instead sends the number to its database as a fencing token, so that the database can refuse the writes of
+//! a former owner. A few more terms apply to caches:
 //!
 //! - A node has a number too, which changes when the node may have missed writes. A memcached client uses the greater
-//!   of the slot's and the node's number. A node number above all slot numbers thus hides all old values on that node.
-//! - An *overlap* is the time after a move in which a client that misses also tries the previous owner, with the slot's
-//!   previous number.
-//! - A *fill* is the leader's copying of a shard's values to a memcached replica that has a new number.
+//!   of the slot's and the node's number. Giving a node the number 13 thus hides all its values from the example.
+//! - memcached has no replication, so clients write to a shard's primary and to its replicas. A replica with a new
+//!   number is in effect empty. The Raft leader then *fills* it, by copying the values of the primary.
 //! - A cluster with *plain keys* stores its keys without numbers.
 //!
-//! No handler sets these numbers. After each command, `update_ownership` derives them from the difference between the
-//! cluster before and after, so no command can give a server a slot without a new number.
+//! No command handler sets these numbers. After each Raft command, `update_ownership` derives them from the difference
+//! between the cluster before and after, so no command can give a server a slot without a new number.
 //!
-//! The driver's capabilities select the rules. `moves_data` (`redis` and `manual`) means that there are no numbers.
-//! `caches_values` means the `cache` driver. `fences_owners` means the `none` driver, whose numbers must only rise, so
-//! that a database can refuse the writes of a slot's former owner.
+//! The code tests the driver through its capabilities: `caches_values` means `cache`, and `fences_owners` means `none`.
+//! `moves_data` means the other drivers, whose keys migrate with their slots and need no numbers.
 //!
 //! A `Moving` is a range of slots with its previous owner (`from`) and its new one (`to`). An overlap is in
 //! `Cluster::moving` while its action is in flight, and in `Ownership::overlaps` if it lasts longer.
@@ -32,15 +39,16 @@ use slotkeeper_core::domain::{
 
 use super::Cluster;
 
-/// What each generation adds to the published numbers of the driver `none`. A restore raises the generation to the Unix
-/// time, and thereby skips far more numbers than a group can have used since. The sum stays below 2^53, so that JSON
-/// parsers read it exactly.
+/// The driver `none` publishes `generation * NUMBERS_PER_GENERATION + number`. The *generation* is the Unix time in
+/// seconds at which the cluster was created or last restored from a backup. A restore thus skips far more numbers than
+/// can have been used since the backup. The sum stays below 2^53, so that JSON parsers read it exactly.
 const NUMBERS_PER_GENERATION: u64 = 1_000_000;
 
 /// The ownership numbers of a cluster. If its driver moves data, it keeps only `latest`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ownership {
-    /// No slot has ever had a higher number, and every node has a lower one.
+    /// The counter from which new numbers are taken. No slot has ever had a higher number, and every node has a lower
+    /// one.
     pub latest: u64,
     /// The present number of each slot.
     slots: SlotNumbers,
@@ -58,7 +66,8 @@ pub struct Ownership {
 struct NodeOwnership {
     /// `None` while clients do not write to the node.
     number: Option<u64>,
-    /// Whether the node is or was a primary. A former Redis primary may not replicate from its successor.
+    /// Whether the node is or was a primary. A Redis server that was replaced as primary may never have become a
+    /// replica of its successor, and then has outdated values.
     has_been_primary: bool,
     /// Whether the node has its shard's values under `number`. This means nothing for Redis.
     fill: FillState,
@@ -78,7 +87,8 @@ pub struct Overlap {
 struct PrimaryChanges {
     /// The shards that have another server as their primary.
     replaced: BTreeSet<ShardId>,
-    /// Those whose slots need a new number, because the new primary may have missed writes or must fence the old one.
+    /// The shards among `replaced` whose slots need a new number, because the new primary may have missed writes or
+    /// must fence the old one.
     outdated: BTreeSet<ShardId>,
 }
 
@@ -170,8 +180,8 @@ impl Cluster {
         if changes_layout {
             self.ownership.latest += 1;
         }
-        // The generation is the Unix time in seconds at which the cluster was created or last restored from a backup.
-        // Starting there skips the numbers that were used after that backup.
+        // Start at the generation, which is a Unix time. After a restore, that skips the numbers that were used since
+        // the backup.
         self.ownership.latest = self.ownership.latest.max(self.generation.0);
         // Numbering visits every node, so it is skipped for the many commands that only move slots.
         let needs_numbering = changes_layout || !self.has_same_node_records(before);
@@ -239,8 +249,9 @@ impl Cluster {
                 continue;
             }
             for (owner, range) in self.table.runs_in(moving.range) {
-                // These slots are back on their previous owner. They give up the number that they had on the other
-                // shard. `renew` has already raised `latest` above it, so their next move cannot get it again.
+                // These slots are back on their previous owner. For example, they had 10 there and 11 on the other
+                // shard, and now get 10 again. `renew` has already raised `latest` above 11, so their next move cannot
+                // reuse it and find old values on the other shard.
                 if owner == Some(&moving.from) {
                     self.ownership.slots.set(range, before.ownership.previous.get(range.first()));
                 }
@@ -255,7 +266,8 @@ impl Cluster {
             && self.shards.get(&moving.from).is_some_and(|shard| self.is_in_service(&shard.value.primary))
     }
 
-    /// Gives a new number to each node to which clients begin to write, and returns how the primaries have changed.
+    /// Rebuilds the records of all nodes, and returns how the primaries have changed. A node keeps its number while
+    /// clients write to it without a break. It gets a new one if they begin or resume writing to it.
     fn number_nodes(&mut self, before: &Self) -> PrimaryChanges {
         // This exceeds the number of every slot, so it changes all keys on a memcached node that gets it.
         let fresh = self.ownership.latest + 1;
@@ -323,8 +335,8 @@ impl Cluster {
         NodeOwnership { number, fill, ..old }
     }
 
-    /// Whether the probes show that a replica receives its shard's writes. Clients write to every memcached node, but a
-    /// former Redis primary may not replicate.
+    /// Whether the health probes show that a replica receives its shard's writes. Clients write to every memcached node
+    /// themselves, but a Redis server gets the writes only if it replicates from the primary.
     fn is_known_to_follow(&self, id: &NodeId) -> bool {
         // The default probe detects the kind of server by itself. A recorded run ID, which identifies a server process,
         // then shows that it is memcached.
@@ -404,6 +416,7 @@ impl Cluster {
                         continue;
                     }
                 }
+                // `Serving::To` says that the new owner already serves the range.
                 moves.push(Moving { range, serving: Serving::To, ..moving.clone() });
             }
         }
@@ -427,8 +440,9 @@ impl Cluster {
     /// Returns how clients hash and store keys.
     pub(super) fn key_layout(&self) -> KeyLayout {
         let hash_tags = self.policy.hash_tags;
-        // With plain keys, clients without slotkeeper can share the cache. They write only to primaries. No node gets a
-        // number, so the other clients do not treat a replica as a copy either.
+        // With plain keys, clients that do not use slotkeeper can share the cache, and they write only to primaries.
+        // Replicas are then out of date. No numbers are published, which tells all clients not to use a replica as a
+        // copy.
         if self.policy.plain_keys {
             return KeyLayout { hash_tags, ..KeyLayout::default() };
         }

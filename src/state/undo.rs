@@ -1,8 +1,12 @@
 //! The undo log of a rollout, which is the execution of a plan.
 //!
-//! Besides its actions, a plan has *changes*: it adds nodes, drains others, or changes the settings of shards. The
-//! start of the rollout applies them, and the undo log keeps the values that they replaced. An abort or a rollback
-//! restores those; see `apply::discard`. Without a rollout, the log is empty.
+//! A plan has *actions*, which run on the servers, and *changes*, which only edit the controller's record of the
+//! cluster. A change can add a node, *drain* one (mark it to be taken out of service), declare one *lost* (dead), or
+//! change the settings of a shard.
+//!
+//! The start of the rollout applies the changes, and the undo log keeps the values that they replaced. If a plan raises
+//! a shard's weight from 1 to 2, the log has the weight 1, and a rollback restores it. `apply::discard` does that.
+//! Without a rollout, the log is empty.
 //!
 //! The log also answers what a plan changes. The controller applies the changes to a copy of the cluster, and reads
 //! their net effect from the copy's log as a list of [`Edit`]s. Reviewers see that list.
@@ -19,7 +23,7 @@ use super::{Cluster, PlanRecord};
 /// The values that the changes of a plan replaced. Every entry refers to an existing node or shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UndoLog {
-    /// The nodes that the plan has added.
+    /// The nodes that the plan has added. The map serves as a set.
     pub(super) added: SharedMap<NodeId, ()>,
     /// The former state of each node whose state the plan has changed.
     pub(super) states: SharedMap<NodeId, NodeState>,
@@ -55,7 +59,7 @@ pub enum Edit {
     SetZone { node: NodeId, to: Option<Zone> },
     /// A node got another address.
     SetAddress { node: NodeId, to: Address },
-    /// A node was removed without an action.
+    /// A node was deleted from the record at once, because no command had to run on any server for that.
     RemoveNode { node: NodeId, address: Address },
 }
 
@@ -113,8 +117,9 @@ impl Cluster {
         added.chain(states).chain(settings).collect()
     }
 
-    /// Lists all differences from `before`, to which [`Self::with_changes`] has applied changes. Besides the edits in
-    /// the undo log, these are the ones that a rollback leaves in place.
+    /// Lists all differences between `before` and `self`, which must be a result of `before.with_changes(..)`. Besides
+    /// the edits in the undo log, these are new zones, new addresses and removed nodes. The log does not record those
+    /// three, so a rollback leaves them in place.
     #[must_use]
     pub fn list_edits_since(&self, before: &Self) -> Vec<Edit> {
         let mut edits = self.list_edits();
@@ -128,7 +133,8 @@ impl Cluster {
             if new.value.zone != old.value.zone {
                 edits.push(Edit::SetZone { node: id.clone(), to: new.value.zone.clone() });
             }
-            // A placeholder only frees the address for the node that replaces this one.
+            // Two nodes cannot share an address. If a new node takes over this one's address, this one gets a made-up
+            // *placeholder* address. That is bookkeeping, and reviewers need not see it.
             let new_address = Address::from(&new.value);
             if new_address != old_address && !new_address.is_placeholder() {
                 edits.push(Edit::SetAddress { node: id.clone(), to: new_address });
@@ -171,8 +177,8 @@ impl Cluster {
             }
             let original_state = match (old, new) {
                 (Some(old), _) => old.value.state,
-                // This node replaces one that was draining already. The plan that adds it did not begin the drain, so
-                // its rollback must not make the node active.
+                // A repair adds this node at the address of a node that was draining already, and the new node drains
+                // in its place. This plan did not begin the drain, so its rollback must not make the node active.
                 (None, Some(new)) if self.continues_drain(&new.value) => NodeState::Draining,
                 // Any other new node counts as added in the active state, so a drain in the same plan shows as an edit.
                 (None, _) => NodeState::Active,

@@ -31,9 +31,9 @@ const CHANGES_MAX: usize = 5;
 const CLUSTERS_MAX: usize = 10;
 /// How long to wait for the addresses of the nodes. Without them, messages show IDs.
 const ADDRESSES_TIMEOUT: Duration = Duration::from_secs(2);
-/// The activity of a request that has no description of its own.
+/// The spinner text of a request that has no description of its own.
 pub const CONTROLLER_WAIT: &str = "waiting for the controller";
-/// The activity of a request that may propose a plan.
+/// The spinner text of a request that may propose a plan.
 pub const PLANNING: &str = "checking the nodes and planning";
 
 /// Returns the settings for a command that works on one cluster. Unless the user has named it, this is `default` if
@@ -99,7 +99,8 @@ pub struct Api {
     pub client: Client,
     pub cluster: ClusterClient,
     output: Output,
-    /// See [`Settings::connection_error`].
+    /// Set if `select_cluster` could not reach a controller. `call` then fails with this message at once, instead of
+    /// waiting for the same failure again.
     connection_error: Option<String>,
 }
 
@@ -153,7 +154,8 @@ impl Api {
         self.try_while(activity, request).map_err(CliError::from)
     }
 
-    /// Like [`Self::call_while`], for a caller that inspects the error. The error's text names servers by address.
+    /// Like [`Self::call_while`], but returns the SDK's error for the caller to inspect. Node IDs in its text are
+    /// replaced by addresses.
     pub fn try_while<T>(
         &self,
         activity: &str,

@@ -1,7 +1,8 @@
 //! The *local* controller, which commands such as `apply --seed` and `check` run in their own process.
 //!
 //! It lets a user change a Redis cluster without deploying a controller group. It is the controller of `serve` with a
-//! single Raft member and no listeners: the CLI's client calls the HTTP router in memory. See decision 0017.
+//! single Raft member and no listeners: the CLI's client calls the HTTP router in memory. Both ways of running thus
+//! share the same code.
 //!
 //! The CLI crate cannot depend on this one, so `main` gives it [`HOOKS`]. [`start`] then does the following:
 //!
@@ -108,7 +109,8 @@ fn start(options: &LocalOptions) -> Result<Box<dyn LocalController>, LocalError>
     let pool = Arc::new(ConnectionPool::for_command(driver_settings(options)?, &describe_process()));
     let (seed, nodes) = runtimes.serving.block_on(find_cluster(&Servers::new(Arc::clone(&pool)), &options.seeds))?;
     let state_dir = StateDir::select(&options.state, &nodes)?;
-    // Only a command that changes the cluster writes log files. A preview must leave no trace.
+    // `Kept` means that the state outlasts the command, which is so if the command changes the cluster. Only then are
+    // log files written, because a preview must leave no trace.
     let log_dir = if matches!(options.state, LocalState::Kept(_)) { Some(state_dir.path()) } else { None };
     log::start(options.verbose, log_dir);
     let config = raft::MemberConfig::new(&state_dir.store_path(), UNUSED_PEER_ADDRESS);
@@ -122,7 +124,8 @@ fn start(options: &LocalOptions) -> Result<Box<dyn LocalController>, LocalError>
     let (controller, token) = runtimes.serving.block_on(async {
         let controller = Controller::new(raft);
         controller.nodes().set_drivers(drivers.clone());
-        // The controller must know that its topology is only what it has just read from the servers.
+        // Unlike a controller group, this one has not watched the cluster, and may have no record of an earlier attempt
+        // at the same request. Tell it so.
         controller.nodes().set_local();
         supervise(&Handle::current(), controller.spawn_background(stopping.clone()), stopping);
         tokio::spawn(state_dir::record_nodes(controller.clone(), state_dir.path().to_owned()));
@@ -181,7 +184,8 @@ impl LocalController for Local {
     }
 
     fn require_no_holder(&self) -> Result<(), LocalError> {
-        // A controller holds a cluster while it changes it, with a named connection to each server.
+        // Fail if another slotkeeper is changing this cluster. Such a *holder* keeps a named connection to each server,
+        // which shows in `CLIENT LIST`.
         let servers = self.redis.nodes().expect("the Redis driver queries nodes");
         let holder = self.runtimes.serving.block_on(async {
             let witnesses = list_witnesses(&self.servers, &self.seed.address).await;
@@ -295,7 +299,8 @@ fn describe_open_error(error: OpenError, cluster: &str) -> LocalError {
     }
 }
 
-/// Returns the load on the servers at which the executor backs off, for the `--pace` of the command.
+/// Returns the load on the servers at which the executor backs off, for the `--pace` of the command. With `None`, it
+/// has no such limits.
 const fn load_limits(pace: Pace) -> Option<LoadLimits> {
     match pace {
         Pace::Gentle => Some(LoadLimits { added_latency_ms: 10, replica_lag_bytes: 4 << 20 }),
@@ -338,7 +343,8 @@ fn convert_tls(tls: &LocalTls) -> RedisTls {
     RedisTls { trust, identity, server_name: tls.server_name.clone() }
 }
 
-/// Returns the first of `seeds` whose cluster owns slots, or else the first, with the IDs of the nodes that it knows.
+/// Returns the first of `seeds` whose cluster owns slots, with the IDs of the nodes that it knows. If all seeds are
+/// empty servers, as for a new cluster, returns the first seed.
 ///
 /// # Errors
 /// Fails if a seed cannot be read and no other has slots. The cluster of that seed might have them.
@@ -373,8 +379,8 @@ async fn find_cluster(servers: &Servers, seeds: &[Address]) -> Result<(Seed, Vec
     }
 }
 
-/// Prepares a new state, and returns an admin token for this run. The tokens of earlier runs are revoked, because the
-/// console may have shown them.
+/// Creates the cluster record if the store is new, and returns an admin token for this run. The tokens of earlier runs
+/// are revoked, because the web console may have shown them.
 async fn sign_in(controller: &Controller) -> Result<SecretString, ControlError> {
     // There is only one user, so they must be able to approve their own plans.
     let policy = Policy { author_may_approve: true, ..Policy::default_for(DriverKind::Redis) };

@@ -1,4 +1,6 @@
-//! Derives the health of cache servers and workers from consecutive probe results. Performs no I/O.
+//! Derives the health of nodes from consecutive probe results. Performs no I/O. This is for standalone cache servers
+//! and for an application's own worker processes, which do not detect failures among themselves as a Redis Cluster
+//! does.
 //!
 //! The leader's health checker passes in the results of each round of probes. One result changes little, because a
 //! single lost packet must not cause a failover:
@@ -25,7 +27,8 @@ const DOUBLINGS_MAX: u8 = 5;
 #[derive(Default)]
 pub(super) struct HealthTracker {
     streaks: BTreeMap<Address, Streak>,
-    /// Number of consecutive probe rounds in which the failing nodes did not exceed `max_ejected_percent`.
+    /// Number of consecutive probe rounds in which the failing nodes did not exceed `max_ejected_percent`. Nodes are
+    /// ejected only once this has reached the policy's `failures`.
     rounds_within_limit: u8,
 }
 
@@ -102,7 +105,8 @@ fn extend_streak(previous: Option<Streak>, result: &Result<(), ProbeError>, now_
     }
 }
 
-/// Returns how long a node with this number of recent outages must pass its probes to count as healthy.
+/// Returns how long a node with this number of recent outages must pass its probes to count as healthy. A node without
+/// outages, such as a new one, is healthy after its first successful probe.
 fn recovery_time_ms(base_ms: u64, outages: u8) -> u64 {
     if outages == 0 {
         return 0;

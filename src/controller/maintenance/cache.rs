@@ -1,8 +1,9 @@
 //! Decides whether the nodes of a memcached fleet may be stopped for maintenance, and whether they are back.
 //!
-//! A memcached server loses its values when it restarts, so each shard must keep a full copy on another node.
-//! Afterwards, the leader *fills* the restarted server: it copies the shard's values to it. The parent module calls, in
-//! this order:
+//! A *maintenance* reserves nodes so that an operator may stop them. memcached has no replication, so clients write
+//! each value to a shard's primary and to its replicas. A server loses its values when it restarts, so each shard must
+//! keep a full copy on another node. Afterwards, the controller's Raft leader *fills* the restarted server: it copies
+//! the shard's values to it. The parent module calls, in this order:
 //!
 //! 1. [`evacuate`], to find the *switchovers* (planned promotions of replicas) that take the primaries off the nodes,
 //! 2. [`check_returned`], once the operator says that the servers run again,
@@ -18,7 +19,8 @@ use slotkeeper_core::domain::{FillState, HealthStatus, NodeId, Rejection, Shard,
 
 use crate::controller::Cluster;
 
-/// Returns the switchovers after which `nodes` may be stopped.
+/// Returns the switchovers after which `nodes` may be stopped. Each is a shard and its new primary. The new primary is
+/// always `Some`; the `Option` only matches the type of a switchover request.
 ///
 /// # Errors
 /// Fails unless each of their shards keeps a healthy node outside maintenance that has all values.
@@ -26,13 +28,16 @@ pub(super) fn evacuate(
     cluster: &Cluster,
     nodes: &BTreeSet<NodeId>,
 ) -> Result<Vec<(ShardId, Option<NodeId>)>, Rejection> {
-    // The leader can fill only memcached servers, and only if clients put ownership numbers into their keys.
+    // A fill needs a health probe that recognizes memcached. It also needs clients that prefix each key with a number,
+    // as in `17:user:7`. A replica that may have missed writes gets a new number, which hides its outdated values.
+    // *Plain keys* have no such prefix.
     if !cluster.fills_replicas() {
         let reason = "a maintenance in a cache needs memcached with the probe `auto` or `memcached`, and no plain keys";
         return Err(Rejection::MaintenanceRefused { shard: None, reason: reason.to_owned() });
     }
     let mut switchovers = Vec::new();
     for shard in cluster.shards.values().map(|shard| &shard.value) {
+        // A shard without slots has no values to keep, and one without any of `nodes` is not affected.
         if cluster.table.count_of(&shard.id) == 0 || !shard.nodes().any(|id| nodes.contains(id)) {
             continue;
         }
@@ -73,7 +78,8 @@ fn choose_successor(cluster: &Cluster, shard: &Shard, nodes: &BTreeSet<NodeId>) 
     Err(refuse(cluster, shard, &format!("{} {problem}", cluster.nodes[replica].value)))
 }
 
-/// Checks that `nodes` are healthy, and that none has one of `run_ids`.
+/// Checks that `nodes` are healthy and have restarted. `run_ids` has the run IDs from before the maintenance, so a node
+/// that still has one of them has not restarted. If it is empty, no restart is required.
 pub(super) fn check_returned(cluster: &Cluster, nodes: &BTreeSet<NodeId>, run_ids: &[String]) -> Result<(), Rejection> {
     for id in nodes {
         if cluster.health_status(id) != HealthStatus::Healthy {
@@ -99,8 +105,8 @@ pub(super) fn check_filled(cluster: &Cluster, nodes: &BTreeSet<NodeId>) -> Resul
                 );
                 return Err(Rejection::MaintenanceRefused { shard: None, reason });
             }
-            // A node has no fill state if clients do not write to it. That is expected only for a node that was given
-            // up.
+            // A node has no fill state while it is out of service, so that clients do not write to it. A node that has
+            // been declared dead (*lost*) will not return, so the maintenance does not wait for it.
             None if cluster.is_lost(id) => {}
             None => return Err(wait_for(cluster, id, "is not healthy")),
         }

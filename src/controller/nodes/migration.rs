@@ -1,7 +1,8 @@
 //! Asks the Redis servers whether the actions of a plan, or of its rollback, can run.
 //!
-//! `survey` calls most of these functions before a plan is proposed, and some again before it starts. They store the
-//! answers in the [`Facts`] from which the planner's checks decide whether to warn or to refuse. They find out:
+//! The module `survey` reads the state of all nodes, and then calls these functions: most before a plan is proposed,
+//! and some again before it starts. They store the answers in the [`Facts`] from which the planner's checks decide
+//! whether to warn or to refuse. They find out:
 //!
 //! - whether the servers can join and leave, and which migration method each pair of shards supports ([`probe_plan`]),
 //! - how long a round trip to each server takes ([`measure_timing`]),
@@ -11,6 +12,10 @@
 //! A *route* is a pair of a source shard, which gives up slots, and a target shard, which receives them. A *classic*
 //! migration moves key by key with `MIGRATE`, while the slot is *open* (`MIGRATING` or `IMPORTING`). In an *atomic*
 //! migration, the servers move whole slots themselves.
+//!
+//! *Drift* is a difference between a node and the controller's record, such as a slot that was left open. A *repair* is
+//! an action that corrects it. `cluster.topology()` has the present nodes, and `cluster.planned_topology()` also has
+//! those that the plan will add. `nodes` and `inspector.nodes()` are the driver's interface for queries to the servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -33,8 +38,9 @@ const ROLLBACK_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const CLIENT_LISTS_MAX: usize = 16;
 
 impl NodeQueries<'_> {
-    /// Returns a replica from which a client reads keys, among the first few replicas of the sources of `body`. The
-    /// executor calls this during a rollout.
+    /// Looks for a client that reads keys from a replica of a source shard of `body`, and returns that replica. Only
+    /// the first `CLIENT_LISTS_MAX` replicas are asked, so `None` proves nothing. The executor calls this during a
+    /// rollout.
     pub async fn find_read_replica(self, cluster: &Cluster, body: &PlanBody) -> Option<Address> {
         let inspector = &self.inspector(cluster.driver)?;
         let sources: BTreeSet<ShardId> = body.routes().into_iter().map(|(from, _)| from).collect();
@@ -53,7 +59,7 @@ impl NodeQueries<'_> {
     }
 }
 
-/// Returns why the slots that the rollout of `plan` has moved cannot move back.
+/// Returns why the slots that the rollout of `plan` has moved cannot move back, or `None` if the rollback may begin.
 pub(in crate::controller) async fn rollback_error(
     controller: &Controller,
     cluster: &Cluster,
@@ -98,7 +104,8 @@ pub(super) async fn probe_plan(
 ) {
     if body.actions.iter().any(|action| action.kind.changes_membership()) {
         let mut kinds: Vec<ActionKind> = body.actions.iter().map(|action| action.kind.clone()).collect();
-        // A server that a repair takes back joins with its keys, which the check for a new server would refuse.
+        // `returning` has the servers that were in the cluster before, under another node ID. They join with their
+        // keys, which the check for a new server would refuse.
         kinds.retain(|kind| !matches!(kind, ActionKind::Join { node, .. } if facts.returning.contains(node)));
         let errors = nodes.check_membership(&cluster.topology(), &cluster.planned_topology(), survey, &kinds).await;
         facts.membership_errors = errors.iter().map(ToString::to_string).collect();
@@ -130,9 +137,11 @@ pub(super) async fn probe_plan(
     }
 }
 
-/// Corrects `facts.repair_errors` for the primaries that refuse writes because of `min-replicas-to-write`, and that
-/// therefore fail the check of a repair. If the plan reattaches a replica to each of them, the errors are dropped.
-/// Otherwise, one more message tells the user what to do.
+/// Corrects `facts.repair_errors` for primaries that refuse writes because of `min-replicas-to-write`.
+///
+/// Such a primary fails the check of a slot repair, because `MIGRATE` is a write. But the same plan may *reattach* a
+/// replica to it, that is, make the replica replicate from it again. If it does that for every such primary, all errors
+/// are dropped. Otherwise, one more message tells the user what to do.
 fn account_for_missing_replicas(cluster: &Cluster, body: &PlanBody, facts: &mut Facts) {
     let reattached = body.node_repairs().filter(|(repair, _)| *repair == NodeRepair::Reattach);
     let restored_shards: Vec<_> = reattached.map(|(_, node)| cluster.shards.containing(node)).collect();
@@ -161,7 +170,12 @@ pub(super) async fn measure_timing(nodes: &dyn NodeAdmin, cluster: &Cluster, bod
     nodes.measure_timing(&cluster.planned_topology(), &reachable).await
 }
 
-/// Finds the servers that can answer nil for existing keys during a plan, and whether clients would read from them.
+/// Finds the servers that can answer nil for existing keys during a plan, and whether clients would read from them. The
+/// result has two kinds:
+///
+/// - `sources`: replicas of a source shard, which lack a key as soon as it has moved.
+/// - `emptied`: nodes of a shard that loses its last slot, which Redis may turn into replicas of another shard before
+///   they have its data.
 pub(super) async fn find_replica_reads(
     nodes: &dyn NodeAdmin,
     cluster: &Cluster,
@@ -170,9 +184,9 @@ pub(super) async fn find_replica_reads(
 ) -> ReplicaReads {
     let mut found = ReplicaReads { sources: find_source_replicas(cluster, body, facts), ..ReplicaReads::default() };
 
-    // Redis makes the servers of a shard that has lost its last slot replicas of another shard, unless that is turned
-    // off. The driver turns it off during the rollout, if it has the permission.
-    let mut is_denied = false;
+    // Redis does that unless `cluster-allow-replica-migration` is `no`. The driver turns the setting off during the
+    // rollout if it has the permission. A node counts as `emptied` unless that is certain to work.
+    let mut is_suspension_denied = false;
     for id in list_emptied_nodes(cluster, body) {
         let may_migrate = available_node(facts, id).is_some_and(|node| node.replica_migration != Some(false));
         if !may_migrate {
@@ -183,7 +197,7 @@ pub(super) async fn find_replica_reads(
             found.emptied.insert(id.clone());
         }
         if can_suspend == Some(false) {
-            is_denied = true;
+            is_suspension_denied = true;
         }
     }
     if found.sources.is_empty() && found.emptied.is_empty() {
@@ -195,10 +209,10 @@ pub(super) async fn find_replica_reads(
     let replicas = cluster.shards.values().flat_map(|shard| &shard.value.replicas);
     let replicas: Vec<&NodeId> =
         replicas.filter(|id| available_node(facts, id).is_some()).take(CLIENT_LISTS_MAX).collect();
-    // Readers are recognized by their connections to replicas. A cluster without replicas has none to look at, so a
-    // client that would read from one looks like any other. That matters if the driver may not turn the migration of
-    // replicas off, because the emptied primaries then become the first replicas.
-    let may_be_hidden = replicas.is_empty() && is_denied;
+    // A reader shows as a `READONLY` connection in the `CLIENT LIST` of a replica. In a cluster without replicas, a
+    // client that would read from one looks like any other. That matters if the driver may not turn the setting off,
+    // because the emptied primaries then become the first replicas.
+    let may_miss_readers = replicas.is_empty() && is_suspension_denied;
     let asked: BTreeSet<&NodeId> = found.sources.iter().chain(&found.emptied).chain(replicas).collect();
     let mut queries = Vec::new();
     for id in asked {
@@ -209,7 +223,7 @@ pub(super) async fn find_replica_reads(
     // `None` means unknown: a server could not be asked, or its readers could not be recognized.
     found.has_readers = if answers.contains(&Some(true)) {
         Some(true)
-    } else if may_be_hidden || answers.contains(&None) {
+    } else if may_miss_readers || answers.contains(&None) {
         None
     } else {
         Some(false)
@@ -276,8 +290,9 @@ fn find_repair_routes(
         let collects_keys = body.node_repairs().any(|repair| repair == (NodeRepair::CollectKeys, &source.primary));
         for slot in item.slots.iter() {
             let Some(owner) = repairs.get(&slot).filter(|owner| **owner != source.id) else { continue };
-            // If only this node has the slot open, no move was under way, and any keys that it has there are stray
-            // keys. They move only if the plan collects them.
+            // If only this node has the slot open, no move was under way. Any keys that it has there are *stray keys*,
+            // in a slot that it does not own. They move only if the plan has a `CollectKeys` repair, which sends them
+            // to the owner.
             let has_only_stray_keys = item.code() == FindingCode::OpenSlot && !involves_other_node(drift, item, slot);
             if collects_keys || !has_only_stray_keys {
                 routes.insert((source.id.clone(), owner.clone()));
@@ -287,7 +302,7 @@ fn find_repair_routes(
     routes
 }
 
-/// Returns whether a node other than that of `item` also has drift in the ownership of `slot`.
+/// Returns whether another node than that of `item` is also wrong about `slot`, for example by having it open too.
 fn involves_other_node(drift: &[Drift], item: &Drift, slot: Slot) -> bool {
     drift.iter().any(|other| other.node != item.node && other.code().affects_ownership() && other.slots.contains(slot))
 }
@@ -315,6 +330,7 @@ fn aborted_slots(cluster: &Cluster) -> SlotSet {
                     slots.insert_range(*range);
                 }
             }
+            // `completed_part` has the slots that did move, which even a failed action can have.
             if let Some(part) = rollout.completed_part(action) {
                 for slot in part.kind.ranges().iter().flat_map(|range| range.slots()) {
                     slots.remove(slot);

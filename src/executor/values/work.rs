@@ -1,10 +1,16 @@
 //! Reads from the replicated state which values of a cache the leader has yet to copy. Performs no I/O.
 //!
-//! In a cache, a rollout changes the owner of a slot at once. The slot's values are *moved* afterwards, during the
-//! *overlap*, in which clients still look for them on the previous owner. If a failure ends the overlap early, the
-//! values are *stranded*. A new or restarted memcached replica is *filled* with the values of its primary.
+//! A *cache* is a cluster of independent memcached or Redis servers, and a *rollout* is the execution of a plan. The
+//! Raft leader has three kinds of work:
 //!
-//! This file has two callers. The supervisor calls `list_work` to learn which jobs to run. The rollout's runner calls
+//! - *Move*: A rollout gives slot 7 from shard A to shard B at once, and the values stay behind on A. For a time,
+//!   called the *overlap*, a client that misses on B also tries A. The leader moves the remaining values during that
+//!   time.
+//! - *Stranded* values: If A or B fails, the overlap ends early, and the values on A may be outdated. The leader only
+//!   reports them.
+//! - *Fill*: The leader copies the values of a primary to a new or restarted memcached replica.
+//!
+//! The module `supervisor` calls `list_work`, and runs one job for each entry. The task that runs a rollout calls
 //! `hold_for_values` before each step, so that a promotion or the end of the rollout waits for those jobs.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,19 +31,20 @@ pub(super) enum Subject {
     Move { plan: PlanId, source: ShardId },
     /// Values that nobody may move any more, because a failure has ended their overlap.
     Stranded { plan: PlanId },
-    /// The values of `primary` that `replica` lacks. `number` is the replica's ownership number, which is part of each
-    /// key that it stores.
+    /// The values of `primary` that `replica` lacks. `number` is the replica's *ownership number*, from which the
+    /// prefix of its keys is derived. A replica that restarts gets a new number, so its next fill is another job.
     Fill { replica: NodeId, number: u64, primary: NodeId },
 }
 
 /// Work that the state asks for.
 #[derive(Clone, Debug)]
 pub(super) struct Work {
-    /// The slots of a move.
+    /// The slots whose values must move or are stranded. Empty for a fill.
     pub slots: SlotSet,
     /// The plan whose limits and pauses apply. The fill of a replica that has restarted has none.
     pub record: Option<Arc<PlanRecord>>,
-    /// Whether more slots are about to leave the same server. One scan should cover them too.
+    /// Whether more slots are about to leave the same server. A cache server can list its keys only as a whole, so one
+    /// scan should cover those slots too.
     pub will_grow: bool,
 }
 
@@ -46,7 +53,8 @@ impl Work {
         self.record.as_ref()?.rollout.as_ref()
     }
 
-    /// Whether an operator or a time window holds the work back. A fill is urgent, and so ignores the windows.
+    /// Whether the work must wait, because the rollout is paused or it is outside the times of day to which the plan is
+    /// limited (its *windows*). A fill is urgent, and so ignores the windows.
     pub fn is_paused(&self, now: Instant) -> bool {
         let (Some(record), Some(rollout)) = (&self.record, self.rollout()) else { return false };
         let is_fill = self.slots.is_empty();
@@ -54,7 +62,7 @@ impl Work {
             // A rollout that was restored from a backup does nothing until an operator resumes it.
             _ if rollout.restored => true,
             RolloutState::Pausing | RolloutState::Paused => true,
-            // An abort or a rollback ignores the time windows too.
+            // `is_ending` means that an abort or a rollback is under way. Those ignore the windows too.
             _ if rollout.is_ending() || is_fill => false,
             // This returns the next opening if all windows are closed.
             _ => opens_at(record.windows(), now).is_some(),
@@ -87,7 +95,7 @@ pub(super) fn list_work(cluster: &Cluster) -> BTreeMap<Subject, Work> {
 fn add_moves(cluster: &Cluster, record: &Arc<PlanRecord>, work: &mut BTreeMap<Subject, Work>) {
     let Some(rollout) = record.rollout.as_ref().filter(|rollout| !rollout.unmoved_values.is_empty()) else { return };
     let plan = &record.plan.id;
-    // The topology lists the slots whose overlap still lasts. All others with unmoved values are stranded.
+    // `published_moves` lists the slots whose overlap still lasts. All others with unmoved values are stranded.
     let mut stranded = rollout.unmoved_values.clone();
     let mut sources: BTreeMap<ShardId, SlotSet> = BTreeMap::new();
     for moving in cluster.published_moves() {
@@ -98,7 +106,8 @@ fn add_moves(cluster: &Cluster, record: &Arc<PlanRecord>, work: &mut BTreeMap<Su
         }
     }
     for (source, slots) in sources {
-        // A rollout that is set aside for an urgent plan begins no moves, so waiting for more slots would be useless.
+        // An interrupted rollout has made way for an urgent plan, such as a failover. It begins no moves, so waiting
+        // for more slots would be useless.
         let will_grow = !cluster.is_interrupted(plan) && has_queued_move(record, rollout, &source);
         work.insert(
             Subject::Move { plan: plan.clone(), source },
@@ -140,8 +149,13 @@ fn has_queued_move(record: &PlanRecord, rollout: &Rollout, source: &ShardId) -> 
     queued.any(|action| route_of(action, is_reverting).is_some_and(|(from, _)| from == *source))
 }
 
-/// Notes in `local` which promotions must wait for values, and which fills must end before the rollout does. The
-/// scheduler reads that. Also sets the message that explains the wait to the operator.
+/// Tells the scheduler which actions of the rollout of `record` must wait for values. It sets these fields of `local`,
+/// which is the leader's in-memory state of that rollout:
+///
+/// - `held_promotions`: the promotions that must not begin yet.
+/// - `filling`: the replicas whose fill must end before the rollout does.
+/// - `waiting`: the message that explains the wait to the operator.
+/// - `block`: a reason to stop the rollout until the operator decides how to go on.
 pub(in crate::executor) fn hold_for_values(cluster: &Cluster, record: &PlanRecord, local: &mut LocalProgress) {
     local.held_promotions.clear();
     local.filling.clear();
@@ -158,7 +172,8 @@ pub(in crate::executor) fn hold_for_values(cluster: &Cluster, record: &PlanRecor
                     local.block = Some(cause.for_action(action.id));
                     continue;
                 }
-                // The promotion waits while its replica is being filled, or values are moving to or from its shard.
+                // The promotion waits while its replica is being filled, or values have yet to leave the shard's
+                // primary.
                 let reason = describe_fill(cluster, successor).or_else(|| describe_unmoved_values(cluster, shard));
                 if reason.is_some() {
                     local.held_promotions.insert(action.id);

@@ -51,6 +51,8 @@ pub(crate) async fn send(
     cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
 ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
     let transmit = async {
+        // `outgoing` is the leader's record of its transfers. Recording this one keeps the log entries that the peer
+        // will need afterwards. It also caches the exported file, so that a resumed transfer sends the same bytes.
         let outgoing = &peer.peers.outgoing;
         outgoing.record_send(peer.target, &snapshot.meta);
         let network_error = |error: io::Error| StreamingError::from(NetworkError::new(&error));
@@ -95,6 +97,7 @@ async fn send_chunks(
             offset,
             install,
         };
+        // A request is one line of JSON, followed by the raw bytes of the chunk.
         let mut body = serde_json::to_vec(&chunk).map_err(|error| network_error(error.into()))?;
         body.push(b'\n');
         body.extend_from_slice(&bytes);
@@ -134,8 +137,9 @@ pub(crate) struct Incoming {
 }
 
 impl Incoming {
-    /// Returns the reply that completed the transfer of `chunk`, if there was one. To Raft, the repeated reply is a
-    /// delayed message.
+    /// Returns the reply that completed the transfer of `chunk`, if there was one. The leader repeats its last request
+    /// if that reply was lost. The vote in it may be outdated by now, which is safe because Raft tolerates delayed
+    /// messages.
     pub(crate) fn repeat_reply(&self, chunk: &ChunkHeader) -> Option<ChunkResponse> {
         let (request, vote) = self.installed.as_ref()?;
         let is_same_transfer = request.vote == chunk.vote && request.sha256 == chunk.sha256;

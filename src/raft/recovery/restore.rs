@@ -127,8 +127,8 @@ pub fn inspect(path: &Path) -> Result<SnapshotContents, OpenError> {
     })
 }
 
-/// Restores a snapshot into an empty directory as one member of a new group. Members restored with the same snapshot,
-/// `members` and `context` get identical state.
+/// Restores a snapshot into an empty directory as member `member_id` of a new group. `members` has the peer address of
+/// every member of that group. Members restored with the same snapshot, `members` and `context` get identical state.
 ///
 /// # Errors
 /// Returns [`OpenError`] if the snapshot or directory is unusable. Partial results are removed.
@@ -152,16 +152,19 @@ pub fn restore(
     let mut span = snapshot_file.header.audit.clone();
     if snapshot_file.header.records == 0 {
         // Unlike a backup, a snapshot file copied from a data directory contains no audit records, because a member
-        // keeps them in SQLite. Start with an empty range that continues the audit hash chain.
+        // keeps them in SQLite. Each record includes the hash of the previous one, so start with an empty range that
+        // follows the last record. If that was number 500, the record of the recovery is number 501 and includes its
+        // hash.
         span = AuditSpan { first: span.last + 1, previous: span.hash.clone(), ..span };
     }
     for record in snapshot_file.records() {
         let record = record.map_err(|error| OpenError::corrupt(snapshot, "the snapshot", &error))?;
         audit_lines.push(audit_line(&record));
     }
-    // Step 2. This changes the state, and returns the audit record of the recovery.
+    // Raise the clusters' generations. This returns the audit record of the recovery.
     let restore_record = state.restore(&context.restoration(source, &ids));
     audit_lines.push(audit_line(&restore_record));
+    // The time exceeds every term of the old group. `NewGroup::term` says why that matters.
     let term = context.at.unix_seconds();
     let group = NewGroup { group_id, member_id, members: members.clone(), position, incarnation: None, term };
 
@@ -174,7 +177,7 @@ pub fn restore(
 }
 
 /// Converts a surviving member's data directory into a new single-member Raft group. Every entry in its log is treated
-/// as committed, including entries that were never acknowledged.
+/// as committed, including entries that were never acknowledged. `address` replaces the member's stored peer address.
 ///
 /// # Errors
 /// Returns [`OpenError`] if the store is missing, locked or corrupt.
@@ -279,6 +282,7 @@ impl NewGroup {
         let new_snapshot = dir.join("snapshot.new");
         let header = Header::new(&self.group_id, &meta, span, audit_lines.len() as u64);
         let file = create(&new_snapshot).map_err(failed)?;
+        // `true` syncs the file to disk.
         snapshot_format::write(&file, true, &header, state, audit_lines.into_iter().map(Ok)).map_err(failed)?;
         let incarnation = self.incarnation.unwrap_or_else(random_id);
         let identity = StoreIdentity::restored(self.member_id, self.group_id.clone(), incarnation);

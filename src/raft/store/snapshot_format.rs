@@ -42,6 +42,7 @@ const CHUNK_BYTES: usize = 128 << 10;
 /// The first line of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Header {
+    /// The version of the file format, which must be `BASE_VERSION`. This field must stay first, because of `MAGIC`.
     slotkeeper_snapshot: u16,
     /// The slotkeeper version that wrote the snapshot.
     pub(crate) written_by: String,
@@ -153,6 +154,8 @@ pub(crate) fn write(
     let mut out: BufWriter<&mut dyn Write> = BufWriter::with_capacity(CHUNK_BYTES, &mut sink);
     serde_json::to_writer(&mut out, header)?;
     out.write_all(b"\n")?;
+    // The state line has a version of its own, which a group can raise up to `COMMAND_VERSION` without a change to the
+    // file format.
     codec::write(&mut out, state.version.0, state).map_err(io::Error::other)?;
     out.write_all(b"\n")?;
     let mut count = 0;

@@ -1,9 +1,12 @@
-//! Extends the approval of a roll's first plan to its later ones. See `docs/decisions/0016-maintenance.md`.
+//! Lets one approval cover all the plans of a rolling restart.
 //!
-//! A *roll* restarts every node of a cluster, one maintenance after another. Before a primary may stop, a *switchover*
-//! plan promotes its replica, and another one restores it afterwards. Nobody wants to review each of these plans, so:
+//! A *roll* restarts every node of a cluster. For each step it requests a *maintenance*, which is the permission to
+//! stop some nodes. Before a primary may stop, a *switchover* plan promotes its replica, and another one restores it
+//! afterwards. All these plans have the same author, and the same roll name in `intent.roll`. Nobody wants to review
+//! each of them, so:
 //!
-//! 1. When the first reviewed plan of a roll starts, [`record_start`] stores its approvals in `Cluster::rolls`.
+//! 1. When the first reviewed plan of a roll starts, [`record_start`] stores that plan (`reviewed`) and its approvals
+//!    in `Cluster::rolls`, which has one entry per author.
 //! 2. When a maintenance proposes a later plan, [`approve_if_covered`] copies them to it, provided that it stays within
 //!    what the reviewers agreed to: the same servers, two switchovers per shard, and no new risk.
 
@@ -21,11 +24,14 @@ use crate::state::{ApprovedRoll, AuditEvent, Cluster};
 const SWITCHOVERS_PER_SHARD: u8 = 2;
 
 impl ApprovedRoll {
-    /// Whether `plan` is the next step of this roll. A switchover that was rejected or undone ends the roll.
+    /// Whether `plan` is the next step of this roll. `self.latest`, the roll's last plan that has started, must have
+    /// succeeded, and no later one may have been rejected. A reviewer or an operator who stops one switchover thus ends
+    /// the approval.
     fn is_continued_by(&self, cluster: &Cluster, plan: &Plan, now: Instant) -> bool {
         let Some(latest) = cluster.plans.get(&self.latest) else { return false };
         let is_same_roll = plan.intent.roll == self.reviewed.intent.roll;
-        // A restore from a backup raises the generation, and may have lost the count of the switchovers.
+        // The approval expires with the reviewed plan. It also ends if the controller is restored from a backup, which
+        // raises `generation` and may have lost the count of the switchovers.
         let is_approval_valid =
             now < self.reviewed.expires_at && cluster.generation == self.reviewed.base.version.generation;
         if !is_same_roll || !is_approval_valid || latest.state != PlanState::Succeeded {
@@ -35,14 +41,18 @@ impl ApprovedRoll {
         !later.any(|record| record.state == PlanState::Rejected && record.plan.intent.roll == plan.intent.roll)
     }
 
-    /// Whether the approvals satisfy the present policy, and `plan` has no risk that needs an acknowledgement.
+    /// Whether enough of the approvals are valid under the review rules of `plan`, and none of its checks fails or has
+    /// found a risk that a reviewer must accept explicitly.
     fn suffices_for(&self, plan: &Plan) -> bool {
         select_approvals(plan, &self.approvals).len() >= usize::from(plan.approvals_required)
             && plan.checks.iter().all(|check| !check.needs_ack && check.level != CheckLevel::Fail)
     }
 
-    /// Whether `action` of `plan` is one of the remaining switchovers between servers that the reviewers saw in its
-    /// shard, or takes such a server back under a new ID.
+    /// Whether the approval covers `action` of `plan`. A promotion must be between servers that the reviewers saw in
+    /// its shard, and the shard must have a switchover left.
+    ///
+    /// A server can also come back from its restart with a new node ID. The plan then joins the new ID as a replica and
+    /// removes the old one, and both actions are covered.
     fn covers(&self, plan: &Plan, action: &Action) -> bool {
         match &action.kind {
             ActionKind::Promote { shard, from, to } => {
@@ -65,7 +75,8 @@ impl ApprovedRoll {
     }
 }
 
-/// Approves the new plan of a maintenance if the approved roll of its author covers it.
+/// Approves the new plan of a maintenance if the approved roll of its author covers it. Returns the event for the audit
+/// log, or `None` if the plan is left as it is.
 pub(super) fn approve_if_covered(
     cluster: &mut Cluster,
     plan: &Plan,
@@ -94,8 +105,8 @@ pub(super) fn record_start(cluster: &mut Cluster, id: &PlanId, now: Instant) {
         return;
     }
     let (reviewed, mut switchovers) = match cluster.rolls.remove(&plan.author.id()) {
-        // An approval names the digest of the plan that was reviewed. Equal approvals were therefore copied from the
-        // roll.
+        // An approval includes the hash of the plan that was reviewed. If the stored roll has the same approvals, they
+        // were therefore copied from it, and its count continues.
         Some(roll) if record.approvals.iter().all(|approval| roll.approvals.contains(approval)) => {
             (roll.reviewed, roll.switchovers)
         }

@@ -1,11 +1,21 @@
-//! Incremental invariant checks, which run after every command that changes a cluster.
+//! Incremental checks of the invariants of the replicated state. They run after every Raft command that changes a
+//! cluster. A violation is a bug in a command handler, and panics before the corrupt state is stored. The main
+//! invariants are:
+//!
+//! - Every node is in exactly one shard, and has an address of its own.
+//! - Every slot is unassigned or owned by an existing shard.
+//! - A *rollout* executes the actions of the cluster's *active* plan. The slots of each action belong to its source or
+//!   its target, as the state of the action says.
+//! - `Cluster::moving` lists exactly the slot ranges of the moves that have begun and not ended.
 //!
 //! The full check in the parent module visits every node, plan and slot, which is too slow for each command of a large
 //! cluster. The functions here assume that the invariants held before the command, and examine only what it has
-//! changed. The maps of a cluster share their unchanged entries between versions, so `differences` finds the changed
-//! ones quickly. After an unusual change, a function falls back to the full check of its part.
+//! changed. After an unusual change, a function falls back to the full check of its part.
 //!
-//! A property test verifies that both checks agree. Only the full check examines the undo log and the unjoined nodes.
+//! `before.differences(after, ..)` yields `(key, old, new)` for each changed entry of a map. `old` is `None` for an
+//! added entry, and `new` for a removed one. It is fast because the two versions share their unchanged entries.
+//!
+//! A property test verifies that both checks agree. Only the full check examines the fields `undo` and `unjoined`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -111,7 +121,8 @@ fn assert_address_changes(before: &Cluster, after: &Cluster, changed: &[(&NodeId
 }
 
 fn assert_plan_changes(before: &Cluster, after: &Cluster) {
-    // Every sequence number must be below this counter, so a decrease affects the unchanged records too.
+    // Plans are numbered from this counter, and every plan's number must be below it. A decrease therefore affects the
+    // unchanged plans too.
     if after.plans_proposed < before.plans_proposed {
         return assert_plans(after);
     }
@@ -120,7 +131,8 @@ fn assert_plan_changes(before: &Cluster, after: &Cluster) {
             assert_record(after, id, record);
         }
     }
-    // A record must agree with `active`, so the former and the new active plan are checked even if they are unchanged.
+    // Whether a plan is running must agree with `active`, so the former and the new active plan are checked even if
+    // they are unchanged.
     if after.active != before.active {
         for id in [&before.active, &after.active].into_iter().flatten() {
             if let Some(record) = after.plans.get(id) {
@@ -157,20 +169,24 @@ fn rollout_diff<'a>(before: &'a Cluster, after: &'a Cluster) -> Option<RolloutDi
 impl RolloutDiff<'_> {
     /// Checks the slot owners and the moving ranges against the actions whose state has changed.
     fn assert_changes(&self, before: &Cluster, after: &Cluster) {
-        // The slots of the changed actions, and the number of moving ranges that they should leave.
+        // `touched` collects the slots of the changed actions. `expected_moving` is the length that `after.moving`
+        // should have: its old length, plus the ranges that these actions are moving now, minus those that they were
+        // moving before.
         let mut touched = SlotSet::new();
-        let mut expected = before.moving.len();
+        let mut expected_moving = before.moving.len();
         for action in self.changed() {
             assert_action(after, self.after, action);
             action.kind.ranges().iter().for_each(|range| touched.insert_range(*range));
-            expected += moving_range_count(self.after, action);
-            expected = expected.saturating_sub(moving_range_count(self.before, action));
+            expected_moving += moving_range_count(self.after, action);
+            expected_moving = expected_moving.saturating_sub(moving_range_count(self.before, action));
         }
         let moved: Vec<Slot> = after.table.differing_slots(&before.table).collect();
         // A slot outside the changed actions has a new owner. It could belong to any other action.
         if !moved.iter().all(|slot| touched.contains(*slot)) {
             assert_actions(after, self.record);
         }
+        // The shard that a moving range names as serving it must own its slots. Check that for each range that is new
+        // or changed, or in which a slot has a new owner.
         for moving in &after.moving {
             let known = before.moving.binary_search_by_key(&moving.range, |moving| moving.range);
             let is_new = known.ok().is_none_or(|at| before.moving[at] != *moving);
@@ -181,10 +197,10 @@ impl RolloutDiff<'_> {
                 assert_served(after, moving);
             }
         }
-        assert_moving_count(after, expected);
+        assert_moving_count(after, expected_moving);
     }
 
-    /// Returns the actions whose state changed.
+    /// Returns the actions whose state or set of moved slots has changed.
     fn changed(&self) -> impl Iterator<Item = &Action> {
         let changed =
             self.before.actions.differences(&self.after.actions, |a, b| a.state == b.state && a.moved == b.moved);

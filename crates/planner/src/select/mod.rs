@@ -1,8 +1,12 @@
 //! Selects which slots move, once the planner has decided how many slots each shard should own.
 //!
-//! Every selection takes the same number of moves, so other criteria decide. [`affinity`] returns slots to their
-//! previous owners if it can. Otherwise [`choose_owners`] leaves as few slot ranges as possible, and then moves as few
-//! bytes as possible. A *donor* is a shard that gives slots, and a *pinned* slot may not move.
+//! If shard A must give 100 slots to shard B, any 100 of its slots take the same number of moves, so other criteria
+//! decide. [`affinity`] returns slots to their previous owners if it can. Otherwise [`choose_owners`] leaves as few
+//! contiguous slot ranges as possible, and then moves as few bytes as possible.
+//!
+//! `IndexedInput` numbers the shards from 0. `owners[slot]` is the number of the slot's present owner, or `no_owner`
+//! for an unassigned slot. `counts[shard]` is how many slots a shard has, and `targets[shard]` how many it should have.
+//! A *pinned* slot may not move.
 
 use slotkeeper_core::domain::{LoadMetric, Slot};
 
@@ -12,15 +16,20 @@ use crate::schedule;
 
 pub(super) mod affinity;
 
-/// Returns each slot's new owner, so that the table has few ranges. The smallest slots move if that adds no range.
+/// Returns the number of each slot's new owner, indexed by slot.
+///
+/// This compares two selections. The first may move any slot that is not pinned. The second may move only the slots
+/// with the fewest bytes, and wins if it moves less data without leaving more ranges.
 pub(super) fn choose_owners(indexed: &IndexedInput<'_>, desired: &TargetCounts) -> Vec<u16> {
-    // Skip the per-slot lookup if nothing is pinned.
+    // `schedule::owners` reaches the desired counts with few ranges, and moves only slots for which the closure returns
+    // true. The first branch merely saves the lookup for each slot.
     let few_ranges = if indexed.pinned.is_empty() {
         schedule::owners(indexed, desired, |_| true)
     } else {
         schedule::owners(indexed, desired, |slot| !indexed.pinned.contains(Slot::at(slot)))
     };
-    // The statistics must cover every assigned slot, because a missing slot would count as empty.
+    // This fails unless the size of every assigned slot is known. A slot of unknown size would count as empty, so sizes
+    // are then ignored.
     let Ok(bytes) = indexed.slot_metric(LoadMetric::Bytes) else { return few_ranges };
     // Select again, but allow only the smallest slots to move.
     let moving = mark_smallest_slots(indexed, &desired.targets, bytes);
@@ -31,7 +40,8 @@ pub(super) fn choose_owners(indexed: &IndexedInput<'_>, desired: &TargetCounts) 
     if saves_bytes && !adds_ranges { few_bytes } else { few_ranges }
 }
 
-/// Marks the unassigned slots, and the smallest slots that take each donor down to its target count.
+/// Returns for each slot whether it may move. That is true for the unassigned slots and, on a shard that has N slots
+/// too many, for its N smallest ones that are not pinned.
 fn mark_smallest_slots(indexed: &IndexedInput<'_>, targets: &[u32], bytes: &[u64]) -> Vec<bool> {
     let mut slots: Vec<usize> = (0..indexed.owners.len()).collect();
     slots.sort_by_key(|&slot| bytes[slot]);

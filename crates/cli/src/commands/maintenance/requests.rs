@@ -5,8 +5,8 @@
 //! has run. It also refuses while something else is in the way, such as another rollout. The request is safe to repeat,
 //! so the command polls with it.
 //!
-//! A controller *group* has its own reviewers for the plan. A *local* controller runs inside this command, which
-//! therefore approves the plan itself.
+//! The command talks to one of two kinds of controller. With a deployed *group* of controllers, other people review the
+//! plan. A *local* controller (`--seed`) runs inside this command, which therefore approves the plan itself.
 //!
 //! A plan is `Proposed` until it is approved, and then `Approved`, `Running` and `Succeeded`. Its execution is its
 //! *rollout*. Its *checks* can warn of risks, and the user accepts such a risk by its name with `--ack`.
@@ -42,7 +42,7 @@ const OBSTACLES: [&str; 3] = ["maintenance-refused", "rollout-active", "checks-f
 /// What a command waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitPolicy {
-    /// Only its own switchovers, while they make progress.
+    /// Only its own switchovers. It fails if their plan needs a reviewer, or if their rollout is paused or blocked.
     Switchovers,
     /// Also approvals, nodes, other rollouts and other maintenance.
     AnyObstacle,
@@ -81,7 +81,8 @@ impl<'a> SwitchoverSession<'a> {
     }
 
     /// Begins a maintenance. Prints the warnings of its switchover plan, because nobody may have reviewed that plan. A
-    /// warning with the code `omitted` is left out.
+    /// warning with the code `omitted` is left out. For example, a rolling upgrade omits the warning that the former
+    /// primary is older than the new one, because it upgrades that node next.
     pub fn begin(
         &self,
         request: &MaintenanceBegin,
@@ -96,7 +97,8 @@ impl<'a> SwitchoverSession<'a> {
         let plan = grant.maintenance.plan.as_ref().and_then(|id| api.wait(api.cluster.plan(id).show()).ok());
         let checks = plan.iter().flat_map(|plan| &plan.checks);
         for check in checks.filter(|check| check.level == CheckLevel::Warn) {
-            // The `roll` warning only tells a reviewer how much the approval covers.
+            // The `roll` warning only tells a reviewer that the approval also covers the later switchovers of a rolling
+            // restart.
             if check.code == FindingCode::Roll || Some(check.code) == omitted {
                 continue;
             }
@@ -117,7 +119,7 @@ impl<'a> SwitchoverSession<'a> {
     /// Each round of the loop does the following:
     ///
     /// 1. Sends the request, and returns if it succeeds.
-    /// 2. Decides whether the refusal can pass, and sleeps if so.
+    /// 2. Decides whether the error may be temporary. If so, it sleeps, and otherwise it fails.
     /// 3. Reads the switchover plan that the refusal names, if any, and approves or checks it.
     /// 4. Tells the user what the command waits for.
     fn repeat<T>(

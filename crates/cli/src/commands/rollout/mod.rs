@@ -1,8 +1,9 @@
 //! `slotkeeper rollout`: shows and controls rollouts.
 //!
 //! A *rollout* is the execution of an approved plan by the controller. It consists of *actions*, such as joining a
-//! server or moving a batch of slots. To *steer* it is to pause, resume, abort or roll it back. A rollout that waits or
-//! is blocked has a *cause*, and a cause can have a *remedy*, which the CLI prints as a `hint:` line.
+//! server or moving a batch of slots. To *steer* it is to pause, resume, abort or roll it back. If it waits or has
+//! stopped, its `cause` says why, for example that a node is unreachable. A `remedy` says what the operator can do
+//! about that. The CLI prints it as a `hint:` line, and `hint()` is the same advice as the API words it.
 //!
 //! The first half of this file runs the subcommands. The second half formats a rollout's status, also for `apply` and
 //! `rollout watch`.
@@ -11,7 +12,8 @@
 //! `IMPORTING`. An *ack* is the operator's acceptance of a named risk, given with `--ack`.
 //!
 //! Two helpers appear throughout. `api.name_servers` returns settings with which messages show addresses in place of
-//! node IDs. `HintedText` collects lines with their hints, and shortens the IDs only outside the hints.
+//! node IDs. `HintedText` collects lines with their hints. It shortens long IDs, but not in a hint, which may be a
+//! command to copy.
 
 mod pause;
 mod retry;
@@ -130,8 +132,8 @@ pub fn run(command: RolloutCommand, settings: &Settings) -> Result<(), CliError>
         RolloutCommand::Watch(args) => {
             let mut handle = find_latest_plan(&api, args.plan)?;
             let plan = api.call(handle.show())?;
-            // The plan is queued and has no rollout yet. The controller can replace it while it waits, so the plan that
-            // starts may have another ID.
+            // The plan is approved and will start by itself, but other work goes first, so it has no rollout yet. The
+            // controller can plan it again while it waits, so the plan that starts may have another ID.
             if plan.state == PlanState::Approved && plan.starts_on_approval {
                 handle = wait_for_start(&api, &handle, settings)?;
             }
@@ -209,7 +211,8 @@ fn steer(api: &Api, args: SteerArgs, verb: Steer, settings: &Settings) -> Result
         }
         Steer::Pause | Steer::Resume | Steer::RollBack => {}
     }
-    // `try_while` returns the API's own error. A refusal counts as a success if the rollout is in that state already.
+    // `try_while` returns the API's own error. A refusal counts as a success if the request is already in effect, such
+    // as a pause of a paused rollout.
     let response = match api.try_while(CONTROLLER_WAIT, handle.steer(verb, &body)) {
         Ok(response) => response,
         Err(error) => match retry::already_applied(&error, verb, api, &handle, settings)? {
@@ -225,7 +228,8 @@ fn steer(api: &Api, args: SteerArgs, verb: Steer, settings: &Settings) -> Result
     Ok(())
 }
 
-/// Says what a rollback of the plan would undo, for the confirmation prompt.
+/// Says what a rollback of the plan would undo, for the confirmation prompt. An *assignment* gives slots an owner
+/// without moving keys, and a *repair* corrects an inconsistent node or slot.
 const fn describe_rollback(rollback: Rollback) -> &'static str {
     match rollback {
         Rollback::Full => "Moved slots return to their sources.",
@@ -360,7 +364,8 @@ fn format_unhealthy_nodes(rollout: &RolloutView, settings: &Settings) -> HintedT
     report
 }
 
-/// Repeats the warnings about removed servers that the operator must still stop.
+/// Returns the warnings about removed servers that are still running, because they have clients or did not shut down.
+/// The operator must stop them.
 pub fn describe_running_servers(rollout: &RolloutView, settings: &Settings) -> String {
     let mut text = HintedText::default();
     for warning in &rollout.warnings {
@@ -376,7 +381,7 @@ fn format_warnings(rollout: &RolloutView, settings: &Settings) -> Vec<HintedText
     let mut entries = Vec::new();
     for loss in &rollout.data_loss {
         let slots: Vec<String> = loss.slots.iter().map(ToString::to_string).collect();
-        // A loss is shown if the controller has proof of it. Otherwise, it only cannot be excluded.
+        // `is_shown` means proven. Otherwise, the controller merely cannot rule the loss out.
         let certainty = if loss.is_shown() { "" } else { "possible " };
         let mut text = format!("{certainty}data loss in slots {}: {}", slots.join(","), loss.evidence);
         // The list of keys grows while the rollout runs, and a watch would print each version of it.
@@ -424,7 +429,8 @@ fn describe_progress(rollout: &RolloutView) -> String {
     let mut text = String::new();
     if rollout.ended_at.is_none() {
         let node_action = if in_flight == 0 { rollout.actions.iter().find_map(describe_node_action) } else { None };
-        // The overlap is the time after a cache move in which clients can still read from the previous owner.
+        // In a cluster of standalone cache servers, a slot changes its owner at once. Its action stays in flight during
+        // the *overlap*, in which clients can still read from the previous owner.
         let phase = if rollout.overlap_ends_at.is_some() { "moved and in their overlap" } else { "in flight" };
         let _ = match node_action {
             Some(activity) => write!(text, ", {activity}"),
@@ -461,7 +467,7 @@ fn describe_progress(rollout: &RolloutView) -> String {
     if let Some(until) = rollout.next_window_at {
         let _ = write!(text, ", waiting for the maintenance window at {until}");
     }
-    // The rollout waits for its turn if another request or a maintenance goes first.
+    // `is_for_turn` means that the rollout is queued behind another request or a maintenance of nodes.
     if let Some(wait) = rollout.waiting_for.as_ref().filter(|wait| wait.is_for_turn()) {
         let _ = write!(text, ", waiting for {}", escape(&wait.message));
     }

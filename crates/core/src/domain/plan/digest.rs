@@ -10,8 +10,17 @@ use crate::domain::digest::Encoder;
 use crate::domain::{ActionKind, Digest, Goal, Intent, LoadMetric, Pace, Plan, SlotRange};
 
 impl Digest {
-    /// Hashes the plan's intent, base, driver, node addresses, actions, waves, required acknowledgements, limits and
-    /// approval policy. Estimates, author and timestamps are excluded. `PlanDiff` must show every field that is hashed.
+    /// Hashes these parts of the plan:
+    ///
+    /// - its ID, and those of the plans that it replaces (`supersedes`) or undoes (`reverts`),
+    /// - the `intent`, which is what the user asked for,
+    /// - the `base`, which identifies the cluster state from which the plan was computed,
+    /// - the driver and the node addresses,
+    /// - the actions, and their `waves`, which are the groups that may run concurrently,
+    /// - the names of the risks that a reviewer must acknowledge, the limits and the approval policy.
+    ///
+    /// Estimates, author and timestamps are excluded. `PlanDiff`, which shows a reviewer how two plans differ, must
+    /// show every field that is hashed.
     #[must_use]
     pub fn of_plan(plan: &Plan) -> Self {
         let mut bytes = Encoder::new("slotkeeper.plan");
@@ -71,7 +80,7 @@ impl Digest {
         bytes.number(plan.approvals_required);
         bytes.number(u8::from(plan.author_may_approve));
         // Optional fields come last and are omitted when empty, so they do not affect the digest of a plan that does
-        // not use them.
+        // not use them. A new field must be added in the same way, after a label of its own.
         if !limits.windows.is_empty() {
             bytes.text("windows");
             bytes.number(limits.windows.len());

@@ -1,11 +1,17 @@
-//! Raises the config epoch of a move's target, and tells the other nodes of it. See decision 0010.
+//! Raises the config epoch of the node that receives slots (the *target*), and tells the other nodes of it.
 //!
-//! Just before the target takes slots, a classic migration places a *veto*: it tells other primaries of the new owner,
-//! so that they elect no replica of the source that has missed the change. That works only if they know that the
-//! target's epoch exceeds the source's. If they do not, the migration calls [`announce`] and tries again.
+//! This guards the end of a key-by-key migration. Suppose that the target takes a slot with `CLUSTER SETSLOT NODE`, and
+//! the source fails before its replica hears of that. If the replica is elected, it claims the slot with a higher
+//! epoch, and the target deletes the slot's keys.
 //!
-//! The header of every message on the cluster bus has the sender's epoch (`clusterProcessPacket` in Redis 7.0), and
-//! `PUBLISH` sends one to all nodes. Valkey publishes without that header, but broadcasts a new epoch itself.
+//! A primary does not vote for a replica that asks for a slot whose owner has a higher epoch. The driver therefore
+//! first tells enough primaries that the target owns the slot, which the module `veto` does. But that stops an election
+//! only if those primaries know that the target's epoch exceeds the source's. Until they do, the migration calls
+//! [`announce`] and tries again.
+//!
+//! Gossip can take seconds to spread an epoch, so this file speeds it up with an empty `PUBLISH`. That sends a message
+//! to all nodes, and the header of every message on the cluster bus has the sender's epoch (`clusterProcessPacket` in
+//! Redis 7.0). Valkey publishes without that header, but broadcasts a new epoch itself.
 
 use std::time::Duration;
 
@@ -21,26 +27,32 @@ use crate::redis::deadline::exec_with_deadline;
 use crate::redis::migration_state::EpochWait;
 use crate::redis::probe::{NodeError, NodeProbe};
 
-/// With the default node timeout, the nodes of a small cluster ping each other at least every 7.5 s.
+/// How long gossip gets to spread an epoch. With the default node timeout, the nodes of a small cluster ping each other
+/// at least every 7.5 s.
 const GOSSIP_WAIT: Duration = Duration::from_secs(10);
 /// The minimum time between two announcements of one target.
 const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a node may take to report its subscribers. A slower node counts as having some.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 const CHANNEL: &str = "__slotkeeper__:epoch";
 
-/// Raises the epoch of `server` above all that it knows.
+/// Raises the epoch of `server` above all that it knows. The command carries a deadline, so that a stalled server does
+/// not run it much later.
 pub(super) async fn raise(pool: &ConnectionPool, job: &Job, server: &NodeProbe) -> Result<(), NodeError> {
     let conn = pool.shared(&job.cluster, &server.node).await?;
+    // Wait until this controller is sure that it is still the Raft leader. This returns no guard.
     job.lease.held().await;
     Ok(exec_with_deadline(&conn, server, command(&["CLUSTER", "BUMPEPOCH"])).await?)
 }
 
-/// Raises the epoch of `target` if `unready` calls for that, and spreads it. If applications use pub/sub,
-/// gossip gets [`GOSSIP_WAIT`] to do that first.
+/// Raises the epoch of `target` if necessary, and spreads it. If applications use pub/sub, they could notice the
+/// `PUBLISH`, so it is sent only after gossip has had [`GOSSIP_WAIT`].
 ///
-/// `unready` is the reason why the veto is not possible yet. `Unready::Election` means that an election has used a
-/// higher epoch than the target's. `wait` records when the target began to wait, and its last announcement. The caller
-/// repeats this call until the veto is possible, so most calls do nothing.
+/// `unready` says why the migration cannot finish yet. With `Unready::Epoch`, a node does not know that the target's
+/// epoch exceeds the source's. With `Unready::Election`, an election has used a higher epoch than the target's.
+///
+/// The caller repeats this call while it waits, so most calls do nothing. `wait` records when the target began to wait,
+/// and its last announcement. It is `None` before the first call.
 pub(super) async fn announce(
     pool: &ConnectionPool,
     job: &Job,
@@ -48,7 +60,8 @@ pub(super) async fn announce(
     unready: &Unready,
     wait: &mut Option<EpochWait>,
 ) -> Result<(), NodeError> {
-    // `wait` is shared by all actions with this target. An old one belongs to an earlier occasion.
+    // All migrations to this target share `wait`. If nobody has announced for a while, that wait is over, and a new one
+    // begins.
     wait.take_if(|wait| wait.announced_at.elapsed() > GOSSIP_WAIT);
     if wait.as_ref().is_some_and(|wait| wait.announced_at.elapsed() < ANNOUNCEMENT_INTERVAL) {
         return Ok(());
@@ -62,7 +75,7 @@ pub(super) async fn announce(
     }
     if !target.is_valkey() && (is_overdue || !may_have_subscribers(pool, job, target).await) {
         let conn = pool.shared(&job.cluster, &target.node).await?;
-        // After a refusal, gossip spreads the epoch.
+        // Ignore an error reply, such as `NOPERM`. Gossip then spreads the epoch.
         drop(conn.request(&command(&["PUBLISH", CHANNEL, ""]), conn.timeout()).await?);
     }
     Ok(())
@@ -78,6 +91,7 @@ async fn may_have_subscribers(pool: &ConnectionPool, job: &Job, target: &NodePro
     join_all(counts).await.into_iter().any(|count| count != Ok(Some(0)))
 }
 
+/// Returns the number of channels and patterns with subscribers on `node`, or `None` if it cannot be read.
 async fn count_subscriptions(pool: &ConnectionPool, node: &Node) -> Option<u64> {
     let conn = pool.shared_at(None, &node.host, node.port).await.ok()?;
     let stats = conn.call(&command(&["INFO", "stats"])).await.ok()?;

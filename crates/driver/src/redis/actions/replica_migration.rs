@@ -8,6 +8,10 @@
 //!
 //! [`Suspensions`] turns the setting off on the affected nodes while that could happen, and on again afterwards.
 //! [`recall_replicas`] brings back the replicas that have moved nevertheless.
+//!
+//! `job.topology` is the controller's record of the shards, which says where each replica belongs. A `NodeProbe` or
+//! `Reading` is what one node reports in `CLUSTER NODES`. `job.lease.held()` precedes a change, and waits until this
+//! controller is sure that it is still the Raft leader. It returns no guard.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,8 +39,9 @@ const GOSSIP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Brings back the replicas of each shard that has lost them all to replica migration, and waits for their sync.
 ///
-/// A node that is `leaving` counts as a replica of its own shard, or of the one that took its last slot. The servers
-/// can therefore take a replica that should stay there for a spare.
+/// The removal of the node `leaving` calls this. Until the servers have forgotten that node, they count it as a replica
+/// of its own shard, or of the one that took its last slot. A shard with one real replica then seems to have two, so
+/// Redis may move the real one to an orphan.
 ///
 /// # Errors
 /// Fails if a replica does not return.
@@ -56,14 +61,17 @@ pub(super) async fn recall_replicas(pool: &ConnectionPool, job: &Job, leaving: &
     Ok(())
 }
 
-/// Returns whether `replica` has left the running primary of `shard` for a shard without replicas. Once it is recalled,
-/// it does not migrate there again. See `clusterNodeRemoveSlave` in Redis 7.0.
+/// Returns whether `replica` has left the running primary of `shard` for a shard without replicas.
+///
+/// Bringing it back does not start a cycle. When a primary loses its last replica, Redis stops choosing it as a
+/// destination for migration (`clusterNodeRemoveSlave` in Redis 7.0).
 pub(super) async fn has_migrated(pool: &ConnectionPool, job: &Job, shard: &TopologyShard, replica: &Node) -> bool {
     let orphans: Vec<_> = job.topology.shards.iter().filter(|other| other.replicas.is_empty()).collect();
     if orphans.is_empty() {
         return false;
     }
-    // A replica that is down must not hold up the action. Drift detection covers it.
+    // A replica that is down must not hold up the action. If it has migrated, the regular comparison of the nodes with
+    // the topology reports that later.
     let Some(probe) = try_probe(pool, job, replica).await else { return false };
     let is_running = |shard: &TopologyShard| probe.sees_as_running(&shard.primary.id);
     is_running(shard) && orphans.iter().any(|orphan| replicates(&probe, orphan) && is_running(orphan))
@@ -73,8 +81,9 @@ async fn try_probe(pool: &ConnectionPool, job: &Job, node: &Node) -> Option<Node
     NodeProbe::fetch(&*pool.shared(&job.cluster, node).await.ok()?, node, &[]).await.ok()
 }
 
-/// Returns whether the node that has `reading` would migrate to `primary` of `shard`: it knows no replica of that node,
-/// and has the lowest ID in the largest of the other shards. See `clusterHandleSlaveMigration` in Redis 7.0.
+/// Returns whether the node that reported `reading` would migrate to `primary`, the new primary of `shard`. This
+/// mirrors `clusterHandleSlaveMigration` in Redis 7.0: the node knows no replica of `primary`, and has the lowest ID
+/// among the replicas of the other shards that have the most replicas.
 fn would_migrate(reading: &Reading, shard: &TopologyShard, primary: &NodeId) -> bool {
     let mut replicas = BTreeMap::<&NodeId, Vec<&NodeId>>::new();
     for entry in reading.entries().filter(|entry| !entry.has_failed()) {
@@ -94,7 +103,10 @@ fn would_migrate(reading: &Reading, shard: &TopologyShard, primary: &NodeId) -> 
 ///
 /// With it on, all nodes of an emptied shard become replicas of the primary that takes the last slot. That primary then
 /// forks and sends its whole data set to servers that are about to leave. The servers decide only at that moment, so
-/// the setting needs to be off only then. A mark on the server lets any later process turn it on again.
+/// the setting needs to be off only then.
+///
+/// This process could crash with the setting off. It therefore leaves a *mark* on the server, which is a note in the
+/// script cache. A later process finds the mark and turns the setting on again.
 #[derive(Debug, Default)]
 pub(in crate::redis) struct Suspensions(Mutex<BTreeMap<ClusterId, Vec<Node>>>);
 
@@ -119,11 +131,12 @@ impl Suspensions {
     pub async fn hold_spares(&self, pool: &ConnectionPool, job: &Job, shard: &TopologyShard, primary: &NodeId) {
         let mut holds = Vec::new();
         for home in job.topology.shards.iter().filter(|home| home.id != shard.id && home.replicas.len() > 1) {
-            // The topology may be older than a promotion in that shard.
+            // Include the recorded primary, because it may have become a replica since the topology was read.
             for spare in members(home).filter(|node| node.state != NodeState::Lost) {
                 holds.push(self.hold_spare(pool, job, (shard, primary), (home, spare)));
             }
         }
+        // `true` means that a spare may have had the setting turned off for its wait.
         if join_all(holds).await.contains(&true) {
             self.restore(pool, &job.topology.cluster_id, Vec::new()).await;
         }
@@ -150,12 +163,13 @@ impl Suspensions {
                 }
                 break;
             }
+            // The wait ends once the spare knows a replica of `primary`, or is not the one that Redis would move.
             if !would_migrate(&probe, shard, primary) || timer.has_lasted(GOSSIP_TIMEOUT) {
                 break;
             }
             let probes = join_all(members(shard).map(|node| try_probe(pool, job, node))).await;
             if !probes.iter().flatten().any(|probe| replicates(probe, shard)) {
-                // The primary does need a replica.
+                // No node of `shard` replicates from the new primary. It really is an orphan, so let the spare go.
                 break;
             }
             if !has_waited {
@@ -208,7 +222,7 @@ impl Suspensions {
     }
 
     /// Turns replica migration on again where this process has turned it off in `cluster`, and on those of `candidates`
-    /// that have the mark of an earlier one.
+    /// on which an earlier process has left its mark.
     pub async fn restore(&self, pool: &ConnectionPool, cluster: &ClusterId, candidates: Vec<&Node>) {
         let mut nodes = self.0.lock().remove(cluster).unwrap_or_default();
         nodes.extend(marks::list_suspended(pool, candidates).await.into_iter().cloned());

@@ -1,4 +1,5 @@
-//! The driver's connections to the servers. The pool is emptied when the Raft leader's term ends.
+//! The controller's connections to the Redis servers. Only the Raft leader changes servers, so the pool is emptied when
+//! this member's term as leader ends.
 //!
 //! A *shared* connection serves many callers at once, and there is one per server and cluster. An *exclusive*
 //! connection serves one caller, so that a slow command such as `MIGRATE` does not queue the replies of others behind
@@ -7,10 +8,12 @@
 //! Before a leader changes a cluster, it calls `fence`. From then on, each new connection for that cluster passes two
 //! checks before it is used:
 //!
-//! - The *fence* names the connection after the leader's term and closes the connections of earlier terms, so that no
-//!   delayed command of a former leader runs.
-//! - The *hold* is the right of one controller group or command to change the cluster. The connection is refused if
-//!   another slotkeeper has taken it over.
+//! - The *fence* stops former leaders of this controller group. The leader of term 8 names its connection
+//!   `slotkeeper:CLUSTER_ID:8`, reads `CLIENT LIST`, and kills the connections of earlier terms. A delayed command from
+//!   the leader of term 7 thus cannot run afterwards.
+//! - The *hold* stops other controller groups and CLI commands, because two that move slots at once delete each other's
+//!   keys. It is a lock on the cluster, made of one named connection to each server. A new connection is refused if
+//!   another slotkeeper has taken that lock over.
 //!
 //! Connections without a cluster name skip both checks, and are meant for queries.
 
@@ -43,11 +46,17 @@ type Key = (Option<ClusterName>, String);
 /// Connections, by cluster and address.
 #[derive(Debug)]
 pub struct ConnectionPool {
+    /// Credentials, TLS and timeouts. They can be replaced while the pool is in use.
     settings: Arc<ArcSwap<RedisSettings>>,
     term: Mutex<Term>,
+    /// What each server supports, by run ID. The pool only stores this for other modules, as it does `outages` and
+    /// `last_keys`.
     pub(crate) capabilities: CapabilityCache,
+    /// Since when each unreachable server has been so.
     pub(crate) outages: Outages,
+    /// The holds that this process has or has requested.
     pub(crate) holds: Holds,
+    /// The keys that were last migrated to each target. They show whether a target has kept its data over a restart.
     pub(crate) last_keys: LastKeys,
 }
 
@@ -59,7 +68,7 @@ struct Term {
     shared: BTreeMap<Key, Arc<Connection>>,
     /// Exclusive connections that nobody is using.
     idle: BTreeMap<Key, Vec<Connection>>,
-    /// The current node addresses of each cluster that has had a rollout.
+    /// The current node addresses of each cluster on which a plan has run in this term.
     addresses: BTreeMap<ClusterName, BTreeMap<NodeId, Address>>,
     /// The fence that applies to each new connection of a cluster.
     fences: BTreeMap<ClusterName, Fence>,
@@ -101,7 +110,8 @@ impl ConnectionPool {
         Self { holds: Holds::for_command(description), ..Self::new(settings) }
     }
 
-    /// Requests the hold of `cluster`. While the request lasts, fenced connections open only under that hold.
+    /// Requests the hold of `cluster`. The request lasts until the returned value is dropped, so keep that while the
+    /// cluster is being changed. Meanwhile, fenced connections open only if this process has the hold.
     pub(crate) fn hold(&self, cluster: &ClusterName, request: HoldRequest) -> Hold {
         self.holds.request(&self.settings, cluster, request)
     }
@@ -139,7 +149,8 @@ impl ConnectionPool {
         self.locked(|term| term.addresses.insert(cluster.clone(), addresses));
     }
 
-    /// Returns `node` with the address from [`Self::set_addresses`], which can be newer than that in a job's topology.
+    /// Returns `node` with the address from [`Self::set_addresses`], if there is one. A long action keeps the `Node`
+    /// with which it began, and the server may have got another address since.
     pub(crate) fn locate(&self, cluster: &ClusterName, node: &Node) -> Node {
         let address = self.locked(|term| term.addresses.get(cluster)?.get(&node.id).cloned());
         let Address { host, port } = address.unwrap_or_else(|| node.into());

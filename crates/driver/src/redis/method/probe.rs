@@ -3,7 +3,10 @@
 //! configuration.
 //!
 //! Operators can deny, rename or disable almost any command. Several facts therefore have a second, indirect query, and
-//! a fact that neither reveals stays unknown. A *dialect* is one of the two protocols for atomic migration.
+//! a fact that neither reveals stays unknown (`None`).
+//!
+//! A *classic* migration moves key by key with `MIGRATE`. In an *atomic* one, the source streams whole slots to the
+//! target as write commands. Its *dialect* is `CLUSTER MIGRATESLOTS` on Valkey and `CLUSTER MIGRATION` on Redis.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,6 +28,8 @@ use crate::redis::protocol::atomic::Dialect;
 /// disable or rename them.
 const NEVER_IMPORTED: [&str; 6] = ["flushall", "flushdb", "swapdb", "migrate", "restore-asking", "pfdebug"];
 
+/// Sends one command. The outer error means that the connection failed. An error reply, such as `NOPERM`, is inside the
+/// `Reply`, so `query(..).await?.ok()` turns it into `None`. In contrast, `conn.call` fails on both.
 async fn query(conn: &Connection, words: &[&str]) -> Result<Reply, ConnectionError> {
     conn.request(&command(words), conn.timeout()).await
 }
@@ -99,6 +104,7 @@ async fn import_commands(conn: &Connection) -> Result<Option<BTreeMap<String, bo
     let reply = query(conn, &["COMMAND", "LIST", "FILTERBY", "ACLCAT", "write"]).await?.ok();
     let Some(writes) = reply.as_ref().and_then(list) else { return Ok(None) };
     let writes = writes.iter().filter_map(text).filter(|name| !name.contains('|') && !NEVER_IMPORTED.contains(name));
+    // `GENERATED_COMMANDS` adds those that the source itself puts into the stream, such as `SELECT` and `MULTI`.
     let names: Vec<&str> = writes.chain(GENERATED_COMMANDS.split(' ')).collect();
     let available = look_up(conn, &names).await?;
     Ok(available.map(|available| names.iter().map(|name| name.to_lowercase()).zip(available).collect()))
@@ -168,8 +174,8 @@ pub(super) async fn probe_writes(
         // script instead: without the `no-writes` flag, the server treats it as a write.
         reply = query(conn, &["EVAL", "#!lua flags=allow-oom\nreturn 0", "0"]).await?;
     }
-    // The server tests its disk (`MISCONF`) before it counts its replicas (`NOREPLICAS`). After any error but the
-    // first, missing replicas may thus be the only obstacle.
+    // The server tests its disk (`MISCONF`) before it counts its replicas (`NOREPLICAS`). So unless the error is
+    // `MISCONF`, missing replicas may be the only obstacle.
     let may_lack_replicas =
         server.requires_replicas == Some(true) && reply.as_ref().is_err_and(|error| error.code() != "MISCONF");
     if may_lack_replicas && will_have_enough_replicas(conn, replicas).await? {
@@ -187,7 +193,8 @@ pub(super) async fn probe_writes(
     Ok(())
 }
 
-/// Returns whether a primary meets `min-replicas-to-write` once those of `replicas` that it does not know have joined.
+/// Returns whether a primary will meet `min-replicas-to-write` once the new ones among `replicas` have joined. A
+/// replica is new if `CLUSTER NODES` does not list it. Returns `false` if the setting cannot be read.
 async fn will_have_enough_replicas(conn: &Connection, replicas: &[Node]) -> Result<bool, ConnectionError> {
     let required = optional_setting(conn, "min-slaves-to-write").await.ok().flatten();
     let Some(required) = required.and_then(|count| count.parse::<usize>().ok()) else { return Ok(false) };
@@ -201,7 +208,8 @@ async fn will_have_enough_replicas(conn: &Connection, replicas: &[Node]) -> Resu
 
 /// Returns why `primary` would not let `replica` replicate, or `None` if no reason is known.
 ///
-/// `conn` is a connection to `replica`.
+/// This reads `masteruser` and `masterauth` through `conn`, which is a connection to `replica`, and tries them on
+/// `primary`. If a step cannot run, the result is `None`.
 pub(super) async fn find_login_error(
     settings: &RedisSettings,
     conn: &Connection,
@@ -209,6 +217,7 @@ pub(super) async fn find_login_error(
     primary: &Address,
 ) -> Option<String> {
     let credentials = replication_credentials(conn).await.ok()?;
+    // The credentials with which the controller itself logs in to `primary`.
     let configured = settings.access(&primary.host, primary.port).0;
     // This check sends the replication password of `replica` to `primary`. That leaks nothing only if the controller
     // uses the same credentials for both, because `primary` could then already use them to read that password.

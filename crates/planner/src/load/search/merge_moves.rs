@@ -1,12 +1,15 @@
 //! Shortens a load-balancing plan by replacing two slot moves with one.
 //!
-//! A shard *needs* a move if it would violate its load or slot count limits without it. Suppose that one move is needed
-//! only by its donor (source shard) and another only by its receiver (target shard). A single move from that donor to
-//! that receiver can then replace both. Other moves may be redirected to allow this, along an augmenting path in the
-//! bipartite matching of donors to receivers.
+//! A slot's *load* is its keys, bytes or operations, and the plan must bring each shard's total within limits. A move
+//! takes one slot from a *donor* shard to a *receiver* shard. A shard *needs* a move if it would violate its load or
+//! slot count limits without it.
 //!
-//! Simulated annealing calls [`join`] after each round. It also merges two moves that have the same donor or the same
-//! receiver, by choosing one larger slot.
+//! Suppose that overloaded A sends a slot to B, and C sends one to underloaded D, but B and C would be fine without
+//! these moves. The single move A→D can then replace both, if A has a slot of a suitable load. [`augment`] finds such
+//! pairs, and longer chains of the same kind.
+//!
+//! The search for a plan (simulated annealing) calls [`join`] after each round. `join` also merges two moves that have
+//! the same donor or the same receiver, by choosing one larger slot.
 //!
 //! A shard's *load limits* are `bands.lo..=bands.hi`, and its *slot count limits* are `bounds.lb..=bounds.ub`. The
 //! [`Assignment`] already includes all planned moves: `owner`, `load` and `count` describe the state after the plan,
@@ -21,15 +24,17 @@ use crate::load::assignment::Assignment;
 /// The functions below count down what is left of it in `budget`. Stopping early only leaves the plan longer.
 const COMPARISONS_MAX: u32 = 100_000;
 
-/// The minimum and maximum load of a slot that a shard can give or take and still end within its load limits.
+/// The minimum and maximum load of a slot that a shard can give or take and still end within its load limits. For
+/// example, a shard with load 130 and limits `90..=110` can give a slot whose load is from 20 to 40. The window is
+/// empty if `least > most`.
 #[derive(Clone, Copy)]
 struct Window {
     least: u64,
     most: u64,
 }
 
-/// A planned slot move. Another slot can replace `slot` if its load is within `gives` (acceptable to the source shard)
-/// and `takes` (acceptable to the target shard).
+/// A planned slot move. Another slot can replace `slot` if its load is within `gives` (acceptable to the donor)
+/// and `takes` (acceptable to the receiver).
 ///
 /// Both windows assume that the other moves of the two shards stay as they are.
 struct Move {
@@ -42,9 +47,9 @@ struct Move {
     to: usize,
     gives: Window,
     takes: Window,
-    /// Whether the source shard would exceed its maximum load or slot count without this move.
+    /// Whether the donor would exceed its maximum load or slot count without this move.
     donor_needs: bool,
-    /// Whether the target shard would fall below its minimum load or slot count without this move.
+    /// Whether the receiver would fall below its minimum load or slot count without this move.
     receiver_needs: bool,
 }
 
@@ -64,7 +69,7 @@ pub(crate) fn join(assignment: &mut Assignment<'_>) {
 
 /// Returns how much load `shard`, whose total is `load`, can give away to end within its load limits.
 fn gives(assignment: &Assignment<'_>, shard: usize, load: u64) -> Window {
-    // The returned range is empty if the shard is already at or below its minimum load.
+    // `least` is at least 1, so the window is empty if the shard is already at or below its minimum load.
     Window {
         least: load.saturating_sub(assignment.bands.hi[shard]).max(1),
         most: load.saturating_sub(assignment.bands.lo[shard]),
@@ -115,8 +120,8 @@ fn describe_move(assignment: &Assignment<'_>, slot: u16) -> Move {
     Move { slot, load, from: Some(from), to, gives, takes, donor_needs, receiver_needs }
 }
 
-/// Finds a slot whose load is within both `gives` and `takes`. Prefers the slot of a move in `moved`. Otherwise picks
-/// the matching slot of shard `from` with the highest load.
+/// Finds a slot whose load is within both `gives` and `takes`. Prefers the slot of one of the planned moves in `moved`,
+/// which must come from shard `from`. Otherwise picks the matching slot of that shard with the highest load.
 fn find_slot(
     assignment: &Assignment<'_>,
     from: Option<usize>,
@@ -176,12 +181,12 @@ fn revert(assignment: &mut Assignment<'_>, moved: &Move) {
 fn augment(assignment: &mut Assignment<'_>, budget: &mut u32) -> bool {
     let moves = list_moves(assignment);
     // The moves that can continue a path: their receivers need a slot, but could get it from another donor.
-    let mut targets: Vec<usize> = (0..moves.len()).filter(|&n| moves[n].receiver_needs).collect();
+    let mut continuations: Vec<usize> = (0..moves.len()).filter(|&n| moves[n].receiver_needs).collect();
     // Try first the moves that can end a path.
-    targets.sort_by_key(|&n| moves[n].donor_needs);
+    continuations.sort_by_key(|&n| moves[n].donor_needs);
     // The moves whose donors are free to serve another receiver. At first, these are the starts of the paths.
     let mut queue: VecDeque<usize> = (0..moves.len()).filter(|&m| !moves[m].receiver_needs).collect();
-    let has_path_end = targets.iter().any(|&n| !moves[n].donor_needs);
+    let has_path_end = continuations.iter().any(|&n| !moves[n].donor_needs);
     if queue.is_empty() || !has_path_end {
         return false;
     }
@@ -191,9 +196,9 @@ fn augment(assignment: &mut Assignment<'_>, budget: &mut u32) -> bool {
     let mut root: Vec<usize> = (0..moves.len()).collect();
     let mut used = vec![false; moves.len()];
     let mut touched = vec![false; assignment.load.len()];
-    let mut joined = false;
+    let mut has_merged = false;
     while let Some(m) = queue.pop_front() {
-        for &n in &targets {
+        for &n in &continuations {
             if used[root[m]] || *budget == 0 {
                 break;
             }
@@ -214,14 +219,14 @@ fn augment(assignment: &mut Assignment<'_>, budget: &mut u32) -> bool {
             let is_applied = apply_path(assignment, &moves, &came_from, n, &mut touched);
             if is_applied {
                 used[root[n]] = true;
-                joined = true;
+                has_merged = true;
             } else {
                 // Let another path reach `n`.
                 came_from[n] = None;
             }
         }
     }
-    joined
+    has_merged
 }
 
 /// Redirects the moves along the augmenting path that ends at move `end`. Returns false and changes nothing if the path
@@ -259,7 +264,7 @@ fn apply_path(
 }
 
 /// Replaces two moves from the same shard with one move of a slot with more load. This requires that one of the two
-/// target shards stays within its limits without receiving its slot.
+/// receivers stays within its limits without receiving its slot.
 fn merge_same_donor(assignment: &mut Assignment<'_>, budget: &mut u32) -> bool {
     merge(assignment, budget, |assignment, dropped, kept| {
         let from = kept.from?;
@@ -278,7 +283,7 @@ fn merge_same_donor(assignment: &mut Assignment<'_>, budget: &mut u32) -> bool {
 }
 
 /// Replaces two moves to the same shard with one move of a slot with more load. This requires that one of the two
-/// source shards stays within its limits when it keeps its slot.
+/// donors stays within its limits when it keeps its slot.
 fn merge_same_receiver(assignment: &mut Assignment<'_>, budget: &mut u32) -> bool {
     merge(assignment, budget, |assignment, dropped, kept| {
         let from = kept.from?;
@@ -296,12 +301,12 @@ fn merge_same_receiver(assignment: &mut Assignment<'_>, budget: &mut u32) -> boo
     })
 }
 
-/// Calls `found` on pairs of moves that have a shard in common. If it returns a slot, undoes the first move and changes
-/// the second to move that slot. Returns whether any pair was merged.
+/// Calls `find_replacement(assignment, dropped, kept)` on pairs of moves that have a shard in common. If it returns a
+/// slot, undoes `dropped` and changes `kept` to move that slot. Returns whether any pair was merged.
 fn merge(
     assignment: &mut Assignment<'_>,
     budget: &mut u32,
-    found: impl Fn(&Assignment<'_>, &Move, &Move) -> Option<u16>,
+    find_replacement: impl Fn(&Assignment<'_>, &Move, &Move) -> Option<u16>,
 ) -> bool {
     let moves = list_moves(assignment);
     let mut moves_by_shard: Vec<Vec<usize>> = vec![Vec::new(); assignment.load.len()];
@@ -312,7 +317,7 @@ fn merge(
     }
     // A merge changes the loads of its shards, so their entries in `moves` are outdated until the next call.
     let mut touched = vec![false; assignment.load.len()];
-    let mut joined = false;
+    let mut has_merged = false;
     for dropped in &moves {
         // A move can be dropped only if its slot can return, and one of its two shards does not need it.
         let Some(origin) = dropped.from else { continue };
@@ -329,7 +334,7 @@ fn merge(
             if kept.slot == dropped.slot || shards.iter().flatten().any(|&shard| touched[shard]) {
                 continue;
             }
-            if let Some(slot) = found(assignment, dropped, kept) {
+            if let Some(slot) = find_replacement(assignment, dropped, kept) {
                 // If the chosen slot is that of `dropped`, `replace` sends it straight to its new receiver.
                 if slot != dropped.slot {
                     revert(assignment, dropped);
@@ -338,9 +343,9 @@ fn merge(
                 for &shard in shards.iter().flatten() {
                     touched[shard] = true;
                 }
-                joined = true;
+                has_merged = true;
             }
         }
     }
-    joined
+    has_merged
 }

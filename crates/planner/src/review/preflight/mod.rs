@@ -4,10 +4,13 @@
 //! run for the review of a new plan. They run again when the plan starts, through [`obstacles`] and [`unacknowledged`],
 //! because the nodes may have changed since the approval.
 //!
-//! Each check returns *findings*. A finding passes, warns, fails, or names a risk that a reviewer must *acknowledge*
-//! (accept) before the plan can start. The submodules hold the checks, grouped by topic.
+//! Each check is a function in a submodule, and returns *findings*. A finding passes, warns, fails, or names a risk
+//! that a reviewer must *acknowledge* (accept) before the plan can start. The type `Check` is the form in which a plan
+//! stores findings for the reviewer. `Check::list` converts them, and combines those that say the same about different
+//! nodes.
 //!
-//! A *lost* node has been declared dead, and an *unavailable* one does not run the controller's commands.
+//! A node is *unavailable* if it does not run the controller's commands. In all functions, `body` has the plan's
+//! actions, and `shards` has every shard of the cluster.
 
 mod capacity;
 mod migration;
@@ -37,7 +40,10 @@ pub fn obstacles(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<String
     failing.map(|check| format!("{}: {}", check.name, check.text)).collect()
 }
 
-/// Returns one message per preflight check with a risk that `acks` for the `reviewed` checks do not cover.
+/// Runs the checks again, and returns one message for each that has a risk which no reviewer has accepted. The plan may
+/// start only if there are none.
+///
+/// `reviewed` has the results that the reviewers saw, and `acks` has the names that they accepted, such as `big-key`.
 #[must_use]
 pub fn unacknowledged(
     body: &PlanBody,
@@ -64,7 +70,7 @@ pub fn unacknowledged(
     messages
 }
 
-/// Runs all preflight checks.
+/// Runs all preflight checks. The checks are independent, and their findings keep the order of the calls.
 pub(crate) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<Finding> {
     let participants = &Participants::of(body, shards, facts);
     let mut findings = servers::missing_modules(participants, body, facts);
@@ -97,7 +103,8 @@ pub(crate) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     findings.extend(capacity::memory(participants, body, facts));
     findings.extend(capacity::promotion_memory(body, facts));
     findings.extend(readiness::stray_keys(participants, facts));
-    // Both findings are about Redis moving replicas by itself, so one is enough.
+    // Redis reassigns replicas by itself if a primary has none (it is *orphaned*) or loses its last slot (it is
+    // *emptied*). Both findings warn of that, so one is enough.
     let orphans = replicas::orphaned_primaries(body, shards, facts);
     findings.extend(orphans.or_else(|| replicas::emptied_primaries(participants, body, facts)));
     if body.summary.slots > 0 {
@@ -136,7 +143,8 @@ impl<'a> Participants<'a> {
                 | ActionKind::RepairSlot { owner: shard, .. }
                 | ActionKind::Promote { shard, .. }
                 | ActionKind::SetReplicaOf { shard, .. } => _ = target_ids.insert(shard),
-                // The repair of a node can involve any shard, for example to take back the keys of its slots.
+                // The repair of a node can involve any shard. For example, the node may have keys in slots that it does
+                // not own, and the repair sends each key to the owner of its slot.
                 ActionKind::RepairNode { .. } => target_ids.extend(shards.keys().copied()),
                 ActionKind::Join { .. } | ActionKind::Remove { .. } => {}
             }
@@ -186,7 +194,7 @@ fn refuses_writes(node: &NodeFacts) -> bool {
     node.diagnosis.as_ref().is_some_and(|diagnosis| diagnosis.condition == Condition::RefusingWrites)
 }
 
-/// Names `id` by the address of `node`.
+/// Pairs a shard or node ID with the address of `node`, which messages show in place of the ID.
 fn name<Id: Clone>(id: &Id, node: &NodeFacts) -> Named<Id> {
     Named { id: id.clone(), name: node.address.clone() }
 }

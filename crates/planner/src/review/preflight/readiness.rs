@@ -1,9 +1,12 @@
 //! Checks that the servers are up, agree with the slot table and accept the plan's commands.
 //!
-//! These are preflight checks: they compare a plan with what the controller has read from the nodes, once for the
-//! plan's review and again at its start. *Drift* is a difference between the nodes and the recorded topology. A *lost*
-//! node has been declared dead. *Stray keys* are keys in slots that their node does not own, so clients cannot read
-//! them.
+//! These are preflight checks: they compare a plan (`body` has its actions) with what the controller has read from the
+//! nodes (`facts`). They run for the plan's review and again at its start. Each returns `Finding`s for the reviewer,
+//! which can also say that all is well. `if_any(items, finding)` builds a finding from `items`, or returns `None` if
+//! there are none.
+//!
+//! *Drift* is a difference between the nodes and the recorded topology. A *lost* node has been declared dead. *Stray
+//! keys* are keys in slots that their node does not own, so clients cannot read them.
 //!
 //! A node is *unavailable*, or has an *outage*, if it does not run the controller's commands. A replica is *linked*
 //! while its connection to its primary is up. `participants.all()` has the available primaries of the shards that the
@@ -19,7 +22,8 @@ use slotkeeper_core::domain::{
 use super::{Facts, Participants, list_joining_nodes, list_promotions, name, refuses_writes};
 use crate::review::if_any;
 
-/// Reports unavailable primaries, or else the unavailable replicas of the shards that the plan involves.
+/// Reports the unavailable primaries of the whole cluster. If there are none, reports the unavailable replicas of the
+/// shards that the plan involves.
 pub(super) fn reachable(participants: &Participants<'_>, shards: &[Shard], facts: &Facts) -> Finding {
     // A lost node is expected to be down, so its outage is no obstacle.
     let outage = |node: &NodeId| {
@@ -28,6 +32,7 @@ pub(super) fn reachable(participants: &Participants<'_>, shards: &[Shard], facts
     };
     let nodes: Vec<_> = shards.iter().filter_map(|shard| outage(&shard.primary)).collect();
     if !nodes.is_empty() {
+        // A draining shard is being taken out of service. The finding notes whether such a shard is among them.
         let is_drained = |shard: &Shard| shard.state == ShardState::Draining && outage(&shard.primary).is_some();
         return Finding::UnavailablePrimaries { nodes, includes_drained: shards.iter().any(is_drained) };
     }
@@ -44,7 +49,8 @@ pub(super) fn running_lost_nodes(facts: &Facts) -> Option<Finding> {
     if_any(running.map(|node| node.address.clone()), Finding::LostNodesRunning)
 }
 
-/// Reports the drift that affects the plan, unless the plan itself fixes it.
+/// Reports the drift that affects the plan, unless the plan itself fixes it. For example, a slot that was left
+/// `MIGRATING` blocks a plan that does not repair it.
 pub(super) fn agreement(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Finding {
     let effects = PlanEffects::of(body, shards);
     let blocking = facts.drift.iter().filter(|drift| drift.blocks(Operation::Start(&effects)));
@@ -69,8 +75,8 @@ pub(super) fn permissions(participants: &Participants<'_>) -> Vec<Finding> {
         // A server has `ACL DRYRUN`, but the controller could not use it to learn the denied commands.
         vec![Finding::PermissionsHidden]
     } else if nodes.values().any(|node| is_too_old(node)) {
-        // This is no warning, because the operator cannot change it. The start of the plan also rehearses each
-        // migration path, which reveals a missing permission.
+        // The server is too old for `ACL DRYRUN`. This is no warning, because the operator cannot change it. The start
+        // of the plan also tries a migration from each source to its targets, which reveals a missing permission.
         vec![Finding::PermissionsUncheckable]
     } else {
         vec![Finding::AllPermitted]
@@ -82,6 +88,8 @@ pub(super) fn membership(body: &PlanBody, facts: &Facts) -> Vec<Finding> {
     if !body.actions.iter().any(|action| action.kind.changes_membership()) {
         return Vec::new();
     }
+    // Without errors, the findings differ only in their text. The plan only removes nodes, or removes them after its
+    // other actions, or only adds nodes.
     match facts.membership_errors.as_slice() {
         [] if body.is_removal() => vec![Finding::NodesCanLeave],
         [] if body.removed_nodes().next().is_some() => vec![Finding::NodesLeaveLast],
@@ -159,7 +167,8 @@ pub(super) fn refused_replicas(participants: &Participants<'_>, body: &PlanBody,
     None
 }
 
-/// Finds a target or a promoted replica that may have stray keys that no other check knows of.
+/// Finds a node that will receive slots or be promoted, and whose stray keys could not be counted. If it has stray keys
+/// in a slot that it comes to own, clients could see outdated values.
 pub(super) fn uncounted_keys(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Finding> {
     let routes = body.routes();
     let targets = routes.iter().filter_map(|(_, to)| participants.primary_of(to));
@@ -169,6 +178,7 @@ pub(super) fn uncounted_keys(participants: &Participants<'_>, body: &PlanBody, f
 
 /// Finds keys that would stay behind on a source that loses all of its slots. Only keys in a node's own slots migrate.
 pub(super) fn stray_keys(participants: &Participants<'_>, facts: &Facts) -> Option<Finding> {
+    // The sample has this count only for shards of which it covers all slots, so no test for that is needed here.
     let counts = facts.sample.stray_keys.iter();
     let sources = counts.filter_map(|(shard, keys)| Some((name(shard, participants.sources.get(shard)?), *keys)));
     if_any(sources, Finding::StrayKeysOnSources)

@@ -1,14 +1,21 @@
 //! Chooses the slots that are `MIGRATING` together, and lists their keys in advance.
 //!
-//! A multi-key command can fail while its slot is `MIGRATING`. The slots of an action therefore take turns: a *turn*
-//! sets a few of them to `MIGRATING`, moves their keys and hands them over.
+//! A multi-key command can fail with `TRYAGAIN` while its slot is `MIGRATING`. An *action* moves a batch of slots from
+//! one source to one target, but only a few of them at a time. Such a group is a *turn*, and has three steps:
 //!
-//! The slots that are still *waiting* are `IMPORTING` on the target, but the source serves them as usual. To save round
-//! trips, the keys of the next turn are listed while the present one moves or is handed over, which is when the target
-//! becomes the owner. `advance` calls these methods with a *probe*, a fresh reading, of the source.
+//! 1. The source gets `CLUSTER SETSLOT MIGRATING` for each slot of the turn.
+//! 2. `MIGRATE` moves their keys.
+//! 3. In the *hand-over*, `CLUSTER SETSLOT NODE` makes the target their owner.
 //!
-//! The *width* of a turn is a factor on its size limits. It grows with the plan's pace and with the size of the
-//! cluster. A *listing* has the names and sizes of a slot's first keys.
+//! The other slots are *waiting*. They are `IMPORTING` on the target, but the source serves them as usual. Two things
+//! save time. The next turn's *listing*, which has the names and sizes of the first keys of each slot, is read in
+//! advance. And the next turn may *overlap* this one: it takes steps 1 and 2 while this one takes step 3.
+//!
+//! The module `advance` sends the commands of these steps. It passes in a `NodeProbe`, which has the slot states and
+//! key counts that it has just read from the source.
+//!
+//! The *width* multiplies the size limits of a turn: width 2 allows 8 slots with keys, and about 400 keys. It grows
+//! with the plan's `--pace`. It also grows with the cluster, because every node takes part in each hand-over.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -42,13 +49,14 @@ pub(super) struct Turns<'a> {
     /// Slots that the source serves as usual until it is their turn.
     waiting: BTreeSet<Slot>,
     listings: Listings,
-    /// Whether the last hand-over has taken all its slots. Only then does a turn begin during the next one.
-    has_handed_over: bool,
+    /// Whether the target became the owner of all slots in the previous hand-over. Turns overlap only after such a
+    /// success, so the first hand-over, and the one after a failure, run alone.
+    last_hand_over_succeeded: bool,
 }
 
 impl<'a> Turns<'a> {
     pub(super) fn new(context: Context<'a>) -> Self {
-        Self { context, waiting: BTreeSet::new(), listings: Listings::new(), has_handed_over: false }
+        Self { context, waiting: BTreeSet::new(), listings: Listings::new(), last_hand_over_succeeded: false }
     }
 
     pub(super) fn set_waiting(&mut self, waiting: BTreeSet<Slot>) {
@@ -60,7 +68,7 @@ impl<'a> Turns<'a> {
     }
 
     pub(super) const fn record_hand_over(&mut self, is_complete: bool) {
-        self.has_handed_over = is_complete;
+        self.last_hand_over_succeeded = is_complete;
     }
 
     pub(super) fn add_listings(&mut self, listings: Listings) {
@@ -76,15 +84,20 @@ impl<'a> Turns<'a> {
     }
 
     /// Lists the keys of slots whose migration is about to start. Returns a reason if a key is too large, so that the
-    /// action fails before it sets any slot to `IMPORTING`.
+    /// action fails before it sets any slot to `IMPORTING`. `None` lets the action go on, even if some keys could not
+    /// be checked.
+    ///
+    /// `steps` groups the slots by direction and next step. `Forward` means that the move is not being rolled back, and
+    /// `Import` that the next command is `CLUSTER SETSLOT IMPORTING`.
     pub(super) async fn precheck_keys(&mut self, pair: &ProbePair, steps: &StepGroups) -> Option<Reason> {
         let Context { pool, job, .. } = self.context;
         let mut budget = PRELISTED_KEYS_MAX;
         let mut slots = Vec::new();
         for slot in steps.get(&(Mode::Forward, SlotStep::Import)).into_iter().flatten() {
             let keys = pair.source.slot_state(*slot).keys;
-            // Skip the size check for a partly migrated slot. Even if the slot has an oversized key, its `Import` step
-            // must run, because that step tells the target who the current owner is.
+            // Check only slots of which the target has nothing yet. A partly migrated slot needs its `SETSLOT
+            // IMPORTING` even if it has an oversized key, because that command tells the target who the current owner
+            // is.
             if pair.target.slot_state(*slot).is_untouched() && keys > 0 && keys <= budget {
                 budget -= keys;
                 slots.push(*slot);
@@ -93,12 +106,14 @@ impl<'a> Turns<'a> {
         if slots.is_empty() {
             return None;
         }
+        // `false` means that no `ASKING` is needed, because the source owns these slots.
         let listing = async {
             let conn = pool.exclusive(&job.cluster, &pair.source.node).await?;
             list_keys(&conn, &slots, BatchLimits::of(pool, job), false).await
         };
         // Ignore a listing error here. If it persists, it is reported when the keys are migrated.
         let listings: Listings = listing.await.ok()?;
+        // `false` means that this is no rollback. There is no limit if the operator has accepted the risk `big-key`.
         if let Some(limit) = key_size_limit(pool, job, false) {
             let big = listings.iter().find_map(|(slot, listing)| Some((slot, find_big_key(listing, limit)?)));
             if let Some((slot, reason)) = big {
@@ -109,15 +124,18 @@ impl<'a> Turns<'a> {
         None
     }
 
-    /// Removes the waiting slots from `slots`, except for one turn of the smallest width. Some clients cannot follow
-    /// `ASK` to a node without slots, so the first turn of such a target is never widened.
+    /// Removes the waiting slots from `slots`, except for one turn of width 1. This is for the first turn of a target
+    /// without slots. Some clients cannot follow `ASK` to such a node, so that turn must be short.
     pub(super) fn keep_narrowest_turn(&self, source: &NodeProbe, slots: &mut Vec<Slot>) {
         let first = choose(slots, 1, |slot| source.slot_state(slot).keys).to_vec();
         slots.retain(|slot| first.contains(slot) || !self.waiting.contains(slot));
     }
 
-    /// Returns those of `slots` that become `MIGRATING` now. A partly moved slot cannot wait, because clients miss its
-    /// moved keys. The others wait until a turn `may_begin`.
+    /// Returns those of `slots` that become `MIGRATING` now.
+    ///
+    /// Slots that are not waiting go first, regardless of `may_begin`. Such a slot can have keys on the target already,
+    /// and clients miss those until the source replies with `ASK`. If there is none and `may_begin` is set, the result
+    /// is the next turn, whose slots stop waiting.
     pub(super) fn choose_migrating(&mut self, source: &NodeProbe, slots: Vec<Slot>, may_begin: bool) -> Vec<Slot> {
         let (waiting, urgent): (Vec<Slot>, Vec<Slot>) = slots.into_iter().partition(|slot| self.waiting.contains(slot));
         if !urgent.is_empty() || !may_begin {
@@ -128,13 +146,15 @@ impl<'a> Turns<'a> {
         turn.to_vec()
     }
 
-    /// Returns whether the next turn of `slots` may begin during a hand-over. A large key would hold the claim back.
+    /// Returns whether the next turn of `slots` may overlap the present hand-over. Its keys must be small, because the
+    /// `MIGRATE` of a large key would keep the servers busy and delay `SETSLOT NODE`.
     pub(super) fn can_overlap(&self, source: &NodeProbe, slots: &[Slot]) -> bool {
         let all_wait = slots.iter().all(|slot| self.waiting.contains(slot));
-        self.has_handed_over && all_wait && self.are_small(source, self.choose_turn(source, slots))
+        self.last_hand_over_succeeded && all_wait && self.are_small(source, self.choose_turn(source, slots))
     }
 
-    /// Lists the first keys of the next turn while `moving` move, if that turn may begin during their hand-over.
+    /// Lists the first keys of the next turn while the keys of the slots `moving` are migrated, so that `can_overlap`
+    /// knows their sizes in time. Yields `None` if no overlap is expected.
     pub(super) fn list_during_move<'p>(
         &self,
         source: &'p NodeProbe,
@@ -142,8 +162,10 @@ impl<'a> Turns<'a> {
         mode: Mode,
     ) -> impl Future<Output = Option<Listings>> + use<'a, 'p> {
         // If the turns cannot overlap, the listing is made later, during the hand-over.
-        let is_due =
-            self.has_handed_over && mode == Mode::Forward && !moving.is_empty() && self.are_small(source, moving);
+        let is_due = self.last_hand_over_succeeded
+            && mode == Mode::Forward
+            && !moving.is_empty()
+            && self.are_small(source, moving);
         self.list_next_turn(source, self.waiting.iter().copied().collect(), is_due)
     }
 
@@ -185,17 +207,17 @@ impl<'a> Turns<'a> {
     }
 }
 
-/// Returns the first of `waiting` for the next turn: one slot, or several small ones. `share_of` returns the size of a
-/// slot in keys, and `width` is a result of `Pace::turn_width`.
-fn choose(waiting: &[Slot], width: u64, share_of: impl Fn(Slot) -> u64) -> &[Slot] {
-    let mut filled = 0;
+/// Returns the first of `waiting` for the next turn: one slot, or several small ones. `keys_of` returns the size of a
+/// slot in keys.
+fn choose(waiting: &[Slot], width: u64, keys_of: impl Fn(Slot) -> u64) -> &[Slot] {
+    let mut filled_slots = 0;
     let mut total = 0;
     let mut count = 0;
     for slot in waiting.iter().take(SLOTS_MAX) {
-        let share = share_of(*slot);
-        filled += u64::from(share > 0);
-        total = share.saturating_add(total);
-        if count > 0 && (filled > width * FILLED_SLOTS_MAX || total >= width * KEYS_MAX) {
+        let keys = keys_of(*slot);
+        filled_slots += u64::from(keys > 0);
+        total = keys.saturating_add(total);
+        if count > 0 && (filled_slots > width * FILLED_SLOTS_MAX || total >= width * KEYS_MAX) {
             break;
         }
         count += 1;
