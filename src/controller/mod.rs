@@ -8,20 +8,24 @@
 //! A user's *request* becomes a *plan*, which lists actions such as slot moves. A *rollout* executes an approved plan.
 //! *Drift* is a difference between the data nodes and the recorded topology.
 //!
+//! The state machine remembers the latest time of any command, and plans and tokens expire by it. So that one wrong
+//! clock cannot expire them all, commands carry the *group time*: the time on which the clocks of a majority of the
+//! Raft voters agree. A member that has just started does not know it yet, and waits for it in `wait_until_confirmed`.
+//!
 //! [`Controller`] is the core: it reads the state and commits commands. Each other task has a type that borrows it:
 //!
 //! | Type | Task | Keeps in this member's memory |
 //! |---|---|---|
 //! | [`Requests`] | Turns a request into a plan | Nothing |
-//! | [`Rollouts`] | Starts and steers rollouts | The speed of each rollout |
-//! | [`NodeQueries`] | Queries the data nodes for a request | The drivers |
-//! | [`Observer`] | Polls the data nodes on the leader | Node statuses, drift and shared readings |
-//! | [`Tokens`] | Creates and checks tokens and sessions | The watchers of revocations |
+//! | [`Rollouts`] | Starts, pauses, resumes and aborts rollouts | The speed of each rollout |
+//! | [`NodeQueries`] | Queries the data nodes for a request | The drivers, which talk to the nodes |
+//! | [`Observer`] | Polls the data nodes on the leader | Node statuses, drift, and queries that viewers share |
+//! | [`Tokens`] | Creates and checks tokens and sessions | Who waits to hear that a token is revoked |
 //! | [`MemberAdmin`] | Changes the Raft group | Nothing |
 //! | [`Storage`] | Reads the audit log and exports snapshots | Nothing |
 //!
-//! Imports, maintenance, subscriptions and holds (locks on a Redis cluster) are functions that take the controller,
-//! such as [`import_seed`].
+//! Smaller tasks are functions that take the controller: importing a running cluster ([`import_seed`]), node
+//! maintenance, event subscriptions, and *holds*, which are locks that keep another slotkeeper off a Redis cluster.
 
 mod background;
 mod clock;
@@ -100,12 +104,14 @@ struct Inner {
     random: Random,
     publisher: Publisher,
     counters: Counters,
-    /// This member's copy of the leader's drift counts, for subscriptions.
+    /// This member's copy of the leader's count of drift items per cluster. Event subscriptions report it.
     leader_drift: watch::Sender<events::DriftCounts>,
     /// The measured speed of each rollout.
     meters: rollouts::eta::Meters,
     node_access: nodes::NodeAccess,
+    /// What the leader's periodic polls have found on the data nodes.
     observed: Observed,
+    /// Expensive queries of the data nodes, such as slot statistics, which concurrent viewers share.
     readings: nodes::readings::Readings,
     tokens: tokens::TokenMemory,
 }
@@ -136,7 +142,8 @@ pub struct Explanation {
     pub because: Vec<String>,
 }
 
-/// Returns `leader`, unless this member has not heard from it recently.
+/// Returns `leader`, unless this member has not heard from it recently. `silent_ms` is the time since the last contact,
+/// or `None` if there has been none.
 fn leader_in_contact(leader: Option<MemberId>, silent_ms: Option<u64>) -> Option<MemberId> {
     if silent_ms? <= LEADER_SILENCE_MAX_MS { leader } else { None }
 }
@@ -302,8 +309,9 @@ impl Controller {
     fn stamp(&self, caller: &Caller, op: Op) -> Command {
         Command {
             version: op.version(),
-            // This is not `self.now()`, which can be the state's time. If wrong clocks have pushed that time ahead, a
-            // command that carried it would undo the correction by a concurrent `Op::SetTimeBack`.
+            // Use the group time, not `self.now()`. Suppose that wrong clocks have pushed the state's time an hour
+            // ahead, and the leader corrects it with `Op::SetTimeBack`. `self.now()` is still an hour ahead until that
+            // is applied, so a command that carried it would undo the correction.
             at: self.inner.clock.now(),
             by: caller.actor.clone(),
             reason: caller.reason.clone(),

@@ -1,12 +1,17 @@
-//! Asks the driver about the shards of a rollout: before a move begins, after one has failed, and while it waits.
+//! Asks the driver about the shards of a rollout: before a move begins, after one has failed, and while it waits. A
+//! *rollout* executes a plan's actions, and the *driver* talks to the servers.
+//!
+//! Suppose that a move has brought 1,000 keys to shard B, and that B's primary later restarts without its data. To
+//! notice that, the leader commits an *arrival* at the end of each move: the key count of each slot, and a
+//! *checkpoint*, which is the primary's process ID and replication offset. These records are in `rollout.evidence`.
 //!
 //! `check` answers three questions:
 //!
-//! - Is a shard that the rollout needs down? That is an *outage*.
-//! - Do the shards still have the keys that were moved to them? The driver compares them with the rollout's *evidence*,
-//!   which is what the leader has committed about the finished moves. It reports a loss through the `ProgressReporter`.
-//! - Does a shard need a new *checkpoint*? That is the position in its primary's writes from which a later loss is
-//!   detected. The caller commits it.
+//! - Is a shard that the rollout needs down? That is an *outage*, and is returned in the report.
+//! - Do the shards still have the keys of their arrivals? The driver reports a loss through `progress`, not in the
+//!   returned report.
+//! - Does a shard need a new checkpoint? It needs one before its first move, and after each restart or failover. The
+//!   report has these checkpoints, and the caller commits them.
 //!
 //! The memory and eviction checks also take a `RolloutShards`, because it has all that they need to know about the
 //! rollout.
@@ -38,8 +43,8 @@ impl RolloutShards<'_> {
         let reverting = self.rollout.state == RolloutState::RollingBack;
         let routes = actions.iter().filter_map(|id| route_of(self.record.plan.body.action(*id)?, reverting));
         let (sources, targets): (BTreeSet<ShardId>, BTreeSet<ShardId>) = routes.unzip();
-        // Losses that are on record are passed along, so that the driver does not report them again. Only reports of
-        // missing keys count here.
+        // Pass along the slots whose keys are already reported as missing, so that the driver does not report them
+        // again. Other reports, such as that of a key with two different values, must not hide a later loss.
         let reports = self.rollout.data_loss.reports.iter().filter(|report| report.kind.is_missing());
         let query = ShardQuery {
             topology: &self.topology,
@@ -51,7 +56,8 @@ impl RolloutShards<'_> {
             progress: self.progress,
         };
         let mut report = self.driver.check_shards(&query).await;
-        // The servers of a cache are checked with the cluster's health probes.
+        // In a fleet of independent cache servers, the health probes show whether the targets are up. For Redis
+        // Cluster, `probe_targets` does nothing.
         if report.outage.is_none() && !reverting {
             let body = &self.record.plan.body;
             let actions: Vec<_> = actions.iter().filter_map(|id| body.action(*id)).collect();
@@ -72,7 +78,7 @@ impl RolloutShards<'_> {
             .collect()
     }
 
-    /// Returns whether a rollout that `cause` has blocked can continue without a decision by an operator.
+    /// Returns whether a rollout that is blocked for the reason `cause` can continue without a decision by an operator.
     pub async fn is_resolved(&self, cause: &Cause) -> bool {
         // Actions in flight are still being retried, and only their outcome shows whether the cause is gone. A failure
         // to *fence*, which means to shut out former leaders, does not depend on any action.
@@ -80,8 +86,8 @@ impl RolloutShards<'_> {
             return false;
         }
         match cause.code {
-            // No incomplete action is in flight any more. And the runner calls this only after it has fenced former
-            // leaders, so a failure to do so is over.
+            // An action that kept reporting "incomplete" has ended, because none is in flight any more.
+            // The runner calls this only after it has fenced former leaders, so a failure to do so is over.
             CauseCode::ActionIncomplete | CauseCode::FencingFailed => true,
             CauseCode::Outage => !self.has_outage(&self.remaining_actions()).await,
             CauseCode::VerificationFailed => {
@@ -101,7 +107,7 @@ impl RolloutShards<'_> {
     /// Returns, for each shard, the slots that the rollout has brought there and whose keys must still be there.
     fn finished_slots(&self) -> BTreeMap<ShardId, SlotSet> {
         let mut finished: BTreeMap<ShardId, SlotSet> = BTreeMap::new();
-        // A plan can repair a slot and then move it. Its keys then need not be where the repair has left them.
+        // Collect the slots of all moves of the plan, for the handling of `RepairSlot` below.
         let mut moved = SlotSet::new();
         for action in &self.record.plan.body.actions {
             if let ActionKind::MoveSlots { ranges, .. } = &action.kind {
@@ -110,23 +116,25 @@ impl RolloutShards<'_> {
                 }
             }
         }
-        // An *arrival* records the shard to which an action has brought keys. A move that has stopped early or was
-        // reverted has several.
+        // An action has several arrivals if it has stopped early and continued, or was reverted.
         for (id, arrivals) in &self.rollout.evidence.arrivals {
             let Some(action) = self.record.plan.body.action(*id) else { continue };
             // A rollback is taking these keys away again.
             if self.rollout.state_of(*id) == Some(ActionState::Reverting) {
                 continue;
             }
-            // An urgent plan can have given up the shard. Nothing must wait for it then.
+            // Another plan can have interrupted the rollout, and given up the shard as dead. Checking that shard would
+            // report an outage that never ends.
             for arrival in arrivals.iter().filter(|arrival| !self.is_given_up(&arrival.shard)) {
                 let slots = finished.entry(arrival.shard.clone()).or_default();
-                // A move that has stopped has slots on both of its shards.
+                // A move that has stopped has slots on both of its shards, so count only those that this shard owns.
                 for slot in action.kind.ranges().iter().flat_map(|range| range.slots()) {
                     if self.topology.table.owner(slot) == Some(&arrival.shard) {
                         slots.insert(slot);
                     }
                 }
+                // A repair also brings the keys of its slot to a shard. They must stay there, unless the plan goes on
+                // to move that slot.
                 if let ActionKind::RepairSlot { slot, .. } = action.kind
                     && !moved.contains(slot)
                 {

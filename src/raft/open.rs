@@ -2,7 +2,9 @@
 //!
 //! 1. It opens and verifies the *store*, which is the member's data directory.
 //! 2. It checks that the store belongs to the configured member and group, or gives a new store its identity.
-//! 3. It records this start in the store, so that peers can tell the store from an older copy (see `identity`).
+//! 3. It adds a random ID for this start (a *boot*) to the store. A copy of the store lacks the boots that the original
+//!    has added since, so the peers can recognize it. Raft would be unsafe with such a member, because it has forgotten
+//!    votes and log entries.
 //! 4. It starts openraft and the background tasks.
 //!
 //! A new member finds its group in one of three ways: it is one of `--initial-members`, it joins an existing group, or
@@ -89,8 +91,8 @@ impl MemberConfig {
     }
 
     /// Derives the group ID from the member list, so that members agree on it without communicating. Two groups created
-    /// from the same list get the same ID, and only the incarnation IDs of their stores tell them apart. A standalone
-    /// member uses a random ID.
+    /// from the same list get the same ID. Only the *incarnations* of their stores, which are random IDs from each
+    /// store's creation, tell them apart. A standalone member uses a random ID.
     fn new_group_id(&self) -> String {
         if self.initial_members.is_empty() {
             return random_id();
@@ -110,13 +112,18 @@ impl MemberConfig {
             // Disable openraft's automatic log purging. The `compaction` module decides when to purge.
             max_in_snapshot_log_to_keep: u64::MAX,
             replication_lag_threshold: 2 * tuning.snapshot_every,
+            // The most log entries in one `AppendEntries` request.
             max_payload_entries: 512,
+            // In milliseconds.
             install_snapshot_timeout: 10_000,
             enable_pre_vote: Some(true),
             // A restarted leader uses a pre-vote like any other member, so that it cannot disrupt its successor.
             enable_leader_restore: Some(false),
-            // `HeartbeatPause` replaces this setting.
+            // A leader without a quorum must pause its heartbeats, so that its followers can vote for another. This
+            // setting would also pause log entries, which on slow disks ends every term. `HeartbeatPause` does the job
+            // instead.
             quorum_loss_probe_interval: None,
+            // The delay between attempts to reach a peer doubles up to 500 ms.
             backoff: Some("50ms 100ms 200ms ...500ms".to_owned()),
             ..openraft::Config::default()
         };
@@ -165,8 +172,10 @@ impl Raft {
         Box::pin(Self::with_store(config, id, core_config, store, loaded, transport, None)).await
     }
 
-    /// Starts the member on an open store. `marker_dir` is the directory for the marker file (see `store::marker`),
-    /// which a simulated disk does not have.
+    /// Starts the member on an open store.
+    ///
+    /// `marker_dir` is the directory for the *marker*, a small file that names the store and its last start. With it,
+    /// the next start can tell a deleted database from a new one. A simulated disk has no marker.
     async fn with_store(
         config: MemberConfig,
         id: MemberId,
@@ -178,8 +187,8 @@ impl Raft {
     ) -> Result<(Self, Router), OpenError> {
         let StoredData { identity, boots, rejection, peers, vote, snapshot, .. } = loaded;
         let path = config.data_dir.join(DATABASE);
-        // A rejection by the peers is permanent. Otherwise, a supervisor could restart a copied store until they
-        // accepted it.
+        // `rejection` is set if the peers have once refused this store, for example as an outdated copy. That is
+        // permanent. Otherwise, a supervisor could restart a copied store until they accepted it.
         if let Some(reason) = rejection {
             return Err(OpenError::Refused { path, reason });
         }
@@ -207,6 +216,7 @@ impl Raft {
         let at_start = last_index(&store, snapshot.as_ref()).await;
         let auth = PeerAuthenticator::new(identity, &boots, at_start, store.clone(), peers, on_fatal);
         let auth = Arc::new(auth.with_secret(config.peer_secret.as_deref()));
+        // Tracks which commands each member's release can apply, for rolling upgrades.
         let levels = Arc::new(FeatureLevels::new(config.level, Arc::clone(&applied_state)));
         let network = PeerClient::new(Arc::clone(&auth), levels, transport, HeartbeatPause::new(&config.tuning));
         let machine = StateMachine::new(Arc::clone(&applied_state), store.clone(), snapshot, config.on_fatal.clone());
@@ -251,7 +261,8 @@ fn check_identity(config: &MemberConfig, id: MemberId, stored: StoreIdentity) ->
         return other(format!("member {}", stored.member_id), format!("member {id}"));
     }
     let group = config.new_group_id();
-    // The ID of a restored group is not derived from the member list, so it cannot be compared.
+    // A group that was restored from a backup has an ID that is not derived from the member list, so that ID cannot be
+    // compared.
     if !config.initial_members.is_empty() && !stored.restored && stored.group_id != group {
         return other(format!("group {}", stored.group_id), format!("group {group} (from --initial-members)"));
     }

@@ -189,7 +189,8 @@ impl IdempotencyCache {
     }
 }
 
-/// Removes `key` from `index` if it still maps to `value`.
+/// Removes `key` from `index` if it still maps to `value`. Another entry may have taken the key already, for example
+/// when two nodes swap their addresses and are updated one after the other.
 fn remove_if_equal<K: Ord + Clone, V: Eq + Clone>(index: &mut SharedMap<K, V>, key: &K, value: &V) {
     if index.get(key) == Some(value) {
         index.remove(key);

@@ -1,10 +1,16 @@
 //! Computes the slot moves that take a cluster to a goal. The planner is deterministic, uses only integer arithmetic
 //! and performs no I/O.
 //!
-//! A shard's *share* `q` is its exact fraction of the slots, and its *band* is the range of counts that the goal
-//! accepts. *Donors* give slots to *receivers*. The *imbalance* is Σ(t−q)²/w over slot counts `t` and weights `w`. A
-//! *pinned* slot must stay with its owner. A *draining* shard is being emptied, and a *lost* one has been declared
-//! dead.
+//! A shard's *share* is its ideal slot count by weight: 5461.33 for each of three equal shards. Its *band* is the range
+//! of counts that the goal accepts, which is 5461 to 5462 for exact balance. Its *bounds* are the `min_slots` and
+//! `max_slots` that an operator has set. The *imbalance* is the sum of (count − share)² / weight over all shards.
+//!
+//! *Donors* give slots to *receivers*. A *pinned* slot must stay with its owner. A *draining* shard is being emptied,
+//! and a *lost* one has been declared dead.
+//!
+//! There are two ways to plan. [`plan`] takes a goal for the whole cluster, such as exact balance. [`plan_scoped`]
+//! serves a request such as "add this server". It moves only the slots that the request needs, because a cluster can be
+//! uneven on purpose.
 //!
 //! A plan is made in these steps:
 //!
@@ -122,7 +128,15 @@ pub fn plan_with_history(
 }
 
 /// Plans the fewest moves that resize the shards in `scope`, empty the draining shards and bring every shard within its
-/// bounds. Unassigned slots get an owner. Among such plans, the result is the most even. See [`find_resizes`].
+/// bounds. Unassigned slots get an owner. Among such plans, the result is the most even.
+///
+/// `scope` comes from [`find_resizes`], and says what the request asks of each shard that it changes. *Released* slots
+/// are those that must leave their shard, such as a draining one, and those without an owner.
+///
+/// - `Growing`: the shard must reach its share. Other shards give up slots if too few are released.
+/// - `Shrinking`: the shard releases the slots above its share.
+/// - `Inheriting`: the shard is the first to take released slots, up to its share.
+/// - `Replacing`: the shard takes the released slots, whatever its share is.
 ///
 /// # Errors
 /// As for [`plan`].
@@ -132,7 +146,8 @@ pub fn plan_scoped(
     limits: &Limits,
     history: &OwnerHistory,
 ) -> Result<PlanBody, PlanError> {
-    // Prefer the plan for exact balance, which can also round the shares in favor of previous owners.
+    // Try the plan for exact balance first. It is free to round each share up or down, and uses that to return more
+    // slots to their previous owners.
     let exact = plan_with_history(input, Goal::EXACT_BALANCE, limits, history)?;
     let indexed = IndexedInput::new(input)?;
     // Use that plan only if the request needs every one of its moves.
@@ -149,9 +164,11 @@ pub fn plan_scoped(
     Ok(body)
 }
 
-/// Returns those of `resizes` that still call for moves. A shard that replaces others or inherits their slots has work
-/// left only while some shard still releases slots. For that purpose, the caller must list a draining shard as
-/// shrinking.
+/// Returns those of `resizes` that still call for moves, for example after a rollout was interrupted. The kinds of
+/// resize are explained at [`plan_scoped`].
+///
+/// A replacing or inheriting shard takes only released slots, so it has work left only while another shard is
+/// `Shrinking`. The caller must therefore also list the draining shards as `Shrinking`.
 ///
 /// # Errors
 /// Returns [`PlanError`] if the input is invalid or the shards' bounds are infeasible.
@@ -173,7 +190,8 @@ pub fn find_unfinished(input: &Input<'_>, mut resizes: Resizes) -> Result<Resize
     Ok(resizes)
 }
 
-/// Selects and schedules the moves that reach `preferred`, or other counts in its bands that take as few moves.
+/// Selects and schedules the moves that give each shard its count in `preferred`. May choose other counts within the
+/// bands, if that takes no more moves and returns slots to their previous owners.
 fn select_moves(
     indexed: &IndexedInput<'_>,
     preferred: &TargetCounts,

@@ -100,6 +100,7 @@ impl ProblemTracker {
         now: Duration,
     ) -> Vec<(ProblemSubject, Check)> {
         let mut found = Vec::new();
+        // The number of problems is limited, so that the outage of a whole zone does not flood the webhook.
         let mut room = PROBLEMS_MAX.saturating_sub(recorded.len());
         for (subject, finding) in &checkup.findings {
             let streak = &self.streaks[subject];
@@ -122,7 +123,8 @@ impl ProblemTracker {
     fn track_absent(&mut self, checkup: &Checkup, recorded: &[LastingProblem], now: Duration) -> Vec<ProblemSubject> {
         let previously_absent = std::mem::take(&mut self.absent_since);
         let mut ended = Vec::new();
-        // While the leader misses most primaries, the lack of a finding does not show that a problem is over.
+        // While the leader cannot reach most primaries, the lack of a finding does not show that a problem is over. The
+        // timers have been cleared above, so the recovery period starts anew afterwards.
         if checkup.restraint == Some(Restraint::PartialView) {
             return ended;
         }

@@ -30,7 +30,8 @@ impl HealthChecker {
         if cluster.policy.healing == HealingMode::Report {
             return Ok(());
         }
-        // A recovered memcached replica takes no slots and its old values are never read, so it needs no plan.
+        // A recovered memcached replica needs no plan. It takes no slots, and clients use a new key prefix for it, so
+        // they never read its old values.
         if !cluster.list_recovered_replicas().is_empty() {
             self.submit(&Caller::system("failover"), Op::ReturnReplicas { cluster: self.cluster.clone() }).await?;
         }
@@ -99,6 +100,8 @@ impl HealthChecker {
         let changes: Vec<_> = nodes.iter().map(|node| Change::DrainNode { node: node.clone(), lost: true }).collect();
         // `DrainOnly` hands out the slots of the lost shards, and moves no others.
         let plan = self.plan(caller, &base.with_changes(&changes)?, &changes, Some(Goal::DrainOnly))?;
+        // Without a plan, the operation only marks the nodes as lost. Without nodes, it only withdraws the leader's
+        // earlier proposal.
         let plan = if nodes.is_empty() { None } else { plan };
         Ok(Op::Eject { cluster: self.cluster.clone(), plan, nodes })
     }
@@ -109,12 +112,13 @@ impl HealthChecker {
         if !health.ejected || health.status != HealthStatus::Healthy {
             return false;
         }
-        // Only memcached servers have a recorded run ID. A Redis shard with replicas does not return by itself, because
-        // flushing one node could also empty the nodes that replicate from it.
+        // A Redis shard with replicas does not return by itself, because flushing one node could also empty the nodes
+        // that replicate from it. memcached does not replicate, so it has no such risk. The run ID tells the two apart,
+        // because it is recorded only for memcached servers.
         if !shard.replicas.is_empty() && cluster.run_id(&shard.primary).is_none() {
             return false;
         }
-        // The recorded status changes only after several failed probes.
+        // The recorded status changes only after several failed probes, so also require that the last probe passed.
         self.tracker.failures(&cluster.nodes[&shard.primary].value) == 0
     }
 

@@ -142,8 +142,8 @@ impl NodeQueries<'_> {
             let mut drift = drift::drift(&topology, &survey, &expected_changes);
             drift.extend(drift::unhealthy_nodes(&topology, &survey, &expected_changes, &drift));
             drift.retain(|drift| !is_planned_outage(&after, drift));
-            // The warnings are about risks that last, such as a shard whose nodes share a host. Only the checks of a
-            // plan ask whether a lost node is in fact running, so the answer here is always no.
+            // The warnings are about risks that last, such as a shard whose nodes share a host. None of them depends on
+            // whether a lost node is in fact running, so `|_| false` skips that question.
             let facts = Facts { nodes: collect_node_facts(&after, &survey.nodes, |_| false), ..Facts::default() };
             let mut warnings = planner::standing_warnings(&topology, &facts, &after.reserved_nodes());
             warnings.extend(holder.map(|holder| Finding::HeldByOther(holder.to_string()).into()));
@@ -154,8 +154,10 @@ impl NodeQueries<'_> {
         Ok(report.await)
     }
 
-    /// Takes the hold, and then checks an approved plan against the live nodes. The caller must keep the returned hold
-    /// until the plan runs.
+    /// Takes the hold, and then checks an approved plan against the live nodes.
+    ///
+    /// The caller must keep the returned value until it has committed the start of the plan. The hold lasts for another
+    /// second after the value is dropped, in which the background task `keep_holds` takes it over for the rollout.
     pub(in crate::controller) async fn repeat_preflight(
         self,
         cluster: &Cluster,
@@ -164,7 +166,8 @@ impl NodeQueries<'_> {
         let inspector = self.require_inspector(cluster)?;
         // The checks need the cluster as the start will make it, with the nodes that the plan adds and drains.
         let cluster = &cluster.with_plan(record).map_err(ControlError::from)?;
-        // The same checks have passed at the proposal, so the servers may well return to that state.
+        // `may_pass` tells the caller that a later start can succeed. These checks passed when the plan was proposed,
+        // so the failure may be temporary, such as a server that stalls.
         let refuse = |failed| {
             let error = Rejection::ChecksFailed { plan: record.plan.id.to_string(), failed }.into();
             StartFailure { error, may_pass: true }
@@ -245,56 +248,60 @@ impl NodeQueries<'_> {
 
     /// Collects the node data for a new plan. Returns `None` if the driver does not query nodes.
     ///
-    /// What to read depends on the plan, which in turn depends on what is read. This function therefore makes a trial
-    /// plan first. It ignores planning errors: the caller plans again with the collected data, and reports them then.
+    /// What to read depends on the plan: only the slots that it moves are sampled. But the final plan depends on what
+    /// is read. This function therefore makes a trial plan first. It returns no planning error: the caller plans again
+    /// with the collected data, and reports the error then.
     pub(in crate::controller) async fn observe_for_plan(
         self,
         caller: &Caller,
-        before: &Cluster,
+        current: &Cluster,
         task: &Task,
     ) -> Option<Observations> {
-        let inspector = self.inspector(before.driver)?;
-        // Both clusters have the task's changes. `planned` is the one that the plan will find at its start: if it waits
-        // for a running rollout (`follows_rollout`), that rollout has ended by then. The servers still show the present
-        // state, so they are compared with `after`.
-        let planned = before.basis(task.follows_rollout).with_changes(&task.difference.changes).ok()?;
-        let after = before.with_changes(&task.difference.changes).ok()?;
+        let inspector = self.inspector(current.driver)?;
+        // `task` is the request to plan. Its changes, such as a new node, are applied to two copies of `current`:
+        // - `at_start` is the cluster that the plan will find when it starts, so plans are made for it. If the plan
+        //   waits for a running rollout (`follows_rollout`), that rollout has ended in this copy.
+        // - `requested` has the slots where they are now, so the servers are compared with it.
+        let at_start = current.basis(task.follows_rollout).with_changes(&task.difference.changes).ok()?;
+        let requested = current.with_changes(&task.difference.changes).ok()?;
         let random = || self.controller.random().bits();
         let try_plan = |observations: Option<&Observations>| {
-            draft::draft(&planned, task, caller, self.controller.now(), &random, observations).ok()?.plan
+            draft::draft(&at_start, task, caller, self.controller.now(), &random, observations).ok()?.plan
         };
 
         // Survey the nodes, and sample the slots that the trial plan moves.
         let first_trial = try_plan(None);
         // Any plan that gives up a primary also repairs the slots which that primary was sending or receiving.
-        let repairs = task.strategy.repairs() || has_lost_primary(&after);
+        let repairs = task.strategy.repairs() || has_lost_primary(&requested);
         let scope = Scope::of(first_trial.as_ref().map(|plan| &plan.body), repairs);
         // The slots that a rollout is moving normally do not count as drift. But if its move is stuck, for example
         // because the target has died, the rollout leaves the open slots to a repair. The repair must then see them, so
         // the nodes are observed as if there were no rollout.
-        let repairs_stuck_move = repairs && is_stuck(before, &after);
-        let rollout = if repairs_stuck_move { None } else { RunningRollout::of(self.controller, before) };
-        let (mut observations, survey) = collect_observations(&inspector, &after, scope, rollout).await;
+        let repairs_stuck_move = repairs && is_stuck(current, &requested);
+        let rollout = if repairs_stuck_move { None } else { RunningRollout::of(self.controller, current) };
+        let (mut observations, survey) = collect_observations(&inspector, &requested, scope, rollout).await;
         if matches!(task.strategy, Strategy::Rebalance(Goal::BalanceLoad { metric: LoadMetric::Bytes, .. })) {
             // A server can report more memory than its sampled keys explain, and a check warns of that. The first
             // sample has covered only the slots that move, but a rebalance by memory also depends on those that stay.
             // So sample all slots, and add the servers that have no entry yet.
-            for (address, mut memory) in slot_stats::sample_all(inspector.nodes(), &after, false).await.unexplained {
-                // `shares` assigns the memory to slots of this second sample, whose sizes are not kept.
+            for (address, mut memory) in slot_stats::sample_all(inspector.nodes(), &requested, false).await.unexplained
+            {
+                // `shares` spreads the unexplained memory over the slots of this second sample. The sizes of those
+                // slots are not kept, so keep only the server's total.
                 memory.shares.clear();
                 observations.facts.sample.unexplained.entry(address).or_insert(memory);
             }
         }
-        add_returning(&after, &task.difference.node_actions.returning, &mut observations.facts);
+        add_returning(&requested, &task.difference.node_actions.returning, &mut observations.facts);
 
-        // Ask the nodes whether they can run the plan's actions. Only the observations show which repairs the plan
-        // has, so a repair needs a second trial.
+        // Ask the nodes whether they can run the plan's actions, whether clients read from replicas, and how fast a
+        // move would be. Only the observations show which repairs the plan has, so a repair needs a second trial.
         let trial = if repairs { try_plan(Some(&observations)) } else { first_trial };
         if let Some(plan) = &trial {
             let facts = &mut observations.facts;
-            migration::probe_plan(inspector.nodes(), &after, &plan.body, &survey, facts).await;
-            facts.replica_reads = migration::find_replica_reads(inspector.nodes(), &after, &plan.body, facts).await;
-            facts.timing = migration::measure_timing(inspector.nodes(), &after, &plan.body, facts).await;
+            migration::probe_plan(inspector.nodes(), &requested, &plan.body, &survey, facts).await;
+            facts.replica_reads = migration::find_replica_reads(inspector.nodes(), &requested, &plan.body, facts).await;
+            facts.timing = migration::measure_timing(inspector.nodes(), &requested, &plan.body, facts).await;
         }
         Some(observations)
     }
@@ -340,19 +347,19 @@ impl<'a> RunningRollout<'a> {
     }
 }
 
-/// Returns whether the active rollout of `before` cannot finish its moves by itself. `after` has the changes of the new
-/// plan.
+/// Returns whether the active rollout of `current` cannot finish its moves by itself. `requested` is that cluster with
+/// the changes of the new plan.
 ///
 /// That is so if the leader has recorded a *cause* for which the rollout waits, such as a node that is down.
 /// `BackingOff` does not count, because it ends when the load on the servers falls. It is also so if the new plan gives
 /// up a shard that a running move needs.
-fn is_stuck(before: &Cluster, after: &Cluster) -> bool {
-    let cause = before.active_plan().and_then(|record| record.rollout.as_ref()?.cause.as_ref());
+fn is_stuck(current: &Cluster, requested: &Cluster) -> bool {
+    let cause = current.active_plan().and_then(|record| record.rollout.as_ref()?.cause.as_ref());
     if cause.is_some_and(|cause| cause.code != CauseCode::BackingOff) {
         return true;
     }
-    let lost = draft::lost_shards(after);
-    before.moving.iter().any(|moving| lost.contains(&moving.from) || lost.contains(&moving.to))
+    let lost = draft::lost_shards(requested);
+    current.moving.iter().any(|moving| lost.contains(&moving.from) || lost.contains(&moving.to))
 }
 
 /// What to observe on the nodes for one plan or maintenance.
@@ -428,6 +435,7 @@ async fn collect_observations(
             repairs: drift::repairs(&topology, &survey, &expected_changes),
             nodes: NodeFindings {
                 repairs: drift::node_repairs(&topology, &survey),
+                // These nodes need a `CLUSTER MEET`: a peer has forgotten them, or they have forgotten their peers.
                 unmet: drift::find_unmet(&topology, &survey).into_keys().cloned().collect(),
                 replaced: drift::find_replaced_nodes(&survey),
             },

@@ -1,19 +1,27 @@
 //! Gives the *verdict* on a request: whether the cluster is now as its author has asked.
 //!
-//! All actions of a plan can succeed while the request remains unfulfilled, for example because a replica has followed
-//! another primary. After each successful rollout, the leader's `queue` therefore calls `conclude`, which repeats these
-//! steps:
+//! A *request*, such as "add this replica to shard A", becomes a plan, and a *rollout* executes that plan. All its
+//! actions can succeed while the request remains unfulfilled, for example because Redis has since moved the replica to
+//! shard B. After each successful rollout, the leader's `queue` therefore calls `conclude`, which repeats these steps:
 //!
-//! 1. Observe the cluster and list the *shortfalls*: the reasons why the request is not fulfilled. They come from the
-//!    plan's [`Expectation`], and from *drift*: differences between the recorded topology and what the servers report.
-//! 2. If more work is known to remain, or a repair would help, propose a *follow-up* plan. That plan then carries the
-//!    request on.
+//! 1. Query the servers and list the *shortfalls*: the reasons why the request is not fulfilled. Slots may be unserved,
+//!    a requested node may be down, or there may be *drift*: a difference between the recorded topology and what the
+//!    servers report.
+//! 2. If more work is known to remain, or a repair would help, propose a *follow-up* plan. The verdict then waits for
+//!    the rollout of that plan.
 //! 3. Otherwise, commit the verdict once there are no shortfalls, or they have had the time to end by themselves.
 //!
-//! A request that needs no plan is judged with a single observation. See decision 0006.
+//! A request that needs no plan is judged with a single query.
+//!
+//! The plan's [`Expectation`] is recorded when the plan is made. It lists the nodes that must be running afterwards,
+//! and the drift that was there before and is therefore not the plan's fault. It also says whether a follow-up is
+//! foreseen.
 //!
 //! Each item of drift has a *remedy*, which says what ends it: a repair plan, some more time (`Wait`), or the work of a
-//! person. `record.follow_up()` says whether the finished plan has announced a further one.
+//! person.
+//!
+//! A *local* controller (`is_local`) runs inside the command `slotkeeper apply`, and knows only the topology that it
+//! has read from the servers.
 
 use std::time::Duration;
 
@@ -44,12 +52,12 @@ const SHORTFALLS_MAX: usize = 16;
 /// Which drift keeps a request from being fulfilled.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Scope {
-    /// None: no plan has run, so only the state of the servers counts.
+    /// No drift as such, because no plan has run. Only unserved slots and nodes that are down count.
     Servers,
-    /// The drift that is new and breaks the goal. For a repair, all drift.
+    /// For a user's plan: the new drift that `breaks_goal` selects. If the user has asked for a repair, all drift.
     Request,
-    /// Like `Request`, for a plan that the leader has proposed itself. Its repair need not end the drift that only a
-    /// person can resolve.
+    /// For a plan that the leader has proposed itself. Like `Request`, except that a repair need not end the drift that
+    /// only a person can resolve.
     Remedy,
 }
 
@@ -71,8 +79,8 @@ impl Requests<'_> {
         record: &PlanRecord,
     ) -> Result<(), ControlError> {
         let expectation = record.derivation.expectation.as_ref();
-        // The controller inside an `apply` command took its topology from the broken cluster, so that can lack nodes
-        // which the repair has reconnected.
+        // A local controller has read its topology from the broken cluster, so that topology can lack the nodes which
+        // the repair has reconnected. Import it again.
         if record.request.is_repair()
             && self.controller.nodes().is_local()
             && !self.controller.cluster(name)?.has_rollout()
@@ -90,9 +98,11 @@ impl Requests<'_> {
             // A repair is tried early, and once more at the end, when a failover may have cleared its way.
             let is_repair_due = is_late || (!has_tried_repair && started.elapsed() >= SETTLE_TIMEOUT);
             let needs_follow_up = match record.follow_up() {
-                // The plan was known to do only a part of the request.
+                // The plan was known to do only a part of the request. For example, a server must leave the cluster
+                // before it can join in another role.
                 Some(FollowUp::Remainder) => true,
-                // The plan was a repair, and a repair can bring further faults to light.
+                // The plan was a repair, which can bring further faults to light, such as keys that a promoted replica
+                // has in slots of other shards.
                 Some(FollowUp::Repair) => is_repair_due && !shortfalls.is_empty(),
                 // The plan should have been enough, so only a fault that a repair can end is worth another plan.
                 None => is_repair_due && can_repair,
@@ -101,8 +111,8 @@ impl Requests<'_> {
                 has_tried_repair = true;
                 match Box::pin(self.propose_follow_up(caller, name, record)).await {
                     Ok(result) if result.plan.is_some() => return Ok(()),
-                    // No plan is needed, and the attempt has judged the whole request. That can find shortfalls which
-                    // the expectation of the finished plan did not cover.
+                    // The planner has found nothing more to do. It has checked the whole request against the cluster,
+                    // which can reveal shortfalls that the expectation of the finished plan did not cover.
                     Ok(result) if shortfalls.is_empty() => shortfalls = result.shortfalls,
                     Ok(_) => {}
                     // The queue will call this function again.
@@ -128,13 +138,14 @@ impl Requests<'_> {
         record: &PlanRecord,
     ) -> Result<ChangeResult, ControlError> {
         let cluster = self.controller.cluster(name)?;
-        // `earlier` has all previous plans of the request. Those without a rollout were refreshed before they started.
+        // `earlier` has all previous plans of the request. Count only those that ran: the others became outdated and
+        // were replaced before they started.
         let rollouts = record.earlier.iter().filter_map(|id| cluster.plans.get(id)?.rollout.as_ref()).count();
         if rollouts >= FOLLOW_UPS_MAX {
             return Err(Rejection::conflict(format!("the request has already had {FOLLOW_UPS_MAX} follow-ups")).into());
         }
-        // The leader normally commits no plan that fails a check. But the user of `apply` is waiting, and learns more
-        // from such a plan than from the verdict.
+        // The leader normally stores no plan that fails a safety check (`Commit::Passing`). But the user of `apply` is
+        // waiting, and learns more from the plan's failed checks than from the verdict.
         let shows_failures = self.controller.nodes().is_local() && record.follow_up() == Some(FollowUp::Remainder);
         let commit = if shows_failures { Commit::Always } else { Commit::Passing };
         let submission = &Submission::repeat(record, Previous::Finished(record.plan.id.clone()));
@@ -152,8 +163,10 @@ impl Requests<'_> {
         let is_repair = expectation.follow_up == Some(FollowUp::Repair);
         let mut drift = Vec::new();
         let mut node_timeout = Duration::ZERO;
+        // Only a driver that queries its nodes, as that for Redis Cluster does, has an inspector and can find drift.
         if self.controller.nodes().inspector(self.controller.cluster(name)?.driver).is_some() {
-            // Counting stray keys is expensive for the servers, so only the verdict on a repair does it.
+            // `Depth::Keys` also counts the keys that nodes have in slots that they do not own. That is expensive for
+            // the servers, so only the verdict on a repair does it.
             let depth = if is_repair { Depth::Keys } else { Depth::Full };
             let report = self.controller.nodes().read_drift(name, depth).await?;
             drift = report.drift;
@@ -184,7 +197,8 @@ impl Requests<'_> {
                 can_repair = true;
             }
         }
-        // A repair ends all drift at once, so none is proposed if any of the drift needs the decision of a person.
+        // A repair ends all drift at once. None is proposed if it would move back slots that another tool has moved, or
+        // act on a node in maintenance.
         if find_restraint(&cluster, &drift).is_some() {
             can_repair = false;
         }
@@ -280,14 +294,16 @@ fn has_drift(drift: &[Drift], node: &NodeId, codes: &[FindingCode]) -> bool {
     drift.iter().any(|item| item.node.as_ref() == Some(node) && codes.contains(&item.code()))
 }
 
-/// Returns whether `item` is new, and changes who is a member, in which shard, or who owns a slot.
+/// Returns whether `item` undoes what a plan achieves: it is new, and changes who is a member, in which shard, or who
+/// owns a slot.
 fn breaks_goal(cluster: &Cluster, expectation: &Expectation, item: &Drift, drift: &[Drift]) -> bool {
     let was_there_before = expectation.known_drift.contains(&(item.code(), item.node.clone()));
     if was_there_before {
         return false;
     }
-    // A recorded replica runs as a primary. If that needs a repair, it is a former primary that has returned without a
-    // role, and replicates no shard at all.
+    // A recorded replica runs as a primary. After an ordinary failover, the remedy is to wait until the leader has
+    // recorded it, and no harm is done. If the remedy is a repair, the node is a former primary that has returned
+    // without a role, and replicates no shard at all.
     if matches!(item.finding, Finding::WrongRole { role: WrongRole::Promoted, .. }) {
         return item.remedy.is_repair();
     }
@@ -297,6 +313,7 @@ fn breaks_goal(cluster: &Cluster, expectation: &Expectation, item: &Drift, drift
         }
         // A removed server that returns has a new ID, so it appears as an unknown node.
         FindingCode::UnknownNode => expectation.removes_nodes && matches!(item.remedy, Remedy::Import(_)),
+        // A server with another node ID replies at the node's address.
         FindingCode::OtherNode => true,
         code => code.affects_ownership(),
     }

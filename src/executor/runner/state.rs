@@ -5,7 +5,11 @@
 //! runner's methods, and all of them commit steps through `submit`.
 //!
 //! The fields are only timers, counters and caches in the leader's memory. The next leader starts with a new runner,
-//! and continues from the replicated record of the rollout.
+//! and continues from the replicated record of the rollout. Fields that end in `_ms` are instants on the clock of
+//! `now_ms`.
+//!
+//! The *driver* sends the commands to the servers. A plan consists of *actions*, such as the move of some slots. The
+//! scheduler can *merge* several moves into one transfer. They then begin and end together.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,9 +34,11 @@ pub(super) const RETRY_MS: u64 = 100;
 pub(super) const RETRY_MS_MAX: u64 = 5_000;
 /// The backoff stops doubling after this many failures.
 const DOUBLINGS_MAX: u32 = 6;
-/// Grace period after a node's address changes, during which failures do not count against the retry limits. Peers keep
-/// a restarted primary marked as failed for twice the `cluster-node-timeout`: 2 × 15 s by default.
+/// Grace period after a node's address changes, during which failures do not count against the retry limits. It must
+/// outlast the time for which peers keep a restarted primary marked as failed: twice the `cluster-node-timeout`, which
+/// is 30 s by default.
 pub(super) const REJOIN_MS: u64 = 60_000;
+/// The time between two attempts during that grace period.
 pub(super) const REJOIN_RETRY_MS: u64 = 1_000;
 /// The time between two checks of a shard that is down.
 pub(super) const OUTAGE_CHECK_MS: u64 = 250;
@@ -55,6 +61,7 @@ pub struct RolloutRunner {
     /// The limits of the automatic back-off, which slows a rollout down while its servers are overloaded.
     pub(super) load_limits: Option<LoadLimits>,
     pub(super) cluster: ClusterName,
+    /// The Raft term for which this runner was started.
     pub(super) term: u64,
     /// The term in which this member currently leads, if it is the leader.
     pub(super) leading: watch::Receiver<Option<u64>>,
@@ -62,17 +69,19 @@ pub struct RolloutRunner {
     pub(super) started: Instant,
     /// The number of consecutive commits that have failed.
     pub(super) commit_failures: u32,
-    /// How often the final verification of the nodes has been retried.
+    /// How often the final check, that the nodes match the topology, has been retried.
     pub(super) verification_retries: u32,
     /// The plan that is being executed.
     pub(super) plan: Option<PlanId>,
-    /// The plan whose resizes are marked on the servers.
+    /// The plan for which this runner has stored on the servers which shards grow or shrink. It does that once per
+    /// plan, so that an `apply` command that is killed and repeated can tell a half-filled shard from a small one.
     pub(super) marked_plan: Option<PlanId>,
     /// The plan and rollout state to which `verification_retries` applies.
     pub(super) verifying: Option<(PlanId, RolloutState)>,
     /// Wait reasons, warnings and data loss reports from the driver.
     pub(super) progress: ProgressReporter,
-    /// Whether the driver has fenced the leaders of earlier terms.
+    /// Whether the driver has *fenced* the leaders of earlier terms: shut them out of the servers, so that their late
+    /// commands cannot interfere.
     pub(super) fenced: bool,
     pub(super) fence_attempts: u32,
     /// Looks for clients that read from replicas while slots move.
@@ -83,11 +92,11 @@ pub struct RolloutRunner {
     pub(super) rejoin_until_ms: u64,
     /// When the shards are checked next, if no action runs.
     pub(super) idle_check_ms: u64,
-    /// When the load is checked next, if keys move.
+    /// When the load of the servers is checked next, if keys are moving.
     pub(super) moving_check_ms: u64,
     /// When the number of migrated keys is committed next, if it has changed.
     pub(super) migrated_due_ms: u64,
-    /// Detects that no external program claims the actions of a `manual` cluster.
+    /// In a `manual` cluster, external programs take the actions and execute them. This notices if none does.
     pub(super) idle: IdleTimer,
 }
 
@@ -162,8 +171,8 @@ impl RolloutRunner {
 
     /// Submits a step tagged with this term, so that the state machine rejects it after a new leader has taken over.
     ///
-    /// `arrivals` says, for each executed move, which keys have reached the target. The end of a move is committed
-    /// together with that evidence, so that any later leader can detect lost keys.
+    /// `arrivals` has, for each executed move, the target's key count per slot and its replication offset. They are
+    /// committed with the end of the move, so that any later leader can notice if the target loses these keys.
     pub(super) async fn submit(
         &self,
         record: &PlanRecord,
@@ -180,6 +189,7 @@ impl RolloutRunner {
                 let arrivals = select_arrivals(record, &actions, arrivals);
                 Op::Finish { cluster, plan, actions, undone: None, arrivals }
             }
+            // The move has ended early, for example for a pause, and has left the slots `unmoved` on the source.
             RunnerStep::Stop(action, unmoved) => {
                 let arrivals = select_arrivals(record, &[action], arrivals);
                 Op::Stop { cluster, plan, action, unmoved, arrivals }

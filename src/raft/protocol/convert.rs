@@ -91,8 +91,10 @@ impl From<raft::VoteRequest<Types>> for VoteRequest {
 impl VoteRequest {
     /// Converts the request for a recipient whose vote is `own`.
     ///
-    /// openraft lets a transfer override the recipient's lease only if the recipient's leader asked for it. That leader
-    /// has the term before the request's, and a term has one leader.
+    /// A follower that has recently heard from its leader refuses to vote, unless that leader has asked for the
+    /// election in order to transfer its leadership. openraft checks this by comparing the asking leader's vote with
+    /// `own`, but the wire has only a flag. The asking leader has the term before the request's, and a term has one
+    /// leader. So if the recipient follows a leader (`committed`) in that term, `own` is the asking leader's vote.
     pub(crate) fn into_raft(self, own: types::Vote) -> raft::VoteRequest<Types> {
         let follows_previous_term = own.committed && self.vote.term.checked_sub(1) == Some(own.leader_id.term);
         raft::VoteRequest {

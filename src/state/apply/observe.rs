@@ -55,6 +55,7 @@ pub(super) fn record_failovers(
         if let Some(action) = in_flight_role_change(cluster, &[from, to]) {
             return Err(Rejection::conflict(format!("{action} is changing node roles in shard {id}")));
         }
+        // The time marks the failover as unplanned: the new primary may have keys that the old one had migrated away.
         promote(cluster, id, from, to, Some(now));
         audit.push(AuditEvent::FailoverObserved { shard: id.clone(), from: from.clone(), to: to.clone() });
         if cluster.nodes[to].value.state == NodeState::Lost {
@@ -144,8 +145,6 @@ fn clear_lost(cluster: &mut Cluster, id: &NodeId) {
     let is_draining = |node: &NodeId| cluster.nodes[node].value.state == NodeState::Draining;
     let drains = shard.state == ShardState::Draining && shard.nodes().any(is_draining);
     set_node_state(cluster, id, if drains { NodeState::Draining } else { NodeState::Active });
-    // The node is alive. Remove its previous state from the undo log if that state is `Lost` or equals the current one,
-    // so that discarding a plan cannot mark the node as lost again.
     let current = cluster.nodes[id].value.state;
     // The *undo log* has the state that a rollback of the running plan would give the node. Drop that entry if it is
     // `Lost`, because the node is alive. Also drop it if it equals the present state, because the log has only changes.

@@ -74,10 +74,12 @@ fn check_limits(limits: &Limits, policy: &Limits) -> Result<(), Rejection> {
             return Err(Rejection::invalid(&field(name), &format!("exceeds the policy limit of {limit}")));
         }
     }
+    // The pace sets the size of `MIGRATE` batches: `Gentle` < `Normal` < `Fast`.
     if limits.pace > policy.pace {
         let reason = format!("exceeds the policy limit of {}; raise the cluster's pace first", policy.pace.as_str());
         return Err(Rejection::invalid(&field("pace"), &reason));
     }
+    // The windows are the times at which the plan may begin its actions.
     if !are_within(&limits.windows, &policy.windows) {
         return Err(Rejection::invalid(&field("windows"), &"must lie within the policy's windows"));
     }

@@ -1,10 +1,14 @@
-//! Finds out what remains of a rollout after urgent work has changed the cluster, and how that rollout will end. A
-//! *rollout* is the execution of a plan's actions. Urgent work, such as a failover, can interrupt it. See decision
-//! 0026.
+//! Finds out what remains of a rollout after urgent work has changed the cluster, and how that rollout will end.
 //!
-//! Actions name shards, so a change of replicas or primaries leaves most of them valid. The others become *obsolete*:
-//! the rollout skips them, a rollback leaves them out, and a follow-up plan does what the request still needs. No
-//! action is ever added or changed, so the approval of the plan covers all that runs.
+//! A *rollout* is the execution of a plan's actions, and can take hours. *Urgent work* cannot wait that long: it is
+//! another plan that, for example, replaces a dead node or assigns slots that nobody serves. The rollout is suspended
+//! for it, and continues afterwards.
+//!
+//! Suppose that a plan moves slots from shard A to shards B and C, and that C dies and is given up. The moves to B are
+//! still valid, even after a failover of B, because moves name shards and not nodes. The remaining moves to C become
+//! *obsolete*: the rollout skips them, and a follow-up plan does what the user's request still needs. The finished
+//! moves to C become obsolete too, so that a rollback leaves them out. No action is ever added or changed, so the
+//! approval of the plan covers all that runs.
 //!
 //! Both entry points simulate the actions on a copy of the cluster:
 //!
@@ -64,8 +68,8 @@ pub(super) fn adapt(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
         actions::set_progress(cluster, context, id, *action, ActionState::Done, |progress| progress.error = None)?;
         let rollout = active_rollout_mut(cluster, id)?;
         rollout.obsolete.insert(*action, ());
-        // A *claim* lists the slots that the target of an unfinished move is taking over. The leader would keep
-        // checking it for lost keys.
+        // Drop the record of the slots that the move's target was taking over. The leader would otherwise keep checking
+        // them for lost keys.
         rollout.evidence.claims.remove(action);
     }
     // An action that was already done has only lost its rollback.
@@ -73,7 +77,8 @@ pub(super) fn adapt(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
     // A user's request is planned again after the rollout, to do the skipped work. The leader and a maintenance find
     // out by themselves what their plans have left undone.
     if skips_work && !record.plan.author.is_system() && !cluster.is_for_maintenance(id) {
-        // The *expectation* says what the leader does after the rollout. A follow-up that it already has is kept.
+        // The plan's `expectation` says what the leader checks and does after the rollout. `Remainder` makes it plan
+        // the request again. A follow-up that is already set is kept.
         let derivation = Arc::make_mut(&mut cluster.record_mut(id)?.derivation);
         derivation.expectation.get_or_insert_default().follow_up.get_or_insert(FollowUp::Remainder);
     }
@@ -124,6 +129,7 @@ fn prune_undo_log(cluster: &mut Cluster, record: &PlanRecord) {
     }
     let Cluster { undo, nodes, shards, .. } = cluster;
     undo.states.retain(|node, _| unchanged.contains(node));
+    // `added` has the nodes that the plan has added, and `settings` the former settings of the shards it has changed.
     undo.added.retain(|node, ()| nodes.contains_key(node));
     undo.settings.retain(|shard, _| shards.contains_key(shard));
 }
@@ -195,8 +201,8 @@ fn revert_actions(copy: &mut Cluster, record: &PlanRecord) {
     let irreversible = list_irreversible(copy, record);
     for action in record.plan.body.actions.iter().rev() {
         let is_in_flight = rollout.state_of(action.id).is_some_and(ActionState::is_in_flight);
-        // A move in flight may already have changed the owner of its slots, as in a cache, so it is undone too. For any
-        // other action, only a finished one is undone.
+        // In a cache fleet, slots change their owner as soon as their move begins, so a move in flight is undone too.
+        // Any other action is undone only if it has finished.
         let is_in_effect = match action.kind {
             ActionKind::MoveSlots { .. } => rollout.is_revertible(action.id) || is_in_flight,
             _ => rollout.is_revertible(action.id),
@@ -266,7 +272,8 @@ fn can_run(cluster: &Cluster, rollout: &Rollout, action: &Action) -> bool {
 fn can_revert(cluster: &Cluster, record: &PlanRecord, action: &Action) -> bool {
     let rollout = record.rollout.as_ref().expect("the active plan has a rollout");
     match &action.kind {
-        // The way back needs the same two shards. `can_run` expects the moved slots on the target.
+        // The way back needs the same two shards in service. `can_run` checks that, and its check of the owners follows
+        // the move's progress: it expects the slots that have moved on the target.
         ActionKind::MoveSlots { .. } => can_run(cluster, rollout, action),
         ActionKind::AssignSlots { from, .. } => {
             // The slots return to `from`, or become unassigned if there is none.
@@ -304,7 +311,8 @@ fn is_in_service(cluster: &Cluster, shard: &ShardId) -> bool {
 fn has_expected_owners(cluster: &Cluster, rollout: &Rollout, action: &Action) -> bool {
     let progress = rollout.actions.get(&action.id);
     let state = progress.map(|progress| progress.state);
-    // Either shard can own the slots of an action in flight, because those of a cache change their owner at its start.
+    // Either shard can own the slots of an action in flight. In Redis Cluster they change their owner at its end, and
+    // in a cache fleet at its start.
     if state.is_some_and(ActionState::is_in_flight) {
         return true;
     }

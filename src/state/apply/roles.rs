@@ -49,7 +49,7 @@ impl<'a> RoleSimulator<'a> {
         Self { cluster, shard_of, primary, active }
     }
 
-    /// Promotes `to`, or returns the reason why that is impossible.
+    /// Promotes `to` and returns `None`, or returns the reason why that is impossible.
     pub fn promote(&mut self, shard: &'a ShardId, from: &NodeId, to: &'a NodeId) -> Option<String> {
         let Some(current) = self.primary.get(shard) else {
             return Some(format!("shard {shard} does not exist"));
@@ -72,7 +72,7 @@ impl<'a> RoleSimulator<'a> {
         None
     }
 
-    /// Makes `node` a replica of `shard`, or returns the reason why that is impossible.
+    /// Makes `node` a replica of `shard` and returns `None`, or returns the reason why that is impossible.
     pub fn move_replica(&mut self, node: &'a NodeId, shard: &'a ShardId) -> Option<String> {
         let Some(current) = self.shard_of.get(node).copied() else {
             return Some(format!("node {node} does not exist"));
@@ -199,7 +199,8 @@ fn adds_replica_for(cluster: &Cluster, join: &Action, transfer: &Action) -> bool
     transfer.kind.target() == Some(shard) && !cluster.is_drained(node)
 }
 
-/// Returns whether a failover in a `manual` cluster has left a mover nothing to do for an action.
+/// Returns whether a failover in a `manual` cluster has left a mover nothing to do for an action, for example because
+/// it has already promoted the planned replica. The caller then finishes the action at once, without a mover.
 pub(super) fn is_overtaken(cluster: &Cluster, kind: &ActionKind, direction: Direction) -> bool {
     if !cluster.driver.capabilities().external_movers {
         return false;
@@ -236,7 +237,8 @@ fn membership_blocker(cluster: &Cluster, kind: &ActionKind, direction: Direction
                 .then(|| format!("node {node} is the primary of shard {} now", shard.id));
         }
         (ActionKind::Join { replica_of, .. }, Direction::Forward) => replica_of.iter().filter_map(primary_of).collect(),
-        // The mover empties the node. If its primary is lost, that could erase the last copy of the shard.
+        // A mover deletes a replica's data before it attaches the replica to another shard. If the primary of the old
+        // shard is lost, that could erase the last copy of its data.
         (ActionKind::SetReplicaOf { node, .. }, _) if cluster.driver.capabilities().external_movers => {
             let primary = &cluster.shard_of(node)?.value.primary;
             return (!cluster.may_hold_data(primary)).then(|| format!("the primary of node {node} is lost"));

@@ -1,6 +1,7 @@
 //! Chooses the remedies that depend on the whole cluster or on more than one finding.
 //!
-//! A *remedy* tells the operator what to do about one item of drift. The main ones are:
+//! *Drift* is a difference between what the Redis servers report and the recorded topology. A *remedy* tells the
+//! operator what to do about one item of drift (a *finding*). The main ones are:
 //!
 //! - *Repair*: run a plan that makes the servers match the recorded topology.
 //! - *Import*: record the servers' present layout as the topology.
@@ -21,15 +22,19 @@ use super::{ExpectedChanges, find_replaced_nodes};
 pub(super) const fn choose_default(kind: FindingCode) -> Remedy {
     match kind {
         FindingCode::ClusterDown | FindingCode::MarkedFailed | FindingCode::UnknownNode => Remedy::Wait(Until::Gossip),
+        // The leader records a failover by itself.
         FindingCode::Failover => Remedy::Wait(Until::Recorded),
+        // A node has keys in slots that it does not own. The repair moves them to their owners.
         FindingCode::StrayKeys => Remedy::CollectKeys,
+        // The operator must fix the server, and the cause is not known.
         FindingCode::Unreachable | FindingCode::UnhealthyNode => Remedy::Treat(Condition::Unknown),
         _ => Remedy::Repair,
     }
 }
 
-/// Returns an import from the best seed: a node that claims slots if there is one, and among those the one that knows
-/// the most nodes. If no member has replied, there is no seed, and the operator can only wait.
+/// Returns an import from the best *seed*, which is the node whose `CLUSTER NODES` the import starts from. That is a
+/// node that claims slots if there is one, and among those the one that knows the most nodes. If no member has replied,
+/// there is no seed, and the operator can only wait.
 pub(super) fn import(index: &SurveyIndex<'_>) -> Remedy {
     let seed = index.readings.iter().max_by_key(|(id, reading)| (index.claims.has(id), reading.node_count()));
     let Some((id, _)) = seed else { return Remedy::Wait(Until::Gossip) };
@@ -73,8 +78,8 @@ pub(super) fn order(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges,
     // flag an unrecorded ID as `noaddr`, because another ID has replied at its address.
     let has_replaced_node = addresses.iter().any(Address::is_placeholder)
         || find_replaced_nodes(index.survey).iter().any(|node| index.shard_of(node).is_none());
-    // A *former* address is the placeholder of a node whose real address has gone to its replacement. That node is
-    // marked as lost already, and no command can name it by its address.
+    // Leave out the nodes whose address has gone to their replacement (`is_former`). They are marked as lost already,
+    // and no command can name them by an address.
     addresses.retain(|address| !address.is_former());
 
     for Drift { remedy, .. } in found {

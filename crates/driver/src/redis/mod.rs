@@ -1,21 +1,28 @@
 //! The driver for Redis Cluster and Valkey.
 //!
-//! The executor on the Raft leader passes each plan action to [`Redis`] as a [`Job`]. This file dispatches it to a
-//! module of `actions`, and keeps what the jobs of one plan share. Every attempt derives its steps from the servers, so
-//! an action can be repeated after any crash. A move of slots has these steps:
+//! The executor on the Raft leader passes each plan action, such as "move slots 0-99 from shard A to shard B", to
+//! [`Redis`] as a [`Job`]. This file dispatches it to a module of `actions`, and keeps what the jobs of one plan share.
+//! Each call is an *attempt*. It derives its steps from the servers, so an action can be repeated after any crash.
 //!
-//! 1. *Recover* the slots that a former primary still owns after a failover.
-//! 2. Migrate the slots, atomically if both servers can, and otherwise key by key (*classic* migration).
-//! 3. *Complete* the move: wait until it would survive a failover, and check for lost keys. If a failover has undone
-//!    the change of owner meanwhile, begin again.
+//! A move of slots (`move_slots`) has these steps:
+//!
+//! 1. `recover` handles a rare leftover of a failover. A primary has taken a slot, saved it to `nodes.conf`, and
+//!    crashed before telling anyone. Its replica is promoted without that slot. The *former primary* restarts with the
+//!    only copy of the slot, which must be migrated from there.
+//! 2. `migrate` moves the keys and changes the owner. If both servers support *atomic* migration, they run it
+//!    themselves as a background *task*. Otherwise the driver uses *classic* migration: `CLUSTER SETSLOT` and
+//!    `MIGRATE`.
+//! 3. `complete` waits until the change of owner would survive a failover, and checks for lost keys. If a failover has
+//!    undone the change meanwhile, the move begins again at step 1.
 //!
 //! [`protocol`] is the pure state machine for migrating one slot. `keys` sends `MIGRATE`, `confirm` waits for replicas,
 //! and `conn` manages connections. `ARCHITECTURE.md` lists the layers, and `docs/internals/redis-protocol.md` explains
 //! the safety rules.
 //!
-//! An error tells the executor how to go on. After `DriverError::Incomplete`, the action stays in flight and is called
-//! again, so its state is kept. Any other result ends the attempt. A *stop* asks a move to end early, for example for a
-//! pause. The move then succeeds, and reports the slots that it has left on the source.
+//! The result tells the executor how to go on. After `DriverError::Incomplete`, the action is unfinished and the
+//! executor calls it again, so the driver keeps its state in memory. Any other result drops that state. `job.stop` asks
+//! a move to end early, for example for a pause. The move then succeeds, and reports the slots that it has left on the
+//! source.
 
 mod actions;
 mod capabilities;
@@ -92,8 +99,8 @@ use crate::{
     Direction, Driver, DriverError, Job, Lease, Loss, NodeAdmin, Reason, ShardQuery, ShardReport, StopSignal, Vitals,
 };
 
-/// The delay before slots are handed over again after a failover, in which the former primary can learn of it.
-const HAND_OVER_DELAY: Interval = Interval::Fixed(Duration::from_millis(20));
+/// The delay before a move that a failover has undone is repeated. The old primary can learn of the failover meanwhile.
+const MOVE_REPEAT_DELAY: Interval = Interval::Fixed(Duration::from_millis(20));
 /// The executor repeats an incomplete action within this time.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(6);
 
@@ -102,6 +109,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(6);
 pub struct Redis {
     pool: Arc<ConnectionPool>,
     servers: Servers,
+    /// What concurrent actions share, such as the lock that lets one repair at a time assign a slot.
     migrations: MigrationState,
     /// Selects the atomic migration protocol (*dialect*) that two servers share, if any.
     dialects: DialectCache,
@@ -117,6 +125,7 @@ pub struct Redis {
 #[derive(Debug)]
 struct PlanState {
     plan: PlanId,
+    /// Applies the plan's limit on bytes per second to all of its jobs together.
     limiter: Arc<ByteRateLimiter>,
     /// The pairs of shards between which atomic migration has failed.
     failed_routes: Arc<FailedRoutes>,
@@ -125,7 +134,8 @@ struct PlanState {
     /// The key loss check of each unfinished action, keyed by action id and slot ranges. The id alone is not enough:
     /// when the scheduler retries an action, it may merge other moves into it, which changes its slots.
     loss_checks: BTreeMap<(ActionId, Vec<SlotRange>), Arc<LossCheck>>,
-    /// When the first removal began. Removals come last, so all nodes to remove have redirected clients since then.
+    /// When the plan's first removal of a node began. A removal gives clients time to leave the node. Removals come
+    /// after all moves, so every node to remove has answered with `MOVED` at least since this instant.
     removing_since: Option<Instant>,
 }
 
@@ -149,7 +159,8 @@ impl Redis {
         self.suspensions.restore(&self.pool, &topology.cluster_id, topology.nodes().collect()).await;
     }
 
-    /// Restores the settings of a node that is about to leave. A reset would keep them, and no later rollout knows it.
+    /// Restores the settings of a node that is about to leave the cluster. `CLUSTER RESET` keeps the changed settings,
+    /// and no later plan would know the node.
     async fn restore_before_reset(&self, job: &Job, node: &NodeId) {
         let candidates = Vec::from_iter(ownership::find_node(job, node));
         self.suspensions.restore(&self.pool, &job.topology.cluster_id, candidates).await;
@@ -167,6 +178,7 @@ impl Redis {
             never = Box::pin(loss_check.redirects.watch(&self.pool, job)) => match never {},
         };
         if matches!(result, Err(DriverError::Incomplete(_))) {
+            // Keep watching in the background during the executor's delay before the next attempt.
             let pool = Arc::clone(&self.pool);
             let job = job.clone();
             tokio::spawn(async move { timeout(RETRY_DELAY_MAX, loss_check.redirects.watch(&pool, &job)).await });
@@ -221,12 +233,14 @@ impl Redis {
             ActionKind::Promote { shard: id, from, to } => {
                 let (from, to) = if is_rollback { (to, from) } else { (from, to) };
                 let shard = find_shard(id)?;
-                // The reviewers have accepted that `to` is no replica, and takes over with whichever keys it has.
+                // `to` is recorded as a replica, but the server does not replicate, so `CLUSTER FAILOVER` cannot
+                // promote it. The plan's reviewers have accepted that it takes over with whichever keys it has.
                 if !is_rollback && job.accepts(&Risk::DetachedReplica(to.clone())) {
                     return self.inherit_slots(job, shard, from, to).await;
                 }
                 promotion::promote(&self.pool, job, shard, from, to).await?;
-                // The new primary briefly seems to have no replicas. Keep those of other shards from migrating to it.
+                // The new primary briefly seems to have no replicas, so Redis would move a spare replica of another
+                // shard to it. Turn `cluster-allow-replica-migration` off on the spares for that time.
                 Box::pin(self.suspensions.hold_spares(&self.pool, job, shard, to)).await;
                 Ok(())
             }
@@ -241,11 +255,13 @@ impl Redis {
     }
 
     async fn repair_node(&self, job: &Job, node: &NodeId, repair: NodeRepair) -> Result<(), DriverError> {
+        // The guard lets commands reach the servers only while this member holds the leader's lease.
         let guard = membership::guard(job);
         match repair {
             NodeRepair::Meet => membership::meet(&self.servers, job, node).await,
+            // A *ghost* is a node ID that the servers still list, but the topology does not.
             NodeRepair::Forget => Ok(self.servers.forget_ghost(&guard, &job.topology, node).await?),
-            // The node holds keys in slots that it does not own.
+            // The node holds keys in slots that it does not own. They are moved to the owners, or deleted.
             NodeRepair::CollectKeys | NodeRepair::DiscardKeys => {
                 let collection = KeyCollection {
                     pool: &self.pool,
@@ -261,11 +277,14 @@ impl Redis {
             NodeRepair::Reattach => {
                 let (shard, replica) = find_member(job, node)?;
                 roles::set_replica_of(&self.pool, job, node, shard).await?;
-                // No repair may change the owner of a slot until the primary knows that the replica follows it.
-                let claims = self.migrations.repair_locks.get(&job.cluster);
-                let exclusive = claims.lock().await;
+                // `confirm_reattachment` waits until the primary lists the node as its replica, and may send it
+                // `CLUSTER BUMPEPOCH` to get there. The higher epoch could win a slot that another repair is assigning,
+                // so hold the repair lock meanwhile.
+                let repair_lock = self.migrations.repair_locks.get(&job.cluster);
+                let exclusive = repair_lock.lock().await;
                 self.servers.confirm_reattachment(&guard, &job.topology, replica, &shard.primary).await?;
                 drop(exclusive);
+                // Clear any `MIGRATING` or `IMPORTING` flag that the replica has and its primary does not.
                 Ok(close_on_replica(&self.pool, job, replica, &shard.primary, |_| true).await?)
             }
         }
@@ -302,15 +321,15 @@ impl Redis {
         let loss_check = self.loss_check(job);
         // A shard that loses its last slot would become a replica of the target, unless that is turned off first.
         self.suspensions.prepare_move(&self.pool, job, from, slots).await;
-        // The timer starts after the first hand-over, and limits for how long the hand-over is repeated.
+        // The timer starts after the first migration, and limits for how long the move is repeated.
         let mut repetition = None;
         let unmoved = loop {
-            let unmoved = self.hand_over(job, (from, to), slots, &loss_check).await?;
+            let unmoved = self.recover_and_migrate(job, (from, to), slots, &loss_check).await?;
             let moved: Vec<Slot> = slots.iter().copied().filter(|slot| !unmoved.contains(*slot)).collect();
             if moved.is_empty() {
                 break unmoved;
             }
-            let timer = repetition.get_or_insert_with(|| PollTimer::start(HAND_OVER_DELAY));
+            let timer = repetition.get_or_insert_with(|| PollTimer::start(MOVE_REPEAT_DELAY));
             let repeating_for = timer.elapsed();
             match self.complete(job, (Some(from), to), &moved, &loss_check).await? {
                 CompletionResult::Confirmed => break unmoved,
@@ -327,8 +346,9 @@ impl Redis {
         Ok(())
     }
 
-    /// Makes the target's primary the owner of `slots`. Returns those that a stop has left on the source.
-    async fn hand_over(
+    /// Runs steps 1 and 2 of a move, which make the target's primary the owner of `slots`. Returns the slots that
+    /// `job.stop` has left on the source.
+    async fn recover_and_migrate(
         &self,
         job: &Job,
         (from, to): (&TopologyShard, &TopologyShard),
@@ -373,8 +393,9 @@ impl Redis {
         let Some(recovery) = Recovery::find(&self.pool, job, from, to, slots).await else { return Ok(false) };
         let node = &recovery.from.primary;
         info!(cluster = %job.cluster, action = %job.action.id, %node, "recovering slots from a former primary");
-        // The former primary was the target when the action began. If it has restarted or been promoted since, only
-        // `appendfsync always` (`has_reloaded`) shows that it still has the keys.
+        // `job.checkpoint` has the target's process and replication offset from the start of the action. If that target
+        // was this former primary, its keys are safe in two cases: the same process has been a primary ever since
+        // (`continues`), or it has restarted from an AOF with `appendfsync always` (`has_reloaded`).
         if let Some(before) = job.checkpoint.as_ref().filter(|before| before.node == node.id)
             && !recovery.former.checkpoint.continues(before)
             && !recovery.former.checkpoint.has_reloaded(before)
@@ -382,12 +403,12 @@ impl Redis {
             let message = format!("{node} restarted while it had the only copy of the slots");
             job.report_data_loss(Loss::Possible, &recovery.slots.iter().copied().collect(), &message);
         }
-        // Run the recovery as a rollback job without the stop signal, so that an abort or a pause cannot leave the
-        // slots on the former primary.
+        // Run the recovery as a rollback job, with a stop signal that never fires, so that an abort or a pause cannot
+        // leave the slots on the former primary. `ending` would let the driver give up on a move that stalls.
         let stop = StopSignal::default();
         let mut job = Job { direction: Direction::Back, ending: false, stop, checkpoint: None, ..job.clone() };
-        // The job can be older than the failover, so record it here. Otherwise the keys that the new primary has
-        // replicated in these slots would be taken for stray keys, which keep a slot from being opened.
+        // The job can be older than the failover, so record it here. The promoted replica may have replicated some keys
+        // of these slots without owning them. Unless a failover explains such keys, the migration refuses to begin.
         job.failed_over.insert(recovery.from.id.clone());
         let job = &job;
         let incomplete = |reason: &Reason| {
@@ -398,6 +419,7 @@ impl Redis {
         let result = Box::pin(self.migrate(job, (&recovery.from, &recovery.to), &recovery.slots, &loss_check)).await;
         result.map_err(|error| incomplete(error.reason()))?;
         let verdict = self.complete(job, (None, &recovery.to), &recovery.slots, &loss_check).await;
+        // Report the sent keys that a failover may have lost, and that could not be looked up since.
         loss_check.transit.finish(job);
         verdict.and_then(CompletionResult::into_result).map_err(|error| incomplete(error.reason()))?;
         if let Err(error) = recovery.reattach(&self.pool, job).await {
@@ -406,7 +428,8 @@ impl Redis {
         Ok(true)
     }
 
-    /// Migrates slots between the primaries of two shards. Returns those that a stop has left on the source.
+    /// Migrates slots between the primaries of two shards, atomically if possible. Returns the slots that `job.stop`
+    /// has left on the source.
     async fn migrate(
         &self,
         job: &Job,
@@ -440,9 +463,12 @@ impl Redis {
         let result = match outcome {
             Ok(AtomicOutcome::Migrated) => Ok(SlotSet::new()),
             Ok(AtomicOutcome::Stopped { unmoved }) => Ok(unmoved),
+            // Atomic migration is unavailable for these shards, or has failed.
             Ok(AtomicOutcome::Classic) => {
                 let result = self.move_by_key(job, shards, slots, loss_check).await;
-                // An earlier attempt may have used atomic migration, and its hand-over has not been checked yet.
+                // `resumed` means that there may have been an earlier attempt. If that was atomic, its target may have
+                // taken the slots after the source had given up and accepted writes again. Those writes are lost, so
+                // look for that case in the servers' task lists.
                 if job.resumed && !matches!(result, Err(DriverError::Incomplete(_))) {
                     self.dialects.check_earlier_hand_over(&self.pool, job, shards, slots).await;
                 }
@@ -450,8 +476,8 @@ impl Redis {
             }
             Err(error) => Err(error),
         };
-        // A task that remains on a server could still move the slots that this job leaves behind. The action stays in
-        // flight until all such tasks are cancelled.
+        // An atomic migration task that remains on a server could still move the slots that this job leaves behind. The
+        // action therefore stays incomplete until all such tasks are cancelled.
         match result {
             Ok(unmoved) if !unmoved.is_empty() => {
                 let left_behind: Vec<Slot> = unmoved.iter().collect();
@@ -472,11 +498,12 @@ impl Redis {
         }
     }
 
-    /// Returns the action's evidence about lost keys, which lasts across its attempts.
+    /// Returns the key counts and other records with which the action detects lost keys. They last across its attempts.
     fn loss_check(&self, job: &Job) -> Arc<LossCheck> {
         self.with_plan(job, |state| Arc::clone(state.loss_checks.entry(loss_check_key(job)).or_default()))
     }
 
+    /// Prepares to make `to` the owner of slots. `lost` is the dead shard that has owned them, if there is one.
     fn assignment<'a>(
         &'a self,
         job: &'a Job,
@@ -583,6 +610,7 @@ impl Driver for Redis {
             {
                 loss_check.transit.finish(job);
             }
+            // Add to the error's advice whether the rollout continues by itself after the fix, or must be resumed.
             result.map_err(|error| hints::add_continuation(job, error))
         })
     }

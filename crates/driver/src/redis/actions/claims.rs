@@ -1,12 +1,19 @@
-//! Commits each claim of an action in flight, and reports the slots that another shard has won back.
+//! Records in the Raft log which slots the target of an unfinished move has taken, and reports those that it loses
+//! again.
 //!
-//! The target of a move *claims* a slot when it makes itself the owner. It can lose the slot again, for example to a
-//! replica of the source that is promoted without having heard of the claim. A node deletes its keys in a slot that it
-//! loses. Afterwards the servers look as if the move had never begun, so only a record of the claim shows the loss.
+//! The target *claims* a slot when it makes itself the owner. It can then lose the slot:
 //!
-//! Both migration methods therefore call [`record`], which commits the slots, their key counts and a *checkpoint* of
-//! the target's process and replication position to the Raft log. They call [`check`] with each later reading (*probe*)
-//! of the two nodes.
+//! 1. Slot 7 and its 100 keys move from A to B, and B claims the slot with `CLUSTER SETSLOT 7 NODE B`.
+//! 2. A crashes before its replica has heard of that. The replica is promoted with a higher config epoch, and wins slot
+//!    7 back. It has no keys there, because it has replicated their deletion by `MIGRATE`.
+//! 3. B deletes its 100 keys, as any node does in a slot that it loses.
+//!
+//! The servers now look as if the move of an empty slot had never begun. Only the record "B has claimed slot 7 with 100
+//! keys" shows the loss.
+//!
+//! Key-by-key and atomic migration therefore both call [`record`]. It commits an `Arrival`: the slots, their key
+//! counts, and a *checkpoint*, which is the target's process ID and replication offset. They call [`check`] with each
+//! later reading (*probe*) of the two nodes.
 //!
 //! Two comparisons of checkpoints decide what a probe proves. `a.continues(b)` means that the same process has been the
 //! primary since `b`, without a restart or a promotion. `a.contains(b)` means that the server provably has every write
@@ -24,7 +31,8 @@ use crate::{Job, Loss};
 /// Commits that `target`, the primary of `to`, owns `slots`, or imports them and is about to claim them.
 pub(crate) async fn record(job: &Job, to: &TopologyShard, target: &NodeProbe, slots: &[Slot]) -> Result<(), NodeError> {
     let earlier = job.progress.claim(job.action.id).filter(|claim| claim.shard == to.id);
-    // After a restart or a failover of the target, the record must be renewed with the slots that it still owns.
+    // The earlier record is current if the same process is still the primary. After a restart or a failover, it is
+    // renewed with a new checkpoint, and keeps only the slots that the target still owns.
     let is_current = earlier.as_ref().is_none_or(|claim| target.checkpoint.continues(&claim.checkpoint));
     let mut keys: BTreeMap<Slot, u64> = earlier.into_iter().flat_map(|claim| claim.keys).collect();
     // There is nothing new to commit. This also applies if `slots` is empty.
@@ -58,14 +66,16 @@ pub(crate) async fn check(
     target: &NodeProbe,
 ) -> Result<(), NodeError> {
     let Some(claim) = job.progress.claim(job.action.id) else { return Ok(()) };
-    // If a restart or a failover may have lost the keys, `transit` reports that.
+    // The target may lack writes from before the claim, because of a restart or a failover. That is another kind of
+    // loss, which the module `keys::transit` reports.
     if !target.checkpoint.contains(&claim.checkpoint) {
         return Ok(());
     }
     let shard = job.topology.shards.iter().find(|shard| shard.id == claim.shard);
     let target_shard = shard.map(member_ids).unwrap_or_default();
-    // The claimant is the process that made the claim. A successor may just not have heard of it, so its view of the
-    // owner proves nothing, and the source is asked instead.
+    // Decide whose view of the slots' owners to trust. The process that made the claim (the *claimant*) knows whether
+    // it has lost a slot. A promoted replica or a restarted target may just never have heard of the claim, so in that
+    // case the source is asked.
     let is_claimant = target.checkpoint.continues(&claim.checkpoint);
     let witness = if is_claimant { target } else { source };
 
@@ -78,7 +88,8 @@ pub(crate) async fn check(
         }
         let is_importing = target.flag(slot).is_some();
         let may_be_lost = if is_claimant {
-            // The record precedes the claim, so a slot that is still importing has not been claimed yet.
+            // `record` can run before the claim is sent. A slot that is still `IMPORTING` has not been claimed yet, and
+            // so cannot have been lost.
             !is_importing
         } else {
             // Only missing keys can show the loss, so the slot must have had some, and the target must count them.
@@ -99,9 +110,12 @@ pub(crate) async fn check(
     let on_target = NodeProbe::fetch(&conn, &target.node, &slots).await?;
     let mut emptied = suspects;
     emptied.retain(|(slot, _)| on_target.slot_state(*slot).keys == 0);
+    // If every suspect slot still has keys on the target, nothing is lost. Otherwise, `winner` is the present owner of
+    // the first emptied slot, which the report names.
     let Some(winner) = emptied.first().and_then(|(slot, _)| witness.owner(*slot)) else { return Ok(()) };
 
-    // The loss is certain (`Shown`) only if the source has won the slots, and has less than half of their keys.
+    // The loss is certain (`Shown`) only if the source has won the slots, and has less than half of their keys. Deletes
+    // and expiry could explain a smaller difference.
     let conn = pool.shared(&job.cluster, &source.node).await?;
     let on_source = NodeProbe::fetch(&conn, &source.node, &slots).await?;
     let present = emptied.iter().map(|(slot, _)| on_source.slot_state(*slot).keys).sum();

@@ -5,15 +5,20 @@
 //!
 //! There are two kinds of evidence:
 //!
-//! - The target's `unexpected_error_replies` counter rose, so it rejected writes from an import stream.
+//! - The target's `unexpected_error_replies` counter rose. In an atomic slot migration, the source streams the keys to
+//!   the target as write commands. The counter shows that the target has rejected some of them.
 //! - The slots hold fewer keys than before, and expiry, eviction and client commands cannot account for the difference.
 //!
-//! The servers count deletions per node, not per slot, so the second test gives only a lower bound on the lost keys. It
-//! applies while both servers keep running, or if all keys are gone. Restarts and failovers are judged by checkpoints
-//! instead: see `transit` and `arrivals`.
+//! The servers count deletions per node, not per slot, so the second test gives only a lower bound on the lost keys.
+//! Suppose that two slots have shrunk by 100 and by 5 keys, while the servers have counted one `DEL` and 2 expired
+//! keys. One `DEL` can name any number of keys of one slot, so it may explain the 100. Expiry explains 2 more. At least
+//! 3 keys are lost.
 //!
-//! A report says `Loss::Shown` if the loss is certain, and `Loss::Possible` if it cannot be excluded. A *checkpoint* is
-//! a server's process ID and replication position, and a *probe* is a fresh reading of one node.
+//! The counters are useless after a restart or a failover. The modules `transit` and `arrivals` detect those losses, by
+//! comparing *checkpoints*: a server's process ID and replication offset at two times.
+//!
+//! A report says `Loss::Shown` if the loss is certain, and `Loss::Possible` if it cannot be excluded. A *probe* is a
+//! fresh reading of one node.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -40,14 +45,17 @@ const NON_DELETING_WRITES: &str = "append decr decrby function|restore geoadd ge
     sadd set setbit setex setnx setrange xadd zadd zincrby";
 
 /// What the leader knows about the keys of one action. It is kept across retries, but lost when the leader changes.
+/// This file uses only `baseline`. The other fields belong to other modules, and are here to share its lifetime.
 #[derive(Debug, Default)]
 pub(crate) struct LossCheck {
     baseline: OnceLock<Baseline>,
     /// The keys that have been sent, but that the receiver's replicas have not confirmed.
     pub(crate) transit: Transit,
-    /// The half-moved slots whose source is watched for a failover.
+    /// The slots that have keys on both nodes. Their source is watched, because a failover would end its `ASK`
+    /// redirects.
     pub(crate) redirects: Redirects,
-    /// How much the keys of a trial transfer have grown on the target.
+    /// How much memory the keys of a first, small transfer took on the target, relative to the source. It predicts
+    /// whether the rest fits.
     pub(crate) growth: OnceLock<Growth>,
 }
 
@@ -76,7 +84,7 @@ struct Counters {
 /// An upper bound on the keys that expiry, eviction and client commands removed. Missing keys within this bound do not
 /// count as lost.
 #[derive(Clone, Copy, Debug, Default)]
-struct Allowance {
+struct RemovalBound {
     /// The number of keys that may have been removed individually, for example by expiry, from any slot.
     keys: u64,
     /// The number of executed commands that can delete keys. Each can delete any number of keys, but from only one
@@ -174,8 +182,8 @@ impl Baseline {
     ) {
         let shrunk: SlotSet = missing.keys().copied().collect();
         let total: u64 = missing.values().sum();
-        if let Some(allowance) = self.allowance(pool, &job.cluster, &owner.id).await {
-            if allowance.unexplained(missing.into_values().collect()) > 0 {
+        if let Some(bound) = self.bound_removals(pool, &job.cluster, &owner.id).await {
+            if bound.unexplained(missing.into_values().collect()) > 0 {
                 let message = format!(
                     "{} holds {total} fewer keys than the slots had before the action, which deletes, expiry and \
                      eviction do not explain",
@@ -186,7 +194,8 @@ impl Baseline {
             return;
         }
         // The removals cannot be counted. If a restart or a failover is the reason, checkpoints show any loss, so
-        // report only the two cases that they could miss: all keys are gone, or a server has reset its statistics.
+        // report only the two cases that they could miss: all keys are gone, or a server has had a `CONFIG RESETSTAT`.
+        // A single key does not count as "all keys": one ordinary delete would explain that.
         if total > 1 && total == self.count_keys_of(owner) {
             let message = format!("{} holds none of the {total} keys that the slots had before the action", owner.node);
             job.report_data_loss(Loss::Possible, &shrunk, &message);
@@ -213,17 +222,22 @@ impl Baseline {
 
     /// Returns an upper bound on the keys that expiry, eviction and clients have removed on the involved nodes since
     /// the action began, or `None` if the statistics of `owner` or another node do not cover that entire time.
-    async fn allowance(&self, pool: &ConnectionPool, cluster: &ClusterName, owner: &NodeId) -> Option<Allowance> {
+    async fn bound_removals(
+        &self,
+        pool: &ConnectionPool,
+        cluster: &ClusterName,
+        owner: &NodeId,
+    ) -> Option<RemovalBound> {
         // An owner that is not in the baseline was promoted during the action.
         self.counters(owner)?;
         let mut pending = Vec::new();
         for (node, earlier) in &self.nodes {
             pending.push(async move {
                 let conn = pool.shared(cluster, node).await.ok()?;
-                Counters::read(&conn).await.ok()?.since(Some(earlier))?.allowance(&conn).await
+                Counters::read(&conn).await.ok()?.since(Some(earlier))?.bound_removals(&conn).await
             });
         }
-        join_all(pending).await.into_iter().try_fold(Allowance::default(), |sum, node| Some(sum.plus(node?)))
+        join_all(pending).await.into_iter().try_fold(RemovalBound::default(), |sum, node| Some(sum.plus(node?)))
     }
 
     /// Returns a node that has reset its statistics without a restart. Checkpoints say nothing about such a node.
@@ -269,7 +283,7 @@ impl Counters {
 
     /// Returns an upper bound on the keys that the counted events have removed, or `None` if the server does not report
     /// the flags of a command.
-    async fn allowance(mut self, conn: &Connection) -> Option<Allowance> {
+    async fn bound_removals(mut self, conn: &Connection) -> Option<RemovalBound> {
         self.calls.retain(|name, calls| *calls > 0 && !NON_DELETING_WRITES.split(' ').any(|write| write == name));
         let queries = self.calls.keys().map(|name| command(&["COMMAND", "INFO", name])).collect();
         let replies = conn.pipeline(queries, conn.timeout()).await.ok()?;
@@ -280,7 +294,7 @@ impl Counters {
                 commands = if name.contains("flush") { u64::MAX } else { commands.saturating_add(calls) };
             }
         }
-        Some(Allowance { keys: self.removed, commands })
+        Some(RemovalBound { keys: self.removed, commands })
     }
 
     /// Returns the increase since `earlier`, or `None` if the server has restarted or reset its statistics.
@@ -297,7 +311,7 @@ impl Counters {
     }
 }
 
-impl Allowance {
+impl RemovalBound {
     const fn plus(self, other: Self) -> Self {
         Self { keys: self.keys.saturating_add(other.keys), commands: self.commands.saturating_add(other.commands) }
     }
@@ -317,7 +331,7 @@ mod tests {
 
     #[test]
     fn command_explains_one_slot_and_expiry_one_key() {
-        let unexplained = |keys, commands| Allowance { keys, commands }.unexplained(vec![5, 100, 2]);
+        let unexplained = |keys, commands| RemovalBound { keys, commands }.unexplained(vec![5, 100, 2]);
         assert_eq!(unexplained(0, 0), 107);
         assert_eq!(unexplained(0, 1), 7);
         assert_eq!(unexplained(6, 1), 1);
