@@ -1,6 +1,7 @@
 //! Starts the controller's background tasks, and implements two of them: the bootstrap and the expiry.
 //!
-//! At startup, every member calls [`Controller::spawn_background`] and [`MemberAdmin::bootstrap`].
+//! A *member* is one slotkeeper process of the Raft group. At startup, every member calls
+//! [`Controller::spawn_background`] and [`MemberAdmin::bootstrap`].
 //!
 //! - The *bootstrap* gives a new Raft group its first admin token, and optionally a first cluster. Only the leader
 //!   commits these, and the other members wait for them.
@@ -29,9 +30,10 @@ use crate::state::{COMMAND_VERSION, Command, IDEMPOTENCY_TTL_MS, State};
 
 /// How often the leader checks for expired plans, tokens and idempotency records.
 pub(super) const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long an expired token stays listed, and how many expired tokens are kept. They are purged because they count
-/// against the token limit.
+/// How long an expired token stays in the list of tokens. It is then removed, because it counts against the token
+/// limit.
 const EXPIRED_LISTED: Duration = Duration::from_secs(7 * 24 * 3600);
+/// If more tokens than this have expired, the oldest are removed before `EXPIRED_LISTED` has passed.
 const EXPIRED_LISTED_MAX: usize = 256;
 /// How long nothing is deleted after the group time has jumped, so that an operator can correct wrong clocks.
 const JUMP_HOLD: Duration = Duration::from_secs(3600);
@@ -53,6 +55,7 @@ impl Controller {
     #[must_use = "the handle is awaited at shutdown"]
     pub fn spawn_background(&self, stop: watch::Receiver<bool>) -> JoinHandle<()> {
         let controller = self.clone();
+        // This machine's clock may be wrong. Do not trust it until `sync_loop` has learned the group time.
         self.inner.clock.require_confirmation();
         tokio::spawn(async move {
             tokio::select! {
@@ -84,6 +87,7 @@ impl MemberAdmin<'_> {
         config: &BootstrapConfig,
         mut announce: impl FnMut(&str) + Send,
     ) -> Result<(), ControlError> {
+        // `applied` changes with each applied log entry. `leading` holds the term while this member is the leader.
         let mut applied = self.controller.applied();
         let mut leading = self.controller.leading();
         // Every attempt submits the same token, because an attempt that has timed out may still commit.
@@ -134,7 +138,8 @@ impl MemberAdmin<'_> {
         if config.cluster.is_none() {
             return self.is_bootstrapped();
         }
-        // Each new cluster raises this number for good, so a first cluster that was deleted is not created again.
+        // `generation_high` is 0 until the first cluster is created, and never falls. A first cluster that was deleted
+        // is thus not created again.
         self.controller.read(|state| state.generation_high.0 > 0)
     }
 }
@@ -156,8 +161,9 @@ fn prepare_first_token(controller: &Controller, config: &BootstrapConfig, announ
 
 /// Creates `token` and the cluster of `config`, provided that this member is still the leader in `term`.
 ///
-/// The commands carry the highest command version of this build, and not the lowest that has their operation. The new
-/// group thus starts with all features of this build.
+/// Each Raft command has a version, so that old and new releases can share a group during an upgrade. A command
+/// normally gets the lowest version that has its operation. These get the highest version of this build, so that the
+/// new group starts with all features of this build.
 async fn initialize(
     controller: &Controller,
     term: u64,
@@ -175,6 +181,7 @@ async fn initialize(
         controller.inner.clock.wait_until_confirmed().await?;
         let command = Command { version: COMMAND_VERSION, ..controller.stamp(&caller, op) };
         let committed = controller.inner.group.submit_in(term, command).await.map_err(|error| match error {
+            // Not all members are known to support that version. `Unavailable` makes `bootstrap` try again.
             RaftError::UnsupportedLevel { .. } => ControlError::Unavailable(error.to_string()),
             error => error.into(),
         })?;
@@ -206,6 +213,7 @@ async fn expiry_loop(controller: &Controller) {
         }
         let expire = controller.read(|state| has_expired_records(state, now)).then_some(Op::Expire);
         let tokens = controller.read(|state| tokens_to_purge(state, now, steady.duration));
+        // `may_be_last: false` keeps the protection against revoking the last admin token.
         let revoke = tokens.into_iter().map(|id| Op::RevokeToken { id, may_be_last: false });
         for op in expire.into_iter().chain(revoke) {
             if let Err(error) = controller.submit(&caller, op).await {
@@ -222,13 +230,15 @@ async fn expiry_loop(controller: &Controller) {
 /// `steady` is how long this member has seen the group time advance without a jump. Only that period counts as time
 /// since a token expired, because the clocks may have been wrong since before this member started.
 fn tokens_to_purge(state: &State, now: slotkeeper_core::domain::Instant, steady: Duration) -> Vec<TokenId> {
+    // This also holds for the first hour after this member has started, even without a jump.
     if steady < JUMP_HOLD {
         return Vec::new();
     }
     let mut expired = Vec::new();
     for token in state.tokens.values() {
         let Some(expired_at) = token.expires_at.filter(|end| *end <= now) else { continue };
-        // A sign-in removes the expired sessions, without an audit record for each.
+        // A *session* is the token that a user gets by signing in. Expired sessions are left to the next sign-in, which
+        // removes them without an audit record for each.
         let is_session = token.session_of.is_some();
         let is_join_token = state.members.invited.values().any(|invited| invited.token == token.id);
         if !is_session && !is_join_token {
@@ -248,8 +258,12 @@ fn tokens_to_purge(state: &State, now: slotkeeper_core::domain::Instant, steady:
     batch
 }
 
-/// Returns whether `Op::Expire` has something to end: a plan that has not started, an idempotency record, the time in
-/// which cache clients may read from a slot's previous owner, or an external mover's claim on an action.
+/// Returns whether `Op::Expire` has one of these to end:
+///
+/// - A plan that has not started in time.
+/// - The period after a slot of a cache has moved, in which clients may still fetch values from the previous owner.
+/// - The lease that an external data-moving program holds on one step of a plan.
+/// - An *idempotency record*, which remembers a request so that a client's retry does not run it twice.
 fn has_expired_records(state: &State, now: slotkeeper_core::domain::Instant) -> bool {
     let mut plans = state.clusters.values().flat_map(|cluster| cluster.plans.values());
     let has_expired_plan = plans.any(|record| {

@@ -6,8 +6,12 @@
 //!
 //! 1. The middleware [`authenticate`] checks the group ID and the signature, and later signs the response.
 //! 2. The handler calls [`RpcState::admit`], which checks that the sender has not been removed and still uses its
-//!    original data directory (see `identity`).
+//!    original data directory. A member on an emptied or copied one has forgotten votes or log entries. The *identity
+//!    headers* of each message describe that directory.
 //! 3. The handler parses the body and passes it to openraft, which is called `core` here, or to the module `leader`.
+//!
+//! Members of two releases share a group during an upgrade. Each command in the log therefore has a version, and a
+//! member's *level* is the highest version that it can apply. Every response tells the peer this member's level.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,6 +50,7 @@ use super::types::{Freshness, Vote};
 
 /// Body size limit for requests that carry no log entries, commands or snapshot chunks.
 const SMALL_MAX_BYTES: usize = 64 << 10;
+/// How long the leader works on a write or a read that a follower has forwarded.
 const FORWARDED_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// State shared by the handlers.
@@ -54,7 +59,8 @@ pub(crate) struct RpcState {
     pub(crate) core: Core,
     /// Verifies signatures, and remembers the identity of each peer's data directory, its *store*.
     pub(crate) auth: Arc<PeerAuthenticator>,
-    /// Called with the extensions of each request whose signature is valid.
+    /// Called with the extensions of each request whose signature is valid. The listener uses it to mark the connection
+    /// as one that it must not close to make room for new ones.
     pub(crate) on_authenticated: fn(&Extensions),
     /// When this member last heard from a leader, and how far that leader had committed.
     pub(crate) contact: Arc<LeaderContact>,
@@ -62,15 +68,16 @@ pub(crate) struct RpcState {
     pub(crate) applied_state: Arc<AppliedState>,
     /// Lets one change of the members run at a time.
     pub(crate) change_lock: ChangeLock,
-    /// The controller's handler for requests that run on the leader without the log.
+    /// Handles the forwarded requests that must run on the leader, but are not commands for the Raft log.
     pub(crate) leader_calls: LeaderCallHandler,
     pub(crate) clock: OwnClock,
 }
 
 /// The routes of the peer listener.
-pub(crate) fn router(member: RpcState) -> Router {
+pub(crate) fn router(server: RpcState) -> Router {
     let at = |route| protocol::path("{target}", route);
     let limit = |bytes| DefaultBodyLimit::max(bytes);
+    // The snapshot route has an `IncomingSlot`, a mutex around the one snapshot that is being received.
     Router::new()
         .route(&at("append"), post(append).layer(limit(ENTRIES_MAX_BYTES)))
         .route(&at("hello"), post(hello).layer(limit(SMALL_MAX_BYTES)))
@@ -90,25 +97,25 @@ pub(crate) fn router(member: RpcState) -> Router {
         .route(&at("leader-call"), post(leader_call).layer(limit(COMMAND_MAX_BYTES)))
         .route(&at("change-group"), post(change_group).layer(limit(SMALL_MAX_BYTES)))
         .fallback(unknown_route)
-        .layer(from_fn_with_state(member.clone(), authenticate))
-        .with_state(member)
+        .layer(from_fn_with_state(server.clone(), authenticate))
+        .with_state(server)
 }
 
 /// Verifies the request's signature on every route, then adds this member's identity and signature to the response.
 /// The body is read only if the headers are authentic, and an unauthenticated client never receives a signature.
-async fn authenticate(Shared(member): Shared<RpcState>, request: Request, next: Next) -> Reply {
+async fn authenticate(Shared(server): Shared<RpcState>, request: Request, next: Next) -> Reply {
     let (head, body) = request.into_parts();
     let scope = Scope::Request { path: head.uri.path() };
-    member.auth.authenticate(scope, &head.headers).map_err(|rejection| {
+    server.auth.authenticate(scope, &head.headers).map_err(|rejection| {
         tracing::warn!(target: "slotkeeper::auth", reason = rejection.to_string(), "rejected a peer request");
         reject(&rejection)
     })?;
-    (member.on_authenticated)(&head.extensions);
+    (server.on_authenticated)(&head.extensions);
     // `ENTRIES_MAX_BYTES` is the largest body limit of any route. Report every read error as "too large": the only
     // other cause is a broken connection, which cannot receive the response.
     let body = to_bytes(body, ENTRIES_MAX_BYTES).await;
     let body = body.map_err(|error| (StatusCode::PAYLOAD_TOO_LARGE, error.to_string()))?;
-    if !member.auth.signer.verify_body(&head.headers, &body) {
+    if !server.auth.signer.verify_body(&head.headers, &body) {
         return Err((status(FOREIGN), "the request body does not match its signature".to_owned()));
     }
     let signature = signature_of(&head.headers).to_vec();
@@ -116,9 +123,9 @@ async fn authenticate(Shared(member): Shared<RpcState>, request: Request, next: 
     let (mut head, body) = next.run(Request::from_parts(head, Body::from(body))).await.into_parts();
     let body = to_bytes(body, usize::MAX).await;
     let body = body.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
-    head.headers.extend(member.auth.headers());
-    head.headers.insert(LEVEL_HEADER, HeaderValue::from(member.peers.levels.own()));
-    member.auth.signer.sign(Scope::Response { request: &signature, status: head.status }, &mut head.headers, &body);
+    head.headers.extend(server.auth.headers());
+    head.headers.insert(LEVEL_HEADER, HeaderValue::from(server.peers.levels.own()));
+    server.auth.signer.sign(Scope::Response { request: &signature, status: head.status }, &mut head.headers, &body);
     Ok(Response::from_parts(head, Body::from(body)))
 }
 
@@ -239,71 +246,71 @@ async fn unknown_route(uri: Uri) -> (StatusCode, String) {
 
 /// Handles `AppendEntries`, including heartbeats. Refuses a command whose version this release cannot apply.
 async fn append(
-    Shared(member): Shared<RpcState>,
+    Shared(server): Shared<RpcState>,
     Path(target): Path<MemberId>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Reply {
-    member.admit(target, &headers).await?;
-    let batch = feature_level::read_entries(&body, member.peers.levels.own()).map_err(|reason| {
+    server.admit(target, &headers).await?;
+    let batch = feature_level::read_entries(&body, server.peers.levels.own()).map_err(|reason| {
         tracing::error!("rejected log entries: {reason}");
         (StatusCode::BAD_REQUEST, reason)
     })?;
     let committed = batch.leader_commit.map_or(0, |id| id.index);
     let last = batch.last_log_id();
-    let response = member.core.append_entries(batch).await.map(|result| AppendResponse::from_raft(&result, last));
+    let response = server.core.append_entries(batch).await.map(|result| AppendResponse::from_raft(&result, last));
     let response = response.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
     // A message from a deposed leader says nothing about how current this member is.
     if !matches!(response, AppendResponse::HigherVote { .. }) {
-        member.contact.record(committed, member.applied_state.index());
+        server.contact.record(committed, server.applied_state.index());
     }
     Ok(json(response))
 }
 
 async fn vote(
-    Shared(member): Shared<RpcState>,
+    Shared(server): Shared<RpcState>,
     Path(target): Path<MemberId>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Reply {
-    member.admit(target, &headers).await?;
+    server.admit(target, &headers).await?;
     let request: VoteRequest = parse(&body)?;
-    reply(member.core.vote(request.into_raft(member.vote())).await.map(VoteResponse::from))
+    reply(server.core.vote(request.into_raft(server.vote())).await.map(VoteResponse::from))
 }
 
 async fn pre_vote(
-    Shared(member): Shared<RpcState>,
+    Shared(server): Shared<RpcState>,
     Path(target): Path<MemberId>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Reply {
-    member.admit(target, &headers).await?;
+    server.admit(target, &headers).await?;
     let request: VoteRequest = parse(&body)?;
-    reply(member.core.pre_vote(request.into_raft(member.vote())).await.map(VoteResponse::from))
+    reply(server.core.pre_vote(request.into_raft(server.vote())).await.map(VoteResponse::from))
 }
 
 async fn transfer_leader(
-    Shared(member): Shared<RpcState>,
+    Shared(server): Shared<RpcState>,
     Path(target): Path<MemberId>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Reply {
-    member.admit(target, &headers).await?;
+    server.admit(target, &headers).await?;
     let request: TransferRequest = parse(&body)?;
-    reply(member.core.handle_transfer_leader(request.into()).await.map(TransferResponse::from))
+    reply(server.core.handle_transfer_leader(request.into()).await.map(TransferResponse::from))
 }
 
 /// Commits a command that a follower has forwarded.
 async fn submit(
-    Shared(member): Shared<RpcState>,
+    Shared(server): Shared<RpcState>,
     Path(target): Path<MemberId>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Reply {
-    member.admit_member(target, &headers).await?;
-    let levels = &member.peers.levels;
+    server.admit_member(target, &headers).await?;
+    let levels = &server.peers.levels;
     let written = match parse(&body) {
-        Ok(command) => requests::write(&member.core, levels, None, command, FORWARDED_TIMEOUT).await,
+        Ok(command) => requests::write(&server.core, levels, None, command, FORWARDED_TIMEOUT).await,
         // An upgraded follower can forward an operation that this member does not know. If the command's version is
         // above this member's level, report that instead of the parse error.
         Err(error) => {
@@ -311,7 +318,7 @@ async fn submit(
                 Some(needs) if needs > levels.own() => needs,
                 _ => return Err(error),
             };
-            requests::SubmitOutcome::UnsupportedLevel { needs, group: levels.group_level(&member.core) }
+            requests::SubmitOutcome::UnsupportedLevel { needs, group: levels.group_level(&server.core) }
         }
     };
     Ok(json(written))
@@ -319,46 +326,49 @@ async fn submit(
 
 /// Replies with the log index that a follower must apply before it serves a linearizable read.
 async fn read_index(
-    Shared(member): Shared<RpcState>,
+    Shared(server): Shared<RpcState>,
     Path(target): Path<MemberId>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Reply {
-    member.admit_member(target, &headers).await?;
+    server.admit_member(target, &headers).await?;
+    // `Freshness` says how the leader confirms that it still leads: by asking a majority, or by its lease.
     let freshness: Option<Freshness> = parse(&body)?;
-    let index = requests::read_index(&member.core, freshness.unwrap_or_default(), FORWARDED_TIMEOUT).await;
+    let index = requests::read_index(&server.core, freshness.unwrap_or_default(), FORWARDED_TIMEOUT).await;
     Ok(json(index))
 }
 
+/// Runs a forwarded request that only the leader can serve, and that is not a command for the Raft log.
 async fn leader_call(
-    Shared(member): Shared<RpcState>,
+    Shared(server): Shared<RpcState>,
     Path(target): Path<MemberId>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Reply {
-    member.admit_member(target, &headers).await?;
-    let result = member.leader_calls.run(parse(&body)?).await;
+    server.admit_member(target, &headers).await?;
+    let result = server.leader_calls.run(parse(&body)?).await;
     Ok(json(result))
 }
 
-async fn members(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
-    member.admit_member(target, &headers).await?;
-    let metrics = member.core.metrics().borrow_watched().clone();
+async fn members(Shared(server): Shared<RpcState>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
+    server.admit_member(target, &headers).await?;
+    let metrics = server.core.metrics().borrow_watched().clone();
     Ok(json(status::list(&metrics)))
 }
 
+/// Applies a change to the Raft group, such as one of its membership, that another member has forwarded.
 async fn change_group(
-    Shared(member): Shared<RpcState>,
+    Shared(server): Shared<RpcState>,
     Path(target): Path<MemberId>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Reply {
-    member.admit_member(target, &headers).await?;
+    server.admit_member(target, &headers).await?;
     let change: GroupChange = parse(&body)?;
     let outcome = membership::apply_change(
-        &member.core,
-        &member.peers,
-        &member.change_lock,
+        &server.core,
+        &server.peers,
+        &server.change_lock,
         &change,
         membership::ATTEMPT_TIMEOUT,
     )
@@ -369,38 +379,39 @@ async fn change_group(
 /// Replies with an empty result, to which `authenticate` adds this member's identity headers. This handler skips
 /// `admit`, which verifies a restarted sender by calling this same route on it. Two restarted members would otherwise
 /// call each other in a loop.
-async fn identity(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>) -> Reply {
-    member.check_target(target)?;
+async fn identity(Shared(server): Shared<RpcState>, Path(target): Path<MemberId>) -> Reply {
+    server.check_target(target)?;
     Ok(json(()))
 }
 
-/// Answers a handshake. Its purpose is the exchange of the identity headers.
-async fn hello(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
-    member.admit(target, &headers).await?;
+/// Replies with an empty result, so that both sides learn each other's identity headers. Unlike `identity`, it checks
+/// the sender.
+async fn hello(Shared(server): Shared<RpcState>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
+    server.admit(target, &headers).await?;
     Ok(json(()))
 }
 
 /// Replies with this member's wall clock in Unix milliseconds, or with `null` while it starts.
-async fn clock(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
-    member.admit(target, &headers).await?;
-    Ok(json(member.clock.get().map(|clock| clock())))
+async fn clock(Shared(server): Shared<RpcState>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
+    server.admit(target, &headers).await?;
+    Ok(json(server.clock.get().map(|clock| clock())))
 }
 
 /// Replies with the index of the last entry that this member has applied.
-async fn applied(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
-    member.admit(target, &headers).await?;
-    Ok(json(member.applied_state.index()))
+async fn applied(Shared(server): Shared<RpcState>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
+    server.admit(target, &headers).await?;
+    Ok(json(server.applied_state.index()))
 }
 
 /// Receives one chunk of a snapshot. The body is a line of JSON, followed by the bytes of the chunk.
 async fn snapshot(
-    Shared(member): Shared<RpcState>,
+    Shared(server): Shared<RpcState>,
     Path(target): Path<MemberId>,
     Extension(incoming): Extension<IncomingSlot>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Reply {
-    member.admit(target, &headers).await?;
+    server.admit(target, &headers).await?;
     let bad = |reason: String| (StatusCode::BAD_REQUEST, reason);
     let end =
         body.iter().position(|&byte| byte == b'\n').ok_or_else(|| bad("chunk header: missing newline".to_owned()))?;
@@ -413,17 +424,17 @@ async fn snapshot(
     // A repeated request waits for this lock until the first attempt has finished.
     let mut incoming = incoming.lock_owned().await;
     // The task outlives the request, so that slow work completes even if the sender's timeout closes the connection.
-    let receiving = tokio::spawn(async move { receive_chunk(&member, &mut incoming, chunk, bytes).await });
+    let receiving = tokio::spawn(async move { receive_chunk(&server, &mut incoming, chunk, bytes).await });
     receiving.await.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?
 }
 
 /// Stores a chunk, or installs the snapshot that the chunks have completed.
-async fn receive_chunk(member: &RpcState, incoming: &mut Incoming, chunk: ChunkHeader, bytes: Bytes) -> Reply {
+async fn receive_chunk(server: &RpcState, incoming: &mut Incoming, chunk: ChunkHeader, bytes: Bytes) -> Reply {
     // This snapshot is already installed, and the leader has missed the reply.
     if let Some(response) = incoming.repeat_reply(&chunk) {
         return Ok(json(response));
     }
-    let store = &member.auth.store;
+    let store = &server.auth.store;
     let path = store.incoming_path();
     let download = match incoming.download.take() {
         Some(download) if download.sha256 == chunk.sha256 && download.bytes == chunk.bytes => download,
@@ -440,13 +451,13 @@ async fn receive_chunk(member: &RpcState, incoming: &mut Incoming, chunk: ChunkH
         let received = incoming.download.insert(download).write_chunk(store, chunk.offset, bytes).await;
         return reply(received.map(ChunkResponse::Bytes));
     }
-    let (snapshot_file, state) = download.check(store, &member.auth.identity.group_id).await.map_err(|reason| {
+    let (snapshot_file, state) = download.check(store, &server.auth.identity.group_id).await.map_err(|reason| {
         tracing::error!("rejected a snapshot from the leader: {reason}");
         (StatusCode::UNPROCESSABLE_ENTITY, reason)
     })?;
     let meta = snapshot_file.header.meta.clone();
     let content = SnapshotContent { state, received: Some(ReceivedSnapshot { snapshot_file, path }) };
-    let installed = member.core.install_full_snapshot(chunk.vote.into(), Snapshot { meta, snapshot: content }).await;
+    let installed = server.core.install_full_snapshot(chunk.vote.into(), Snapshot { meta, snapshot: content }).await;
     let vote = installed.map(|response| protocol::Vote::from(response.vote));
     // Remember the result, so that the leader gets it again if this reply is lost.
     incoming.installed = vote.as_ref().ok().map(|vote| (chunk, *vote));

@@ -1,13 +1,17 @@
-//! Derives the *task* of the next plan from a request and the present cluster.
+//! Compares a user's *request* with the present cluster, to find what the next *plan* (list of actions) has to do. The
+//! result is a [`Task`], the input of the planner. It has the [`Difference`] between the cluster and the request, and
+//! the [`Strategy`], which says what kind of plan to make.
 //!
-//! A request says what should hold and never changes, but it can have several plans: a *refresh* replaces a stale plan,
-//! and a *follow-up* does what a rollout has left. Each of them begins with `derive_task`, which may query the servers
-//! but commits nothing. The [`Task`] has the [`Difference`] between the cluster and the request, and the [`Strategy`]
-//! for planning it.
+//! A request says what should hold, such as "10.0.0.7:6379 is a replica of shard a", and never changes. It can have
+//! several plans. A *refresh* replaces a plan that a change of the cluster has made stale. A *follow-up* does what the
+//! execution of a plan, its *rollout*, has left undone. Each of them begins with `derive_task`, which may query the
+//! servers but commits nothing.
 //!
-//! `derive_expectation` then says what must be true after the plan's rollout, so that the leader can verify it.
+//! `derive_expectation` then builds the *expectation*: what the leader checks on the servers after the rollout, mainly
+//! which nodes must be running in their shards.
 //!
-//! `submission.previous` says from which plan the new one follows:
+//! An `Attempt` is one try at planning a request, and its `submission` has the request. `submission.previous` says from
+//! which plan the new one follows:
 //!
 //! - `Refreshed`: an open or aborted plan of the same request. A plan is *open* until it starts.
 //! - `Amended`: an open plan that its author replaces with another request.
@@ -36,6 +40,7 @@ impl Attempt<'_> {
         let (strategy, difference) = match &self.submission.request.kind {
             RequestKind::Change(patch) => (Strategy::Resize, self.compare(cluster, patch).await?),
             RequestKind::Rebalance { patch, goal, statistics_sha256 } => {
+                // The user has uploaded the load of each slot, but a stored request keeps only the hash of that.
                 if statistics_sha256.is_some() && self.submission.statistics.is_none() {
                     let reason = "the request cannot be planned again, because its uploaded statistics are not \
                                   stored: send it again with statistics";
@@ -49,10 +54,12 @@ impl Attempt<'_> {
                 (Strategy::MoveSlots(SlotMove { ranges: ranges.clone(), to }), difference)
             }
             RequestKind::Repair(repair) => Box::pin(self.derive_repair(cluster, repair)).await?,
+            // A switchover promotes replicas in place of their primaries.
             RequestKind::Switchover(switchover) => {
                 (Strategy::Switchover(self.keep_chosen_primaries(cluster, switchover)), Difference::default())
             }
             RequestKind::Revert(id) => {
+                // A revert undoes plan `id`. The shards that this plan has emptied must accept slots again.
                 let changes = revert::undrains(cluster, id)?;
                 (Strategy::Revert(id.clone()), Difference { changes, ..Difference::default() })
             }
@@ -80,10 +87,12 @@ impl Attempt<'_> {
         };
         let previous = cluster.plans.get(id)?;
         let is_repair = if previous.awaits_verdict() {
-            // This is a follow-up. If the finished plan had announced none, the reason can only be a fault.
+            // The new plan is a follow-up. If the finished plan had announced one, the request is simply planned again.
+            // Otherwise, it can only be needed because the leader has found a fault.
             previous.follow_up().is_none()
         } else {
-            // This is a refresh, and the refresh of a repair is a repair.
+            // The new plan is a refresh. It is such a repair if the plan that it replaces was. `derivation` is what was
+            // stored about that plan's task.
             previous.derivation.is_follow_up_repair
         };
         if is_repair { previous.derivation.expectation.as_ref() } else { None }
@@ -104,18 +113,21 @@ impl Attempt<'_> {
             Some(Previous::Amended(id)) => {
                 previous = relate::find_amended(cluster, self.caller, id, &submission.request)?.map(Previous::Amended);
             }
-            // The policy may have become stricter since the request arrived.
+            // The request's limits, such as its rate of moves, must stay within the cluster's policy, which may have
+            // become stricter since the request arrived.
             Some(Previous::Refreshed(_) | Previous::Finished(_)) => {
                 limits = limits.map(|limits| limits.within(&cluster.policy.limits));
             }
             None => {
-                // A new list of the cluster's servers replaces the waiting list of the same author, without naming its
-                // plan.
+                // A request that lists all servers of the cluster replaces the author's open plan for an earlier list.
+                // An autoscaler that asks for 4, 5 and then 6 shards during a rollout would otherwise get each size in
+                // turn.
                 let replaced = relate::find_replaced_list(cluster, self.caller, &submission.request);
                 previous = replaced.map(|open| Previous::Amended(open.plan.id.clone()));
             }
         }
         if let Some(Previous::Finished(finished)) = &submission.previous {
+            // Fail if the follow-up would bring back a node that was declared dead during the rollout.
             relate::check_nothing_returns(cluster, finished, &difference.changes)?;
         }
         let statistics = submission.statistics.clone();
@@ -133,14 +145,17 @@ impl Attempt<'_> {
     /// Returns what the leader verifies after the rollout, or `None` if it has nothing to do then.
     pub(super) fn derive_expectation(cluster: &Cluster, difference: &Difference) -> Option<Expectation> {
         if let Some(expectation) = &difference.unmet_expectation {
-            // The repair replaces the nodes whose servers have new IDs.
+            // This is a repair after a rollout, so the original expectation applies. But a server that has restarted
+            // under a new node ID is removed and added again, so expect the new IDs (`listed`) instead of the removed
+            // ones.
             let mut expectation = expectation.clone();
             expectation.nodes.retain(|node| !difference.node_actions.removals.contains(node));
             expectation.nodes.extend(difference.listed.iter().cloned());
             return Some(expectation);
         }
-        // The leader can verify a result only by querying or probing the servers. Without either, it still needs an
-        // expectation if a follow-up is due, because that is where the follow-up is recorded.
+        // The leader can verify a result only if the driver can query the servers, as that for Redis can, or if health
+        // probes are on. Without either, it still needs an expectation if a follow-up is due, because that is where the
+        // follow-up is recorded.
         let can_observe = cluster.driver.capabilities().observes_nodes || cluster.policy.health.is_enabled();
         if !can_observe && difference.follow_up.is_none() {
             return None;
@@ -153,7 +168,8 @@ impl Attempt<'_> {
         })
     }
 
-    /// Compares the cluster with `patch`, after asking the listed servers for their node IDs.
+    /// Compares the cluster with `patch`, the part of a request that lists servers to add, nodes to drain and new
+    /// weights. Asks the listed servers for their node IDs first.
     async fn compare(self, cluster: &Cluster, patch: &Patch) -> Result<Difference, ControlError> {
         let mut difference = Box::pin(self.controller.nodes().compare(self.caller, cluster, patch)).await?;
         set_departure(cluster, &mut difference, patch.departure)?;
@@ -163,6 +179,7 @@ impl Attempt<'_> {
     /// Returns a `Recovery` if the repair must change the topology, for example to replace a restarted server, and a
     /// `Repair` if it only acts on the servers.
     async fn derive_repair(self, cluster: &Cluster, repair: &Repair) -> Result<(Strategy, Difference), ControlError> {
+        // Stray keys lie on a node that does not own their slot. By default, a repair moves them to the owner.
         let discards_stray_keys = repair.discards_stray_keys;
         let recovery = self.controller.nodes().find_recovery(self.caller, cluster, repair).await?;
         let (strategy, mut difference) = match recovery {
@@ -176,7 +193,7 @@ impl Attempt<'_> {
         Ok((strategy, difference))
     }
 
-    /// Returns the shard that receives named slots. The same request may add it.
+    /// Returns the shard `to` of a request to move specific slots. The same request may add that shard.
     async fn find_target(
         self,
         cluster: &Cluster,
@@ -206,13 +223,16 @@ impl Attempt<'_> {
     }
 }
 
-/// Records what becomes of the drained nodes: they are removed, kept in the cluster, or removed and stopped.
+/// Records what becomes of the nodes that the plan takes out of service (*drains*): they are removed, kept in the
+/// cluster, or removed and stopped. `difference` already lists them for removal.
 fn set_departure(cluster: &Cluster, difference: &mut Difference, departure: Departure) -> Result<(), Rejection> {
+    // `field` is the name of the request option, for the error below.
     let field = match departure {
         Departure::Remove => return Ok(()),
         Departure::Keep => {
             difference.node_actions.removals.clear();
-            // A follow-up would make the changes of role that wait for a removal, and there is no removal now.
+            // A server that takes another role or shard is first removed, and a follow-up adds it again. Without
+            // removals, no such follow-up is due.
             difference.follow_up = None;
             "keep"
         }

@@ -1,41 +1,49 @@
 //! Decides whether a new request interrupts the unfinished rollouts, or waits for them.
 //!
-//! A *rollout* executes a plan, and only one acts on a cluster at a time. An *urgent* plan, which restores service or
-//! redundancy or changes a primary, interrupts the rollout, so it is made for the present cluster. Any other plan
-//! waits, so it is made for the cluster that the rollouts will leave. The choice is part of the *task*, which says what
-//! the next plan of the request has to do. It is made after the task is derived, and before the plan is drafted. See
-//! decision 0026.
+//! A user's *request*, such as "add this server", is turned into a *plan*, a list of actions. A *rollout* executes a
+//! plan. It can take hours, and only one acts on a cluster at a time. Suppose that a rollout is moving slots:
+//!
+//! - A request to replace a dead replica is *urgent*, as is any that restores service or redundancy or changes a
+//!   primary. It interrupts the rollout, so its plan is made for the present cluster.
+//! - A request to add a shard waits, so its plan is made for the cluster that the rollout will leave.
+//!
+//! The planner's input is a `Task`. Its `difference` lists the changes to nodes and shards that the request still
+//! needs, and its `strategy` says which kind of plan to make. An `Attempt` is one try at planning a request.
 
 use super::Attempt;
 use crate::controller::planning::task::{Strategy, Task};
 use crate::controller::{Cluster, ControlError, FollowUp};
 
 impl Attempt<'_> {
-    /// Returns the task to plan. That is `task`, which was derived for the present cluster, unless the request must
-    /// wait.
+    /// Returns the task to plan. `task` was computed for the present `cluster`. If the request must wait, the result is
+    /// a new task for the cluster after the rollouts, with `follows_rollout` set.
     pub(super) async fn choose_turn(self, cluster: &Cluster, mut task: Task) -> Result<Task, ControlError> {
+        // A switchover promotes replicas in place of their primaries.
         let is_always_urgent = task.strategy.repairs() || matches!(task.strategy, Strategy::Switchover(_));
         if !cluster.has_rollout() || is_always_urgent {
             return Ok(task);
         }
-        let planned = cluster.with_changes(&task.difference.changes)?;
-        // The request asks for moves if it is a rebalance, a revert or names slots, or if it adds, drains or resizes a
-        // shard. An *assignment* is no move: it gives an owner to slots that nobody serves.
-        let asks_for_moves = task.strategy != Strategy::Resize || planned.changes_shares();
-        // A plan that interrupts a rollout migrates no slots, so a trial draft shows what else the request needs.
-        match self.draft(&planned, &task, None).map(|draft| draft.plan) {
-            // Slots that nobody serves need an owner now. A follow-up plan makes the requested moves later.
+        let changed_cluster = cluster.with_changes(&task.difference.changes)?;
+        // Every strategy that is left asks for slots to move, except `Resize`, which moves only what the changes need.
+        // It needs moves if they alter how many slots a shard should own, as adding, draining or reweighting one does.
+        let asks_for_moves = task.strategy != Strategy::Resize || changed_cluster.changes_shares();
+        // Compute a trial plan, which is not stored, to see which actions the request needs. `None` means no action.
+        match self.draft(&changed_cluster, &task, None).map(|draft| draft.plan) {
+            // An *assignment* gives an owner to slots that nobody serves, which cannot wait. A plan that interrupts a
+            // rollout migrates no slots, so `Remainder` has the request planned again afterwards for its moves.
             Ok(Some(plan)) if asks_for_moves && plan.body.has_assignments() => {
                 task.difference.follow_up = Some(FollowUp::Remainder);
                 Ok(task)
             }
             // The whole request is urgent, for example because it adds a replica.
-            Ok(Some(plan)) if !asks_for_moves && planned.is_urgent(&plan.body) => Ok(task),
-            // The changes need no action and take effect at once, as the drain of a cache's replica does.
-            Ok(None) if !asks_for_moves && !planned.has_same_members(cluster) => Ok(task),
+            Ok(Some(plan)) if !asks_for_moves && changed_cluster.is_urgent(&plan.body) => Ok(task),
+            // The request only edits the record of nodes and shards, so it takes effect at once. Draining a replica of
+            // a cache is an example.
+            Ok(None) if !asks_for_moves && !changed_cluster.has_same_members(cluster) => Ok(task),
             // The request waits. So does one whose trial has failed, because it may be possible after the rollouts.
             _ => {
                 let later = Box::pin(self.derive_task(&cluster.after_rollouts())).await?;
+                // `statistics` has the load of each slot, for a rebalance by load. Keep those already read.
                 Ok(Task { follows_rollout: true, statistics: task.statistics.or(later.statistics), ..later })
             }
         }

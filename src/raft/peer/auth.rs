@@ -5,8 +5,16 @@
 //!
 //! 1. [`PeerAuthenticator::authenticate`] checks the group ID and the signature, which keeps outsiders away.
 //! 2. [`PeerAuthenticator::check`] checks that the sender still uses its original *store*, that is, its data directory.
-//!    A member on an emptied, copied or rolled-back store has forgotten votes or log entries. `identity` explains how
-//!    that is detected.
+//!    A member on an emptied, copied or rolled-back store has forgotten votes or log entries.
+//!
+//! For the second check, each message has three *identity headers*, and the receiver compares them with its saved
+//! `PeerRecord` of the sender:
+//!
+//! - The *incarnation* is a random ID of the store. An emptied data directory gets a new one.
+//! - The *boots* are random IDs of the recent process starts on the store. A store from an old backup lacks the last
+//!   start that the receiver has seen.
+//! - The *watermark* has the log index at which the process started, and one that is committed and durable now. A
+//!   member that has reported index 900 as durable, and then restarts at 700, has been rolled back.
 //!
 //! The peers check this member in the same way. If they reject its store or have removed it, this member records that
 //! and stops for good.
@@ -68,7 +76,7 @@ pub(crate) enum PeerRejection {
     StaleStore(MemberId),
     #[error("member {0} restarted and has not yet been verified at its peer address")]
     Unverified(MemberId),
-    /// The peer's identity could not be persisted.
+    /// This member could not save its record of the peer.
     #[error(transparent)]
     Store(#[from] io::Error),
 }
@@ -93,9 +101,11 @@ pub(crate) struct PeerAuthenticator {
     persisted: Mutex<BTreeMap<MemberId, PeerRecord>>,
     /// Holds the reason once this member has learned of its removal.
     removed: watch::Sender<Option<String>>,
+    /// Signs and verifies messages with the secret that all members share.
     pub(crate) signer: Signer,
     /// When each peer last rejected this member. Lists only peers that themselves failed the store identity check.
     suspect_rejections: Mutex<BTreeMap<MemberId, Instant>>,
+    /// Stops the process.
     on_fatal: FatalHook,
 }
 
@@ -106,7 +116,8 @@ struct OwnHeaders {
 }
 
 impl PeerAuthenticator {
-    /// `at_start` is the last index in this member's log or snapshot, and `peers` are the stored records.
+    /// `at_start` is the last index in this member's log or snapshot, and `peers` are the stored records. The durable
+    /// index starts at 0, until the periodic call of `advertise_watermark` raises it.
     pub(crate) fn new(
         identity: StoreIdentity,
         boots: &BootHistory,
@@ -178,14 +189,15 @@ impl PeerAuthenticator {
         self.own.read().headers.clone()
     }
 
-    /// Whether this process produced `headers`.
+    /// Whether this process produced `headers`. The watermark is not compared, because it advances all the time.
     pub(crate) fn is_own(&self, headers: &HeaderMap) -> bool {
         let own = self.headers();
         let names = [GROUP_HEADER, MEMBER_HEADER, INCARNATION_HEADER, BOOTS_HEADER];
         names.into_iter().all(|name| headers.get(name) == own.get(name))
     }
 
-    /// Checks the group ID and the signature of a message's headers.
+    /// Checks the group ID and the signature of a message's headers. `scope` is what else the signature covers: the
+    /// path of a request, or the status of a response and the request that it answers.
     pub(crate) fn authenticate(&self, scope: Scope<'_>, headers: &HeaderMap) -> Result<(), PeerRejection> {
         let group = text(headers, GROUP_HEADER);
         if group == self.identity.group_id {
@@ -224,8 +236,9 @@ impl PeerAuthenticator {
                 }
                 IdentityMatch::OtherStore => return Err(PeerRejection::OtherStore(member)),
                 IdentityMatch::StaleStore => return Err(PeerRejection::StaleStore(member)),
-                // A copy of the store that runs elsewhere also looks like a restart. Recording it would lock out the
-                // original, so the caller must first ask the process at the member's registered address.
+                // `Later` with a record means a restart. A copy of the store that runs elsewhere looks the same.
+                // Recording the copy would lock out the original, so the caller must first ask the process at the
+                // member's address in the Raft membership.
                 IdentityMatch::Later(_) if known.is_some() && origin == Origin::Request => {
                     return Err(PeerRejection::Unverified(member));
                 }
@@ -250,8 +263,9 @@ impl PeerAuthenticator {
         self.save(banned).await
     }
 
-    /// Whether to ignore that peer `by` rejected this member's store, because that peer's own store also differs from
-    /// the one that this member recorded for it.
+    /// Peer `by` has rejected this member's store, in a response with `headers`. Returns whether to ignore that instead
+    /// of stopping. This is possible only if the peer's own store fails the check too, so that either side may be
+    /// wrong.
     ///
     /// A group recreated from the same member list has the same ID as the old group. A peer that still runs on a disk
     /// of the old group rejects the new members, and that must not shut them down. Such rejections therefore count only

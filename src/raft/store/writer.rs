@@ -54,7 +54,8 @@ pub(super) enum Job {
     /// Saves the commit index as part of a later transaction. After a restart, the saved index lets the member apply
     /// most of its log without waiting for a leader.
     Committed { text: String },
-    /// Deletes the log entries after index `after`, or all entries if it is `None`.
+    /// Deletes the log entries after index `after`, or all entries if it is `None`. Nobody waits for this, because jobs
+    /// keep their order: the deletion is durable by the time that a later `Append` is.
     Truncate { after: Option<u64> },
     /// Purges the log up to an index. The rows are deleted incrementally.
     Purge { upto: LogId },
@@ -390,7 +391,7 @@ pub(super) struct Queue {
     sender: JobSender,
 }
 
-/// Channel to the writer thread, or to the writer task in a simulation.
+/// Channel to the writer thread. Tests that simulate a Raft group run the writer as a tokio task instead.
 pub(super) enum JobSender {
     Thread(Sender<Vec<Job>>),
     #[cfg(feature = "test-util")]

@@ -1,13 +1,17 @@
-//! Handles the review of a plan: its approval, rejection or withdrawal, and its start on approval. It also records the
-//! *verdict*, the leader's judgement of whether the plan has fulfilled the user's request.
+//! Applies the Raft commands for the review of a *plan*, the list of actions that a user's request needs: its approval,
+//! its rejection or withdrawal, and its start on approval. Each function returns the `Outcome` of its command, or a
+//! `Rejection`. `context.by` is the *submitter* of the command, and a *principal* is a user, a token or the system.
+//!
+//! This module also records the *verdict*. After a plan has been executed (its *rollout*), the leader checks the
+//! servers and decides whether the request is fulfilled. Each reason why it is not is a *shortfall*.
 //!
 //! An approval names the *digest* (the hash) of the plan, so that what runs is what the reviewer saw. It also lists
 //! *acks*, the acknowledgements of the risks that the plan's checks have named. The plan is approved once it has the
 //! required number of approvals.
 //!
-//! A plan is *open* while it is proposed or approved. If `start_by` names a principal, the leader starts the plan in
-//! that name once it is approved, and it is then *queued*. A *follow-up* is a later plan that does what this one has
-//! left undone.
+//! A plan is *open* while it is proposed or approved. A user can ask for it to start as soon as it is approved, which
+//! `start_by` records. Once approved, such a plan is *queued* until the leader starts it in that user's name. A
+//! *follow-up* is a later plan that does what this one has left undone.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +29,9 @@ const FAILURE_CHARS_MAX: usize = 1024;
 /// The decision that closes a plan.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Decision {
+    /// A reviewer has refused the plan.
     Rejected,
+    /// The plan is no longer wanted.
     Withdrawn,
 }
 
@@ -46,7 +52,7 @@ pub(super) fn approve(
     }
     let plan = &record.plan;
     check_approver(record, &context.by.principal)?;
-    // A plan that has expired, has become stale or has a failed check could never start.
+    // A plan could never start if it has expired, has a failed check, or is *stale*: the cluster has changed since.
     check_startable(cluster, record, context.now, "approve")?;
     // A second approver need not repeat the acks of the first.
     let mut all_acks = record.acks.clone();
@@ -61,6 +67,8 @@ pub(super) fn approve(
     if given >= usize::from(needed) {
         record.state = record.state.after(PlanVerb::Approve).expect("proposed plans can be approved");
     }
+    // A plan that requires 0 approvals can still be proposed, for example because it has a risk to acknowledge. It then
+    // takes one approval.
     let event = AuditEvent::PlanApproved { approvals: given, required: needed.max(1), acks: acks.clone(), digest };
     Ok(plan_outcome(cluster, id, vec![event]))
 }
@@ -72,6 +80,7 @@ fn check_approver(record: &PlanRecord, approver: &Principal) -> Result<(), Rejec
     let (plan, who, author) = (record.plan.id.to_string(), approver.describe(), &record.plan.author);
     let reason = match ineligibility {
         Ineligibility::Author if approver.is(author) => return Err(Rejection::SelfApproval { plan, author: who }),
+        // A token counts as the person who has created it.
         Ineligibility::Author => format!("the author, {}, counts as the same person", author.describe()),
         Ineligibility::Repeated(other) => format!("it already has the approval of {}", other.describe()),
         Ineligibility::Token => "the policy requires a person who has signed in with the identity provider".to_owned(),
@@ -99,14 +108,16 @@ pub(super) fn check_acks(plan: &Plan, acks: &BTreeSet<Ack>) -> Result<(), Reject
     }
 }
 
-/// Returns whether an approver of `plan` may give `ack`. `hidden-keys` belongs to no check, and is always allowed. It
-/// lets the rollout return a half-moved slot, although clients miss its moved keys until they are back.
+/// Returns whether an approver of `plan` may give `ack`.
+///
+/// `hidden-keys` belongs to no check, and is always allowed. Suppose that `MIGRATE` has moved half of a slot's keys and
+/// cannot continue. This ack lets the rollout move those keys back, although clients miss them until they are back.
 pub(super) fn applies_to(ack: &Ack, plan: &Plan) -> bool {
     *ack == Ack::HiddenKeys || matches!(ack, Ack::Check(name) if plan.has_check(*name))
 }
 
-/// Records the verdict on a request, which is fulfilled if there are no `shortfalls`. If the plan has not run, it is no
-/// longer needed and is withdrawn.
+/// Records the verdict on the request of plan `id`, which is fulfilled if there are no `shortfalls`. The leader can
+/// also end a request whose plan has not run. That plan is then no longer needed, and is withdrawn.
 pub(super) fn conclude(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -143,12 +154,16 @@ pub(super) fn end(
     record.state = record.state.after(verb).ok_or_else(|| invalid_plan_state(id, record.state, name))?;
     let reason = context.reason.map(str::to_owned);
     record.ended = Some(PlanClosure { by: context.by.principal.clone(), at: context.now, reason });
-    // If a person has closed a plan of the leader, the leader must not propose it again.
+    // The leader proposes plans by itself, for example to repair a fault. If a person has closed such a plan, the
+    // leader must not propose it again.
     healing::note_refusal(cluster, context, id);
     Ok(plan_outcome(cluster, id, vec![event]))
 }
 
-/// Records that the submitter wants an open plan started once it is approved, or why that has failed.
+/// Schedules or cancels the automatic start of a plan.
+///
+/// Without a `failure`, the plan starts in the submitter's name once it is approved. A `failure` cancels that, and says
+/// why: the leader's attempt to start the plan was refused, or the access of the user in `start_by` was revoked.
 pub(super) fn schedule_start(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -156,7 +171,8 @@ pub(super) fn schedule_start(
     failure: Option<&str>,
 ) -> Result<Outcome, Rejection> {
     let record = cluster.record_mut(id)?;
-    // Once the plan has started, `start_by` applies to its follow-up plan. Revoking a token must still cancel that.
+    // Only an open plan can be scheduled. A cancellation is also accepted later, because `start_by` would otherwise
+    // still start the follow-up plan in the name of a user whose access was revoked.
     let cancels_start = failure.is_some() && record.start_by.is_some();
     if !record.is_open() && !cancels_start {
         return Err(invalid_plan_state(id, record.state, "start"));

@@ -1,13 +1,18 @@
 //! Tells the operator why an action is waiting, blocked or has failed, and what to do about it.
 //!
-//! A [`Remedy`] is typed advice, which the CLI and the API show as a *hint*. It is a *fix*, such as starting a node, or
-//! a *decision*, such as accepting a loss, or a choice between the two. The actions call these functions to choose one
-//! for each kind of error. [`add_continuation`] adds how the rollout goes on after the fix.
+//! A *rollout* executes a plan, which consists of *actions* such as moving some slots. A `Job` is one attempt at one
+//! action. When it cannot continue, it returns a `Reason`: a message and, optionally, a [`Remedy`]. That is an enum of
+//! advice, which the CLI and the API turn into a sentence (the *hint*). Most functions here choose one for a kind of
+//! error.
+//!
+//! A remedy can offer a *fix* that removes the cause, a *decision* that accepts a consequence, or both, as in
+//! `fix.or(decision)`. For a key that is too big, the fix is to shrink it, and the decision is to resume the rollout
+//! with the *acknowledgement* `--ack big-key`. `FixFindings`, the default, advises running `slotkeeper check`.
 //!
 //! An action *stalls* while it makes no progress. [`report_wait`] shows the reason after a few seconds, and
 //! [`stall_timeout`] says when the attempt fails.
 //!
-//! A rollout is *ending* while it is aborted or rolled back. It then cannot be resumed, so its hints differ.
+//! A rollout is *ending* while it is being aborted or rolled back. It then cannot be resumed, so its hints differ.
 
 use slotkeeper_core::domain::{Condition, Continuation, Node, NodeId, Remedy, Slot, ranges_of};
 use tokio::time::{Duration, Instant};
@@ -25,7 +30,8 @@ pub(crate) fn unreachable_node() -> Remedy {
     Remedy::StartOrFailOver.or(Remedy::AbortIfLost)
 }
 
-/// Returns the remedy for a dead primary that has a running replica and no slots.
+/// Returns the remedy for a dead primary that has a running replica and no slots. Redis does not fail over such a
+/// primary, so the operator must restart it or give it up.
 pub(crate) fn no_failover(primary: &Node) -> Remedy {
     Remedy::RestartPrimaryWithoutSlots.or(Remedy::GiveUpStoppedPrimary(primary.into()))
 }
@@ -73,10 +79,14 @@ pub(crate) fn for_error_reply(reply: &ErrorReply, tables: Vec<String>) -> Option
 /// Returns the remedy for an unexpected slot state.
 pub(crate) fn for_obstacle(obstacle: &Obstacle<NodeId>) -> Remedy {
     match obstacle {
-        // An action sees only its own slots. If the other owner has taken many, an import is much faster than a repair.
+        // A third node owns the slot, and may have taken many more, which this action cannot see. `slotkeeper check`
+        // can. Recording the cluster as it is (an *import*) may then be much faster than moving the slots back.
         Obstacle::OwnedElsewhere { .. } => Remedy::AbortAndCheck,
+        // The slot has no owner.
         Obstacle::Imported { .. } | Obstacle::Unowned { .. } => Remedy::AbortAndRepair,
+        // The slot is `MIGRATING` to or `IMPORTING` from a third node.
         Obstacle::OpenElsewhere { .. } => for_other_tool(),
+        // The source no longer owns the slot, but still has keys in it.
         Obstacle::Stray { .. } => Remedy::AbortToReturnSlot,
     }
 }
@@ -91,8 +101,8 @@ pub(crate) fn for_conflict(owner: &Node, other: &Node) -> Remedy {
     Remedy::ChooseValues { owner: Box::new(owner.clone()), other: Box::new(other.clone()) }
 }
 
-/// Adds the choice of returning the moved keys to the reason why a half-moved slot cannot move forward. If the reason
-/// already offers an acknowledgement, that offer stays beside the new one.
+/// Extends the reason why a half-moved slot cannot move forward with the decision to move its keys back to the source.
+/// That replaces the reason's own decision, unless that one is an acknowledgement, in which case both are offered.
 pub(crate) fn offer_return(reason: &Reason) -> Reason {
     if reason.offers_ack() {
         Reason::new(&reason.message, merge_remedies([reason.remedy.clone(), Some(Remedy::ReturnKeys)]))
@@ -107,6 +117,7 @@ pub(crate) fn for_open_slot(job: &Job, slot: Slot) -> Option<Remedy> {
     if job.action.kind.affects_slot(slot) {
         return None;
     }
+    // Another action of slotkeeper is moving the slot.
     if job.topology.moving.iter().any(|moving| moving.range.contains(slot)) {
         return Some(Remedy::InspectMove(slot));
     }
@@ -124,8 +135,10 @@ pub(crate) fn format_slots(slots: &[Slot]) -> String {
     format!("slot{} {}", if slots.len() == 1 { "" } else { "s" }, text.join(","))
 }
 
-/// Returns how long `job` may make no progress before its attempt fails. An abort or a rollback does not wait for a
-/// move that is already reported as stalled. The full sync of a replica has no time limit.
+/// Returns how long `job` may make no progress before its attempt fails.
+///
+/// If the operator has asked for an abort or a rollback, the limit drops to `REPORT_AFTER`, so that a stalled move does
+/// not hold that up. There is no limit while the action is waiting for the full sync of a replica.
 pub(crate) fn stall_timeout(pool: &ConnectionPool, job: &Job) -> Duration {
     let stall = pool.settings().action_timeouts.stall;
     if job.is_ending() {
@@ -135,10 +148,12 @@ pub(crate) fn stall_timeout(pool: &ConnectionPool, job: &Job) -> Duration {
     if awaits_sync { Duration::MAX } else { stall }
 }
 
-/// Reports why the action is waiting, once it has stalled for [`REPORT_AFTER`].
+/// Shows in the rollout's status why the action is waiting, once it has stalled for [`REPORT_AFTER`]. `since` is the
+/// start of the wait.
 pub(crate) fn report_wait(job: &Job, since: Instant, reason: impl FnOnce() -> Reason) {
     if since.elapsed() >= REPORT_AFTER {
-        let continuation = if is_ending(job) { Continuation::RolloutEnds } else { Continuation::ActionContinues };
+        let continuation =
+            if is_rollout_ending(job) { Continuation::RolloutEnds } else { Continuation::ActionContinues };
         // A full sync that advances counts as progress of the action that waits for it.
         let progressed_at =
             job.progress.last_sync_wait(job.action.id).map_or(since, |sync| sync.progressed_at.max(since));
@@ -153,7 +168,7 @@ pub(crate) fn report_wait(job: &Job, since: Instant, reason: impl FnOnce() -> Re
 /// Extends the error's remedy with what follows the fix: the operator resumes the rollout, or the rollout continues or
 /// ends by itself.
 pub(crate) fn add_continuation(job: &Job, error: DriverError) -> DriverError {
-    let is_ending = is_ending(job);
+    let is_ending = is_rollout_ending(job);
     let complete = |reason: Reason, continuation| {
         reason.or_remedy(Remedy::FixFindings).followed_by(if is_ending {
             Continuation::RolloutEnds
@@ -162,9 +177,11 @@ pub(crate) fn add_continuation(job: &Job, error: DriverError) -> DriverError {
         })
     };
     match error {
+        // The action is partly applied, and is retried automatically.
         DriverError::Incomplete(reason) => DriverError::Incomplete(complete(reason, Continuation::RolloutContinues)),
+        // The rollout is blocked until the operator resumes it.
         DriverError::Pause(reason) => DriverError::Pause(complete(reason, Continuation::Resume)),
-        // The action does not run again, so no acknowledgement would change it.
+        // Keep only the message. The action does not run again, so an acknowledgement would change nothing.
         DriverError::Failed(reason) if job.is_ending() && reason.offers_ack() => {
             DriverError::Failed(reason.message.into())
         }
@@ -174,8 +191,11 @@ pub(crate) fn add_continuation(job: &Job, error: DriverError) -> DriverError {
     }
 }
 
-/// Returns whether the rollout is aborting or rolling back. [`Job::is_ending`] is true only for a forward job that this
-/// interrupts. This function is also true for the jobs that undo actions.
-fn is_ending(job: &Job) -> bool {
+/// Returns whether the rollout is being aborted or rolled back. `job.ending` says whether it was when the job was
+/// created, and `job.progress` whether it is now.
+///
+/// This differs from [`Job::is_ending`] for a job that undoes an action during a rollback. That method returns false
+/// for such a job, because the rollback does not cut it short.
+fn is_rollout_ending(job: &Job) -> bool {
     job.ending || job.progress.is_ending()
 }

@@ -1,14 +1,21 @@
-//! Builds `CLUSTER SETSLOT` commands and claims slots in batches. A node *claims* a slot by assigning it to itself.
+//! Builds `CLUSTER SETSLOT` commands and claims slots in batches. After `MIGRATE` has moved all keys of a slot from the
+//! *source* to the *target*, the target *claims* the slot: it runs `CLUSTER SETSLOT slot NODE` with its own ID.
 //!
 //! Claiming an importing slot broadcasts a `PONG`, and every receiver then scans all slots and syncs `nodes.conf`. That
 //! costs 130 µs of CPU per slot in a four-node cluster. Broadcasting once per batch reduces it to 10 to 30 µs. See
 //! `clusterCommand` and `clusterUpdateSlotsConfigWith` in Redis 6.2 to 8.
 //!
-//! Just before a claim, a *veto* tells other primaries that the target owns the last slot (see `actions::veto`). They
-//! then refuse to elect a replica of the source that has missed the claim and would win the slots back. A broadcast
-//! that lacks this slot would cancel the veto, so only the last command of a claim may broadcast.
+//! Only the last command of a batch may broadcast. Suppose that the target claims slots 1 to 100:
 //!
-//! Both scripts take the server's node ID, a deadline on its clock and the slots as `ARGV`.
+//! 1. If the source fails now, a replica that has missed the claim could be elected. It would win the slots back with
+//!    its higher epoch, and the target would delete their keys.
+//! 2. To prevent that, the caller first sends `CLUSTER SETSLOT 100 NODE target` to other primaries. They then refuse to
+//!    vote for a replica that still asks for slot 100. This is called the *veto* (see `actions::veto`).
+//! 3. A primary drops the veto when it gets a message in which the target does not list slot 100. A broadcast after
+//!    slot 50 would be such a message.
+//!
+//! Both scripts take the server's node ID, a deadline on its clock and the slots as `ARGV`. After the deadline, they
+//! fail with `TRYAGAIN`, so that a stalled server cannot claim slots after its own replica has replaced it.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -31,9 +38,10 @@ const GOSSIP_TIMEOUT: Duration = Duration::from_millis(100);
 pub(crate) const CLAIM_DELAY_MAX: Duration = Duration::from_millis(150);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// A Lua script that bumps the config epoch and claims the slots. Only the last slot is still `IMPORTING` when it is
-/// claimed, so the server broadcasts only once. `MULTI` would not work, because a server above `maxmemory` rejects
-/// every command in a transaction.
+/// A Lua script that bumps the config epoch, so that the claim wins over the source's, and claims the slots. `STABLE`
+/// first ends the import of each slot but the last. Only the last is thus still `IMPORTING` when it is claimed, so the
+/// server broadcasts only once. `MULTI` would not work, because a server above `maxmemory` rejects every command in a
+/// transaction.
 const SCRIPT: &str = concat!(
     deadline_check!("2"),
     "\
@@ -88,6 +96,9 @@ pub(crate) fn set_slot(slot: Slot, state: SetSlot<'_>) -> Cmd {
 }
 
 /// Makes a server the owner of slots that it imports, and broadcasts that with the last. Returns one reply per slot.
+///
+/// `server` is a *probe*, a recent reading of the server's state and clock. The slots are sent in chunks, each of which
+/// should block the server for at most `max_block_time`.
 pub(crate) async fn claim_slots(
     conn: &Connection,
     server: &NodeProbe,
@@ -123,7 +134,8 @@ pub(crate) async fn claim_slots(
     Ok(replies)
 }
 
-/// Waits up to `GOSSIP_TIMEOUT` until the source has learned through gossip that `owner` now owns `slot`.
+/// Waits up to `GOSSIP_TIMEOUT` until the source, which `conn` leads to, has learned through gossip that `target` now
+/// owns `slot`. Also returns `Ok` after the timeout.
 ///
 /// If the source gets `SETSLOT NODE` before that, it can still receive an older gossip message in which the new owner
 /// does not list the slot. Redis 7.0.13 to 7.0.15 and 7.2.0 to 7.2.3 then set `owner_not_claiming_slot` permanently. If
@@ -133,23 +145,25 @@ pub(crate) async fn wait_for_gossip(
     conn: &Connection,
     lease: &Lease,
     slot: Slot,
-    owner: &NodeId,
+    target: &NodeId,
 ) -> Result<(), ConnectionError> {
     let mut timer = PollTimer::start(Interval::Fixed(POLL_INTERVAL));
-    while still_owns(conn, slot, owner).await? && !timer.has_lasted(GOSSIP_TIMEOUT) {
+    while still_owns(conn, slot, target).await? && !timer.has_lasted(GOSSIP_TIMEOUT) {
         // Gossip usually arrives within a round trip, so do not sleep at first.
         if timer.elapsed() > POLL_INTERVAL {
             timer.pause().await;
         }
+        // Continue only while this controller is sure to be the Raft leader. The next poll may send `SETSLOT`, and so
+        // does the caller after the loop.
         lease.held().await;
     }
     lease.held().await;
     Ok(())
 }
 
-/// Returns whether the source still considers itself the owner of a migrating slot. Looks up a key in the slot and
-/// checks for `MOVED`, which is much cheaper than `CLUSTER NODES`.
-async fn still_owns(conn: &Connection, slot: Slot, owner: &NodeId) -> Result<bool, ConnectionError> {
+/// Returns whether the source still considers itself the owner of a slot that it migrates to `target`. Looks up a key
+/// in the slot, which need not exist, and checks for `MOVED`. That is much cheaper than `CLUSTER NODES`.
+async fn still_owns(conn: &Connection, slot: Slot, target: &NodeId) -> Result<bool, ConnectionError> {
     let mut usage = command(&["MEMORY", "USAGE"]);
     usage.arg(&PROBE_KEYS[usize::from(slot.get())]);
     match conn.request(&usage, conn.timeout()).await? {
@@ -158,7 +172,7 @@ async fn still_owns(conn: &Connection, slot: Slot, owner: &NodeId) -> Result<boo
         Err(error_reply) if error_reply.code() == "MOVED" => Ok(false),
         // The key lookup is denied or the cluster is down. Repeat `SETSLOT MIGRATING` instead, which changes nothing
         // and succeeds only on the slot's owner.
-        Err(_) => Ok(conn.request(&set_slot(slot, SetSlot::Migrating(owner)), conn.timeout()).await?.is_ok()),
+        Err(_) => Ok(conn.request(&set_slot(slot, SetSlot::Migrating(target)), conn.timeout()).await?.is_ok()),
     }
 }
 

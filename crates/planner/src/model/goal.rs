@@ -1,9 +1,14 @@
 //! Translates a goal into the slot count that each shard should end with.
 //!
 //! The goal is to balance the shards within a tolerance, to balance them as far as a limited number of moves can, or
-//! only to empty the draining shards. Each gives every shard a *band*, the range of slot counts that it accepts. The
-//! target counts lie within the bands and take the fewest moves. In `Bounds`, `lb` and `ub` are a shard's own minimum
-//! and maximum slot count.
+//! only to empty the *draining* shards, which the user wants to take out of service.
+//!
+//! A shard's *share* is its ideal, fractional slot count: 5461.33 for each of three shards of equal weight. The goal
+//! gives every shard a *band*, the range of slot counts that it accepts around the share: 5461 to 5462 for exact
+//! balance, and more with a tolerance. `choose` then picks the counts within the bands that take the fewest moves.
+//!
+//! `IndexedInput` describes the present cluster in vectors with one element per shard, such as `counts` for the slots
+//! that each owns. In `Bounds`, `lb` and `ub` are a shard's own minimum and maximum slot count.
 
 use slotkeeper_core::domain::{Goal, Tolerance};
 
@@ -26,6 +31,8 @@ pub(crate) struct TargetCounts {
 }
 
 impl TargetCounts {
+    /// Computes the targets for `goal`. Fails if the other shards cannot take the slots of a drain. The caller must
+    /// pass `Goal::BalanceLoad` to the load planner instead.
     pub fn of(goal: Goal, indexed: &IndexedInput<'_>) -> Result<Self, PlanError> {
         match goal {
             Goal::Balance { tolerance } => Ok(Self::balance(indexed, tolerance)),
@@ -40,6 +47,7 @@ impl TargetCounts {
             Tolerance(0) => Bands::exact(&indexed.shares),
             tolerance => Bands::tolerant(&indexed.shares, &indexed.bounds, tolerance),
         };
+        // `first` has each shard's lowest slot. It breaks ties when the shares are rounded.
         let targets =
             choose(&indexed.counts, &bands, &indexed.shares, indexed.unassigned, indexed.total, |i| indexed.first[i]);
         Self { bands, targets, left_unassigned: 0 }
@@ -54,7 +62,8 @@ impl TargetCounts {
         if bounds.iter().map(|b| b.lb).sum::<u32>() > total {
             bounds = drain_bounds(indexed, false);
         }
-        // Check that the slots which no shard is bound to have fit on the shards that can take more.
+        // After each shard has got its minimum, `slots` remain. They must fit into `capacity`, the room up to the
+        // maximums. An `Adjustment` tells the user which setting to raise if they do not.
         let slots = total - bounds.iter().map(|b| b.lb).sum::<u32>();
         let capacity: u32 = bounds.iter().map(|b| b.ub - b.lb).sum();
         if slots > capacity && bounds.iter().all(|b| b.weight == 0) {
@@ -72,6 +81,7 @@ impl TargetCounts {
             capacities.sort_by_key(|(_, capacity)| *capacity);
             return Err(PlanError::InsufficientDrainCapacity { slots, capacity, bounds: capacities, adjustment });
         }
+        // Divide the slots in proportion to the weights, within the bounds.
         let shares = water_fill(&bounds, total);
         let bands = Bands::exact(&shares);
         let targets = choose(&indexed.counts, &bands, &shares, 0, total, |i| indexed.first[i]);
@@ -91,11 +101,12 @@ impl TargetCounts {
 }
 
 /// Returns slot count bounds under which only draining shards give slots: no other shard may fall below its current
-/// count.
+/// count. With `with_min_slots`, a shard must also reach its configured minimum.
 fn drain_bounds(indexed: &IndexedInput<'_>, with_min_slots: bool) -> Vec<Bounds> {
     let mut all = Vec::with_capacity(indexed.bounds.len());
     for (shard, (&bounds, &count)) in indexed.bounds.iter().zip(&indexed.counts).enumerate() {
         if indexed.draining(shard) {
+            // A draining shard already has weight 0, and bounds that leave it only the slots pinned to it.
             all.push(bounds);
         } else if bounds.weight == 0 {
             all.push(Bounds { weight: 0, lb: count, ub: count });

@@ -1,24 +1,25 @@
 //! Reduces the number of slot ranges in a planned table, after the greedy heuristic of the parent module has run.
 //!
 //! The table is a list of [`Section`]s. An *exchange* swaps the new owners of two equally long groups of consecutive
-//! slots. It preserves every shard's slot count and the number of moves, but can join or split ranges.
+//! slots. It preserves every shard's slot count and the number of moves, but can join or split ranges. For example, if
+//! the planned owners are `AA BB AA CC`, swapping `BB` with the second `AA` turns four ranges into three.
 //!
 //! The search is best-first with a fixed evaluation budget: it always continues from the exchange that leaves the
 //! fewest ranges. It also follows neutral and slightly worse exchanges to escape local minima.
 //!
 //! A section's `before` is its present owner, and `after` its planned one. *Donors* give slots and *receivers* take
-//! them, and `Transfers` has the number for each shard. An exchange is also called an *owner swap* below.
+//! them, and `Transfers` has the number for each shard.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
 
 use super::runs::{OwnerRun, Segment, Transfers};
 
-/// The maximum number of owner swaps to evaluate, which takes about 1 ms. For tables of 60 slot ranges, doubling this
+/// The maximum number of exchanges to evaluate, which takes about 1 ms. For tables of 60 slot ranges, doubling this
 /// limit would save less than 0.5 ranges on average.
 const EVALUATIONS_MAX: usize = 5_000;
 
-/// The maximum number of slot ranges that one owner swap may add to the table.
+/// The maximum number of slot ranges that one exchange may add to the table.
 const LOSS_MAX: i32 = 1;
 
 /// Consecutive slots that all have the owner `before` now and the owner `after` once the plan has run.
@@ -115,16 +116,16 @@ fn ranges(table: &[Section]) -> i32 {
 
 struct Search<'a> {
     transfers: &'a Transfers,
-    /// The candidate slot tables whose possible owner swaps have been queued.
+    /// The candidate slot tables whose possible exchanges have been queued.
     tables: Vec<Vec<Section>>,
     visited: BTreeSet<Vec<Section>>,
-    /// The owner swaps still to try, ordered by the number of slot ranges that each would leave.
+    /// The exchanges still to try, ordered by the number of slot ranges that each would leave.
     queue: BinaryHeap<Reverse<(i32, Exchange)>>,
     evaluations: usize,
 }
 
 impl Search<'_> {
-    /// Queues each owner swap in `table` that adds at most `LOSS_MAX` ranges. Does nothing if `table` was already
+    /// Queues each exchange in `table` that adds at most `LOSS_MAX` ranges. Does nothing if `table` was already
     /// visited.
     fn expand(&mut self, table: Vec<Section>) {
         if !self.visited.insert(table.clone()) {
@@ -161,9 +162,9 @@ impl Search<'_> {
     }
 }
 
-/// Yields the section's prefix, and also its suffix if `two` is set.
-fn sub_ranges(section: usize, two: bool) -> impl Iterator<Item = SubRange> {
-    std::iter::once(false).chain(two.then_some(true)).map(move |at_right| SubRange { section, at_right })
+/// Yields the section's prefix, and also its suffix if `is_partial` is set.
+fn sub_ranges(section: usize, is_partial: bool) -> impl Iterator<Item = SubRange> {
+    std::iter::once(false).chain(is_partial.then_some(true)).map(move |at_right| SubRange { section, at_right })
 }
 
 /// Returns how many slot ranges the exchange removes from `table`. The result is negative if it adds ranges.

@@ -18,8 +18,8 @@ pub(super) struct Expected {
     pub bands: Vec<RangeInclusive<u32>>,
     /// Whether the plan must assign all unassigned slots.
     pub assigns: bool,
-    /// True for load and revert plans. They move specific slots, so their minimum number of moves cannot be derived
-    /// from the shards' slot counts.
+    /// True for a plan that balances by load or undoes an earlier plan. It moves specific slots, so its minimum number
+    /// of moves cannot be derived from the shards' slot counts.
     pub fixed_slots: bool,
 }
 
@@ -35,6 +35,7 @@ impl Expected {
             Goal::Budget { max_moves } if max_moves < exact_balance_bound(replay, shares) => {
                 Self { assigns: true, ..Self::counts(replay) }
             }
+            // The budget of `max_moves` is enough for exact balance.
             Goal::Budget { .. } => {
                 Self { bands: shares.iter().map(|share| within(share, 0)).collect(), assigns: true, fixed_slots: false }
             }
@@ -84,7 +85,7 @@ fn list_drain_constraints(input: &Input<'_>, replay: &Replay, with_min_slots: bo
     let mut constraints = Vec::new();
     for (shard, &count) in input.shards.iter().zip(&replay.count_before) {
         if shard.state == ShardState::Draining {
-            // A lost shard cannot keep any slot, even a pinned one.
+            // A *pinned* slot must stay on its shard, unless that shard is *lost*, that is, declared dead.
             let stays = |slot: &Slot| input.table.owner(*slot) == Some(&shard.id) && !input.lost.contains(&shard.id);
             let pins = shard.pinned.iter().filter(stays).count();
             let pins = u32::try_from(pins).expect("a shard has at most 16384 pinned slots");
@@ -100,7 +101,9 @@ fn list_drain_constraints(input: &Input<'_>, replay: &Replay, with_min_slots: bo
     constraints
 }
 
-/// Returns the minimum number of moves for exact balance.
+/// Returns the minimum number of moves for exact balance. The shards above their shares must give `above` slots, and
+/// those below must get `below`. One move serves both, so the larger number counts. Unassigned slots fill a deficit
+/// without a move.
 pub(super) fn exact_balance_bound(replay: &Replay, shares: &[Share]) -> u32 {
     let pairs = || shares.iter().zip(&replay.count_before);
     let above: u32 = pairs().map(|(share, count)| count.saturating_sub(share.ceil())).sum();

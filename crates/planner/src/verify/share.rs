@@ -59,6 +59,8 @@ pub(super) fn balanced(input: &Input<'_>) -> Result<Vec<Share>, String> {
 
 /// Returns the weight with which the shard takes part in the division, and its allowed slot counts.
 fn find_constraints(input: &Input<'_>, shard: &Shard, total: u32) -> (u32, RangeInclusive<u32>) {
+    // A *pinned* slot must stay on its shard, so the pins raise the minimum. `pinned` is false on a shard that was
+    // declared dead. A *draining* shard is being emptied, and keeps only its pinned slots.
     let is_pinned_here = |slot: &Slot| input.table.owner(*slot) == Some(&shard.id) && pinned(input, *slot);
     let pins = shard.pinned.iter().filter(is_pinned_here).count();
     let pins = u32::try_from(pins).expect("a shard has at most 16384 pinned slots");

@@ -71,6 +71,7 @@ struct Row<'a> {
     change: String,
     /// The number of slots that the shard's weight entitles it to.
     target: u32,
+    /// The bar that compares the slot counts before and after with `target`.
     bar: Markup,
     /// The primary's memory before and after the plan, if it is known.
     memory: Option<[Markup; 2]>,
@@ -115,9 +116,9 @@ impl<'a> Review<'a> {
         )
     }
 
-    /// Returns each slot's owner for the slot map. A slot that the plan moves belongs to its target shard if
-    /// `has_moved` returns true, and otherwise to its source shard. With `dim`, every slot that has not moved is
-    /// dimmed.
+    /// Returns a `Cell` for each slot: its owner and whether it is dimmed, or `None` if the owner is unknown or absent.
+    /// A slot that the plan moves belongs to its target shard if `has_moved` returns true, and otherwise to its source
+    /// shard. With `dim`, every slot that has not moved is dimmed.
     pub(super) fn cells(&self, dim: bool, has_moved: impl Fn(Slot) -> bool) -> Vec<Cell<'a>> {
         let mut cells: Vec<_> = Slot::all().map(|slot| Some((self.table?.owner(slot)?, dim))).collect();
         for entry in &self.plan.moves {
@@ -137,6 +138,7 @@ impl<'a> Review<'a> {
         SlotMap::new("Slot owners after the plan", &self.cells(true, |_| true), &self.shards)
     }
 
+    /// Returns the diagram of how many slots go from which shard to which.
     fn flows(&self) -> Flows {
         Flows::new(&self.plan.moves, &self.shards)
     }
@@ -177,7 +179,7 @@ impl<'a> Review<'a> {
         self.plan.shards.iter().any(|shard| shard.memory.is_some())
     }
 
-    /// Renders the message of a check.
+    /// Renders the message of a check. Only the web console shows the text between backticks as code.
     fn message(&self, check: &FindingView) -> Markup {
         let text = self.shards.describe(&check.message);
         if self.reviewer().is_some() { code_spans(&text) } else { Markup(escape(text).to_string()) }
@@ -200,7 +202,7 @@ impl<'a> Review<'a> {
         steps
     }
 
-    /// Returns what a repair has found wrong.
+    /// Returns the faults of the cluster that a repair plan fixes. The plan stores them among its checks.
     fn faults(&self) -> Vec<&FindingView> {
         self.plan.checks.iter().filter(|check| check.code == FindingCode::Fault).collect()
     }

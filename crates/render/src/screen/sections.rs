@@ -64,6 +64,7 @@ impl Screen<'_> {
         let mut text = String::new();
         if only_replaces_primaries(self.plan) {
             text += "  A replica takes over from each former primary, so its shard stays and no slot moves.\n";
+            // Only the CLI sets `global_flags`. Other readers get the name of the API field.
             let option = if self.global_flags.is_some() { "--drain-shard" } else { "drain_shards" };
             let _ = writeln!(text, "  To remove a whole shard, use {option}.");
         }
@@ -412,8 +413,8 @@ fn describe_slot_repairs(plan: &PlanView, labels: &Labels<'_>, max_width: usize)
     runs.into_iter().map(line).collect()
 }
 
-/// Returns whether `plan create --revert` has at least one action to undo. Unlike a rollback, a revert skips
-/// joins, and skips `AssignSlots` with every driver.
+/// Returns whether `plan create --revert` has at least one action to undo. A *revert* is a new plan that undoes an
+/// ended one, whereas a *rollback* undoes a plan that is still running. A revert never undoes joins or assignments.
 fn can_be_reverted(plan: &PlanView) -> bool {
     use ActionKindView::{MoveSlots, Promote, SetReplicaOf};
     let removes_nodes = !plan.intent.remove.is_empty()
@@ -435,7 +436,7 @@ pub(super) fn title(plan: &PlanView, names: &ShortIds) -> String {
     if plan.actions.is_empty() && !plan.intent.reason.is_empty() {
         return names.shorten(&escape(&plan.intent.reason));
     }
-    // The scope has the shards that the plan brings to their shares, if it does not rebalance all of them.
+    // `scope` lists the shards that grow or shrink in a plan that does not rebalance the whole cluster.
     if let Some(scope) = &plan.intent.scope
         && !scope.is_empty()
     {
@@ -533,13 +534,15 @@ pub(super) const fn describe_undo(rollback: Rollback) -> &'static str {
     }
 }
 
-/// Returns the suggested next commands, ready to paste.
+/// Returns the suggested next commands, ready to paste. `global_flags` is empty, or has the flags that they need to
+/// reach the same cluster, with a leading space before each, as in `--cluster cache`.
 #[must_use]
 pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
     let id = &plan.id;
     match plan.state {
         // No controller has stored an offline plan, so no command applies to it.
         PlanState::Proposed if plan.is_offline() => Vec::new(),
+        // The plan treats a node as dead for good (*lost*), but the node is running. `undrain` puts it back in service.
         PlanState::Proposed | PlanState::Approved if fails(plan, FindingCode::LostNodeRunning) => {
             vec![format!("Next: slotkeeper{global_flags} node undrain NODE    # for each lost node that is running")]
         }
@@ -593,7 +596,8 @@ fn fails(plan: &PlanView, name: FindingCode) -> bool {
     plan.checks.iter().any(|check| check.level == CheckLevel::Fail && check.code == name)
 }
 
-/// Returns whether the plan fails a check because of the nodes' state. `slotkeeper check` then shows what to do.
+/// Returns whether the plan fails a check because a node is unreachable, or differs from the recorded topology
+/// (*drift*). `slotkeeper check` then shows what to do.
 #[must_use]
 pub fn fails_node_check(plan: &PlanView) -> bool {
     [FindingCode::Drift, FindingCode::Reachable].into_iter().any(|name| fails(plan, name))

@@ -2,11 +2,12 @@
 //!
 //! Where the rollout runs decides what Ctrl-C does:
 //!
-//! - In a controller *group*, the rollout runs on the group's leader. The command only watches, and the rollout goes on
-//!   without it.
-//! - With `--seed`, a *local* controller runs the rollout in this process. An exit in the middle of a move would leave
-//!   slots *open* (marked `MIGRATING` or `IMPORTING`). So the command first pauses the rollout and waits for the moves
-//!   in flight. Then it restores the server settings that the rollout has changed, and lists what remains.
+//! - With a *group* of long-running slotkeeper servers, the rollout runs on the group's Raft leader. The command only
+//!   watches, and the rollout goes on without it.
+//! - With `--seed`, which names a Redis node, a *local* controller runs the rollout in this process. An exit in the
+//!   middle of a move would leave slots *open* (marked `MIGRATING` or `IMPORTING`). So the command first pauses the
+//!   rollout and waits for the moves in flight. Then it restores the server settings that the rollout has changed, and
+//!   lists what remains.
 //!
 //! A *blocked* rollout starts no new action, and its *cause* says why. Its moves in flight may still be retrying.
 //!
@@ -154,6 +155,7 @@ impl Apply<'_> {
         mut rollout: RolloutView,
         settings: &Settings,
     ) -> Result<RolloutView, CliError> {
+        // Without slots in flight, the rollout is about to resume (see `can_continue`), so wait without a message.
         if rollout.progress.slots_in_flight > 0 {
             let changes = local.list_temporary_changes();
             if changes.is_empty() {

@@ -152,6 +152,7 @@ impl<'a> ProgressDisplay<'a> {
             self.print_new_warnings(rollout)?;
         }
         if let Some(bar) = &self.bar {
+            // `unit` is the word for what the bar counts, such as slots.
             let (unit, [done, _, total]) = progress_counts(rollout);
             bar.set_prefix(unit);
             bar.set_length(total.into());
@@ -260,7 +261,8 @@ fn should_announce(last: Option<&RolloutView>, rollout: &RolloutView) -> bool {
     is_notable && is_still_watched && is_new
 }
 
-/// Returns the rollout's wait for other work that goes first. Its other fields already show every other kind of wait.
+/// Returns what the rollout is waiting for if other work goes first, such as an urgent plan or the maintenance of a
+/// node. The rollout's other fields already show every other kind of wait.
 fn find_wait_for_turn(rollout: &RolloutView) -> Option<&WaitView> {
     rollout.waiting_for.as_ref().filter(|wait| wait.is_for_turn())
 }

@@ -69,6 +69,7 @@ impl PlanDiff {
     /// Compares two plans.
     #[must_use]
     pub fn between(first: &Plan, second: &Plan) -> Self {
+        // Each shard's final slot count under the first and under the second plan.
         let mut counts: BTreeMap<&ShardId, (Option<u32>, Option<u32>)> = BTreeMap::new();
         for shard in &first.body.shards {
             counts.entry(&shard.id).or_default().0 = Some(shard.after);
@@ -79,6 +80,8 @@ impl PlanDiff {
         let only_in_first = only_in(first, second);
         let only_in_second = only_in(second, first);
         let mut fields = compare_fields(first, second);
+        // Plans with the same moves can still run them in another order. If the moves differ, so does the order, and
+        // reporting that would add nothing.
         if only_in_first.is_empty() && only_in_second.is_empty() {
             fields.extend(compare_schedules(&first.body, &second.body));
         }
@@ -112,7 +115,8 @@ fn only_in(plan: &Plan, other: &Plan) -> Vec<MoveView> {
     moves
 }
 
-/// The groups of fields, in the order in which a diff lists them.
+/// The groups of fields, in the order in which a diff lists them. `Intent` is what the user has asked for, `Checks` are
+/// the safety checks, `Review` has the rules for approval, and `Base` is the cluster state that the plan was made for.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Group {
     Nodes,
@@ -124,13 +128,14 @@ enum Group {
     Base,
 }
 
-/// The fields of one plan that have a value.
+/// The properties of one plan, by group and name. Each has a list of values, and an empty list counts as no value.
 #[derive(Default)]
 struct Fields(BTreeMap<(Group, String), Vec<String>>);
 
 impl Fields {
     fn of(plan: &Plan) -> Self {
-        // The patterns list every field, so that the compiler asks about each new one.
+        // The patterns list every field, so that the compiler asks about each new one. The digest does not cover the
+        // author and the times, and `PlanDiff` has fields of its own for the IDs.
         let Plan {
             id: _,
             supersedes,
@@ -236,6 +241,8 @@ impl Fields {
         let Intent { goal, scope, move_slots, add, drain, remove, shutdown, reweight, reason, switchover, roll } =
             intent;
         let goal = match *goal {
+            // A `scope` is set if the user has asked for no rebalance. It lists the shards that grow or shrink, and the
+            // plan balances only those.
             Goal::EXACT_BALANCE if scope.is_some() => "move only what the changes need".to_owned(),
             Goal::Balance { tolerance } => format!("balance slots within {}%", tolerance.percent()),
             Goal::DrainOnly => "only empty the draining shards".to_owned(),
@@ -258,6 +265,7 @@ impl Fields {
         self.add(Group::Intent, "reason", Some(reason).filter(|reason| !reason.is_empty()));
         self.add(Group::Intent, "switchover", switchover.then_some("only promotes replicas"));
         self.add(Group::Intent, "shutdown", shutdown.then_some("stops the removed servers"));
+        // A *roll* restarts every node in turn. This names the roll for which the plan changes primaries.
         self.add(Group::Intent, "roll", roll);
     }
 
@@ -277,18 +285,20 @@ impl Fields {
         self.add(Group::Limits, "slots per move", [slots_per_move]);
         self.add(Group::Limits, "slots per second", slots_per_second);
         self.add(Group::Limits, "bytes per second", bytes_per_second);
+        // The *overlap* is how long clients of a cache may still read from a slot's previous owner.
         self.add(Group::Limits, "overlap", [format_millis(*overlap_ms)]);
         self.add(Group::Limits, "pace", [pace.as_str()]);
         self.add(Group::Limits, "windows", windows);
     }
 }
 
+/// The name of the field that says which earlier plan a plan replaces.
 const SUPERSEDES: &str = "supersedes";
 
 fn compare_fields(first: &Plan, second: &Plan) -> Vec<FieldDiff> {
     let [old, new] = [first, second].map(Fields::of);
     let mut keys: BTreeSet<&(Group, String)> = old.0.keys().chain(new.0.keys()).collect();
-    // That is the usual reason to compare two plans, and not a difference between them.
+    // If the second plan replaces the first, that is why they are compared, and no difference worth showing.
     if second.supersedes.as_ref() == Some(&first.id) {
         keys.remove(&(Group::Base, SUPERSEDES.to_owned()));
     }
@@ -296,7 +306,8 @@ fn compare_fields(first: &Plan, second: &Plan) -> Vec<FieldDiff> {
     keys.into_iter().map(compare).filter(|field| field.first != field.second).collect()
 }
 
-/// Returns the first action or wave in which two plans with the same moves differ.
+/// Returns the first action or wave in which two plans with the same moves differ. A *wave* is a set of actions that
+/// can run concurrently.
 fn compare_schedules(first: &PlanBody, second: &PlanBody) -> Option<FieldDiff> {
     let actions = find_difference(&first.actions, &second.actions).map(|index| {
         let [first, second] = [first, second].map(|body| {

@@ -174,7 +174,8 @@ pub enum ConnectionError {
         /// The other leader's term.
         term: u64,
     },
-    /// This process has lost the *hold*, the right of one slotkeeper to change the cluster. No command was sent.
+    /// This process cannot confirm that it has the *hold*, a lock that keeps two independent slotkeeper deployments
+    /// from changing the same cluster. No command was sent.
     #[error("{address} does not confirm that this slotkeeper holds the cluster")]
     NotHeld {
         /// The server's `host:port`.
@@ -201,6 +202,8 @@ impl ConnectionError {
             | Self::LaterTerm { .. }
             | Self::NotHeld { .. } => true,
             Self::Server { reply, .. } => reply.is_transient(),
+            // `SteppedDown` is final for the connections of that term. Callers that can leave the retry to the next
+            // leader test for it separately.
             Self::Address { .. } | Self::Denied { .. } | Self::OtherNode { .. } | Self::SteppedDown => false,
         }
     }

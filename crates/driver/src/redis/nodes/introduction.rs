@@ -6,12 +6,14 @@
 //! 3. Wait until their handshakes have ended.
 //! 4. For a replica, send `CLUSTER REPLICATE`, and wait until all members know the new role.
 //!
-//! A *survey* reads `CLUSTER NODES` from every node, so its cost grows with the square of the cluster's size. The polls
+//! A `Reading` (or *report*) is one node's parsed `CLUSTER NODES` output, and its *own entry* is the `myself` line. A
+//! `Survey` has the readings of all nodes, so its cost grows with the square of the cluster's size. The polling loops
 //! therefore ask only about the new server, and only the members that have not heard of it. One survey confirms the
 //! result.
 //!
-//! A *member* is a recorded node that replies with its ID and still knows the cluster. A node is *lost* if an operator
-//! has declared that it will not return.
+//! A `Topology` is slotkeeper's own record of the shards and nodes. A *member* is a node of that record which replies
+//! with its recorded ID and still knows the cluster. A node is *lost* if an operator has declared that it will not
+//! return.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,6 +33,7 @@ use crate::redis::wait::{Interval, PollTimer};
 
 /// How long the nodes may take to learn of a new node or its role.
 pub(super) const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+/// Each pause is an eighth of the time waited so far, within `min` and `max`.
 pub(super) const POLL_INTERVAL: Interval =
     Interval::Growing { divisor: 8, min: Duration::from_millis(100), max: Duration::from_secs(1) };
 /// The least time between two `CLUSTER MEET` commands for the same member.
@@ -58,6 +61,7 @@ impl Introduction<'_> {
             let shard = planned.shards.iter().find(|shard| shard.primary.id == candidate.id);
             let gains_replicas = shard.is_some_and(|shard| !shard.replicas.is_empty());
             let server = servers.client(&candidate.address);
+            // The functions are the libraries of `FUNCTION LOAD`, which Redis does not spread to a new primary.
             // With `min-replicas-to-write`, a primary rejects the functions until it has replicas. In that case,
             // `copy_deferred_functions` copies them later.
             if !gains_replicas || server.report(Depth::Status).await?.facts.min_replicas == 0 {
@@ -65,8 +69,8 @@ impl Introduction<'_> {
             }
         }
         self.meet_members(survey).await?;
-        // Survey again and repeat, because the first round worked from an old survey. The new one also shows the
-        // handshakes that remain.
+        // `survey` may be out of date, so the first round may have missed a member. Survey again and repeat. The new
+        // survey also shows the handshakes that remain.
         *survey = servers.survey_cluster(planned, Depth::Views).await;
         self.meet_members(survey).await?;
         self.wait_for_handshakes(survey).await?;
@@ -137,7 +141,7 @@ impl Introduction<'_> {
             if !due.is_empty() {
                 // Apart from the trial, a failed `MEET` is repeated later. A lost lease must still end the join at
                 // once.
-                let result = servers.meet(guard, self.arrange(survey, &reading, &due).await?).await;
+                let result = servers.meet(guard, self.list_meetings(survey, &reading, &due).await?).await;
                 guard.confirm().await?;
                 if is_trial {
                     result?;
@@ -145,6 +149,7 @@ impl Introduction<'_> {
                 met_at.extend(due.into_iter().map(|id| (id, Instant::now())));
             }
             timer.pause().await;
+            // Each answer says whether that member lists the server now. A member that does not reply has none.
             let answers = servers.ask_about((survey, &unaware), &candidate.id, None).await;
             unaware.retain(|id| answers.get(id) != Some(&true));
             if refreshed_at.elapsed() >= REFRESH_INTERVAL {
@@ -154,9 +159,12 @@ impl Introduction<'_> {
         }
     }
 
-    /// Returns the `CLUSTER MEET` commands that connect the server with `peers`. Normally the peers send them. If the
-    /// server is known only by a loopback address that some peer cannot reach, the server sends them instead.
-    async fn arrange<'s>(
+    /// Returns the `CLUSTER MEET` commands that connect the server with `peers`. `reading` is the server's own. In a
+    /// `Meeting`, the `sender` runs the command with the address of the `receiver`.
+    ///
+    /// Normally the peers are the senders. If the server is known only by a loopback address that some peer cannot
+    /// reach, the server is the sender instead.
+    async fn list_meetings<'s>(
         &'s self,
         survey: &'s Survey,
         reading: &Reading,
@@ -168,20 +176,22 @@ impl Introduction<'_> {
         let link = server.link().await?;
         // A server lists itself with the IP address at which a peer has reached it, and the ports that it announces.
         let me = reading.own_entry();
-        let mut linked = None;
+        let mut ip_seen_by_peer = None;
         // The controller may reach the server through loopback, as with a published port. If a peer has met the server,
         // the address in its own line is a better hint for `find_ip`, which chooses the address for peers.
         if link.ip().to_canonical().is_loopback() && reading.node_count() > 1 {
-            linked = me.and_then(|me| me.host.as_ref()?.as_str().parse().ok());
+            ip_seen_by_peer = me.and_then(|me| me.host.as_ref()?.as_str().parse().ok());
         }
-        let ip = peer_address::find_ip(&servers.links.settings().networks, (&link, address.port), linked).await;
+        let ip =
+            peer_address::find_ip(&servers.links.settings().networks, (&link, address.port), ip_seen_by_peer).await;
         let ip = ip.map_err(|error| to_nodes_error(&error))?;
-        let is_remote = |report| BusAddress::of(report).is_some_and(|peer| !can_reach(peer.ip, ip));
-        if survey.reports().any(|(_, report)| is_remote(report)) {
-            // A peer takes the server's address from its connection.
-            let mut calls = self.arrange_calls(survey, reading, peers);
-            calls.retain(|call| !call.receiver.ip.is_loopback());
-            return Ok(calls);
+        let cannot_reach_server = |report| BusAddress::of(report).is_some_and(|peer| !can_reach(peer.ip, ip));
+        if survey.reports().any(|(_, report)| cannot_reach_server(report)) {
+            // A peer learns the server's address from the incoming connection. Skip the peers that would be called over
+            // loopback, because they would learn the address that others cannot reach.
+            let mut meetings = self.list_meetings_from_candidate(survey, reading, peers);
+            meetings.retain(|meeting| !meeting.receiver.ip.is_loopback());
+            return Ok(meetings);
         }
         let port = me.map_or(address.port, |me| me.port);
         let receiver = BusAddress { ip, port, bus_port: bus_port(&server.raw_nodes().await?) };
@@ -191,8 +201,8 @@ impl Introduction<'_> {
             .collect())
     }
 
-    /// Returns the meetings in which the server calls `peers`.
-    fn arrange_calls(&self, survey: &Survey, reading: &Reading, peers: &[NodeId]) -> Vec<Meeting<'_>> {
+    /// Returns the meetings in which the server sends `CLUSTER MEET` to each of `peers`.
+    fn list_meetings_from_candidate(&self, survey: &Survey, reading: &Reading, peers: &[NodeId]) -> Vec<Meeting<'_>> {
         let receivers = peers.iter().filter_map(|id| BusAddress::seen_by(reading, survey.report(id)?));
         receivers.map(|receiver| Meeting { sender: &self.candidate.address, receiver, pair: Pair::Joining }).collect()
     }
@@ -232,20 +242,23 @@ impl Introduction<'_> {
                 // A member that does not reply is dropped too, so that it cannot hold up the join.
                 unaware.retain(|id| answers.get(id) == Some(&false));
                 if unaware.is_empty() {
+                    // The `MEET` commands below start new handshakes, so wait for those to end.
                     return server.status_after_handshakes().await.map(drop);
                 }
-                // A node learns a role only from the node that has it. Gossip remains as the fallback after an error.
+                // A node learns a role only from a message of the node that has it. `CLUSTER MEET` makes the server
+                // send one now. An error is ignored, because the next regular ping has the same effect.
                 if announced_at.is_none_or(|at| at.elapsed() >= MEET_RETRY_INTERVAL) {
-                    drop(servers.meet(guard, self.arrange_calls(survey, &reading, &unaware)).await);
+                    drop(servers.meet(guard, self.list_meetings_from_candidate(survey, &reading, &unaware)).await);
                     announced_at = Some(Instant::now());
                 }
             } else {
-                // The server replicates another node. `CLUSTER REPLICATE` would erase its keys, which may be the last
-                // copy of that node's data.
+                // If the server is already a replica of another node, `CLUSTER REPLICATE` erases its keys. Fail if they
+                // may be the last copy of that node's data.
                 if !reading.has_primary_role() {
                     let latest = servers.survey_cluster(topology, Depth::Views).await;
                     check_last_copy(&latest, &candidate.address, &reading)?;
                 }
+                // The last argument names a failpoint for tests.
                 server.execute(guard, &["CLUSTER", "REPLICATE", primary.as_str()], "before-replicate").await?;
             }
             if timer.has_lasted(JOIN_TIMEOUT) {
@@ -257,8 +270,8 @@ impl Introduction<'_> {
     }
 }
 
-/// Returns whether `reading` has a role for `peer`, and its slots. A handshake does not bring the slots; a second
-/// `CLUSTER MEET` does.
+/// Returns whether the new server, whose view is `reading`, knows the role and the slots of `peer`. A handshake does
+/// not bring the slots; a second `CLUSTER MEET` does.
 fn has_learned(reading: &Reading, peer: &Reading) -> bool {
     let Some(own) = peer.own_entry() else { return false };
     let Some(seen) = reading.entry(&own.id) else { return false };
@@ -266,7 +279,8 @@ fn has_learned(reading: &Reading, peer: &Reading) -> bool {
     if own.is_primary() {
         return has_role && seen.ranges == own.ranges;
     }
-    // Gossip omits a primary without an address, so the new server never learns whom its replicas follow.
+    // Do not wait for the role of a replica whose primary is unhealthy. Gossip omits a primary without an address, so
+    // the new server may never learn whom that replica follows.
     let primary = own.followed_primary().and_then(|id| peer.entry(id));
     has_role || primary.is_some_and(|primary| !primary.is_healthy())
 }

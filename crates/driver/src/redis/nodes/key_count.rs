@@ -1,5 +1,6 @@
-//! Counts the keys that a server has in its *foreign* slots, which are those for which no client is sent to it. Any
-//! such key is a *stray key*. `stray_keys` calls this for each node that may have some.
+//! Counts the *stray keys* of a server: keys that no client can reach, because their slots belong to another shard. A
+//! migration that ends with `CLUSTER SETSLOT NODE` before all keys have moved can leave such keys. The caller,
+//! `stray_keys`, passes these *foreign* slots. All other slots are called the server's *own* here.
 //!
 //! No command returns that number, so the first of three methods that works is used:
 //!
@@ -8,7 +9,8 @@
 //! 2. On Redis 8.4 and later, subtract them with one `CLUSTER SLOT-STATS`.
 //! 3. On other servers, add up the keys of the foreign slots.
 //!
-//! The leader's polls reuse a recent count as long as the server has run no command that could change it.
+//! A count costs the server thousands of commands. The leader's periodic checks therefore reuse a recent count as long
+//! as the server has run no command that could change it.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -28,7 +30,8 @@ use crate::redis::conn::reply::{command, field, list, number, text};
 use crate::redis::info::databases;
 use crate::redis::tasks::list_running_tasks;
 
-/// Returns the fields of a [`Step`] for the inclusive slot ranges in `ARGV`.
+/// Returns the fields of a [`Step`] for the inclusive slot ranges in `ARGV`. The pattern `last_save:` matches
+/// `rdb_changes_since_last_save`.
 const SCRIPT: &str = "\
 local function read(section, pattern) return tonumber(string.match(redis.call('INFO', section), pattern) or 0) end
 local keys = 0
@@ -40,12 +43,13 @@ return {keys, read('keyspace', 'db0:keys=(%d+)'), read('persistence', 'last_save
 const SLOTS_PER_SCRIPT: usize = 384;
 /// How often [`subtract_at_once`] sends its pipeline before it gives up.
 const SNAPSHOT_ATTEMPTS_MAX: usize = 5;
-/// Parts of the names of the commands that can leave a key in a foreign slot.
+/// Parts of the names of the commands that can leave a key in a foreign slot. They are matched against the lines of
+/// `INFO commandstats`, so `asking` also covers the `RESTORE-ASKING` that `MIGRATE` sends.
 const DISPLACING_COMMANDS: [&str; 5] = ["asking", "setslot", "delslots", "flushslots", "debug"];
 /// A module can write to any slot without such a command, so a count also expires.
 const COUNT_LIFETIME: Duration = Duration::from_secs(600);
 
-/// The recent counts with their times, by the hash of all that they depend on.
+/// The recent counts and when each was made. The key is the result of `hash_evidence`.
 pub(super) type KnownCounts = Mutex<BTreeMap<u64, (Instant, Count)>>;
 
 /// A finished count.
@@ -57,8 +61,9 @@ pub(super) struct Count {
 }
 
 impl Count {
-    /// Whether the count still holds for a server that now has `total_keys`, and can have gained no stray key. Stray
-    /// keys can expire or be deleted, so a count above zero holds only while the total is unchanged.
+    /// Whether the count still holds for a server that now has `total_keys`. The caller has checked that the server can
+    /// have gained no stray key, so a count of zero holds. Stray keys can expire or be deleted, so a higher count holds
+    /// only while the total is unchanged.
     fn is_current(self, total_keys: Option<u64>) -> bool {
         self.foreign_keys == 0 || total_keys.is_some() && self.total_keys == total_keys
     }
@@ -76,7 +81,8 @@ struct Step {
 impl Servers {
     /// Returns the number of keys in the `foreign` slots, or `None` if the server does not tell.
     ///
-    /// Only [`Depth::ChangedKeys`], which the leader's polls use, accepts an earlier count.
+    /// `node` has the server's address and its latest status. An earlier count is reused only if `depth` is
+    /// [`Depth::ChangedKeys`], as in the leader's periodic checks.
     pub(super) async fn count_keys(&self, node: &NodeSurvey, foreign: &SlotSet, depth: Depth) -> Option<u64> {
         let facts = &node.report.as_ref().ok()?.facts;
         let queries = vec![command(&["CLUSTER", "INFO"]), command(&["INFO", "commandstats"])];
@@ -91,9 +97,12 @@ impl Servers {
             return Some(known.foreign_keys);
         }
 
-        // A server that has paused writes holds a script back, which must not stall the shared connection.
+        // Open a separate connection, because a server under `CLIENT PAUSE WRITE` holds a script back, which would
+        // stall the shared one. It only reads, so it needs no *fencing*, the protection against commands of a former
+        // leader.
         let link = self.links.dial_unfenced(&node.address.host, node.address.port).await.ok()?;
-        // Only Redis 8.4 and later have this field. They report no keys for a slot that they do not own.
+        // Only Redis 8.4 and later have this field, so it also serves as the version check. Those servers report no
+        // keys for a slot that they do not own, which rules out method 3.
         let running_trims = field(cluster_info.unwrap_or_default(), "cluster_slot_migration_active_trim_running");
         let own: Vec<Slot> = Slot::all().filter(|slot| !foreign.contains(*slot)).collect();
         // A server that has not replied in time gets no further queries.
@@ -103,8 +112,9 @@ impl Servers {
             None if running_trims.is_some() => subtract_at_once(&link, &own).await?,
             None => self.add_up(&link, &node.address, foreign).await?,
         };
-        // An atomic migration keeps keys in foreign slots: on its target before the hand-over, and on its source until
-        // it has deleted (*trimmed*) them. Those are no stray keys, so report none, and do not remember this count.
+        // An atomic slot migration (`CLUSTER MIGRATION`, or `CLUSTER MIGRATESLOTS` on Valkey) keeps keys in foreign
+        // slots: on its target until that owns the slots, and on its source until that has deleted (*trimmed*) them.
+        // These are not stray keys. While such a migration or trim runs, report none, and do not remember this count.
         let is_trimming = running_trims.is_some_and(|count| count != "0");
         if keys > 0 && (is_trimming || !list_running_tasks(&link, QUERY_TIMEOUT).await.ok()?.is_empty()) {
             return Some(0);
@@ -123,7 +133,8 @@ impl Servers {
         counts.get(&evidence?).map(|(_, count)| *count)
     }
 
-    /// Counts the `foreign` slots themselves. They are the majority, but no client writes to them.
+    /// Method 3: adds up the keys of the `foreign` slots. They are the majority, so this takes more commands, but no
+    /// client writes to them in between.
     async fn add_up(&self, link: &Connection, address: &Address, foreign: &SlotSet) -> Option<u64> {
         let slots: Vec<Slot> = foreign.iter().collect();
         let mut keys = 0_u64;
@@ -159,8 +170,8 @@ async fn run_script(link: &Connection, slots: &[Slot]) -> Option<Step> {
     Some(Step { keys: number(keys)?, total_keys: number(total_keys)?, writes: number(writes)? })
 }
 
-/// Subtracts the keys of the `own` slots from the total. Returns `None` if the data changes between two steps, or if
-/// the user may not run scripts.
+/// Method 1: subtracts the keys of the `own` slots from the total. Returns `None` if the data changes between two
+/// steps, or if a script fails, as it does if the ACL user may not run scripts.
 async fn subtract_in_steps(link: &Connection, own: &[Slot]) -> Option<u64> {
     let mut chunks = own.chunks(SLOTS_PER_SCRIPT);
     let first = run_script(link, chunks.next().unwrap_or_default()).await?;
@@ -175,8 +186,9 @@ async fn subtract_in_steps(link: &Connection, own: &[Slot]) -> Option<u64> {
     Some(rest)
 }
 
-/// Subtracts the keys of the `own` slots from the total with one `CLUSTER SLOT-STATS`. A server runs a short pipeline
-/// without interruption, which the totals at both of its ends confirm.
+/// Method 2: subtracts the keys of the `own` slots from the total with one `CLUSTER SLOT-STATS`. A server normally runs
+/// a short pipeline without interruption. To confirm that, the pipeline reads the total at both ends, and is repeated
+/// if the two differ.
 async fn subtract_at_once(link: &Connection, own: &[Slot]) -> Option<u64> {
     let parse_total = |reply: &Reply| Some(databases(text(reply.as_ref().ok()?)?).get(&0).copied().unwrap_or(0));
     // The statistics omit the slots that the server is importing. The first attempt finds out which those are, and the

@@ -1,8 +1,16 @@
 //! Brings servers back into the cluster that have forgotten their peers, or that their peers have forgotten. Unlike in
 //! a normal join, they keep their keys.
 //!
-//! The actions of a repair plan call these methods. `topology` has the recorded nodes, and a *survey* has the reply
-//! (*report*) of each. The `guard` confirms before each command that this controller is still the leader.
+//! A repair calls these methods, one for each kind of fault:
+//!
+//! - `join_with_keys`: a server has lost its `nodes.conf`, and runs with its data under a new node ID.
+//! - `reintroduce`: a node has kept its ID, but `CLUSTER RESET SOFT` or `CLUSTER FORGET` has cut it off from peers.
+//! - `confirm_reattachment`: a replica has been pointed at its primary again, which may not know that yet.
+//!
+//! `topology` is slotkeeper's own record of the shards and nodes. A `Reading` (or *report*) is one node's parsed
+//! `CLUSTER NODES` output, and a *survey* has those of all nodes. A *member* is a recorded node that replies with its
+//! recorded ID and still knows the cluster. The `guard` confirms before each command that this controller is still the
+//! leader. The string `before-meet` names a failpoint for tests.
 
 use std::time::Duration;
 
@@ -18,14 +26,18 @@ use crate::redis::wait::{Interval, PollTimer};
 
 /// The time between two polls while a primary has not heard of its replica.
 const GOSSIP_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(300));
-/// After this time, the wait ends without an error. Drift detection then reports that the primary has the wrong role
-/// for its replica.
+/// After this time, `confirm_reattachment` ends without an error. The regular comparison of the servers with the
+/// topology (*drift detection*) then reports that the primary has the wrong role for its replica.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(60);
-/// A dispute about slots that lasts this long needs a repair, which this wait would hold up.
+/// How long `confirm_reattachment` waits for the members to agree on the primary's slots. A longer dispute needs
+/// another repair, which this wait would hold up.
 const DISPUTE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Servers {
-    /// Joins a server that was a node under another ID, as a primary without slots. Idempotent.
+    /// Joins a server that was a node under another ID, as a primary without slots. Later actions of the repair decide
+    /// what becomes of its keys. Idempotent.
+    ///
+    /// `node` is the server's new ID. Only `planned`, the topology after the repair, has it.
     pub(in crate::redis) async fn join_with_keys(
         &self,
         guard: &LeaseGuard,
@@ -36,17 +48,19 @@ impl Servers {
         let address = address_of(planned, node)?;
         let reading = self.client(&address).read().await?;
         let has_begun = topology.nodes().any(|member| reading.knows(&member.id));
-        // `can_return` holds if taking the server in cannot harm another cluster. It may no longer hold if an earlier
-        // attempt has already dropped the server's slots and introduced it to some members, so accept that state too.
+        // `can_return` checks that the server is not part of another cluster, which `CLUSTER MEET` would merge with
+        // this one. The check can fail if an earlier attempt has already dropped the server's slots and introduced it
+        // to some members, so accept that state too.
         let may_join =
             |me: &&NodeEntry| me.id == *node && (has_begun && !me.has_slots() || can_return(topology, &reading));
         let Some(me) = reading.own_entry().filter(may_join) else {
             return Err(NodesError::Refused(format!("{address} cannot join: it has changed since the plan")));
         };
-        // Drop the server's claims before it meets anyone. It would delete the keys of each slot that it loses to a
-        // peer.
+        // Make the server give up its slots before it meets anyone. Otherwise, it would delete the keys of each slot
+        // that it loses to a peer. `CLUSTER DELSLOTS` keeps the keys.
         let claimed = me.slots().collect();
         self.change_slots(guard, &address, "DELSLOTS", claimed).await?;
+        // Send `CLUSTER MEET` until the server and all members know each other. `None` leaves it a primary.
         self.admit(guard, topology, planned, &Candidate { id: node.clone(), address, notes: Vec::new() }, None).await
     }
 
@@ -68,9 +82,9 @@ impl Servers {
             // it those recorded slots back before it meets them, except any that a member lists for another node.
             let shard = topology.shards.iter().find(|shard| shard.primary.id == *node);
             let ranges = shard.map(|shard| topology.table.ranges_of(&shard.id)).unwrap_or_default();
-            let is_listed =
+            let is_uncontested =
                 |slot: &Slot| members.iter().all(|(_, peer)| peer.owner(*slot).is_none_or(|owner| owner.id == *node));
-            let slots = ranges.iter().flat_map(|range| range.slots()).filter(is_listed).collect();
+            let slots = ranges.iter().flat_map(|range| range.slots()).filter(is_uncontested).collect();
             self.change_slots(guard, &survey.nodes[node].address, "ADDSLOTS", slots).await?;
         }
         // Once every member knows the node, continue with the members that the node does not know.
@@ -81,8 +95,8 @@ impl Servers {
         Ok(peers.is_empty())
     }
 
-    /// Waits until `primary` knows that `replica` follows it. The caller must keep other actions from changing a slot's
-    /// owner meanwhile, because this may raise the primary's config epoch.
+    /// Waits until `primary` knows that `replica` follows it. This may raise the primary's config epoch, so the caller
+    /// must hold the cluster's repair lock for the whole call, which keeps other repairs from changing a slot's owner.
     ///
     /// The replica is already attached, so this also returns `Ok` if a node does not reply or a timeout passes. Drift
     /// detection reports what remains.
@@ -96,30 +110,30 @@ impl Servers {
         let mut timer = PollTimer::start(GOSSIP_INTERVAL);
         let mut survey = self.survey_cluster(topology, Depth::Views).await;
         while !timer.has_lasted(GOSSIP_TIMEOUT) {
-            let (Some(upstream), Some(_)) = (survey.report(&primary.id), survey.report(&replica.id)) else { break };
+            let (Some(primary_view), Some(_)) = (survey.report(&primary.id), survey.report(&replica.id)) else { break };
             // A primary that does not list the replica at all has no wrong role for it.
-            let Some(seen) = upstream.entry(&replica.id) else { break };
+            let Some(seen) = primary_view.entry(&replica.id) else { break };
             if seen.follows(&primary.id) {
                 break;
             }
-            let mut pending = vec![primary.id.clone(), replica.id.clone()];
-            if upstream.is_valkey() && is_taken_for_primary(&survey, &replica.id) {
+            let mut to_read_again = vec![primary.id.clone(), replica.id.clone()];
+            if primary_view.is_valkey() && is_taken_for_primary(&survey, &replica.id) {
                 // The replica was a primary before, and its primary still lists it as one, with a higher config epoch
                 // than its own. Valkey then discards the replica's messages as stale, and would never learn the new
                 // role. `CLUSTER BUMPEPOCH` ends that. The higher epoch would also win any slot that the primary
                 // wrongly claims, so all members must first agree on its slots.
                 let list_slots = |reading: &Reading| reading.entry(&primary.id).map(|entry| entry.ranges.clone());
                 let mut disputing = members(topology, &survey);
-                disputing.retain(|(_, peer)| list_slots(peer) != list_slots(upstream));
+                disputing.retain(|(_, peer)| list_slots(peer) != list_slots(primary_view));
                 if disputing.is_empty() {
                     self.client(&primary.into()).execute(guard, &["CLUSTER", "BUMPEPOCH"], "before-meet").await?;
                 } else if timer.has_lasted(DISPUTE_TIMEOUT) {
                     break;
                 }
-                pending.extend(disputing.into_iter().map(|(id, _)| id.clone()));
+                to_read_again.extend(disputing.into_iter().map(|(id, _)| id.clone()));
             }
             timer.pause().await;
-            self.refresh(&mut survey, &pending).await;
+            self.refresh(&mut survey, &to_read_again).await;
         }
         Ok(())
     }
