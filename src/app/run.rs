@@ -247,9 +247,13 @@ fn spawn_executor(
     stopping: &watch::Receiver<bool>,
 ) -> [JoinHandle<()>; 5] {
     let _guard = runtime.enter();
-    // In order, the tasks poll the Redis nodes, report lasting problems and plan their remedies, move the values of
-    // caches, run the health checks, and execute the approved plans.
     controller.nodes().set_drivers(drivers.clone());
+    // The tasks, in order:
+    // - `observe` polls the Redis nodes.
+    // - `heal` reports lasting problems, and proposes plans that repair them.
+    // - `move_values` copies the cached values of moved slots to their new servers, in a cache such as memcached.
+    // - `check_health` runs the health checks.
+    // - `spawn` executes the approved plans.
     [
         executor::observe(controller.clone(), observe_every, stopping.clone()),
         executor::heal(controller.clone(), stopping.clone()),

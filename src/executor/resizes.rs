@@ -1,12 +1,18 @@
-//! Marks on the Redis servers which shards a rollout is resizing. See decision record 0017.
+//! Records on the Redis servers which shards a rollout is resizing, so that a later run can finish the work.
 //!
-//! The `apply` command can be killed in the middle of a rollout, and be repeated on another machine that has none of
-//! its state. To that second run, a half-filled shard would look like one that is small on purpose. A *mark* tells it
-//! that the shard was growing or shrinking, so that it finishes the work. The driver stores marks in the script cache
-//! of the servers, where applications do not see them.
+//! Suppose that `slotkeeper apply` adds a shard, and is killed when 1000 of its 4096 slots have moved. The command is
+//! repeated on another machine that has none of its state. To that run, the shard would look like one that is small on
+//! purpose. A *mark* tells it that the shard was growing. The driver stores each mark as a tiny script in the script
+//! cache of the servers, because applications would see a key.
 //!
-//! The runner calls `mark` before the first move, and `clear` when the rollout ends. A plan's *scope* lists the shards
-//! that it was asked to resize, and how. A plan without a scope rebalances the whole cluster.
+//! A mark is the shard's `Resize`, from the plan's *scope*, which lists the shards that the request resizes:
+//!
+//! - A `Growing` shard takes slots from any shard until it has its share.
+//! - A `Shrinking` shard *releases* slots: they must leave it, as all slots of a draining shard must.
+//! - An `Inheriting` or `Replacing` shard takes only released slots. `needs_release` is true for these two.
+//!
+//! A plan without a scope rebalances the whole cluster. The executor calls `mark` before the first move, and `clear`
+//! when the rollout ends.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +37,8 @@ pub(super) async fn mark(cluster: &Cluster, plan: &Plan, driver: &dyn Driver) {
     write(cluster, driver, marks).await;
 }
 
-/// Clears the plan's marks. A rebalance also clears those of an earlier, interrupted plan.
+/// Clears the plan's marks. A rebalance sets none, but it has brought the shards that it changed to their final size,
+/// so it clears the marks that an interrupted plan may have left on them.
 pub(super) async fn clear(cluster: &Cluster, plan: &Plan, driver: &dyn Driver) {
     let mut marks: BTreeMap<_, _> = list_resizes(plan).into_keys().map(|shard| (shard, None)).collect();
     if plan.intent.scope.is_none() {
@@ -42,8 +49,8 @@ pub(super) async fn clear(cluster: &Cluster, plan: &Plan, driver: &dyn Driver) {
     write(cluster, driver, marks).await;
 }
 
-/// Returns the shards in the plan's scope whose number of slots changes. If one of them only takes slots that other
-/// shards release, the draining shards are included, because they release those slots.
+/// Returns the marks of the plan: the shards in its scope whose number of slots changes. If one of them takes only
+/// released slots, the draining shards are marked as `Shrinking` too, because those slots come from them.
 fn list_resizes(plan: &Plan) -> Resizes {
     let mut resizes = plan.intent.scope.clone().unwrap_or_default();
     // `before` and `after` are the shard's slot counts.
@@ -58,6 +65,7 @@ fn list_resizes(plan: &Plan) -> Resizes {
 
 /// Sets the marks, or removes those that are `None`. A failure is only logged, because this run needs no marks.
 async fn write(cluster: &Cluster, driver: &dyn Driver, marks: BTreeMap<ShardId, Option<Resize>>) {
+    // Only the Redis Cluster driver has this access to its servers.
     let Some(nodes) = driver.nodes() else { return };
     if marks.is_empty() {
         return;

@@ -1,14 +1,20 @@
-//! The message and the remedy of a driver error or wait.
+//! Says why an action of a plan has failed or is waiting, and what the operator can do about it.
 //!
-//! A [`Remedy`] is typed advice for the operator. It is a *fix*, such as starting a node, after which the action
-//! continues, or a *decision*, such as an abort or the acceptance of a risk, or a choice between the two. The helpers
-//! here combine remedies and keep those two parts separate.
+//! That advice is a [`Remedy`], which the CLI prints as a hint. It has one or both of these parts:
+//!
+//! - A *fix* repairs the cause, such as "start node 10.0.0.5:6379". The action can wait for it, and then goes on.
+//! - A *decision* gives something up, such as "abort the rollout" or "accept the loss of the keys". Waiting does not
+//!   help, because the operator has to send a command.
+//!
+//! `Remedy::Or(fix, decision)` offers both: "start the node, or abort the rollout". The helpers here split a remedy
+//! into the two parts, change or merge each part, and put them together again, so that the fix always comes first.
 
 use std::fmt;
 
 use slotkeeper_core::domain::{Cause, CauseCode, Continuation, Remedy};
 
-/// Why an operation failed or is waiting. The executor adds a code to make it a [`Cause`].
+/// Why an operation failed or is waiting. The executor, which runs the plan, adds a machine-readable code and stores
+/// the result as a [`Cause`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reason {
     /// What happened.
@@ -35,12 +41,13 @@ impl Reason {
         Cause { remedy: self.remedy.clone(), needs_decision: self.needs_decision(), ..Cause::new(code, &self.message) }
     }
 
-    /// Returns whether the remedy offers no fix for which an action could wait.
+    /// Returns whether the remedy is only a decision, without a fix for which the action could wait.
     pub(super) fn needs_decision(&self) -> bool {
         self.remedy.as_ref().is_some_and(Remedy::is_decision)
     }
 
-    /// Returns whether the operator can let the action continue with an acknowledgement.
+    /// Returns whether the remedy offers to resume the rollout with `--ack`, by which the operator accepts a named
+    /// risk.
     pub(super) fn offers_ack(&self) -> bool {
         self.remedy.as_ref().is_some_and(Remedy::offers_ack)
     }
@@ -50,8 +57,8 @@ impl Reason {
         Self::new(self.message, self.remedy.unwrap_or(remedy))
     }
 
-    /// Adds to the fix how the rollout continues after it, for example by itself or on a command. A decision is left as
-    /// it is, because it already says that.
+    /// Appends to the fix what happens after it: "start the node" becomes "start the node, then resume the rollout" for
+    /// `Continuation::Resume`. A decision is left as it is, because it already names the operator's command.
     pub(super) fn followed_by(self, continuation: Continuation) -> Self {
         let (fix, decision) = split(self.remedy);
         Self::new(self.message, combine(fix.map(|fix| fix.then(continuation)), decision))
@@ -92,13 +99,14 @@ impl fmt::Display for Reason {
     }
 }
 
-/// Combines the remedies for several problems into one choice: either apply all fixes, or make all decisions.
+/// Combines the remedies for several problems into one choice: either apply all fixes, or make all decisions. For
+/// example, "start A, or abort" and "start B, or abort" become "start A and start B, or abort".
 pub(super) fn merge_remedies(remedies: impl IntoIterator<Item = Option<Remedy>>) -> Option<Remedy> {
     let (fixes, decisions) = remedies.into_iter().map(split).unzip();
     combine(join_distinct(fixes), join_distinct(decisions))
 }
 
-/// Separates a remedy into its fix and its decision.
+/// Separates a remedy into `(fix, decision)`.
 fn split(remedy: Option<Remedy>) -> (Option<Remedy>, Option<Remedy>) {
     match remedy {
         Some(Remedy::Or(fix, decision)) => (Some(*fix), Some(*decision)),

@@ -418,8 +418,9 @@ impl<'a> Explainer<'a> {
         if self.plan.intent.move_slots.is_some() {
             return "the plan moves the slots that the request names, regardless of balance".to_owned();
         }
-        // A plan with a `scope` has no goal, and moves only what its request needs. If it leaves the shards uneven, its
-        // lower bound holds only for the counts that it has chosen.
+        // A plan with a `scope` does not rebalance: it moves only what its request needs, such as the slots for a new
+        // shard. `worst_after` is the largest distance of a shard from its share afterwards. If the shards stay uneven,
+        // the lower bound holds only for the counts that the plan has chosen.
         let goal = if self.plan.intent.scope.is_some() && summary.worst_after != 0 {
             "these counts (the most even that the fewest moves for the request reach)".to_owned()
         } else {

@@ -1,7 +1,9 @@
 //! Begins and ends a *maintenance*: a reservation of nodes, during which an operator may stop them.
 //!
-//! The API calls [`begin_maintenance`] before a server is stopped, and [`end_maintenance`] once it runs again. A
-//! maintenance has three states:
+//! To replace a disk, an operator runs `slotkeeper maintenance begin --host 10.0.4.13`, which calls
+//! [`begin_maintenance`]. Once that succeeds, they stop the servers, do the work, and start them again. They then run
+//! `slotkeeper maintenance end --host 10.0.4.13`, which calls [`end_maintenance`]. Nothing here stops a server. The
+//! *target* is the node, host or zone that they name. A maintenance has three states:
 //!
 //! 1. `Requested`: the nodes are reserved. If some are primaries, a plan of *switchovers* promotes replicas in their
 //!    place. That plan is reviewed like any other.
@@ -13,9 +15,10 @@
 //! Each request takes the steps that are possible now, and succeeds only if its goal is reached. Otherwise the caller
 //! repeats it, at any member. No task runs between requests, so a leader change loses nothing.
 //!
-//! A *roll* restarts every node, each in its own maintenance, under one approval. A *run ID* identifies one process of
-//! a server, so a new one shows a restart. The *hold* is the lock that keeps other slotkeepers from changing the
-//! cluster.
+//! A *roll* restarts every node, each in its own maintenance, under one approval. A *run ID* is the `run_id` in `INFO`,
+//! so a new one shows a restart. The *hold* is a lock on the Redis cluster that keeps other slotkeeper installations
+//! from changing it. A background task keeps it while a maintenance or a rollout exists, so the `_hold` guards here
+//! only need to last until the request has committed its step.
 //!
 //! A plan is `Proposed` until it has its approvals, and then `Approved`. Its *rollout* executes it, so `record.rollout`
 //! is `Some` once the plan has started. Only one rollout acts on a cluster at a time. If another rollout has yet to
@@ -59,7 +62,8 @@ pub struct StopPermit {
     pub cluster: Arc<Cluster>,
     /// The maintenance.
     pub maintenance: Maintenance,
-    /// The run IDs of its servers. That of a server that did not reply is empty.
+    /// The run IDs of its servers, with an empty string for a server that did not reply. A caller can pass them back in
+    /// `EndOptions::run_ids`, to make the end wait until each server has restarted.
     pub run_ids: Vec<String>,
 }
 
@@ -132,8 +136,8 @@ pub async fn end_maintenance(
     // A roll begins its next maintenance right after this one, and no other slotkeeper should get in between.
     let _hold = prolong_hold(controller, &current);
 
-    // Each principal has its own maintenance of a target, so this one may belong to another principal. A node that a
-    // rejoin has replaced is `removed`, but a caller may still repeat its request with that node's ID.
+    // Two callers (*principals*) can each have a maintenance of the same target, so `on_target` may be another's.
+    // `is_removed` covers a caller that repeats its request with the ID of a node that a rejoin has replaced.
     let on_target = current.maintenance.iter().find(|maintenance| maintenance.key.target == *target);
     let is_removed = matches!(target, MaintenanceTarget::Node(id) if current.removed.contains(id));
     if on_target.is_none() && !is_removed {
@@ -215,14 +219,15 @@ impl<'a> MaintenanceCall<'a> {
         let (switchover, observations) = if is_cache {
             (Switchover::Shards(cache::evacuate(&cluster, &nodes)?), None)
         } else {
+            // `Depth::Keys` also counts the keys that a node has in slots that it does not own.
             let observations = self.controller.nodes().observe_nodes(&cluster, Depth::Keys).await?;
             let reserved = &cluster.reserved_nodes() | &nodes;
             let roles = Roles { topology: &cluster.topology(), facts: Some(&observations.facts), reserved: &reserved };
             (Switchover::of(&roles.evacuate(&nodes).map_err(refuse)?), Some(observations))
         };
-        // `at_interruption` is the cluster as it will be once a running rollout has yielded. If no switchover is
-        // needed, the commit is the grant. Otherwise, the next step runs the plan, and the one after it checks the
-        // nodes again.
+        // Plan on the cluster as it will be once a running rollout has yielded. If none of the nodes is a primary,
+        // there is no plan, and `Begin` grants the maintenance. Otherwise `Begin` stores the plan, the next step runs
+        // it, and the step after that comes here again and finds no primary.
         let plan = self.plan(&cluster.at_interruption(), switch_over(switchover), "begin", observations.as_ref())?;
         let is_granted = plan.is_none();
         self.submit(MaintenanceStep::Begin { base: cluster.version(), duration_ms, plan }).await?;
@@ -278,7 +283,8 @@ impl<'a> MaintenanceCall<'a> {
         let is_granted = maintenance.state == MaintenanceState::Granted;
         let observations = if cluster.driver.capabilities().caches_values {
             if is_granted {
-                // A restarted memcached server is empty. The maintenance ends in a later step, once it is filled.
+                // A restarted memcached server is empty. `Refill` lets clients write to it again, and the leader copies
+                // its shard's values to it. The state is then `Restoring`, and the branch below waits for that copy.
                 cache::check_returned(cluster, &nodes, &options.run_ids)?;
                 return self.submit(MaintenanceStep::Refill).await;
             }
@@ -359,7 +365,10 @@ impl<'a> MaintenanceCall<'a> {
         (record.rollout.is_some() || is_fresh()).then_some(record)
     }
 
-    /// Returns the plan for `task`, or `None` if it needs none. `cluster` has its changes. `verb` is `begin` or `end`.
+    /// Returns the plan for `task`, or `None` if there is nothing to do. Fails if the plan fails one of its checks.
+    ///
+    /// `cluster` must already have the changes of `task`, such as the new nodes of a rejoin. `verb` is `begin` or
+    /// `end`, for the reason that reviewers see.
     fn plan(
         &self,
         cluster: &Cluster,
@@ -429,8 +438,8 @@ impl<'a> MaintenanceCall<'a> {
         Ok(())
     }
 
-    /// Waits while another rollout `is_in_the_way`. Fails with [`Rejection::MaintenancePending`] after
-    /// [`ROLLOUT_WAIT`].
+    /// Waits while a rollout runs and `is_in_the_way` returns `true`. Fails with [`Rejection::MaintenancePending`]
+    /// after [`ROLLOUT_WAIT`]. `applied` signals each change of the replicated state.
     async fn wait_for_rollout(&self, is_in_the_way: fn(&Cluster) -> bool) -> Result<(), ControlError> {
         let deadline = Instant::now() + ROLLOUT_WAIT;
         let mut applied = self.controller.applied();

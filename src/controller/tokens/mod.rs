@@ -136,8 +136,8 @@ impl Tokens<'_> {
         grants.map_or_else(|| ClusterScope::only([]), |grants| grants.scope(permission))
     }
 
-    /// Returns whether this member can judge the token: its id exists locally, and the group time is known. Does not
-    /// check the secret.
+    /// Returns whether this member can accept or reject the token without asking the leader: it has the token's id, and
+    /// has compared its clock with those of the other members, so it can judge the expiry. Does not check the secret.
     #[must_use]
     pub fn can_judge(self, bearer: &Bearer) -> bool {
         !self.controller.inner.clock.is_unconfirmed()

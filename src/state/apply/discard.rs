@@ -1,15 +1,20 @@
-//! Keeps or discards a plan's changes to nodes and shards when its rollout ends.
+//! Keeps or discards a plan's edits to nodes and shards when its rollout ends.
 //!
-//! The start of a plan applies its *edits*: it adds nodes, marks others as draining, or changes the weight of shards.
-//! The *undo log* keeps the values that they replaced. [`close_undo_log`] empties that log in one of three ways:
+//! A *rollout* is the execution of a plan. Its start makes *edits* to the recorded cluster: it adds nodes, marks others
+//! as draining, or changes the weight of shards. The *undo log* keeps the values that they replaced.
+//!
+//! Suppose that a plan replaces shard A by a new shard B. Its edits add B and mark A as draining, and its actions join
+//! B and move the slots. [`close_undo_log`] ends this in one of three ways:
 //!
 //! - After a success, the edits stay, and the drained nodes that the plan was to remove are removed.
-//! - After a rollback, the edits are undone, unless that would drop a copy of data.
-//! - After an abort, the finished actions stay in effect, so the edits on which they rely stay too. The rest is undone.
+//! - A *rollback* has moved the slots back. The edits are undone: B is removed, and A is active again.
+//! - An *abort* stops halfway, and leaves the slots where they are. B owns some, so it stays. A still owns some too, so
+//!   it is active again.
 //!
 //! Nothing here can fail, so a rollout can always end.
 //!
-//! The capability `moves_data` is true only for the drivers `redis` and `manual`, and `external_movers` for `manual`.
+//! The cluster's driver matters in two places. `moves_data` is false if its actions copy no keys, as in a cache.
+//! `external_movers` is true for the driver `manual`, whose actions the user's own programs execute.
 //!
 //! A node is *draining* while it is being taken out of service, and *lost* once it is declared dead. A new node has
 //! *joined* once an action has made it a member that clients see.
@@ -22,7 +27,7 @@ use slotkeeper_core::domain::{NodeId, NodeState, PlanId, PlanState, Shard, Shard
 use super::{ChangeLog, nodes};
 use crate::state::{AuditEvent, Cluster, Edit, UndoLog, Verdict};
 
-/// Keeps the changes of plan `id` if it has completed, and discards them otherwise. Its rollout must have just ended.
+/// Keeps the edits of plan `id` if it has completed, and discards them otherwise. Its rollout must have just ended.
 pub(super) fn close_undo_log(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEvent> {
     let state = cluster.plans[id].state;
     if state.is_complete() {
@@ -48,8 +53,8 @@ fn remove_drained_nodes(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEvent> {
             staying.push(node);
         }
     }
-    // With the `manual` driver, the user must learn that the request is not fulfilled, unless a follow-up plan will
-    // remove the node. The *verdict* tells them.
+    // With the `manual` driver, the user must learn that a node has stayed, unless a follow-up plan will remove it. The
+    // *verdict* is the final result of their request, and lists what it has not achieved.
     if let Some(node) = staying.iter().find_map(|node| cluster.nodes.get(node))
         && cluster.driver.capabilities().external_movers
         && cluster.plans[id].follow_up().is_none()
@@ -61,67 +66,72 @@ fn remove_drained_nodes(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEvent> {
     log.audit
 }
 
-/// Undoes the edits that have not taken effect yet and returns them. Changes that have taken effect are kept
+/// Undoes the edits that have not taken effect yet and returns them. Edits that have taken effect are kept
 /// permanently. `aborted` is true if an abort ended the plan's rollout.
 fn discard_edits(cluster: &mut Cluster, aborted: bool) -> Vec<Edit> {
-    let mut changes = cluster.list_edits();
+    let mut edits = cluster.list_edits();
     cluster.undo = UndoLog::default();
     let counts = cluster.table.shards().iter().zip(cluster.table.counts());
     let owners: BTreeSet<&ShardId> = counts.filter(|(_, count)| *count > 0).map(|(shard, _)| shard).collect();
-    let unfinished = list_unfinished_replacements(cluster, &changes);
-    // From here on, `changes` has only the edits to undo.
-    changes.retain(|change| unfinished.contains(change) || !has_taken_effect(cluster, change, &owners, aborted));
+    let unfinished = list_unfinished_replacements(cluster, &edits);
+    // From here on, `edits` has only the edits to undo.
+    edits.retain(|edit| unfinished.contains(edit) || !has_taken_effect(cluster, edit, &owners, aborted));
     // Undo in reverse order. Undoing a node's addition marks the node as draining, and must come last so that undoing
-    // another change does not overwrite that state.
-    for change in changes.iter().rev() {
-        undo(cluster, change);
+    // another edit does not overwrite that state.
+    for edit in edits.iter().rev() {
+        undo(cluster, edit);
     }
-    // After an abort, keep the other added nodes in the cluster, so that a later plan need not join them again.
-    remove_added_nodes(cluster, if aborted { &unfinished } else { &changes });
-    changes
+    // A rollback removes every node whose addition was undone. An abort removes only those of unfinished replacements.
+    // The others stay as draining, so that a later plan need not join them again.
+    remove_added_nodes(cluster, if aborted { &unfinished } else { &edits });
+    edits
 }
 
-/// Returns the edits of each unfinished replacement: the plan has marked a replica as lost and given its address to a
-/// new node, which has not joined yet. If these edits were kept, the replica would stay lost without an address.
-/// Nothing would then watch that address, or report the server there.
-fn list_unfinished_replacements(cluster: &Cluster, changes: &[Edit]) -> Vec<Edit> {
+/// Returns the edits of each unfinished replacement of a replica. These are always undone, also after an abort.
+///
+/// Suppose that the replica at 10.0.0.5:6379 has restarted with a new node ID. The plan marks the old node as lost, and
+/// gives its address to a new node. The rollout ends before the new node has joined. If the old node stayed lost and
+/// without an address, nothing would watch 10.0.0.5:6379, or report the server there.
+fn list_unfinished_replacements(cluster: &Cluster, edits: &[Edit]) -> Vec<Edit> {
     let mut unfinished = Vec::new();
-    for change in changes {
-        let Edit::AddNode { node, address, .. } = change else { continue };
+    for edit in edits {
+        let Edit::AddNode { node, address, .. } = edit else { continue };
         // This finds the node that has given up the address, and is now stored under a placeholder.
         let Some(replaced) = cluster.find_replaced_at(address) else { continue };
         if cluster.has_joined(node) || cluster.is_primary(replaced) {
             continue;
         }
-        unfinished.push(change.clone());
-        unfinished.extend(find_state_change(changes, replaced).cloned());
+        unfinished.push(edit.clone());
+        unfinished.extend(find_state_edit(edits, replaced).cloned());
     }
     unfinished
 }
 
-fn find_state_change<'a>(changes: &'a [Edit], id: &NodeId) -> Option<&'a Edit> {
-    changes.iter().find(|change| matches!(change, Edit::SetState { node, .. } if node == id))
+fn find_state_edit<'a>(edits: &'a [Edit], id: &NodeId) -> Option<&'a Edit> {
+    edits.iter().find(|edit| matches!(edit, Edit::SetState { node, .. } if node == id))
 }
 
-/// Whether `change` must be kept, because undoing it would drop a copy of data or contradict the completed actions of
+/// Whether `edit` must be kept, because undoing it would drop a copy of data or contradict the completed actions of
 /// an aborted rollout. `owners` holds the shards that own at least one slot.
-fn has_taken_effect(cluster: &Cluster, change: &Edit, owners: &BTreeSet<&ShardId>, aborted: bool) -> bool {
-    match change {
+fn has_taken_effect(cluster: &Cluster, edit: &Edit, owners: &BTreeSet<&ShardId>, aborted: bool) -> bool {
+    match edit {
         Edit::AddNode { node, shard, .. } => {
             // A node that has joined a shard with slots holds a copy of them, and stays. The exception is a rollback in
-            // a cache, which drops a new replica.
+            // a cache. It drops a new replica, which would otherwise remain although its plan was taken back.
             let is_cache_replica =
                 !cluster.driver.capabilities().moves_data && cluster.shards[shard].value.primary != *node;
             owners.contains(shard) && cluster.has_joined(node) && (aborted || !is_cache_replica)
         }
         Edit::SetState { node, to, .. } if aborted => {
             let shard = &cluster.shard_of(node).expect("every node is in a shard").value;
+            // The node is now a replica in a shard that stays, so the shard does not depend on it.
             let is_replaced = shard.state == ShardState::Active && shard.primary != *node;
             match to {
                 // The node has returned to service, and holds slots now.
                 NodeState::Active => owners.contains(&shard.id) && cluster.has_joined(node),
                 // The drain is complete: other nodes serve the shard, or the shard has given away all its slots.
                 NodeState::Draining => is_replaced || !owners.contains(&shard.id),
+                // An abort does not take back the declaration that a node is dead.
                 NodeState::Lost => true,
             }
         }
@@ -134,8 +144,8 @@ fn has_taken_effect(cluster: &Cluster, change: &Edit, owners: &BTreeSet<&ShardId
 
 /// Restores what one edit has replaced. An added node is only taken out of service here. `remove_added_nodes` removes
 /// it afterwards if it can.
-fn undo(cluster: &mut Cluster, change: &Edit) {
-    match change {
+fn undo(cluster: &mut Cluster, edit: &Edit) {
+    match edit {
         Edit::AddNode { node, .. } if cluster.nodes[node].value.state == NodeState::Lost => {}
         Edit::AddNode { node, .. } => nodes::set_node_state(cluster, node, NodeState::Draining),
         Edit::SetState { node, from, .. } => nodes::set_node_state(cluster, node, *from),
@@ -144,6 +154,7 @@ fn undo(cluster: &mut Cluster, change: &Edit) {
                 weight: from.weight,
                 min_slots: from.min_slots,
                 max_slots: from.max_slots,
+                // Slots may have moved since, and a shard can pin only those that it owns.
                 pinned: cluster.owned_slots(shard, &from.pinned),
                 ..cluster.shards[shard].value.clone()
             };
@@ -155,11 +166,11 @@ fn undo(cluster: &mut Cluster, change: &Edit) {
 
 /// Removes the added nodes, replicas first. An added node that is now the primary of a pre-existing replica is kept in
 /// the draining state.
-fn remove_added_nodes(cluster: &mut Cluster, changes: &[Edit]) {
+fn remove_added_nodes(cluster: &mut Cluster, edits: &[Edit]) {
     let mut replicas = BTreeSet::new();
     let mut primaries = BTreeSet::new();
-    for change in changes {
-        let Edit::AddNode { node, shard, .. } = change else { continue };
+    for edit in edits {
+        let Edit::AddNode { node, shard, .. } = edit else { continue };
         if cluster.shards[shard].value.primary == *node {
             primaries.insert(node);
         } else {

@@ -1,17 +1,25 @@
 //! Decides whether a plan that has not started is *stale*: the cluster has changed so that the plan may no longer do
 //! what its reviewers saw. A stale plan cannot be approved or started, and must be planned again.
 //!
-//! [`Cluster::stale_reasons`] applies the plan's changes to a copy of the cluster, and compares the result with what
-//! the plan has recorded:
+//! For example, a plan moves slots from shard A to a new server. While it waits for approval, A fails over, or another
+//! plan moves some of those slots. Either event makes it stale.
+//!
+//! A plan comes with *changes*, such as "add this node" or "drain that one", which take effect only when it starts.
+//! [`Cluster::stale_reasons`] applies them to a copy of the cluster, and compares that copy with what the plan has
+//! recorded:
 //!
 //! 1. The shards and the owners of the moved slots, by a hash called the *fingerprint*, and the needs of each action.
 //! 2. The members of each shard.
 //! 3. The slot count of each shard.
-//! 4. The *edits*, which are the effects of the plan's changes on nodes and shards.
+//! 4. The *edits*, which are the net effects of the changes. "Set the weight to 2" has the edit "from 1 to 2", and none
+//!    if someone has set that weight meanwhile.
 //!
 //! The first comparison that finds a difference ends the search. The reasons are computed on demand and never stored.
+//! Each `*_conflict` method returns why something is impossible now, or `None` if it is still possible.
 //!
-//! An *urgent* plan, such as a failover, interrupts a running *rollout*, which is the execution of another plan.
+//! A *rollout* is the execution of a plan, and `self.active` is the running one. An *urgent* plan, such as a failover,
+//! interrupts it, and any other plan waits for its end.
+//!
 //! `plan.body.shards` has each shard's settings and its slot counts `before` and `after` the plan. `plan.nodes` has its
 //! members. A node is *lost* if it was declared dead, and has *joined* once clients see it.
 
@@ -33,31 +41,32 @@ impl Cluster {
     #[must_use]
     pub fn stale_reasons(&self, record: &PlanRecord) -> Vec<String> {
         let plan = &record.plan;
-        // An urgent plan interrupts the unfinished rollouts. Any other plan starts on the cluster that they will leave.
-        let before = self.basis(!record.is_urgent);
-        let mut planned = match before.with_changes(&record.derivation.changes) {
-            Ok(planned) => planned,
+        // `at_start` is the cluster as the plan will find it. For an urgent plan, that is the present one. For any
+        // other, it is the predicted result of the unfinished rollouts. `changed` also has the plan's changes.
+        let at_start = self.basis(!record.is_urgent);
+        let mut changed = match at_start.with_changes(&record.derivation.changes) {
+            Ok(changed) => changed,
             Err(rejection) => return vec![format!("the request no longer applies: {rejection}")],
         };
         let ignores_owners = self.ignores_slot_owners(record);
         if ignores_owners {
-            planned.restore_assigned_slots(plan);
+            changed.restore_assigned_slots(plan);
         }
-        let mut changes = planned.base_changes(plan);
-        if changes.is_empty() {
-            changes.extend(planned.find_member_change(plan));
+        let mut reasons = changed.base_changes(plan);
+        if reasons.is_empty() {
+            reasons.extend(changed.find_member_change(plan));
         }
-        if changes.is_empty() && !ignores_owners {
-            changes.extend(planned.find_slot_count_change(record));
+        if reasons.is_empty() && !ignores_owners {
+            reasons.extend(changed.find_slot_count_change(record));
         }
-        if changes.is_empty() {
-            changes.extend(planned.find_edit_change(&before, record));
+        if reasons.is_empty() {
+            reasons.extend(changed.find_edit_change(&at_start, record));
         }
         // A stricter policy also applies to plans that were proposed earlier.
         if let Err(reason) = check_policy(self, plan) {
-            changes.push(format!("the policy is stricter now: {reason}"));
+            reasons.push(format!("the policy is stricter now: {reason}"));
         }
-        changes
+        reasons
     }
 
     /// Returns whether the owners of the slots are left out of the checks of a plan. While a rollout moves slots, an
@@ -66,7 +75,8 @@ impl Cluster {
         record.is_urgent && self.active.is_some()
     }
 
-    /// Gives the slots that `plan` assigns the owners that the plan expects. Only a copy of the cluster may call this.
+    /// Gives each slot of the plan's `AssignSlots` actions the owner that it had when the plan was made, so that the
+    /// owner checks pass. This is how `ignores_slot_owners` takes effect. Call it only on a copy of the cluster.
     pub(super) fn restore_assigned_slots(&mut self, plan: &Plan) {
         for action in &plan.body.actions {
             let ActionKind::AssignSlots { from, ranges, .. } = &action.kind else { continue };
@@ -113,8 +123,8 @@ impl Cluster {
     }
 
     /// Describes a node or shard on which the changes of a plan no longer have the effect that its reviewers saw.
-    fn find_edit_change(&self, before: &Self, record: &PlanRecord) -> Option<String> {
-        let edits = self.list_edits_since(before);
+    fn find_edit_change(&self, at_start: &Self, record: &PlanRecord) -> Option<String> {
+        let edits = self.list_edits_since(at_start);
         // This usual case avoids the quadratic searches below.
         if edits == *record.edits {
             return None;
@@ -126,7 +136,8 @@ impl Cluster {
         Some(format!("there is no need to {unnecessary} any more"))
     }
 
-    /// Describes the changes to shards and slots that invalidate `plan`.
+    /// Returns the reasons why `plan` does not fit the shards and slots of this cluster, which must already have the
+    /// plan's changes. This is comparison 1 above. The *generation* rises with each restore from a backup.
     pub(super) fn base_changes(&self, plan: &Plan) -> Vec<String> {
         if plan.base.cluster_id != self.id || plan.base.version.generation != self.generation {
             return vec![format!(
@@ -136,24 +147,24 @@ impl Cluster {
         }
         let moved = plan.body.moved_slots();
         let has_same_fingerprint = self.fingerprint(&moved) == plan.base.fingerprint;
-        let mut changes = if has_same_fingerprint { Vec::new() } else { self.shard_changes(plan) };
-        changes.extend(plan.body.shards.iter().filter_map(|planned| self.changed_bounds(planned)));
-        changes.extend(self.action_conflicts(plan));
-        changes.extend(self.find_maintenance_conflict(&plan.body));
-        changes.extend(self.changed_addresses(plan));
+        let mut reasons = if has_same_fingerprint { Vec::new() } else { self.shard_changes(plan) };
+        reasons.extend(plan.body.shards.iter().filter_map(|planned| self.changed_bounds(planned)));
+        reasons.extend(self.action_conflicts(plan));
+        reasons.extend(self.find_maintenance_conflict(&plan.body));
+        reasons.extend(self.changed_addresses(plan));
         // Removals that follow other actions are checked when they begin.
         if plan.body.is_removal() {
-            changes.extend(self.check_removals(plan.body.removed_nodes()).err().map(|rejection| rejection.to_string()));
+            reasons.extend(self.check_removals(plan.body.removed_nodes()).err().map(|rejection| rejection.to_string()));
         }
         if plan.driver != self.driver {
-            changes.push(format!("the driver changed from {} to {}", plan.driver.as_str(), self.driver.as_str()));
+            reasons.push(format!("the driver changed from {} to {}", plan.driver.as_str(), self.driver.as_str()));
         }
         // Another fingerprint makes the plan stale even if no comparison above has found the cause.
-        if !has_same_fingerprint && changes.is_empty() {
-            changes.push("a shard's primary or the set of shards has changed".to_owned());
+        if !has_same_fingerprint && reasons.is_empty() {
+            reasons.push("a shard's primary or the set of shards has changed".to_owned());
         }
-        changes.truncate(REASONS_MAX);
-        changes
+        reasons.truncate(REASONS_MAX);
+        reasons
     }
 
     /// Hashes the parts of the current topology on which a plan depends, given the slots that it moves. A plan is stale
@@ -208,10 +219,11 @@ impl Cluster {
             .map(|(name, old, new)| format!("{name} of shard {id} changed from {} to {}", shown(old), shown(new)))
     }
 
-    /// Describes the new nodes whose address is not the one that the plan shows. The other nodes can move only if the
-    /// driver verifies that, or an admin requests it.
+    /// Describes the nodes that the plan adds whose address is not the one that its reviewers saw. Existing nodes are
+    /// not compared: their address changes only if the driver finds the same server there, or an admin requests it.
     fn changed_addresses<'a>(&'a self, plan: &'a Plan) -> impl Iterator<Item = String> {
-        // The undo log of this copy lists the nodes that the plan adds.
+        // `undo.added` has the nodes that the plan's changes have just added to this copy. `unjoined` has those that
+        // were recorded earlier and have not joined yet.
         let is_new = |id: &NodeId| self.undo.added.contains_key(id) || self.unjoined.contains_key(id);
         let new_nodes = plan.nodes.values().flatten().filter(move |node| is_new(&node.id));
         new_nodes.filter_map(|PlanNode { id, address }| {

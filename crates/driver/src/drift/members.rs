@@ -1,9 +1,12 @@
 //! Determines which nodes of the topology still belong to the cluster.
 //!
-//! The *topology* has the recorded nodes, and a *survey* has the reply from each of their addresses. A reply does not
-//! prove that the server is a member: it may have been reset, or have joined another cluster. Drift detection, joins
-//! and removals therefore trust only the nodes that [`members`] returns. A node is *lost* if an operator has declared
-//! that it will not return.
+//! The *topology* is slotkeeper's record of the shards, their nodes and their slots. A *survey* queries each recorded
+//! address, and has a *report* (a `Reading`) from each server that replied: its node ID and its `CLUSTER NODES` output.
+//! A node *knows* another if that output lists it. Every node lists itself.
+//!
+//! A reply does not prove that the server is a member: it may have been reset with `CLUSTER RESET`, or have joined
+//! another cluster. The code that compares the servers with the topology, and joins and removals, therefore trust only
+//! the nodes that [`members`] returns. A node is *lost* if an operator has declared that it will not return.
 
 use slotkeeper_cluster_nodes::NodeEntry;
 use slotkeeper_core::domain::{Node, NodeId, NodeState, SLOT_COUNT, SlotSet, Topology, TopologyShard};
@@ -11,10 +14,12 @@ use slotkeeper_core::domain::{Node, NodeId, NodeState, SLOT_COUNT, SlotSet, Topo
 use crate::nodes::Survey;
 use crate::reading::Reading;
 
-/// Returns the nodes that still belong to the cluster, ordered by ID. Such a node reports its expected ID, and its
-/// `CLUSTER NODES` output lists either a majority of the shards or another node that does. The second case covers a
-/// node that has forgotten a dead shard that other nodes still list. A primary that was restored from a backup
-/// belongs to the cluster before it has met anyone.
+/// Returns the nodes that still belong to the cluster, ordered by ID. Such a node reports its recorded ID, and meets
+/// one of these conditions:
+///
+/// - It knows a majority of the shards, such as two of the three primaries.
+/// - It knows a node that does. This covers a node that has forgotten a dead shard that other nodes still list.
+/// - It is a primary that was restored from a backup, and has not met the others yet.
 ///
 /// The ID alone is not enough, because a node keeps it when it joins another cluster. Sending that node `CLUSTER MEET`
 /// would merge the two clusters.
@@ -29,17 +34,20 @@ pub(crate) fn members<'a>(topology: &Topology, survey: &'a Survey) -> Vec<(&'a N
     let mut members: Vec<(&NodeId, &Reading)> =
         survey.reports().filter(|(id, report)| has_expected_id(id, report)).collect();
     let confirmed: Vec<&NodeId> = members.iter().filter(|(_, report)| knows_most(report)).map(|(id, _)| *id).collect();
+    // A confirmed node passes this test too, because it lists itself.
     members.retain(|(id, report)| {
         confirmed.iter().any(|id| report.knows(id)) || is_restored(topology, survey, id, report)
     });
     members
 }
 
-/// Returns whether a repair can bring an unrecorded server into the cluster without harm to another cluster: it has
-/// no peers and is no cluster by itself, or it has no slots and knows most slot owners of this cluster.
+/// Returns whether a repair can send `CLUSTER MEET` to a server that is not in the topology, without harm to another
+/// cluster. An example is a node that has restarted without its `nodes.conf`, and thus has a new ID. There are two safe
+/// cases:
 ///
-/// A server without peers that owns all slots is a complete cluster of its own, unless this cluster has only one shard
-/// and the server can thus be its primary.
+/// - The server has no peers, and claims fewer than all slots. With all slots, it would be a complete cluster of its
+///   own, unless this cluster has only one shard and the server can thus be its primary.
+/// - The server has no slots and knows most slot owners of this cluster, so its peers are this cluster's nodes.
 #[must_use]
 pub fn can_return(topology: &Topology, reading: &Reading) -> bool {
     let claimed = reading.slot_count();
@@ -60,6 +68,7 @@ fn is_restored(topology: &Topology, survey: &Survey, id: &NodeId, reading: &Read
     let Some(shard) = topology.shards.iter().find(|shard| shard.primary.id == *id) else { return false };
     let claimed: SlotSet = reading.owned().collect();
     let others = survey.reports().flat_map(|(_, report)| report.entries()).filter(|entry| entry.id != *id);
+    // The slots that any report attributes to another node.
     let mut taken = others.flat_map(NodeEntry::slots);
     !claimed.is_empty()
         && reading.entries().all(|entry| entry.is_in_handshake() || survey.nodes.contains_key(&entry.id))
@@ -83,8 +92,8 @@ fn quorum_shards(topology: &Topology) -> Vec<&TopologyShard> {
     let with_slots = |shard: &&TopologyShard| topology.table.count_of(&shard.id) > 0;
     let owners = live_shards(topology).filter(with_slots).collect();
     let others = live_shards(topology).collect();
-    let lost: Vec<&TopologyShard> = topology.shards.iter().collect();
-    [owners, others, lost].into_iter().find(|shards| !shards.is_empty()).unwrap_or_default()
+    let all: Vec<&TopologyShard> = topology.shards.iter().collect();
+    [owners, others, all].into_iter().find(|shards| !shards.is_empty()).unwrap_or_default()
 }
 
 /// Returns the node IDs to look for in a peer's `CLUSTER NODES` output to decide whether the peer knows `shard`.
@@ -93,6 +102,7 @@ fn quorum_shards(topology: &Topology) -> Vec<&TopologyShard> {
 fn representatives<'a>(shard: &'a TopologyShard, survey: &Survey) -> Vec<&'a NodeId> {
     let primary = &shard.primary.id;
     let report = survey.report(primary).filter(|report| has_expected_id(primary, report));
+    // A primary without slots that knows only itself counts as reset. `CLUSTER RESET SOFT` keeps the node ID.
     if !shard.replicas.is_empty() && report.is_some_and(|report| !report.has_slots() && report.node_count() == 1) {
         return shard.replicas.iter().map(|node| &node.id).collect();
     }

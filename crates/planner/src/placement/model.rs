@@ -1,10 +1,13 @@
-//! The problem that the steps of a placement share: the servers by index, their hosts and zones, and the cost of a
-//! shard.
+//! The input and the cost function of a *placement*, which groups a list of servers into shards.
 //!
-//! A placement groups a list of servers into shards, so that the cluster survives the loss of any host or zone, with
-//! few changes to the shards that exist. A *layout* says which servers form each shard, with the primary first. A
-//! *domain* is a host or a zone. A server is a *member* of the shard that it is in before the placement, and *new* if
-//! it is in none.
+//! For example, six servers in three zones and a `shard_size` of 2 become three shards. The search in the other modules
+//! compares such groupings by their [`Cost`]: each shard should survive the loss of any host or zone, and few of the
+//! existing shards should change.
+//!
+//! A server is an index into `input.servers`, and an existing shard is an index into `input.shards`. A *layout* is one
+//! grouping: a `PlacedShard` for each shard, with its primary first. Its field `existing` says which existing shard it
+//! continues, and is `None` for a new shard. A *domain* is a host or a zone. A server is a *member* of the shard that
+//! it is in before the placement, and *new* if it is in none.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -56,7 +59,7 @@ impl Domains {
 pub(super) struct Cost {
     pub shards_on_one_host: isize,
     pub shards_in_one_zone: isize,
-    /// The servers that are new in their shards.
+    /// The servers that are not yet members of the shard in which they are placed.
     pub arrivals: isize,
     /// The shards whose primary needs a change of role. See [`Model::needs_promotion`].
     pub promotions: isize,
@@ -93,11 +96,15 @@ pub(super) struct Model<'a> {
     pub shard_count: usize,
     pub hosts: Domains,
     pub zones: Domains,
-    /// The domains that may have at most `primaries_max` primaries each: the zones if that is possible, or the hosts.
+    /// The domains that may have at most `primaries_max` primaries each. Redis elects a replica only with the votes of
+    /// a majority of the primaries, so no domain should take that majority down with it.
+    ///
+    /// These are the zones if the servers can be spread that way, and otherwise the hosts. `None` means no limit: it is
+    /// impossible for both, or it does not matter.
     pub limited: Option<Domains>,
     /// The most primaries that can fail while the others remain a majority.
     pub primaries_max: usize,
-    /// The listed servers of each existing shard.
+    /// The members of each existing shard. A node that is missing from `input.servers` is to leave, and is not here.
     pub members: Vec<Vec<usize>>,
 }
 
@@ -115,6 +122,7 @@ impl<'a> Model<'a> {
             }
         }
         let hosts = Domains::new(servers.iter().map(|server| Domain::Host(server.host)));
+        // A server without a zone takes that of another server on its host. Otherwise its host counts as a zone.
         let zones = Domains::new(servers.iter().map(|server| {
             let zone = server.zone.or_else(|| host_zones.get(server.host).copied());
             zone.map_or(Domain::Host(server.host), Domain::Zone)
@@ -122,8 +130,8 @@ impl<'a> Model<'a> {
         let shard_count = servers.len() / input.shard_size;
         let primaries_max = count_tolerated_failures(shard_count);
         let mut limited = None;
-        // The limit matters only if a failover needs the votes of the primaries, the placement may change roles for
-        // safety, and there are replicas to elect.
+        // The limit matters only if a failover needs the votes of the primaries, and there are replicas to elect. It
+        // can take switchovers that the request does not otherwise need, which `may_rearrange` permits.
         if input.has_elections && input.may_rearrange && input.shard_size > 1 {
             // Enough primaries fit if the domains have room for one per shard, with at most `primaries_max` in each.
             let count_room =
@@ -133,7 +141,11 @@ impl<'a> Model<'a> {
         Self { input: *input, shard_count, hosts, zones, limited, primaries_max, members }
     }
 
-    /// Returns the existing shards, beginning with those that cost the most slot moves and then changes to give up.
+    /// Returns the existing shards, with the one that is most worth keeping first. If there are more than
+    /// `shard_count`, the caller drains the last ones.
+    ///
+    /// The order is by the shard's `ShardRank` (it has pinned slots, it has more slots, it is not draining yet), then
+    /// by the number of members that could stay in it, and then by whether its primary stays.
     pub fn rank_shards(&self) -> Vec<usize> {
         let mut shards: Vec<usize> = (0..self.members.len()).collect();
         shards.sort_by_cached_key(|&shard| {
@@ -156,7 +168,7 @@ impl<'a> Model<'a> {
         (0..self.shard_count).map(start).collect()
     }
 
-    /// Returns the primary of an existing shard, if it is listed.
+    /// Returns the primary of an existing shard, or `None` if it is not among `input.servers`.
     pub fn find_primary(&self, shard: usize) -> Option<usize> {
         self.members[shard].iter().copied().find(|&server| self.input.servers[server].is_primary)
     }

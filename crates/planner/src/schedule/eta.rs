@@ -28,7 +28,7 @@ use crate::Facts;
 /// The ends of the range, in percent of the time that the model expects.
 const LOW_PERCENT: u64 = 75;
 const HIGH_PERCENT: u64 = 150;
-/// The most that committing one wave adds to the time that a rate limit takes.
+/// The most that the controller needs to record one wave in its Raft log. This adds to the time of a rate limit.
 const WAVE_MS_MAX: u64 = 100;
 
 /// The range for one wave of joins. A new primary rejects clients for up to 5 s, and a primary waits as long before it
@@ -40,12 +40,13 @@ const SYNC_BYTES_PER_MS: (u64, u64) = (200_000, 50_000);
 const STEP_MS: (u64, u64) = (0, 1_000);
 /// Removed nodes redirect their clients for up to 30 s per plan, and then disconnect them for 6 s.
 const REDIRECT_MS_MAX: u64 = 36_000;
-/// The controller's round trips for a wave that moves no slots.
+/// The model's estimate of the controller's round trips to the servers for a wave without slot moves, such as a join.
 const STEP_ROUND_TRIPS: u64 = 40;
 
 /// The round trip between two zones of a region, which is assumed where none can be measured.
 const REGION_ROUND_TRIP_US: u64 = 1_000;
-/// The default `max_block_time`, for a plan that is made without a driver.
+/// The default of the setting `max_block_time`: how long one `MIGRATE` may block a server, which limits the size of a
+/// batch. It is assumed if the plan is made without the driver's settings.
 const ASSUMED_BLOCK_US: u64 = 2_000;
 /// A plan reports the controller's distance if that at least doubles the duration, and adds this much.
 const DISTANCE_SECONDS_MIN: u64 = 5;
@@ -85,12 +86,13 @@ pub fn eta_seconds(input: &EtaInput<'_>) -> Option<(u64, u64)> {
     estimate_seconds(input, Location::Measured)
 }
 
-/// Returns the milliseconds that the estimate of `plan` expects its slots to take.
+/// Returns the milliseconds that the slot moves of `plan` were expected to take, or `None` if it has no estimate.
 ///
 /// A plan stores only the range of its total duration, so this works backwards from the low figure.
 #[must_use]
 pub fn expected_move_ms(plan: &Plan) -> Option<u64> {
     let (low_seconds, _) = plan.body.summary.eta_seconds?;
+    // `|_| Some(0)` says that no step has begun.
     let (steps_ms, _) = estimate_steps_ms(&plan.body, plan.driver, |_| Some(0))?;
     let low_ms = low_seconds.saturating_mul(1000).saturating_sub(steps_ms);
     // If a rate limit has determined the low figure, that figure is exact. Otherwise it is a percentage of the expected
@@ -116,6 +118,7 @@ pub fn estimate_steps_ms(
             // An action that is overdue but unfinished still takes some time, so its high figure is at least 1.
             remaining.insert(action.id, (low.saturating_sub(elapsed_ms), high.saturating_sub(elapsed_ms).max(1)));
             if matches!(action.kind, ActionKind::Remove { .. }) {
+                // All removed nodes redirect at the same time, so this counts once.
                 redirect_ms = REDIRECT_MS_MAX;
             }
         }
@@ -195,33 +198,36 @@ pub(crate) fn check_crowded_slots(input: &EtaInput<'_>) -> Option<Finding> {
 
 fn estimate_seconds(input: &EtaInput<'_>, location: Location) -> Option<(u64, u64)> {
     let EtaInput { body, limits, driver, .. } = *input;
-    // The plan only assigns cache slots that no node serves, which no rate limit slows down.
+    // Such a plan only assigns cache slots that no node serves. It ignores the rate limits, and ends at once.
     if body.is_unpaced(driver) {
         return Some((0, 1));
     }
     let steps_ms = estimate_steps_ms(body, driver, |_| Some(0))?;
     let limited_ms = rate_limited_ms(body, limits, driver);
     let expected_ms = estimate_migration_ms(input, location);
-    let share_ms = |percent| expected_ms.map(|ms| ms * percent / 100);
+    let percent_of_expected_ms = |percent| expected_ms.map(|ms| ms * percent / 100);
     let waves_ms = WAVE_MS_MAX * u64::from(body.summary.waves);
     // `None` is less than any `Some`, so `max` takes whichever of the two times is known.
-    let low_ms = limited_ms.max(share_ms(LOW_PERCENT))? + steps_ms.0;
+    let low_ms = limited_ms.max(percent_of_expected_ms(LOW_PERCENT))? + steps_ms.0;
     // `overlap_ms` is the time for which clients still consult the previous owner of a moved cache slot.
-    let high_ms = limited_ms.map(|ms| ms + waves_ms).max(share_ms(HIGH_PERCENT))? + steps_ms.1 + limits.overlap_ms;
+    let high_ms =
+        limited_ms.map(|ms| ms + waves_ms).max(percent_of_expected_ms(HIGH_PERCENT))? + steps_ms.1 + limits.overlap_ms;
     Some((low_ms.div_ceil(1000), high_ms.div_ceil(1000)))
 }
 
-/// Returns the time that the stricter rate limit takes, rounded up to whole seconds.
+/// Returns the time that the stricter rate limit takes, rounded up to whole seconds, or `None` if none applies.
 fn rate_limited_ms(body: &PlanBody, limits: &Limits, driver: DriverKind) -> Option<u64> {
     // In a cache cluster, `AssignSlots` actions complete as soon as the rollout starts, so they add no time.
     let is_immediate =
         |kind: &&ActionKind| !driver.capabilities().moves_data && matches!(kind, ActionKind::AssignSlots { .. });
     let immediate: usize =
         body.actions.iter().map(|action| &action.kind).filter(is_immediate).map(ActionKind::slots).sum();
+    // `summary.slots` counts the slots that change their owner, and `summary.assigned` those that had none.
     let slots = u64::from(body.summary.slots + body.summary.assigned).saturating_sub(immediate as u64);
     let by_slots = limits.slots_per_second.map(|rate| slots.div_ceil(rate.into()));
     let bytes_per_second = if driver.capabilities().counts_bytes { limits.bytes_per_second } else { None };
     let by_bytes = body.summary.bytes_est.zip(bytes_per_second).map(|(bytes, rate)| bytes.div_ceil(rate));
+    // The cap keeps the milliseconds, and the sums made from them, from overflowing.
     by_slots.max(by_bytes).map(|seconds| seconds.min(u32::MAX.into()) * 1000)
 }
 
@@ -275,6 +281,7 @@ fn describe_move<'a>(
         }
         None => average,
     };
+    // If no method was determined for this pair of shards, classic migration is assumed.
     let choice = facts.methods.get(&(source.id.clone(), target.id.clone())).and_then(|choice| choice.as_ref().ok());
     Some(Move {
         source: &source.id,

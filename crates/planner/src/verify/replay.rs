@@ -22,7 +22,8 @@ pub(super) struct Replay {
     pub assigned: u32,
     /// The number of unassigned slots that `RepairSlot` gives an owner.
     pub adopted: u32,
-    /// Shards that both give and receive slots. Only load and revert plans may have any.
+    /// Shards that both give and receive slots. That wastes moves if only the slot counts matter, so only a plan that
+    /// must move particular slots, such as one that balances load or reverts another plan, may have any.
     pub both: Vec<ShardId>,
 }
 

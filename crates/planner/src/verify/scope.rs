@@ -1,17 +1,25 @@
-//! Verifies the slot counts of a plan that has no goal. This is part of the verifier, which checks each plan without
-//! calling planner code.
+//! Verifies the slot counts of a plan that resizes some shards without rebalancing the whole cluster. This is part of
+//! the verifier, which checks each plan without calling planner code.
 //!
-//! A request without a goal, such as adding a server, moves only the slots that it needs. Its *scope* says what it asks
-//! of each shard that it changes, relative to the shard's *share* (its ideal fractional slot count):
+//! A cluster can be uneven on purpose, so a request such as adding a server moves only the slots that it needs. Suppose
+//! that three shards have 8000, 5000 and 3384 slots, and a fourth is added. Its *share*, the ideal fractional slot
+//! count by weight, is 4096. It takes those slots from the two largest shards, and the third keeps its 3384.
 //!
-//! - A *growing* shard must reach its share.
-//! - A *shrinking* shard *releases* the slots above its share, as a draining shard releases all of its slots.
-//! - A *replacing* shard takes exactly the released slots.
-//! - An *inheriting* shard is the first to take released slots, up to its share.
+//! The plan's *scope* says what the request asks of each shard that it changes. A slot is *released* if it has to leave
+//! its shard anyway, as all slots of a draining shard do.
 //!
-//! Among the counts that satisfy the scope, the plan must be the best by the criteria of [`Outcome::rate`], and then by
-//! Σt²/w over slot counts `t` and weights `w`. Each criterion is a sum of convex functions of the slot counts. A result
-//! is therefore optimal if no shift of a single slot improves it (Murota, "Discrete Convex Analysis", theorem 6.26).
+//! - A *growing* shard, like the fourth above, must reach its share.
+//! - A *shrinking* shard has got a lower weight, and releases the slots above its share.
+//! - A *replacing* shard is added in exchange for draining shards of equal weight, and takes exactly the released
+//!   slots.
+//! - An *inheriting* shard is any other new or heavier shard. It is the first to take released slots, up to its share.
+//!
+//! Among the counts that satisfy the scope, the plan must be the best by the costs of [`Outcome::rate`]. Ties go to the
+//! lowest Σt²/w over slot counts `t` and weights `w`, which is lowest if the counts are proportional to the weights.
+//!
+//! The verifier need not search all counts. Each criterion is a sum of convex functions of the slot counts, so a result
+//! is optimal if no shift of one slot from one shard to another improves it (Murota, "Discrete Convex Analysis",
+//! theorem 6.26).
 
 use std::cmp::Ordering;
 
@@ -20,7 +28,7 @@ use slotkeeper_core::domain::{Resize, Resizes};
 use super::share::Share;
 use super::{Input, Replay, Violations};
 
-/// One shard in the plan.
+/// One shard with its slot counts before and after the plan. `resize` is `None` if the scope does not name it.
 struct Outcome<'a> {
     share: &'a Share,
     resize: Option<Resize>,
@@ -39,8 +47,12 @@ impl Outcome<'_> {
         satisfies_scope && self.share.bounds.contains(&count)
     }
 
-    /// Returns the costs of ending with `count` slots, the most important first: the moves, the slots that bypass a
-    /// replacement, those that an inheriting shard lacks, and the distance from the share.
+    /// Returns the costs of ending with `count` slots, the most important first. Each is summed over all shards:
+    ///
+    /// 1. The slots that the shard receives. Their sum is the number of moves.
+    /// 2. The same, but free for a replacing shard, so that released slots go there.
+    /// 3. The slots that an inheriting shard lacks to its share, so that it is served before the others.
+    /// 4. The distance from the share.
     fn rate(&self, count: u32) -> [i64; 4] {
         let received = count.saturating_sub(self.before);
         let missing = self.share.floor().saturating_sub(count);
@@ -79,7 +91,8 @@ impl Step {
     }
 }
 
-/// Checks the final slot counts. The certificate proves that the plan reaches them with the fewest moves.
+/// Checks the final slot counts. The caller checks separately that the plan reaches them with the fewest moves.
+/// `replay` has the counts that result from applying the plan's actions to the slot table.
 pub(super) fn check(
     input: &Input<'_>,
     scope: &Resizes,
@@ -98,12 +111,13 @@ pub(super) fn check(
         }
         outcomes.push(outcome);
     }
-    // The planner prefers the plan for exact balance if the scope needs all of its moves. That plan can round the
-    // shares differently, so the test below does not apply to it.
+    // A share such as 5461.33 is normally rounded in favor of fewer moves. But if the other rounding balances the whole
+    // cluster, the planner chooses that one. The test below would reject it for the extra move.
     if is_rounded_to_balance(&outcomes, replay) {
         return;
     }
-    // The best shift takes the most expensive slot that any shard has, and gives it to the shard where it is cheapest.
+    // Find the best shift of one slot. `last_steps` has what each shard would save by giving up a slot, and
+    // `next_steps` what it would cost to take one more. The plan is not optimal if a saving exceeds a cost.
     let mut last_steps = Vec::new();
     let mut next_steps = Vec::new();
     for (i, outcome) in outcomes.iter().enumerate() {
@@ -129,8 +143,8 @@ pub(super) fn check(
     }
 }
 
-/// Returns whether the plan is a minimal one for exact balance, and the scope calls for each of its moves. Such a plan
-/// may round the shares of the resized shards either way.
+/// Returns whether the plan leaves every shard at its share, rounded up or down, and has no needless move by either of
+/// two measures: what a full rebalance has to move, and what the scope asks for with that rounding.
 fn is_rounded_to_balance(outcomes: &[Outcome<'_>], replay: &Replay) -> bool {
     // `surplus` and `deficit` count the slots that exact balance requires shards to give and to take. `released` and
     // `demanded` count those that the scope and the bounds require.

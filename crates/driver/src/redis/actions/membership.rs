@@ -1,12 +1,16 @@
 //! Executes the plan actions that add a server to a Redis cluster or remove one: `Join`, its rollback, `Remove`, and
 //! the repair that makes nodes meet again.
 //!
-//! The commands are sent by `nodes`. This file adds what a rollout needs around them: retries, the wait for a replica's
-//! data or for a node's clients, and the choice of the error. [`DriverError::Failed`] ends the action and means that it
-//! changed nothing, whereas [`DriverError::Incomplete`] keeps it in flight for another attempt.
+//! `Servers` sends the commands, such as `CLUSTER MEET`, `CLUSTER RESET` and `CLUSTER FORGET`. This file adds what a
+//! rollout needs around them: retries, the wait for a replica's data or for a node's clients, and the choice of the
+//! error. [`DriverError::Failed`] ends the action and means that it changed nothing. [`DriverError::Incomplete`] keeps
+//! it *in flight*: it is partly done, and gets another attempt. `DriverError::Retry` is a temporary error, such as a
+//! timeout.
 //!
-//! `job.topology` has the cluster's present nodes, and `job.planned` also those that the plan adds. A node is *lost* if
-//! an operator has declared that it will not return.
+//! A `Job` is one action with its context. `job.topology` has the cluster's present nodes, and `job.planned` also those
+//! that the plan adds. `job.is_ending()` means that the rollout is being aborted or rolled back. `job.acks` has the
+//! risks that the operator has accepted with `--ack`. A node is *lost* if an operator has declared that it will not
+//! return.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,12 +30,13 @@ use crate::redis::probe::{find_address, probe_primary, shard};
 use crate::redis::wait::{Interval, PollTimer};
 use crate::{DriverError, Job, Reason};
 
-/// A join that has begun blocks the rollout if it fails, which one late reply must not cause.
+/// A join that fails halfway stops the whole rollout. One late reply should not cause that, so a join is repeated.
 const JOIN_ATTEMPTS_MAX: u32 = 3;
 const MEET_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(500));
-/// `CLUSTER FORGET` bans a node for a minute. Since Redis 7.2, gossip spreads the ban and undoes a meeting.
+/// How long a repair repeats `CLUSTER MEET`. After `CLUSTER FORGET`, a node ignores the forgotten one for 60 s. Since
+/// Redis 7.2, gossip spreads that ban, so peers can drop a node that they have just met. The timeout outlasts it.
 const MEET_TIMEOUT: Duration = Duration::from_secs(90);
-/// A meeting that has lasted this long has survived the gossip.
+/// If the nodes still know each other this long after `CLUSTER MEET`, no such ban has undone the meeting.
 const MEET_SETTLE_TIME: Duration = Duration::from_secs(4);
 
 /// Joins a new server to the cluster. A replica has joined once it has its primary's data.
@@ -82,8 +87,9 @@ async fn try_join(
     node: &NodeId,
     replica_of: Option<&ShardId>,
 ) -> Result<(), DriverError> {
-    // The plan's checks mark a server that was a node under another ID. Look at them instead of the acknowledgements,
-    // because such a server needs none if it is empty.
+    // A former node can come back with a new ID and its old keys, for example after it has lost its `nodes.conf`. An
+    // ordinary join would refuse it. Only `Risk::NewIdentity` in the plan's checks marks such a server. `job.acks`
+    // would miss an empty one, for which the operator has nothing to accept.
     if job.checks.iter().any(|check| check.risks.contains(&Risk::NewIdentity(node.clone()))) {
         // Later actions decide what becomes of its keys and which role it gets.
         servers.join_with_keys(&guard(job), &job.topology, &job.planned, node).await?;
@@ -98,7 +104,8 @@ async fn try_join(
     // Wait for the first sync. `set_replica_of` looks the node up in the topology, so give it one that has the node.
     let joined = Job { topology: Arc::clone(&job.planned), ..job.clone() };
     roles::set_replica_of(pool, &joined, node, shard).await?;
-    // A new primary with `min-replicas-to-write` refuses the cluster's Redis functions until it has replicas.
+    // A new primary needs the cluster's Redis functions before it gets slots. With `min-replicas-to-write`, it refuses
+    // `FUNCTION` writes until it has replicas, so its own join may have left them for now.
     if job.topology.table.count_of(&shard.id) == 0 {
         servers.copy_deferred_functions(&guard(job), &job.planned, shard).await?;
     }
@@ -149,6 +156,9 @@ async fn leave(servers: &Servers, job: &Job, topology: Topology, id: &NodeId) ->
 }
 
 /// Resets a server once its clients have left, and makes the other nodes forget it.
+///
+/// The node has no slots, so it answers its clients with `MOVED`, which makes them reload their slot map. After the
+/// reset, it would answer `CLUSTERDOWN`. The wait for those clients counts from `redirecting_since`.
 pub(in crate::redis) async fn remove(
     pool: &ConnectionPool,
     servers: &Servers,
@@ -160,7 +170,8 @@ pub(in crate::redis) async fn remove(
     if let Some(server) = find_running(&topology, node) {
         clients::wait_for_departure(pool, job, server, redirecting_since).await?;
     }
-    // Redis may have moved a replica to another shard, because it counted the leaving node as a second one.
+    // With `cluster-allow-replica-migration`, Redis moves a replica away from a primary that has a spare one. It may
+    // have counted the leaving node as that spare, so bring such a replica back to its recorded shard.
     recall_replicas(pool, job, node).await?;
     match Box::pin(reset_and_forget(pool, servers, job, &topology, node)).await {
         Ok(warnings) => {
@@ -194,10 +205,14 @@ async fn reset_and_forget(
     node: &NodeId,
 ) -> Result<Vec<String>, NodesError> {
     let guard = guard(job);
+    // This resets the server. `removal.forget()` below sends `CLUSTER FORGET` to the others.
     let removal = start_removal(servers, &guard, topology, node).await?;
     let server = find_running(topology, node);
-    // Deal with the clients before the other nodes forget the node, because no retry of this action would follow that.
-    // They forget it during the outage, so that the slot map that its clients then load does not list it.
+    // Some clients are still connected to the reset server (*stranded*), and reload their slot map only if it goes
+    // down. Unless `job.shutdown` stops it anyway, `imitate_outage` disconnects them for a few seconds. The other nodes
+    // forget the node meanwhile, so that the new map does not list it.
+    //
+    // This cannot wait until after `CLUSTER FORGET`: if the action were interrupted then, no retry would follow.
     let stranded = match server {
         Some(server) if !job.shutdown => clients::report_stranded(pool, job, server).await,
         _ => None,
@@ -217,7 +232,8 @@ async fn reset_and_forget(
     Ok(warnings)
 }
 
-/// Returns how to continue if a node is down. No removal succeeds until that node is back or given up.
+/// Returns the advice for the operator if a node is down: start it, or declare it lost. Every node must forget the
+/// removed one, so no removal succeeds until then. Returns `None` if all nodes run.
 async fn advise_on_dead_node(servers: &Servers, topology: &Topology) -> Option<Remedy> {
     let survey = servers.survey_cluster(topology, Depth::Views).await;
     let runs = runs(topology, &survey);
@@ -243,7 +259,8 @@ async fn mark_lost_nodes(servers: &Servers, job: &Job, mut topology: Topology) -
     topology
 }
 
-/// Returns the leader lease of `job` in the form that `Servers` checks before it sends commands.
+/// Returns the proof that this controller is still the Raft leader, which `Servers` checks before it sends commands. It
+/// is no lock, so it can be created and dropped at any time.
 pub(in crate::redis) fn guard(job: &Job) -> LeaseGuard {
     LeaseGuard { cluster: job.cluster.clone(), lease: job.lease.clone() }
 }

@@ -1,19 +1,26 @@
-//! Follows the keys of an action in flight through restarts and failovers of the shard that receives them, and reports
-//! those that may be lost.
+//! Reports the keys that a slot move may have lost because the receiving primary has restarted or failed over.
 //!
-//! `MIGRATE` deletes keys on the source before the target's replicas have them. A *checkpoint* is a position in a
-//! primary's replication stream, and a *confirmation* shows that the replicas have reached one. The keys that were sent
-//! since are *unconfirmed*. A *window* limits their number, so their names can be kept. Everything else that the action
-//! has moved precedes the checkpoint. If a new primary has the checkpoint and those keys, nothing was lost.
+//! `MIGRATE` deletes keys on the source before the target's replicas have them. Suppose that the replicas have
+//! *confirmed* the target's replication offset 1000, 50 more keys are sent, and the target fails over:
+//!
+//! - If the new primary has the stream up to offset 1000, only those 50 *unconfirmed* keys can be missing. They are now
+//!   *doubtful*, and are looked up by name. The sender limits the number of unconfirmed keys, so their names can be
+//!   kept.
+//! - If it does not, any moved key can be missing, and all slots that have received keys are reported.
+//!
+//! A `Checkpoint` is such an offset, with the server's run ID and replication ID. `new.continues(old)` means that the
+//! server has neither restarted nor been promoted in between. `new.contains(old)` means that it provably has every
+//! write up to `old`.
 //!
 //! An action makes these calls:
 //!
-//! 1. [`Transit::follow`] with each probe (a fresh reading) of the receiving primary. After a failover, the unconfirmed
-//!    keys become *doubtful*.
-//! 2. For each group of batches, [`Transit::record`] before it is sent, and [`Transit::record_answer`] and
-//!    [`Transit::record_reply`] afterwards.
-//! 3. [`Transit::confirm`] when the replicas have everything.
-//! 4. [`Transit::find_doubtful`] to look for the doubtful keys, and [`Transit::finish`] at its end.
+//! 1. [`Transit::follow`] with each probe (a fresh reading) of the receiving primary, to detect a restart or a
+//!    failover.
+//! 2. [`Transit::record`] before it sends a pipeline of `MIGRATE` commands, each with one batch of keys.
+//! 3. [`Transit::record_answer`] once that pipeline has returned, and [`Transit::record_reply`] for each `MIGRATE` in
+//!    it that has succeeded.
+//! 4. [`Transit::confirm`] when the replicas have everything.
+//! 5. [`Transit::find_doubtful`] to look for the doubtful keys, and [`Transit::finish`] at its end.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -86,8 +93,8 @@ impl Transit {
         self.0.lock().is_empty()
     }
 
-    /// Avoids a false report when this leader resumes an action whose target has failed over without a loss. Must
-    /// precede the first [`Self::follow`].
+    /// Avoids a false report when a new Raft leader takes over (*resumes*) an action whose target has failed over
+    /// without a loss. Must precede the first [`Self::follow`].
     ///
     /// `follow` starts from `job.checkpoint`, the target's position when the action began. It cannot know what a former
     /// leader has sent since, so it would report any failover. If the former primary is still running and shows that
@@ -112,7 +119,7 @@ impl Transit {
         // A resumed action starts at the position that was committed when it began.
         let inherited = job.checkpoint.as_ref().filter(|_| job.resumed && self.is_new());
         self.update(job, primary, inherited.unwrap_or(current), |sent| {
-            // Only slots that are new to this record matter below.
+            // Keep only the slots that this call adds. Their keys arrived at an unknown offset up to `current`.
             let received: SlotSet = received.into_iter().filter(|slot| !sent.slots.contains(*slot)).collect();
             received.iter().for_each(|slot| _ = sent.slots.insert(slot));
             // The primary has neither restarted nor been promoted.
@@ -151,8 +158,8 @@ impl Transit {
         });
     }
 
-    /// Records batches that are about to be sent to `primary`. `confirmed` is the latest confirmation of its window, or
-    /// `None` if it has no replica that could take over.
+    /// Records batches that are about to be sent to `primary`. `confirmed` is the latest checkpoint that its replicas
+    /// have confirmed, with the time at which that check began. It is `None` if no replica could take over.
     pub(crate) fn record(&self, job: &Job, primary: &NodeProbe, confirmed: Option<&Confirmed>, batches: &[KeyBatch]) {
         self.update(job, primary, &primary.checkpoint, |sent| {
             for batch in batches {
@@ -168,8 +175,10 @@ impl Transit {
                 }
                 Some(_) => {}
                 None => {
-                    // Without replicas, no offset is known to cover these keys, so use one that no server reaches.
-                    // After a restart, `conn::last_keys` can still prove that the acknowledged batches were kept.
+                    // Without replicas, nothing confirms these keys. Use an offset that no server reaches, so that
+                    // `contains` fails and a restart is reported. The exception is a server that proves in another way
+                    // that it has kept its data, for example by having the keys that were sent last
+                    // (`conn::last_keys`).
                     sent.checkpoint.offset = u64::MAX;
                     sent.unconfirmed.clear();
                 }
@@ -208,7 +217,8 @@ impl Transit {
         self.update(job, primary, &primary.checkpoint, |sent| sent.arrived += batch.keys.len() as u64);
     }
 
-    /// Records that everything sent so far precedes `confirmed`.
+    /// Records that the replicas have everything sent so far, up to `confirmed`. A checkpoint from after a restart or a
+    /// failover is ignored, because it would hide that event from [`Self::follow`].
     pub(crate) fn confirm(&self, job: &Job, primary: &NodeProbe, confirmed: &Checkpoint) {
         self.update(job, primary, confirmed, |sent| {
             if confirmed.continues(&sent.checkpoint) {
@@ -247,6 +257,7 @@ impl Transit {
                 if reply.as_ref().is_some_and(|reply| reply.as_ref().is_err_and(|error| error.code() != "ASK")) {
                     unknown.insert(key.slot);
                 }
+                // `look_up` sends `MEMORY USAGE`, so a number means that the node has the key.
                 reply.and_then(Result::ok).as_ref().and_then(number).is_none()
             });
         }

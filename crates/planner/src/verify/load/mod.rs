@@ -10,7 +10,13 @@
 //! 3. Each shard's load before and after the plan, and the tolerance that the plan reaches.
 //! 4. The *floor*, a lower bound on the tolerance that any plan can reach.
 //!
-//! Tolerances are in parts per million (`ppm`), and fractions are compared by cross-multiplication.
+//! For example, three equal shards with 900 keys and a tolerance of 10% each have the band 270..=330. If one slot has
+//! 500 of those keys, it is hot. Its shard is fixed, and the other two divide 400 keys, with the band 180..=220. A
+//! *pinned* slot is one that an operator has forbidden to move.
+//!
+//! Shards are indexes into `input.shards`. Tolerances are in parts per million (`ppm`), so 10% is 100,000. A share is
+//! `total load * weight / total weight`. To stay with integers, the code does not divide: it multiplies both sides of a
+//! comparison by the total weight. In such a comparison, a difference of the total weight is one unit of load.
 
 use std::ops::RangeInclusive;
 
@@ -45,6 +51,8 @@ struct Bands {
     hi: Vec<u64>,
 }
 
+/// Compares the plan's load report with recomputed values, and adds each difference to `violations`. `replay` has the
+/// slot table that results from the plan's actions.
 pub(super) fn check(
     metric: LoadMetric,
     tolerance: Tolerance,
@@ -96,7 +104,7 @@ impl<'a> LoadInput<'a> {
     }
 
     /// Returns the total load of each shard's immovable slots.
-    fn pinned(&self) -> Vec<u64> {
+    fn pinned_loads(&self) -> Vec<u64> {
         let mut fixed_load = vec![0; self.weights.len()];
         for slot in (0..SLOT_COUNT).filter(|&slot| !self.movable[slot]) {
             if let Some(at) = self.owner(slot) {
@@ -110,6 +118,7 @@ impl<'a> LoadInput<'a> {
     /// `stay` counts the slots that each shard must keep. A shard qualifies if it is not marked in `fixed`, has room
     /// for one more slot, and taking it leaves enough slots for every shard to reach its minimum count.
     fn candidates(&self, fixed: &[bool], stay: &[u32]) -> Vec<usize> {
+        // The slots that are spoken for: each shard needs those that it must keep, or its minimum if that is more.
         let needed: u32 = stay.iter().zip(&self.counts).map(|(stay, counts)| *stay.max(counts.start())).sum();
         let has_capacity = |&i: &usize| {
             // The hot slot adds to `needed` unless it counts toward the shard's minimum.
@@ -127,8 +136,10 @@ impl<'a> LoadInput<'a> {
     /// plan chose in `listed`.
     fn bands(&self, ppm: u32, listed: &[HotSlot]) -> Result<Bands, String> {
         let ppm = u128::from(ppm).min(MILLION);
+        // A shard of weight 0 is fixed from the start. `fixed_load` and `stay` are the load and the number of the slots
+        // that each shard must keep: first its pinned slots, and later also its hot slot.
         let mut fixed: Vec<bool> = self.weights.iter().map(|weight| *weight == 0).collect();
-        let mut fixed_load = self.pinned();
+        let mut fixed_load = self.pinned_loads();
         let mut stay = self.count_pins();
         let total: u128 = self.loads.iter().map(|load| u128::from(*load)).sum();
         let mut hottest = self.hottest.iter().copied();
@@ -163,6 +174,8 @@ impl<'a> LoadInput<'a> {
                 continue;
             }
 
+            // All candidates have the same weight, so the test of the first one holds for each. If this slot is not
+            // hot, neither is any later one.
             let candidates = self.candidates(&fixed, &stay);
             if let (Some(slot), Some(&candidate)) = (hottest.next(), candidates.first())
                 && exceeds_band(self.loads[slot], candidate)
@@ -259,6 +272,7 @@ impl<'a> LoadInput<'a> {
             violations.compare(format_args!("load: {id} after"), load.after, after[i]);
             violations.compare(format_args!("load: {id} lo"), load.lo, bands.lo[i]);
             violations.compare(format_args!("load: {id} hi"), load.hi, bands.hi[i]);
+            // `shed` and `fill` are this shard's parts of the lower bounds on the slots that must leave and arrive.
             violations.compare(format_args!("load: {id} shed"), load.shed, bound.shed[i]);
             violations.compare(format_args!("load: {id} fill"), load.fill, bound.fill[i]);
         }
@@ -291,25 +305,28 @@ impl<'a> LoadInput<'a> {
         (0..SLOT_COUNT).filter(is_divided).map(|slot| self.loads[slot])
     }
 
-    /// Returns the largest relative difference between a shard's load in `after` and its ideal load, in parts per
-    /// million, rounded up.
+    /// Returns the largest relative difference between a shard's load in `after` and its share, in parts per million,
+    /// rounded up. Unlike the bands, these shares are not adjusted for fixed shards, so a hot slot counts as a
+    /// deviation. A difference below one unit of load counts as none.
     fn farthest(&self, after: &[u64]) -> u32 {
-        let (load, unit) = self.totals();
+        let (load, total_weight) = self.totals();
         let deviation = |(weight, &after): (&u128, &u64)| {
             let share = load * weight;
-            let has = u128::from(after) * unit;
+            let has = u128::from(after) * total_weight;
             let gap = has.max(share) - has.min(share);
-            if share == 0 || gap < unit { 0 } else { (gap * MILLION).div_ceil(share) }
+            if share == 0 || gap < total_weight { 0 } else { (gap * MILLION).div_ceil(share) }
         };
         u32::try_from(self.weights.iter().zip(after).map(deviation).max().unwrap_or(0)).unwrap_or(u32::MAX)
     }
 
     /// Returns a lower bound, in parts per million, on the tolerance that any plan can reach. It is the largest
-    /// deviation forced by any of three causes. First, the `j` hottest slots either occupy `j` shards, or two of them
-    /// share a shard. Second, pinned slots can overload their shard. Third, the hottest slots can leave too little load
-    /// for the other shards.
+    /// deviation that one of these causes forces:
+    ///
+    /// - The hottest slots leave too little load for the other shards.
+    /// - The hottest slots overload the shards that hold them.
+    /// - Pinned slots overload their shard.
     fn floor(&self) -> u32 {
-        let (total, unit) = self.totals();
+        let (total, total_weight) = self.totals();
         let mut weights: Vec<u128> = self.weights.iter().copied().filter(|weight| *weight > 0).collect();
         weights.sort_unstable();
         weights.reverse();
@@ -322,12 +339,15 @@ impl<'a> LoadInput<'a> {
         hottest.truncate(weights.len() + 1);
 
         // Loads are integers, so an overload of less than 1 cannot be avoided, and counts as none.
-        let overload_ppm = |load: u128, weight: u128| match (load * unit).checked_sub(total * weight) {
-            Some(above) if above >= unit => above * MILLION / (total * weight),
+        let overload_ppm = |load: u128, weight: u128| match (load * total_weight).checked_sub(total * weight) {
+            Some(above) if above >= total_weight => above * MILLION / (total * weight),
             _ => 0,
         };
-        let mut floor = find_underload_ppm(&hottest, &weights, total, unit);
+        let mut floor = find_underload_ppm(&hottest, &weights, total, total_weight);
         for (j, &load) in hottest.iter().enumerate() {
+            // The `j + 1` hottest slots each have at least `load`. Either two of them share a shard, at best the one of
+            // the highest weight. Or each has its own, and one of those shards weighs at most `weights[j]`. A plan can
+            // choose the lesser overload. With more slots than shards, only the first case is left.
             let if_together = overload_ppm(2 * u128::from(load), weights[0]);
             let unavoidable = match weights.get(j) {
                 Some(&weight) => if_together.min(overload_ppm(load.into(), weight)),
@@ -335,7 +355,7 @@ impl<'a> LoadInput<'a> {
             };
             floor = floor.max(unavoidable);
         }
-        for (load, &weight) in self.pinned().into_iter().zip(&self.weights) {
+        for (load, &weight) in self.pinned_loads().into_iter().zip(&self.weights) {
             if weight > 0 {
                 floor = floor.max(overload_ppm(load.into(), weight));
             }
@@ -345,14 +365,14 @@ impl<'a> LoadInput<'a> {
 }
 
 /// Returns how far below their shares the other shards must stay if the `j` hottest slots are on the `j` shards of the
-/// highest weights, for the worst `j`. Both lists are in descending order. `unit` is the sum of the weights.
-fn find_underload_ppm(hottest: &[u64], weights: &[u128], total: u128, unit: u128) -> u128 {
-    let smallest_share = total * weights[weights.len() - 1] / unit;
+/// highest weights, for the worst `j`. Both lists are in descending order.
+fn find_underload_ppm(hottest: &[u64], weights: &[u128], total: u128, total_weight: u128) -> u128 {
+    let smallest_share = total * weights[weights.len() - 1] / total_weight;
     let mut worst = 0;
     for j in 1..weights.len() {
         let rest = total - hottest.iter().take(j).map(|&load| u128::from(load)).sum::<u128>();
         let shares = total * weights[j..].iter().sum::<u128>();
-        let ppm = shares.saturating_sub(rest * unit) * MILLION / shares;
+        let ppm = shares.saturating_sub(rest * total_weight) * MILLION / shares;
         // Loads are integers, so ignore a deviation that amounts to less than one unit of load on the smallest shard.
         if ppm * smallest_share >= MILLION {
             worst = worst.max(ppm);
@@ -361,7 +381,8 @@ fn find_underload_ppm(hottest: &[u64], weights: &[u128], total: u128, unit: u128
     worst
 }
 
-/// Each shard's load and slot count at the start of `problem`, from which the lower bound on moves is computed.
+/// Each shard's load, slot count and number of pinned slots before the plan. Only the submodule `bound` uses this, to
+/// compute the lower bound on moves.
 struct ShardLoads<'a> {
     problem: &'a LoadInput<'a>,
     bands: &'a Bands,
@@ -397,18 +418,22 @@ impl<'a> ShardLoads<'a> {
         0..self.load.len()
     }
 
+    /// Returns how much load the shard can take without rising above its band.
     fn capacity(&self, shard: usize) -> u64 {
         self.bands.hi[shard].saturating_sub(self.load[shard])
     }
 
+    /// Returns how much load the shard can give without falling below its band.
     fn spare_load(&self, shard: usize) -> u64 {
         self.load[shard].saturating_sub(self.bands.lo[shard])
     }
 
+    /// Returns how much load the shard must give to get down into its band.
     fn excess(&self, shard: usize) -> u64 {
         self.load[shard].saturating_sub(self.bands.hi[shard])
     }
 
+    /// Returns how much load the shard must take to get up into its band.
     fn deficit(&self, shard: usize) -> u64 {
         self.bands.lo[shard].saturating_sub(self.load[shard])
     }

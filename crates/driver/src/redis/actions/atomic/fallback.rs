@@ -1,8 +1,14 @@
 //! Falls back to classic (key-by-key) migration when atomic migration between two shards keeps failing or stalls.
 //!
-//! The polling loop in the parent module calls these methods with its latest [`Observation`] of the two primaries and
-//! their migration *tasks*. The switch applies to the *route*, which is the pair of source and target shard, for the
-//! rest of the plan. Before classic migration may begin, the target must have discarded the keys of the failed task.
+//! In an atomic migration, the servers move whole slots by themselves, in a background *task*. The task is an *export*
+//! on the source and an *import* on the target. The parent module starts it, polls both primaries, and calls these
+//! methods with the latest result, an [`Observation`]. `self.dialect` says whether the servers are Redis or Valkey.
+//!
+//! The switch applies to the *route*, which is the pair of source and target shard, for the rest of the plan. Before
+//! classic migration may begin, the target must have discarded the keys of the failed task.
+//!
+//! A method that returns `Result<NextPoll, Interrupt>` steers the polling loop: `Ok` asks for another poll, and `Err`
+//! ends the loop, with an error or with a result.
 //!
 //! This file also recognizes one kind of stall: a source that never forks the child process that sends the keys.
 
@@ -29,10 +35,11 @@ pub(super) enum Child {
     Absent,
     /// The child saves, rewrites the AOF or sends a snapshot.
     Working,
-    /// A slot migration process that no task uses.
+    /// The child was forked for an export that has failed, and has not exited. The server cannot fork another.
     Orphaned,
 }
 
+/// Returns the message for a task that is stuck in the state `status`. `child` is `None` if it was not read.
 pub(super) fn describe_stall(status: &str, child: Option<Child>) -> String {
     let mut reason = format!("the task is not progressing: {status}");
     if child == Some(Child::Orphaned) {
@@ -54,6 +61,8 @@ impl AtomicMigration<'_> {
     /// Makes this and all later moves between the two shards classic, and tells the operator `reason`. Returns `false`
     /// if classic migration is not permitted or would not work, or if the rollout is ending.
     pub(super) async fn switch_to_classic(&self, observed: &Observation, reason: &str) -> Result<bool, NodeError> {
+        // An operator who has configured a specific method does not get another one. `is_ending` means that the rollout
+        // is being aborted or rolled back. The inner `Err` below says that these servers cannot use classic migration.
         let is_permitted = self.pool.settings().migration_method == MethodSetting::Auto && !self.job.is_ending();
         if !is_permitted || self.select_method(observed, MethodSetting::Classic).await?.is_err() {
             return Ok(false);
@@ -70,9 +79,12 @@ impl AtomicMigration<'_> {
         Ok(true)
     }
 
-    /// Returns whether a task that has had `status` since `since` waits for a snapshot that its source does not begin.
-    /// Only another working child process justifies that wait. Valkey 9.1 with I/O threads can also wait forever
-    /// without a child, or behind the child of a failed export, which blocks on its pipe.
+    /// Returns whether the source has failed to fork for the task within the `fork` timeout. The task has been in the
+    /// state `status` since `since`.
+    ///
+    /// A task rightly waits while the source's one child process is busy, for example with `BGSAVE`. But Valkey 9.1
+    /// with I/O threads can also wait forever without a child, or behind the child of a failed export, which blocks on
+    /// its pipe.
     pub(super) async fn never_forks(
         &self,
         observed: &Observation,
@@ -97,10 +109,12 @@ impl AtomicMigration<'_> {
     /// Returns whether the task waits for the source's child process. A server has only one at a time, and uses it for
     /// saves, AOF rewrites and the snapshots of transfers.
     pub(super) async fn awaits_save(&self, next: &Next, observed: &Observation) -> bool {
+        // `may_last` is true for the states in which a task waits for its snapshot or sends it.
         let awaits_fork = matches!(next, Next::Wait(status) if self.dialect.may_last(status));
         awaits_fork && self.read_child(observed).await == Some(Child::Working)
     }
 
+    /// Asks the source for its child process. Returns `None` if the query fails or its reply lacks the field.
     async fn read_child(&self, observed: &Observation) -> Option<Child> {
         let conn = self.pool.shared(&self.job.cluster, &observed.source.node).await.ok()?;
         let reply = conn.call(&command(&["INFO", "persistence"])).await.ok()?;
@@ -113,10 +127,10 @@ impl AtomicMigration<'_> {
         Some(if field(info, "current_save_keys_total")? == "0" { Child::Absent } else { Child::Working })
     }
 
-    /// Ends an attempt whose tasks have failed for `reason`. None of them may be running on the node that holds them.
+    /// Ends an attempt whose tasks have failed for `reason`. The caller must have seen that they no longer run.
     ///
-    /// The action continues by classic migration if that is possible. Otherwise it fails, or stays in flight if some of
-    /// its slots have already moved.
+    /// The action continues by classic migration if that is possible. Otherwise it fails for good if no slot has moved,
+    /// and is left unfinished for a retry if some have.
     pub(super) async fn give_up(
         &self,
         observed: &Observation,
@@ -144,8 +158,8 @@ impl AtomicMigration<'_> {
 
     /// Hands the action to classic migration once the target has discarded the keys of the failed import.
     ///
-    /// Until then, it asks for another poll. `Interrupt::Finished` is no failure: it ends the polling loop with a
-    /// result.
+    /// Until then, it asks for another poll, and fails with the message in `state.rejection` after the transfer
+    /// timeout. `Interrupt::Finished` is no failure: it tells the caller of the loop to run the classic migration.
     pub(super) async fn fall_back(
         &self,
         observed: &Observation,

@@ -1,11 +1,18 @@
 //! Sets slots to `IMPORTING` on the target, which is the first step of a classic (key-by-key) migration.
 //!
-//! `advance` calls this with a *probe*, a fresh reading, of both nodes. A slot is *open* from now until its move ends,
-//! and that affects clients. This step therefore first waits for what a later step would otherwise wait for:
+//! The migration loop calls this with a *probe*, a fresh reading, of both nodes. A slot is *open* from
+//! `CLUSTER SETSLOT <slot> IMPORTING` until the target *claims* it with `CLUSTER SETSLOT <slot> NODE <target>`. Open
+//! slots affect clients, so this step first waits for two things that later steps need:
 //!
-//! - The other primaries must know that the target's config epoch exceeds the source's. The *veto*, which protects the
-//!   change of owner against a failover of the source, needs that.
-//! - The target's replicas must be synchronized, so that they can confirm the keys.
+//! - The other primaries must know that the target's config epoch exceeds the source's. If the source fails just after
+//!   the claim, a replica that has missed the claim could be elected and win the slots back, and the target would
+//!   delete their keys. The *veto* prevents that: the other primaries are told of the new owner first, and then refuse
+//!   to vote for that replica, but only if they know the new owner's epoch to be higher.
+//! - The target's replicas must be synchronized. `MIGRATE` deletes keys on the source, so the migration regularly waits
+//!   until those replicas *confirm* that they have the keys.
+//!
+//! `changes` records which slots this attempt has touched. `rejections` records the slots whose step has failed or was
+//! postponed, with the reason for the operator. The loop tries those again after its next probe.
 
 use slotkeeper_core::domain::{Remedy, Slot};
 use tokio::time::Instant;
@@ -45,7 +52,9 @@ impl<'a> Importer<'a> {
         self.waits_for_replica
     }
 
-    /// Returns whether the first turn must wait until a veto is possible. It would otherwise wait with open slots.
+    /// Returns `true` if no slot should be opened yet, because the other primaries do not know the target's higher
+    /// epoch. In that case, it also raises and broadcasts that epoch. `steps` has the slots, grouped by their next
+    /// step.
     pub(super) async fn waits_for_epoch(
         &mut self,
         pair: &ProbePair,
@@ -61,12 +70,14 @@ impl<'a> Importer<'a> {
         let is_epoch_known = self.epoch_wait_since.is_none() && source.sees_as_newer(target);
         // Once a slot is open, waiting here would only keep it open for longer.
         let has_begun = changes.has_opened() || !changes.is_clean();
-        // A target that is cut off from most primaries cannot spread its epoch. The claim checks report that later.
+        // A target that is cut off from most primaries cannot spread its epoch. The checks before the claim report
+        // that.
         if is_epoch_known || has_begun || target.partition_reason().is_some() {
             return Ok(false);
         }
         let waited = self.epoch_wait_since.get_or_insert_with(Instant::now).elapsed();
-        // Stop waiting well before the action would count as stalled. The hand-over makes the same check again.
+        // Stop waiting well before the action would count as stalled. That is safe, because the veto is checked again
+        // before the claim.
         if waited >= hints::stall_timeout(pool, job) / 2 {
             return Ok(false);
         }
@@ -76,7 +87,8 @@ impl<'a> Importer<'a> {
             Err(unready) => unready,
         };
         rejections.postpone(slots, &Reason::new(&unready.reason().message, Remedy::AwaitGossip));
-        // Whichever action has the lock is spreading the epoch.
+        // Several actions can move slots to this target. If another one has the lock, it is spreading the epoch. The
+        // lock holds the time of the last broadcast. `require_recent` fails if the probe is too old to act on.
         if let Ok(mut wait) = migrations.claim_lock(&target.id).try_lock() {
             require_recent(target)?;
             epoch::announce(pool, job, (source, target), &unready, &mut wait).await?;
@@ -105,8 +117,8 @@ impl<'a> Importer<'a> {
             self.waits_for_replica = confirmation.is_err();
             confirmation?;
         }
-        // Valkey takes ownership of an `IMPORTING` slot as soon as it sees that the source does not own it.
-        // Importing such a slot therefore needs the same safety check as an explicit claim.
+        // Valkey takes ownership of an `IMPORTING` slot as soon as it sees that the source does not own it. A node that
+        // loses a slot deletes its keys in it. So check, as before a claim, that no other node has such keys.
         let implicit: Vec<Slot> = slots.iter().copied().filter(|slot| !source.owns(*slot)).collect();
         authorize_claim(pool, job, target, &[source], &implicit).await?;
         // Tell the target who owns these slots, because an importing node ignores gossip about them. After a
@@ -117,7 +129,8 @@ impl<'a> Importer<'a> {
             set_slots(self.context, rejections, target, stale, SetSlot::Node(&source.id), SetSlotStep::Import).await?;
         // The target refuses until it has heard of the source's election. Those slots wait for the next probe.
         slots.retain(|slot| !is_stale(slot) || corrected.contains(slot));
-        // Redis 8.4 shows stray keys only once it imports their slot, so the check of the probe could not see them.
+        // The target must not have old keys in these slots. Redis 8.4 counts them only once it imports their slot, so
+        // look again after `IMPORTING`. On a later attempt, keys there could be ones that this action has moved.
         let may_hide_keys = changes.is_first_attempt(job) && target.hides_unowned_keys() && !new.is_empty();
         changes.mark_opened(&slots);
         let mut imported =
@@ -126,8 +139,8 @@ impl<'a> Importer<'a> {
         if may_hide_keys && self.reject_hidden_keys(&new, target, changes, problems).await? {
             imported.retain(|slot| !new.contains(slot));
         }
-        // After a failover of the target, look up the keys that its replicas had not confirmed, and report those that
-        // neither node has.
+        // If the target has failed over, the keys that its replicas had not confirmed may be lost. The new primary can
+        // be asked for them now that it imports their slots. Report those that neither node has.
         loss_check.transit.find_doubtful(pool, job, &[target, source]).await?;
         Ok(imported)
     }

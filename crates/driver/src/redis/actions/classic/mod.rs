@@ -1,8 +1,15 @@
 //! Classic, key-by-key slot migration.
 //!
-//! The migration loop probes the source and the target, gets each slot's next step from `protocol`, and executes the
-//! steps. It ends when every slot has moved or has been rolled back. A slot is *open* on a node while it is `MIGRATING`
-//! or `IMPORTING` there, and *closed* otherwise. A node *claims* a slot by assigning it to itself with `SETSLOT NODE`.
+//! Each slot goes through these commands:
+//!
+//! 1. `CLUSTER SETSLOT <slot> IMPORTING <source>` on the target.
+//! 2. `CLUSTER SETSLOT <slot> MIGRATING <target>` on the source.
+//! 3. `CLUSTER GETKEYSINSLOT` and `MIGRATE` on the source, until it has no key left.
+//! 4. `CLUSTER SETSLOT <slot> NODE <target>` on the target, which thereby *claims* the slot, and then on the source.
+//!
+//! A slot is *open* on a node while it is `MIGRATING` or `IMPORTING` there, and *closed* otherwise. The migration loop
+//! derives each slot's next step from what both nodes report, so a new attempt can continue wherever an earlier one has
+//! ended. It ends when every slot has moved or has been rolled back.
 //!
 //! This module has the loop, and decides when a rollback begins. One iteration uses the other modules in this order:
 //!
@@ -26,11 +33,16 @@
 //! - A *probe* is a fresh reading of one node.
 //! - A *turn* is the few slots that are `MIGRATING` together. The others are *waiting*: the source serves them as
 //!   usual.
-//! - A slot is *half-moved* if it has keys on both nodes, and *blocked* if it cannot move without an operator.
-//! - A *stop* is the executor's request to finish the turns that have begun and leave the waiting slots on the source.
-//! - The rollout is *ending* if it is being aborted or rolled back. Only then are slots returned to the source.
+//! - A slot is *half-moved* if it has keys on both nodes, and *clean* if it is closed and all its keys are on the
+//!   source.
+//! - An *obstacle* is a slot state for which no step is safe, such as an unexpected owner. If gossip does not resolve
+//!   it within `OBSTACLE_TIMEOUT`, the slot is *blocked*: it cannot move without an operator.
+//! - A *stop*, as for a pause, is the executor's request to finish the turns that have begun and leave the waiting
+//!   slots on the source. The action then succeeds with a part of its slots.
+//! - The rollout is *ending* if the operator has aborted it or asked to roll it back. Even then, the move first tries
+//!   to finish. Only if that stalls are its slots returned to the source, which is the *rollback* in this file.
 //! - `DriverError::Failed` ends the action and promises that the slots are where they were. `DriverError::Incomplete`
-//!   keeps it in flight for another attempt.
+//!   leaves it unfinished, for another attempt.
 
 mod advance;
 mod changes;
@@ -121,7 +133,8 @@ pub(crate) struct ClassicMigration<'a> {
     importer: Importer<'a>,
     turns: Turns<'a>,
     key_mover: KeyMover<'a>,
-    /// The lock for claims on the target, if it had to be taken before the probe.
+    /// Only one action at a time may claim slots on a target, and only with a probe that is less than a second old. If
+    /// the wait for that lock has made a probe too old, this takes the lock before the next probe.
     early_lock: EarlyLock,
     changes: Changes,
     problems: Problems,
@@ -153,8 +166,10 @@ impl<'a> ClassicMigration<'a> {
         }
     }
 
-    /// Migrates the slots. If they cannot be migrated and the rollout is aborting or rolling back, returns them to the
-    /// source. The result has the slots that a stop has left on the source.
+    /// Migrates the slots. If they cannot be migrated and the rollout is ending, returns them to the source. `Ok` has
+    /// the slots that a stop has left on the source, and is empty if all have moved.
+    ///
+    /// `suspensions` turns `cluster-allow-replica-migration` off where a rollback needs that.
     pub(in crate::redis) async fn run(
         mut self,
         slots: &[Slot],
@@ -173,6 +188,7 @@ impl<'a> ClassicMigration<'a> {
     /// Drives the slots to the target. If that stalls while the rollout is ending, drives them back to the source.
     async fn move_or_return(&mut self, slots: &[Slot], suspensions: &Suspensions) -> Result<SlotSet, DriverError> {
         let Context { pool, migrations, job, from, to, loss_check } = self.context;
+        // An earlier attempt may have opened slots, so none counts as clean until a probe shows it.
         self.changes.assume_unclean(slots);
         // Never restart a migration whose rollback has begun. Each rollback briefly hides keys from clients.
         if self.rollback_reason.is_none() {
@@ -222,8 +238,9 @@ impl<'a> ClassicMigration<'a> {
                 check_returned(pool, job, (from, to), &returning, loss_check).await;
                 Ok(returning.into_iter().collect())
             }
-            // All slots are back, so the action fails. The caller then runs `check_returned`. A *foreign* slot, which
-            // neither node owns, was only closed, so the operator should check the cluster.
+            // All slots are back, so the action fails. The caller then runs `check_returned`, which reports keys that
+            // were lost on the way. A *foreign* slot, which neither node owns, was only closed, so the operator should
+            // check the cluster.
             Ok(_) => {
                 let remedy = self.problems.has_foreign().then_some(Remedy::Check);
                 Err(DriverError::Failed(Reason::new(reason, remedy)))
