@@ -19,7 +19,11 @@ pub const VIEWS_MAX: u32 = 64;
 pub struct Options {
     /// The families to compare, without duplicates.
     pub families: Vec<Family>,
-    /// Parameters that apply only to some hash families.
+    /// Parameters that apply only to some hash families:
+    ///
+    /// - `points`: how many positions a node gets on a hash ring, per unit of its weight.
+    /// - `probes`: how many ring positions multi-probe hashing tries for each key.
+    /// - `epsilon`: the fraction by which hashing with bounded loads lets a node exceed its fair share of the keys.
     pub tuning: FamilyTuning,
     /// Replication factor, including the primary.
     pub copies: u32,
@@ -71,6 +75,7 @@ impl Options {
         within("requests_per_second", self.requests_per_second, 1, 1_000_000_000)?;
         within("slots_per_second", self.slots_per_second, 1, 16_384)?;
         within("arity", self.arity.into(), 2, 64)?;
+        // `epsilon` is stored in millionths.
         if !(1000..=10_000_000).contains(&self.tuning.epsilon.0) {
             return Err(Invalid::new("epsilon", format!("{:.3} is not in 0.001..=10", self.tuning.epsilon)));
         }
@@ -89,6 +94,8 @@ pub struct Scenario {
     pub(super) before: Vec<ComparedNode>,
     pub(super) after: Vec<ComparedNode>,
     pub(super) options: Options,
+    /// The owner of each slot before the event. Only the family that maps keys through slots uses it. If it is `None`,
+    /// that family starts from a balanced table.
     pub(super) table: Option<SlotTable>,
     /// Number of distinct nodes in `before` and `after`. All ids are below it.
     pub(super) node_count: usize,

@@ -1,8 +1,10 @@
 //! Reads what earlier runs of `apply --seed` have recorded about a cluster, without contacting a server.
 //!
-//! That command keeps a Raft store with one member in a state directory. The store has facts that the Redis servers do
-//! not: the zones of the nodes, the weights of the shards, and whether a rollout is unfinished. The CLI calls [`read`]
-//! so that these are not lost when a controller group takes the cluster over.
+//! `slotkeeper apply --seed HOST:PORT` changes the Redis cluster at that address from the command line, without
+//! running controllers. It keeps a Raft store with one member in a state directory. The store has facts that the Redis
+//! servers do not: the zones of the nodes, the weights of the shards, and whether the execution of a plan (a *rollout*)
+//! is unfinished. The CLI calls [`read`] so that these are not lost when the user later hands the cluster to a
+//! *controller group*, the permanently running slotkeeper servers.
 
 use std::path::Path;
 use std::time::Duration;
@@ -51,8 +53,8 @@ fn summarize(cluster: &Cluster, dir: &Path) -> LocalRecord {
     let topology = cluster.topology();
     let mut weights = Vec::new();
     for shard in &topology.shards {
-        // The user can empty a shard and keep it in the cluster. The servers do not show that, so the group would give
-        // it slots again. The weight 0 prevents this.
+        // The user can empty a shard and keep it in the cluster. The servers do not show that, so the controller group
+        // would give it slots again. The weight 0 prevents this.
         let is_drained = shard.state == ShardState::Draining && topology.table.count_of(&shard.id) == 0;
         let weight = if is_drained { Weight::ZERO } else { shard.weight };
         for node in std::iter::once(&shard.primary).chain(&shard.replicas) {

@@ -2,7 +2,7 @@
 //!
 //! The slot table has only the present owners. The planner gets the previous ones from [`owner_history`], so that it
 //! can prefer to return a slot to the shard that had it. The `explain` module uses both functions to show a slot as an
-//! old plan saw it.
+//! old plan saw it. A *rollout* is the execution of a plan, so a plan that never started has none.
 //!
 //! Plans are ordered by time. If two timestamps are equal, the plan that was proposed first counts as earlier, so the
 //! comparisons use pairs of a time and the plan's `sequence` number.
@@ -18,6 +18,7 @@ pub fn owner_history(cluster: &Cluster, as_of: Option<&PlanRecord>) -> OwnerHist
     let mut finished = Vec::new();
     for record in cluster.plans.values().filter(|record| record.state.is_final()) {
         let Some(rollout) = &record.rollout else { continue };
+        // `ended_at` is never `None` here: it is set in the step that gives a started plan its final state.
         let ended = (rollout.ended_at, record.sequence);
         let is_early_enough = match as_of {
             Some(reference) => ended < (Some(reference.plan.created_at), reference.sequence),
@@ -55,6 +56,7 @@ pub fn first_later_move<'a>(
     let mut later = Vec::new();
     for record in cluster.plans.values().filter(|record| record.plan.id != reference.plan.id) {
         let Some(rollout) = &record.rollout else { continue };
+        // A plan moves each slot at most once, so the first match is the only move.
         let mut actions = record.plan.body.actions.iter();
         let Some(action) = actions.find(|action| action.kind.target().is_some() && action.kind.affects_slot(slot))
         else {
@@ -62,6 +64,8 @@ pub fn first_later_move<'a>(
         };
         let Some(progress) = rollout.actions.get(&action.id) else { continue };
         let has_moved = rollout.completed_part(action).is_some_and(|part| part.kind.affects_slot(slot));
+        // `since` is the time of the action's last state change. If the slot has moved, that is normally when the
+        // action finished or stopped. The time at which a single slot moved is not recorded here.
         let when = (progress.since, record.sequence);
         if has_moved && when > (reference.plan.created_at, reference.sequence) {
             later.push((when, &record.plan.id, &action.kind));

@@ -1,18 +1,28 @@
 //! Makes the plan for a request and commits it, so that people can review it. This is called *proposing* the plan.
 //!
-//! The caller has derived a *task*: what remains to be done for the request. `propose` then takes these steps:
+//! A request says what the user wants, such as "add the server 10.0.0.4:6379". The caller has compared it with the
+//! cluster and derived a `Task`. The task's `changes` are updates of the recorded nodes and shards ("add this node as a
+//! new shard"). The plan adds the actions on the servers ("join it, and move these slots to it"). Neither takes effect
+//! until the *rollout*, the execution of the plan, starts.
+//!
+//! `propose` takes these steps:
 //!
 //! 1. Check the task's changes and the servers that they name.
-//! 2. Observe the nodes, once.
+//! 2. Query the servers, once. The results are the `observations`, which are `None` if the servers cannot be queried
+//!    because of their kind, as in a cache cluster.
 //! 3. Apply the changes to a copy of the cluster, and draft the plan on that copy.
 //! 4. If the same request already has an *open* plan, which is one that has not started, and that plan is still good,
-//!    return it. Its reviewers then need not start over.
+//!    return it. Its reviewers then need not start over. Otherwise the new plan replaces it, as its *refresh*.
 //! 5. Commit the request and the plan as one Raft command. If another request has changed the cluster first, go back to
 //!    step 3.
 //!
-//! A *rollout* executes a plan. A new plan either interrupts an unfinished rollout or waits for it (`follows_rollout`),
-//! and `Cluster::basis` returns the cluster that it will then find. An open plan is *stale* if the cluster has changed
-//! since it was made, and its *refresh* is a new plan for the same request.
+//! The code uses four versions of the cluster:
+//!
+//! - `initial` is the state from which the caller derived the task.
+//! - `cluster` is the latest state. It is read again before each step 3.
+//! - `before` is the state that the plan will find at its start. It differs from the present only if another rollout is
+//!   unfinished. The plan then waits for the end of that rollout if `task.follows_rollout`, and else interrupts it.
+//! - `planned` is `before` with the task's changes.
 
 use std::sync::Arc;
 
@@ -30,28 +40,31 @@ const REPLANS_MAX: u32 = 3;
 
 impl Attempt<'_> {
     /// Proposes the plan for `task`. If the task needs no action, commits nothing and returns the reason.
-    pub(super) async fn propose(self, seen: &Cluster, task: Task) -> Result<ChangeResult, ControlError> {
+    pub(super) async fn propose(self, initial: &Cluster, task: Task) -> Result<ChangeResult, ControlError> {
         let Self { controller, caller, .. } = self;
         let changes = &task.difference.changes;
         if !changes.is_empty() {
-            // The caller must be allowed to name a server before it is probed.
-            match controller.dry_run_op(caller, Op::Change { cluster: seen.name.clone(), changes: changes.clone() }) {
+            // Authorize the changes first, because the probes below can send a password to the servers that they name.
+            match controller.dry_run_op(caller, Op::Change { cluster: initial.name.clone(), changes: changes.clone() })
+            {
                 // A rollout is no obstacle, because the changes take effect only when their plan starts.
                 Ok(_) | Err(Rejection::RolloutActive { .. }) => {}
                 Err(rejection) => return Err(rejection.into()),
             }
         }
-        let basis = &seen.basis(task.follows_rollout);
-        controller.nodes().refuse_second_names(basis, changes).await?;
-        controller.nodes().probe_new_addresses(basis, changes).await?;
-        membership::check_request(controller, seen, &task.difference).await?;
-        let observations = controller.nodes().observe_for_plan(caller, seen, &task).await;
+        let before = &initial.basis(task.follows_rollout);
+        // One server must not be listed twice, by its IP address and by a host name.
+        controller.nodes().refuse_second_names(before, changes).await?;
+        controller.nodes().probe_new_addresses(before, changes).await?;
+        // Refuse a new server that cannot join the cluster.
+        membership::check_request(controller, initial, &task.difference).await?;
+        let observations = controller.nodes().observe_for_plan(caller, initial, &task).await;
         let observations = observations.as_ref();
         let mut replans = 0;
         loop {
-            let cluster = controller.cluster(&seen.name)?;
+            let cluster = controller.cluster(&initial.name)?;
             // The task is wrong if a rollout has started since it was derived. This error makes the caller start over.
-            if !seen.has_rollout() {
+            if !initial.has_rollout() {
                 cluster.ensure_no_rollout()?;
             }
             match self.propose_once(cluster, task.clone(), observations).await {
@@ -61,7 +74,12 @@ impl Attempt<'_> {
         }
     }
 
-    /// Drafts the plan for the state `cluster`, and commits it as far as `self.commit` allows.
+    /// Drafts the plan for the state `cluster`, and commits it unless `self.commit` forbids that:
+    ///
+    /// - `Nothing` is a dry run.
+    /// - `Passing` returns an error if the plan fails one of its safety checks. The leader uses this when it plans by
+    ///   itself, and tries again later.
+    /// - `Always` commits such a plan too.
     async fn propose_once(
         self,
         cluster: Arc<Cluster>,
@@ -79,7 +97,6 @@ impl Attempt<'_> {
         if let Some(open) = &repeated {
             task.previous = Some(Previous::Refreshed(open.plan.id.clone()));
         }
-        // `before` is the cluster as the plan will find it, and `planned` also has the changes of the request.
         let before = cluster.basis(task.follows_rollout);
         let planned = before.with_changes(&task.difference.changes)?;
         let Draft { plan, no_plan_reason } = self.draft(&planned, &task, observations)?;
@@ -95,6 +112,7 @@ impl Attempt<'_> {
         let derivation = Arc::new(self.describe_derivation(&cluster, task, observations));
         let record =
             PlanRecord::new(&before, &planned, Arc::clone(&plan), Arc::clone(&request), Arc::clone(&derivation));
+        // A plan is stale if the cluster has changed since it was made, for example through a failover.
         if let Some(open) = repeated
             && cluster.stale_reasons(&open).is_empty()
             && self.is_up_to_date(&planned, &open, &record, observations)
@@ -129,15 +147,22 @@ impl Attempt<'_> {
         draft::draft(planned, task, self.caller, controller.now(), &|| controller.random().bits(), observations)
     }
 
-    /// Returns what is stored with the plan for its start and for the *verdict*, which judges the request afterwards.
+    /// Returns the facts that are stored with the plan, which the leader needs to start it and to check its result.
+    ///
+    /// All actions can succeed and still leave the request unfulfilled, for example because a new replica has followed
+    /// another primary. After the rollout, the leader therefore checks the plan's *expectation*, which says for example
+    /// which nodes must be running in their shards. If work remains, the leader proposes a *follow-up*: a further plan
+    /// for the same request.
     fn describe_derivation(self, cluster: &Cluster, task: Task, observations: Option<&Observations>) -> Derivation {
+        // `unmet_expectation` is set if this plan is a follow-up that repairs what the previous rollout left wrong.
         let is_follow_up_repair = task.difference.unmet_expectation.is_some();
         let mut expectation = Self::derive_expectation(cluster, &task.difference);
         if let Some(expectation) = &mut expectation
             && let Some(observations) = observations
         {
-            // The verdict tolerates the differences between the topology and the servers that were there before the
-            // plan. That must not include those which the plan is meant to repair.
+            // `drift` lists the differences between the recorded topology and the servers. They predate the plan, so
+            // the check after the rollout tolerates them as `known_drift`. The exception is drift that this plan is
+            // meant to repair. `remedy` says what ends a difference: a repair plan, more time, or a person.
             for drift in &observations.facts.drift {
                 let is_to_be_repaired = is_follow_up_repair && drift.remedy.is_repair();
                 if !is_to_be_repaired {
@@ -150,6 +175,7 @@ impl Attempt<'_> {
             previous: task.previous,
             changes: task.difference.changes,
             expectation,
+            // The user's choice to start on approval holds for the whole request, so a follow-up inherits it.
             starts_follow_up: self.submission.start == StartMode::OnApproval,
             follows_rollout: task.follows_rollout,
         }
@@ -161,9 +187,11 @@ impl Attempt<'_> {
             if *open.request != self.submission.request || !open.plan.author.is(&self.caller.actor.principal) {
                 return false;
             }
-            // If the task refreshes, amends or follows up a plan, the open plan must do the same. The plan of a
-            // maintenance is never reused, because that maintenance starts it.
+            // `previous` names the plan that a new one replaces or follows up. If the task has one, the open plan must
+            // have the same.
             let has_same_origin = task.previous.is_none() || task.previous == open.derivation.previous;
+            // A *maintenance* reserves nodes so that an operator may stop them. It starts its own plan, so no other
+            // request may reuse that plan.
             let belongs_to_maintenance =
                 cluster.maintenance.iter().any(|maintenance| maintenance.plan.as_ref() == Some(&open.plan.id));
             has_same_origin && !belongs_to_maintenance
@@ -182,6 +210,7 @@ impl Attempt<'_> {
         if self.controller.now() >= old.plan.expires_at || new.plan.has_risks_beyond(&old.plan) {
             return false;
         }
+        // `edits` is what reviewers see of the task's changes: their net effect on each node and shard.
         if old.edits != new.edits || old.plan.limits != new.plan.limits || !have_same_actions(&old.plan, &new.plan) {
             return false;
         }
@@ -198,7 +227,7 @@ impl Attempt<'_> {
 fn can_start(planned: &Cluster, plan: &Plan, observations: Option<&Observations>) -> bool {
     let shards: Vec<_> = planned.shards.values().map(|shard| shard.value.clone()).collect();
     plan.list_failures().is_empty()
-        && observations.is_none_or(|seen| planner::obstacles(&plan.body, &shards, &seen.facts).is_empty())
+        && observations.is_none_or(|observed| planner::obstacles(&plan.body, &shards, &observed.facts).is_empty())
 }
 
 fn have_same_actions(old: &Plan, new: &Plan) -> bool {

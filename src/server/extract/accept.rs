@@ -10,6 +10,8 @@ pub const EVENT_STREAM: &str = "text/event-stream";
 
 /// Returns the entry of `offers` with the highest quality (`q` value) in `Accept`. On a tie, a type that the client
 /// names explicitly is preferred to a wildcard match, and then the earlier entry is preferred.
+///
+/// Returns the first offer if the header is missing or empty, and `None` if the client accepts none of the offers.
 pub fn negotiate(headers: &HeaderMap, offers: &[&'static str]) -> Option<&'static str> {
     if headers.get_all(ACCEPT).iter().all(|value| value.as_bytes().trim_ascii().is_empty()) {
         return offers.first().copied();

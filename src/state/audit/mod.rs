@@ -11,7 +11,9 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use slotkeeper_core::domain::{Actor, ClusterName, Instant, TokenId, Version, hex};
 
-/// Maximum number of events per record.
+/// Maximum number of events that a record keeps, which bounds its size. If a command has more, one further event,
+/// `AuditEvent::Omitted`, counts the rest. The value follows from no other limit, but changing it changes the hashes
+/// that a replay of the Raft log computes for such records.
 const EVENTS_MAX: usize = 160;
 
 /// An entry of the audit log.
@@ -112,7 +114,8 @@ impl AuditRecord {
     /// Computes the hex SHA-256 of all fields except `hash`.
     ///
     /// Each field is encoded as a presence byte, a 64-bit big-endian length and its text. The text of the principal and
-    /// of the events is JSON with sorted keys and without whitespace.
+    /// of the events is JSON with sorted keys and without whitespace. The constant `slotkeeper.audit.1` comes first,
+    /// encoded like a field. It names version 1 of this encoding, and is not stored in the record.
     #[must_use]
     pub fn compute_hash(&self) -> String {
         let mut hash = Sha256::new();

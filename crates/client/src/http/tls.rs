@@ -1,5 +1,5 @@
-//! The TLS configuration with which the client connects to the controllers. Each error names the setting of
-//! `ClientBuilder` that is invalid.
+//! The TLS configuration with which the client connects to the controllers. An error names the invalid setting of
+//! `ClientBuilder`. It names "TLS" instead if the crypto provider or the system's certificate store is at fault.
 
 use std::sync::Arc;
 

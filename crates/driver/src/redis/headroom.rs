@@ -1,12 +1,18 @@
-//! Keeps a batch or an atomic transfer from making its target evict keys.
+//! Keeps a slot migration from making its target evict keys.
 //!
-//! The executor checks a move before it begins. This check sees what has changed since, and covers every key that the
-//! driver sends, also in an abort or a repair. See decision 0011.
+//! A server with a `maxmemory` and an eviction policy accepts every `MIGRATE`, and silently drops other keys to make
+//! room. The target's memory is checked before a move begins, but clients keep writing, and a move can be interrupted
+//! for hours. The driver therefore calls `Headroom::reserve` before each *batch* of keys that it sends with `MIGRATE`,
+//! also in a rollback or a repair. Atomic slot migration uses only the free functions of this file.
 //!
-//! Reading the target's memory before every batch would double the round trips. Each reading therefore grants an
-//! *allowance*, a fraction of the free memory, which the batches of all actions use up within a short time. A *full
-//! cache* is a server that evicts keys in normal operation. A move that only spreads its keys is *exempt* from the
-//! check.
+//! Sending `INFO` before every batch would double the round trips. Each `INFO` therefore grants an *allowance*: a
+//! number of bytes that may be sent without another check. For example, 480 MiB of spare memory grant 10 MiB for the
+//! next 200 ms. All actions (steps of a plan) that send keys to the target draw on the same allowance.
+//!
+//! A *full cache* is a server that has evicted keys and is still near its `maxmemory`. Clients fill every server of
+//! such a cluster, so the target will evict with or without the move. A move from a full cache is therefore *exempt*
+//! from the check, provided that its slots get no less memory than they had. That is so when a cluster grows from three
+//! equal servers to four, but not when it shrinks from four to three.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -23,32 +29,33 @@ use super::probe::{NodeError, NodeProbe, probe_primary};
 use crate::memory::{Memory, UNMEASURED_GROWTH};
 use crate::{Job, Reason};
 
-/// The allowance is the free memory divided by this. Keys can take more memory on the target than on the source, by up
-/// to the factor `UNMEASURED_GROWTH`. Even then, one allowance fills only a third of the free memory.
+/// The allowance is the spare memory divided by this, which is 48. Keys are measured on the source, and can take more
+/// memory on the target, for example in a less compact encoding. That ratio is their *growth*. Even at the worst growth
+/// that is assumed, `UNMEASURED_GROWTH` (16 times), one allowance fills only a third of the spare memory.
 const ALLOWANCE_DIVISOR: u64 = 3 * UNMEASURED_GROWTH.percent as u64 / 100;
-/// The size limit of a batch never falls below this. Even if its keys grow a lot, such a batch fits into the *margin*,
-/// the memory that must stay free on every target.
+/// The size limit of a batch never falls below this. Even at 16 times its size, such a batch fits into the *margin*,
+/// the 512 KiB that must stay free on every target. The *spare* memory is what is free beyond that margin.
 const SMALL_BATCH_BYTES: u64 = 16 << 10;
 /// An allowance expires after this time, because clients also write to the target.
 const ALLOWANCE_LIFETIME: Duration = Duration::from_millis(200);
 
-/// The memory that the batches of all actions may use on one target.
+/// The allowance of one target, and the limit on the batch size that follows from it.
 #[derive(Debug, Default)]
 pub(crate) struct Headroom {
     allowance: Mutex<Allowance>,
-    /// The allowance at the last reading of the target's memory, which limits the size of a batch. It is 0 before the
-    /// first reading, and `u64::MAX` if no limit applies.
-    share_bytes: AtomicU64,
+    /// The size of the latest allowance when it was granted, which limits the size of a batch. It is 0 before the first
+    /// `INFO`, and `u64::MAX` if no limit applies.
+    granted_bytes: AtomicU64,
 }
 
-/// What is left of the last reading.
+/// What is left of the latest allowance.
 #[derive(Debug, Default)]
 pub(super) struct Allowance {
-    /// How many bytes of keys may still be sent without a new reading.
+    /// How many bytes of keys may still be sent without a new `INFO`.
     bytes: u64,
-    /// The actions that spread a full cache, and need no allowance.
+    /// The actions that `is_exempt` has accepted. They skip the check until this allowance expires.
     exempt_actions: Vec<ActionId>,
-    /// `None` before the first reading, which compares as expired.
+    /// `None` before the first `INFO`, which compares as expired.
     expires_at: Option<Instant>,
 }
 
@@ -58,11 +65,14 @@ impl Headroom {
         if !needs_check(job, target) {
             return u64::MAX;
         }
-        self.share_bytes.load(Ordering::Relaxed).max(SMALL_BATCH_BYTES)
+        self.granted_bytes.load(Ordering::Relaxed).max(SMALL_BATCH_BYTES)
     }
 
-    /// Checks that `target` can take keys of these sizes. `slot` is that of any of them. If memory is short,
-    /// returns a guard that holds back other batches.
+    /// Checks that `target` can take a batch of keys with the sizes `key_bytes`. `slot` is the slot of any of them.
+    ///
+    /// Every `Ok` means that the batch may be sent. It has a guard only if the batch fits, but exceeds a whole
+    /// allowance. The caller must then hold the guard until `MIGRATE` has replied. Other batches wait for it, so their
+    /// `INFO` shows the memory that this one has taken.
     ///
     /// # Errors
     /// Fails if the target could evict keys, or cannot be queried.
@@ -82,29 +92,36 @@ impl Headroom {
         if allowance.expires_at <= Some(Instant::now()) {
             *allowance = Allowance { expires_at: Some(Instant::now() + ALLOWANCE_LIFETIME), ..Allowance::default() };
         } else if bytes <= allowance.bytes || allowance.exempt_actions.contains(&job.action.id) {
+            // The common case: the last `INFO` still covers this batch.
             allowance.bytes = allowance.bytes.saturating_sub(bytes);
             return Ok(None);
         }
         // The allowance has expired or is used up. The lock stays held, so that only one batch reads the memory.
         let Some(memory) = read_memory(pool, job, &target.node).await? else {
-            self.share_bytes.store(u64::MAX, Ordering::Relaxed);
+            // The server does not report its memory, so there is nothing to check. The plan has warned of that.
+            self.granted_bytes.store(u64::MAX, Ordering::Relaxed);
             return Ok(None);
         };
         // An empty payload needs only the margin.
         let margin_bytes = memory.facts.needed_bytes(Payload::default());
-        let share_bytes = memory.facts.free_bytes().saturating_sub(margin_bytes) / ALLOWANCE_DIVISOR;
-        self.share_bytes.store(share_bytes, Ordering::Relaxed);
-        allowance.bytes = share_bytes.saturating_sub(bytes);
-        if bytes <= share_bytes {
+        let granted_bytes = memory.facts.free_bytes().saturating_sub(margin_bytes) / ALLOWANCE_DIVISOR;
+        self.granted_bytes.store(granted_bytes, Ordering::Relaxed);
+        allowance.bytes = granted_bytes.saturating_sub(bytes);
+        if bytes <= granted_bytes {
+            // The new allowance covers this batch.
             return Ok(None);
         }
         if is_exempt(pool, job, slot, &memory).await {
             allowance.exempt_actions.push(job.action.id);
-            self.share_bytes.store(u64::MAX, Ordering::Relaxed);
+            // A full target would otherwise keep this move at `SMALL_BATCH_BYTES`. This lifts the size limit for all
+            // actions, but not their check: the allowance is now 0, so the next batch of an action that is not exempt
+            // sends `INFO`, is checked with its actual size, and sets the limit again.
+            self.granted_bytes.store(u64::MAX, Ordering::Relaxed);
             return Ok(None);
         }
-        // The batch exceeds a whole allowance, so memory is short. Apply the exact rule to this batch, with the growth
-        // that was measured. The returned guard keeps others from counting on the same free memory.
+        // The batch exceeds a whole allowance, so compare its own size with the free memory. A failure here stops the
+        // move, so this uses the growth that was measured, or none, as the check before the move does. The worst case
+        // only makes batches small, and the margin covers the growth of a batch of `SMALL_BATCH_BYTES`.
         let payload = Payload {
             bytes: job.memory.growth.unwrap_or(Growth::NONE).apply(bytes),
             largest_key_bytes: key_bytes.iter().copied().max().unwrap_or(0),
@@ -116,23 +133,26 @@ impl Headroom {
     }
 }
 
-/// Returns whether the target can evict keys, and the operator has not accepted that with the acknowledgement `memory`.
+/// Returns whether the target can evict keys, and the operator has not accepted that risk by acknowledging the plan's
+/// `memory` check.
 pub(super) fn needs_check(job: &Job, target: &NodeProbe) -> bool {
     target.may_evict() && !job.has_ack(&FindingCode::Memory.into())
 }
 
-/// Returns whether the recorded owner of `slot` is a full cache, and the slot gets no less memory on `target`. Clients
-/// fill every server of such a cache, so the move does not cause its evictions. Returns `false` if the owner cannot be
-/// read.
+/// Returns whether the keys of `slot` may be sent although `target` is short of memory. The slot's owner in the
+/// recorded topology must be a full cache, and the slot must get no less memory on `target`. Returns `false` if the
+/// owner cannot be queried.
 pub(super) async fn is_exempt(pool: &ConnectionPool, job: &Job, slot: Slot, target: &Memory) -> bool {
     let owner = job.topology.table.owner(slot);
     let Some(shard) = job.topology.shards.iter().find(|shard| Some(&shard.id) == owner) else { return false };
     let Ok(primary) = probe_primary(pool, job.into(), shard, &shard.primary.id, &[]).await else { return false };
     let Ok(Some(owner)) = read_memory(pool, job, &primary.node).await else { return false };
+    // `slot_counts` says how many slots the source has before the plan, and the target after it. Only moves have it, so
+    // it is `None` in a repair. Equal `run_id`s mean that the target is the owner itself, as in a rollback.
     match job.memory.slot_counts.filter(|_| owner.run_id != target.run_id) {
         // A move to another server: compare the `maxmemory` per slot before and after the plan.
         Some(counts) => owner.facts.is_relieved_by(&target.facts, counts),
-        // A repair or a return to the owner: the slot ends where it began.
+        // A repair or a rollback: the slot ends where it began, with the memory that it had.
         None => owner.facts.is_full_cache(),
     }
 }

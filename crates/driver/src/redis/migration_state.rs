@@ -1,11 +1,17 @@
 //! The state that concurrent key-by-key migrations and repairs share, such as locks and learned batch sizes.
 //!
 //! The Redis driver has one [`MigrationState`], which exists only in the leader's memory and is cleared when its Raft
-//! term ends. Most of it is kept per target node, because several actions can move slots to one target.
+//! term ends. Most of it is kept per target node, because several *actions* (steps of a plan, which run concurrently)
+//! can move slots to one target. A `Job` is an action with its context.
 //!
-//! A node *claims* slots when it makes itself their owner, and then broadcasts all of its slots. Just before, the
-//! driver places a *veto*: it names the target as the owner of one of these slots on other primaries. They then refuse
-//! to elect a replica of the source that has missed the claim and would win the slots back.
+//! Several items protect the end of a migration from the source S to the target T:
+//!
+//! 1. After the last `MIGRATE`, the driver sends `CLUSTER SETSLOT <slot> NODE T` to T. This is the *claim*. T makes
+//!    itself the owner, raises its config epoch if necessary, and broadcasts the list of all its slots.
+//! 2. Suppose that S fails now, and that its replica has missed the broadcast. If the replica is elected, it takes the
+//!    slot back with a higher epoch, and T deletes the keys.
+//! 3. To prevent that, the driver sends the same command to other primaries just before the claim. This is the *veto*,
+//!    because a primary does not vote for a replica that asks for a slot whose owner has a higher epoch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -30,24 +36,34 @@ pub(crate) struct MigrationState {
     windows: Mutex<BTreeMap<NodeId, Arc<Window>>>,
     headrooms: Mutex<BTreeMap<NodeId, Arc<Headroom>>>,
     claim_locks: Mutex<BTreeMap<NodeId, Arc<ClaimLock>>>,
+    /// The shards that are giving slots away. The actions hold the strong references.
     exports: Mutex<BTreeMap<(ClusterName, ShardId), Weak<Export>>>,
 }
 
-/// Lets one action at a time claim slots on a node. The broadcast of one action's claim lacks the slot of another
-/// action's veto, and would cancel that veto. The value is the wait that the node's claims are in, if any.
+/// Lets one action at a time claim slots on a target. Suppose that action A has placed its veto for slot 5, and B then
+/// claims slot 9. The target broadcasts a list without slot 5, which cancels the veto of A. An action therefore holds
+/// the lock from before its veto until after its claim.
+///
+/// The value is `Some` while claims are postponed until the target's epoch has spread. All actions share that wait.
 pub(crate) type ClaimLock = tokio::sync::Mutex<Option<EpochWait>>;
 
-/// The wait of a target's claims for other nodes to learn its config epoch. A veto works only once they know that this
-/// epoch exceeds the source's.
+/// The timers of a target whose claims are postponed. A veto works only if the other primaries know that the target's
+/// config epoch exceeds the source's. Until they do, `actions::epoch::announce` raises the epoch with
+/// `CLUSTER BUMPEPOCH`, and spreads it with a `PUBLISH` or leaves that to gossip.
 #[derive(Debug)]
 pub(crate) struct EpochWait {
-    /// When the wait began.
+    /// When a claim was first postponed for this reason.
     pub(crate) since: Instant,
     /// When the driver last tried to spread the epoch.
     pub(crate) announced_at: Instant,
 }
 
-/// Exists while an action moves slots away from a shard. The servers do not show that between two hand-overs.
+/// A marker that exists while an action moves slots away from a shard.
+///
+/// The rollback of another action waits until the marker is gone, before it makes that shard's primary claim slots.
+/// The claim would raise the primary's epoch, with which it could win back a slot that it has just given away. The
+/// rollback cannot rely on `CLUSTER NODES`, which shows no `MIGRATING` slot when the action has finished some slots and
+/// has not yet begun the next ones.
 #[derive(Debug)]
 pub(crate) struct Export;
 
@@ -69,7 +85,8 @@ impl MigrationState {
 
     /// Forgets the state of the term that has ended.
     ///
-    /// `exports` needs no clearing, because each entry lapses when its actions are dropped.
+    /// `exports` needs no clearing, because each entry lapses when its actions are dropped. `without_scripts` is kept
+    /// too. It describes the servers, and not the work of a term.
     pub(crate) fn clear(&self) {
         self.in_doubt.slots.lock().clear();
         self.batch_sizes.0.lock().clear();
@@ -80,8 +97,8 @@ impl MigrationState {
         self.claim_locks.lock().clear();
     }
 
-    /// Returns the lock that lets one repair at a time send a batch, so that no two servers run `MIGRATE` to each
-    /// other.
+    /// Returns the lock that lets one repair at a time send a batch. Unlike moves, repairs send keys in any direction,
+    /// and two servers that run `MIGRATE` to each other block until both time out.
     pub(crate) fn repair_batch_lock(&self, cluster: &ClusterName) -> Arc<tokio::sync::Mutex<()>> {
         Arc::clone(self.repair_batch_locks.lock().entry(cluster.clone()).or_default())
     }
@@ -106,7 +123,8 @@ impl MigrationState {
 pub(crate) struct BatchSizes(Mutex<BTreeMap<[NodeId; 2], BatchSizer>>);
 
 impl BatchSizes {
-    /// Returns the batch size learned from earlier migrations on `route`, or a small initial size.
+    /// Returns the batch size learned from earlier migrations on `route` (source, target), or a small initial size.
+    /// `max_block_time` is how long one `MIGRATE` may block the source.
     pub(crate) fn get(&self, route: &[NodeId; 2], max_block_time: Duration) -> BatchSizer {
         self.0.lock().get(route).unwrap_or(&BatchSizer::new(max_block_time)).with_limit(max_block_time)
     }
@@ -117,24 +135,32 @@ impl BatchSizes {
 }
 
 /// One lock per cluster, so that only one repair action at a time assigns a slot to a node.
+///
+/// Suppose that one repair takes slot 5 from node N, and another makes N claim slot 9 before N has heard of that. The
+/// claim raises the epoch of N, so N wins slot 5 back, and the rightful owner deletes its keys.
 #[derive(Debug, Default)]
 pub(crate) struct RepairLocks(Mutex<BTreeMap<ClusterName, Arc<tokio::sync::Mutex<Instant>>>>);
 
 impl RepairLocks {
-    /// Returns the lock of `cluster`, which stores the time of the last assignment.
+    /// Returns the lock of `cluster`, which stores the time of the last assignment. A repair that has waited for the
+    /// lock sees from this time that others made progress meanwhile, so that the wait does not cause a timeout.
     pub(crate) fn get(&self, cluster: &ClusterName) -> Arc<tokio::sync::Mutex<Instant>> {
         let new_lock = || Arc::new(tokio::sync::Mutex::new(Instant::now()));
         Arc::clone(self.0.lock().entry(cluster.clone()).or_insert_with(new_lock))
     }
 }
 
-/// A slot whose last `MIGRATE` had an unknown outcome. See `keys::in_doubt` for how it is handled.
+/// A slot whose last `MIGRATE` had an unknown outcome, such as `IOERR`.
+///
+/// Both servers may then have a key. If a client deletes it on the source, `ASK` would send the next client to the
+/// stale copy on the target. `MIGRATE` therefore runs in a Lua script, which on such an error marks the slot as
+/// `MIGRATING` to a third primary. `keys::in_doubt` later deletes the copies and resumes the migration.
 #[derive(Clone, Debug)]
 pub(crate) struct InDoubtSlot {
     /// The source node, which ran the `MIGRATE`.
     pub(crate) node: NodeId,
     /// The primary, neither source nor target, to which the source redirects clients so that they cannot read stale
-    /// copies on the target.
+    /// copies on the target. It sends them back to the source.
     pub(crate) redirect: NodeId,
     /// The keys of the failed `MIGRATE` that remained on the source. Any copies of them on the target are stale.
     pub(crate) keys: BTreeSet<Vec<u8>>,
@@ -149,7 +175,8 @@ pub(crate) struct InDoubtSlot {
 #[derive(Debug, Default)]
 pub(crate) struct InDoubtSlots {
     pub(crate) slots: Mutex<BTreeMap<(ClusterName, Slot), InDoubtSlot>>,
-    /// Servers that reject the Lua script that wraps `MIGRATE`.
+    /// Servers that have rejected the Lua script that wraps `MIGRATE`. They get the plain command until this process
+    /// ends.
     pub(crate) without_scripts: Mutex<BTreeSet<NodeId>>,
 }
 

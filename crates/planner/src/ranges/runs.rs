@@ -4,6 +4,13 @@
 //! looking at its neighbours. In this list, each of those operations takes O(1). The runs live in a vector and refer to
 //! each other by index. An index stays valid after its run has been merged into another, so the heuristic can keep
 //! indexes in its queues.
+//!
+//! A run is `fixed` if the user has pinned its slots to their shard, so that they must not move. A `Segment` is the
+//! input form of a run, without its position and links.
+//!
+//! When slots get a new owner, they merge with that owner's adjacent runs, and `fixed` is not compared. That is safe
+//! because no shard both gives and receives slots, and the caller sets `fixed` only on shards that give. Neither the
+//! slots that move nor the runs of their new owner are therefore fixed.
 
 use slotkeeper_core::domain::owner_runs;
 
@@ -17,7 +24,7 @@ pub(crate) struct Run {
     /// Whether the slots are pinned.
     pub fixed: bool,
     pub first: u32,
-    /// The slot count, or 0 after this range is merged into a neighbour.
+    /// The slot count, or 0 after this run is merged into a neighbour.
     pub len: u32,
     pub prev: u32,
     pub next: u32,
@@ -46,21 +53,21 @@ pub(crate) fn segments(owners: &[u16], pinned: impl Fn(usize) -> bool) -> Vec<Se
     segments
 }
 
-/// One end of a slot range.
+/// One end of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Side {
     Left,
     Right,
 }
 
-/// The table's slot ranges, linked in slot order.
+/// The table's runs, linked in slot order.
 pub(crate) struct Runs {
     runs: Vec<Run>,
     head: u32,
 }
 
 impl Runs {
-    /// Builds the list of slot ranges, merging adjacent segments that have the same owner and pin state.
+    /// Builds the list of runs, merging adjacent segments that have the same owner and pin state.
     pub fn new(segments: impl Iterator<Item = Segment>) -> Self {
         let mut runs: Vec<Run> = Vec::with_capacity(segments.size_hint().0);
         let mut first = 0;
@@ -83,8 +90,7 @@ impl Runs {
         Self { runs, head }
     }
 
-    /// Returns the slot range at index `run`. A range that was merged into a neighbour keeps its index and has length
-    /// 0.
+    /// Returns the run at index `run`. A run that was merged into a neighbour keeps its index and has length 0.
     pub fn get(&self, run: u32) -> Run {
         self.runs[run as usize]
     }
@@ -97,18 +103,18 @@ impl Runs {
         (neighbour != NONE).then_some(neighbour)
     }
 
-    /// Returns the indexes of the non-empty slot ranges in unspecified order.
+    /// Returns the indexes of the non-empty runs in unspecified order.
     pub fn alive(&self) -> impl Iterator<Item = u32> + '_ {
         (0..index(self.runs.len())).filter(|&run| self.runs[run as usize].len > 0)
     }
 
-    /// Returns the indexes of the slot ranges in slot order.
+    /// Returns the indexes of the runs in slot order.
     pub fn in_order(&self) -> impl Iterator<Item = u32> + '_ {
         std::iter::successors((self.head != NONE).then_some(self.head), |&run| self.neighbour(run, Side::Right))
     }
 
-    /// Assigns the entire slot range `run` to `owner` and merges it with that owner's adjacent ranges. Returns the
-    /// index of the resulting range.
+    /// Assigns the whole of `run` to `owner` and merges it with that owner's adjacent runs. Returns the index of the
+    /// resulting run.
     pub fn give_whole(&mut self, run: u32, owner: u16) -> u32 {
         self.runs[run as usize].owner = owner;
         if let Some(next) = self.neighbour(run, Side::Right).filter(|&next| self.get(next).owner == owner) {
@@ -123,8 +129,8 @@ impl Runs {
         }
     }
 
-    /// Assigns `count` slots at one end of the slot range `run` to `owner`, and returns the index of the range that now
-    /// contains them. `count` must be less than the length of `run`.
+    /// Assigns `count` slots at one end of `run` to `owner`, and returns the index of the run that now contains them.
+    /// `count` must be less than the length of `run`.
     pub fn give_end(&mut self, run: u32, side: Side, count: u32, owner: u16) -> u32 {
         let old = self.get(run);
         assert!(0 < count && count < old.len, "splitting the slot range would leave an empty part");
@@ -185,5 +191,5 @@ pub(crate) struct Transfers {
     pub take: Vec<u32>,
 }
 
-/// A slot range of the planned table, as `(owner, length)`. Adjacent ranges may have the same owner.
+/// A run of the planned table, as `(owner, length)`. Adjacent runs may have the same owner.
 pub(crate) type OwnerRun = (u16, u32);

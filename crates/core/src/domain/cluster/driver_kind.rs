@@ -1,8 +1,9 @@
 //! The kinds of *driver*, and what each can do.
 //!
-//! Each cluster has a driver, which executes the actions of its plans and determines who moves the data. Plans, reviews
-//! and rollouts are the same for all drivers. Where the code must differ, it reads a flag of [`Capabilities`] instead
-//! of naming a driver.
+//! A *plan* is a list of *actions*, such as "move slots 0-99 from shard a to shard b", and a *rollout* executes it.
+//! Each cluster has a driver, which carries out the actions and determines who moves the data. Planning, review and
+//! scheduling are the same for all drivers. Where the code must differ, it reads a flag of [`Capabilities`] instead of
+//! naming a driver.
 
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
@@ -36,11 +37,13 @@ pub struct Capabilities {
     pub moves_data: bool,
     /// The nodes are memcached or Redis servers, which keep the values of the slots that they have lost.
     pub caches_values: bool,
-    /// A slot's ownership number rises whenever another node serves it, so a database can refuse its former owners.
+    /// Each slot has a counter, its *ownership number*, which rises whenever another node serves the slot. The nodes
+    /// can use it as a fencing token: their database refuses a write that has an older number.
     pub fences_owners: bool,
     /// External programs start and finish the actions, so the controller cannot enforce [`Limits::slots_per_second`].
     pub external_movers: bool,
-    /// The controller can query the nodes. It tracks failovers and drift, and verifies a rollout before ending it.
+    /// The controller can query the nodes. It tracks failovers and other differences from the recorded topology, and
+    /// verifies a rollout before ending it.
     pub observes_nodes: bool,
     /// The driver measures migrated bytes and enforces [`Limits::bytes_per_second`].
     pub counts_bytes: bool,
@@ -96,6 +99,8 @@ impl DriverKind {
         match action {
             ActionKind::RepairSlot { .. } | ActionKind::RepairNode { .. } => capabilities.repairs_slots,
             ActionKind::Remove { .. } => capabilities.changes_membership,
+            // This includes `Join`. Without `changes_membership`, a plan still uses it to show clients a node that was
+            // hidden from them, such as a new replica.
             _ => true,
         }
     }
@@ -106,13 +111,16 @@ impl DriverKind {
         self.into()
     }
 
-    /// Returns the limits that apply unless the operator overrides them. [`Policy`](super::Policy) lifts the rate limit
-    /// of most caches.
+    /// Returns the limits that apply unless the operator overrides them.
+    ///
+    /// A cache has a rate limit only to spread its misses over time. [`Policy`](super::Policy) therefore removes
+    /// `slots_per_second` if the controller moves the cached values itself, which `ValueHandling::of` decides.
     #[must_use]
     pub const fn default_limits(self) -> Limits {
         match self {
             Self::Cache => Limits {
-                // A move is in flight during its overlap, so lower limits would slow the rollout down.
+                // For `overlap_ms` after a move, clients can still fetch values from the previous owner. The move
+                // counts as running for all that time, so fewer concurrent moves would slow the rollout down.
                 moves_per_source: 1024,
                 moves_per_target: 1024,
                 slots_per_move: 16,
