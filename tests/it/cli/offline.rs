@@ -99,6 +99,14 @@ fn stale_statistics_are_rejected() {
 }
 
 #[test]
+fn title_counts_the_free_slots_that_a_plan_assigns() {
+    let nodes = std::fs::read_to_string(&fixtures()[0]).unwrap();
+    let (_dir, path) = file(nodes.replace(" 0-5460", " 100-5460"));
+    let screen = run(&["plan", "create", "--offline", &path]).stdout;
+    assert!(screen.contains("\"assign 100 slots\""), "{screen}");
+}
+
+#[test]
 fn draining_one_node_of_a_shard_is_a_promotion() {
     let fixtures = fixtures();
     let path = fixtures[0].to_str().unwrap();

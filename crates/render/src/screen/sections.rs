@@ -444,7 +444,7 @@ pub(super) fn title(plan: &PlanView, names: &ShortIds) -> String {
     }
     let only_assigns_free_slots = !plan.moves.is_empty() && plan.moves.iter().all(|entry| entry.from.is_none());
     if only_assigns_free_slots {
-        return format!("assign {}", plural(u64::from(plan.summary.slots), "slot"));
+        return format!("assign {}", plural(u64::from(plan.summary.assigned), "slot"));
     }
     "rebalance".to_owned()
 }
