@@ -89,7 +89,7 @@ test: build-tests ## Run the main test suite, which includes moves and crashes o
 	scripts/run-tests standard
 
 .PHONY: test-redis
-test-redis: servers build-tests ## The Redis and Valkey scenarios that `make test` omits, on one server per migration method
+test-redis: servers build-tests ## What `make test` omits: the other Redis and Valkey scenarios, and one long property test
 	@scripts/provide ss
 	-@scripts/install-tools $(TOOLS) redis6
 	scripts/run-tests remaining

@@ -13,7 +13,6 @@ use rand::{RngExt as _, SeedableRng as _};
 use slotkeeper_core::domain::{
     ActionId, ActionKind, Plan, PlanState, PrincipalId, RequestStatus, RolloutState, Topology,
 };
-use slotkeeper_test_support::cases;
 
 use super::requests::{add_replica, user};
 use super::*;
@@ -420,10 +419,10 @@ async fn finish_requests(fixture: &Fixture) {
     panic!("some requests never end");
 }
 
-#[tokio::test(start_paused = true)]
-async fn only_approved_and_fresh_plans_change_the_topology() {
+/// Runs and checks the first `count` seeds, and returns the kinds of events that have occurred in them.
+async fn run_seeds(count: u32) -> BTreeSet<&'static str> {
     let mut events = BTreeSet::new();
-    for seed in 0..cases(24).max(24) {
+    for seed in 0..count {
         println!("seed {seed}");
         let mut rng = StdRng::seed_from_u64(seed.into());
         let fixture = Fixture::replicated().await;
@@ -444,6 +443,19 @@ async fn only_approved_and_fresh_plans_change_the_topology() {
         assert!(oracle.runs.is_empty());
         events.extend(oracle.events);
     }
+    events
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_approved_and_fresh_plans_change_the_topology() {
+    let events = run_seeds(3).await;
+    assert!(events.contains("slots moved"), "{events:?}");
+}
+
+/// Takes about five minutes of one core, so `scripts/run-tests` leaves it out of `make test`.
+#[tokio::test(start_paused = true)]
+async fn many_seeds_reach_every_kind_of_event() {
+    let events = run_seeds(24).await;
     let expected = [
         "approval outdated",
         "approved plan amended",
