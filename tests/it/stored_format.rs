@@ -28,7 +28,7 @@ const SOURCE_DIRS: &[&str] = &["src/state", "src/raft", "crates/core/src/domain"
 
 /// The types that the store writes itself. The test follows their fields to find all other stored types.
 const ROOT_TYPES: &[&str] =
-    &["AuditRecord", "BootHistory", "Command", "Envelope", "Header", "Identity", "Marker", "State"];
+    &["AuditRecord", "BootHistory", "Command", "Envelope", "Header", "Marker", "PeerRecord", "State", "StoreIdentity"];
 
 /// Types that may gain a variant without a new version, because older members keep an unknown one as a `NewerName`.
 const OPEN_TYPES: &[&str] = &["CauseCode"];
