@@ -1,7 +1,7 @@
 //! Decides when clients get a new *topology*, which is a cluster's slot table with the addresses of its nodes.
 //!
-//! Every member runs [`publish_loop`] in the background. It watches the replicated state, and passes each newer
-//! topology to the publisher, which renders it and wakes all clients that wait for it.
+//! Every controller (a *member* of the Raft group) runs [`publish_loop`] in the background. It watches the replicated
+//! state, and passes each newer topology to the publisher, which serializes it and wakes all clients that wait for it.
 //!
 //! While slots move, the topology changes many times per second, and serving each version to thousands of clients would
 //! leave time for nothing else. A cluster therefore *rests* after each publication, and the versions in between are
@@ -23,8 +23,8 @@ use super::{Controller, tokens};
 use crate::raft::off_thread;
 use crate::state::Cluster;
 
-/// Bounds of the pause after a publication. Within them, it is as long as the clients took to be served, so a rollout
-/// leaves half of the time to new connections and other clusters.
+/// Bounds of the rest after a publication. Within them, the rest is as long as it took to serve the clients. If that
+/// took 200 ms, the next 200 ms are free for new connections and other clusters.
 const REST_MIN: Duration = Duration::from_millis(50);
 const REST_MAX: Duration = Duration::from_millis(1500);
 /// Minimum time between two checks for changes, because most log entries change no topology.
@@ -33,21 +33,25 @@ const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Waits until this member has caught up, then publishes changed clusters and unpublishes deleted ones.
 pub(super) async fn publish_loop(controller: &Controller) {
+    // After a restart, the state is outdated until this member has applied the leader's committed entries.
     while !controller.status().recovered {
         sleep(RECOVERY_POLL_INTERVAL).await;
     }
     info!("ready to serve client requests");
     let publisher = controller.publisher();
     let mut applied = controller.applied();
+    // `applied` changes with each applied Raft entry. `publications` has one `publish_and_rest` per busy cluster.
     let mut publications = FuturesUnordered::new();
     // The clusters that are being published or are resting.
     let mut busy = BTreeSet::new();
     loop {
         applied.borrow_and_update();
-        // This loop sees every change of the state, so it also wakes the requests that must end with their token.
+        // This is unrelated to topologies, but needs a loop that sees every change of the state: it ends the
+        // long-running API requests whose access token has been revoked.
         tokens::notify_token_watchers(controller);
         let clusters = controller.clusters();
         for name in publisher.published() {
+            // `clusters` is sorted by name. A published cluster that it lacks has been deleted.
             if clusters.binary_search_by(|cluster| cluster.name.cmp(&name)).is_err() {
                 publisher.forget(&name);
             }
@@ -68,6 +72,7 @@ pub(super) async fn publish_loop(controller: &Controller) {
     }
 }
 
+/// Waits until another Raft entry has been applied. Fails if the Raft task has shut down.
 async fn wait_for_entries(applied: &mut watch::Receiver<u64>) -> Result<(), watch::error::RecvError> {
     sleep(CHECK_INTERVAL).await;
     applied.changed().await
@@ -94,7 +99,10 @@ async fn publish_and_rest(controller: &Controller, cluster: Arc<Cluster>) -> Clu
     name
 }
 
-/// Omits the replicas whose addresses other servers have taken. Clients would otherwise see their placeholders.
+/// Omits the replicas whose addresses other servers have taken.
+///
+/// A Redis server that restarts without its `nodes.conf` has a new node ID. The new node gets the address, and the old
+/// one keeps a made-up host name (`is_former`) until it is removed. Clients cannot connect to that name.
 fn hide_replaced_replicas(mut topology: Topology) -> Topology {
     for shard in &mut topology.shards {
         shard.replicas.retain(|replica| !Address::from(replica).is_former());
@@ -132,6 +140,7 @@ fn has_failover(old: &Topology, new: &Topology) -> bool {
         if slots_before == 0 {
             continue;
         }
+        // The shard had slots and has since been removed.
         let Ok(index) = new.shards.binary_search_by(|shard| shard.id.cmp(&before.id)) else { return true };
         let primary = &new.shards[index].primary;
         let is_lost = primary.state == NodeState::Lost;
@@ -148,8 +157,9 @@ fn has_failover(old: &Topology, new: &Topology) -> bool {
     false
 }
 
-/// Returns whether `new` tells cache clients to stop writing to a node of `shard`. They write each value to all nodes
-/// in `keys.nodes`, so their writes fail as long as a dead node is listed there.
+/// Returns whether `new` tells cache clients to stop writing to a node of `shard`. In a cache cluster, `keys.nodes`
+/// lists the nodes that are in service. A client writes each value to all listed nodes of its shard, so its writes fail
+/// as long as a dead node is listed.
 fn has_lost_copy(shard: &TopologyShard, old: &Topology, new: &Topology) -> bool {
     shard.nodes().any(|node| old.keys.nodes.contains_key(&node.id) && !new.keys.nodes.contains_key(&node.id))
 }

@@ -9,6 +9,9 @@
 //! 3. Give each line its slots and its role.
 //! 4. Point each replica directly at a primary.
 //! 5. Keep the dead primaries that may still hold keys.
+//!
+//! `Lines` maps each node ID to `(line number, parsed line)`. The caller then builds the cluster from these lines, as
+//! if one node had printed them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +23,8 @@ use super::{FlagHealth, LineRole, NodeEntry, View};
 /// The evidence that a node owns a slot, weakest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Evidence {
-    /// Peers list the node as the owner, but the node's own view does not claim the slot.
+    /// Peers list the node as the owner, but the node's own view does not claim the slot. The node still gets the slot
+    /// if there is no other candidate.
     Disowned,
     /// Peers list the node as the owner, and the node supplied no view of its own.
     Reported,
@@ -54,6 +58,7 @@ pub(super) fn merge(lines: &mut Lines, views: &[&View]) -> (Vec<String>, bool) {
     for (id, (_, line)) in lines.iter_mut() {
         line.ranges = ranges_of(owned.remove(id).unwrap_or_default());
         line.open = Vec::new();
+        // This flag marks a running replica whose primary the seed does not know. The roles are decided anew here.
         line.orphaned = false;
         correct_role(line, reporters.get(id).copied(), views);
     }
@@ -69,7 +74,11 @@ pub(super) fn merge(lines: &mut Lines, views: &[&View]) -> (Vec<String>, bool) {
     (notes, is_contested)
 }
 
-/// Sets the role in `line` from the best evidence. `own_entry` is what the node says about itself, if it is a reporter.
+/// Sets the role in `line` from the best evidence: what the node says about itself, then whether it owns slots, and
+/// then what any peer says.
+///
+/// `own_entry` is the node's `myself` line, if it is a reporter. It is used only if `line` has a host, because the node
+/// then counts as healthy and must have an address.
 fn correct_role(line: &mut Line, own_entry: Option<&NodeEntry>, views: &[&View]) {
     if let Some(own_entry) = own_entry
         && line.host.is_some()
@@ -109,9 +118,11 @@ impl From<&NodeEntry> for Line {
     }
 }
 
-/// Decides which node owns each slot, and returns the slots of each node. If the views disagree, the node with the
-/// strongest `Evidence` wins, and then the one with the highest config epoch. Also returns the losers that may hold
-/// keys.
+/// Decides which node owns each slot. If the views disagree, the node with the strongest `Evidence` wins, and then the
+/// one with the highest config epoch.
+///
+/// Returns the slots of each node, and the *rivals*: the nodes that have lost a slot but may have keys in it. For
+/// example, if A with epoch 7 and B with epoch 5 both claim slot 1, A is the owner and B is a rival.
 fn resolve_owners<'a>(
     views: &[&'a View],
     reporters: &Reporters<'a>,
@@ -169,8 +180,10 @@ fn flatten_replication(lines: &mut Lines) {
     }
 }
 
-/// Marks dead primaries that may hold keys as healthy, so that the import keeps them. Only an operator may decide to
-/// give up their keys. Returns notes for the operator.
+/// Marks dead primaries that may hold keys as healthy, because only an operator may decide to give up their keys. The
+/// import would otherwise skip a failed primary without slots, and reject one that has slots but no address.
+///
+/// Returns notes for the operator.
 fn keep_dead_primaries(
     lines: &mut Lines,
     may_hold_keys: impl Fn(&NodeId) -> bool,
@@ -193,6 +206,7 @@ fn keep_dead_primaries(
             let Ok(host) = Host::new(&format!("{id}.invalid")) else { continue };
             notes.push(format!("primary {id} has no address: recorded with a placeholder that ends in .invalid"));
             line.host = Some(host);
+            // The port is a placeholder too.
             line.port = 1;
         }
         line.health = FlagHealth::Good;

@@ -1,12 +1,17 @@
 //! Reduces one look at a cluster to a list of what is wrong now. Performs no I/O.
 //!
-//! The result is a [`Checkup`]. It has at most one *finding* (a fault and its remedy) per *subject*: a node, the memory
-//! or the redundancy of a shard, or the cluster as a whole. The healer turns the findings that last into problems, and
-//! proposes plans for them.
+//! The result is a [`Checkup`]. It has at most one *finding* per *subject*. A finding, of type `Check`, is a fault with
+//! its *remedy*, the advice on how to end it. A subject is a node, the memory or the redundancy of a shard, or the
+//! cluster as a whole.
+//!
+//! The parent module runs on the Raft leader, and asks for a checkup regularly. It records a finding that lasts for 30
+//! s as a *problem*, and can propose a plan that ends it.
 //!
 //! A Redis cluster is judged after each *survey*, in which the leader reads every node's view of the cluster. Most of
 //! its findings are *drift*, that is, differences between those views and the recorded topology. A *repair* is the plan
 //! that ends all drift. Caches and workers are judged by the recorded results of their health probes.
+//!
+//! A *lost* node has been given up as dead. A node in *maintenance* is reserved for an operator, who may stop it.
 
 use std::collections::BTreeMap;
 
@@ -46,8 +51,9 @@ impl Checkup {
         let mut findings = BTreeMap::new();
         for (id, health) in &cluster.health {
             let node = &cluster.nodes[id].value;
-            // A node that an operator has drained or given up is expected to stop. One that the leader has taken out of
-            // service (`ejected`) is expected to come back.
+            // A node that an operator has drained or given up is expected to stop, unless it still serves slots. One
+            // that the leader has taken out of service (`ejected`) is expected to come back. `may_be_down` is true for
+            // a node in maintenance that serves no slots.
             let is_wanted = node.state == NodeState::Active || health.ejected || cluster.serves_slots(id);
             if health.status != HealthStatus::Unhealthy || !is_wanted || cluster.may_be_down(id) {
                 continue;
@@ -99,6 +105,7 @@ impl Checkup {
                 findings.entry(ProblemSubject::Node(node.id.clone())).or_insert(finding);
             }
         }
+        // The primaries of these shards will soon refuse writes for lack of memory.
         for (shard, finding) in planner::find_full_shards(topology, &primary_facts) {
             findings.insert(ProblemSubject::Memory(shard), finding.into());
         }
@@ -114,12 +121,15 @@ impl Checkup {
     }
 }
 
-/// Returns why only a person may ask for a repair. A repair ends all drift at once, so one item is enough.
+/// Returns why the leader must not propose a repair by itself, if there is a reason. A repair ends all drift at once
+/// and cannot leave out an item, so one such item is enough.
 pub fn find_restraint(cluster: &Cluster, drift: &[Drift]) -> Option<Restraint> {
     for item in drift {
+        // A node claims slots that the topology gives to another shard, as after `redis-cli --cluster reshard`.
         if matches!(item.finding, Finding::ForeignClaim { .. }) {
             return Some(Restraint::ForeignReshard);
         }
+        // `is_reserved` means that the node is in maintenance.
         if item.remedy.is_repair() && item.node.as_ref().is_some_and(|node| cluster.is_reserved(node)) {
             return Some(Restraint::Maintenance);
         }
@@ -145,14 +155,19 @@ fn describe_drift(item: &Drift) -> Check {
     Check { remedy: Some(Box::new(item.remedy.clone())), ..item.finding.clone().into() }
 }
 
-/// Returns whether a repair has given the address of `node` to another server. The node then has a placeholder address
-/// until it is removed.
+/// Returns whether a repair has given the address of `node` to another node.
+///
+/// A Redis server that restarts without its `nodes.conf` has a new node ID. The repair records it as a new node at the
+/// same address. The old node is marked as lost, and has a placeholder address (`is_former`) until it is removed.
 fn is_replaced(node: &Node) -> bool {
     Address::from(node).is_former()
 }
 
 /// Returns the finding for a node that a repair has replaced. Such a node is lost and therefore shows no drift, but its
-/// problem ends only when the repair has removed it.
+/// problem must last until the node has been removed.
+///
+/// While a running plan is still changing the node, this repeats the recorded finding, or returns `None` if there is
+/// none. If the node is still there afterwards, it asks for another repair.
 fn describe_replaced_node(cluster: &Cluster, node: &Node) -> Option<Check> {
     let subject = ProblemSubject::Node(node.id.clone());
     let recorded = cluster.problems.iter().find(|problem| problem.subject == subject);
@@ -165,8 +180,8 @@ fn describe_replaced_node(cluster: &Cluster, node: &Node) -> Option<Check> {
     Some(Check { remedy: Some(Box::new(Remedy::Repair)), ..Check::fail(FindingCode::Membership, text) })
 }
 
-/// Returns the shards without a replica, unless the cluster is built without any. A dead or replaced replica still
-/// counts here, because its node has a problem of its own.
+/// Returns the shards without a replica, unless no shard has one, which is taken as intended. A replica that is down or
+/// replaced still counts here, because its node has a finding of its own. Any other lost replica does not.
 fn list_unreplicated<'a>(owners: &[&'a TopologyShard]) -> Vec<&'a TopologyShard> {
     let mut unreplicated = Vec::new();
     for &shard in owners {

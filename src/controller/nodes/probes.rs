@@ -10,6 +10,9 @@
 //!   begins ([`NodeQueries::probe_targets`]).
 //!
 //! `fitness` decides whether a reply is good enough for the role of the server.
+//!
+//! `NodeQueries` is the controller's access to the servers. Its `prober` is set when the process starts its health
+//! checks. Without one, all three checks pass.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -24,8 +27,11 @@ use super::fitness::{CONCURRENT_PROBES_MAX, ServerRole, check_servers};
 use crate::controller::{Change, Cluster, ControlError, NodeQueries, Place};
 
 impl NodeQueries<'_> {
-    /// Refuses `changes` that would list one server both by its IP address and by a host name. Two host names may share
-    /// an IP address, because a proxy can route by name. A driver that queries its servers compares their IDs instead.
+    /// Refuses `changes` that would list one server both by its IP address and by a host name, such as `10.0.0.5:11211`
+    /// and `cache-1:11211`. Two host names may share an IP address, because a proxy can route by name.
+    ///
+    /// `before` is the cluster without the changes. A Redis Cluster (`observes_nodes`) is not checked here, because its
+    /// driver compares node IDs instead.
     pub(in crate::controller) async fn refuse_second_names(
         self,
         before: &Cluster,
@@ -83,8 +89,10 @@ impl NodeQueries<'_> {
     }
 
     /// Probes the cache servers to which `actions` of `plan` move slots, and the replicas that they promote. Returns
-    /// why the actions must not begin, if one of these servers fails. Slots without a working owner have nothing to
-    /// lose, so an assignment is not checked.
+    /// why the actions must not begin, or `None` if they may.
+    ///
+    /// An `AssignSlots` action is not checked, because its slots have no working owner and so nothing to lose. A
+    /// cluster whose driver copies the data (`moves_data`) is not checked here either.
     pub(crate) async fn probe_targets(self, cluster: &Cluster, plan: &PlanBody, actions: &[&Action]) -> Option<String> {
         if !cluster.policy.health.is_enabled() || cluster.driver.capabilities().moves_data {
             return None;

@@ -11,8 +11,13 @@
 //! 5. Attach replicas to their primaries again.
 //! 6. Make the servers forget dead nodes that are not on record (`CLUSTER FORGET`).
 //!
-//! Any other plan that gives up a primary needs some of these repairs too. The servers migrate no key while a dead
-//! primary owns slots, and its slots cannot be reassigned without regard for the keys that had already left it.
+//! A plan that was not asked to repair, but gives up a primary, needs some of these repairs too. Suppose that A dies
+//! while it moves slot 5 to B, and the plan gives A's slots to C. B still has some keys of slot 5, so the plan must
+//! also move those to C.
+//!
+//! The functions take the unfinished plan as `body` and return it with more actions. `cluster` is the recorded cluster
+//! with the changes of the request already applied. `facts.returning` lists the *returning* servers, which join again
+//! with their keys but under a new node ID, for example after the loss of their `nodes.conf`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,7 +58,8 @@ pub fn describe_faults(cluster: &Cluster, facts: &Facts) -> Vec<Check> {
             Edit::AddNode { address, .. } => faults.push(Finding::Restarted(address.to_string())),
             Edit::SetState { node, to: NodeState::Lost, .. } => {
                 let address = Address::from(&cluster.nodes[&node].value);
-                // A node that has lost its address to a restarted server is already covered by the arm above.
+                // If a restarted server has taken this node's address, the node has only a placeholder (`is_former`).
+                // The `AddNode` of that server reports the fault.
                 if !address.is_former() {
                     faults.push(Finding::GivenUp(address.to_string()));
                 }
@@ -70,7 +76,8 @@ pub fn describe_faults(cluster: &Cluster, facts: &Facts) -> Vec<Check> {
     faults.into_iter().take(FAULTS_MAX).map(Check::from).collect()
 }
 
-/// Adds the repairs of nodes. Unless the request is a full repair, adds only those that the plan cannot do without.
+/// Adds the repairs of nodes (steps 1 and 4 to 6). `strategy` is the kind of request. `Repair` and `Recovery`, which
+/// also replaces nodes, get every repair. Any other request gets only those that its plan cannot do without.
 pub fn add_node_repairs(
     body: PlanBody,
     cluster: &Cluster,
@@ -95,8 +102,9 @@ pub fn add_node_repairs(
     let mut repairs = found.repairs.clone();
     let key_repair = if discards_stray_keys { NodeRepair::DiscardKeys } else { NodeRepair::CollectKeys };
     for (id, node) in &facts.nodes {
-        // A replica can give up keys only once it is promoted. If the plan promotes a server that does not run as a
-        // replica, its keys only seem stray: they belong to the slots that it takes over.
+        // Only a primary can migrate or delete keys, so a server that runs as a replica must be promoted first. If a
+        // server already runs as a primary and the plan promotes it, its keys only seem stray: they belong to the slots
+        // that it takes over.
         let can_clear_keys = if node.is_replica() { promoted.contains(id) } else { !promoted.contains(id) };
         if node.stray_keys.found() > 0 && !node.lost && can_clear_keys {
             repairs.insert((key_repair, id.clone()));
@@ -116,12 +124,13 @@ pub fn add_node_repairs(
             // The topology may have changed since the nodes were queried. Only a node that is not in it may be
             // forgotten, and only one that is in it can be repaired.
             NodeRepair::Forget if cluster.nodes.contains_key(&node) => false,
-            // A clean-up finishes an interrupted removal, which has reset the server before all peers forgot its node.
+            // `CleanUp` repairs only what an interrupted plan has left behind. If that plan was removing a node, it may
+            // have reset the server before all peers had forgotten the node.
             NodeRepair::Forget => is_full_repair || (*strategy == Strategy::CleanUp && found.replaced.contains(&node)),
             _ if !cluster.nodes.contains_key(&node) => false,
             NodeRepair::Meet => true,
-            // The repair of a slot collects its keys from every primary, including stray keys. Any plan that repairs
-            // such a slot must therefore deal with the stray keys of that node.
+            // The repair of a slot collects its keys from every primary, including stray keys. If the plan repairs a
+            // slot in which this node has stray keys (`foreign_slots`), it must therefore say what happens to them.
             NodeRepair::CollectKeys | NodeRepair::DiscardKeys => {
                 is_full_repair || repaired_slots.iter().any(|slot| facts.nodes[&node].foreign_slots.contains(slot))
             }
@@ -139,8 +148,7 @@ pub fn add_node_repairs(
 
 /// Appends a repair for each damaged slot. `repairs` has the slots that have drift, each with its intended owner.
 ///
-/// The repair of a slot closes its `MIGRATING` and `IMPORTING` marks, and moves all of its keys to one owner. A
-/// *returning* server is one that joins again with its keys, under a new node ID.
+/// The repair of a slot closes its `MIGRATING` and `IMPORTING` marks, and moves all of its keys to one owner.
 pub fn add_slot_repairs(
     body: PlanBody,
     cluster: &Cluster,
@@ -154,8 +162,9 @@ pub fn add_slot_repairs(
             owners.insert(*slot, owner);
         }
     }
-    // A slot of a lost shard needs a repair if a running node claims it or has it open, because that node may have some
-    // of its keys. The slot stays with its shard if one of the shard's servers returns with the other keys.
+    // `leaving_lost_shards` has the slots of lost shards that another node claims or has open, like slot 5 in the
+    // example above. That node may have some of their keys. If a server of the lost shard returns with the other keys,
+    // the slot stays with that shard, which collects them.
     for slot in facts.leaving_lost_shards.iter() {
         if let Some(owner) = cluster.table.owner(slot)
             && facts.returning.iter().any(|node| cluster.shards.containing(node) == Some(owner))
@@ -179,7 +188,8 @@ pub fn add_slot_repairs(
 fn is_unserved(slot: Slot, facts: &Facts) -> bool {
     facts.drift.iter().filter(|drift| drift.slots.contains(slot)).any(|drift| match drift.code() {
         FindingCode::Uncovered => true,
-        // Another node than the recorded owner claims the slot. Nobody serves it if that node is a lost one.
+        // Another node than the recorded owner claims the slot. `entering_lost_shards` has the slots that a lost shard
+        // claims or was receiving, so nobody serves the slot if it is among them.
         FindingCode::ForeignClaim => facts.entering_lost_shards.contains(slot),
         _ => false,
     })

@@ -1,8 +1,14 @@
 //! Chooses a rollout's cause: the message that tells the operator why the rollout is delayed or blocked.
 //!
-//! The scheduler calls `report_obstacle` before it begins more actions. There are two ways to commit a cause.
-//! `RunnerStep::Block` stops a running rollout, and `RunnerStep::SetCause` only explains a wait. An abort or a rollback
-//! has no blocked state, so there `RunnerStep::Block` records the cause and the work continues.
+//! A *rollout* is the execution of a plan. The scheduler calls `report_obstacle` before it begins more of the plan's
+//! actions. The result is a step that the *runner*, the scheduler's I/O loop, commits to the Raft log:
+//!
+//! - `RunnerStep::Block` puts a running rollout into the state `Blocked`, in which no new action begins. Example: a
+//!   move has failed halfway.
+//! - `RunnerStep::SetCause` only explains a wait, or clears the cause. Example: a move waits for a replica to catch up.
+//!
+//! A rollout that is *ending* (`Aborting` or `RollingBack`) keeps its state on `Block`, so there that step only records
+//! the cause, and the work continues.
 //!
 //! One cause is reported at a time and kept while it applies. Otherwise, two causes could keep replacing each other,
 //! with a Raft commit each time.
@@ -15,8 +21,8 @@
 //! - `waiting`: what a running action is waiting for.
 //! - `recovery_wait` and `outage`: no move begins because a server is overloaded, or a shard is down.
 //!
-//! `local.reported` is the cause of the last `Block` step. The state keeps only a prefix of a long message, so
-//! `is_stored_as` compares a cause with a committed one.
+//! `self.rollout.cause` is the committed cause, and `local.reported` is the cause of the last `Block` step. The state
+//! keeps only a prefix of a long message, so `is_stored_as` compares a cause with a committed one.
 
 use slotkeeper_core::domain::{Action, ActionKind, ActionState, Cause, CauseCode, Remedy, RolloutState};
 
@@ -26,18 +32,21 @@ use super::{LocalProgress, RunnerStep, Scheduler};
 const REFRESH_INTERVAL_MS: u64 = 10_000;
 
 impl Scheduler<'_> {
-    /// Reports what blocks the rollout or, if nothing does, what it is waiting for.
+    /// Returns the step that records what blocks the rollout or, if nothing does, what it is waiting for. Returns
+    /// `None` if the recorded cause needs no change.
     pub(super) fn report_obstacle(&self, local: &LocalProgress, now_ms: u64) -> Option<RunnerStep> {
         // An incomplete action is partly applied. It is retried even while the rollout is blocked.
         let incomplete = local.incomplete.values().next();
         if self.rollout.state == RolloutState::Blocked && local.has_new_stall && incomplete.is_some() {
-            // Another attempt has failed since the last `Block` step, so update the cause. Prefer one that can end by
-            // itself (`false` sorts first), because the `apply` command exits as soon as it sees a cause that needs an
-            // operator's decision.
+            // `has_new_stall` says that another attempt has failed since the last `Block` step, so update the cause.
+            // Prefer one that can end by itself (`false` sorts first), because the `apply` command exits as soon as it
+            // sees a cause that needs an operator's decision.
             let stall = local.incomplete.values().chain(&local.waiting).min_by_key(|cause| cause.needs_decision)?;
             // A blocked rollout accepts a new cause only with this code.
             return Some(RunnerStep::Block(Cause { code: CauseCode::ActionIncomplete, ..stall.clone() }));
         }
+        // `local.block` matters only while the rollout runs. A deferred action is an obstacle only for a rollback,
+        // which has to revert it.
         let obstacle = match self.rollout.state {
             RolloutState::Running => local.block.as_ref().or(incomplete),
             RolloutState::Aborting => incomplete,
@@ -45,7 +54,7 @@ impl Scheduler<'_> {
             _ => None,
         };
         match obstacle {
-            // A block does not change the state of an abort or a rollback, so it would be repeated forever.
+            // An ending rollout keeps its state on `Block`. Without this arm, every call would commit the same cause.
             Some(cause) if self.rollout.is_ending() && local.reported.as_ref() == Some(cause) => None,
             Some(cause) => Some(RunnerStep::Block(cause.clone())),
             None => self.report_wait(local, now_ms),
@@ -94,6 +103,7 @@ impl Scheduler<'_> {
         let count = self.rollout.in_state(&[ActionState::Failed]).count();
         let others = if count > 1 { format!(" (first of {count} failed actions)") } else { String::new() };
         let cause = error.for_action(first.id).context(format!("{} failed{others}", describe(&first.kind)));
+        // On a Redis Cluster (`has_live_nodes`), advise a retry or an abort, unless the error has its own advice.
         if self.has_live_nodes { cause.or_remedy(Remedy::RetryOrAbort) } else { cause }
     }
 }
@@ -102,11 +112,13 @@ impl Scheduler<'_> {
 fn report_wait_while_ending(local: &LocalProgress, is_recent: bool) -> Option<RunnerStep> {
     let outage = local.outage.as_ref().and_then(|wait| wait.cause.as_ref());
     let Some(cause) = local.waiting.as_ref().or(outage) else {
-        // The wait is over, so clear what was reported. `SlotsOpen` stays, because it comes from the final check of the
-        // nodes, and only the next such check can show that the slots were closed.
+        // The wait is over, so clear what was reported. `SlotsOpen` stays. It means that the check at the end of the
+        // abort or rollback has found slots that are still `MIGRATING` or `IMPORTING`, and only the next such check can
+        // show that they were closed.
         let reported = local.reported.as_ref()?;
         return if reported.code == CauseCode::SlotsOpen { None } else { Some(RunnerStep::SetCause(None)) };
     };
+    // Keep the reported cause if it is about the same action, and is either recent or has the same message.
     if let Some(reported) = &local.reported
         && cause.action == reported.action
         && (is_recent || cause.is_stored_as(reported))

@@ -1,5 +1,8 @@
-//! The claims of *movers*: the external programs that execute the actions of a cluster with the `manual` driver. See
-//! decision 0021.
+//! Records which *mover* works on which action of a plan.
+//!
+//! In a cluster with the `manual` driver, the controller cannot move data itself. Movers are programs of the user that
+//! do so, one *action* at a time, such as "move slots 0-63 from A to B". The *rollout* is the running plan with the
+//! state of each action. An action is *in flight* while a mover executes or reverts it.
 //!
 //! 1. A mover begins an action (`actions::begin`), and thereby *claims* it. The claim gets a *fencing number*, with
 //!    which the data nodes can refuse a mover that had an earlier claim.
@@ -23,8 +26,8 @@ use crate::state::{AuditEvent, ClaimReport, Cluster};
 
 /// Applies the report of a mover, unless the claim with the number `fence` has ended.
 ///
-/// `copied` is what the mover has copied since its last report. An admin may omit `fence`, to end a claim that a mover
-/// has abandoned.
+/// `id` is the plan. `copied` is what the mover has copied since its last report. An admin may omit `fence`, to end a
+/// claim that a mover has abandoned.
 pub(super) fn report_claim(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -34,6 +37,7 @@ pub(super) fn report_claim(
     copied: Migrated,
     report: &ClaimReport,
 ) -> Result<Outcome, Rejection> {
+    // `actions` has one element, the plan's definition of `action`. The verb is for error messages.
     let (actions, rollout) = resolve(cluster, context, id, &[action], "report")?;
     if fence.is_none() && context.by.role == Role::Mover {
         return Err(Rejection::invalid("fence", &"a mover must send the fencing number of its claim"));
@@ -41,7 +45,8 @@ pub(super) fn report_claim(
     let claim = rollout.actions.get(&action).filter(|claim| claim.state.is_in_flight());
     let claim = claim.cloned().ok_or_else(|| reject(action, "not in flight".to_owned()))?;
     if let Some(fence) = fence {
-        // A restore from a backup raises the generation. A claim in the backup may have ended since it was taken.
+        // A fencing number includes the cluster's *generation*, which each restore from a backup raises. The restored
+        // state can list a claim that has ended since the backup, so no claim of an earlier generation counts.
         let predates_restore = fence.generation != cluster.generation;
         if claim.fence != Some(fence) || predates_restore {
             return Err(reject(action, format!("the claim {fence} has ended")));
@@ -62,16 +67,19 @@ pub(super) fn report_claim(
             rollout.actions.insert(action, ActionProgress { since: context.now, ..claim });
             Ok(rollout_outcome(cluster, id, vec![AuditEvent::ClaimsRenewed { actions: vec![action] }]))
         }
+        // `undone` says whether the mover has reverted the action or executed it. `finish` rejects a mismatch.
         ClaimReport::Done { undone } => finish(cluster, context, id, &[action], *undone, &[]),
         ClaimReport::Failed(error) => {
             fail(cluster, context, id, action, &Cause::new(CauseCode::MoverFailed, error.as_str()))
         }
+        // Only this attempt has failed, and any mover may make another.
         ClaimReport::Interrupted(error) => {
             let cause =
                 Cause::new(CauseCode::ActionWaiting, error.as_str()).truncated(TEXT_MAX_BYTES).for_action(action);
             // A rollout shows one cause. If it already has one, that stays.
             let cause = Some(rollout.cause.get_or_insert(cause).clone());
             release(cluster, context, id, &actions[0])?;
+            // A pause, an abort or a rollback may have been waiting for this claim. `end_when_idle` completes it.
             Ok(end_when_idle(cluster, context, id, vec![AuditEvent::RolloutWaiting { cause }]))
         }
     }
@@ -92,15 +100,16 @@ impl Cluster {
         };
         let mut first_obstacle = None;
         for action in &body.actions {
-            // An *obsolete* action is skipped, because an urgent plan has made it impossible.
+            // An action is *obsolete* if a more urgent plan, such as a failover, has run meanwhile and made it
+            // impossible.
             if rollout.state_of(action.id) != claimable_state || rollout.is_obsolete(action.id) {
                 continue;
             }
             // A blocker is a node with the wrong role, or an action that must come first. If this action has none, the
             // rollout can go on, and `?` returns `None`.
             let reason = find_blocker(self, body, rollout, action, direction)?;
-            // A failover has already done the work of an *overtaken* action. It finishes as soon as it is claimed,
-            // whatever blocks it.
+            // An action is *overtaken* if a failover has left it nothing to do, for example by promoting the replica
+            // that it was to promote. It finishes as soon as it is claimed, whatever blocks it.
             if is_overtaken(self, &action.kind, direction) {
                 return None;
             }
@@ -145,7 +154,8 @@ pub(super) fn release(
     action: &Action,
 ) -> Result<AuditEvent, Rejection> {
     let claim = active_rollout(cluster, id, "release")?.actions[&action.id].clone();
-    // `apply_failure` takes the action's slots off the list of moving ranges, and leaves them with their owner.
+    // `apply_failure` takes the action's slots off the list of moving ranges, and leaves them with their owner. An
+    // action that a rollback was reverting becomes `Done` again, so that another mover can revert it.
     if claim.state == ActionState::Reverting {
         apply_failure(cluster, action, Direction::Reverse);
         set_progress(cluster, context, id, action.id, ActionState::Done, |_| ())?;

@@ -3,14 +3,15 @@
 //! A command passes through these steps:
 //!
 //! 1. Its version, its authorization and its `If-Match` precondition are checked. A retry with a known idempotency key
-//!    gets the saved response and ends here.
+//!    gets the saved response, the *receipt*, and ends here.
 //! 2. `dispatch` calls the handler of the operation. The handlers are in the submodules, grouped by topic.
 //! 3. If the handler has changed a cluster, `update_cluster` derives all that follows from the change, such as the next
 //!    *epoch* (the version of the topology that clients see), and checks the invariants.
 //! 4. An audit record is appended.
 //!
 //! Most operations concern a *plan*, which is a reviewed list of *actions* such as slot moves, or its execution, the
-//! *rollout*.
+//! *rollout*. Each operation is documented on its variant of `Op`. A *revision* is the change counter of one resource,
+//! such as a node or a plan, and serves as its HTTP `ETag`.
 //!
 //! Handlers work on a copy of the cluster, so a rejected command changes nothing except [`State::now`].
 
@@ -115,6 +116,7 @@ impl State {
     /// # Panics
     /// Panics if the result violates an invariant, so that corrupt state is never acknowledged.
     pub fn apply(&mut self, command: &Command) -> Applied {
+        // All members must compute the same state, so the time comes from the log and not from a local clock.
         self.now = self.now.max(command.at);
         self.try_apply(command).unwrap_or_else(|rejection| Applied {
             outcome: Err(rejection),
@@ -145,6 +147,7 @@ impl State {
 
         let context = Context { now: self.now, by: &by, reason: command.reason.as_deref() };
         let outcome = self.dispatch(&context, &command.op)?;
+        // From now on, only a build that supports this command version can read the state.
         self.version = self.version.max(StateVersion(command.version));
         self.cache_receipt(command, &outcome.receipt);
         invariants::assert_bounds_after(self, outcome.cluster.as_ref());
@@ -194,6 +197,8 @@ impl State {
                 self.transitions.advance_webhook(*seq);
                 Ok(Outcome::default())
             }
+            // A new leader records its Raft term with `Lead`. Its executor wraps each command in `InTerm`, so the late
+            // commands of a former leader are rejected.
             Op::Lead { term } => self.fence_executors(*term),
             Op::InTerm { term, what } => {
                 self.check_term(*term)?;
@@ -234,9 +239,11 @@ impl State {
             return Ok(outcome);
         }
 
-        // The end of a maintenance can let a waiting rollout continue, so it is settled before the turns.
+        // A *maintenance* reserves nodes so that an operator can stop them, and a rollout may have to wait for it.
+        // Finished ones are therefore removed first, before `take_turns` decides which rollout runs.
         outcome.audit.extend(after.prune_maintenance());
-        // Only one rollout may act at a time. This interrupts it for urgent work, or lets an interrupted one continue.
+        // Only one rollout may act at a time. This sets it aside for an urgent plan, such as a failover, or lets it
+        // continue after that plan.
         let turns = turns::take_turns(&mut after, context)?;
         if !turns.audit.is_empty() {
             outcome.audit.extend(turns.audit);
@@ -245,11 +252,14 @@ impl State {
             outcome.audit.extend(after.prune_maintenance());
         }
 
-        // The remaining steps compare the final cluster with `before`, so no handler has to remember them. Their order
-        // matters: ownership numbers depend on the health records, and the epoch depends on the ownership numbers.
+        // The remaining steps compare the final cluster with `before`, so no handler has to remember them.
+        // `prune_health` drops outdated health check results. `update_ownership` raises the *ownership number* of each
+        // slot that has a new owner. Cache clients put that number into their keys, so that they never read stale
+        // values. The order matters: the numbers depend on the health records, and the epoch depends on the numbers.
         after.prune_health(before);
         after.update_ownership(before);
         after.bump_plan_revisions(before);
+        // The handler could not put the plan's new revision into the receipt, because it is known only now.
         if let (Some(plan), None) = (&outcome.receipt.plan, outcome.receipt.revision) {
             outcome.receipt.revision = Some(after.plans[plan].revision);
         }
@@ -275,7 +285,8 @@ impl State {
         }
         // An actor without a token, such as the controller itself, has nothing that could have been revoked.
         let Some(id) = &by.token else { return Ok(by.role) };
-        // A review can last longer than the session of the person who has scheduled the start.
+        // A user can ask for a plan to start as soon as it is approved. The start is then submitted in that user's
+        // name, possibly after the user's token has expired.
         if self.is_scheduled_start(by, op) {
             return Ok(by.role);
         }
@@ -476,6 +487,8 @@ impl Cluster {
         nodes.chain(self.shards.values().map(|shard| shard.revision)).fold(self.revision_high, u64::max)
     }
 
+    /// Removes a node. `revision_high` remembers its revision, and a node that is added later starts above that. An old
+    /// `ETag` therefore cannot match a node that was removed and added again.
     fn remove_node(&mut self, id: &NodeId) {
         self.revision_high = self.nodes.get(id).map_or(0, |node| node.revision).max(self.revision_high);
         self.nodes.remove(id);
@@ -497,6 +510,7 @@ impl Cluster {
             return;
         }
         let finished = self.plans.values().filter(|record| record.state.is_final()).count();
+        // Every plan lists all shards, so a large cluster keeps fewer plans to bound the size of the state.
         let limit = FINISHED_PLANS_MAX.min(FINISHED_PLAN_SHARDS_MAX / self.shards.len().max(1));
         let surplus = finished.saturating_sub(limit);
         if surplus == 0 {

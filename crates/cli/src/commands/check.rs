@@ -9,8 +9,10 @@
 //! - Warnings about standing risks, such as a shard without a replica. They do not affect the exit code.
 //!
 //! A problem can have a *remedy*, which is printed as a hint. What can be checked depends on the cluster's *driver*:
-//! only Redis nodes are queried for drift. `apply` uses [`HealthSummary`] for its summary. With `--seed`, a *local*
-//! controller in this process first reads the topology from the servers.
+//! only Redis nodes are queried for drift. `apply` uses [`HealthSummary`] for its summary.
+//!
+//! The command normally asks a running group of controllers. With `--seed HOST:PORT`, it starts a temporary *local*
+//! controller in this process instead, which reads the topology from that server and its peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -56,12 +58,14 @@ pub struct CheckArgs {
 /// Prints the report. Returns [`Exit::Conflict`] if it contains any problem. Warnings do not count.
 pub fn run(args: &CheckArgs, settings: &Settings, start: StartLocal) -> Result<(), CliError> {
     let mut session = Session::open(&args.servers, Vec::new(), StateUse::Ignore, settings, start)?;
+    // When the topology is read from the servers, take a primary without slots for the missing replica of a shard.
     session.infers_replicas = true;
     session.read_cluster()?;
     if let Some(local) = &session.local {
         local.start_monitor();
     }
     let mut health = HealthSummary::read(&session.api)?;
+    // A local controller has no earlier record of the cluster, so a forgotten replica does not show as drift.
     health.lacks_replica = session.local.is_some() && health.has_forgotten_replica();
     // The users of a controller group have `node list`, so only a local check includes the table of nodes.
     let nodes = if session.local.is_some() { Some(read_nodes(&session.api)?) } else { None };
@@ -125,8 +129,11 @@ impl HealthSummary {
         self.violations.is_empty() && self.items().is_empty() && self.find_blockage().is_none() && !self.lacks_replica
     }
 
-    /// Returns whether a replica that no node lists is probably a forgotten node of the cluster. If all shards have the
-    /// same number of known replicas, none is missing, and it is more likely a backup tool.
+    /// Returns whether a primary has a replica that `CLUSTER NODES` does not list, and that is probably a node which
+    /// the cluster has forgotten.
+    ///
+    /// If all shards have the same number of known replicas, none is missing, and the client is more likely a backup
+    /// tool.
     fn has_forgotten_replica(&self) -> bool {
         let mut warnings = self.drift.iter().flat_map(|drift| &drift.warnings);
         let owners = self.topology.shards.iter().filter(|shard| self.topology.table.count_of(&shard.id) > 0);
@@ -150,6 +157,7 @@ impl HealthSummary {
         (rollout.state == RolloutState::Blocked || is_stuck).then_some(cause)
     }
 
+    /// Returns `settings` with which messages name the nodes and shards of this cluster by address instead of by ID.
     pub fn name_servers(&self, settings: &Settings) -> Settings {
         settings.with_addresses(Addresses::of_topology(&self.topology))
     }
@@ -168,6 +176,7 @@ impl HealthSummary {
         let lacks_hint = self.drift.is_some() && self.items().iter().all(|item| item.remedy.is_none());
         let needs_cover = lacks_hint && self.topology.table.unassigned_count() > 0;
         let rollout = self.rollout.as_ref().map(|rollout| (&rollout.plan, rollout.state));
+        // `Cover` is that advice. `during` adapts it to an active rollout.
         let mut remedy = needs_cover.then(|| Remedy::Cover.during(rollout));
         for violation in &self.violations {
             report.append(HintedText::entry(&format!("FAIL  {}", escape(violation)), remedy.take(), settings));
@@ -219,6 +228,7 @@ impl HealthSummary {
             let to = settings.addresses.name_shard(moving.to.as_str());
             let phase = match moving.serving {
                 Serving::From => "are migrating",
+                // The target of a cache move serves the slots, and clients can still fetch values from the source.
                 Serving::To => "are in their overlap after a move",
             };
             let _ = writeln!(text, "      slots {} {phase} from {from} to {to}", moving.range);
@@ -254,7 +264,8 @@ fn format_nodes(nodes: &[NodeView], topology: &Topology) -> String {
 }
 
 fn heading(topology: &Topology, drift: Option<&DriftView>, settings: &Settings) -> String {
-    // Only a controller group publishes its epochs.
+    // The epoch is the version of the topology. It is omitted for a local controller (`seed_flags`), which publishes
+    // none.
     let epoch =
         if settings.seed_flags.is_some() { String::new() } else { format!(", epoch {}", topology.version.epoch) };
     let mut text = format!(
@@ -266,6 +277,7 @@ fn heading(topology: &Topology, drift: Option<&DriftView>, settings: &Settings) 
     );
     if let Some(drift) = drift {
         let _ = write!(text, "; {} of {} reachable", drift.nodes_reachable, plural(drift.nodes_queried, "node"));
+        // A slot is unavailable if its node does not reply, or if another node (`OtherNode`) replies at that address.
         let down =
             drift.drift.iter().filter(|item| matches!(item.code, FindingCode::Unreachable | FindingCode::OtherNode));
         let unserved: usize = down.flat_map(|item| &item.ranges).map(|range| range.count()).sum();

@@ -96,6 +96,7 @@ pub fn run(command: NodeCommand, settings: &Settings) -> Result<(), CliError> {
     }
 }
 
+/// Removes a node without slots. If the controller replies with a plan, the node is removed only when that has run.
 fn remove(args: &NodeRemoveArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
     require_interactive(settings)?;
     let node = api.call(api.cluster.node(&api.node(&args.node)?))?;
@@ -137,6 +138,7 @@ fn set(args: &NodeSetArgs, api: &Api, settings: &Settings) -> Result<(), CliErro
     settings.prose(&format!("{} updated.\n", describe_node(&node, settings)))
 }
 
+/// Names a node in a message. Omits the shard if it goes by the same name as the node.
 fn describe_node(node: &NodeView, settings: &Settings) -> String {
     let name = settings.addresses.name_node(node.id.as_str());
     let shard = settings.addresses.name_shard(node.shard.as_str());
@@ -148,6 +150,8 @@ fn prompt_label(node: &NodeView) -> String {
     if is_redis_id(node.id.as_str()) { node.address.to_string() } else { format!("{} ({})", node.id, node.address) }
 }
 
+/// Returns the `STATE` column. An *unjoined* node is on record, but waits for a plan to join it to the cluster. A node
+/// in *maintenance* may be stopped, and a *lost* one has been given up as dead.
 const fn state_name(node: &NodeView) -> &'static str {
     match node.state {
         _ if node.unjoined => "unjoined",

@@ -8,9 +8,13 @@
 //! - *Reattach*: a recorded replica does not follow the primary of its shard, and is made to.
 //! - *Forget*: the servers list a *ghost*, which is a dead node outside the topology, and get a `CLUSTER FORGET`.
 //!
-//! In the `index` of a survey, `role(node)` and `reading(node)` are `None` unless the node has replied as a member of
-//! this cluster, and `claims.has(node)` says that it owns slots. A node is *isolated* if it has kept its ID but has no
-//! peers and no slots, as after a soft reset.
+//! `SurveyIndex` answers questions about a survey:
+//!
+//! - `reading(node)` is the node's `CLUSTER NODES` output, and `role(node)` is the role that it gives itself there.
+//!   Both are `None` if the node is down or no longer in this cluster.
+//! - `claims.has(node)` says whether the node owns slots.
+//! - `failover(shard)` is `Some` if most primaries confirm that a replica has taken over from the recorded primary.
+//! - `list_isolated()` has the nodes that kept their ID but have no peers and no slots, as after `CLUSTER RESET SOFT`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,6 +55,7 @@ pub fn find_unmet<'a>(topology: &'a Topology, survey: &'a Survey) -> BTreeMap<&'
             unmet.entry(*node).or_default().push(*peer);
         }
     }
+    // An isolated node has forgotten everyone, so all members must meet it.
     unmet.extend(index.list_isolated().map(|node| (node, members.iter().map(|(id, _)| *id).collect())));
     unmet
 }
@@ -84,8 +89,12 @@ pub(super) fn is_ghost(index: &SurveyIndex<'_>, node: &NodeId) -> bool {
         && !index.readings.iter().any(|(id, _)| must_stay(id))
 }
 
-/// Whether `node` is a replica, and its primary lists it as a primary with a higher config epoch. Valkey then ignores
-/// what the node says about its role. See "Ignore stale message" in `clusterProcessPacket` of Valkey 8.
+/// Whether `node` runs as a replica, while its primary still lists it as a primary without slots and with a higher
+/// config epoch than its own.
+///
+/// A replica announces the config epoch of its primary. To that primary, the messages of `node` then look older than
+/// its entry for `node`, so Valkey drops them and never learns the new role. See "Ignore stale message" in
+/// `clusterProcessPacket` of Valkey 8.
 pub(crate) fn is_taken_for_primary(survey: &Survey, node: &NodeId) -> bool {
     let Some(primary) = survey.report(node).and_then(|report| report.followed_primary()) else { return false };
     let entries = survey.report(primary).and_then(|report| report.entry(node).zip(report.own_entry()));
@@ -96,15 +105,18 @@ pub(crate) fn is_taken_for_primary(survey: &Survey, node: &NodeId) -> bool {
 /// Redis does so if the address arrives in the gossip of a third node. See `clusterProcessGossipSection` in Redis 8.
 fn dials_old_address(survey: &Survey, node: &NodeId, primary: &NodeId) -> bool {
     let (Some(report), Some(upstream)) = (survey.report(node), survey.report(primary)) else { return false };
+    // `dialed` is `master_host` and `master_port` from the replica's `INFO`. `entry` is the primary's line in the
+    // replica's `CLUSTER NODES`. The primary can also be known under the other hosts that it reports itself.
     let dialed = report.facts.replica().and_then(|replica| replica.upstream.as_ref());
     let (Some(dialed), Some(entry)) = (dialed, report.entry(primary)) else { return false };
     let mut hosts = entry.host.iter().chain(upstream.facts.endpoints.iter().flat_map(|endpoints| &endpoints.hosts));
     let is_current = dialed.port == entry.port && hosts.any(|host| *host == dialed.host);
+    // The cluster bus reaches the primary, but the replication link is down and points elsewhere.
     report.facts.is_unlinked_replica() && entry.connected && !is_current
 }
 
 /// Whether a repair can safely make `node` a replica of `shard` again. The topology must list `node` as an active
-/// replica of `shard`, while it is actually a primary without slots or a replica of another node.
+/// replica of `shard`, while it does not actually replicate that shard's primary.
 pub(super) fn can_reattach(index: &SurveyIndex<'_>, shard: &TopologyShard, node: &NodeId) -> bool {
     let is_active_replica =
         shard.replicas.iter().any(|replica| replica.id == *node && replica.state == NodeState::Active);
@@ -115,7 +127,11 @@ pub(super) fn can_reattach(index: &SurveyIndex<'_>, shard: &TopologyShard, node:
     index.role(&shard.primary.id).is_none_or(|role| *role == LineRole::Master) && index.failover(shard).is_none()
 }
 
-/// Whether `node` does not replicate the primary of `shard` properly, and is not needed in its present role.
+/// Whether `node` is *detached*, which means that it does not replicate the recorded primary of `shard`, and also
+/// *free*: nothing is lost if it starts to.
+///
+/// `CLUSTER REPLICATE` replaces all keys of the node with those of the primary. The node is therefore not free if it
+/// may have the only copy of some keys, or if another primary needs it as a replica.
 fn is_detached_and_free(index: &SurveyIndex<'_>, shard: &TopologyShard, node: &NodeId) -> bool {
     let primary = &shard.primary.id;
     let followed = match index.role(node) {
@@ -136,15 +152,18 @@ fn is_detached_and_free(index: &SurveyIndex<'_>, shard: &TopologyShard, node: &N
         return !follows_owner;
     }
     if index.reading(followed).is_none() {
-        // The node follows a server that is down, and may have the last copy of that server's keys.
+        // The node follows a server that is down, and may have the last copy of that server's keys. It is free only if
+        // it has no keys, and that server has no slots which it might have to take over.
         return !follows_owner && index.survey.report(node).is_some_and(|report| report.facts.is_empty());
     }
     if index.reading(primary).is_none() {
-        // The node has the data of another shard, so it cannot take over from its recorded primary.
+        // The recorded primary is down, so there is nothing to replicate. The node has the data of another shard, so it
+        // cannot take over from that primary either.
         return false;
     }
-    // Do not take away another primary's only replica unless this shard has none. Redis would undo that with its
-    // automatic replica migration.
+    // Both primaries run. If `followed` owns slots and `node` is its only replica, take it away only for a shard that
+    // has no replica at all. Otherwise this shard would have two and `followed` none, and Redis would move one back
+    // (`cluster-allow-replica-migration`).
     !follows_owner || count_replicas(index, primary) == 0 || count_replicas(index, followed) > 1
 }
 

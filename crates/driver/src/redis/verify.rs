@@ -16,8 +16,9 @@ use crate::nodes::Survey;
 
 /// Fails with the first finding that keeps a rollout from succeeding.
 ///
-/// `drift` lists the differences between the servers and the topology. None is expected any more at this point. The
-/// error is transient, because gossip may still remove the difference.
+/// `drift` lists the differences between the servers and the topology. While a rollout runs, `ExpectedChanges` excuses
+/// those that its actions cause. All actions have ended by now, so it is empty. The error is transient, because gossip
+/// may still remove the difference.
 pub(crate) fn verify(topology: &Topology, survey: &Survey) -> Result<(), NodeError> {
     let mut found = drift(topology, survey, &ExpectedChanges::default()).into_iter();
     let Some(finding) = found.find(|finding| finding.blocks(Operation::Completion(topology))) else { return Ok(()) };
@@ -38,18 +39,20 @@ pub(crate) async fn find_outage(pool: &ConnectionPool, topology: &Topology) -> O
     None
 }
 
-/// Checks that none of `slots` is open on a reachable primary. Drift detection covers unreachable ones when they
-/// return.
+/// Checks that none of `slots` is open on a reachable primary. An unreachable primary is skipped. If it returns with an
+/// open slot, the leader's regular comparison of the servers with the topology reports that.
 pub(crate) async fn slots_closed(pool: &ConnectionPool, topology: &Topology, slots: &SlotSet) -> Result<(), NodeError> {
     for (_, result) in probe_topology(pool, topology.into(), None, &[]).await {
         let Ok(probe) = result else { continue };
         let open: Vec<_> = probe.open_slots().filter(|open| slots.contains(open.slot)).collect();
         let Some(first) = open.first() else { continue };
         let numbers: Vec<Slot> = open.iter().map(|open| open.slot).collect();
+        // The message names only the first few ranges.
         let ranges: Vec<String> = ranges_of(numbers).iter().take(4).map(ToString::to_string).collect();
         let reason = format!("{} has slots {} of the plan open ({})", probe.node, ranges.join(","), first.flag);
-        // The usual advice is a repair, but that cannot close the slots on a server with several databases. Such a
-        // server gets its own remedy.
+        // A `remedy` is the advice that the operator sees with the error. Open slots normally need a repair plan. But a
+        // repair moves only the keys of database 0, so a Valkey server with several databases gets the advice to finish
+        // the slots by hand.
         let conn = pool.shared_at(None, &probe.node.host, probe.node.port).await?;
         let remedy = probe.check_single_database(&conn).await.err().and_then(|error| error.reason().remedy.clone());
         return Err(NodeError::Transient(Reason::new(reason, remedy)));

@@ -1,8 +1,13 @@
 //! Balances load by moving contiguous slot ranges. `contiguous` uses this to build plans that leave few ranges.
 //!
-//! Each shard has a target load, and limits around it. A shard above its target is a *donor*, and one below it is a
-//! *receiver*. A *sweep* walks through the ranges of the donors, and offers each slot first to the owners of the
-//! adjacent slots, so that their ranges grow. Only if that is not enough does a second sweep start new ranges.
+//! A slot's *load* is its number of keys, bytes or operations. Each shard has a target load, and a *band* of acceptable
+//! loads around it, such as 950 to 1050 for a target of 1000. A shard above its target is a *donor*, and one below it
+//! is a *receiver*.
+//!
+//! A *sweep* walks through the ranges of the donors, and offers each slot first to the owners of the adjacent slots, so
+//! that their ranges grow. For example, if A owns 0-99 and its neighbor B owns 100-149 and needs load, A gives B slot
+//! 99, then 98, and so on. A second sweep may also start new ranges for the receivers that still need load. The two
+//! sweeps together are a *pass*.
 //!
 //! A sweep visits a slot once and considers at most three receivers for it, so it takes O(slots · log shards) time. The
 //! result can leave shards outside their limits, which the caller then fixes.
@@ -21,23 +26,29 @@ use crate::model::index::IndexedInput;
 /// range. The value equals the default number of slots per action.
 pub(super) const MOVES_PER_RANGE: usize = 64;
 
-/// The working state of the sweeps. `loads` is indexed by slot, and `load` and `count` by shard.
+/// The working state of the sweeps. The vectors are indexed by shard, unless they say otherwise.
 pub(super) struct Sweep<'a> {
+    /// The planner's input. `bounds[shard]` has the shard's weight, and its minimum (`lb`) and maximum (`ub`) number of
+    /// slots.
     indexed: &'a IndexedInput<'a>,
+    /// For each slot, its load.
     loads: &'a [u64],
+    /// The minimum (`lo`) and maximum (`hi`) load of each shard.
     bands: &'a LoadBands,
-    /// For each slot, whether its entry in `owners` must not change.
+    /// For each slot, whether the caller has already decided its owner, for example because it is pinned to a shard.
     fixed: &'a [bool],
     /// Each slot's planned owner. Unassigned slots belong to a pseudo-owner after the last shard, which has an entry in
     /// `count`, `surplus` and `demand`, but none in `load`.
     pub owners: Vec<u16>,
+    /// Each shard's total load under `owners`.
     load: Vec<u64>,
+    /// Each shard's number of slots under `owners`.
     count: Vec<u32>,
     /// The load that each donor has yet to give.
     surplus: Vec<u64>,
     /// The load that each receiver has yet to take.
     demand: Vec<u64>,
-    /// `(demand, shard)` for every receiver.
+    /// `(demand, shard)` for every receiver. The last entry has the largest demand, and on a tie the lowest index.
     receivers: BTreeSet<(u64, Reverse<usize>)>,
 }
 
@@ -101,7 +112,10 @@ impl<'a> Sweep<'a> {
     }
 
     /// Chooses where in the slot range `run` shard `from` starts giving slots away: at either end, or where the fewest
-    /// consecutive slots cover its excess load.
+    /// consecutive slots cover its surplus.
+    ///
+    /// `sweep` goes right from the result, and then left. `run.start` therefore means "from the left end", and
+    /// `run.end` means "from the right end, backwards".
     fn start(&self, from: usize, run: &Range<usize>) -> usize {
         // Penalize a starting slot that would add a range to the table. If the adjacent shard also gives slots away,
         // the penalty is halved, because one new range can hold slots from both shards.
@@ -142,9 +156,9 @@ impl<'a> Sweep<'a> {
         let load = self.loads[slot];
         let neediest = if may_split { self.receivers.last().map(|&(_, Reverse(shard))| shard) } else { None };
         for to in [self.owner(slot.wrapping_sub(1)), self.owner(slot + 1), neediest].into_iter().flatten() {
-            // The two checks can also end a shard's part in this pass, by clearing its surplus or demand. The donor is
-            // therefore checked only for a shard that wants slots, and the receiver only if the donor can give this
-            // one.
+            // The order of these conditions matters, because the checks have side effects. `check_donor` can clear the
+            // donor's surplus, and `check_receiver` the receiver's demand. Neither may happen over a move that the
+            // conditions before it rule out.
             if self.demand[to] > 0 && self.check_donor(from, load) && self.check_receiver(to, load) {
                 if let Some(total) = self.load.get_mut(from) {
                     *total -= load;
@@ -166,6 +180,7 @@ impl<'a> Sweep<'a> {
         if self.must_empty(shard) {
             return true;
         }
+        // The shard must keep its minimum load and its minimum number of slots.
         let fits = self.load[shard] - load >= self.bands.lo[shard] && self.count[shard] > self.indexed.bounds[shard].lb;
         // Giving a slot of more than twice the surplus would leave the shard farther from its target than it is now.
         if self.load[shard] <= self.bands.hi[shard] && (!fits || load / 2 > self.surplus[shard]) {

@@ -1,15 +1,19 @@
-//! Decides which shards a request without a goal resizes, and how many slots each shard then owns.
+//! Decides how many slots each shard owns after a request that adds, drains or reweights shards, but does not ask for a
+//! rebalance.
 //!
-//! A request without a goal, such as adding a server, moves only the slots that it needs, because a cluster can be
-//! uneven on purpose. Its *scope* says what it asks of each shard that it changes, relative to the shard's *share* (its
-//! ideal fractional slot count):
+//! Such a request moves only the slots that it needs, because a cluster can be uneven on purpose. A shard's *share* is
+//! its ideal slot count by weight, such as 16384 / 3 for one of three equal shards. A *draining* shard is being
+//! emptied, and so *releases* its slots. The *scope* of the request (`Resizes`) says what it asks of the other shards
+//! that it changes:
 //!
-//! - A *growing* shard must reach its share.
-//! - A *shrinking* shard *releases* the slots above its share, as a draining shard releases all of its slots.
-//! - A *replacing* shard takes exactly the released slots.
-//! - An *inheriting* shard is the first to take released slots, up to its share.
+//! - *Growing*: the shard must reach its share, even if unchanged shards have to give slots. Example: add D to A, B, C.
+//! - *Shrinking*: the shard releases the slots above its share. Example: lower the weight of A.
+//! - *Replacing*: the shard takes exactly the released slots, whatever its share is. Example: drain C and add D with
+//!   the same weight.
+//! - *Inheriting*: the shard is the first to take released slots, up to its share. Example: drain B and C, and add D.
 //!
-//! See `docs/decisions/0007-planner.md` for the reasons.
+//! A shard also has *bounds* on its slot count, `lb` to `ub`. They come from its `min_slots`, its `max_slots`, and the
+//! slots that an operator has *pinned* to it.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BinaryHeap};
@@ -20,8 +24,9 @@ use super::index::IndexedInput;
 use super::targets::Bands;
 use crate::Input;
 
-/// Returns what a request asks of each shard. `former` has the changed shards as they were before the request. A shard
-/// that is empty or was draining counts as added.
+/// Returns what a request asks of each shard. `input` has the shards with the request applied, and the slot table from
+/// before it. `former` has the changed shards as they were before the request. A shard that is empty or was draining
+/// counts as added.
 #[must_use]
 pub fn find_resizes(input: &Input<'_>, former: &[Shard]) -> Resizes {
     let former: BTreeMap<_, _> = former.iter().map(|shard| (&shard.id, shard)).collect();
@@ -63,7 +68,8 @@ pub fn find_resizes(input: &Input<'_>, former: &[Shard]) -> Resizes {
     resizes
 }
 
-/// Lets a shard head for its share if the request lifts the bound that has held it at `count` slots.
+/// Returns the resize of a shard whose weight is unchanged, if the request lifts the bound that has kept it at `count`
+/// slots. For example, a shard with 1000 slots grows if its `max_slots` rises from 1000 to 5000.
 ///
 /// A shard is *full* if `max_slots` keeps it from growing, and *held* if pins or `min_slots` keep it from shrinking.
 fn compare_bounds(old: &Shard, new: &Shard, count: u32) -> Option<Resize> {
@@ -78,23 +84,26 @@ fn compare_bounds(old: &Shard, new: &Shard, count: u32) -> Option<Resize> {
     None
 }
 
-/// Returns whether the plan for exact balance moves only what `scope` needs, with shares rounded either way.
+/// Returns whether `exact`, the plan that would balance the whole cluster, makes only moves that `scope` needs.
+///
+/// The caller prefers that plan if so, and uses `choose_counts` otherwise. A move is needed if its donor has to give
+/// slots, or if its receiver has to take some.
 pub(crate) fn permits(indexed: &IndexedInput<'_>, scope: &Resizes, exact: &PlanBody) -> bool {
-    // An *other* donor gives slots although neither the scope nor its maximum `ub` requires that. An *other* receiver
-    // takes slots although neither the scope nor its minimum `lb` requires that.
-    let mut has_other_donor = false;
-    let mut has_other_receiver = false;
+    // A *voluntary* donor gives slots although it is not shrinking and not above its maximum `ub`. A voluntary receiver
+    // takes slots although it is not growing and not below its minimum `lb`.
+    let mut has_voluntary_donor = false;
+    let mut has_voluntary_receiver = false;
     for (shard, bounds) in exact.shards.iter().zip(&indexed.bounds) {
         let resize = scope.get(&shard.id).copied();
         if resize == Some(Resize::Replacing) {
             // A replacing shard takes the released slots whatever its share is, which exact balance does not respect.
             return false;
         }
-        has_other_donor |= resize != Some(Resize::Shrinking) && shard.after < shard.before.min(bounds.ub);
-        has_other_receiver |= resize != Some(Resize::Growing) && shard.after > shard.before.max(bounds.lb);
+        has_voluntary_donor |= resize != Some(Resize::Shrinking) && shard.after < shard.before.min(bounds.ub);
+        has_voluntary_receiver |= resize != Some(Resize::Growing) && shard.after > shard.before.max(bounds.lb);
     }
     // A move is outside the scope only if neither its donor has to give nor its receiver has to take.
-    !(has_other_donor && has_other_receiver)
+    !(has_voluntary_donor && has_voluntary_receiver)
 }
 
 /// Returns the slot counts that satisfy `scope` with the fewest moves, and among them the most even.
@@ -105,16 +114,19 @@ pub(crate) fn permits(indexed: &IndexedInput<'_>, scope: &Resizes, exact: &PlanB
 pub(crate) fn choose_counts(indexed: &IndexedInput<'_>, scope: &Resizes) -> Vec<u32> {
     let shares = &indexed.shares;
     let resizes: Vec<Option<Resize>> = indexed.shards.iter().map(|shard| scope.get(&shard.id).copied()).collect();
+    // The lowest and the highest slot count that the scope allows each shard.
     let bands = indexed.bounds.iter().enumerate().map(|(shard, bounds)| match resizes[shard] {
         Some(Resize::Growing) => (shares.floor(shard), bounds.ub),
         Some(Resize::Shrinking) => (bounds.lb, shares.ceil(shard)),
         _ => (bounds.lb, bounds.ub),
     });
     let (lo, hi) = bands.unzip();
-    // Start each shard at the lowest count that a plan with the fewest moves allows, and hand out the other slots.
+    // `optimal_box` narrows these limits to the counts that a plan with the fewest moves can reach. Start each shard at
+    // its lowest such count, and hand out the other slots one by one.
     let Bands { lo: mut counts, hi } = Bands { lo, hi }.optimal_box(&indexed.counts, indexed.unassigned);
-    // Returns the claim of a shard with `count` slots to one more. The tuples compare field by field, and the greatest
-    // wins.
+    // Returns the claim of a shard with `count` slots to one more, or `None` if it is at its limit. The tuples compare
+    // field by field, and the greatest wins: replacing shards come first, then inheriting ones, then those below their
+    // share, then the emptiest for its weight, and then the lowest index.
     let claim = |shard: usize, count: u32| {
         if count >= hi[shard] {
             return None;

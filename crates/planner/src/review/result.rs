@@ -5,10 +5,18 @@
 //! module therefore derives the *layout* (the nodes of each shard) before and after the plan, applies the same rules to
 //! both, and reports the difference. A *copy* is a node that has a shard's keys.
 //!
-//! `RiskRules::has` says whether a shard has a risk. `RiskRules::reports` also omits a risk that another implies, or
-//! that a cluster on one host cannot avoid. The *facts* are the live state of the nodes, which an offline plan lacks. A
-//! *concentration* is a zone or host with so many primaries that the others are no majority. It is *avoidable* if an
-//! even spread over the same zones or hosts would have none.
+//! For example, a plan that removes the only replica of one shard gets a finding for that shard, but none for another
+//! shard that never had a replica. Some findings need an *acknowledgement*: the operator must accept the risk with
+//! `--ack` before the plan can run.
+//!
+//! `RiskRules::has` says whether a shard has a risk. `RiskRules::reports` is stricter. It omits, for example, "all
+//! nodes are on one host" for a shard that has only one node, or in a cluster that has only one host.
+//!
+//! `review.facts` is what the controller has read from the servers for this plan. It is `None` if the plan was made
+//! without contacting them. The *preflight checks* are a separate set of tests that judge each action by these facts.
+//!
+//! A *concentration* is a zone or host with so many primaries that the others are no majority, such as 2 of 3. It is
+//! *avoidable* if an even spread over the same zones or hosts would have none.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -66,23 +74,31 @@ impl<'a> Comparison<'a> {
         let others = before.iter().filter(|(id, _)| !affected.contains_key(id));
         let others: Vec<_> = others.map(|(_, shard)| shard).collect();
         let is_like_others = !others.is_empty() && self.is_by_design(risk, others);
-        // A repair needs no acknowledgement either, because it only restores what was there.
+        // A repair needs no acknowledgement either, because it only restores what was there. Without facts, the risk is
+        // reported but needs none.
         let needs_ack = review.facts.is_some() && !review.body.has_repairs() && !is_like_others;
         rules.describe(risk, &affected.into_values().collect::<Vec<_>>(), needs_ack)
     }
 
-    /// Returns whether all `shards` have `risk`, and an operator can have chosen that for the whole cluster.
+    /// Returns whether all `shards` have `risk`, and an operator can have chosen that for the whole cluster, such as a
+    /// cluster without replicas.
+    ///
+    /// Two risks always count as mistakes. `OneHost` means that a replica shares the host of its primary. `Lockout`
+    /// means that after a failover, the replica would refuse logins that its primary accepts.
     fn is_by_design(&self, risk: ShardRisk, shards: impl IntoIterator<Item = &'a ShardLayout<'a>>) -> bool {
         let is_mistake = matches!(risk, ShardRisk::OneHost | ShardRisk::Lockout);
         !is_mistake && shards.into_iter().all(|shard| self.rules.has(risk, shard))
     }
 
-    /// Returns whether the risk arises from an action that a preflight check judges. Those checks run again at the
-    /// start, and the driver relies on their acknowledgements.
+    /// Returns whether a preflight check already covers the risk, so that this module must not report it. Such a check
+    /// runs again when the plan starts, and the driver looks for its acknowledgement.
+    ///
+    /// `former` is the shard before the plan, or `None` if it had no slots.
     fn is_left_to_preflight(&self, risk: ShardRisk, former: Option<&ShardLayout<'_>>, shard: &ShardLayout<'_>) -> bool {
         let Some(facts) = self.review.facts else { return false };
         match (risk, former) {
-            // The shard gets its first slots, and the preflight checks compare it with their sources.
+            // The shard gets its first slots. A preflight check compares its replicas and its persistence with those of
+            // the shards that give up the slots.
             (ShardRisk::NoReplica | ShardRisk::NoPersistence, None) => true,
             // The settings of a failed primary are unknown, and its replacement cannot wait.
             (ShardRisk::NoPersistence, Some(former)) => {
@@ -101,13 +117,15 @@ impl<'a> Comparison<'a> {
         if self.review.driver != DriverKind::Redis || !has_replicas {
             return None;
         }
+        // The first pair is about zones, and the second about hosts.
         for (old, new) in self.list_concentrations(self.before).into_iter().zip(self.list_concentrations(self.after)) {
             let Some(new) = new else { continue };
             let is_new = match old {
                 // The cluster already had a concentration. It is news only if the plan makes it possible to end it.
                 Some(old) => new.is_avoidable && !old.is_avoidable,
-                // The standing warnings omit a concentration that no choice of primaries avoids. Here it is reported
-                // for an existing cluster, because the reviewer can still avoid it by rejecting the plan.
+                // The plan creates the concentration. An unavoidable one, such as 3 primaries in 2 zones, is not
+                // reported for a new cluster. It is reported for an existing one, which keeps its majority if the
+                // reviewer rejects the plan.
                 None => new.is_avoidable || !self.before.is_empty(),
             };
             if is_new {
@@ -118,7 +136,7 @@ impl<'a> Comparison<'a> {
         None
     }
 
-    /// Returns the zone and the host that have too many primaries, if any.
+    /// Returns `[zone, host]`. Each is `None` if no zone or no host has too many primaries.
     fn list_concentrations(&self, layout: &Layout<'_>) -> [Option<Concentration<'a>>; 2] {
         let primaries: Vec<&Node> = layout.values().filter_map(|shard| self.find_node(shard.primary)).collect();
         let copies = layout.values().flat_map(|shard| &shard.copies);
@@ -151,7 +169,8 @@ fn describe_start<'a>(review: &ReviewInput<'a>) -> Layout<'a> {
         (NodeState::Lost, _) => false,
         // Without facts, every node that is not declared dead counts.
         (_, None) => true,
-        // An earlier request has drained this node and kept it, so this plan does not take its copy away.
+        // The node is draining, which means that it is marked for removal, but no action of this plan names it. An
+        // earlier request has therefore drained it. Counting it here would blame this plan for its loss.
         (NodeState::Draining, _) if !changed.contains(id) => false,
         (_, Some(facts)) => {
             // A node that has yet to join has no keys, unless it was in the cluster before under another ID.

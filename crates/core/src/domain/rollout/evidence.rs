@@ -18,6 +18,9 @@
 //! 3. It has restarted from an append-only file (AOF) that had those writes.
 //!
 //! An arrival for which nothing proves this is *unproven*. The driver then counts its keys, and can report a loss.
+//!
+//! For example, an action's last key reaches the target at offset 5000 of stream X, and the target then fails over. If
+//! the promoted replica has the fork (X, 5200), it has all the keys. With the fork (X, 4800), the arrival is unproven.
 
 use std::sync::Arc;
 
@@ -25,7 +28,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::domain::{Action, ActionId, Durability, Instant, NodeId, ShardId, SharedMap, Slot, SlotSet, TargetMemory};
 
-/// With `appendfsync everysec`, a write is on disk after this time. Redis delays a write by at most two seconds.
+/// With `appendfsync everysec`, a write counts as on disk after this time. Redis delays a write by at most two seconds,
+/// and the rest is a margin.
 const EVERY_SECOND_FLUSHED_MS: u64 = 5_000;
 /// The number of checkpoints that a rollout keeps per shard, in addition to those of its actions.
 const CHECKPOINTS_MAX: usize = 16;
@@ -192,7 +196,7 @@ impl Evidence {
         self.memory.get(shard).copied().unwrap_or_default()
     }
 
-    /// Adds a checkpoint of `shard`. If there are too many, drops the one that proves the least.
+    /// Adds a checkpoint of `shard`. If there are too many, drops one that adds no proof, or else the oldest.
     pub fn add_checkpoint(&mut self, shard: &ShardId, now: Instant, checkpoint: Checkpoint) {
         let mut checkpoints = self.checkpoints.get(shard).map(|known| known.to_vec()).unwrap_or_default();
         if checkpoints.len() == CHECKPOINTS_MAX {
@@ -311,8 +315,8 @@ impl Evidence {
             proven.extend(open.extract_if(.., |earlier| {
                 // Without replicas, the offset does not advance. `contains` then also accepts a checkpoint that the
                 // same process has reached only after `later`, so the uptime must tell their order.
-                let is_older = later.continues(earlier) && later.uptime_ms < earlier.uptime_ms;
-                if later.contains(earlier) && !is_older {
+                let is_in_wrong_order = later.continues(earlier) && later.uptime_ms < earlier.uptime_ms;
+                if later.contains(earlier) && !is_in_wrong_order {
                     return true;
                 }
                 // With `appendfsync everysec`, a restart keeps the writes that some checkpoint shows to be on disk.

@@ -5,10 +5,15 @@
 //! cheapest evidence that shows ample room: the size of all the source's data, then a quick sample, then a thorough
 //! one.
 //!
-//! The same keys can take more memory on the target, for example with another encoding. If that *growth* is unknown and
-//! the room is not ample, a few slots move ahead as a *trial*, from which it is measured.
+//! The same keys can take more memory on the target. For example, a sorted set grows twelvefold if the target does not
+//! store it as a listpack. The ratio of the two sizes is the *growth*. If it is unknown, and the slots fit only as long
+//! as they grow little, a few slots move first as a *trial*, and their growth is measured.
 //!
-//! The room is *ample* if the slots would fit even if their keys grew much more than expected.
+//! A size is turned into the memory that the target needs in two ways:
+//!
+//! - `payload` applies the measured growth, or none if it is unknown. If this does not fit, the transfer is refused.
+//! - `cautious_payload` adds a safety factor, and assumes 16 times the size if the growth is unknown. If this fits, the
+//!   room is *ample*.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -22,12 +27,14 @@ use crate::redis::nodes::sample_server;
 use crate::redis::probe::{NodeError, NodeProbe};
 use crate::{Job, Reason};
 
-/// The executor's measurement is not repeated for a transfer that starts within this time.
+/// The executor samples the keys before it lets a move begin. A transfer reuses that sample while it is this young.
 const MEASUREMENT_LIFETIME: Duration = Duration::from_secs(10);
 
-/// Sizes the transfers of one attempt. It keeps its measurement, because measuring loads the source.
+/// Decides how many slots each transfer may have, during one attempt at a move. The caller repeats three steps: it
+/// calls `check` with the remaining slots, gets `next_slots`, and transfers those.
 #[derive(Debug, Default)]
 pub(super) struct TransferSizer {
+    /// The latest sample of the source's keys. It is kept, because sampling loads the source.
     measurement: Option<Measurement>,
     /// The slots that move ahead of the others, to show how much keys grow on the target.
     trial: Option<SlotSet>,
@@ -39,8 +46,8 @@ impl TransferSizer {
         self.trial.as_ref().unwrap_or(remaining).clone()
     }
 
-    /// Returns why `target` cannot take all keys of `slots` without evicting, if so. `trial_growth` keeps the result of
-    /// a trial for later attempts.
+    /// Returns why `target` cannot take all keys of `slots` without evicting, or `None` if the transfer may start.
+    /// `slots` are those that have not moved yet. `trial_growth` keeps the result of a trial for later attempts.
     ///
     /// # Errors
     /// Fails if a server cannot be queried.
@@ -64,16 +71,18 @@ impl TransferSizer {
         }
         let (origin, memory) =
             futures::try_join!(read_memory(pool, job, source), read_memory(pool, job, &target.node))?;
+        // A server that does not report its memory cannot be checked. The plan has already warned of that.
         let Some((origin, memory)) = origin.zip(memory) else { return Ok(None) };
         let is_ample = |size: MoveSize| memory.facts.has_room_for(size.cautious_payload(growth));
-        // No sample is needed if all the source's data would fit. A move is also exempt if its source is a full cache
-        // that evicts anyway, and the slots lose no memory by it.
+        // No sample is needed if all the source's data would fit. Nor is one needed for a cache whose clients keep it
+        // full: if the source already evicts, and the target has no less `maxmemory` per slot, the move is not the
+        // cause of evictions. `is_exempt` tests that, and uses `first` to find the shard that owns the slots.
         if is_ample(MoveSize::all_of(&origin.facts)) || is_exempt(pool, job, first, &memory).await {
             return Ok(None);
         }
         if self.measurement.is_none() {
-            let admitted = job.memory.measurement.clone();
-            self.measurement = admitted.filter(|admitted| admitted.taken_at.elapsed() < MEASUREMENT_LIFETIME);
+            let earlier = job.memory.measurement.clone();
+            self.measurement = earlier.filter(|earlier| earlier.taken_at.elapsed() < MEASUREMENT_LIFETIME);
         }
         // Measure with more effort until the slots clearly fit, or the measurement is thorough.
         let measurement = loop {
@@ -93,7 +102,8 @@ impl TransferSizer {
         Ok(shortage)
     }
 
-    /// Returns the growth of those slots of the trial that have moved.
+    /// Ends the trial, and returns the growth of those of its slots that are no longer in `remaining`. Returns `None`
+    /// if there was no trial, or if its keys do not show the growth.
     async fn finish_trial(
         &mut self,
         pool: &ConnectionPool,
@@ -111,7 +121,8 @@ impl TransferSizer {
     }
 }
 
-/// Returns the first of `slots` for which the target has ample memory, but at least one that has keys.
+/// Returns the longest prefix of `slots` for which the target has ample memory. The prefix always includes the first
+/// slot that has keys, even if the room is not ample, because a trial without keys would measure nothing.
 fn choose_trial(measurement: &Measurement, slots: &SlotSet, source: &Memory, target: &Memory) -> SlotSet {
     let mut trial = SlotSet::new();
     for slot in slots.iter() {

@@ -5,9 +5,22 @@
 //! - `RepairSlot` moves a slot's keys from all other primaries to the owner that the slot table names, and then clears
 //!   the slot's migration flags on every primary. See `repair`.
 //!
-//! This file has the loop that runs both, and the checks that they share. Each step begins with a *probe*, a fresh
-//! reading, of the primaries. A step that has changed something returns a transient error, so that the loop probes
-//! again. A node *claims* a slot when it makes itself the owner.
+//! This file has the loop that runs both, and the checks that they share. The *topology* is the controller's record of
+//! the shards and of each slot's owner. The *target* is the primary that is to own the slots. It *claims* them with
+//! `CLUSTER ADDSLOTS` or `CLUSTER SETSLOT NODE`.
+//!
+//! Each step begins with a *probe* of every primary, which reads its `CLUSTER NODES` and counts its keys in the slots
+//! that the caller lists. A step that has changed something returns `NodeError::Transient`, so that the loop probes
+//! again. `NodeError::Permanent` means that an operator must act.
+//!
+//! The error of the whole action tells the executor what to do with the *rollout*, which is the running plan:
+//!
+//! - `Failed`: the action has changed nothing, and the other actions continue.
+//! - `Incomplete`: the action is partly applied, and the executor runs it again.
+//! - `Pause`: the rollout is blocked until an operator acts.
+//! - `Abort`: the rollout ends.
+//!
+//! The `Remedy` of an error is the advice that the operator sees with it.
 
 mod repair;
 mod slot_survey;
@@ -47,22 +60,29 @@ const GOSSIP_TIMEOUT: Duration = Duration::from_secs(2);
 /// One attempt to make the shard `to` the owner of slots.
 pub(crate) struct SlotAssignment<'a> {
     pub(crate) pool: &'a Arc<ConnectionPool>,
+    /// The state that concurrent actions share, such as the lock that lets one repair claim a slot at a time.
     pub(crate) migrations: &'a MigrationState,
     pub(crate) job: &'a Job,
     pub(crate) to: &'a TopologyShard,
     /// The slots' previous owner, if that shard was declared lost. It is skipped when the primaries are queried.
     pub(crate) lost: Option<&'a TopologyShard>,
+    /// Limits the bytes per second that a repair migrates.
     pub(crate) limiter: Arc<ByteRateLimiter>,
     /// When this attempt first found a node that did not know the new owner.
     pub(crate) propagation_started: OnceLock<Instant>,
     /// The number of key batches migrated and slots claimed so far. Each increase restarts the stall timeout.
     pub(crate) sent: AtomicU64,
+    /// Compares the key counts from before and after a repair, to report lost keys.
     pub(crate) loss_check: Arc<LossCheck>,
     /// Keeps Redis from turning the nodes of a shard into replicas when it loses its last slot.
     pub(in crate::redis) suspensions: &'a Suspensions,
-    /// Whether the keys of a half-moved slot return straight to its owner, which hides them from clients for a moment.
-    /// The repair first tries a *detour*, which finishes the interrupted move instead. This is set once the detour has
-    /// failed and the operator has acknowledged `hidden-keys`.
+    /// Whether the repair moves keys straight back to the slot's owner, although that hides them from clients for a
+    /// moment.
+    ///
+    /// Suppose that a move from A to B was interrupted. A accepts the keys back only after it has stopped sending
+    /// clients to B. The repair therefore first tries a *detour*: it finishes the move to B, and an ordinary move
+    /// returns the slot to A later. This flag is set if the detour fails and the operator has given
+    /// `--ack hidden-keys`.
     pub(crate) returns_directly: AtomicBool,
 }
 
@@ -95,6 +115,8 @@ impl SlotAssignment<'_> {
         let mut timer = PollTimer::start(POLL_INTERVAL);
         let mut sent = 0;
         loop {
+            // Wait until this controller is sure to be the Raft leader still. If it is not, the executor drops this
+            // future.
             self.job.lease.held().await;
             if let Some((node, lost)) = self.find_returned_node().await {
                 let reason =
@@ -201,9 +223,11 @@ impl SlotAssignment<'_> {
     }
 
     /// Checks that the primaries in `others` see `target` as the owner of `slots` and no longer flag them as migrating
-    /// or importing. After [`GOSSIP_TIMEOUT`], sends `SETSLOT NODE` to those that have the wrong owner. If it were sent
-    /// sooner, old gossip messages still in transit could undo it. The open slots of a lost shard are left to the
-    /// repairs that follow its assignments.
+    /// or importing. The flags are not checked for the slots of a lost shard, because later `RepairSlot` actions of the
+    /// plan clear them.
+    ///
+    /// After [`GOSSIP_TIMEOUT`], sends `SETSLOT NODE` to the primaries that have the wrong owner. If it were sent
+    /// sooner, old gossip messages still in transit could undo it.
     async fn check_propagated(
         &self,
         target: &NodeProbe,
@@ -230,8 +254,8 @@ impl SlotAssignment<'_> {
         Err(NodeError::Transient(reason.into()))
     }
 
-    /// Sends `commands` to `server`, which refuses them if they arrive after a deadline. An error reply is returned as
-    /// `NodeError::Transient`.
+    /// Sends `commands` to `server` inside a Lua script that does nothing after a deadline, so that a delayed command
+    /// cannot act on a cluster that has changed since. An error reply is returned as `NodeError::Transient`.
     async fn execute(&self, server: &NodeProbe, commands: Vec<Cmd>) -> Result<(), NodeError> {
         send_all(self.pool, self.job, server, commands).await
     }
@@ -312,8 +336,9 @@ impl SlotAssignment<'_> {
     ) -> Result<Option<Slot>, NodeError> {
         let needs_check = |slot: &&Slot| {
             let state = server.slot_state(**slot);
-            // Also accept a slot that is already importing from the target, as left behind by an interrupted attempt.
-            // But such a slot must stay open while clients are sent to it.
+            // A slot that already has a flag is left alone, with one exception. An interrupted call of this function
+            // can leave a slot `IMPORTING` from the target, and this call then finishes the check. That does not apply
+            // if the target sends clients away with `ASK`, because closing the slot could then turn them away.
             let is_left_behind = |flag| flag == Flag::Importing(target.id.clone()) && !target.redirects(**slot);
             let can_open = state.flag.is_none_or(is_left_behind);
             can_open && state.owner.as_ref() != Some(&server.id)
@@ -337,7 +362,8 @@ impl SlotAssignment<'_> {
         Ok(found.first().copied())
     }
 
-    /// Returns whether the plan deletes the keys that `holder` has in `slot`, instead of moving them.
+    /// Returns whether the plan deletes the keys that `holder` has in `slot`, instead of moving them. An operator can
+    /// ask for that if `holder` does not own the slot.
     fn discards(&self, holder: &NodeProbe, slot: Slot) -> bool {
         list_discarded_slots(self.job, &holder.id).contains(slot)
     }

@@ -1,19 +1,28 @@
 //! The steps of `RepairSlot`, which brings a slot in any state back to one owner that has all its keys.
 //!
-//! The *target* is the primary that the slot table names. The parent module calls `repair_once` until it succeeds. Each
-//! call reads the slot on all primaries (see `slot_survey`), and takes the first step that applies:
+//! The *target* is the primary that the controller's slot table names as the owner. The parent module calls
+//! `repair_once` until it succeeds. Each call takes a *survey*, which has a *probe* (`CLUSTER NODES` and the slot's key
+//! count) of every primary, and then takes the first step that applies:
 //!
 //! 1. If two nodes *claim* the slot, that is, list themselves as its owner, the older claim is withdrawn.
 //! 2. If another node has keys of the slot, they move to the target.
 //! 3. If another node owns the slot, it stops accepting new keys, and the target then claims the slot.
 //! 4. All `MIGRATING` and `IMPORTING` flags are cleared.
 //!
-//! A *half-moved* slot, whose owner still redirects clients to a node with some of its keys, takes a *detour*: that
-//! node becomes the target, so that no key is ever unreadable. An ordinary move returns the slot later.
+//! A slot is *half-moved* if its owner A has it `MIGRATING`, and B already has some of its keys. A accepts those keys
+//! back only after it has stopped sending clients to B with `ASK`, so they would read as missing until they arrive. The
+//! repair therefore takes a *detour*: B becomes the target, and an ordinary move returns the slot to A later.
 //!
 //! A step that has changed something returns a transient error, which is no failure: it makes the caller read the slot
-//! again. `resolve_in_doubt` deletes the stale copies of keys that a timed-out `MIGRATE` has left on its receiver.
-//! `loss_check.redirects` lists the slots that a watcher sets to `MIGRATING` again if their owner fails over.
+//! again. Increasing `self.sent` tells the caller of progress, which restarts its timeout.
+//!
+//! Two helpers protect clients while keys move:
+//!
+//! - `resolve_in_doubt(.., a, b, ..)` cleans up after a `MIGRATE` from `a` to `b` that timed out. Both nodes may then
+//!   have the key. If a client deletes it on `a`, `ASK` would lead the next client to the stale copy on `b`, so that
+//!   copy is deleted.
+//! - `loss_check.redirects` lists the slots that this repair has set to `MIGRATING`. Redis does not replicate that
+//!   flag, so a background task sets it again on a promoted replica. The list is cleared when the redirect must end.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -91,6 +100,7 @@ impl SlotAssignment<'_> {
             }
         }
         self.loss_check.record(self.pool, self.job, &involved, &[slot]).await?;
+        // Report a possible loss if the target has restarted or failed over since this repair sent it keys.
         self.loss_check.transit.follow(self.job, &survey.target, []);
         Ok(())
     }
@@ -108,7 +118,8 @@ impl SlotAssignment<'_> {
         }
     }
 
-    /// Checks that a half-moved slot may finish its move, as long as its former owner still has it.
+    /// Checks that the detour is safe: the receiver must have memory for the rest of the slot, and no key may be so
+    /// large that it blocks the servers. Does nothing once the receiver is the only owner.
     async fn prepare_detour(&self, survey: &SlotSurvey) -> Result<(), NodeError> {
         let slot = survey.slot;
         let receiver = &survey.target;
@@ -127,7 +138,8 @@ impl SlotAssignment<'_> {
         let slot = survey.slot;
         let target = &survey.target;
         for probe in survey.all().filter(|probe| probe.slot_state(slot).flag.is_some()) {
-            // `all` yields the target last, so it still sends clients to this node.
+            // `all` yields the target last, so its `MIGRATING` flag is still set and sends clients to this node. One of
+            // them may have created a key here since the survey.
             if target.migrates(slot) && probe.imports_slot(slot) {
                 self.close_empty_import(slot, probe, target).await?;
             } else {
@@ -157,7 +169,9 @@ impl SlotAssignment<'_> {
     async fn close_empty_import(&self, slot: Slot, importer: &NodeProbe, owner: &NodeProbe) -> Result<(), NodeError> {
         let conn = self.pool.shared(&self.job.cluster, &importer.node).await?;
         let count = command(&["CLUSTER", "COUNTKEYSINSLOT", &slot.to_string()]);
-        // Redis 8.4 counts keys only before the slot closes, and Valkey serves clients while it closes one.
+        // Count both before and after `SETSLOT STABLE`. Redis 8.4 reports 0 for a closed slot, so it needs the first
+        // count. Valkey serves clients while it closes a slot, so it needs the second. The `OK` in between is no
+        // number, and passes the test below.
         let commands = vec![count.clone(), set_slot(slot, SetSlot::Stable), count];
         self.job.lease.held().await;
         let replies = conn.pipeline(commands, conn.timeout()).await?;
@@ -168,7 +182,8 @@ impl SlotAssignment<'_> {
         Err(NodeError::Transient(format!("{} may have keys in slot {slot}", importer.node).into()))
     }
 
-    /// Deletes a batch of the keys that the reviewers do not want back. Returns a transient error if there was one.
+    /// Deletes a batch of *stray* keys, which are on a node that does not own the slot, if the plan says to discard
+    /// them instead of moving them. Returns a transient error if there was a batch.
     async fn discard_stray_keys(&self, survey: &SlotSurvey) -> Result<(), NodeError> {
         let slot = survey.slot;
         let mut holders = survey.others.iter().filter(|other| !other.owns(slot) && other.slot_state(slot).keys > 0);
@@ -180,7 +195,9 @@ impl SlotAssignment<'_> {
         Err(NodeError::Transient(format!("{} has stray keys in slot {slot}", holder.node).into()))
     }
 
-    /// Reopens a half-moved slot whose source has failed over. Returns a transient error if it did.
+    /// Reopens a half-moved slot whose source has failed over. The promoted replica has no `MIGRATING` flag, so it
+    /// reports the moved keys as missing instead of replying with `ASK`. Returns a transient error if it reopened the
+    /// slot.
     async fn restore_redirect(&self, survey: &SlotSurvey) -> Result<(), NodeError> {
         let SlotSurvey { slot, target: owner, .. } = survey;
         let mut holders = survey.others.iter().filter(|other| owner.owns(*slot) && other.slot_state(*slot).keys > 0);
@@ -227,6 +244,7 @@ impl SlotAssignment<'_> {
     async fn claim_exclusively(&self, slot: Slot) -> Result<(), NodeError> {
         let lock = self.migrations.repair_locks.get(&self.job.cluster);
         let since = Instant::now();
+        // The guard must live until this function returns. It holds the time of the cluster's last claim by a repair.
         let mut claimed_at = lock.lock().await;
         if *claimed_at > since {
             // Another repair claimed a slot while this one waited for the lock. Count that as progress, so that the
@@ -262,6 +280,8 @@ impl SlotAssignment<'_> {
         let is_last = owner.is_some_and(|owner| owner.owned().count() == 1);
         if is_last {
             if let Some(shard) = self.shards().find(|shard| member_ids(shard).contains(&from.id)) {
+                // Also keep the shard's nodes from becoming replicas of the claimant
+                // (`cluster-allow-replica-migration`).
                 self.suspensions.suspend_shard(self.pool, self.job, shard).await;
             }
             let mut commands = bulk_commands("DELSLOTS", &[slot]);
@@ -321,35 +341,44 @@ impl SlotAssignment<'_> {
         }
     }
 
-    /// Sets the flags that let keys move from `from` to `to`, regardless of which node owns the slot.
+    /// Sets the flags that let keys move from `from` to `to`. They depend on the slot's owner:
+    ///
+    /// - `from` owns it: `to` gets `IMPORTING` and `from` gets `MIGRATING`, as in an ordinary move.
+    /// - `to` owns it: `to` gets no flag, and `from` gets `IMPORTING`, which lets it run `MIGRATE` in a slot of another
+    ///   node.
+    /// - A third node owns it: both get `IMPORTING`.
+    ///
+    /// The two nodes can disagree about the owner. `reported_owner` is the owner according to `from`, and
+    /// `to_state.owner` according to `to`.
     async fn open(&self, slot: Slot, from: &NodeProbe, to: &NodeProbe) -> Result<(), NodeError> {
         // `to` is prepared first, so that it accepts keys and clients before `from` sends any. If it does not own the
         // slot, it must import it. If it does, it must have no flag, because `MIGRATING` would reject the keys.
         let reported_owner = from.slot_state(slot).owner;
-        let owns = reported_owner.as_ref() == Some(&from.id);
+        let from_owns = reported_owner.as_ref() == Some(&from.id);
         // A node accepts migrated keys (`RESTORE-ASKING`) only for a slot that it owns or is importing.
-        let target = to.slot_state(slot);
-        if target.owner.as_ref() != Some(&to.id) {
+        let to_state = to.slot_state(slot);
+        if to_state.owner.as_ref() != Some(&to.id) {
             // Name the slot's actual owner in `SETSLOT IMPORTING`. If the named node does not own the slot, Valkey
             // takes ownership automatically.
-            let owner = target.owner.as_ref().filter(|_| !owns).unwrap_or(&from.id);
+            let owner = to_state.owner.as_ref().filter(|_| !from_owns).unwrap_or(&from.id);
             let mut commands = vec![set_slot(slot, SetSlot::Importing(owner))];
-            if owns && target.owner.as_ref() != Some(owner) {
+            if from_owns && to_state.owner.as_ref() != Some(owner) {
                 // Set the owner first, because a node ignores gossip about a slot while it imports that slot.
                 commands.insert(0, set_slot(slot, SetSlot::Node(owner)));
             }
             self.execute(to, commands).await?;
-        } else if target.flag.is_some() {
+        } else if to_state.flag.is_some() {
             // An interrupted move in the other direction may have left copies of keys that clients have deleted since.
             resolve_in_doubt(self.pool, &self.migrations.in_doubt, self.job, to, from, &[slot]).await?;
-            if target.flag == Some(Flag::Migrating(from.id.clone())) {
+            if to_state.flag == Some(Flag::Migrating(from.id.clone())) {
+                // Closing the slot on `to` hides the keys on `from` until they are back, so warn the operator.
                 redirects::warn_of_return(self.job, &from.node, &[slot].into_iter().collect());
             }
             self.loss_check.redirects.clear();
             self.execute(to, vec![set_slot(slot, SetSlot::Stable)]).await?;
         }
         resolve_in_doubt(self.pool, &self.migrations.in_doubt, self.job, from, to, &[slot]).await?;
-        if !owns && to.owns(slot) && reported_owner.as_ref() != Some(&to.id) {
+        if !from_owns && to.owns(slot) && reported_owner.as_ref() != Some(&to.id) {
             // `from` has an outdated owner for the slot, so tell it that `to` is the owner. A node that is importing a
             // slot misses a failover of its owner, and rejects `MIGRATE` while it believes that a failed node owns the
             // slot.
@@ -357,7 +386,7 @@ impl SlotAssignment<'_> {
             return self.execute(from, states.map(|state| set_slot(slot, state)).into()).await;
         }
         // A node can run `MIGRATE` for a slot that it does not own only while it imports that slot.
-        let state = if owns {
+        let state = if from_owns {
             self.loss_check.redirects.add(from, &from.id, &to.node, &[slot]);
             SetSlot::Migrating(&to.id)
         } else {
@@ -381,8 +410,10 @@ impl SlotAssignment<'_> {
             source: from,
             target: to,
             limiter: &self.limiter,
+            // If both nodes have a key, a repair has no history from which to tell that the source's copy is newer.
             trusted: &BTreeMap::new(),
             returns_keys,
+            // The last argument lifts the limit. It is also lifted during an abort or a rollback (`ending`).
             max_key_bytes: key_size_limit(self.pool, self.job, self.job.ending || returns_keys),
             sent: &self.sent,
         };

@@ -1,9 +1,14 @@
 //! Reads the state of one slot on all primaries, and selects the next step of its repair.
 //!
-//! A repair stores no progress. Before each step, `repair` calls `survey_slot`, which takes a *probe*, a fresh reading
-//! with the slot's key count, of every primary. It fails if a node that was not probed might hold keys of the slot,
-//! because a change of owner would make that node delete them. [`SlotSurvey::next_step`] is then a pure function of the
-//! probes. A node *claims* a slot if it lists itself as the owner.
+//! A repair gives a slot one owner, the *target*, and moves all of the slot's keys there. It stores no progress. Before
+//! each step, `repair` calls `survey_slot`, which takes a *probe* of every primary: it reads `CLUSTER NODES` and counts
+//! the slot's keys. [`SlotSurvey::next_step`] is then a pure function of the probes.
+//!
+//! A node *claims* a slot if it lists itself as the owner. A node that hears of a newer claim to one of its slots
+//! deletes its keys in that slot. `survey_slot` therefore fails if a node that was not probed might hold such keys.
+//!
+//! The *topology* is the controller's record of the shards and of each slot's owner. `SlotAssignment` is the running
+//! repair, and its field `to` is the slot's recorded owner.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -21,8 +26,11 @@ use crate::redis::probe::{LOST_NODE_TIMEOUT, NodeError, NodeProbe, member_ids, m
 /// The state of one slot as reported by its next owner (`target`) and by all other primaries.
 pub(super) struct SlotSurvey {
     pub slot: Slot,
-    /// Whether the slot is half-moved and `target` is its receiver. The recorded owner accepts keys only after it has
-    /// stopped redirecting clients, so the slot finishes its move and then returns by an ordinary migration.
+    /// Whether `target` is the receiver of an interrupted move, instead of the recorded owner.
+    ///
+    /// Suppose that A owns the slot and has moved half of its keys to B. A accepts them back only after it has stopped
+    /// sending clients to B, and until they arrive they read as missing. The repair avoids that with a *detour*: it
+    /// finishes the move to B, and an ordinary move returns the slot to A later.
     pub is_detour: bool,
     pub target: NodeProbe,
     pub others: Vec<NodeProbe>,
@@ -54,8 +62,11 @@ impl SlotSurvey {
         self.others.iter().find(|other| other.slot_state(self.slot).keys > 0)
     }
 
-    /// Returns the index of the node that has the moved keys, if the target is the only owner and redirects clients.
-    /// After an interrupted `MIGRATE` or a failover, that is not the node which the target names.
+    /// If the slot is half-moved, returns the index in `others` of the node that has the moved keys. The slot is
+    /// half-moved if the target is its only owner, has it `MIGRATING`, and another node has keys in it.
+    ///
+    /// The `MIGRATING` flag can name the wrong node: the receiver may have failed over, and after a failed `MIGRATE`,
+    /// the driver points the flag at a third primary to keep clients away from stale copies.
     fn find_receiver(&self) -> Option<usize> {
         let slot = self.slot;
         let Some(Flag::Migrating(named)) = self.target.flag(slot) else { return None };
@@ -99,7 +110,9 @@ impl SlotSurvey {
             && self.all().all(|probe| probe.slot_state(self.slot).flag.is_none())
     }
 
-    /// Finds a slot of `server` that another node claims with an equal or higher epoch, and returns it with that node.
+    /// Finds any slot of `server`, not only the surveyed one, that another node claims with an equal or higher config
+    /// epoch. Returns it with that node. If `server` raised its epoch now, it would win that slot back, and the other
+    /// node would delete its keys.
     pub fn find_superseded_claim(&self, server: &NodeProbe) -> Option<(Slot, &NodeProbe)> {
         let claimed: SlotSet = server.owned().collect();
         let mut newer =
@@ -126,6 +139,7 @@ impl SlotAssignment<'_> {
         }
         let others = &survey.others;
         let target = &survey.target;
+        // `MIGRATE` and the key counts cover only database 0, so a Valkey server with several databases is refused.
         for probe in survey.all() {
             probe.check_single_database(&*self.pool.shared(&self.job.cluster, &probe.node).await?).await?;
         }
@@ -142,7 +156,8 @@ impl SlotAssignment<'_> {
                 format!("node {owner} owns slot {slot} but is not the primary of its shard: its keys would be lost");
             return Err(NodeError::Transient(Reason::new(reason, Remedy::AbortAndCheck)));
         }
-        // No node that takes part may be a primary that a failover has replaced without its knowledge.
+        // A primary that was cut off may not know that a failover has replaced it. Check that for the target, the
+        // owners and the nodes with keys, because the next step can send commands to any of them.
         for server in survey.all() {
             let state = server.slot_state(slot);
             if server.id == target.id || state.keys > 0 || state.owner.as_ref() == Some(&server.id) {
@@ -195,9 +210,9 @@ impl SlotAssignment<'_> {
         matches!(timeout(LOST_NODE_TIMEOUT, has_other_id).await, Ok(Some(true)))
     }
 
-    /// Finds a node outside the topology that may hold keys of the slot: most primaries report it as the owner, or it
-    /// is running and a `MIGRATING` or `IMPORTING` flag names it. The driver cannot count its keys, and claiming the
-    /// slot would make it delete them.
+    /// Finds a node outside the topology that may hold keys of the slot: at least half of the primaries report it as
+    /// the owner, or it is running and a `MIGRATING` or `IMPORTING` flag names it. The driver cannot count its keys,
+    /// and claiming the slot would make it delete them.
     fn find_unknown_holder(&self, slot: Slot, probes: &[NodeProbe], target: &NodeProbe) -> Option<NodeId> {
         let known = |node: &NodeId| self.job.topology.shards.iter().any(|shard| member_ids(shard).contains(node));
         let mut votes: BTreeMap<NodeId, usize> = BTreeMap::new();
@@ -213,7 +228,7 @@ impl SlotAssignment<'_> {
                 *votes.entry(owner).or_default() += 1;
             }
         }
-        // `probes` does not include the target, so half of all primaries are enough.
+        // `probes` does not include the target, so this needs 2 votes with 3 or 4 primaries, and 3 with 5 or 6.
         votes.into_iter().find(|(_, count)| count * 2 > probes.len()).map(|(owner, _)| owner)
     }
 
@@ -229,6 +244,8 @@ impl SlotAssignment<'_> {
             (known && is_primary && probe.sees_as_running(&owner)).then_some(owner)
         })?;
         let probes: Vec<&NodeProbe> = survey.all().collect();
+        // Ask the reported owners themselves. The suspect is cleared only if it replies, and none of them claims the
+        // slot.
         let reported = probe_reported_owners(self.pool, self.job, &probes, &[slot]).await;
         let is_disowned =
             reported.iter().any(|probe| probe.id == suspect) && !reported.iter().any(|probe| probe.owns(slot));

@@ -1,11 +1,19 @@
 //! The steps of `AssignSlots`, which gives slots that no running node serves to a shard. No keys move.
 //!
 //! The slots are either unassigned, as in a new cluster, or belong to a *lost* shard, whose nodes an operator has given
-//! up. The parent module calls `assign_once` until it succeeds. Each call takes a *probe*, a fresh reading, of all
-//! primaries, and then does one of two things:
+//! up as dead. The *target* is the primary that is to own them. The parent module calls `assign_once` until it
+//! succeeds. Each call takes a *probe* of all primaries (`CLUSTER NODES` and the slots' key counts), and then does one
+//! of two things:
 //!
-//! 1. If the target lacks some slots, it *claims* them, which means that it makes itself their owner.
+//! 1. If the target lacks some slots, it *claims* them, which means that it makes itself their owner. The call then
+//!    returns a transient error, which is no failure: it makes the parent module call again.
 //! 2. Otherwise the call checks that the other primaries know of that.
+//!
+//! For example, the target takes the empty slots 0-2 of a lost shard with these `CLUSTER` commands:
+//!
+//! 1. `DELSLOTS 0 1 2` removes the lost owner from the target's own view, because `ADDSLOTS` refuses an owned slot.
+//! 2. `ADDSLOTS 0 1` and `BUMPEPOCH` claim all slots but the last.
+//! 3. `SETSLOT 2 IMPORTING <any peer>` and `SETSLOT 2 NODE <target>` claim the last one, and broadcast the change.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -34,14 +42,15 @@ impl SlotAssignment<'_> {
         }
         others.retain(|other| other.id != target.id);
         // A slot goes to the plan's target, unless the lost shard had begun to move it to another primary.
-        let mut shares: BTreeMap<&NodeId, (&NodeProbe, Vec<Slot>)> = BTreeMap::new();
+        let mut slots_by_receiver: BTreeMap<&NodeId, (&NodeProbe, Vec<Slot>)> = BTreeMap::new();
         for &slot in slots {
-            let heir = self.lost.and_then(|_| find_heir(slot, others.iter().chain([&target]))).unwrap_or(&target);
-            shares.entry(&heir.id).or_insert_with(|| (heir, Vec::new())).1.push(slot);
+            let receiver =
+                self.lost.and_then(|_| find_receiver(slot, others.iter().chain([&target]))).unwrap_or(&target);
+            slots_by_receiver.entry(&receiver.id).or_insert_with(|| (receiver, Vec::new())).1.push(slot);
         }
-        for (heir, slots) in shares.into_values() {
-            let peers = others.iter().chain([&target]).filter(|peer| peer.id != heir.id).cloned().collect();
-            self.assign_to(heir, &slots, peers).await?;
+        for (receiver, slots) in slots_by_receiver.into_values() {
+            let peers = others.iter().chain([&target]).filter(|peer| peer.id != receiver.id).cloned().collect();
+            self.assign_to(receiver, &slots, peers).await?;
         }
         Ok(())
     }
@@ -50,18 +59,20 @@ impl SlotAssignment<'_> {
     async fn assign_to(&self, target: &NodeProbe, slots: &[Slot], others: Vec<NodeProbe>) -> Result<(), NodeError> {
         self.check_not_replaced(target, &others)?;
         let lost = if self.lost.is_some() { self.list_lost_nodes() } else { Vec::new() };
-        // The slots that the target adds with `ADDSLOTS`, and those that it must first take from a lost owner with
-        // `DELSLOTS`. `claims` has the commands for the slots that need `SETSLOT`.
+        // `unassigned` has the slots for `ADDSLOTS`, and `released` those that need a `DELSLOTS` before that.
+        // `claims` has the commands for the slots that need `SETSLOT`.
         let mut unassigned = Vec::new();
         let mut released = Vec::new();
         let mut claims = Vec::new();
         for slot in slots {
             let state = target.slot_state(*slot);
             match &state.owner {
-                // The target has the slot already. If a shard is lost, the repairs that follow clear its flag.
+                // The target has the slot already. After the loss of a shard, its flag may stay, because a later
+                // `RepairSlot` action of the plan clears it. Otherwise the next arm clears the flag.
                 Some(owner) if *owner == state.me && (state.flag.is_none() || self.lost.is_some()) => {}
                 Some(owner) if *owner == state.me => claims.push(vec![set_slot(*slot, SetSlot::Stable)]),
-                // Valkey waits for its replicas in each `SETSLOT`, so take such slots in bulk.
+                // An empty slot of a lost owner needs no `SETSLOT`. That would be slow for thousands of slots, because
+                // Valkey waits for its replicas each time.
                 Some(owner) if lost.contains(owner) && state.flag.is_none() && state.keys == 0 => released.push(*slot),
                 // A slot with keys or a flag is imported from its lost owner and then claimed, which keeps the keys.
                 Some(owner) if lost.contains(owner) => claims.push(claim_commands(*slot, owner, &state.me)),
@@ -80,26 +91,28 @@ impl SlotAssignment<'_> {
         let mut commands: Vec<Cmd> = claims.into_iter().flatten().collect();
         commands.extend(bulk_commands("DELSLOTS", &released));
         if !unassigned.is_empty() {
-            // If a shard is lost, check only the slots for which no node lists an owner. Stray keys in that shard's
-            // slots were out of the clients' reach before, so the assignment does not hide them.
+            // *Stray* keys are keys on a node that does not own their slot. If a shard is lost, look for them only in
+            // the slots for which no node lists an owner. Those in the lost shard's slots were out of the clients'
+            // reach before, so the assignment does not hide them.
             let is_ownerless = |slot: &Slot| others.iter().all(|other| other.owner(*slot).is_none());
             let ownerless: Vec<Slot> =
                 unassigned.iter().copied().filter(|slot| self.lost.is_none() || is_ownerless(slot)).collect();
             self.check_no_stray_keys(&ownerless, target, &others).await?;
-            // `ADDSLOTS` reaches the other nodes only with the next ping, whereas the end of an import is broadcast.
-            // The last slot is therefore imported. If that fails, it is the only one left, and the next step adds it.
-            let mut announced = Vec::new();
+            // The other nodes learn of `ADDSLOTS` only with the next ping. A `SETSLOT NODE` that ends an import makes
+            // the target broadcast all its slots at once, so the last slot is claimed that way. If that fails, the next
+            // step finds only this slot unassigned, and uses `ADDSLOTS` for it.
+            let mut last_slot_claim = Vec::new();
             if unassigned.len() > 1
                 && let Some(source) = others.first()
                 && let Some(last) = unassigned.pop()
             {
-                announced = claim_commands(last, &source.id, &target.id);
+                last_slot_claim = claim_commands(last, &source.id, &target.id);
             }
             commands.extend(bulk_commands("ADDSLOTS", &unassigned));
             // Raise the target's config epoch, so that its claim wins over any previous owner that other nodes
             // remember.
             commands.push(command(&["CLUSTER", "BUMPEPOCH"]));
-            commands.extend(announced);
+            commands.extend(last_slot_claim);
         }
         // Fail if any other node would delete keys when it hears of these claims.
         authorize_claim(self.pool, self.job, target, &Vec::from_iter(&others), slots).await?;
@@ -136,9 +149,12 @@ impl SlotAssignment<'_> {
     }
 }
 
-/// Returns the primary to which a lost shard was moving `slot`. It takes the slot in place of the plan's target, so
-/// that its keys stay readable until the cluster is up and a repair can migrate them.
-fn find_heir<'p>(slot: Slot, primaries: impl Iterator<Item = &'p NodeProbe>) -> Option<&'p NodeProbe> {
+/// Returns the primary to which a lost shard was moving `slot`, if any.
+///
+/// Suppose that A died while it moved slot 5 to B, and the plan gives A's slots to C. B has some keys of slot 5, but
+/// cannot migrate them while the cluster is down. B therefore takes slot 5 for now, which keeps its keys readable. A
+/// later repair moves the slot to C.
+fn find_receiver<'p>(slot: Slot, primaries: impl Iterator<Item = &'p NodeProbe>) -> Option<&'p NodeProbe> {
     let receives = |probe: &&NodeProbe| probe.owns(slot) || probe.imports_slot(slot);
     primaries.filter(receives).max_by_key(|probe| (probe.owns(slot), probe.slot_state(slot).keys))
 }

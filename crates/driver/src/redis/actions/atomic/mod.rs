@@ -1,16 +1,24 @@
 //! Atomic slot migration (Valkey 9, Redis 8.4), in which the servers transfer whole slots themselves.
 //!
-//! The driver creates an [`AtomicMigration`] for each attempt at a move. It starts a *task* on a server, and polls
-//! until the ownership has changed. It stores no step, so a new leader adopts a running task. Each poll has three
-//! parts:
+//! The driver creates an [`AtomicMigration`] for each attempt at a move. It starts a *task*, which is the servers' job
+//! of transferring the slots. A *dialect* is one of the two protocols for that:
 //!
-//! 1. `observe` reads the task list, and takes a *probe*, a fresh reading, of the source and the target.
+//! - On Valkey, the source runs the task, an *export*: `CLUSTER MIGRATESLOTS SLOTSRANGE 0 63 NODE <target>`.
+//! - On Redis, the target runs the task, an *import*: `CLUSTER MIGRATION IMPORT 0 63`.
+//!
+//! In both, the source forks a child process that sends a snapshot of the slots, and then streams the later writes. The
+//! task ends with the *hand-over*, in which the source pauses writes and the target becomes the owner.
+//!
+//! The driver polls until the ownership has changed. It stores no step, so after a change of the Raft leader, the new
+//! one adopts a running task. Each poll has three parts:
+//!
+//! 1. `observe` reads the task list, and takes a *probe* of the source and the target, which reads their
+//!    `CLUSTER NODES`.
 //! 2. [`crate::redis::protocol::atomic`] selects the next step from that.
 //! 3. `advance` executes the step: it starts a task (see `start`), watches it, or cancels it (see `cancel`).
 //!
-//! The *hand-over* is the end of a task, in which the source pauses writes and the target becomes the owner. If atomic
-//! migration is impossible or keeps failing, the attempt ends with [`AtomicOutcome::Classic`], and the caller moves the
-//! slots key by key (see `fallback`). A *dialect* is one of the two protocols, that of Valkey or that of Redis.
+//! If atomic migration is impossible or keeps failing, the attempt ends with [`AtomicOutcome::Classic`], and the caller
+//! moves the slots key by key with `MIGRATE` (see `fallback`).
 //!
 //! A *stop* is the executor's request to end the move early, for example for a pause or an abort. No new task starts
 //! then, and the remaining slots stay on the source. The methods end the polling loop by returning an `Interrupt` as
@@ -98,7 +106,8 @@ pub(crate) struct AtomicMigration<'a> {
 struct Observation {
     source: NodeProbe,
     target: NodeProbe,
-    /// The slots that no node (`remaining`) or only one (`unconfirmed`) attributes to the target.
+    /// The slots that have not fully moved. In `remaining`, both nodes still name the source as the owner. In
+    /// `unconfirmed`, one of them names the target.
     pending: PendingSlots,
     /// The tasks on the node that drives them, newest first. That is the source on Valkey, and the target on Redis.
     tasks: Vec<MigrationTask>,
@@ -116,6 +125,7 @@ impl Observation {
 
 /// State that is kept between polls.
 struct PollState {
+    /// How many tasks have failed during this attempt, and the last error.
     failures: Failures,
     /// The number of consecutive rejected start commands.
     rejections: u64,
@@ -127,13 +137,15 @@ struct PollState {
     last_progress: Instant,
     /// Whether the target is known to hold no keys that an import would delete.
     target_is_empty: bool,
-    /// When the rate limit allows the next task to start.
+    /// When the plan's byte rate allows the next task to start. The servers cannot slow a task down, so the driver
+    /// charges its bytes to the rate limiter and delays the next one instead.
     start_at: Option<Instant>,
     /// The bytes that the rate limiter has reserved from `start_at` on.
     reserved_bytes: u64,
     /// Whether the current task's bytes were charged to the rate limiter.
     is_charged: bool,
-    /// The reservation of both shards on Redis, which runs one task at a time, or of a Valkey target with replicas.
+    /// Keeps other actions from starting a task on the reserved shards while it is `Some`. On Redis, which runs one
+    /// task at a time, it reserves both shards. On Valkey, it reserves a target that has replicas.
     permit: Option<ShardPermit>,
     /// The failure to report once the cancelled task has ended.
     failure: Option<String>,
@@ -141,9 +153,10 @@ struct PollState {
     obstructed_since: Option<Instant>,
     /// Whether the attempt has cancelled a task because it stalled.
     has_cancelled_stall: bool,
-    /// When the source last had a reason to keep the task waiting for its snapshot.
+    /// When the source was last seen with another child process, such as a `BGSAVE`, which keeps it from forking for
+    /// the task. That time does not count as a stall.
     fork_blocked_at: Option<Instant>,
-    /// The source's child process when it was last read.
+    /// What the source's child process was doing when it was last read. It explains a stall in the error message.
     child: Option<fallback::Child>,
     /// When the running task is cancelled, because the move must stop.
     cancel_at: Option<Instant>,
@@ -162,7 +175,8 @@ struct PollState {
     received: Option<(u64, Instant)>,
     /// Checks that the slots fit into the target's memory.
     sizer: TransferSizer,
-    /// Since when the source has missed that the target owns slots, or when `repeat_claim` last acted on that.
+    /// The start of the one-second timer of `repeat_claim`. It is `None` unless the target owns slots that the source
+    /// does not attribute to it.
     announced_at: Option<Instant>,
 }
 
@@ -196,12 +210,15 @@ impl AtomicMigration<'_> {
         let slots: SlotSet = slots.iter().copied().collect();
         let mut state = self.initial_state(&slots);
         let started = Instant::now();
-        // If a primary is already unreachable, the stall timeout counts from the start of that outage.
+        // The attempt ends when no poll has succeeded for the *stall timeout*. If a primary is already unreachable,
+        // that time counts from the start of its outage.
         let mut last_success = started;
         for shard in [self.from, self.to] {
             last_success = last_success.min(self.pool.outages.unreachable_since(&shard.primary));
         }
         loop {
+            // Wait until this controller is sure to be the Raft leader still. If it is not, the executor drops this
+            // future.
             self.job.lease.held().await;
             self.schedule_cancellation(&mut state);
             let polled_at = Instant::now();
@@ -243,7 +260,8 @@ impl AtomicMigration<'_> {
                     hints::report_wait(self.job, last_success, || self.with_context(&slots, error.reason()));
                 }
             }
-            // Poll less often the longer a step lasts, but quickly while other actions may wait for these shards.
+            // Wait for a sixteenth of the time that the step has lasted so far, within the bounds `POLL_INTERVAL`,
+            // which is `(min, max)`. Use a lower minimum while other actions may be waiting for these shards.
             let since = state.last.as_ref().map_or(started, |(_, since)| *since);
             let shortest_interval = if state.permit.is_some() { quick_interval } else { POLL_INTERVAL.0 };
             let interval = Interval::Growing { divisor: 16, min: shortest_interval, max: POLL_INTERVAL.1 };
@@ -282,7 +300,7 @@ impl AtomicMigration<'_> {
         }
     }
 
-    /// Starts the grace period of a running task when a stop first asks to cancel it.
+    /// Sets `cancel_at` when a stop first asks to cancel the running task. Until then, the task may still finish.
     fn schedule_cancellation(&self, state: &mut PollState) {
         if self.job.stop.mode() == Some(StopMode::CancelTransfer) {
             state.cancel_at.get_or_insert(Instant::now() + self.pool.settings().action_timeouts.cancel_grace);
@@ -302,6 +320,7 @@ impl AtomicMigration<'_> {
         }
     }
 
+    /// Estimates the size of the moved slots from a sample on the target. Returns `None` if that fails.
     async fn arrived_bytes(&self) -> Option<u64> {
         let slots: SlotSet = self.loss_check.key_counts().map(|(slot, _)| slot).collect();
         self.estimate_bytes(&self.to.primary, &slots).await
@@ -333,6 +352,7 @@ impl AtomicMigration<'_> {
             // An error means that the tasks have failed too often, and that none is running. In a stop, `try_start`
             // then starts nothing and ends the move.
             Err(_) if must_stop => Next::Start,
+            // A slot is `MIGRATING` or `IMPORTING`, and only classic migration can finish it.
             Err(reason) if is_about_open_slots(&reason) => return Err(Interrupt::Finished(AtomicOutcome::Classic)),
             Err(reason) => {
                 let mut reason = state.failure.take().unwrap_or(reason);
@@ -437,7 +457,8 @@ impl AtomicMigration<'_> {
         since.elapsed() >= self.time_limit(status) || self.never_forks(observed, status, since, state).await
     }
 
-    /// Returns how long a task may keep `status`.
+    /// Returns how long a task may keep `status`. It gets the long limit of a whole transfer if the status is expected
+    /// to last, as while it sends data, or if it waits for another task.
     fn time_limit(&self, status: &str) -> Duration {
         let timeouts = self.pool.settings().action_timeouts;
         if self.dialect.may_last(status) || atomic::is_task_conflict(status) {
@@ -484,7 +505,8 @@ impl AtomicMigration<'_> {
         }
     }
 
-    /// Reports a possible loss of writes if the target took `slots` after the source had given up its task.
+    /// Reports a possible loss of writes if the target took `slots` after the source had given up its task. The source
+    /// then accepted writes again, and discarded them when it learned of the new owner.
     async fn check_hand_over(&self, observed: &Observation, slots: &SlotSet) -> Result<(), NodeError> {
         let nodes = (&observed.source.node, &observed.target.node);
         late_hand_over::report(self.dialect, self.pool, self.job, nodes, slots).await
@@ -570,12 +592,15 @@ impl AtomicMigration<'_> {
         let numbers: Vec<Slot> = slots.iter().collect();
         self.loss_check.record(pool, self.job, &nodes, &numbers).await?;
         let claimed: Vec<Slot> = slots.iter().filter(|slot| target.owns(*slot)).collect();
-        // `follow` reports slots whose keys a restart or a failover of the target may have lost. The call before it
-        // excuses a failover that has provably lost nothing.
+        // `transit` remembers the target's replication offset from when it received keys. `follow` compares that with
+        // this probe, and reports a possible loss if the target has restarted or failed over. The call before it
+        // excuses a failover whose new primary provably has every write.
         self.loss_check.transit.skip_lossless_failover(pool, self.job, &target).await;
         self.loss_check.transit.follow(self.job, &target, claimed.iter().copied());
-        // Report slots that the target had taken and has lost again. Then commit the slots that it has now to the Raft
-        // log. The check comes first, because the new record can drop the lost slots.
+        // The target can lose a slot again, for example to a replica of the source that is promoted without having
+        // heard of the hand-over. The target then deletes its keys, and the servers look as if nothing had moved.
+        // `record` therefore commits the target's slots to the Raft log, and `check` reports those that it has lost
+        // since. The check comes first, because the new record can drop the lost slots.
         claims::check(pool, self.job, &source, &target).await?;
         claims::record(self.job, self.to, &target, &claimed).await?;
         state.last_primaries = (source.id.clone(), target.id.clone());
@@ -603,8 +628,9 @@ impl AtomicMigration<'_> {
             let owners = [target, source].map(|probe| probe.owner(slot).map(|owner| &owner.id));
             if let Some(other) = owners.into_iter().flatten().find(|owner| ![&source.id, &target.id].contains(owner)) {
                 if member_ids(self.to).contains(other) {
-                    // If an unreachable former primary owns the slots, `authorize_claim` fails with instructions for
-                    // the operator.
+                    // A former primary of the target shard owns the slot. `authorize_claim` changes nothing. It is
+                    // called for its error, which tells the operator what to do if that node is unreachable and may
+                    // have keys.
                     let contested: Vec<Slot> = slots.iter().filter(|slot| !source.owns(*slot)).collect();
                     authorize_claim(self.pool, self.job, target, &[source], &contested).await?;
                 }
@@ -661,7 +687,8 @@ impl AtomicMigration<'_> {
     }
 }
 
-/// Returns the error that stops this attempt: `Failed` if no slot has moved yet, and `Incomplete` otherwise.
+/// Returns the error that stops this attempt. `Failed` promises that nothing has changed, so it is used only if no slot
+/// has moved yet. `Incomplete` makes the executor repeat the action.
 fn abandon(observed: &Observation, slots: &SlotSet, reason: String) -> Interrupt {
     Interrupt::Driver(if observed.pending.remaining == *slots {
         DriverError::Failed(reason.into())
@@ -709,8 +736,9 @@ impl DialectCache {
                 .await
                 .map_err(|error| unknown_status(&node, &error.reason().message))?,
         };
-        // A Valkey task can be cancelled only on its source. If that is unreachable, `cancel_import` only checks that
-        // the target has no such task. A Redis task is cancelled on the target, and its remains on the source.
+        // A dialect of `None` means that the server has no atomic migration, and thus no task. A Valkey task can be
+        // cancelled only on its source. If that is unreachable, `cancel_import` only checks that the target has no such
+        // task. A Redis task is cancelled on the target, and then its failed exports on the source.
         match (dialect, source) {
             (None, _) => Ok(()),
             (Some(Dialect::Valkey), Ok(source)) => cancel_export(pool, job, &source, slots).await,

@@ -1,9 +1,16 @@
 //! Tracks which slots one attempt at a classic (key-by-key) migration may have changed.
 //!
-//! When the migration stalls, this decides how it ends: an action whose slots are all clean can simply fail, and any
-//! other must be retried or rolled back. Each *probe*, a fresh reading of the two nodes, updates the record.
+//! A slot is *clean* if it is neither `MIGRATING` nor `IMPORTING`, and all its keys are on the source. If the migration
+//! stalls while all slots are clean, the action can simply fail. Otherwise it must be retried or rolled back, because
+//! clients depend on a half-moved slot.
 //!
-//! A slot is *clean* if it is neither `MIGRATING` nor `IMPORTING`, and all its keys are on the source.
+//! The migration updates the record in this order:
+//!
+//! 1. It begins with `assume_unclean`, because an earlier attempt may have left any slot half-moved.
+//! 2. Each time it has read the slots on both the source and the target (a *probe*), it calls `mark_probed_both`, and
+//!    `set_clean` for each slot. If it can read only one of the nodes, it calls `presume_clean` instead.
+//! 3. It calls `mark_opened` before it sends `CLUSTER SETSLOT IMPORTING` or `MIGRATING`, because the command can take
+//!    effect even if its reply is lost.
 
 use std::collections::BTreeSet;
 
@@ -32,7 +39,8 @@ impl Changes {
         self.unclean.is_empty()
     }
 
-    /// Returns whether no earlier attempt and no failover can have left keys of the action on the target.
+    /// Returns whether the action cannot have sent any key to the target yet. Keys that the target has in its slots are
+    /// then left over from something else.
     ///
     /// This turns false as soon as this attempt opens a slot. `job.resumed` means that the action may have run before,
     /// and `job.failed_over` lists its shards that have failed over.
@@ -55,6 +63,8 @@ impl Changes {
         self.probed_both = true;
     }
 
+    /// Records that the action has changed nothing. The caller uses this when a first attempt finds leftover keys on
+    /// the target, and fails before it opens a slot.
     pub(super) fn mark_all_clean(&mut self) {
         self.unclean.clear();
     }
@@ -67,9 +77,10 @@ impl Changes {
         }
     }
 
-    /// Marks the slots that satisfy `is_clean` as clean. Callers use this when they cannot get a usable probe of both
-    /// nodes. Such evidence is weak, so it is ignored once this attempt has changed a slot's state or has probed both
-    /// nodes.
+    /// Marks the slots that satisfy `is_clean` as clean, without a usable probe of both nodes. For example, if the
+    /// target is down and the source owns a slot that has no flag, the slot was probably never touched.
+    ///
+    /// Such evidence is weak, so it is ignored once this attempt has opened a slot or has probed both nodes.
     pub(super) fn presume_clean(&mut self, slots: &[Slot], is_clean: impl Fn(Slot) -> bool) {
         if !self.opened && !self.probed_both {
             for slot in slots.iter().filter(|slot| is_clean(**slot)) {
