@@ -205,7 +205,8 @@ impl MemberAdmin<'_> {
     /// # Errors
     /// Fails if the member is unknown or has not caught up, or if the group is unavailable.
     pub async fn promote(self, caller: &Caller, member: MemberId) -> Result<(), ControlError> {
-        // Fail fast without a leader. The membership change itself would retry past the client's timeout.
+        // Fail fast without a leader. The membership change itself would retry past the client's timeout. That change
+        // also bypasses the state machine, which normally rejects a revoked token, so `linearize_for` checks the token.
         self.controller.tokens().linearize_for(&caller.actor).await?;
         self.controller.group().change_group(GroupChange::Promote { id: member }).await?;
         let invited = self.invited().contains_key(&member);

@@ -1,11 +1,16 @@
-//! Queries the servers of slot moves, to decide whether the rollout waits and how much it moves at once.
+//! Checks the load of the servers before and during slot moves, and decides how much to move at once.
 //!
-//! A rollout *backs off* while a source or a target is overloaded. There are two sets of limits for that: those in the
-//! cluster's policy, and automatic ones that the `apply` command uses if it runs without a controller group.
+//! A *rollout* is the execution of a plan. It *backs off*, which means that it waits, while a source or a target
+//! exceeds a limit, for example on latency. Each exceeded limit is a `Violation`. There are two sets of limits: those
+//! that an operator has set in the cluster's policy, and automatic ones that the `apply` command uses if it runs on its
+//! own.
 //!
-//! Before the runner begins moves, it calls `check_load` for the automatic limits and then `admit` for those of the
-//! policy. `admit` also *merges* moves between the same two shards into one larger transfer. While moves run, the
-//! runner calls `stop_if_overloaded`, which applies both sets of limits.
+//! The *runner* is the task that drives one rollout, and `local` is the state that it keeps in memory. It calls:
+//!
+//! - `check_load` before it begins moves, for the automatic limits.
+//! - `admit` after that, for the limits of the policy. `admit` also *merges* several moves between the same two shards
+//!   into one atomic slot migration, called a *transfer*.
+//! - `stop_if_overloaded` while moves run, for both sets of limits.
 //!
 //! A *route* is the source and the target shard of a move. The second argument of `route_of` would swap them for a
 //! rollback, and is `false` here because no limit applies to one.
@@ -26,7 +31,8 @@ pub async fn check_load(
     driver: &dyn Driver,
     local: &mut LocalProgress,
 ) -> Vec<Violation> {
-    // A controller group has no automatic back-off. Between two checks, the rollout may move.
+    // `automatic_backoff` is `None` except in `apply`. After a check has passed, moves begin unchecked until the next
+    // one is due. After a check has failed, the next one is due at once.
     let Some(backoff) = local.automatic_backoff.as_mut().filter(|backoff| backoff.is_due()) else { return Vec::new() };
     let body = &record.plan.body;
     let routes: Vec<Route> = ids.iter().filter_map(|id| route_of(body.action(*id)?, false)).collect();
@@ -107,6 +113,7 @@ pub async fn admit(
     // A driver that cannot query its servers has no load to check and no sizes to measure.
     let (Some(nodes), Some(rollout)) = (driver.nodes(), &record.rollout) else { return Ok(RunnerStep::Begin(ids)) };
     let plan = &record.plan;
+    // The most data that a merged transfer may have. A single move begins whatever its size is.
     let mut max_bytes = cluster.policy.max_transfer_bytes;
     let mut violations = Vec::new();
     for check in check_policy_limits(&ids, cluster, record, driver).await {
@@ -120,8 +127,9 @@ pub async fn admit(
         return Err(violations);
     }
 
-    // The scheduler never proposes an empty list. There are candidates only if the previous move on the same route was
-    // a successful atomic transfer, and further moves on that route are waiting.
+    // `ids` is never empty. There are candidates only if the previous move on the route of `ids[0]` was a successful
+    // transfer, and further moves on that route are waiting. The size and duration of that transfer decide how many of
+    // them are merged.
     let Some(candidates) = MergeCandidates::find(plan, rollout, local, ids[0]) else {
         return Ok(RunnerStep::Begin(ids));
     };

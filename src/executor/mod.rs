@@ -66,8 +66,8 @@ pub fn drivers(drivers: impl IntoIterator<Item = Arc<dyn Driver>>) -> Drivers {
     drivers.into_iter().map(|driver| (driver.kind(), driver)).collect()
 }
 
-/// Executes rollouts while this member is the leader. Also keeps the hold on each cluster with a rollout or a
-/// maintenance, which stops another slotkeeper from changing it.
+/// Executes rollouts while this member is the leader. On every member, it also runs `keep_holds`, which locks each
+/// cluster that has a rollout or a maintenance against changes by another slotkeeper installation.
 ///
 /// Runs until `stop` becomes true or its sender is dropped.
 #[must_use = "the handle is awaited at shutdown"]
@@ -93,6 +93,7 @@ pub fn spawn_with_limits(
 }
 
 async fn run(controller: Controller, drivers: Arc<Drivers>, load_limits: Option<LoadLimits>) {
+    // When this member loses its leadership, the drivers close their connections to the servers.
     let step_down = || drivers.values().for_each(|driver| driver.step_down());
     run_while_leader(&controller, |term| run_term(&controller, &drivers, load_limits, term), step_down).await;
 }

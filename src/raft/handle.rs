@@ -134,6 +134,8 @@ impl Raft {
             return Err(RaftError::NoLeader);
         }
         let request = SharedCommand::new(command);
+        // A member's *level* is the newest command version that it can apply. During a rolling upgrade, `write` refuses
+        // a command that some member could not apply.
         let levels = &self.inner.peers.levels;
         match requests::write(&self.inner.core, levels, Some(term), request.clone(), REQUEST_TIMEOUT).await {
             SubmitOutcome::Committed { index, applied } => self.committed(&request, index, *applied).await,
@@ -156,7 +158,7 @@ impl Raft {
         self.catch_up(Freshness::ReadIndex).await
     }
 
-    /// Like [`Self::linearize`], with a choice of how leadership is confirmed.
+    /// Like [`Self::linearize`], but `freshness` chooses whether the leader asks a quorum or relies on its lease.
     ///
     /// # Errors
     /// [`RaftError`] when no leader confirms within 2 s.
@@ -529,8 +531,6 @@ async fn report_recovery(core: Core, own_address: Option<OwnAddress>, recovered:
     if core.wait_for_recovery(None).await.is_err() {
         return;
     }
-    // Report this member as recovered only after the Raft membership has its configured peer address. Otherwise, a
-    // member added right away would be given the outdated address.
     let mut metrics = core.metrics();
     // Only a member that is alone in its group can wait here, until `reconcile` has written its configured peer address
     // to the Raft membership. Otherwise, a member added right away would be given the outdated address.

@@ -5,11 +5,20 @@
 //!
 //! The operations use these terms:
 //!
-//! - A *plan* is a reviewed list of *actions*, such as slot moves. Its execution is a *rollout*.
-//! - The *executor* runs rollouts on the Raft leader. With the `manual` driver, external programs called *movers*
-//!   execute the actions instead, and hold a *claim* on each.
-//! - In a cache, the *overlap* is the time after a move in which clients also read from the previous owner.
+//! - A user's *request*, such as "add this server", leads to a *plan*: a reviewed list of *actions*, such as slot
+//!   moves. The plan is *open* until it starts, and its execution is a *rollout*.
+//! - The *executor* runs rollouts on the Raft leader. It changes the servers through the cluster's *driver*. With the
+//!   `manual` driver, external programs called *movers* execute the actions instead.
+//! - A *draining* node is on its way out of the cluster, and a *lost* one has been declared dead.
 //! - A *maintenance* reserves nodes, so that they may be stopped.
+//! - The topology that clients see has the version `GENERATION.EPOCH`. The epoch rises with each change, and the
+//!   *generation* when the cluster is recreated or restored from a backup.
+//!
+//! A *cache* is a cluster of memcached or standalone Redis servers. It has three more terms:
+//!
+//! - The *overlap* is the time after a slot move in which clients also read from the previous owner.
+//! - A *fill* copies the values of a memcached shard to a replica, because memcached does not replicate.
+//! - An *ownership number* is a prefix that clients put on each key. Raising it hides the values stored so far.
 //!
 //! These types are stored in the log. `docs/decisions/0004-versions.md` says how to add to them.
 
@@ -131,12 +140,13 @@ pub enum Op {
         cluster: ClusterName,
         /// What the plan was asked to do.
         request: Arc<Request>,
-        /// What the controller has derived from the request.
+        /// The changes that the start of the plan applies, and what the leader verifies after its rollout.
         derivation: Arc<Derivation>,
         /// The plan, computed from the state after the changes of `derivation`.
         plan: Arc<Plan>,
     },
-    /// End the request of a plan that has succeeded, or of an open plan that is no longer needed.
+    /// Record whether a request is fulfilled, once the leader has verified the result of its rollout. If the plan is
+    /// still open, it is no longer needed and is withdrawn.
     Conclude {
         /// The cluster name.
         cluster: ClusterName,
@@ -145,7 +155,8 @@ pub enum Op {
         /// Why the request is not fulfilled. Empty if it is.
         shortfalls: Vec<Shortfall>,
     },
-    /// Make an empty cluster the successor of one in another group, whose clients then accept its topology.
+    /// Fill an empty cluster with the topology that another Raft group has exported, in such a way that the clients of
+    /// the exported cluster accept it.
     ImportTopology {
         /// The cluster name.
         cluster: ClusterName,
@@ -208,7 +219,7 @@ pub enum Op {
         /// Why the last attempt failed.
         reason: String,
     },
-    /// Remove drained nodes that need no plan, and remember them for a repetition of the request.
+    /// Remove drained nodes that need no plan. They are remembered, so that a repeated request to remove them succeeds.
     RemoveDrained {
         /// The cluster name.
         cluster: ClusterName,
@@ -273,7 +284,7 @@ pub enum Op {
         /// that contradicts an action's state is rejected. `None` skips this check.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         undone: Option<bool>,
-        /// What the receiving shards held afterwards, for each action that moved keys.
+        /// For each action that moved keys, the target's key counts and replication offset afterwards.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         arrivals: Vec<(ActionId, Arrival)>,
     },
@@ -301,7 +312,7 @@ pub enum Op {
         /// The cause of the failure.
         error: Cause,
     },
-    /// Renew or end a mover's claim.
+    /// Renew or end a mover's *claim*, which is its lease on one action. Unrelated to `SetClaim`.
     ReportClaim {
         /// The cluster name.
         cluster: ClusterName,
@@ -309,7 +320,8 @@ pub enum Op {
         plan: PlanId,
         /// The action id.
         action: ActionId,
-        /// The fencing number of the claim. Only an admin may omit it.
+        /// The number that the mover got with its claim, which tells it from an earlier holder. Only an admin may omit
+        /// it.
         fence: Option<Version>,
         /// What the mover has copied since its last report.
         copied: Migrated,
@@ -350,7 +362,8 @@ pub enum Op {
         /// The slots and the evidence.
         report: DataLossReport,
     },
-    /// Record where the write sequences of shards that receive slots stand.
+    /// Record the process and the replication offset of each primary that receives slots. A later reading then shows
+    /// whether a restart or a failover has lost moved keys.
     AddCheckpoints {
         /// The cluster name.
         cluster: ClusterName,
@@ -359,7 +372,8 @@ pub enum Op {
         /// One checkpoint per shard.
         checkpoints: Vec<(ShardId, Checkpoint)>,
     },
-    /// Record which slots the target of a move in flight claims.
+    /// Record the slots that the target of a move in flight takes with `CLUSTER SETSLOT NODE`. A failover of the source
+    /// can win them back, and the target then deletes their keys. Only this record reveals that loss.
     SetClaim {
         /// The cluster name.
         cluster: ClusterName,
@@ -367,7 +381,7 @@ pub enum Op {
         plan: PlanId,
         /// The move.
         action: ActionId,
-        /// The claim, or `None` if the slots return to the source.
+        /// The slots with their key counts, or `None` if they return to the source.
         claim: Option<Arrival>,
     },
     /// Record what a rollout has found out about the memory of a target.
@@ -378,7 +392,7 @@ pub enum Op {
         plan: PlanId,
         /// The shard that receives slots.
         shard: ShardId,
-        /// All that is known now.
+        /// Replaces the earlier record for this shard.
         memory: TargetMemory,
     },
     /// Record how much data a rollout has sent.
@@ -390,7 +404,7 @@ pub enum Op {
         /// The total since the rollout started.
         total: Migrated,
     },
-    /// Record that the leader has finished with the values of these slots of a cache.
+    /// Record that the leader has stopped moving the cached values of these slots to their new owner.
     EndValueMove {
         /// The cluster name.
         cluster: ClusterName,
@@ -487,17 +501,17 @@ pub enum Op {
         /// The changes.
         reports: Vec<HealthReport>,
     },
-    /// Record the problems that have begun, changed or ended.
+    /// Record the *problems* that have begun, changed or ended. A problem is a fault that has lasted for 30 s.
     ReportProblems {
         /// The cluster name.
         cluster: ClusterName,
-        /// The new problems, and those with another finding.
+        /// The new problems, and those whose description has changed.
         found: Vec<(ProblemSubject, Check)>,
         /// The problems that are gone.
         ended: Vec<ProblemSubject>,
     },
     /// Fail over unhealthy cache nodes, as far as the cluster's policy allows. Withdraws the leader's earlier proposal.
-    /// A running rollout yields to the new plan.
+    /// A running rollout stops at a safe point, so that the new plan goes first.
     Eject {
         /// The cluster name.
         cluster: ClusterName,
@@ -557,13 +571,13 @@ pub enum Op {
     SignIn {
         /// The ID of the session's token.
         id: TokenId,
-        /// What the user has proved.
+        /// The API token or the person that the controller has authenticated.
         credential: Credential,
         /// SHA-256 (hex) of the session's secret.
         secret_sha256: String,
         /// The latest end of the session.
         expires_at: Instant,
-        /// Where the user is.
+        /// The IP address from which the user signs in.
         source: Source,
     },
     /// End a session at the request of its user.
@@ -600,7 +614,7 @@ pub enum Op {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "step")]
 pub enum MaintenanceStep {
-    /// Reserve the nodes. Without a plan, also grant the maintenance.
+    /// Reserve the nodes. Without a plan, also *grant* the maintenance, which allows the caller to stop them.
     Begin {
         /// The topology version for which the controller has checked the nodes.
         base: Version,
@@ -754,7 +768,7 @@ pub enum AuditOnlyOp {
 pub struct Predecessor {
     /// The cluster id.
     pub id: ClusterId,
-    /// The highest of the generation and the ownership numbers.
+    /// The highest of the exported cluster's generation and ownership numbers.
     pub highest_number: u64,
     /// Whether clients hash only the hash tag of a key.
     pub hash_tags: bool,

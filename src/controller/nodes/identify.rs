@@ -7,8 +7,10 @@
 //! 2. by its IP addresses from DNS, among the same recorded addresses,
 //! 3. by asking the server for its node ID.
 //!
-//! Only Redis Cluster nodes can be asked. With other drivers only the first step applies, and new nodes get generated
-//! IDs.
+//! Only Redis Cluster nodes can be asked, through an *inspector*. For other kinds of cluster, `inspector` returns
+//! `None`. Only the first step then applies, and new nodes get generated IDs.
+//!
+//! A `Patch` is the content of a request: the servers that the cluster should have, and those that it should lose.
 //!
 //! A *departed* node is one that a plan has removed. It is still recognized, so that a repeated request to *drain*
 //! (empty and remove) it succeeds.
@@ -26,7 +28,7 @@ use crate::controller::planning::task::Difference;
 use crate::controller::{Caller, Cluster, ControlError, Controller, NodeQueries, Patch, ids};
 
 const CONCURRENT_QUERIES: usize = 32;
-/// The number of recently removed servers that are asked for their ID.
+/// One lookup asks at most this many removed servers for their ID.
 const FORMER_ADDRESSES_MAX: usize = 8;
 /// Enough attempts to outlast a removal, which pauses its server for 6 s. An attempt to connect times out after 2 s.
 const PAUSED_SERVER_RETRIES: usize = 3;
@@ -52,8 +54,9 @@ impl NodeQueries<'_> {
         let queries: Vec<_> = listed.iter().map(|address| identifier.identify(address)).collect();
         let found: Vec<NodeId> = stream::iter(queries).buffered(CONCURRENT_QUERIES).try_collect().await?;
         let ids: BTreeMap<Address, NodeId> = listed.iter().cloned().zip(found).collect();
-        // The lookup above takes a recorded address for its node without asking the server. If that node is in
-        // maintenance or is to be drained, make sure that the address does not lead to another server by now.
+        // The lookup above does not ask a server whose address is on record. A node that is in maintenance (*reserved*)
+        // or is to be drained may have been replaced, so make sure that its address does not lead to another server by
+        // now.
         for (address, id) in &ids {
             if cluster.is_reserved(id) || patch.drain.contains(id) {
                 Box::pin(identifier.check_announced(address, id)).await?;
@@ -64,16 +67,20 @@ impl NodeQueries<'_> {
 
         // Check that the new servers can join, and collect the warnings about them.
         let new: Vec<Address> = listed.into_iter().filter(|at| !cluster.nodes.contains_key(&ids[at])).collect();
+        // Unlike `topology`, this includes the nodes that are on record but have not joined yet.
         let topology = cluster.planned_topology();
         let inspections: Vec<_> = new.iter().map(|at| inspector.nodes().inspect(&topology, at, &new)).collect();
         let candidates: Vec<_> = stream::iter(inspections).buffered(CONCURRENT_QUERIES).try_collect().await?;
         difference.notes.extend(candidates.into_iter().flat_map(|candidate| candidate.notes));
+        // The rest is only for the temporary controller that the `apply` command runs in its own process.
         if !self.is_local() {
             return Ok(difference);
         }
 
-        // A controller inside `apply` may have no record of an interrupted run of the same request. Such a run leaves
-        // marks on the servers, which say what shards it was resizing.
+        // If an earlier `apply` was killed while it filled a new shard, this process has no record of that, and the
+        // shard looks small on purpose. The earlier run has therefore left marks on the servers, which say what shards
+        // were growing or shrinking. Read those of the shards that this request may concern, so that the plan finishes
+        // the work.
         match inspector.nodes().read_resizes(&cluster.topology(), &difference.resumable).await {
             Ok(resumed) => difference.resumed = resumed,
             // If the shards are even, there is no resize left to finish.
@@ -131,7 +138,8 @@ impl NodeQueries<'_> {
         found.map(|(shard, node)| (shard.clone(), node.id.clone()))
     }
 
-    /// Returns the ID of a server to drain. If that is no node of `cluster`, the server is unused or has been removed.
+    /// Returns the ID of a server to drain. The ID need not be that of a node of `cluster`: the server may be unused,
+    /// or have been removed already. The caller then has nothing to drain.
     ///
     /// # Errors
     /// Fails if the server is unknown, or is in use outside the cluster.
@@ -237,8 +245,9 @@ impl Identifier<'_> {
 
     /// Returns the address under which the server at `address` was a node before its removal.
     ///
-    /// The recorded node ID does not help, because a removal resets it. If DNS does not link the two addresses, they
-    /// are the same server only if both report the same new ID.
+    /// The recorded node ID does not help, because a removal resets the server, which gives it a new ID. The candidates
+    /// are the removed nodes with the same port. If DNS links none of them to `address`, each is asked for its present
+    /// ID, which is compared with that of the server at `address`.
     async fn find_former_address(&self, address: &Address) -> Option<Address> {
         let departed = self.cluster.list_departed().map(|(_, node)| node.address.clone());
         let mut candidates: Vec<Address> = departed.filter(|former| former.port == address.port).collect();

@@ -1,31 +1,30 @@
-//! Finds the *scope* of a plan: which shards may gain or lose slots. `draft` passes it to the planner.
+//! Decides which shards may gain or lose slots in a plan. This is the plan's *scope*, which `draft` passes to the
+//! planner.
 //!
-//! A cluster can be uneven on purpose. Unless a request has a *goal* for all shards, such as a rebalance, its plan
-//! therefore moves only the slots that the request needs. A *draining* shard is on its way out, and always *releases*
-//! its slots. For each other shard that the request adds or changes, the scope has a [`Resize`]. That refers to the
-//! shard's *share*, which is the number of slots that its weight entitles it to (see decision 0007):
+//! A cluster can be uneven on purpose, so a request to add one shard must not rebalance the others. Only a request with
+//! a `Goal`, such as a rebalance, concerns all shards. Any other gets a [`Resize`] for each shard that it adds or
+//! changes. A shard's *share* is the number of slots that its weight entitles it to:
 //!
-//! - `Growing`: the shard reaches its share. Other shards give up slots if too few are released.
-//! - `Inheriting`: the shard gets released slots up to its share, and no others.
-//! - `Replacing`: the shard gets the released slots, whatever its share is.
-//! - `Shrinking`: the shard releases the slots above its share.
+//! - `Growing`: the shard reaches its share, with slots from any shard. Example: a fourth shard joins three.
+//! - `Replacing`: the shard gets the slots of the drained shards, whatever its share is. Example: a new shard takes the
+//!   place of an old one with the same weight.
+//! - `Inheriting`: the shard gets only slots that others give up anyway, up to its share. Example: one new shard takes
+//!   the place of two.
+//! - `Shrinking`: the shard gives up the slots above its share. Example: its weight is lowered.
 //!
-//! The resizes come from two sources:
+//! A *draining* shard is on its way out. It gives up its slots without a resize.
 //!
-//! - The request's own changes. The cluster that this module gets already has them, and `Cluster::list_edits` tells
-//!   what they have replaced.
-//! - Earlier work that the request continues. A half-filled shard looks like one that is small on purpose, so only the
-//!   record of an earlier plan, or a mark that it has left on the servers, shows that the shard should still grow.
+//! Most of this file deals with unfinished work. Suppose that a new shard has 1,000 of its 4,096 slots when the
+//! *rollout*, the execution of its plan, stops. The user repeats the request, which now changes nothing, and the shard
+//! looks small on purpose. The evidence that it should still grow depends on why the rollout stopped:
 //!
-//! Earlier work can be unfinished for three reasons:
+//! - An operator has aborted it. Moved slots stay where they are, and a half-drained shard becomes active again. The
+//!   record of the old plan remains: its `intent.scope` has the resizes, and its `intent.drain` the drained shards.
+//! - An *urgent* plan, such as the replacement of a dead node, has interrupted it. The record remains here too.
+//! - An `apply` command was killed. It runs a controller of its own, so the next run may have no record. The command
+//!   therefore leaves *marks* in the script cache of the Redis servers, which name each shard's resize.
 //!
-//! - An operator has *aborted* the rollout, which is the execution of a plan. The slots that have moved stay where they
-//!   are. A new shard that has slots stays in the cluster, and a half-drained shard becomes active again.
-//! - An *urgent* plan, such as the replacement of a dead node, has interrupted the rollout.
-//! - An `apply` command was killed. It runs a controller of its own, so the next run may have no record of its plan.
-//!
-//! A plan is *open* until it starts. To *refresh* an open or aborted plan is to plan its request again. The `intent` of
-//! a plan keeps its scope and the shards that it drains.
+//! A plan is *open* until it starts. To *refresh* an open or aborted plan is to plan its request again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,24 +35,28 @@ use super::task::{Strategy, Task};
 use crate::controller::{Change, Cluster, FollowUp, PlanRecord};
 use crate::state::{Edit, ShardSettings};
 
-/// The limit on the moves of a plan.
+/// Which shards a plan may resize, and how many slots it may move.
 #[derive(Default)]
 pub struct MoveScope {
     /// The goal for all shards, if there is one. This module also uses `Goal::Budget`, to limit the number of moves.
     pub goal: Option<Goal>,
     /// The resized shards, or `None` if the request has a goal for all shards.
     pub shards: Option<Resizes>,
-    /// Whether no slot may move, because the shards that need moves are not part of this request.
+    /// Whether `goal` allows no move, because the shards that need moves are not part of this request. `draft` uses
+    /// this only to explain why there is no plan.
     pub keeps_slots: bool,
     /// A warning for the reviewers, if the plan continues the moves of an interrupted `apply` command.
     pub note: Option<String>,
 }
 
-/// Returns the scope of `task`, whose changes must already be applied to `cluster`.
+/// Returns the scope of `task`, which is one request to plan. `input` is the planner's view of `cluster`.
+///
+/// `cluster` must already have the request's changes, `task.difference.changes`. `Cluster::list_edits` then lists what
+/// they have replaced, such as a shard's former weight.
 pub fn find_scope(cluster: &Cluster, input: &Input<'_>, task: &Task) -> Result<MoveScope, PlanError> {
     if cluster.has_rollout() {
-        // The plan interrupts a rollout, whose moves it must leave alone. It only gives new owners to the slots of lost
-        // shards, which nobody serves.
+        // The plan interrupts a rollout, whose moves it must leave alone. It only gives new owners to the slots of
+        // shards whose nodes are all dead, because nobody serves those.
         let unserved = count_lost_slots(cluster, input);
         let goal = Some(Goal::Budget { max_moves: unserved });
         return Ok(MoveScope { goal, shards: Some(Resizes::new()), keeps_slots: unserved == 0, note: None });
@@ -93,8 +96,9 @@ fn find_resized_shards(cluster: &Cluster, input: &Input<'_>, task: &Task) -> Res
     let is_resumed = marked.keys().any(|id| is_active(id) && !resizes.contains_key(id));
     let note = is_resumed.then(|| "the plan continues the moves of an interrupted run".to_owned());
 
-    // Collect the unfinished resizes. If several sources name a shard, the last one decides. A shard whose growth was
-    // stopped grows further only if the request lists it.
+    // Collect the unfinished resizes from three sources: any earlier plan that left a shard half filled, the plan that
+    // this request repeats, and the marks. If several name a shard, the last one decides. The first source counts only
+    // for the shards that the request lists, so that an unrelated request does not fill them.
     let mut continued = find_stopped_growth(cluster);
     continued.retain(|id, _| task.difference.listed_shards.contains(id));
     continued.extend(find_predecessor_resizes(cluster, task, &resizes));
@@ -135,7 +139,8 @@ fn find_resized_shards(cluster: &Cluster, input: &Input<'_>, task: &Task) -> Res
 fn find_predecessor_resizes(cluster: &Cluster, task: &Task, requested: &Resizes) -> Resizes {
     let mut resizes = Resizes::new();
     let refreshed = find_refreshed_plan(cluster, task);
-    // The abort has ended the drains of its plan. If they are in effect again, the request is taken to repeat it.
+    // An abort makes the shards that its plan was draining active again. If all of them are draining now, or there were
+    // none, the request is taken to repeat that plan.
     let repeated = find_last_abort(cluster).filter(|plan| are_drains_in_effect(cluster, plan));
     let Some(plan) = refreshed.or(repeated) else { return resizes };
     // A plan with a goal for all shards has no resizes.
@@ -158,7 +163,7 @@ fn find_refreshed_plan<'a>(cluster: &'a Cluster, task: &Task) -> Option<&'a Plan
     // `find_predecessor` does not return an aborted plan. A superseded plan that is not open must be one, because only
     // open and aborted plans can be planned again.
     let aborted = task.superseded().and_then(|id| cluster.plans.get(id)).filter(|record| !record.is_open());
-    // The filter leaves out a finished plan, of which the task is a follow-up.
+    // `task.previous` can also name a finished plan, if the task plans the rest of its request. That is no refresh.
     let open = cluster.find_predecessor(task.previous.as_ref()).filter(|record| record.is_open());
     aborted.or(open).map(|record| &*record.plan)
 }
@@ -199,9 +204,11 @@ fn find_stopped_growth(cluster: &Cluster) -> Resizes {
 
 /// Returns whether a successful plan has moved fewer slots than its request needs.
 ///
-/// `FollowUp::Remainder` says that the plan has done only a part of its request. That part lacks moves in two cases. An
-/// urgent plan that interrupts a rollout postpones its own moves. And a rollout that was interrupted skips its
-/// *obsolete* actions, whose nodes or slots the urgent plan has changed.
+/// `FollowUp::Remainder` says that the request needs another plan, which alone does not mean that moves are missing.
+/// They are missing in two cases:
+///
+/// - The plan was urgent. If it interrupts a rollout, it postpones its own moves (see `find_scope`).
+/// - The plan was interrupted, and has skipped its *obsolete* actions, whose nodes or slots the urgent plan changed.
 fn is_cut_short(record: &PlanRecord) -> bool {
     let has_obsolete_actions = record.rollout.as_ref().is_some_and(|rollout| !rollout.obsolete.is_empty());
     record.follow_up() == Some(FollowUp::Remainder) && (record.is_urgent || has_obsolete_actions)
@@ -214,6 +221,7 @@ fn list_growing_shards(cluster: &Cluster, plan: &Plan) -> Resizes {
     for planned in &plan.body.shards {
         let Some(shard) = cluster.shards.get(&planned.id) else { continue };
         // Skip a shard that has another weight by now, or whose slot count the plan was not to raise.
+        // `before` and `after` are the shard's slot counts in that plan.
         if shard.value.weight != planned.weight || planned.after <= planned.before {
             continue;
         }

@@ -1,11 +1,15 @@
 //! Tells users how far a request has come, and what it waits for. Performs no I/O.
 //!
-//! A request goes through these stages, and the record of its newest plan shows where it is:
+//! A *request*, such as "add this server", goes through these stages. The record of its newest plan shows where it is:
 //!
 //! 1. The plan is *open*: it waits for approvals, and then for its start. If the cluster changes first, the plan is
-//!    *stale* and needs a *refresh*, which computes a new one.
-//! 2. A *rollout* executes the plan. An *urgent* plan, such as one that replaces a dead node, can interrupt it.
-//! 3. The leader gives the *verdict*, which lists the *shortfalls*: the reasons why the request is not fulfilled.
+//!    *stale* and needs a *refresh*, which computes a new one. An operator starts the plan, unless it is set to start
+//!    on approval. In that case the Raft leader does, and records a temporary obstacle in `start_delay` and a final one
+//!    in `start_failure`.
+//! 2. A *rollout* executes the plan. An *urgent* plan, such as one that replaces a dead node, can interrupt it. So can
+//!    a *maintenance*, which reserves nodes for a restart and first promotes replicas in place of their primaries.
+//! 3. The leader checks the result, for example that the new server runs in its shard. It records the *verdict*, which
+//!    lists the *shortfalls*: the reasons why the request is not fulfilled.
 //!
 //! The API calls `find_outcome` for the status, and `find_wait` for the reason why there is no progress. The text of a
 //! [`Wait`] completes the sentence "The request waits for ...".
@@ -26,9 +30,11 @@ impl PlanRecord {
 }
 
 impl Cluster {
-    /// Returns whether the refresh of a stale plan should wait, because a maintenance has replaced one of the primaries
-    /// that the plan knows. The end of the maintenance can restore that primary, so a refresh after each restart of a
-    /// rolling upgrade would be in vain. An urgent plan or a repair cannot wait for that.
+    /// Returns whether the refresh of a stale plan should wait for the end of a maintenance.
+    ///
+    /// Suppose that the plan knows A as a primary, and a maintenance has promoted B so that A can restart. The end of
+    /// the maintenance can make A the primary again, so a refresh now would be in vain. An urgent plan or a repair
+    /// cannot wait for that.
     pub(super) fn awaits_former_primary(&self, record: &PlanRecord) -> bool {
         if record.is_urgent || record.request.is_repair() {
             return false;
@@ -58,11 +64,13 @@ impl Cluster {
             return (Failed, vec![PlanClosed.with(format!("plan {id} was {}{by}{reason}", record.state.as_str()))]);
         };
         let (status, code) = match rollout.state {
-            // Without an expectation to verify, no verdict follows. With one, the request is in progress until then.
+            // `expectation` is what the leader checks in stage 3. Without one, the request ends with its rollout. With
+            // one, it falls through to `InProgress` until the verdict is recorded.
             RolloutState::Succeeded if record.derivation.expectation.is_none() => return (Done, Vec::new()),
             RolloutState::CompletedWithDataLoss | RolloutState::CompletedWithPossibleLoss => (Failed, DataLoss),
             RolloutState::Aborted | RolloutState::RolledBack => (Failed, RolloutStopped),
             RolloutState::Pausing | RolloutState::Paused | RolloutState::Blocked => (Blocked, RolloutStopped),
+            // `effective_cause` is the recorded reason why a rollout cannot go on, if there is one.
             RolloutState::Aborting | RolloutState::RollingBack if rollout.effective_cause().is_some() => {
                 (Blocked, RolloutStopped)
             }
@@ -80,6 +88,7 @@ impl Cluster {
             Some(failure) => {
                 vec![format!("the start was refused, and is tried again only if the request is repeated: {failure}")]
             }
+            // The safety checks that the plan has failed.
             None => record.plan.list_failures(),
         };
         let stale = self.stale_reasons(record);
@@ -143,6 +152,7 @@ impl Cluster {
         if self.awaits_former_primary(record) {
             return Some(WaitKind::Maintenance.with("the end of a maintenance that has replaced a primary"));
         }
+        // Plans that are ready start one at a time. The first in that queue waits for nothing.
         let first = *self.list_waiting_plans().first()?;
         if first.plan.id == record.plan.id {
             return None;

@@ -1,9 +1,12 @@
 //! Implements `Change::Import`, which replaces all nodes, shards and slot owners of a cluster in one step. Users call
 //! this *adopting* a cluster: the topology comes from running servers or from a file, and no data moves.
 //!
-//! The import validates the whole topology, because it bypasses the checks of the single changes. Each node and shard
-//! has a *revision*, which the API uses as its `ETag`. Those that existed before keep their revision if they are
-//! unchanged.
+//! The import validates the whole topology, because it bypasses the checks of the single changes. An error can leave
+//! `cluster` half changed, so the caller must then discard it.
+//!
+//! Each node and shard has a *revision*, which the API uses as its `ETag`. An old `ETag` must never match different
+//! content. Every imported item therefore first gets a revision above `Cluster::revision_high`, the highest one used so
+//! far. `carry_over_revisions` then corrects those that existed before.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -39,7 +42,8 @@ pub(super) fn import(
     // Invalidate ETags that were issued before the import.
     cluster.revision += 1;
     carry_over_revisions(cluster, &old_nodes, &old_shards);
-    // Every imported node is a member, even if it was removed earlier or had not joined yet.
+    // Every imported node is a member. Take it off the list of removed nodes, whose return would be reported as a
+    // fault, and off the list of nodes that still wait for a plan to join them.
     cluster.removed.retain(|removed| !cluster.nodes.contains_key(removed));
     cluster.unjoined = SharedMap::new();
     let unassigned = table.unassigned_count();
@@ -55,13 +59,16 @@ fn insert_nodes(cluster: &mut Cluster, nodes: &[Node], old_nodes: &Nodes) -> Res
         if !addresses.insert((&node.host, node.port)) {
             return Err(Rejection::Exists { what: "address".to_owned(), id: node.to_string() });
         }
+        // `announced` is the address that a server gives to clients. The leader reads it from the server, so a value in
+        // the import is ignored.
         let mut imported = Node { announced: None, ..node.clone() };
         if let Some(old) = old_nodes.get(&node.id) {
             // Keep publishing the node's previously announced address until the leader reads it from the server again.
             if old_nodes.at(&node.host, node.port) == Some(&node.id) {
                 imported.announced.clone_from(&old.value.announced);
             }
-            // A node that is down for maintenance is not lost.
+            // The import may list a node that is down as `Lost`, which means dead. If it is only stopped for a
+            // maintenance, it keeps its state.
             if node.state == NodeState::Lost && cluster.is_reserved(&node.id) {
                 imported.state = old.value.state;
             }
@@ -126,8 +133,8 @@ fn clear(cluster: &mut Cluster, replaces: Option<Version>) -> Result<(Nodes, Sha
     Ok((take(&mut cluster.nodes), take(&mut cluster.shards)))
 }
 
-/// Carries over the revisions of nodes and shards that existed before the import, so that an old `ETag` matches only if
-/// the import left the resource unchanged.
+/// Gives each node and shard that existed before the import its old revision if it is unchanged, and the next one
+/// otherwise. `Versioned::after` returns `None` for an unchanged value.
 fn carry_over_revisions(cluster: &mut Cluster, old_nodes: &Nodes, old_shards: &Shards) {
     for old in old_nodes.values() {
         if let Some(current) = cluster.nodes.get(&old.value.id).map(|current| current.value.clone()) {
@@ -143,7 +150,8 @@ fn carry_over_revisions(cluster: &mut Cluster, old_nodes: &Nodes, old_shards: &S
     }
 }
 
-/// Validates a shard and makes its state consistent with its nodes: it is draining if and only if no node is active.
+/// Validates a shard and makes its state consistent with its nodes: it is draining if and only if no node is active. If
+/// it is imported as draining, its active nodes in `cluster` become draining too.
 fn normalize_shard(cluster: &mut Cluster, shard: &Shard, table: &SlotTable) -> Result<Shard, Rejection> {
     let mut shard = shard.clone();
     shard.replicas.sort();

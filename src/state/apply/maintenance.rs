@@ -1,21 +1,19 @@
-//! Handles `Op::Maintain`. A *maintenance* reserves some nodes, so that an operator or a script may stop them. See
-//! decision 0016.
+//! Handles `Op::Maintain`. A *maintenance* reserves some nodes, so that an operator or a script may stop them. Its
+//! *target* selects the nodes: one node, a host or a zone. See decision 0016.
 //!
-//! The caller repeats its request until it succeeds, and each repetition submits the next possible step:
+//! Suppose that a script wants to restart primary A, whose replica is B. It repeats each of its two requests, to begin
+//! and to end, until that succeeds. Each repetition submits the next possible step, and the state advances:
 //!
-//! 1. `Requested`: the nodes are reserved. If one of them is a primary, a *switchover* plan first promotes a replica.
-//! 2. `Granted`: the nodes may be stopped. A server that comes back with a new node ID *rejoins* through another plan.
-//! 3. `Restoring`: a plan gives the former primaries their role back, or the leader copies the cached values back to
-//!    the memcached nodes. The maintenance ends after that.
+//! 1. `Requested`: A is reserved, and is noted in `former_primaries`. A *switchover* plan promotes B.
+//! 2. `Granted`: the script may stop A. If A comes back with a new node ID, another plan lets it *rejoin* as a replica.
+//! 3. `Restoring`: the script has asked to end the maintenance, and a plan makes A the primary again. For memcached,
+//!    the leader copies the cached values back to A. The maintenance ends after that.
 //!
-//! The controller checks the live nodes. This module decides between concurrent requests with one rule: the primary of
-//! every shard that a request affects is outside all maintenance, or the request's plan promotes such a node.
+//! A plan may need approvals. It is *open* until it starts, and its execution is a *rollout*.
 //!
-//! The capability `caches_values` is true only for the driver `cache`.
-//!
-//! A maintenance has a *target*, such as one node, which selects its nodes. Its `former_primaries` are the nodes that
-//! served slots when they were reserved. Each shard must keep a primary that is not reserved, because a reserved node
-//! may be down.
+//! The controller has checked the live servers before it submits a step, but two requests can pass that check at the
+//! same time, one for A and one for B. `check_primaries` therefore refuses a request that would leave a shard with a
+//! reserved primary, which may be down.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -99,15 +97,16 @@ impl Cluster {
         if nodes.is_empty() { Err(Rejection::not_found(target.kind(), &target.name())) } else { Ok(nodes) }
     }
 
-    /// Describes an action of a plan that needs a node in maintenance, or that takes another copy out of such a node's
-    /// shard.
+    /// Returns why a plan must not run during the present maintenances, or `None` if it may. A plan must not need a
+    /// reserved node. Nor may it take another node out of that node's shard, which has one copy of the data fewer
+    /// already.
     #[must_use]
     pub fn find_maintenance_conflict(&self, body: &PlanBody) -> Option<String> {
         if self.maintenance.is_empty() {
             return None;
         }
         let conflict = body.actions.iter().find_map(|action| self.find_needed_reserved_node(&action.kind));
-        conflict.or_else(|| self.find_withdrawn_copy(body))
+        conflict.or_else(|| self.find_leaving_copy(body))
     }
 
     /// Describes a node that `action` needs, but that is in maintenance and may therefore be down.
@@ -115,7 +114,8 @@ impl Cluster {
         let primary_of = |shard: &ShardId| Some(&self.shards.get(shard)?.value.primary);
         // `needed` has up to two nodes that must be running, and `task` completes the message.
         let (needed, task) = match action {
-            // Without this promotion, the slots of a dead cache server would have no server at all.
+            // In a cache cluster (memcached or standalone Redis), even a reserved replica may replace a primary that
+            // was declared dead. The slots would otherwise have no server at all.
             ActionKind::Promote { from, .. } if self.is_lost(from) && self.driver.capabilities().caches_values => {
                 return None;
             }
@@ -131,7 +131,7 @@ impl Cluster {
     }
 
     /// Describes a node that the plan takes out of a shard while another node of that shard stays in maintenance.
-    fn find_withdrawn_copy(&self, body: &PlanBody) -> Option<String> {
+    fn find_leaving_copy(&self, body: &PlanBody) -> Option<String> {
         for action in &body.actions {
             let (node, new_shard) = match &action.kind {
                 ActionKind::Remove { node } => (node, None),
@@ -164,7 +164,8 @@ impl Cluster {
             return;
         }
         for new in record.derivation.changes.iter().flat_map(Change::new_nodes) {
-            // This finds the node that had the address before, and is now stored under a placeholder.
+            // The old and the new node have the same address, which the state does not allow. The old one is therefore
+            // stored under a placeholder address until its removal, and this finds it there.
             let Some(old) = self.find_replaced_at(&Address::from(new)).cloned() else { continue };
             for maintenance in &mut self.maintenance {
                 for nodes in [&mut maintenance.nodes, &mut maintenance.former_primaries] {
@@ -247,9 +248,10 @@ fn begin(
     if duration_ms.is_some_and(|duration_ms| !(1..=DURATION_MAX_MS).contains(&duration_ms)) {
         return Err(Rejection::invalid("duration", &"must be between 1ms and 365d"));
     }
-    // The controller's check of the live nodes is void if a node or a shard has changed since `base`. `members_epoch`
-    // is the last epoch with such a change. Later epochs have only moved slots, which is harmless, because
-    // `check_primaries` below sees their present owners.
+    // The controller's check of the live nodes is void if a node or a shard has changed since `base`. A topology
+    // version has a `generation`, which changes when the cluster is recreated or restored, and an `epoch`, which counts
+    // the changes. `members_epoch` is the last epoch that changed a node or a shard. Later epochs have only moved
+    // slots, which is harmless, because `check_primaries` below sees their present owners.
     if base.generation != cluster.generation || !(cluster.members_epoch..=cluster.epoch).contains(&base.epoch) {
         let changes = vec!["the topology changed while the nodes were checked".to_owned()];
         return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes });
@@ -269,8 +271,8 @@ fn begin(
         began_at: context.now,
         due_at: context.now.plus_ms(Maintenance::DEFAULT_DURATION_MS),
     });
-    // Only the nodes that this request adds can become former primaries. If the servers have elected one of the others
-    // during the maintenance, its end must not give that node the role again.
+    // Only the nodes that this request adds can become former primaries. A node that was reserved as a replica may have
+    // won an election since. It was no primary before the maintenance, so it has no role to get back.
     let added = nodes.difference(&maintenance.nodes);
     maintenance.former_primaries.extend(added.filter(|node| cluster.serves_slots(node)).cloned());
     maintenance.nodes = nodes;
@@ -285,7 +287,8 @@ fn begin(
     maintenance.state = if is_granted { MaintenanceState::Granted } else { MaintenanceState::Requested };
     let is_changed = before.as_ref() != Some(&maintenance);
 
-    // The maintenance is stored first, so that the check counts its own nodes as reserved.
+    // The maintenance is stored first, so that the check counts its own nodes as reserved. If the check fails, the
+    // whole command is rejected, and the change is discarded.
     store(cluster, maintenance.clone());
     check_primaries(cluster, &maintenance.nodes, plan.map(|plan| &plan.body))?;
     let target = key.target.clone();
@@ -330,6 +333,7 @@ fn rejoin(
 fn undo_rejoin(cluster: &mut Cluster, context: &Context<'_>, key: &MaintenanceKey) -> Result<Outcome, Rejection> {
     let Some(record) = cluster.maintenance_plan(key) else { return Ok(Outcome::default()) };
     let Some(rollout) = &record.rollout else { return Ok(Outcome::default()) };
+    // A maintenance has only two kinds of plan: switchovers and rejoins.
     let is_rejoin = !record.plan.intent.switchover;
     // After a restore from a backup, only an operator may decide how a rollout goes on.
     if !is_rejoin || rollout.state != RolloutState::Blocked || rollout.restored {
@@ -411,7 +415,7 @@ fn switch_over(cluster: &mut Cluster, context: &Context<'_>, plan: &Arc<Plan>) -
     run_plan(cluster, context, plan, Vec::new())
 }
 
-/// Proposes `plan`, and starts it if it needs no review and no rollout must yield first.
+/// Proposes `plan`, and starts it if it needs no review and no other rollout is unfinished.
 fn run_plan(
     cluster: &mut Cluster,
     context: &Context<'_>,

@@ -1,17 +1,20 @@
 //! Handles restarts of the memcached servers of a shard with replicas. See decision 0020.
 //!
-//! A memcached server that restarts is healthy again at once, but empty. The leader's probes therefore read a *run ID*,
+//! memcached does not replicate, so clients write to every node of a shard. A change of roles thus needs no command to
+//! a server, and loses nothing. A replica that lacks values is *filled*: the Raft leader copies them from the primary.
+//!
+//! A server that restarts is healthy again at once, but empty. The leader's health checks therefore read a *run ID*,
 //! which identifies the server's process, and report it with `Op::ReportRunIds`. If it has changed:
 //!
-//! - A replica is *filled* again: the leader copies the shard's values to it.
+//! - A replica is filled again.
 //! - A primary gives its role to a replica that still has the values.
 //!
-//! memcached does not replicate, so clients write to every node of the shard. A change of roles thus needs no command
-//! to a server, and loses nothing.
+//! The file also returns replicas to service that were marked as *lost* (dead) and reply again. Such a replica has
+//! missed writes. It gets a new *ownership number*, a prefix that clients put on each key, so its old values are never
+//! read.
 //!
-//! An *ownership number* is a prefix that clients put on each key. A replica gets a new one when it may have missed
-//! writes, which hides its old values. A node is *drained* if it is dead or being taken out of service, and *reserved*
-//! if it is in a maintenance.
+//! A node is *drained* if it is lost or being taken out of service, and *reserved* if it may be stopped for
+//! maintenance.
 
 use slotkeeper_core::domain::{Address, HealthStatus, NodeId, NodeState, Shard};
 
@@ -27,8 +30,8 @@ impl Cluster {
         self.health.get(node)?.run_id.as_deref()
     }
 
-    /// Returns the replicas that a failover has marked as lost, and that can return without a plan. They get a new
-    /// ownership number, which clients put into their keys, so their old values are never read.
+    /// Returns the lost replicas that are healthy again, and can return to service at once. The list is empty if the
+    /// leader fills no replicas in this cluster, as with Redis servers.
     #[must_use]
     pub fn list_recovered_replicas(&self) -> Vec<NodeId> {
         let mut recovered = Vec::new();
@@ -37,9 +40,10 @@ impl Cluster {
         }
         for (id, health) in &self.health {
             let shard = &self.shard_of(id).expect("every node is in a shard").value;
+            // `ejected` means that an automatic failover, and not an operator, has marked the node as lost.
             let has_recovered = health.ejected && health.status == HealthStatus::Healthy && health.run_id.is_some();
-            // If the running plan has changed a node of this shard, its rollback would restore the node states that it
-            // has found. The replica waits until that plan has ended.
+            // The replica needs a primary in service, from which it is filled. It also waits while the running plan has
+            // changed a node of this shard, because a rollback of that plan restores the earlier node states.
             if has_recovered && !self.is_drained(&shard.primary) && !self.changes_nodes_of(shard) {
                 recovered.push(id.clone());
             }
@@ -75,7 +79,7 @@ pub(super) fn report_run_ids(cluster: &mut Cluster, context: &Context<'_>, run_i
             Some(_) => {}
         }
     }
-    // A miss on the primary is final for a client, so an empty primary would hide the values of its replicas.
+    // A client does not ask the replicas after a miss on the primary, so an empty primary would hide their values.
     for node in &restarted {
         let mut shard = cluster.shard_of(node).expect("every node is in a shard").value.clone();
         if shard.primary != *node {
@@ -97,10 +101,11 @@ fn find_successor<'a>(cluster: &Cluster, shard: &'a Shard) -> Option<&'a NodeId>
     if let Some(full) = cluster.find_full_replica(shard) {
         return Some(full);
     }
-    // Any replica to which clients write has more values than the primary. Only such a replica has a fill state.
-    // `find_fill` returns `None`, which sorts first, if its fill has ended. Otherwise it returns the ownership number,
-    // and the lowest one belongs to the fill that began first.
+    // No replica is known to be complete, but any to which clients write has more values than the empty primary.
+    // `fill_state` is `Some` for exactly those.
     let is_written = |id: &&NodeId| cluster.fill_state(id).is_some() && !cluster.is_reserved(id);
+    // Prefer a replica whose fill has ended, for which `find_fill` returns `None`, the lowest key. For the others it
+    // returns the ownership number. Those numbers only rise, so the lowest belongs to the fill that began first.
     shard.replicas.iter().filter(is_written).min_by_key(|id| cluster.find_fill(id))
 }
 

@@ -8,6 +8,10 @@
 //! - Only the *active* plan has actions in flight, and `Cluster::moving` lists exactly the slots that they move.
 //! - The slots of each action of that plan belong to its source or its target, as the action's state says.
 //!
+//! A *plan* is a list of *actions*, such as slot moves, and its *rollout* records how far each has come. An *urgent*
+//! plan, such as the replacement of a dead node, can interrupt another. Both are then `Running`, but only the urgent
+//! one is active.
+//!
 //! The full check runs on loaded snapshots and, in test builds, after every command. Release builds check only what a
 //! command changed; see `incremental`.
 
@@ -76,6 +80,8 @@ fn assert_sizes(state: &State) {
     assert!(state.idempotency.len() <= IDEMPOTENCY_KEYS_MAX, "more than {IDEMPOTENCY_KEYS_MAX} idempotency keys");
 }
 
+/// Checks a cluster against the global state. A recreated cluster gets a generation above `generation_high`, so that
+/// clients see its topology version as newer. That works only if no cluster is above it.
 fn assert_cluster_entry(state: &State, name: &ClusterName, cluster: &Cluster) {
     assert!(*name == cluster.name, "cluster {} is stored under the name {name}", cluster.name);
     assert!(cluster.generation <= state.generation_high, "cluster {name} is ahead of the highest generation");
@@ -155,6 +161,8 @@ fn assert_node(cluster: &Cluster, id: &NodeId, node: &Node) {
     assert!(node.id == *id && node.port > 0, "node {id} of {} is malformed", cluster.name);
 }
 
+/// Checks the undo log. It has the node states and shard settings from before the active plan, which an abort or a
+/// rollback restores.
 fn assert_undo_log(cluster: &Cluster) {
     let undo = &cluster.undo;
     let has_nodes = undo.added.keys().chain(undo.states.keys()).all(|node| cluster.nodes.contains_key(node));
@@ -163,7 +171,8 @@ fn assert_undo_log(cluster: &Cluster) {
     assert!(cluster.active.is_some() || undo.is_empty(), "{} has an undo log without a rollout", cluster.name);
 }
 
-/// Checks that no slot and no joined replica depends on a node that has not joined.
+/// Checks the *unjoined* nodes, which are on record but which no plan has brought into the cluster yet. Clients do not
+/// see them, so the shard of an unjoined primary must have no slots and no joined replica.
 fn assert_unjoined(cluster: &Cluster) {
     let name = &cluster.name;
     for node in cluster.unjoined.keys() {
@@ -238,7 +247,8 @@ fn assert_moving(cluster: &Cluster) {
     assert_moving_count(cluster, expected);
 }
 
-/// Returns the number of entries that `action` has in `Cluster::moving`.
+/// Returns the number of entries that `action` has in `Cluster::moving`, one per slot range. If the move was stopped
+/// and resumed, `active_part` has only the slots that are moving now.
 fn moving_range_count(rollout: &Rollout, action: &Action) -> usize {
     let is_in_flight = rollout.state_of(action.id).is_some_and(ActionState::is_in_flight);
     if is_in_flight && matches!(action.kind, ActionKind::MoveSlots { .. }) {
@@ -248,6 +258,7 @@ fn moving_range_count(rollout: &Rollout, action: &Action) -> usize {
     }
 }
 
+/// Checks that the shard which `moving` names as serving its range is the owner in the slot table.
 fn assert_served(cluster: &Cluster, moving: &Moving) {
     let name = &cluster.name;
     let range = moving.range;
@@ -270,7 +281,8 @@ fn assert_actions(cluster: &Cluster, record: &PlanRecord) {
 }
 
 fn assert_action(cluster: &Cluster, rollout: &Rollout, action: &Action) {
-    // An urgent plan has changed the slots or nodes of an obsolete action, so its state says nothing about their owner.
+    // An action is *obsolete*, and is skipped, if an urgent plan has changed its slots or nodes. Its state then says
+    // nothing about their owner.
     if rollout.is_obsolete(action.id) {
         return;
     }
@@ -284,7 +296,8 @@ fn assert_action(cluster: &Cluster, rollout: &Rollout, action: &Action) {
         assert_owner(cluster, rollout, &unmoved, action.kind.source());
         return;
     }
-    // Without data to move, slots change their owner when the action begins, and return when its revert begins.
+    // If the cluster's driver copies data, as for Redis Cluster, slots change their owner when the action or its revert
+    // ends. Otherwise they do when it begins.
     let assign_at_start = !cluster.driver.capabilities().moves_data;
     let at_target = match rollout.state_of(action.id) {
         None | Some(ActionState::Stopped | ActionState::Failed | ActionState::Reverted) => false,
@@ -306,6 +319,7 @@ fn assert_owner(cluster: &Cluster, rollout: &Rollout, action: &Action, owner: Op
     );
 }
 
+/// Returns whether `owner` has all slots of `ranges`. With `None`, returns whether they are all unassigned.
 fn owned_by(cluster: &Cluster, ranges: &[SlotRange], owner: Option<&ShardId>) -> bool {
     let index = match owner {
         None => UNASSIGNED,

@@ -132,10 +132,11 @@ pub struct Settings {
     pub token_without_session: Option<TokenSource>,
     pub endpoint_source: EndpointSource,
     pub tls: ClientTls,
-    /// The TLS files that flags and variables name. With `--seed`, only these apply to the Redis servers, because those
-    /// of the configuration file are for controllers.
+    /// The TLS files that flags and variables name. With `--seed`, the CLI connects to Redis servers directly. It then
+    /// uses only these files, because those of the configuration file are for controllers.
     pub given_tls: TlsFiles,
-    /// The flags with which `apply` and `check` reach the same servers, if the controller runs in this process.
+    /// `--seed` and the related flags as text, for suggested `apply` and `check` commands that must reach the same
+    /// Redis servers. `None` unless this process runs its own controller.
     pub seed_flags: Option<String>,
     /// The flags that state the request of the running `apply`, for hints that tell the user to repeat it.
     pub request_flags: String,

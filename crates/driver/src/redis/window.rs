@@ -1,11 +1,17 @@
-//! The sliding window of keys that a target has received and its replicas have not confirmed.
+//! Limits how many migrated keys a target has that its replicas may still lack.
 //!
 //! `MIGRATE` deletes keys on the source before the target has replicated them, so a failover of the target loses those.
-//! The window limits how many that can be, across all actions. Its size depends on the plan's *pace*, and a batch's
-//! *share* is the room that it takes. A *confirmation* waits until the replicas have the target's replication offset.
+//! All moves to one target therefore share a sliding *window*. It holds 200 keys or 1 MiB, or ten times as much with
+//! `Pace::Fast`. A batch of keys goes through three stages:
 //!
-//! A batch is *reserved* before it is sent, and *answered* when its `MIGRATE` has ended. A confirmation covers the
-//! batches that were answered before it began, so other batches can be in flight meanwhile.
+//! 1. *Reserved*: `Window::reserve` has found room for it, and its `MIGRATE` may be sent. The room that it takes is its
+//!    *share*.
+//! 2. *Answered*: the `MIGRATE` has ended, and the caller has dropped its `Reservation`.
+//! 3. *Confirmed*: a *confirmation* has read the target's replication offset, and has waited until the replicas reached
+//!    it. The batch's share is free again.
+//!
+//! A confirmation covers the batches that were answered before it began, so other batches can be in flight meanwhile.
+//! Its result is a `Checkpoint`: the offset, and the server process to which it refers.
 
 use std::sync::Arc;
 
@@ -44,16 +50,17 @@ pub(crate) struct Window {
     queue: Mutex<()>,
 }
 
-/// `reserved`, `answered`, `asked` and `confirmed` are running sums of shares, in descending order. They never shrink,
-/// and `reserved - confirmed` is the part of the window that is in use.
+/// The four counters are running sums of shares. They never shrink, and `reserved >= answered >= asked >= confirmed`.
+/// `reserved - confirmed` is the part of the window that is in use.
 #[derive(Debug, Default)]
 struct State {
     reserved: u64,
     answered: u64,
-    /// What the confirmation that began last will cover.
+    /// The value of `answered` when the last confirmation began.
     asked: u64,
     confirmed: u64,
-    /// Before the first confirmation, the window counts as full, because a former leader may have filled it.
+    /// The newest successful confirmation. While there is none, the window counts as full, because a former Raft leader
+    /// may have sent keys that are still unconfirmed.
     latest: Option<Arc<Confirmed>>,
     running_confirmations: usize,
 }
@@ -67,16 +74,20 @@ impl State {
         if has_room && primary.continues(&latest.checkpoint) { Some(Arc::clone(latest)) } else { None }
     }
 
-    /// Returns whether only a new confirmation can make room: none is running, and either there are answered batches to
-    /// confirm, or no batch is in flight.
+    /// Returns whether only a new confirmation can make room. None may be running, and one of these must hold:
+    ///
+    /// - There are answered batches to confirm.
+    /// - No batch is in flight, so there is nothing else to wait for. The window is then blocked because `latest` is
+    ///   missing or is from before a restart.
     const fn needs_confirmation(&self) -> bool {
         self.running_confirmations == 0 && (self.answered > self.confirmed || self.answered == self.reserved)
     }
 }
 
-/// The permission to send one batch. Drop it when the replies have arrived.
+/// The permission to send one batch. Hold it until the replies to `MIGRATE` have arrived. If it is dropped earlier, a
+/// confirmation could free its share before the target has the keys.
 pub(crate) struct Reservation<'a> {
-    /// Every batch that is not in the window precedes this confirmation.
+    /// The latest confirmation when the room was granted. The replicas have every batch that has left the window.
     pub(crate) confirmed: Arc<Confirmed>,
     window: &'a Window,
     share: u64,
@@ -108,6 +119,7 @@ impl Window {
         pace: Pace,
         share: u64,
     ) -> Result<Reservation<'_>, NodeError> {
+        // Held until this call returns, so that no other caller takes the room between the check and the reservation.
         let _turn = self.queue.lock().await;
         let mut changes = self.state.subscribe();
         let find_room = |state: &State| state.find_room(replicas.primary_checkpoint(), pace, share);
@@ -125,7 +137,9 @@ impl Window {
         }
     }
 
-    /// Confirms the answered batches, unless that has begun. A failure is left for [`Self::reserve`] to report.
+    /// Confirms the answered batches, unless a confirmation for all of them has already begun. The caller runs this
+    /// after each reply, so that room is free before the next batch needs it. A failure is left for [`Self::reserve`]
+    /// to report.
     pub(crate) async fn slide(&self, replicas: &Replicas<'_>) {
         let has_news = |state: &State| state.answered > state.asked;
         if has_news(&self.state.borrow()) {

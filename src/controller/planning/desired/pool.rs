@@ -1,11 +1,15 @@
-//! Forms shards from a *pool*: a plain list of servers with a replica count, for which the user chooses no roles.
+//! Forms shards from a *pool*: a plain list of servers with a replica count, for which the user chooses no roles. Six
+//! servers with one replica each become three shards, for example.
 //!
-//! The parent module compares a request with the cluster, and calls the methods here if the request has such a list:
+//! The parent module computes the changes that turn the cluster into what a request asks for. Its `Comparison` holds
+//! the `cluster` and the request (`patch`). `ids` has the node ID for each address in the request, and `listed` the
+//! address of each node that the cluster should have. For a pool, the steps are:
 //!
 //! 1. `group_pool` lets the planner sort the servers into *groups*, one per desired shard, so that the cluster survives
 //!    the loss of a host or a zone.
-//! 2. The parent takes out the nodes that must *rejoin*: those that can reach their new place only if this plan removes
-//!    them and the next one adds them again. A shard that waits for such a node is *incomplete*.
+//! 2. The parent takes the nodes that must *rejoin* out of their groups. A primary, for example, cannot move to another
+//!    shard directly, so this plan removes it and the next one adds it again. The shard that waits for it is
+//!    *incomplete*.
 //! 3. `defer_replica_moves` postpones the moves that would take replicas away from an incomplete shard.
 //! 4. `request_primaries` asks for the promotions that the planner has chosen, or for a follow-up plan if they are not
 //!    possible yet.
@@ -30,7 +34,8 @@ impl<'a> Comparison<'a> {
             nodes.iter().filter_map(|address| self.shard_at(address)).map(|shard| (&shard.id, shard)).collect();
         let existing: Vec<&Shard> = existing.into_values().collect();
         let count = nodes.len() / size;
-        // Some shards must be dissolved, so their primaries have to rejoin in other shards.
+        // Some shards must be dissolved, so their primaries have to rejoin in other shards. That needs the request's
+        // `prune` option, so that a mistake in the list cannot drain a shard.
         if existing.len() > count {
             self.check_rejoin_is_allowed(&format!(
                 "the listed nodes are in {}, but {} with {} each form only {count}",
@@ -73,6 +78,7 @@ impl<'a> Comparison<'a> {
     /// Returns the facts by which the planner decides which of the existing shards to keep.
     fn rank_shard(&self, shard: &Shard) -> ShardRank {
         ShardRank {
+            // Pinned slots are those that an operator has tied to this shard.
             has_pins: !shard.pinned.is_empty(),
             slots: self.cluster.table.count_of(&shard.id),
             is_active: shard.state == ShardState::Active,
@@ -84,7 +90,8 @@ impl<'a> Comparison<'a> {
         self.cluster.driver == DriverKind::Redis
     }
 
-    /// Returns whether the list describes the whole cluster, and each of its servers can take any role.
+    /// Returns whether the planner may choose other roles for existing nodes. The list must describe the whole cluster,
+    /// and each of its servers must be able to take any role.
     fn may_rearrange(&self) -> bool {
         let is_whole = self.cluster.nodes.keys().all(|id| self.listed.contains_key(id) || self.is_leaving(id));
         let is_available = self.listed.keys().all(|id| !self.is_lost(id) && !self.cluster.is_reserved(id));
@@ -97,6 +104,8 @@ impl<'a> Comparison<'a> {
         self.listed.values().filter_map(|address| self.shard_at(address)).any(|shard| self.is_lost(&shard.primary))
     }
 
+    /// Returns whether the request takes the node out of the cluster: by name, or by omitting it from a list with
+    /// `prune`.
     fn is_leaving(&self, id: &NodeId) -> bool {
         let is_pruned = self.patch.prunes() && !self.listed.contains_key(id);
         is_pruned || self.patch.drain.contains(id)
@@ -130,7 +139,8 @@ impl<'a> Comparison<'a> {
         }
     }
 
-    /// Asks for the promotions that give each of `groups` its entry in `primaries`.
+    /// Adds to `result` the promotions that make `primaries[i]` the primary of `groups[i]`. The primaries are passed
+    /// separately, because steps 2 and 3 may have taken them out of their groups.
     pub(super) fn request_primaries(&self, groups: &[Group<'_>], primaries: &[Address], result: &mut Difference) {
         if !self.has_elections() {
             return;

@@ -66,6 +66,7 @@ async fn rehearse_source(
     slots: Vec<Slot>,
 ) -> Result<(), NodeError> {
     let settings = pool.settings();
+    // An unfenced connection is one for queries, outside the pool. It suffices, because nothing is changed.
     let conn = pool.dial_unfenced(&source.host, source.port).await?;
     let probe = NodeProbe::fetch(&conn, source, &[]).await?;
     let keys = find_small_keys(&conn, &slots, settings.max_block_time).await?;
@@ -100,6 +101,7 @@ async fn find_small_keys(
             conn.call(&command(&["SELECT", &database.to_string()])).await?;
         }
         let mut keys = Vec::new();
+        // `false` means no `ASKING`, because the source owns these slots.
         for (slot, listing) in list_first_keys(conn, slots, CANDIDATE_KEYS, max_block_time, false).await? {
             let small = listing.keys.into_iter().filter(|key| key.bytes <= KEY_MAX_BYTES);
             keys.extend(small.map(|key| (slot, key.name)));
@@ -122,8 +124,8 @@ async fn copy_key(
 ) -> Result<Option<ErrorReply>, NodeError> {
     let mut failure = None;
     for attempt in 0..ATTEMPTS {
-        // Use only a key whose slot the target neither owns nor has open. Otherwise it could store the key, and that
-        // copy would outlive a deletion on the source.
+        // Use only a key whose slot the target does not own, and has not marked as `IMPORTING` or `MIGRATING`.
+        // Otherwise it could store the key, and that copy would outlive a deletion on the source.
         let receiver = NodeProbe::fetch(target_conn, target, &[]).await?;
         let redirected = keys.iter().filter(|(slot, _)| !receiver.owns(*slot) && receiver.flag(*slot).is_none());
         let Some((_, key)) = redirected.cycle().nth(attempt) else { break };

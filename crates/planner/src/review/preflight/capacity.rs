@@ -4,8 +4,9 @@
 //! plan's review and again at its start. A *source* is a primary that gives up slots, and a *target* is one that
 //! receives them.
 //!
-//! The sizes come from a *sample*: the controller counts the keys of each moving slot and measures some of them. Memory
-//! that the measured keys do not explain could be in any slot, so each target gets an expected and a worst-case figure.
+//! The sizes come from a *sample*: the controller counts the keys of each moving slot and measures some of them. A
+//! sample can miss large keys. If a source reports 10 GB of data and its measured keys suggest 8 GB, then 2 GB are
+//! *unexplained*. The expected size of a move has only a part of those 2 GB, and its worst case has all of them.
 //!
 //! A server that *evicts* deletes keys to stay within `maxmemory`. With a `volatile-` policy, it deletes only keys that
 //! have an expiry. The *executor* is the part of the controller that runs a plan's moves.
@@ -46,8 +47,8 @@ pub(super) fn big_keys(participants: &Participants<'_>, body: &PlanBody, facts: 
         let sources = participants.sources.keys().copied().cloned().collect();
         return Some(Finding::UnknownKeySizes { limit_bytes, sources });
     }
-    // No keys were found, but the driver may meet a big one later. The plan needs a finding even so, because an
-    // operator can only allow big keys by acknowledging one.
+    // No keys were found, but a client may write a big one before the move. An operator can allow big keys only by
+    // acknowledging a finding, so the plan needs one even now.
     let mut kinds = body.actions.iter().map(|action| &action.kind);
     let sends_keys = kinds.any(|kind| matches!(kind, ActionKind::MoveSlots { .. } | ActionKind::RepairSlot { .. }));
     sends_keys.then_some(Finding::NoKeysSampled { limit_bytes })
@@ -65,6 +66,7 @@ pub(super) fn memory(participants: &Participants<'_>, body: &PlanBody, facts: &F
         incoming.entry(to).or_default().push(Move {
             source: participants.sources.get(from).copied(),
             slots: ranges.iter().flat_map(|range| range.slots()).collect(),
+            // No slot has moved yet, so the source still has all its slots.
             counts: SlotCounts { source_before, source_now: source_before, target_after },
         });
     }
@@ -82,8 +84,10 @@ pub(super) fn memory(participants: &Participants<'_>, body: &PlanBody, facts: &F
 
 /// A move to the target that is being checked.
 struct Move<'a> {
+    /// `None` if the source is unavailable.
     source: Option<&'a NodeFacts>,
     slots: Vec<Slot>,
+    /// How many slots the source and the target own in all, for comparing their `maxmemory` per slot.
     counts: SlotCounts,
 }
 
@@ -107,16 +111,17 @@ fn check_target(shard: &ShardId, node: &NodeFacts, moves: &[Move<'_>], sample: &
     }
     let slots: SlotSet = moves.iter().flat_map(|next| &next.slots).copied().collect();
     let incoming_bytes = sample.bytes_in(slots.iter())?;
-    // The unexplained memory that could be in these slots, beyond their expected part of it.
-    let hidden_bytes = sample.worst_bytes_in(&slots)?.saturating_sub(incoming_bytes);
-    // Redis does not count some buffers against `maxmemory`, but all of them take the host's memory.
+    // How much more arrives if all unexplained memory of the sources is in these slots.
+    let unexplained_bytes = sample.worst_bytes_in(&slots)?.saturating_sub(incoming_bytes);
+    // Without `maxmemory`, the limit is the host's memory, against which everything counts. `counted_bytes` leaves out
+    // the buffers that Redis does not count against `maxmemory`.
     let is_host_memory = memory.max_bytes == 0;
     let used_bytes = if is_host_memory { memory.used_bytes } else { memory.counted_bytes() };
     let final_bytes = used_bytes.saturating_add(incoming_bytes);
-    // A move needs extra memory while it runs. On a server that evicts, even that short peak would cost keys.
+    // A move needs temporary buffers besides its keys. On a server that evicts, even that short peak would cost keys.
     let bytes =
         if memory.may_evict() { final_bytes.max(predict_peak_bytes(memory, moves, sample)) } else { final_bytes };
-    let worst_bytes = bytes.saturating_add(hidden_bytes);
+    let worst_bytes = bytes.saturating_add(unexplained_bytes);
     let usage = MemoryUsage { node: node.address.clone(), bytes, capacity_bytes, is_host_memory };
     let unevictable_bytes = final_bytes.saturating_sub(estimate_evictable_bytes(node, memory, moves, sample));
     let nearly_full_bytes = capacity_bytes / 10 * 9;
@@ -143,7 +148,9 @@ fn predict_peak_bytes(target: &MemoryFacts, moves: &[Move<'_>], sample: &Sample)
     for next in moves {
         let payload = next.payload(sample);
         let source = next.source.and_then(|source| source.memory.as_ref());
-        // A full cache evicts anyway, so the executor demands no free memory if the move gives its slots more room.
+        // If the source is a cache that is already at `maxmemory`, clients will fill the target too, and evictions are
+        // normal. The executor then demands no free memory, provided that the target has at least as much `maxmemory`
+        // per slot as the source had.
         let is_exempt = source.is_some_and(|source| source.is_relieved_by(&target, next.counts));
         if payload.bytes > 0 && !is_exempt {
             peak_bytes = peak_bytes.max(target.counted_bytes().saturating_add(target.needed_bytes_to_begin(payload)));

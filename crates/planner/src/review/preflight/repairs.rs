@@ -1,18 +1,19 @@
 //! Checks whether a plan that repairs a cluster could lose keys, or bring back deleted ones.
 //!
-//! These are preflight checks: they compare a plan with what the controller has read from the nodes, once for the
-//! plan's review and again at its start. Most findings here are risks that a reviewer must acknowledge.
+//! These are preflight checks: they compare a plan with what the controller has read from the nodes (`Facts`), once for
+//! the plan's review and again at its start. Each returns *findings*. A check that "fails" returns one that stops the
+//! plan. Most others are risks that a reviewer must acknowledge.
 //!
-//! *Stray keys* are keys in slots that their node, the *holder*, does not own, so clients cannot read them. A repair
-//! can move them to the owners of their slots or delete them. It can also return a slot to its recorded owner, and
-//! reconnect nodes, after which a replica replaces its data with that of its primary.
+//! *Stray keys* are keys in slots that their node, the *holder*, does not own, so clients cannot read them. The action
+//! `RepairSlot` returns a slot to its recorded owner, with its keys. `RepairNode` does one of these:
+//!
+//! - `Meet` introduces a node to the other nodes, and `Forget` makes them drop it.
+//! - `Reattach` makes it replicate its shard's primary again. It then replaces its data with the primary's.
+//! - `CollectKeys` moves its stray keys to their owners, and `DiscardKeys` deletes them. Both *clear* its keys.
 //!
 //! *Drift* is a difference between what the nodes report and the recorded topology. A *lost* node has been declared
-//! dead, and a node has an *outage* if it does not run the controller's commands. The repairs of a node are:
-//!
-//! - `Meet` introduces it to the other nodes, and `Forget` makes them drop it.
-//! - `Reattach` makes it replicate its shard's primary again.
-//! - `CollectKeys` moves its stray keys to their owners, and `DiscardKeys` deletes them. Both *clear* its keys.
+//! dead, and a node has an *outage* if it does not run the controller's commands. The helper `if_any` builds a finding
+//! from a list unless the list is empty, and `name` labels a node for a message.
 
 use std::collections::BTreeMap;
 
@@ -57,7 +58,8 @@ fn hidden_keys(body: &PlanBody, facts: &Facts) -> Option<Finding> {
     None
 }
 
-/// Reports the servers that were nodes of the cluster under another ID, and rejoin with any keys that they have.
+/// Reports the servers that were nodes of the cluster under another ID (`facts.returning`), and that join again with
+/// any keys that they still have.
 fn new_identities(facts: &Facts) -> Option<Finding> {
     let servers = facts.returning.iter().filter_map(|id| facts.nodes.get_key_value(id));
     let are_empty = servers.clone().all(|(_, node)| node.is_empty());
@@ -89,7 +91,8 @@ fn replicas_ahead(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<Findi
                 primary_keys: primary.keys,
             });
         } else if replica.outage().is_some() && !replica.lost && primary.is_empty() {
-            // The replica may have the last copy of the keys, and would replace it with an empty one.
+            // The replica cannot be read, but may have the last copy of the keys. It would replace that with the empty
+            // data of its primary.
             findings
                 .push(Finding::UnreadReplica { replica: name(id, replica), empty_primary: primary.address.clone() });
         }
@@ -101,7 +104,7 @@ fn replicas_ahead(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<Findi
 fn stray_keys(body: &PlanBody, facts: &Facts) -> Option<Finding> {
     let repairs = body.node_repairs().filter(|(repair, _)| repair.clears_keys());
     let holders: Vec<_> = repairs.filter_map(|(repair, id)| Some((repair, id, facts.nodes.get(id)?))).collect();
-    // The first repair decides how all holders are reported.
+    // A plan either collects all stray keys or discards them all, so the first repair tells which.
     let (first_repair, ..) = *holders.first()?;
     if first_repair == NodeRepair::DiscardKeys {
         let holders = holders
@@ -116,7 +119,8 @@ fn stray_keys(body: &PlanBody, facts: &Facts) -> Option<Finding> {
     Some(Finding::CollectedKeys(holders.collect()))
 }
 
-/// Finds the replicas that delete their stray keys when they take over.
+/// Finds the replicas that delete their stray keys when they take over. `can_repair` says whether an earlier repair
+/// could save those keys.
 fn keys_lost_on_promotion(body: &PlanBody, facts: &Facts) -> Option<Finding> {
     let mut replicas = Vec::new();
     let mut can_repair = true;
@@ -134,6 +138,7 @@ fn evictions(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Finding
     let mut evicting = Vec::new();
     for shard in shards {
         let Some(node) = facts.nodes.get(&shard.primary) else { continue };
+        // No key was measured, so there is no largest one to allow for.
         let payload = Payload { bytes: estimate_returning_bytes(body, shard, facts), largest_key_bytes: 0 };
         let may_evict = match &node.memory {
             Some(memory) => !memory.has_room_for(payload),
@@ -154,6 +159,7 @@ fn estimate_returning_bytes(body: &PlanBody, shard: &Shard, facts: &Facts) -> u6
     let mut bytes_by_holder = BTreeMap::new();
     for (_, id) in body.node_repairs().filter(|(repair, _)| *repair == NodeRepair::CollectKeys) {
         let Some(node) = facts.nodes.get(id) else { continue };
+        // The sizes of the stray keys are unknown, so use the node's average key size.
         let key_bytes = used_bytes(node) / node.keys.unwrap_or(0).max(1);
         bytes_by_holder.insert(id, key_bytes.saturating_mul(node.stray_keys.found()));
     }
@@ -165,6 +171,7 @@ fn estimate_returning_bytes(body: &PlanBody, shard: &Shard, facts: &Facts) -> u6
     for drift in facts.drift.iter().filter(|drift| drift.code().affects_ownership()) {
         let Some((id, node)) = drift.node.as_ref().and_then(|id| facts.nodes.get_key_value(id)) else { continue };
         if node.may_hold_keys() && drift.slots.iter().any(|slot| returning.contains(slot)) {
+            // This replaces an estimate from the loop above, because it includes the stray keys.
             bytes_by_holder.insert(id, used_bytes(node));
         }
     }
@@ -174,7 +181,7 @@ fn estimate_returning_bytes(body: &PlanBody, shard: &Shard, facts: &Facts) -> u6
 }
 
 /// Fails if a node must give up its stray keys before it becomes a replica again, but cannot. Until then it is a
-/// primary without replicas, so `min-replicas-to-write` makes it reject writes.
+/// primary without replicas, so `min-replicas-to-write` makes it reject writes, and moving or deleting a key is one.
 fn unwritable_holders(body: &PlanBody, facts: &Facts) -> Option<Finding> {
     for (_, id) in body.node_repairs().filter(|(repair, _)| repair.clears_keys()) {
         let Some(node) = facts.nodes.get(id) else { continue };
@@ -186,7 +193,8 @@ fn unwritable_holders(body: &PlanBody, facts: &Facts) -> Option<Finding> {
     None
 }
 
-/// Requires the acknowledgement of data loss if an empty server that is no replica takes the slots of a lost primary.
+/// Requires the acknowledgement of data loss if an *heir*, the node that replaces a lost primary, has none of its keys.
+/// That is the case if the heir is empty and does not run as a replica, so that the shard's slots start empty.
 fn empty_heirs(body: &PlanBody, facts: &Facts) -> Option<Finding> {
     let mut heirs = Vec::new();
     for action in &body.actions {

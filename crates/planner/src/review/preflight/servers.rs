@@ -49,8 +49,9 @@ fn list_receivers_with_sources<'a>(
     body: &'a PlanBody,
     facts: &Facts,
 ) -> BTreeSet<(&'a NodeId, &'a NodeId)> {
-    // An assigned slot has no running source. Its clients are likely to use the same modules as those of other slots,
-    // so any running owner of slots stands in for the source.
+    // `AssignSlots` gives an owner to slots that nobody serves, so it has no source. Their clients are likely to use
+    // the same modules as those of other slots, so any running owner of slots stands in. `change.before` is a shard's
+    // slot count before the plan.
     let owners = body.shards.iter().filter(|change| change.before > 0);
     let mut primaries = owners.filter_map(|change| participants.primary_of(&change.id));
     let any_owner = primaries.find(|id| find_working(facts, id).is_some());
@@ -100,6 +101,7 @@ pub(super) fn different_settings(participants: &Participants<'_>, body: &PlanBod
     for (from, to) in list_promotions(body) {
         let (Some(old), Some(new)) = (facts.find_available(from), facts.find_available(to)) else { continue };
         let mut differences = new.compare_with(old);
+        // `durability` says how much of its data a server keeps across a restart. Only a decrease is reported.
         if new.durability != Durability::Unknown && new.durability < old.durability {
             differences.push(format!("has {} instead of {}", new.durability.as_str(), old.durability.as_str()));
         }
@@ -108,6 +110,7 @@ pub(super) fn different_settings(participants: &Participants<'_>, body: &PlanBod
     findings
 }
 
+/// Returns a finding unless `differences` is empty. `model` is the server that `node` should resemble.
 fn report_differences(node: &NodeFacts, model: &NodeFacts, differences: Vec<String>) -> Option<Finding> {
     if_any(differences, |differences| Finding::DifferentSettings {
         node: node.address.clone(),

@@ -1,10 +1,19 @@
-//! A model of one hand-over while a replica of the source stands for election. Any message can be late or lost, and the
-//! source and the controller can die between any two steps. The servers follow `cluster.c` of Redis 7.0.
+//! A model of the last step of a slot migration, while a replica of the source stands for election. Any message can be
+//! late or lost, and the source and the controller can die between any two steps. The servers follow `cluster.c` of
+//! Redis 7.0.
 //!
-//! In the *hand-over*, the target makes itself the owner of a slot, which is its *claim*. A replica that has missed the
-//! claim and is elected wins the slot back, and the target deletes the keys. The *veto* prevents that: before the
-//! claim, the controller tells enough primaries (*voters*) that the target owns the slot. If they know that the target
-//! has the higher config epoch, they refuse that replica their vote. See `actions::veto`.
+//! Without a precaution, keys are lost like this:
+//!
+//! 1. All keys have moved, and the controller sends `CLUSTER SETSLOT <slot> NODE <target>` to the target. This is the
+//!    target's *claim*, also called the *hand-over*.
+//! 2. The source fails before its replica has heard of the claim.
+//! 3. The replica is elected, and announces the slot as its own with a new, higher config epoch.
+//! 4. The target gives up the slot and deletes its keys.
+//!
+//! A primary refuses its vote to a replica that asks for a slot whose owner has a higher config epoch. Before step 1,
+//! the controller therefore sends the same `SETSLOT` command to so many other primaries (*voters*) that the rest are no
+//! majority. This is the *veto*, and `actions::veto` implements it. It works only on a voter that knows that the
+//! target's epoch is above the source's.
 //!
 //! This is test code for the model checker `stateright`, which tries every order of the events. A step returns `None`
 //! if it cannot happen in a state, so `condition.then_some(())?` is a precondition.
@@ -13,7 +22,7 @@ use stateright::{Checker as _, Model, Property};
 
 use crate::redis::actions::veto::count_needed;
 
-/// The ways in which the protocol could be simplified.
+/// A deliberate mistake in the protocol. The second test shows that each one breaks a property.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Flaw {
     NoVeto,
@@ -27,7 +36,7 @@ enum Flaw {
     IgnoresEarlierElection,
     /// The controller does not notice a vote between its reading and the veto.
     IgnoresNewVotes,
-    /// The veto is placed early on servers that keep it for good.
+    /// The veto is placed before the claim on servers older than Redis 7.0.13, which never drop it by themselves.
     LastingVeto,
 }
 
@@ -61,6 +70,7 @@ impl Voter {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 enum Controller {
     #[default]
+    /// Has yet to read the epochs and votes of the voters.
     Reading,
     /// Has placed the veto on this many voters.
     Placing(usize),
@@ -78,10 +88,12 @@ struct State {
     is_source_dead: bool,
     target_has_voted: bool,
     target_owns: bool,
-    /// Whether the target claimed after it had heard of the election, and therefore with a higher epoch.
+    /// Whether the target had voted before its claim. It then claims with an epoch above the election's, so the replica
+    /// cannot win the slot back.
     target_outranks: bool,
     replica_knows_claim: bool,
-    /// Whether a message of the target ended a veto between its placement and the claim. The protocol accepts this.
+    /// Whether a voter has dropped the veto before the claim (see `ping`). The protocol does not prevent a loss in that
+    /// short interval, so `NO_LOSS` exempts these runs.
     has_veto_expired: bool,
     are_keys_deleted: bool,
 }
@@ -94,7 +106,8 @@ enum Event {
     SourceDies,
     TargetPings(usize),
     TargetPingsReplica,
-    /// A voter answers a ping of the source with `UPDATE`.
+    /// The source pings a voter and lists the slot as its own. A voter with the veto corrects it with an `UPDATE`
+    /// message that names the target.
     Updates(usize),
     Votes(usize),
     TargetVotes,
@@ -111,7 +124,8 @@ impl HandOver {
         1 + self.others + usize::from(self.target_votes)
     }
 
-    /// Returns how many voters get the veto. They follow the source in `State::voters`.
+    /// Returns how many voters get the veto. They follow the source in `State::voters`. If the target has a vote, one
+    /// fewer is needed, because that vote does no harm (see `State::target_outranks`).
     fn count_vetoes(self) -> usize {
         let needed = count_needed(self.size(), usize::from(self.target_votes));
         if self.has(Flaw::NoVeto) { 0 } else { needed - usize::from(self.has(Flaw::OneVoterFewer)) }
@@ -132,9 +146,11 @@ impl HandOver {
             Controller::Placing(placed) if placed < self.count_vetoes() => {
                 let next = placed + 1;
                 state.voters[next].names_target = true;
-                let is_quiet =
+                // The controller sends `CLUSTER INFO` after the `SETSLOT`. If that shows a new vote, the veto came too
+                // late, and the controller does not send the claim.
+                let has_no_new_vote =
                     state.voters[next].has_voted == state.votes_read[next] || self.has(Flaw::IgnoresNewVotes);
-                state.controller = if is_quiet { Controller::Placing(next) } else { Controller::Gone };
+                state.controller = if has_no_new_vote { Controller::Placing(next) } else { Controller::Gone };
             }
             Controller::Placing(_) => {
                 state.target_owns = true;
@@ -146,8 +162,8 @@ impl HandOver {
         Some(())
     }
 
-    /// Delivers a message of the target to a voter. Before the claim, the message does not list the slot, which ends a
-    /// veto.
+    /// Delivers a ping of the target, with its epoch and its slots, to a voter. Before the claim, the ping does not
+    /// list the slot, so the voter stops regarding the target as the owner. The veto has then *expired*.
     fn ping(self, state: &mut State, index: usize) {
         let voter = &mut state.voters[index];
         voter.knows_epoch = true;
@@ -162,6 +178,7 @@ impl HandOver {
     fn can_elect(self, state: &State) -> bool {
         let mut state = state.clone();
         (1..=self.others).for_each(|index| self.ping(&mut state, index));
+        // After the claim, the replica has heard of it too and no longer asks for the slot, so nobody refuses.
         let willing = state.voters[1..].iter().filter(|voter| state.target_owns || !voter.refuses_stale_replica());
         willing.count() + usize::from(self.target_votes) > self.size() / 2
     }
@@ -192,7 +209,7 @@ impl Model for HandOver {
             Event::SourceDies => state.is_source_dead = true,
             Event::TargetPings(index) => self.ping(&mut state, index),
             Event::TargetPingsReplica => state.replica_knows_claim = state.target_owns,
-            // A node ignores an `UPDATE` about an epoch that it knows.
+            // The source ignores an `UPDATE` about an epoch that it knows. Otherwise it gives up the slot.
             Event::Updates(index) => {
                 state.voters[0].names_target |=
                     last.voters[index].refuses_stale_replica() && !last.voters[0].knows_epoch;
@@ -211,9 +228,11 @@ impl Model for HandOver {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::always(NO_LOSS, |_, state: &State| !state.are_keys_deleted || state.has_veto_expired),
-            // A voter sends clients to the target, the target to the source, and only the source ends that with `ASK`.
+            // Before the claim, a voter with the veto redirects clients to the target, and the target to the source. If
+            // the source named the target as the owner too, the two would send `MOVED` to each other forever.
             Property::always(NO_LOOP, |_, state: &State| state.target_owns || !state.voters[0].names_target),
             Property::always(CAN_ELECT, |model: &Self, state: &State| !state.is_source_dead || model.can_elect(state)),
+            // Shows that the model reaches the race that it is about.
             Property::sometimes("the claim meets an election", |_, state: &State| {
                 state.target_owns && state.voters[0].has_voted
             }),

@@ -1,8 +1,19 @@
-//! Command execution and client redirection in the model, following `cluster.c` in Redis 7.0.
+//! The servers' side of a model of a key-by-key slot migration, following `cluster.c` in Redis 7.0. This is test code:
+//! the model checker in the parent module calls these functions in every possible order.
 //!
-//! The model migrates one slot with two keys. Servers are indices into `State::servers`, where a replica follows its
-//! primary. A *coordinator* is a Raft leader that runs the migration. Its commands run on `node`, and `peer` is the
-//! other primary of the move. A server's `claim` is the config epoch of the owner that it knows.
+//! The model migrates one slot with two keys. `Move` is its configuration, whose `flaw` turns on a deliberate bug that
+//! the checker must find. A *coordinator* is a Raft leader that runs the migration with the project's Redis client, the
+//! *driver*. Its commands run on `node`, and `peer` is the other primary of the move.
+//!
+//! `State::servers` has four servers: the source, its replica, the target and its replica. Each has its own view of the
+//! slot: the `owner`, that owner's config epoch (`claim`), and a `MIGRATING` or `IMPORTING` `flag`. `values` has the
+//! version of each key that it stores. `State::crashes` and `State::failovers` count down the events that may still
+//! happen.
+//!
+//! `THIRD_PRIMARY` is a primary outside the move. If a `MIGRATE` times out, its key can still reach the target
+//! (`State::late`), although the source keeps it too (`State::in_doubt`). A client could then delete the key on the
+//! source, and `ASK` would lead the next client to the stale copy. The driver therefore marks the slot as `MIGRATING`
+//! to the third primary, which only sends clients back.
 
 use super::{
     FROM, Flag, Flaw, Id, KEYS, Move, Route, SOURCE, Server, SlotStep, State, TARGET, TARGET_REPLICA, THIRD_PRIMARY,
@@ -22,8 +33,9 @@ impl Move {
 
     /// Executes `SlotStep::Import` for coordinator `n`, which is `SETSLOT NODE` and then `SETSLOT IMPORTING`.
     ///
-    /// The server refuses both while it knows `peer` as a replica, and the news of the promotion can arrive between
-    /// them. The second command follows even a refusal, as it does where the driver sends both in one pipeline.
+    /// The server refuses both while `peer` is `State::unannounced`: it was promoted, but the server still knows it as
+    /// a replica. That news can arrive between the two commands. The second command follows even a refusal, as it does
+    /// where the driver sends both in one pipeline.
     fn import(state: &mut State, n: usize, node: Id, peer: Id) {
         let peer_epoch = state.servers[peer].epoch;
         let server = &mut state.servers[node];
@@ -48,13 +60,19 @@ impl Move {
         server.flag = Some(Flag::Importing(peer));
     }
 
-    /// Executes any other step on a server, unless the server would reject it.
+    /// Executes any other step on a server, unless the server would reject it. The steps are these commands:
+    ///
+    /// - `Migrate`: `SETSLOT MIGRATING <peer>`.
+    /// - `MoveKeys`: `MIGRATE`.
+    /// - `Own`: `SETSLOT NODE <node>`.
+    /// - `Release`: `SETSLOT NODE <peer>`.
+    /// - `CloseSource` and `CloseTarget`: `SETSLOT STABLE`.
     fn execute(state: &mut State, step: SlotStep, node: Id, peer: Id, dies: bool) {
         if !state.servers[node].up || !state.servers[node].is_primary {
             return;
         }
         let owns = state.servers[node].owns(node);
-        let holds = state.servers[node].values.iter().any(Option::is_some);
+        let has_keys = state.servers[node].values.iter().any(Option::is_some);
         if matches!(step, SlotStep::Migrate | SlotStep::CloseSource)
             && state.servers[node].flag == Some(Flag::Migrating(THIRD_PRIMARY))
         {
@@ -78,7 +96,7 @@ impl Move {
                 state.servers[node].claim = state.servers[node].epoch;
             }
             // A server refuses to give up a slot in which it has keys.
-            SlotStep::Release if !(owns && holds) => {
+            SlotStep::Release if !(owns && has_keys) => {
                 // The driver first sends `CLUSTER BUMPEPOCH` to the new owner if its config epoch is not above the old
                 // owner's.
                 if state.servers[peer].owns(peer) && state.servers[peer].epoch <= state.servers[node].epoch {
@@ -86,7 +104,7 @@ impl Move {
                     state.servers[peer].epoch = state.current_epoch;
                     state.servers[peer].claim = state.current_epoch;
                 }
-                if matches!(state.servers[node].flag, Some(Flag::Migrating(_))) && !holds {
+                if matches!(state.servers[node].flag, Some(Flag::Migrating(_))) && !has_keys {
                     state.servers[node].flag = None;
                 }
                 state.servers[node].owner = peer;
@@ -101,14 +119,15 @@ impl Move {
 
     /// Migrates one key. Overwrites a different value on the receiver only if the sender's copy is known to be newer.
     pub(super) fn migrate(state: &mut State, node: Id, peer: Id, dies: bool) {
-        let open = state.servers[node].flag.is_some() || state.servers[node].owns(node);
+        let can_send = state.servers[node].flag.is_some() || state.servers[node].owns(node);
         let Some(key) = (0..KEYS).find(|&key| state.servers[node].values[key].is_some()) else { return };
         let receives = state.servers[peer].accepts_asking(peer)
             // A migrating server replies with `ASK` for a key that it does not have.
             && !(state.servers[peer].values[key].is_none()
                 && matches!(state.servers[peer].flag, Some(Flag::Migrating(_))));
-        let Some(value) = state.servers[node].values[key].filter(|_| open && receives) else { return };
-        // A promoted replica may have an old copy of a key that had already moved.
+        let Some(value) = state.servers[node].values[key].filter(|_| can_send && receives) else { return };
+        // Clients of a migrating server use its own copy of a key, so that is the newer one. A promoted replica is the
+        // exception, because it may have an old copy of a key that had already moved.
         let authoritative =
             matches!(state.servers[node].flag, Some(Flag::Migrating(_))) && !state.servers[node].was_promoted;
         match state.servers[peer].values[key] {
@@ -117,6 +136,7 @@ impl Move {
             _ => state.servers[peer].values[key] = Some(value),
         }
         if dies {
+            // The receiver has stored the key, and the sender crashes before deleting it.
             state.servers[node].up = false;
         } else {
             state.servers[node].values[key] = None;
@@ -171,12 +191,14 @@ impl Move {
         Route::Unserved
     }
 
-    /// Promotes a replica. The model assumes that the replica knows the slot's latest owner, because ownership changes
-    /// are broadcast immediately and a failover takes at least the node timeout. A replica that missed the change would
-    /// take the slot back, which the driver cannot prevent.
+    /// Promotes the replica of primary `id`. If `behind`, the replica still has the key that `id` migrated last.
+    ///
+    /// The model assumes that the replica knows the slot's latest owner, because ownership changes are broadcast
+    /// immediately and a failover takes at least the node timeout. The model in `election` covers a replica that has
+    /// missed the change.
     pub(super) fn fail_over(&self, state: &mut State, id: Id, behind: bool) {
-        // Drop the coordinators' probes and pending commands, because they expire long before a failover completes (see
-        // `deadline.rs`).
+        // Drop what the coordinators have read and are about to send. The driver gives both a deadline that ends long
+        // before a failover completes (see `deadline.rs`).
         for coordinator in &mut state.coordinators {
             coordinator.pending = None;
             coordinator.source = None;
@@ -200,8 +222,9 @@ impl Move {
             Server { up: true, is_primary: true, owner, claim, epoch, flag: None, values, was_promoted };
     }
 
-    /// Lets the target take the slot and all its keys in an atomic import, and then fail. Its replica is promoted
-    /// without either. If `source_notified`, the source has heard of the claim and has deleted its keys.
+    /// Lets the target take the slot and all its keys in an atomic slot migration, and then fail. Its replica is
+    /// promoted without the slot or the keys. If `source_notified`, the source has already heard of the new owner and
+    /// has deleted its own keys.
     pub(super) fn fail_over_at_hand_over(state: &mut State, source_notified: bool) {
         let epoch = state.current_epoch + 1;
         state.servers[TARGET] =
@@ -216,8 +239,9 @@ impl Move {
         replica.epoch = epoch + 1;
     }
 
-    /// Models `withdraw_losing_claims`: if both nodes claim the slot and the receiver's config epoch is not higher, the
-    /// receiver imports the slot instead. Returns whether that happened.
+    /// Models the driver's `withdraw_losing_claims`. If both nodes list themselves as the owner and the receiver's
+    /// config epoch is not higher, gossip would make the receiver delete the moved keys. The driver therefore makes it
+    /// import the slot again. Returns whether that happened.
     pub(super) fn withdraw_losing_claim(state: &mut State, sender: Id, receiver: Id) -> bool {
         let owns = state.servers[sender].owns(sender);
         let epoch = state.servers[sender].epoch;
